@@ -123,7 +123,7 @@ impl<T> Trie<T> {
     ) {
         // The levels that all filters share are compared without splitting or hashing.
         let (mut start, mut rest) = (ROOT, Some(topic));
-        while let Some((text, (level, child))) = rest.zip(self.nodes[start].only_way()) {
+        while let Some((text, (level, child))) = rest.zip(self.nodes[start].sole_child()) {
             rest = match text.strip_prefix(level) {
                 Some("") => None,
                 Some(after) if after.starts_with('/') => after.get(1..),
@@ -164,7 +164,8 @@ impl<T> Trie<T> {
     /// Returns a prefix that every matching topic begins with.
     pub(crate) fn common_prefix(&self) -> String {
         let (mut node, mut levels) = (&self.nodes[ROOT], Vec::new());
-        while let Some((level, child)) = node.only_way().filter(|_| node.here.entries.is_empty()) {
+        while let Some((level, child)) = node.sole_child().filter(|_| node.here.entries.is_empty())
+        {
             levels.push(level);
             node = &self.nodes[child];
         }
@@ -269,7 +270,7 @@ impl<T> Node<T> {
 
     /// Returns the only level and child through which a longer topic can match below this node, if
     /// there is exactly one.
-    fn only_way(&self) -> Option<(&str, usize)> {
+    fn sole_child(&self) -> Option<(&str, usize)> {
         if self.children.len() != 1 || self.plus.is_some() || !self.hash.entries.is_empty() {
             return None;
         }

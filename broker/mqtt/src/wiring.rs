@@ -18,7 +18,7 @@ use crate::{
     limits::WILLS_AT_ONCE,
     links::LinkCheckpoints,
     metrics::MqttMetrics,
-    operator::{MqttAdmin, Parts, Tracer, backlog_gauge, sessions::SessionAdmin},
+    operator::{AdminParts, MqttAdmin, Tracer, backlog_gauge, sessions::SessionAdmin},
     presence::Reporter,
     publish::{DuePublisher, Publisher},
     rules::Rules,
@@ -243,7 +243,7 @@ impl Mqtt {
         backlog_gauge::start(&session_admin)?;
         core.spawn("mqtt metadata", changes.follow_metadata());
         presence.start(events).await?;
-        let admin = MqttAdmin::start(Parts {
+        let admin = MqttAdmin::start(AdminParts {
             core: core.clone(),
             rules,
             router,

@@ -22,7 +22,7 @@ const IN_FLIGHT_FOR: Duration = Duration::from_secs(5);
 
 /// The reason why a delayed publish is rejected.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Reason {
+pub(super) enum RejectReason {
     Syntax,
     FeatureLevel,
     Seconds,
@@ -32,7 +32,7 @@ pub(super) enum Reason {
 
 /// The messages that this node has accepted and not yet applied to a table.
 #[derive(Default)]
-pub(super) struct Accepted {
+pub(super) struct AcceptedMessages {
     last_number: Option<u64>,
     /// The time of acceptance and the size in bytes, by message number.
     in_flight: BTreeMap<u64, (Duration, usize)>,
@@ -54,9 +54,9 @@ pub struct Submitter<'a> {
     pub is_repeat: bool,
 }
 
-// === impl Reason ===
+// === impl RejectReason ===
 
-impl Reason {
+impl RejectReason {
     pub(super) const ALL: [Self; 5] = [
         Self::Syntax,
         Self::FeatureLevel,
@@ -86,9 +86,9 @@ impl Reason {
     }
 }
 
-// === impl Accepted ===
+// === impl AcceptedMessages ===
 
-impl Accepted {
+impl AcceptedMessages {
     /// Stops counting a message as in flight, because the message has appeared in a table.
     pub(super) fn settle(&mut self, id: Id) {
         self.bytes -= self.in_flight.remove(&id.number).map_or(0, |entry| entry.1);
@@ -106,25 +106,27 @@ impl Accepted {
 // === impl Delayed ===
 
 impl Delayed {
-    fn reject(&self, client_id: &str, why: Reason) -> PublishError {
+    fn reject(&self, client_id: &str, why: RejectReason) -> PublishError {
         let (reason, cause) = (why.label(), why.cause());
         self.metrics.rejected.with_label_values(&[reason]).inc();
         tracing::warn!(%client_id, reason, cause, "delayed publish rejected");
         PublishError::Rejected(match why {
-            Reason::Syntax | Reason::FeatureLevel => Rejection::TopicNameInvalid,
-            Reason::Seconds | Reason::Messages | Reason::Bytes => Rejection::Quota,
+            RejectReason::Syntax | RejectReason::FeatureLevel => Rejection::TopicNameInvalid,
+            RejectReason::Seconds | RejectReason::Messages | RejectReason::Bytes => {
+                Rejection::Quota
+            }
         })
     }
 
     /// Returns the target topic and the due time of a delayed publish to `name`.
-    fn schedule<'a>(&self, name: &'a str) -> Result<(&'a str, i64), Reason> {
+    fn schedule<'a>(&self, name: &'a str) -> Result<(&'a str, i64), RejectReason> {
         if self.core.image().feature_level < FeatureLevel::V3 {
-            return Err(Reason::FeatureLevel);
+            return Err(RejectReason::FeatureLevel);
         }
-        let delay = Delay::parse(name).ok_or(Reason::Syntax)?;
+        let delay = Delay::parse(name).ok_or(RejectReason::Syntax)?;
         let seconds_max = self.core.config.mqtt.delayed_seconds_max;
         let due_ms = delay.due_ms(self.core.env.wall_ms(), seconds_max);
-        Ok((delay.topic, due_ms.ok_or(Reason::Seconds)?))
+        Ok((delay.topic, due_ms.ok_or(RejectReason::Seconds)?))
     }
 
     /// Returns the target topic and the due time of a client's delayed publish to `name`. A
@@ -207,9 +209,9 @@ impl Delayed {
             if from.is_repeat {
                 None
             } else if messages >= config.delayed_messages_max {
-                Some(Reason::Messages)
+                Some(RejectReason::Messages)
             } else {
-                (total_bytes + bytes > config.delayed_bytes_max).then_some(Reason::Bytes)
+                (total_bytes + bytes > config.delayed_bytes_max).then_some(RejectReason::Bytes)
             }
         };
         // Lock `accepted` before reading the totals. A message enters its table before it is

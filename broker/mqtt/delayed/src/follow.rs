@@ -16,7 +16,8 @@ use mainstem_record::{LeaderEpoch, Member, Offset, PartitionIndex};
 use parking_lot::Mutex;
 
 use super::{
-    DELAYED_PARTITIONS, DELAYED_TOPIC, Delayed, Id, PublishDue, Slot, table::Table, term::Term,
+    DELAYED_PARTITIONS, DELAYED_TOPIC, Delayed, Id, PartitionSlot, PublishDue, table::DelayedTable,
+    term::Term,
 };
 
 /// The longest time that publishes wait for a partition to load. After that, the limits do not
@@ -26,12 +27,12 @@ const LOAD_WAIT: Duration = Duration::from_secs(10);
 const END_PAUSE: Duration = Duration::from_millis(50);
 
 /// Follows one partition.
-struct Follower<'a> {
+struct PartitionFollower<'a> {
     publisher: &'a dyn PublishDue,
     delayed: &'a Arc<Delayed>,
     topic: &'a InternalTopic,
     index: PartitionIndex,
-    slot: &'a Slot,
+    slot: &'a PartitionSlot,
 }
 
 /// Waits until the topic exists. A broker with `mqtt.emqx.topics` on creates the topic.
@@ -74,7 +75,7 @@ impl Delayed {
         let opened = open(&self.core).await;
         let topic = self.topic.get_or_init(|| opened);
         let followers = (0..).zip(&self.slots).map(|(index, slot)| {
-            let follower = Follower {
+            let follower = PartitionFollower {
                 publisher,
                 delayed: self,
                 topic,
@@ -97,21 +98,21 @@ impl Delayed {
     }
 }
 
-// === impl Follower ===
+// === impl PartitionFollower ===
 
-impl Follower<'_> {
+impl PartitionFollower<'_> {
     async fn run(self) {
         // The term refers to `Delayed`, which refers to the slot, so this guard must break the
         // cycle.
-        struct Ends<'a>(&'a Slot);
-        impl Drop for Ends<'_> {
+        struct TermGuard<'a>(&'a PartitionSlot);
+        impl Drop for TermGuard<'_> {
             fn drop(&mut self) {
                 *self.0.term.lock() = None;
                 self.0.applied.send_replace(None);
             }
         }
         while !self.delayed.core.stop.is_cancelled() {
-            let _ends = Ends(self.slot);
+            let _ends = TermGuard(self.slot);
             let mut changes = self.delayed.core.metadata.changes();
             let (leader, led) = (self.leader(), self.led());
             let changed = async {
@@ -161,7 +162,7 @@ impl Follower<'_> {
                 Err(_) => core.env.sleep(END_PAUSE).await,
             }
         };
-        let table = Arc::new(Mutex::new(Table::default()));
+        let table = Arc::new(Mutex::new(DelayedTable::default()));
         let mut each = |record: ReplayRecord<'_>| self.apply(&table, &record);
         let reached = |offset: Offset| {
             if offset >= end {
@@ -187,7 +188,7 @@ impl Follower<'_> {
         }
     }
 
-    fn apply(&self, table: &Mutex<Table>, record: &ReplayRecord<'_>) {
+    fn apply(&self, table: &Mutex<DelayedTable>, record: &ReplayRecord<'_>) {
         let time = self.delayed.core.env.timeline();
         if table
             .lock()

@@ -38,7 +38,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use self::{accept::Accepted, metrics::DelayedMetrics, table::Table};
+use self::{accept::AcceptedMessages, metrics::DelayedMetrics, table::DelayedTable};
 pub use self::{
     accept::Submitter,
     records::{Envelope, Id, Intent, Lane},
@@ -65,25 +65,25 @@ pub struct Delayed {
     /// Cancelled when the tables are loaded, or when the wait for the load has timed out.
     ready: CancellationToken,
     /// One slot per partition, by index.
-    slots: Vec<Slot>,
-    accepted: Mutex<Accepted>,
+    slots: Vec<PartitionSlot>,
+    accepted: Mutex<AcceptedMessages>,
 }
 
 /// This node's state for one partition of `__mqtt_delayed`.
 #[derive(Default)]
-struct Slot {
+struct PartitionSlot {
     /// The last table that was loaded.
-    table: Mutex<Arc<Mutex<Table>>>,
+    table: Mutex<Arc<Mutex<DelayedTable>>>,
     /// The offset below which `table` is applied. `None` while another table is being loaded.
     applied: watch::Sender<Option<Offset>>,
     /// The current term. `None` unless this node leads the partition.
     term: Mutex<Option<Arc<Term>>>,
 }
 
-// === impl Slot ===
+// === impl PartitionSlot ===
 
-impl Slot {
-    fn read<T>(&self, read: impl FnOnce(&Table) -> T) -> T {
+impl PartitionSlot {
+    fn read<T>(&self, read: impl FnOnce(&DelayedTable) -> T) -> T {
         let table = self.table.lock().clone();
         read(&table.lock())
     }
@@ -106,14 +106,19 @@ impl Delayed {
             metrics: DelayedMetrics::new(&core.registry)?,
             topic: OnceLock::new(),
             ready: CancellationToken::new(),
-            slots: (0..DELAYED_PARTITIONS).map(|_| Slot::default()).collect(),
+            slots: (0..DELAYED_PARTITIONS)
+                .map(|_| PartitionSlot::default())
+                .collect(),
             accepted: Mutex::default(),
         })
     }
 
     /// Returns the number and the total bytes of the waiting messages.
     fn totals(&self) -> (usize, usize) {
-        let each = self.slots.iter().map(|slot| slot.read(Table::totals));
+        let each = self
+            .slots
+            .iter()
+            .map(|slot| slot.read(DelayedTable::totals));
         each.fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1))
     }
 

@@ -2,7 +2,7 @@
 
 use prometheus::{IntCounter, IntCounterVec, IntGauge, Opts, Registry, core::Collector};
 
-use super::accept::Reason;
+use super::accept::RejectReason;
 
 pub(super) struct DelayedMetrics {
     pub(super) messages: IntGauge,
@@ -39,7 +39,7 @@ impl DelayedMetrics {
                 &["reason"],
             )?,
         };
-        for reason in Reason::ALL {
+        for reason in RejectReason::ALL {
             metrics.rejected.with_label_values(&[reason.label()]);
         }
         let all: [Box<dyn Collector>; 5] = [

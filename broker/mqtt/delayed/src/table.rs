@@ -24,8 +24,8 @@ const ROUND_MESSAGES_MAX: usize = 128;
 const ROUND_BYTES_MAX: usize = 4 << 20;
 
 #[derive(Default)]
-pub(super) struct Table {
-    messages: BTreeMap<Id, Waiting>,
+pub(super) struct DelayedTable {
+    messages: BTreeMap<Id, WaitingMessage>,
     /// The messages of each lane, ordered by due wall time and then by place. No lane is empty.
     lanes: BTreeMap<Lane, BTreeMap<(i64, u64), Id>>,
     /// The number of waiting messages in each series, and the due time of the last one.
@@ -41,7 +41,7 @@ pub(super) struct Table {
 /// A hash of a topic, and a delay in milliseconds.
 type Series = (u32, i64);
 
-struct Waiting {
+struct WaitingMessage {
     lane: Lane,
     /// The message's series. `None` if the message is due at an absolute time.
     series: Option<Series>,
@@ -52,7 +52,7 @@ struct Waiting {
     value: Bytes,
 }
 
-impl Table {
+impl DelayedTable {
     /// Applies the next record of the partition. Returns `None` if the record is corrupt.
     pub(super) fn apply(
         &mut self,
@@ -111,7 +111,7 @@ impl Table {
             .insert((due_ms, place), id);
         self.messages.insert(
             id,
-            Waiting {
+            WaitingMessage {
                 lane,
                 series,
                 place,
@@ -123,7 +123,7 @@ impl Table {
     }
 
     fn remove(&mut self, id: Id) {
-        let Some(Waiting {
+        let Some(WaitingMessage {
             lane,
             series,
             place,
@@ -250,7 +250,7 @@ mod tests {
         }
     }
 
-    fn apply(table: &mut Table, record: &KeyValue) {
+    fn apply(table: &mut DelayedTable, record: &KeyValue) {
         assert_eq!(
             table.apply(&record.key, record.value.as_deref(), &Timeline::at(0)),
             Some(())
@@ -259,8 +259,8 @@ mod tests {
 
     #[test]
     fn a_round_is_finished_before_the_next_and_none_is_early() {
-        let (mut table, lane) = (Table::default(), Lane::of("a"));
-        let round = |table: &Table, now_ms| -> Vec<i64> {
+        let (mut table, lane) = (DelayedTable::default(), Lane::of("a"));
+        let round = |table: &DelayedTable, now_ms| -> Vec<i64> {
             let (messages, _) = table.next_round(lane, now_ms);
             messages.iter().map(|(id, _)| id.due_ms).collect()
         };
@@ -295,7 +295,7 @@ mod tests {
     fn a_message_from_after_a_step_back_follows_the_earlier_ones() {
         let (from_ms, to_ms) = (90_000_000, 1_000);
         let steps = ClockSteps::new(vec![ClockStep { from_ms, to_ms }], false);
-        let (mut table, time) = (Table::default(), Timeline::new(to_ms + 100, steps));
+        let (mut table, time) = (DelayedTable::default(), Timeline::new(to_ms + 100, steps));
         let due = [from_ms - 10, to_ms + 10];
         for due_ms in due {
             let KeyValue { key, value } = message(due_ms);
@@ -312,7 +312,7 @@ mod tests {
 
     #[test]
     fn a_message_from_a_node_whose_clock_is_behind_follows_the_earlier_ones() {
-        let (mut table, time) = (Table::default(), Timeline::at(0));
+        let (mut table, time) = (DelayedTable::default(), Timeline::at(0));
         let due = [5000, 4000];
         for due_ms in due {
             let KeyValue { key, value } = message(due_ms);
@@ -331,7 +331,7 @@ mod tests {
 
     #[test]
     fn a_truncated_record_is_corrupt() {
-        let (mut table, KeyValue { key, value }) = (Table::default(), message(1));
+        let (mut table, KeyValue { key, value }) = (DelayedTable::default(), message(1));
         let value = value.expect("a value");
         for end in 0..value.len() {
             assert_eq!(

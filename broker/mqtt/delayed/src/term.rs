@@ -18,7 +18,7 @@ use mainstem_record::{LeaderEpoch, Offset, PartitionIndex};
 use parking_lot::Mutex;
 use tokio::sync::RwLock;
 
-use super::{Delayed, Id, Intent, Slot, records::Lane, table::Table};
+use super::{Delayed, Id, Intent, PartitionSlot, records::Lane, table::DelayedTable};
 
 /// The longest sleep while a message waits, since the wall clock may be set meanwhile.
 const SLEEP_MS_MAX: i64 = 1000;
@@ -39,7 +39,7 @@ pub struct Term {
     topic: InternalTopic,
     index: PartitionIndex,
     since: LeaderEpoch,
-    table: Arc<Mutex<Table>>,
+    table: Arc<Mutex<DelayedTable>>,
     /// Held shared while an intent is written, and exclusively during a cancellation, so that no
     /// message is both published and cancelled.
     deciding: RwLock<()>,
@@ -52,7 +52,7 @@ impl Term {
         delayed: &Arc<Delayed>,
         topic: &InternalTopic,
         (index, since): (PartitionIndex, LeaderEpoch),
-        table: &Arc<Mutex<Table>>,
+        table: &Arc<Mutex<DelayedTable>>,
     ) -> Self {
         Self {
             delayed: delayed.clone(),
@@ -64,7 +64,7 @@ impl Term {
         }
     }
 
-    fn slot(&self) -> &Slot {
+    fn slot(&self) -> &PartitionSlot {
         let index = self.index.0.unsigned_abs() as usize;
         &self.delayed.slots[index]
     }

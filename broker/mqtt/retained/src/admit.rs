@@ -25,7 +25,7 @@ use crate::limits::{
 
 /// The admitted publishes that may not be in the index yet.
 pub(super) struct Admitted {
-    claims: Mutex<Claims>,
+    claims: Mutex<TopicClaims>,
     /// Held shared by each publish that clears a topic.
     clearing: Arc<RwLock<()>>,
     /// Room for publishes in flight, in bytes.
@@ -34,8 +34,8 @@ pub(super) struct Admitted {
 
 /// The topics that admitted publishes set.
 #[derive(Default)]
-struct Claims {
-    by_topic: HashMap<Arc<str>, Claim>,
+struct TopicClaims {
+    by_topic: HashMap<Arc<str>, TopicClaim>,
     /// Counts the claims that have ended before their topic was in the index.
     ended: u64,
     /// The value of `ended` up to which claims have been removed.
@@ -43,9 +43,9 @@ struct Claims {
 }
 
 #[derive(Default)]
-struct Claim {
+struct TopicClaim {
     in_flight: usize,
-    /// The value of [`Claims::ended`] after the claim's last publish finished.
+    /// The value of [`TopicClaims::ended`] after the claim's last publish finished.
     ended: u64,
 }
 
@@ -218,7 +218,7 @@ impl Retained {
         let mut claims = self.admitted.claims.lock();
         if ended > claims.settled {
             claims.settled = ended;
-            let is_open = |claim: &Claim| claim.in_flight > 0 || claim.ended > ended;
+            let is_open = |claim: &TopicClaim| claim.in_flight > 0 || claim.ended > ended;
             claims.by_topic.retain(|_, claim| is_open(claim));
         }
     }

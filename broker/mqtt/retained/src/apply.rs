@@ -92,7 +92,7 @@ impl Retained {
             false => Some(Offset::ZERO),
         };
         let Some(from) = loaded else {
-            return self.store.give_up(index);
+            return self.store.mark_failed(index);
         };
         drop(loading);
         topic.follow_from((index, from), &mut each, &reached).await;

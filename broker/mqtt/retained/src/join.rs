@@ -48,7 +48,7 @@ const ASK_AGAIN_AFTER: Duration = Duration::from_millis(50);
 
 /// The answer of one or more leaders.
 #[derive(Default)]
-struct Answer {
+struct JoinAnswer {
     /// The partitions whose committed records may still lack entries.
     unfinished: Vec<PartitionId>,
     /// The ends of `__mqtt_retained` below which the entries of all other partitions lie.
@@ -188,9 +188,9 @@ impl Retained {
     }
 
     /// Asks each leader once.
-    async fn ask_leaders(&self, partitions: Vec<PartitionId>) -> Answer {
+    async fn ask_leaders(&self, partitions: Vec<PartitionId>) -> JoinAnswer {
         let may_call = self.core.image().feature_level >= FeatureLevel::V3;
-        let mut all = Answer::default();
+        let mut all = JoinAnswer::default();
         let mut by_leader: BTreeMap<BrokerId, Vec<PartitionId>> = BTreeMap::new();
         for id in partitions {
             match self.core.leader(id) {
@@ -208,18 +208,18 @@ impl Retained {
         all
     }
 
-    async fn ask(&self, leader: BrokerId, partitions: Vec<PartitionId>) -> Answer {
+    async fn ask(&self, leader: BrokerId, partitions: Vec<PartitionId>) -> JoinAnswer {
         if leader == self.core.node_id() {
             return self.answer(partitions, RETAINED_WAIT_MAX).await;
         }
         let answer = self.call(leader, &partitions).await;
-        answer.unwrap_or_else(|| Answer {
+        answer.unwrap_or_else(|| JoinAnswer {
             unfinished: partitions,
             ends: Written::new(),
         })
     }
 
-    async fn call(&self, leader: BrokerId, partitions: &[PartitionId]) -> Option<Answer> {
+    async fn call(&self, leader: BrokerId, partitions: &[PartitionId]) -> Option<JoinAnswer> {
         let mut body = Writer::new(VERSION);
         write_partitions(&mut body, partitions);
         let peers = self.core.access()?.peers();
@@ -229,12 +229,12 @@ impl Retained {
         let unfinished = reader.list(Reader::partition)?;
         let ends = (0..).map(PartitionIndex).zip(reader.list(Reader::offset)?);
         let ends = ends.collect();
-        Some(Answer { unfinished, ends })
+        Some(JoinAnswer { unfinished, ends })
     }
 
     /// Answers a join as the leader, after waiting up to `limit` for the committed records to have
     /// entries.
-    async fn answer(&self, partitions: Vec<PartitionId>, limit: Duration) -> Answer {
+    async fn answer(&self, partitions: Vec<PartitionId>, limit: Duration) -> JoinAnswer {
         let (core, mut unfinished, mut waits) = (&*self.core, Vec::new(), Vec::new());
         for id in partitions {
             let Ok(partition) = core.led(id) else {
@@ -251,6 +251,6 @@ impl Retained {
         }
         unfinished.extend(join_all(waits).await.into_iter().flatten());
         let ends = self.store.known_ends();
-        Answer { unfinished, ends }
+        JoinAnswer { unfinished, ends }
     }
 }

@@ -62,7 +62,7 @@ use self::{
     derive::LastValueTopics,
     index::Index,
     source::Source,
-    store::Store,
+    store::RetainedStore,
 };
 pub use self::{
     admit::Candidate,
@@ -81,7 +81,7 @@ pub struct Retained {
     drops: Arc<DropMetrics>,
     /// The gauge `mainstem_mqtt_retained_messages`.
     messages: IntGauge,
-    store: Store,
+    store: RetainedStore,
     index: RwLock<Index>,
     cache: Mutex<Cache>,
     admitted: Admitted,
@@ -177,7 +177,7 @@ impl Retained {
             core: core.clone(),
             drops,
             messages,
-            store: Store::new(topic),
+            store: RetainedStore::new(topic),
             index: RwLock::default(),
             cache: Mutex::new(Cache::new(config.retained_cache_bytes)),
             admitted: Admitted::default(),

@@ -29,13 +29,13 @@ pub(super) struct PackedMap {
 }
 
 /// One entry of a block.
-struct Entry<'a> {
+struct BlockEntry<'a> {
     key: &'a [u8],
     value: &'a [u8],
     range: Range<usize>,
 }
 
-fn entries(block: &[u8]) -> impl Iterator<Item = Entry<'_>> {
+fn entries(block: &[u8]) -> impl Iterator<Item = BlockEntry<'_>> {
     let mut at = 0;
     std::iter::from_fn(move || {
         let (&[low, high, value_len], rest) = block.get(at..)?.split_first_chunk()?;
@@ -43,7 +43,7 @@ fn entries(block: &[u8]) -> impl Iterator<Item = Entry<'_>> {
         let value = &rest[..usize::from(value_len)];
         let start = at;
         at += HEADER_BYTES + key.len() + value.len();
-        Some(Entry {
+        Some(BlockEntry {
             key,
             value,
             range: start..at,

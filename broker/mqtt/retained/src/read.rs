@@ -23,7 +23,7 @@ use mainstem_record::{Batches, Offset, PartitionId, PartitionIndex, records};
 use super::{
     Retained, RetainedEntry,
     cache::Location,
-    index::{Budget, Selection, Slot},
+    index::{Budget, IndexSlot, Selection},
     records::{Entry, Key},
 };
 use crate::limits::RETAINED_PAGE_BYTES;
@@ -147,7 +147,7 @@ impl Retained {
         filter: &str,
         after: Option<&str>,
         limit: usize,
-        is_wanted: impl Fn(&str, &Slot) -> bool,
+        is_wanted: impl Fn(&str, &IndexSlot) -> bool,
     ) -> Selection {
         let budget = Budget {
             topics: RETAINED_SCAN_STEP,
@@ -155,17 +155,18 @@ impl Retained {
             bytes: RETAINED_PAGE_BYTES,
         };
         let is_live = self.liveness();
-        let is_wanted = |topic: &str, slot: &Slot| is_live(topic, slot) && is_wanted(topic, slot);
+        let is_wanted =
+            |topic: &str, slot: &IndexSlot| is_live(topic, slot) && is_wanted(topic, slot);
         self.index.read().matching(filter, after, budget, is_wanted)
     }
 
     /// Returns a predicate that is false for messages that wait for the sweep: expired messages,
     /// and messages of deleted Kafka topics. While presence is on, only the broker's own messages
     /// pass under `$presence`.
-    pub(super) fn liveness(&self) -> impl Fn(&str, &Slot) -> bool + use<> {
+    pub(super) fn liveness(&self) -> impl Fn(&str, &IndexSlot) -> bool + use<> {
         let (image, time) = (self.core.image(), self.core.env.timeline());
         let core = self.core.clone();
-        move |name: &str, slot: &Slot| {
+        move |name: &str, slot: &IndexSlot| {
             let stored_in = image.topic_by_id(slot.place.partition.topic);
             !slot.has_expired(&time)
                 && stored_in.is_some_and(|topic| {
@@ -175,7 +176,10 @@ impl Retained {
     }
 
     /// Loads the current messages of the topics in `found`, in the same order.
-    pub(super) async fn load(&self, found: Vec<(Arc<str>, Slot)>) -> Result<Loaded, PublishError> {
+    pub(super) async fn load(
+        &self,
+        found: Vec<(Arc<str>, IndexSlot)>,
+    ) -> Result<Loaded, PublishError> {
         let want = |(topic, _)| PendingLoad {
             topic,
             entry: None,

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! 0 topic      -> an entry: the retained message of a topic, the place of its record and, if it was
-//!                 published with security on, its user; then, from feature level 3, what it keeps of its login
+//!                 published with security on, the user; then, from feature level 3, the login rights
 //! 1 partition  -> a mark: below it, every record with the RETAIN flag has its entry
 //! 2 partition  -> the progress of `mqtt.retained=last-value`
 //! ```

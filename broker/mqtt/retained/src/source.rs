@@ -49,7 +49,7 @@ pub(super) struct Source {
     /// The offset below which every record with the RETAIN flag has a durable entry.
     flagged: watch::Sender<Offset>,
     progress: watch::Sender<Progress>,
-    state: Mutex<State>,
+    state: Mutex<SourceState>,
     /// Held while the first mark is written.
     marking: tokio::sync::Mutex<()>,
     /// Wakes the derive task.
@@ -59,7 +59,7 @@ pub(super) struct Source {
 }
 
 #[derive(Default)]
-struct State {
+struct SourceState {
     /// The highest durable mark.
     mark: Option<Offset>,
     is_mark_due: bool,
@@ -222,7 +222,7 @@ impl Source {
     }
 
     /// Starts tracking if necessary, and skips the offsets that cannot hold a retained record.
-    fn track(&self, core: &Core, partition: &Partition, state: &mut State) -> Tracked {
+    fn track(&self, core: &Core, partition: &Partition, state: &mut SourceState) -> Tracked {
         let ends = partition.ends();
         state
             .tracked

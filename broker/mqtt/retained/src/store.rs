@@ -22,7 +22,7 @@ use tokio::sync::watch;
 use crate::limits::{RETAINED_BATCH_BYTES, RETAINED_WAIT_MAX};
 
 /// The topic `__mqtt_retained`, and the offsets up to which this node has applied each partition.
-pub(super) struct Store {
+pub(super) struct RetainedStore {
     pub(super) topic: InternalTopic,
     applied: Vec<watch::Sender<Offset>>,
     /// The end of this node's own writes in each partition.
@@ -35,10 +35,10 @@ pub(super) struct Store {
 
 /// Records to append, in batches by partition.
 #[derive(Default)]
-pub(super) struct Writes(BTreeMap<PartitionIndex, Vec<Batch>>);
+pub(super) struct Writes(BTreeMap<PartitionIndex, Vec<EntryBatch>>);
 
 #[derive(Default)]
-struct Batch {
+struct EntryBatch {
     records: Vec<KeyValue>,
     bytes: usize,
 }
@@ -100,14 +100,14 @@ impl Writes {
                 last.records.extend(records);
                 last.bytes += bytes;
             }
-            _ => batches.push(Batch { records, bytes }),
+            _ => batches.push(EntryBatch { records, bytes }),
         }
     }
 }
 
-// === impl Store ===
+// === impl RetainedStore ===
 
-impl Store {
+impl RetainedStore {
     pub(super) fn new(topic: InternalTopic) -> Self {
         let applied = (0..topic.partition_count()).map(|_| watch::channel(Offset::ZERO).0);
         Self {
@@ -184,7 +184,7 @@ impl Store {
         ends
     }
 
-    /// As [`Store::write`], for one batch.
+    /// As [`RetainedStore::write`], for one batch.
     pub(super) async fn write_batch(
         &self,
         index: PartitionIndex,
@@ -283,7 +283,7 @@ impl Store {
         }
     }
 
-    /// Calls [`Store::reach`] for several partitions, as far as possible. Once a wait for a
+    /// Calls [`RetainedStore::reach`] for several partitions, as far as possible. Once a wait for a
     /// partition has timed out, no caller waits for that partition until it advances again. Returns
     /// `false` if records are still to come.
     pub(super) async fn reach_all(
@@ -317,7 +317,7 @@ impl Store {
     }
 
     /// Stops all waits for a partition that has failed to load.
-    pub(super) fn give_up(&self, index: PartitionIndex) {
+    pub(super) fn mark_failed(&self, index: PartitionIndex) {
         self.silent.lock().insert(index);
     }
 

@@ -15,7 +15,7 @@ use mainstem_record::{Offset, TopicId};
 
 use super::{
     Place, Retained,
-    index::{Budget, Slot},
+    index::{Budget, IndexSlot},
     records::{Entry, Key},
     store::Writes,
 };
@@ -124,7 +124,7 @@ impl Retained {
         let mut after: Option<Arc<str>> = None;
         loop {
             let time = self.core.env.timeline();
-            let is_obsolete = |_: &str, slot: &Slot| {
+            let is_obsolete = |_: &str, slot: &IndexSlot| {
                 slot.has_expired(&time) || deleted.contains(&slot.place.partition.topic)
             };
             let selection = self

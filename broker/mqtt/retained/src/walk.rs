@@ -12,7 +12,7 @@ use mainstem_broker_mapping::topic;
 use mainstem_broker_mqtt_base::{PublishError, limits::RETAINED_SCAN_STEP};
 use mainstem_record::{Offset, PartitionIndex};
 
-use super::{Retained, RetainedEntry, index::Slot, read::Page, records::Entry};
+use super::{Retained, RetainedEntry, index::IndexSlot, read::Page, records::Entry};
 
 /// A read of a few entries costs about as much as this many bytes of a sequential read.
 const READ_COST_BYTES: u64 = 32 << 10;
@@ -26,11 +26,11 @@ const SCAN_READ_BYTES: usize = 128 << 10;
 pub struct Walk {
     /// The last topic that is done.
     after: Option<Arc<str>>,
-    phase: Phase,
+    phase: WalkPhase,
 }
 
 #[derive(Debug, Clone)]
-enum Phase {
+enum WalkPhase {
     /// Reading by index, in topic order.
     Index { reads: u64 },
     /// Scanning in log order, each partition up to its offset in `ends`.
@@ -42,7 +42,7 @@ enum Phase {
     /// Reading in topic order the entries that were written after the scan began.
     Recent { ends: Arc<[Offset]> },
     /// Returning the topics that were cleared since a cut, as empty messages. The location of such
-    /// a message is the number of the deletion. [`Phase::Recent`] follows.
+    /// a message is the number of the deletion. [`WalkPhase::Recent`] follows.
     Cleared(Cut),
 }
 
@@ -61,7 +61,7 @@ pub struct Stride {
     pub next: Option<Walk>,
 }
 
-impl Default for Phase {
+impl Default for WalkPhase {
     fn default() -> Self {
         Self::Index { reads: 0 }
     }
@@ -78,29 +78,31 @@ impl Walk {
     pub fn since(cut: Cut) -> Self {
         Self {
             after: None,
-            phase: Phase::Cleared(cut),
+            phase: WalkPhase::Cleared(cut),
         }
     }
 
     /// A walk over the topics after `after`.
     pub fn after(after: Option<Arc<str>>) -> Self {
-        let phase = Phase::default();
+        let phase = WalkPhase::default();
         Self { after, phase }
     }
 
     /// Moves past one entry of the next stride, for a caller that cannot take the whole stride.
     pub fn pass(&mut self, entry: &RetainedEntry) {
         match &mut self.phase {
-            Phase::Log { from, .. } => *from = entry.location.next(),
-            Phase::Cleared(cut) => cut.deletions = entry.location.0 as usize + 1,
-            Phase::Index { .. } | Phase::Recent { .. } => self.after = Some(entry.topic.clone()),
+            WalkPhase::Log { from, .. } => *from = entry.location.next(),
+            WalkPhase::Cleared(cut) => cut.deletions = entry.location.0 as usize + 1,
+            WalkPhase::Index { .. } | WalkPhase::Recent { .. } => {
+                self.after = Some(entry.topic.clone())
+            }
         }
     }
 
     /// Whether the next stride has only messages that changed during the walk. The walk may already
     /// have returned earlier messages of the same topics.
     pub fn is_revisiting(&self) -> bool {
-        matches!(self.phase, Phase::Recent { .. })
+        matches!(self.phase, WalkPhase::Recent { .. })
     }
 }
 
@@ -117,12 +119,12 @@ impl Retained {
     ) -> Result<Stride, PublishError> {
         let after = walk.after.as_deref();
         let selection = match &walk.phase {
-            Phase::Index { .. } => self.select(filter, after, limit, |_, _| true),
-            Phase::Recent { ends } => self.select(filter, after, limit, |topic, slot| {
+            WalkPhase::Index { .. } => self.select(filter, after, limit, |_, _| true),
+            WalkPhase::Recent { ends } => self.select(filter, after, limit, |topic, slot| {
                 Some(slot.location) >= end_of(ends, self.store.index_of(topic))
             }),
-            Phase::Cleared(cut) => return Ok(self.cleared(filter, cut, limit)),
-            Phase::Log { ends, index, from } => {
+            WalkPhase::Cleared(cut) => return Ok(self.cleared(filter, cut, limit)),
+            WalkPhase::Log { ends, index, from } => {
                 let (entries, phase) = self
                     .scan(filter, after, ends, (*index, *from), limit)
                     .await?;
@@ -135,7 +137,7 @@ impl Retained {
         let next = selection.next.map(|after| Walk {
             after: Some(after),
             phase: match &walk.phase {
-                Phase::Index { reads } => self.phase_after(reads + loaded.reads),
+                WalkPhase::Index { reads } => self.phase_after(reads + loaded.reads),
                 phase => phase.clone(),
             },
         });
@@ -164,7 +166,7 @@ impl Retained {
         after: Option<&str>,
         limit: usize,
     ) -> Result<Page, PublishError> {
-        let (mut found, mut end) = (Vec::<(Arc<str>, Slot)>::new(), None::<Arc<str>>);
+        let (mut found, mut end) = (Vec::<(Arc<str>, IndexSlot)>::new(), None::<Arc<str>>);
         for filter in filters {
             let limit = limit.div_ceil(filters.len());
             let selection = self.select(filter, after, limit, |_, _| true);
@@ -206,22 +208,22 @@ impl Retained {
             }
         }
         let phase = match next {
-            Some(deletions) => Phase::Cleared(Cut { ends, deletions }),
-            None => Phase::Recent { ends },
+            Some(deletions) => WalkPhase::Cleared(Cut { ends, deletions }),
+            None => WalkPhase::Recent { ends },
         };
         let next = Some(Walk { after: None, phase });
         Stride { entries, next }
     }
 
-    fn phase_after(&self, reads: u64) -> Phase {
+    fn phase_after(&self, reads: u64) -> WalkPhase {
         let log_bytes = || {
             let stored_bytes = self.index.read().stored_bytes();
             stored_bytes.max(self.store.local_bytes())
         };
         if reads <= READS_MIN || reads * READ_COST_BYTES < log_bytes() {
-            return Phase::Index { reads };
+            return WalkPhase::Index { reads };
         }
-        Phase::Log {
+        WalkPhase::Log {
             ends: self.cut().ends,
             index: PartitionIndex(0),
             from: Offset::ZERO,
@@ -236,14 +238,14 @@ impl Retained {
         ends: &Arc<[Offset]>,
         (index, from): (PartitionIndex, Offset),
         limit: usize,
-    ) -> Result<(Vec<RetainedEntry>, Phase), PublishError> {
+    ) -> Result<(Vec<RetainedEntry>, WalkPhase), PublishError> {
         let (ends, mut entries) = (ends.clone(), Vec::new());
         let Some(end) = end_of(&ends, index) else {
-            return Ok((entries, Phase::Recent { ends }));
+            return Ok((entries, WalkPhase::Recent { ends }));
         };
         if from >= end {
             let (index, from) = (PartitionIndex(index.0 + 1), Offset::ZERO);
-            return Ok((entries, Phase::Log { ends, index, from }));
+            return Ok((entries, WalkPhase::Log { ends, index, from }));
         }
         let (chunk, is_corrupt) = self.store.read(index, from, SCAN_READ_BYTES).await?;
         if is_corrupt {
@@ -262,7 +264,7 @@ impl Retained {
                 next = location;
                 return ControlFlow::Break(());
             }
-            let is_current = |slot: Slot| slot.location == location && is_live(name, &slot);
+            let is_current = |slot: IndexSlot| slot.location == location && is_live(name, &slot);
             let is_wanted = after < Some(name)
                 && topic::matches(filter, name)
                 && self.index.read().get(name).is_some_and(is_current);
@@ -275,6 +277,6 @@ impl Retained {
             ControlFlow::Continue(())
         });
         let from = next;
-        Ok((entries, Phase::Log { ends, index, from }))
+        Ok((entries, WalkPhase::Log { ends, index, from }))
     }
 }

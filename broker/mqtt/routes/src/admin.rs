@@ -14,7 +14,7 @@ use mainstem_metadata::{
 
 use super::{
     RetainedTopics, Router,
-    boundary::{End, others},
+    boundary::{BoundaryEnd, others},
     explain::RouteDecision,
     stored, validate,
 };
@@ -242,7 +242,7 @@ impl Routes {
         router.check_losers(image, &route).await?;
         let topic = router.create_target(&new.topic, partitions).await?;
         let offsets = match image.topic_by_id(topic.id) {
-            Some(_) => router.measure(&[&topic], End::Committed).await?,
+            Some(_) => router.measure(&[&topic], BoundaryEnd::Committed).await?,
             // The topic is new, and the leaders may not have opened the partitions yet.
             None => TopicOffsets::new(),
         };
@@ -299,7 +299,7 @@ impl Router {
         Ok(RouteChange::Remove {
             expected: image.mqtt_routes.version(),
             route: route.added.version,
-            offsets: self.measure(&successors, End::Committed).await?,
+            offsets: self.measure(&successors, BoundaryEnd::Committed).await?,
         })
     }
 }

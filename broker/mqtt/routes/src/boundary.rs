@@ -63,7 +63,7 @@ const FENCED_AT_ONCE: usize = 32;
 
 /// The end offset that a boundary uses, chosen so that no acknowledged record is on the wrong side.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum End {
+pub(super) enum BoundaryEnd {
     /// The high watermark, taken before the change. No later write lies below it.
     Committed,
     /// The log end, taken after the change. Every earlier write lies below it.
@@ -148,7 +148,7 @@ impl Router {
     pub(super) async fn measure(
         &self,
         topics: &[&Topic],
-        end: End,
+        end: BoundaryEnd,
     ) -> Result<TopicOffsets, AdminError> {
         let mut offsets = TopicOffsets::new();
         for topic in topics {
@@ -157,8 +157,8 @@ impl Router {
                 let ends = self.core.leader_ends(id).await;
                 let ends = ends.map_err(|code| unavailable(&self.core, id, code))?;
                 of_topic.push(match end {
-                    End::Committed => ends.committed_end,
-                    End::Written => ends.log_end,
+                    BoundaryEnd::Committed => ends.committed_end,
+                    BoundaryEnd::Written => ends.log_end,
                 });
             }
             if of_topic.iter().any(|end| *end > Offset::ZERO) {
@@ -292,7 +292,7 @@ impl Router {
         let deadline = self.core.env.now() + SETTLE_FOR;
         loop {
             let Err(error) = Box::pin(self.settle(version)).await else {
-                self.spread(self.core.image().version, false).await;
+                self.wait_for_nodes(self.core.image().version, false).await;
                 return Ok(());
             };
             if self.core.image().feature_level < FeatureLevel::V3 {
@@ -318,7 +318,7 @@ impl Router {
         let is_fenced = self.core.image().feature_level >= FeatureLevel::V3;
         // The subscribers of a node that does not know of the change would not wait at the
         // boundary.
-        if !self.spread(boundary, is_fenced).await && is_fenced {
+        if !self.wait_for_nodes(boundary, is_fenced).await && is_fenced {
             let message = "a node has not confirmed the change";
             return Err(AdminError::new(ErrorCode::RequestTimedOut, message));
         }
@@ -330,7 +330,7 @@ impl Router {
         let topics = losers(&image, route);
         let offsets = match image.feature_level >= FeatureLevel::V3 {
             true => self.fence_topics(&topics, boundary, boundary).await?,
-            false => self.measure(&topics, End::Written).await?,
+            false => self.measure(&topics, BoundaryEnd::Written).await?,
         };
         let change = RouteChange::Settle { boundary, offsets };
         let command = Command::AlterMqttRoutes { change };
@@ -341,7 +341,7 @@ impl Router {
     /// Waits until every live broker and gateway has applied the metadata up to `version`, or has
     /// timed out. With `drains`, each node also waits for the publishes that it is forwarding.
     /// Returns whether all nodes have confirmed.
-    pub(super) async fn spread(&self, version: u64, drains: bool) -> bool {
+    pub(super) async fn wait_for_nodes(&self, version: u64, drains: bool) -> bool {
         let mut is_confirmed = self.until_applied(version).await;
         if drains {
             is_confirmed &= self.drain(version).await;

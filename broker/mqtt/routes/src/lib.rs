@@ -104,7 +104,7 @@ pub enum Via {
 }
 
 /// The destination that the metadata records for an MQTT topic.
-enum Settled {
+enum KnownRoute {
     To(Arc<Topic>, Via),
     Rejected,
     /// The first level must still be decided, or the Kafka topic must be created.
@@ -165,8 +165,8 @@ impl Router {
     /// Returns the Kafka topic of an MQTT topic, if that topic is decided and accepts publishes.
     pub fn known_route(&self, image: &Image, mqtt_topic: &str) -> Option<(Arc<Topic>, Via)> {
         match self.settled(image, mqtt_topic) {
-            Settled::To(topic, via) => Some((topic, via)),
-            Settled::Rejected | Settled::Open => None,
+            KnownRoute::To(topic, via) => Some((topic, via)),
+            KnownRoute::Rejected | KnownRoute::Open => None,
         }
     }
 
@@ -179,19 +179,19 @@ impl Router {
         rights: Option<&MqttRights>,
     ) -> Result<(Arc<Topic>, Via), PublishError> {
         let settled = match self.settled(&self.core.image(), mqtt_topic) {
-            Settled::Open => Box::pin(self.decide(mqtt_topic, rights)).await?,
+            KnownRoute::Open => Box::pin(self.decide(mqtt_topic, rights)).await?,
             settled => settled,
         };
         match settled {
-            Settled::To(topic, via) => {
+            KnownRoute::To(topic, via) => {
                 check_write(rights, mqtt_topic, &topic.name)?;
                 if matches!(via, Via::Overflow) {
                     self.note_overflow(client_id, mqtt_topic);
                 }
                 Ok((topic, via))
             }
-            Settled::Rejected => Err(Rejection::NotAuthorized.into()),
-            Settled::Open => Err(PublishError::Transient(
+            KnownRoute::Rejected => Err(Rejection::NotAuthorized.into()),
+            KnownRoute::Open => Err(PublishError::Transient(
                 "no Kafka topic is assigned to the first topic level yet".to_owned(),
             )),
         }
@@ -251,25 +251,25 @@ impl Router {
         mapping::access(topic, &self.core.topic_config(topic))
     }
 
-    fn settled(&self, image: &Image, mqtt_topic: &str) -> Settled {
+    fn settled(&self, image: &Image, mqtt_topic: &str) -> KnownRoute {
         if let Some(route) = image.mqtt_routes.find(mqtt_topic) {
             let Some(topic) = image.topic(&route.topic) else {
-                return Settled::Open;
+                return KnownRoute::Open;
             };
             return match self.access(topic) {
                 MqttAccess::Both | MqttAccess::Write => {
-                    Settled::To(topic.clone(), Via::Route(route.clone()))
+                    KnownRoute::To(topic.clone(), Via::Route(route.clone()))
                 }
-                MqttAccess::Read | MqttAccess::None => Settled::Rejected,
+                MqttAccess::Read | MqttAccess::None => KnownRoute::Rejected,
             };
         }
         let overflow = || match image.topic(OVERFLOW_TOPIC) {
-            Some(topic) => Settled::To(topic.clone(), Via::Overflow),
-            None => Settled::Open,
+            Some(topic) => KnownRoute::To(topic.clone(), Via::Overflow),
+            None => KnownRoute::Open,
         };
         let by_access = |own: &Arc<Topic>| match self.access(own) {
-            MqttAccess::Both | MqttAccess::Write => Settled::To(own.clone(), Via::FirstLevel),
-            MqttAccess::Read => Settled::Rejected,
+            MqttAccess::Both | MqttAccess::Write => KnownRoute::To(own.clone(), Via::FirstLevel),
+            MqttAccess::Read => KnownRoute::Rejected,
             MqttAccess::None => overflow(),
         };
         let Place::Own { level, .. } = mapping::place(mqtt_topic) else {
@@ -278,7 +278,7 @@ impl Router {
         let own = image.topic(level);
         match (image.routes.get(level).map(|route| route.target), own) {
             (Some(RouteTarget::Overflow), _) => overflow(),
-            (Some(_), _) if self.needs_closure_change(image, level) => Settled::Open,
+            (Some(_), _) if self.needs_closure_change(image, level) => KnownRoute::Open,
             (Some(RouteTarget::OwnTopic(_)), Some(own)) => by_access(own),
             (None, _) if !has_room_for_route(image) => {
                 let own = own.filter(|_| image.feature_level < FeatureLevel::V3);
@@ -292,7 +292,7 @@ impl Router {
             (None, None) if self.is_full(image) && image.routes.contains_key(MARK_LEVEL) => {
                 overflow()
             }
-            _ => Settled::Open,
+            _ => KnownRoute::Open,
         }
     }
 
@@ -343,7 +343,7 @@ impl Router {
         self: &Arc<Self>,
         mqtt_topic: &str,
         rights: Option<&MqttRights>,
-    ) -> Result<Settled, PublishError> {
+    ) -> Result<KnownRoute, PublishError> {
         let check = |image: &Image| match rights {
             Some(_) => {
                 let planned = self.planned_route(image, mqtt_topic);
@@ -357,7 +357,7 @@ impl Router {
         let turn = self.deciding.lock().await;
         let image = self.core.image();
         let settled = self.settled(&image, mqtt_topic);
-        if !matches!(settled, Settled::Open) {
+        if !matches!(settled, KnownRoute::Open) {
             return Ok(settled);
         }
         check(&image)?;
@@ -381,7 +381,7 @@ impl Router {
             }
         }
         let settled = self.settled(&self.core.image(), mqtt_topic);
-        if matches!(settled, Settled::Open) {
+        if matches!(settled, KnownRoute::Open) {
             check_store(rights, &self.core.image(), mqtt_topic, OVERFLOW_TOPIC)?;
             self.create(OVERFLOW_TOPIC).await?;
         }

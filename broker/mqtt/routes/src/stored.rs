@@ -39,7 +39,7 @@ pub trait RetainedTopics: Send + Sync {
 }
 
 /// One search for stored data.
-struct Search<'a> {
+struct StoredDataSearch<'a> {
     router: &'a Router,
     retained: &'a dyn RetainedTopics,
     image: &'a Image,
@@ -54,7 +54,7 @@ pub(super) async fn check_none(
     image: &Image,
     filter: &str,
 ) -> Result<(), AdminError> {
-    let mut search = Search {
+    let mut search = StoredDataSearch {
         router,
         retained,
         image,
@@ -82,7 +82,7 @@ fn found(mqtt_topic: &str, place: &str) -> AdminError {
     ))
 }
 
-impl Search<'_> {
+impl StoredDataSearch<'_> {
     async fn run(&mut self) -> Result<(), AdminError> {
         let near = topics_near(self.image, self.filter, None);
         let mut topics: Vec<_> = near.filter(|topic| self.may_hold(topic)).collect();

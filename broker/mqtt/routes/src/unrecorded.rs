@@ -84,7 +84,7 @@ impl Router {
         let version = self.core.image().version;
         // A node that knows the level's Kafka topic does not start sending the level to the
         // overflow topic.
-        self.spread(version, false).await;
+        self.wait_for_nodes(version, false).await;
         let image = self.core.image();
         if image.feature_level >= FeatureLevel::V3
             && let Some(overflow) = image.topic(OVERFLOW_TOPIC)

@@ -72,7 +72,7 @@ struct Woken {
 }
 
 /// The reason why a dispatcher stops using a reader.
-enum End {
+enum FollowEnd {
     /// The partition has no follower left, or is deleted.
     Over,
     /// The partition's replicas have moved.
@@ -137,8 +137,8 @@ impl Dispatcher {
         while !self.stop.is_cancelled() {
             match core.reader(self.tail.partition()) {
                 Ok(reader) => match self.follow(&reader).await {
-                    End::Over => return,
-                    End::Moved => {}
+                    FollowEnd::Over => return,
+                    FollowEnd::Moved => {}
                 },
                 Err(ErrorCode::UnknownTopicOrPartition) => return,
                 Err(_) => {
@@ -149,7 +149,7 @@ impl Dispatcher {
         }
     }
 
-    async fn follow(&mut self, reader: &Reader) -> End {
+    async fn follow(&mut self, reader: &Reader) -> FollowEnd {
         let deliverer = self.deliverer.clone();
         let (core, id) = (&deliverer.core, self.tail.partition());
         // Subscribe before reading the ends, so that no change is missed.
@@ -172,7 +172,7 @@ impl Dispatcher {
             let end = self.horizon.advance(&ends, isolation, &self.tail);
             if from < end {
                 if self.stop.is_cancelled() {
-                    return End::Over;
+                    return FollowEnd::Over;
                 }
                 let read = Read {
                     from,
@@ -202,8 +202,8 @@ impl Dispatcher {
                 .await
             {
                 Some(true) => {}
-                Some(false) => return End::Moved,
-                None => return End::Over,
+                Some(false) => return FollowEnd::Moved,
+                None => return FollowEnd::Over,
             }
         }
     }
@@ -213,7 +213,7 @@ impl Dispatcher {
         &mut self,
         reader: &Reader,
         found: Result<Chunk, ReadError>,
-    ) -> ControlFlow<End, bool> {
+    ) -> ControlFlow<FollowEnd, bool> {
         let (id, from) = (self.tail.partition(), self.tail.done());
         match found {
             Ok(chunk) => {
@@ -228,7 +228,7 @@ impl Dispatcher {
                 self.pass(log_start.max(from), Lost::Retention);
             }
             Err(ReadError::Damaged { end, .. }) => self.pass(end.max(from.next()), Lost::Damage),
-            Err(ReadError::Removed) => return ControlFlow::Break(End::Over),
+            Err(ReadError::Removed) => return ControlFlow::Break(FollowEnd::Over),
             Err(error @ (ReadError::NotHeld { .. } | ReadError::Io(_))) => {
                 tracing::warn!(
                     partition = %self.deliverer.core.partition_name(id),
@@ -237,7 +237,7 @@ impl Dispatcher {
                 );
                 self.deliverer.core.env.sleep(RETRY_PAUSE).await;
                 if !reader.is_current() {
-                    return ControlFlow::Break(End::Moved);
+                    return ControlFlow::Break(FollowEnd::Moved);
                 }
                 return ControlFlow::Continue(false);
             }

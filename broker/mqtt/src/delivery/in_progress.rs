@@ -73,9 +73,9 @@ impl InProgress {
             return;
         }
         writer.varint(self.0.len() as u64);
-        for it in self.0.iter() {
-            writer.partition(it.partition).i64(it.producer.0);
-            writer.offset(it.first).offset(it.end);
+        for open in self.0.iter() {
+            writer.partition(open.partition).i64(open.producer.0);
+            writer.offset(open.first).offset(open.end);
         }
     }
 

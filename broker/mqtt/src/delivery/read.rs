@@ -61,7 +61,7 @@ struct ReadTurns {
 }
 
 /// A permit to read, which lasts until dropped.
-pub(crate) struct Turn<'a> {
+pub(crate) struct ReadTurn<'a> {
     turns: &'a Semaphore,
     _permit: Option<SemaphorePermit<'a>>,
     reads: u32,
@@ -70,7 +70,7 @@ pub(crate) struct Turn<'a> {
 }
 
 /// A guard that counts a read as waiting.
-struct Waiting<'a>(&'a IntGauge);
+struct WaitingReadGuard<'a>(&'a IntGauge);
 
 impl Default for ReadTurns {
     fn default() -> Self {
@@ -82,7 +82,7 @@ impl Default for ReadTurns {
     }
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for WaitingReadGuard<'_> {
     fn drop(&mut self) {
         self.0.dec();
     }
@@ -119,11 +119,11 @@ impl Deliverer {
     /// queue once for each partition whose index is being built.
     pub(crate) async fn turn<'a>(
         &'a self,
-        present: Option<Turn<'a>>,
+        present: Option<ReadTurn<'a>>,
         request: &ReadRequest,
         filters: &ReadFilters,
         is_replay: bool,
-    ) -> Turn<'a> {
+    ) -> ReadTurn<'a> {
         let (id, env) = (request.partition, &self.core.env);
         let kind = match self.labels_in(id, filters) {
             _ if is_replay => &self.turns.replays,
@@ -138,7 +138,7 @@ impl Deliverer {
         } else {
             &kind.remote
         };
-        let is_kept = |turn: &Turn<'_>| {
+        let is_kept = |turn: &ReadTurn<'_>| {
             std::ptr::eq(turn.turns, turns) && turn.reads < TURN_READS_MAX && env.now() < turn.until
         };
         if let Some(mut turn) = present.filter(is_kept) {
@@ -146,13 +146,13 @@ impl Deliverer {
             return turn;
         }
         self.metrics.catch_up_waiting.inc();
-        let waiting = Waiting(&self.metrics.catch_up_waiting);
+        let waiting = WaitingReadGuard(&self.metrics.catch_up_waiting);
         // The semaphore is never closed.
         let permit = turns.acquire().await.ok();
         drop(waiting);
         // Reads from memory never wait, and would otherwise pass the thread only to each other.
         tokio::task::yield_now().await;
-        Turn {
+        ReadTurn {
             turns,
             _permit: permit,
             reads: 1,

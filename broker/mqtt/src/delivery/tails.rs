@@ -20,10 +20,10 @@ use super::{Deliverer, dispatcher::Dispatcher};
 
 /// The running dispatchers of a node.
 #[derive(Default)]
-pub(crate) struct Dispatchers(Mutex<Registry>);
+pub(crate) struct Dispatchers(Mutex<DispatcherRegistry>);
 
 #[derive(Default)]
-struct Registry {
+struct DispatcherRegistry {
     partitions: BTreeMap<PartitionId, Weak<RunningDispatcher>>,
     /// The newest tails of each topic.
     topics: HashMap<TopicId, Weak<TopicTails>>,
@@ -64,7 +64,7 @@ impl Dispatchers {
 
     /// Unregisters a dispatcher that has ended. A successor stays registered.
     fn forget(&self, partition: PartitionId) {
-        let Registry { partitions, topics } = &mut *self.0.lock();
+        let DispatcherRegistry { partitions, topics } = &mut *self.0.lock();
         if partitions.get(&partition).map(Weak::strong_count) == Some(0) {
             partitions.remove(&partition);
         }
@@ -121,7 +121,7 @@ impl Deliverer {
     /// for each other partition that has `ends`.
     fn start_dispatchers(
         self: &Arc<Self>,
-        registry: &mut Registry,
+        registry: &mut DispatcherRegistry,
         topic: &Topic,
         count: usize,
         ends: &[Option<Ends>],

@@ -41,7 +41,7 @@ pub struct Client {
     pub address: SocketAddr,
     /// The user's name. `None` for an anonymous client.
     pub user: Option<String>,
-    /// `3.1`, `3.1.1` or `5`.
+    /// The protocol version: `3.1`, `3.1.1` or `5`.
     pub protocol: String,
     /// `tcp`, `tls`, `ws` or `wss`.
     pub transport: String,
@@ -163,7 +163,7 @@ pub struct Waiting {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Will {
     pub topic: String,
-    /// 0, 1 or 2.
+    /// The QoS: 0, 1 or 2.
     pub qos: u8,
     pub retain: bool,
     /// The Will Delay Interval.
@@ -192,7 +192,7 @@ pub struct Subscription {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Retained {
     pub topic: String,
-    /// 0, 1 or 2.
+    /// The QoS: 0, 1 or 2.
     pub qos: u8,
     pub payload_bytes: usize,
     pub published_at_ms: i64,
@@ -241,7 +241,7 @@ pub struct Branch {
 pub struct Message {
     pub topic: String,
     pub payload: Binary,
-    /// 0, 1 or 2.
+    /// The QoS: 0, 1 or 2.
     #[serde(default)]
     pub qos: u8,
     #[serde(default)]
@@ -367,7 +367,7 @@ impl From<MessageProperties> for Properties {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct MqttView {
     pub topic: String,
-    /// 0, 1 or 2.
+    /// The QoS: 0, 1 or 2.
     pub qos: u8,
     /// The RETAIN flag, as published.
     pub retain: bool,
@@ -442,7 +442,7 @@ pub struct Delayed {
     /// The topic that the message will be published to.
     pub topic: String,
     pub due_at_ms: i64,
-    /// 0, 1 or 2.
+    /// The QoS: 0, 1 or 2.
     pub qos: u8,
     pub retain: bool,
     pub payload_bytes: usize,

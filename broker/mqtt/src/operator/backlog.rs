@@ -35,14 +35,14 @@ const COUNT_WAIT: Duration = Duration::from_secs(5);
 /// The number of messages that are listed.
 const LISTED_MAX: usize = 20;
 
-struct Count<'a> {
+struct BacklogCount<'a> {
     admin: &'a SessionAdmin,
     /// The session's rights. `None` without security.
     rights: Option<MqttRights>,
     backlog: Backlog,
 }
 
-impl Count<'_> {
+impl BacklogCount<'_> {
     /// Counts the backlog. Returns whether every partition was read to the end.
     async fn run(&mut self, entry: &SessionEntry) -> bool {
         let admin = self.admin;
@@ -192,7 +192,7 @@ impl SessionAdmin {
     /// Counts the QoS 1 and 2 messages that are yet to be sent to a session.
     pub(crate) async fn backlog(&self, entry: &SessionEntry) -> Backlog {
         let caller = entry.state.lock().caller.clone();
-        let mut count = Count {
+        let mut count = BacklogCount {
             admin: self,
             rights: self.rules.as_ref().map(|rules| rules.compile(&caller)),
             backlog: Backlog::default(),

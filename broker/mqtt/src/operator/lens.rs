@@ -10,12 +10,12 @@ use mainstem_broker_security::MqttRights;
 use mainstem_metadata::{Image, Topic};
 use mainstem_record::{PartitionId, RecordView};
 
-use super::{MqttAdmin, Parts, check_filter};
+use super::{AdminParts, MqttAdmin, check_filter};
 use crate::mqtt_api::MqttView;
 
 /// The routes and a caller's rights at one moment.
 pub struct Lens {
-    parts: Arc<Parts>,
+    parts: Arc<AdminParts>,
     image: Arc<Image>,
     /// The caller's rights. `None` without security.
     rights: Option<MqttRights>,

@@ -64,10 +64,10 @@ const SIFTED_MIN: usize = 1_000;
 
 /// The operator's side of MQTT. Cheap to clone.
 #[derive(Clone)]
-pub struct MqttAdmin(Arc<Parts>);
+pub struct MqttAdmin(Arc<AdminParts>);
 
 /// The parts of the engine that operators see and change.
-pub(crate) struct Parts {
+pub(crate) struct AdminParts {
     pub(crate) core: Arc<Core>,
     /// The access rules. `None` without security.
     pub(crate) rules: Option<Arc<Rules>>,
@@ -109,9 +109,9 @@ fn check_filter(filter: &str) -> Result<(), Error> {
     }
 }
 
-// === impl Parts ===
+// === impl AdminParts ===
 
-impl Parts {
+impl AdminParts {
     /// See [`Rules::is_withheld`]. Without security, no message is withheld.
     fn is_withheld(&self, entry: &RetainedEntry) -> bool {
         self.rules
@@ -124,7 +124,7 @@ impl Parts {
 
 impl MqttAdmin {
     /// Creates the operator's interface, and starts answering other nodes.
-    pub(super) fn start(parts: Parts) -> Self {
+    pub(super) fn start(parts: AdminParts) -> Self {
         let admin = Self(Arc::new(parts));
         fanout::serve(&admin.0);
         admin
@@ -308,7 +308,7 @@ impl MqttAdmin {
 
     /// Runs this node's part of a request.
     async fn answer(&self, request: Request) -> Result<Answer, Error> {
-        let Parts {
+        let AdminParts {
             core,
             sessions,
             tracer,

@@ -17,7 +17,7 @@ use mainstem_broker_mqtt_base::{Publish, PublishError};
 use mainstem_broker_mqtt_retained::RetainedEntry;
 use mainstem_env::BoxFuture;
 
-use super::{MqttAdmin, Parts, check_filter, check_topic};
+use super::{AdminParts, MqttAdmin, check_filter, check_topic};
 use crate::{
     limits::RETAINED_SCAN_STEP,
     mqtt_api::{Message, Properties, Published, Retained},
@@ -30,13 +30,13 @@ pub(super) fn unreadable(error: PublishError) -> Error {
 }
 
 /// Reports this node as unreachable unless the node has loaded all retained messages.
-pub(super) fn incomplete(parts: &Parts, is_complete: bool) -> Vec<Unreachable> {
+pub(super) fn incomplete(parts: &AdminParts, is_complete: bool) -> Vec<Unreachable> {
     let (node, error) = (parts.core.node_id().0, INCOMPLETE.to_owned());
     Vec::from_iter((!is_complete).then_some(Unreachable { node, error }))
 }
 
 impl Retained {
-    pub(super) fn of(parts: &Parts, entry: &RetainedEntry) -> Self {
+    pub(super) fn of(parts: &AdminParts, entry: &RetainedEntry) -> Self {
         let time = parts.core.env.timeline();
         let deadline_ms = entry.message.deadline_ms;
         Self {

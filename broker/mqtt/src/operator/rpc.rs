@@ -16,7 +16,7 @@ use mainstem_peers::Service;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    MqttAdmin, Parts,
+    AdminParts, MqttAdmin,
     tracer::{Cursor, Definition, Recorded},
 };
 use crate::mqtt_api::{Client, Device, Selection, Session, Subscription};
@@ -56,7 +56,7 @@ pub(crate) enum Answer {
     Absent,
 }
 
-impl Responder for Parts {
+impl Responder for AdminParts {
     const SERVICE: Service = Service::MQTT_ADMIN;
     type Request = Request;
     type Answer = Answer;

@@ -7,7 +7,7 @@ use mainstem_broker_mapping::{replay, topic::ParsedFilter};
 use mainstem_broker_security::MqttRights;
 use mainstem_metadata::Image;
 
-use super::{MqttAdmin, Parts};
+use super::{AdminParts, MqttAdmin};
 use crate::mqtt_api::{Event, Session};
 
 /// The text that a trace shows in place of a hidden field.
@@ -15,7 +15,7 @@ const HIDDEN: &str = "(hidden)";
 
 /// A caller's rights and the routes at one moment.
 pub(super) struct VisibleTopics<'a> {
-    parts: &'a Parts,
+    parts: &'a AdminParts,
     image: Arc<Image>,
     /// The caller's rights. `None` if nothing is hidden.
     rights: Option<MqttRights>,

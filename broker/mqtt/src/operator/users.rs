@@ -17,7 +17,7 @@ const COUNT_WAIT: Duration = Duration::from_secs(5);
 
 /// The topics of a user's retained messages.
 #[derive(Default)]
-struct Topics {
+struct UserTopics {
     withheld: BTreeSet<Arc<str>>,
     kept: BTreeSet<Arc<str>>,
     /// True once the user is removed. A message that was not withheld by then was published with
@@ -39,7 +39,7 @@ impl MqttAdmin {
         how: Removal,
     ) -> BoxFuture<'a, Result<UserRemoved, AdminError>> {
         Box::pin(async move {
-            let mut topics = Topics::default();
+            let mut topics = UserTopics::default();
             let is_counted = if how.keeps_retained || how.is_dry_run {
                 let id = users.check_remove(caller, name)?;
                 let visited = self.visit_retained(name, id, how, &mut topics).await;
@@ -83,7 +83,7 @@ impl MqttAdmin {
         name: &str,
         id: UserId,
         how: Removal,
-        topics: &mut Topics,
+        topics: &mut UserTopics,
     ) -> Result<bool, PublishError> {
         if !self.load_retained("#").await {
             let reason = "some retained messages are not loaded";

@@ -17,14 +17,14 @@ use tokio::sync::Notify;
 
 use super::{
     Reporter,
-    ledger::{Ledger, Output},
-    records::{ConnectionId, EVENT, Event, HEADER, POSITION, Stamp, position},
+    ledger::{Ledger, PresenceOutput},
+    records::{ConnectionId, CopyStamp, EVENT, Event, HEADER, POSITION, position},
 };
 use crate::{
     limits::{APPLY_WAIT, FOLLOW_READ_BYTES, RETRY_PAUSE},
     session::{
         records::{Key, claim_of},
-        store::keeping::is_cared_for,
+        store::keeping::is_owner_live,
     },
 };
 
@@ -47,7 +47,7 @@ enum Interrupted {
 }
 
 /// One unbroken leadership of a partition of `mqtt.presence`.
-struct Term<'a> {
+struct CopyTerm<'a> {
     reporter: &'a Reporter,
     core: &'a Arc<Core>,
     target: Partition,
@@ -79,7 +79,7 @@ pub(super) async fn run(reporter: Arc<Reporter>, id: PartitionId) {
                 Err(_) => return,
             }
         };
-        let mut term = Term::new(&reporter, target);
+        let mut term = CopyTerm::new(&reporter, target);
         let Err(error) = Box::pin(term.work()).await;
         if term.check().is_ok() {
             let partition = core.partition_name(id);
@@ -134,9 +134,9 @@ async fn read(
     chunk.next.max(from)
 }
 
-// === impl Term ===
+// === impl CopyTerm ===
 
-impl<'a> Term<'a> {
+impl<'a> CopyTerm<'a> {
     fn new(reporter: &'a Reporter, target: Partition) -> Self {
         Self {
             reporter,
@@ -215,7 +215,7 @@ impl<'a> Term<'a> {
 
     fn learn(&mut self, record: &RecordView<'_>) -> ControlFlow<()> {
         let stamp = record.headers.last(HEADER).map(HeaderFormat::read_opaque);
-        let stamp = stamp.and_then(|value| Stamp::decode(&value));
+        let stamp = stamp.and_then(|value| CopyStamp::decode(&value));
         let stamp = stamp.filter(|stamp| stamp.source == self.source.topic);
         self.next = stamp.map_or(self.next, |stamp| stamp.next);
         if let Some(client) = record.key.and_then(|key| std::str::from_utf8(key).ok()) {
@@ -304,8 +304,8 @@ impl<'a> Term<'a> {
         let (source, next) = (self.source.topic, self.next);
         let now = TimestampMs(self.core.env.wall_ms());
         let format = HeaderFormat::of(self.core);
-        let encode = |Output { client, id, value }: Output| {
-            let stamp = format.opaque(&Stamp { source, next, id }.encode());
+        let encode = |PresenceOutput { client, id, value }: PresenceOutput| {
+            let stamp = format.opaque(&CopyStamp { source, next, id }.encode());
             let headers = [(HEADER, Some(&stamp[..]))];
             let record = EncodedRecord::new(Some(client.as_bytes()), value.as_deref(), headers);
             (record, now)
@@ -379,7 +379,7 @@ impl<'a> Term<'a> {
         if self
             .ledger
             .owners()
-            .all(|owner| is_cared_for(&image, owner))
+            .all(|owner| is_owner_live(&image, owner))
         {
             return Ok(());
         }
@@ -401,7 +401,7 @@ impl<'a> Term<'a> {
         let owners = &self.reporter.sessions.owners;
         let lost = self.ledger.connected().filter(|(client, owner)| {
             !image.is_current(*owner)
-                || (!is_cared_for(&image, *owner) && owners.is_offline(client))
+                || (!is_owner_live(&image, *owner) && owners.is_offline(client))
         });
         let lost: Vec<String> = lost.map(|(client, _)| client.to_owned()).collect();
         for client in lost {

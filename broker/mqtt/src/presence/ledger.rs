@@ -20,7 +20,7 @@ const CLIENT_OVERHEAD_BYTES: usize = 64;
 
 /// A record that is to be appended.
 #[derive(Debug)]
-pub(super) struct Output {
+pub(super) struct PresenceOutput {
     pub(super) client: String,
     pub(super) id: ConnectionId,
     /// The JSON value. `None` for a tombstone.
@@ -28,7 +28,7 @@ pub(super) struct Output {
 }
 
 /// The last record of a client.
-struct Last {
+struct LastRecord {
     id: ConnectionId,
     /// The time of the append, in milliseconds since the Unix epoch.
     at_ms: i64,
@@ -38,14 +38,14 @@ struct Last {
 
 #[derive(Default)]
 pub(super) struct Ledger {
-    clients: BTreeMap<String, Last>,
+    clients: BTreeMap<String, LastRecord>,
     /// The number of open connections at each node.
     open: BTreeMap<Member, usize>,
     /// The bytes that the offline clients count against `mqtt.presence.max.bytes`.
     offline_bytes: usize,
     /// The offset, and so the `seq`, of the next record.
     pub(super) next_seq: i64,
-    outputs: Vec<Output>,
+    outputs: Vec<PresenceOutput>,
     output_bytes: usize,
     /// The value of `mqtt.emqx.reasons`.
     has_emqx_reasons: bool,
@@ -90,7 +90,7 @@ impl Ledger {
             let is_open = value.starts_with(b"{\"event\":\"connected\"");
             let open = is_open.then(|| Presence::from_json(value)).flatten();
             let open = open.map(Box::new);
-            Last { id, at_ms, open }
+            LastRecord { id, at_ms, open }
         });
         self.set(client, last);
     }
@@ -131,7 +131,7 @@ impl Ledger {
 
     /// Emits a tombstone for a client.
     pub(super) fn forget(&mut self, client: String) {
-        if let Some(Last { id, .. }) = self.set(&client, None) {
+        if let Some(LastRecord { id, .. }) = self.set(&client, None) {
             self.output(client, id, None);
         }
     }
@@ -180,7 +180,7 @@ impl Ledger {
 
     /// Takes the records to append. If the append fails, the ledger is ahead of the partition and
     /// must be loaded again.
-    pub(super) fn take(&mut self) -> Vec<Output> {
+    pub(super) fn take(&mut self) -> Vec<PresenceOutput> {
         self.output_bytes = 0;
         std::mem::take(&mut self.outputs)
     }
@@ -202,19 +202,19 @@ impl Ledger {
         }
         let (client, value) = (record.clientid.clone(), record.to_json());
         let open = (record.event == PresenceEvent::Connected).then(|| Box::new(record));
-        self.set(&client, Some(Last { id, at_ms, open }));
+        self.set(&client, Some(LastRecord { id, at_ms, open }));
         self.output(client, id, Some(value));
     }
 
     fn output(&mut self, client: String, id: ConnectionId, value: Option<Vec<u8>>) {
         self.next_seq += 1;
         self.output_bytes +=
-            size_of::<Output>() + client.len() + value.as_ref().map_or(0, Vec::len);
-        self.outputs.push(Output { client, id, value });
+            size_of::<PresenceOutput>() + client.len() + value.as_ref().map_or(0, Vec::len);
+        self.outputs.push(PresenceOutput { client, id, value });
     }
 
     /// Replaces or removes the last record of a client, and returns the former one.
-    fn set(&mut self, client: &str, last: Option<Last>) -> Option<Last> {
+    fn set(&mut self, client: &str, last: Option<LastRecord>) -> Option<LastRecord> {
         let bytes = client.len() + CLIENT_OVERHEAD_BYTES;
         match &last {
             Some(last) if last.open.is_some() => *self.open.entry(last.id.owner).or_default() += 1,
@@ -264,8 +264,8 @@ mod tests {
         Event::decode(&value).expect("valid")
     }
 
-    fn describe(outputs: &[Output]) -> Vec<String> {
-        let describe = |output: &Output| {
+    fn describe(outputs: &[PresenceOutput]) -> Vec<String> {
+        let describe = |output: &PresenceOutput| {
             let record = output.value.as_deref().and_then(Presence::from_json);
             record.map_or_else(String::new, |it| {
                 let what = it.reason.as_deref().unwrap_or("connected");

@@ -54,13 +54,13 @@ pub(crate) struct Reporter {
     sessions: Arc<Sessions>,
     is_on: AtomicBool,
     /// The applied presence records, by partition of `__mqtt_sessions`.
-    progress: Mutex<BTreeMap<PartitionIndex, Progress>>,
+    progress: Mutex<BTreeMap<PartitionIndex, CopyProgress>>,
     lag: IntGauge,
 }
 
 /// The presence state that this node has applied from one partition of `__mqtt_sessions`.
 #[derive(Default, Clone, Copy)]
-struct Progress {
+struct CopyProgress {
     /// The offset after the last event.
     events_end: Option<Offset>,
     /// The recorded copy position, and the id of the presence topic that the position refers to.
@@ -128,7 +128,7 @@ impl Reporter {
         }
     }
 
-    fn progress(&self, index: PartitionIndex) -> Progress {
+    fn progress(&self, index: PartitionIndex) -> CopyProgress {
         let known = self.progress.lock().get(&index).copied();
         known.unwrap_or_default()
     }

@@ -3,7 +3,7 @@
 //! ```text
 //! __mqtt_sessions  12  -> an event: format, the connection's id, its JSON with `seq` 0
 //!                  13  -> a position: format, the id of `mqtt.presence`, the offset below which all is copied
-//! mqtt.presence        client id -> JSON; the header `mqtt.presence` has a [`Stamp`]
+//! mqtt.presence        client id -> JSON; the header `mqtt.presence` has a [`CopyStamp`]
 //! ```
 //!
 //! All events of a partition have the same key, so compaction removes the events that are copied.
@@ -45,7 +45,7 @@ pub(crate) struct Event {
 
 /// The header that lets the next leader of a partition of `mqtt.presence` resume the copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Stamp {
+pub(super) struct CopyStamp {
     /// The id of `__mqtt_sessions`, which differs after a restore.
     pub(super) source: TopicId,
     /// The source offset at which the copy continues after this record's batch.
@@ -123,9 +123,9 @@ impl Event {
     }
 }
 
-// === impl Stamp ===
+// === impl CopyStamp ===
 
-impl Stamp {
+impl CopyStamp {
     pub(super) fn encode(self) -> Bytes {
         let mut writer = Writer::new(FORMAT);
         writer.raw(self.source.0.as_bytes()).offset(self.next);

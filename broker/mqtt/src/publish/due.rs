@@ -36,7 +36,7 @@ pub(crate) struct DuePublisher {
     pub(crate) drops: Arc<DropMetrics>,
 }
 
-struct Round<'a> {
+struct LaneRound<'a> {
     publisher: &'a Publisher,
     reader: &'a Deliverer,
     drops: &'a DropMetrics,
@@ -96,7 +96,7 @@ impl PublishDue for DuePublisher {
         term: &'a Term,
         lane: Lane,
     ) -> BoxFuture<'a, Result<(), PublishError>> {
-        let round = Round {
+        let round = LaneRound {
             publisher: &self.publisher,
             reader: &self.reader,
             drops: &self.drops,
@@ -109,9 +109,9 @@ impl PublishDue for DuePublisher {
     }
 }
 
-// === impl Round ===
+// === impl LaneRound ===
 
-impl Round<'_> {
+impl LaneRound<'_> {
     async fn run(mut self) -> Result<(), PublishError> {
         if self
             .publisher

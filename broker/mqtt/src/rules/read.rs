@@ -23,7 +23,7 @@ pub(crate) struct SessionRights {
     /// True if the session's subscriptions, and so its share groups, follow these rights.
     is_granted: bool,
     /// The Kafka topic of the last checked message.
-    last: Option<(TopicId, Store)>,
+    last: Option<(TopicId, StoredIn)>,
 }
 
 /// The verdict of the read check on a message for a session.
@@ -37,7 +37,7 @@ pub(crate) enum Offer {
 }
 
 /// The Kafka topic in which a message is stored, as far as the read check is concerned.
-enum Store {
+enum StoredIn {
     /// The message is not in the log, because the node generated it.
     Nowhere,
     In(Arc<Topic>),
@@ -50,9 +50,9 @@ enum Store {
     Unknown,
 }
 
-// === impl Store ===
+// === impl StoredIn ===
 
-impl Store {
+impl StoredIn {
     fn of(image: &Image, id: TopicId) -> Self {
         if id.0.is_nil() {
             return Self::Nowhere;
@@ -141,7 +141,7 @@ impl SessionRights {
         qos: QoS,
     ) -> bool {
         let core = &*rules.core;
-        let store = Store::cached(&mut self.last, core, id);
+        let store = StoredIn::cached(&mut self.last, core, id);
         let stored_in = store.name(core, message);
         !store.withholds(core, message)
             && self.rights.may_deliver(&message.topic, stored_in, qos)
@@ -173,10 +173,10 @@ impl Rules {
     /// Whether `caller`, as a subscriber, may read a message that is stored in the topic `id`.
     pub(crate) fn may_read_stored(&self, caller: &Caller, message: &Message, id: TopicId) -> bool {
         let core = &*self.core;
-        let store = Store::of(&core.image(), id);
+        let store = StoredIn::of(&core.image(), id);
         let is_open = match &store {
-            Store::In(topic) | Store::Misrouted(topic) => is_readable(core, topic),
-            Store::Nowhere | Store::Unknown => true,
+            StoredIn::In(topic) | StoredIn::Misrouted(topic) => is_readable(core, topic),
+            StoredIn::Nowhere | StoredIn::Unknown => true,
         };
         let stored_in = store.name(core, message);
         is_open
@@ -191,7 +191,7 @@ impl Rules {
         message: &Message,
         id: TopicId,
     ) -> bool {
-        let store = Store::of(&self.core.image(), id);
+        let store = StoredIn::of(&self.core.image(), id);
         !store.withholds(&self.core, message)
             && rights.may_read(&message.topic, store.name(&self.core, message))
     }
@@ -199,7 +199,7 @@ impl Rules {
     /// Whether no subscriber gets a retained message, because the publisher is removed or lacks
     /// Write.
     pub(crate) fn is_withheld(&self, entry: &RetainedEntry) -> bool {
-        let store = Store::of(&self.core.image(), entry.partition.topic);
+        let store = StoredIn::of(&self.core.image(), entry.partition.topic);
         !self.is_authorized(&entry.message, store.name(&self.core, &entry.message))
     }
 
@@ -222,8 +222,8 @@ pub(crate) fn withhold_retained(
 ) {
     let (before, mut last, mut open) = (entries.len(), None, None);
     entries.retain(|entry| {
-        let store = Store::cached(&mut last, core, entry.partition.topic);
-        if let Store::In(topic) | Store::Misrouted(topic) = store
+        let store = StoredIn::cached(&mut last, core, entry.partition.topic);
+        if let StoredIn::In(topic) | StoredIn::Misrouted(topic) = store
             && open != Some(topic.id)
         {
             if !is_readable(core, topic) {

@@ -27,8 +27,8 @@ use super::{
     name::ShareGroup,
     outbox::Outbox,
     protocol::{Event, JoinId, Request, is_cluster_wide},
-    registry::Registry,
-    takes::Question,
+    registry::GroupRegistry,
+    takes::PendingTake,
 };
 use crate::{
     delivery::Deliverer,
@@ -49,7 +49,7 @@ pub(crate) struct Coordinator {
     /// The filters of the groups that follow the log.
     pub(super) trie: Arc<GroupTrie>,
     /// The stored state of all groups, from `__mqtt_sessions`.
-    pub(super) registry: Registry,
+    pub(super) registry: GroupRegistry,
     pub(super) metrics: ShareMetrics,
     /// The loaded groups, by name. No listed group has ended.
     pub(super) groups: Mutex<BTreeMap<Arc<str>, Arc<Group>>>,
@@ -59,7 +59,7 @@ pub(crate) struct Coordinator {
 
 /// The authority by which this node coordinates a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Term {
+pub(super) enum CoordinatorTerm {
     /// Below feature level 2, each node coordinates its own members.
     Node,
     /// This node has led this partition of `__mqtt_sessions` since this epoch.
@@ -91,7 +91,7 @@ impl Coordinator {
             starts: starts.clone(),
             rules: sessions.rules.clone(),
             trie,
-            registry: Registry::new(sessions.store.clone()),
+            registry: GroupRegistry::new(sessions.store.clone()),
             metrics: ShareMetrics::new(&core.registry)?,
             groups: Mutex::default(),
             local: Arc::new(Peer::new(core.me())),
@@ -162,7 +162,7 @@ impl Coordinator {
                             taking = Some((member, records.clone()));
                         }
                     }
-                    let question = Question {
+                    let question = PendingTake {
                         asker: (peer.clone(), id),
                         client_id: client_id.clone(),
                         token: take.token,
@@ -183,9 +183,9 @@ impl Coordinator {
 
     /// Adds a member to the group `name`, if this node is the group's coordinator.
     fn join(self: &Arc<Self>, name: &Arc<str>, consumer: Consumer) -> Option<Arc<Group>> {
-        let term = Term::of(self, name)?;
+        let term = CoordinatorTerm::of(self, name)?;
         let is_local = Arc::ptr_eq(&consumer.peer, &self.local);
-        if self.sessions.is_closing() || (term == Term::Node && !is_local) {
+        if self.sessions.is_closing() || (term == CoordinatorTerm::Node && !is_local) {
             return None;
         }
         let mut groups = self.groups.lock();
@@ -199,8 +199,8 @@ impl Coordinator {
     }
 
     /// Passes a take to the group `name`, if this node is the group's coordinator.
-    fn ask(self: &Arc<Self>, name: &Arc<str>, question: Question) {
-        let Some(term @ Term::Leader(..)) = Term::of(self, name) else {
+    fn ask(self: &Arc<Self>, name: &Arc<str>, question: PendingTake) {
+        let Some(term @ CoordinatorTerm::Leader(..)) = CoordinatorTerm::of(self, name) else {
             return;
         };
         let mut groups = self.groups.lock();
@@ -246,7 +246,9 @@ impl Coordinator {
     fn load_abandoned(self: &Arc<Self>) {
         for name in self.registry.without_subscribers() {
             let is_loaded = self.groups.lock().contains_key(&name);
-            if !is_loaded && let Some(term @ Term::Leader(..)) = Term::of(self, &name) {
+            if !is_loaded
+                && let Some(term @ CoordinatorTerm::Leader(..)) = CoordinatorTerm::of(self, &name)
+            {
                 let start = || Group::start(self, name.clone(), term);
                 self.groups.lock().entry(name.clone()).or_insert_with(start);
             }
@@ -284,9 +286,9 @@ impl Coordinator {
     }
 }
 
-// === impl Term ===
+// === impl CoordinatorTerm ===
 
-impl Term {
+impl CoordinatorTerm {
     /// Returns the term in which this node would coordinate a group from now on, or `None` if
     /// another node is the coordinator.
     fn of(coordinator: &Coordinator, name: &str) -> Option<Self> {

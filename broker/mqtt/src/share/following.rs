@@ -38,7 +38,7 @@ pub(crate) struct GroupPlan {
 }
 
 /// The source of the records that a group is offered.
-enum Source<'a> {
+enum OfferSource<'a> {
     Tail(&'a TailPosition),
     Read(PartitionId, std::ops::Range<Offset>),
 }
@@ -64,7 +64,7 @@ impl GroupPlan {
             group.offer(
                 &mut group.state.lock(),
                 image,
-                Source::Tail(tail),
+                OfferSource::Tail(tail),
                 &candidates,
             );
         }
@@ -255,7 +255,7 @@ impl Group {
         mut read: Prefetched,
     ) -> Option<Advance> {
         let image = self.deliverer.core.image();
-        let source = Source::Read(read.partition, from..read.end);
+        let source = OfferSource::Read(read.partition, from..read.end);
         let advance = self.offer(state, &image, source, &read.candidates)?;
         read.drop_below(advance.reached);
         state.prefetched = advance.is_blocked.then_some(read);
@@ -268,15 +268,15 @@ impl Group {
         &self,
         state: &mut GroupState,
         image: &Image,
-        source: Source<'_>,
+        source: OfferSource<'_>,
         candidates: impl IntoIterator<Item = &'c Candidate>,
     ) -> Option<Advance> {
         state.rewind_follower();
         let deliverer = &*self.deliverer;
         let time = deliverer.core.env.timeline();
         let id = match &source {
-            Source::Tail(tail) => tail.partition(),
-            Source::Read(id, _) => *id,
+            OfferSource::Tail(tail) => tail.partition(),
+            OfferSource::Read(id, _) => *id,
         };
         let (mut assigned, mut shed, mut expired) = (0, 0, 0);
         let GroupState {
@@ -304,8 +304,8 @@ impl Group {
             true
         };
         let advance = match source {
-            Source::Tail(tail) => follower.push(image, tail, candidates, take)?,
-            Source::Read(_, range) => {
+            OfferSource::Tail(tail) => follower.push(image, tail, candidates, take)?,
+            OfferSource::Read(_, range) => {
                 let advance = follower.read(image, id, range.clone(), candidates, take)?;
                 deliverer.metrics.catch_up_delivered.inc_by(assigned);
                 if range.end < range.start {

@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     assign::{Assignor, Consumer},
-    coordinator::{Coordinator, Term},
+    coordinator::{Coordinator, CoordinatorTerm},
     lifecycle,
     prefetch::Prefetched,
     protocol::{Event, Request},
@@ -35,7 +35,7 @@ pub(crate) struct Group {
     /// The group's name, as `{group}/{filter}`.
     pub(crate) name: Arc<str>,
     pub(crate) strategy: ShareStrategy,
-    pub(super) term: Term,
+    pub(super) term: CoordinatorTerm,
     pub(super) deliverer: Arc<Deliverer>,
     pub(super) state: Mutex<GroupState>,
     /// Wakes the loop that admits members and writes checkpoints.
@@ -79,7 +79,11 @@ pub(super) struct GroupState {
 
 impl Group {
     /// Creates a group, and starts the task that loads and runs the group.
-    pub(super) fn start(coordinator: &Arc<Coordinator>, name: Arc<str>, term: Term) -> Arc<Self> {
+    pub(super) fn start(
+        coordinator: &Arc<Coordinator>,
+        name: Arc<str>,
+        term: CoordinatorTerm,
+    ) -> Arc<Self> {
         let strategy = coordinator.core.config.mqtt.share_strategy;
         let group = Arc::new(Self {
             number: coordinator.sessions.next_number(),
@@ -234,8 +238,8 @@ impl Group {
     pub(super) fn check_term(&self, coordinator: &Coordinator) {
         match self.term {
             term if term.holds(coordinator) => {}
-            Term::Node => self.changed.notify_one(),
-            Term::Leader(..) => _ = self.end_if(coordinator, |_| true),
+            CoordinatorTerm::Node => self.changed.notify_one(),
+            CoordinatorTerm::Leader(..) => _ = self.end_if(coordinator, |_| true),
         }
     }
 

@@ -7,7 +7,7 @@ use mainstem_broker_core::share::Outcome;
 use mainstem_broker_mapping::QoS;
 
 use super::{
-    member::{Member, MemberSession, Route},
+    member::{Member, MemberRoute, MemberSession},
     protocol::{Amount, Assigned, JoinId, Request},
 };
 use crate::{
@@ -45,7 +45,8 @@ impl MemberSession for SessionEntry {
         let mut session = self.state.lock();
         let mut state = member.state.lock();
         let (options, is_member) = (state.options, session.online && !state.has_left);
-        let is_next = |route: &&mut Route| route.id == id && route.received.messages == sequence;
+        let is_next =
+            |route: &&mut MemberRoute| route.id == id && route.received.messages == sequence;
         let Some(route) = state.route.as_mut().filter(is_next) else {
             return;
         };

@@ -20,12 +20,12 @@ use mainstem_broker_core::{
 use mainstem_record::{Member as Node, Offset};
 
 use super::{
-    coordinator::{Coordinator, Term},
+    coordinator::{Coordinator, CoordinatorTerm},
     group::{Group, GroupState},
     name::filter_of,
     protocol::Event,
-    records::{Checkpoint, Kind},
-    registry::{Record, Registry},
+    records::{Checkpoint, GroupRecordKind},
+    registry::{GroupRecord, GroupRegistry},
     takes,
 };
 use crate::limits::{RETRY_PAUSE, SHARE_OPEN_WAIT, SHARE_OUTSTANDING_MAX, SHARE_SWEEP_INTERVAL};
@@ -34,10 +34,10 @@ use crate::limits::{RETRY_PAUSE, SHARE_OPEN_WAIT, SHARE_OUTSTANDING_MAX, SHARE_S
 struct Lifecycle<'a> {
     coordinator: &'a Arc<Coordinator>,
     group: &'a Arc<Group>,
-    registry: &'a Registry,
+    registry: &'a GroupRegistry,
     is_loaded: bool,
     /// The kinds of records that may be in the log.
-    stored: BTreeSet<Kind>,
+    stored: BTreeSet<GroupRecordKind>,
     /// The nodes that are named by every checkpoint that may be the last one in the log.
     stored_nodes: BTreeSet<Node>,
     /// The offset below which the stored records are merged into the ledger.
@@ -98,8 +98,9 @@ impl Lifecycle<'_> {
         }
         if !self.is_loaded {
             self.load().await?;
-        } else if group.term != Term::Node {
-            let is_new = |kind, offset| kind != Kind::Checkpoint && offset >= self.merged_to;
+        } else if group.term != CoordinatorTerm::Node {
+            let is_new =
+                |kind, offset| kind != GroupRecordKind::Checkpoint && offset >= self.merged_to;
             self.merge(self.registry.records(&group.name, is_new));
         }
         self.answer_takes().await?;
@@ -134,7 +135,7 @@ impl Lifecycle<'_> {
     async fn load(&mut self) -> Result<(), ErrorCode> {
         let (registry, name) = (self.registry, &self.group.name);
         let mut is_complete = false;
-        if let Term::Leader(index, _) = self.group.term {
+        if let CoordinatorTerm::Leader(index, _) = self.group.term {
             // Uncommitted records of earlier leaders will be committed, so they count.
             let partition = self
                 .coordinator
@@ -154,7 +155,9 @@ impl Lifecycle<'_> {
         }
         // This node may not know yet that the feature level has risen, and must not replace the
         // coordinator's checkpoint.
-        let is_own = |kind, _| self.group.term != Term::Node || kind == Kind::Positions;
+        let is_own = |kind, _| {
+            self.group.term != CoordinatorTerm::Node || kind == GroupRecordKind::Positions
+        };
         self.merge(registry.records(name, is_own));
         let state = &mut *self.group.state.lock();
         if !state.exists
@@ -186,9 +189,9 @@ impl Lifecycle<'_> {
     }
 
     /// Makes the ledger start at or below each of `records`.
-    fn merge(&mut self, records: Vec<Record>) {
+    fn merge(&mut self, records: Vec<GroupRecord>) {
         let state = &mut *self.group.state.lock();
-        for Record {
+        for GroupRecord {
             kind,
             offset,
             value,
@@ -199,7 +202,7 @@ impl Lifecycle<'_> {
             for node in value.nodes {
                 state.expect(self.coordinator, node);
             }
-            state.is_dirty |= kind != Kind::Checkpoint;
+            state.is_dirty |= kind != GroupRecordKind::Checkpoint;
             if !std::mem::replace(&mut state.exists, true) {
                 state.ledger = Ledger::new(&value.partitions, SHARE_OUTSTANDING_MAX);
                 state.in_progress = value.in_progress;
@@ -241,7 +244,7 @@ impl Lifecycle<'_> {
         if exists {
             self.checkpoint().await?;
         } else {
-            self.stored.insert(Kind::Checkpoint);
+            self.stored.insert(GroupRecordKind::Checkpoint);
             self.delete_records().await?;
         }
         for (mut question, is_taken) in decided {
@@ -325,7 +328,8 @@ impl Lifecycle<'_> {
             (state.exists, state.is_new) = (true, true);
             self.stored_nodes.clear();
         }
-        let is_named = |node: &Node| group.term == Term::Node || self.stored_nodes.contains(node);
+        let is_named =
+            |node: &Node| group.term == CoordinatorTerm::Node || self.stored_nodes.contains(node);
         let is_stored = group
             .state
             .lock()
@@ -338,7 +342,8 @@ impl Lifecycle<'_> {
         group.follow(&coordinator.trie);
         let state = &mut *group.state.lock();
         for member in std::mem::take(&mut state.joining) {
-            if group.term == Term::Node || self.stored_nodes.contains(&member.peer.node) {
+            if group.term == CoordinatorTerm::Node || self.stored_nodes.contains(&member.peer.node)
+            {
                 state.expected.remove(&member.peer.node);
                 member.send(Event::Joined);
                 state.members.insert(member);
@@ -400,7 +405,7 @@ impl Lifecycle<'_> {
         self.stored.insert(kind);
         self.stored_nodes
             .retain(|node| checkpoint.nodes.contains(node));
-        let value = |of: Kind| (of == kind).then(|| checkpoint.encode(kind));
+        let value = |of: GroupRecordKind| (of == kind).then(|| checkpoint.encode(kind));
         let records = self.stored.iter().map(|of| group.record(*of, value(*of)));
         let records = records.chain(group.state.lock().takes.record(&group.name));
         let appended = group.append(coordinator, records.collect()).await;
@@ -438,11 +443,11 @@ impl Lifecycle<'_> {
     /// risen.
     async fn hand_over(&self) -> Result<(), ErrorCode> {
         let group = self.group;
-        if group.term != Term::Node || !group.state.lock().exists {
+        if group.term != CoordinatorTerm::Node || !group.state.lock().exists {
             return Ok(());
         }
         group.unfollow(&self.coordinator.trie);
-        let kind = Kind::Handover(self.coordinator.core.node_id());
+        let kind = GroupRecordKind::Handover(self.coordinator.core.node_id());
         let record = group.record(kind, Some(group.snapshot().encode(kind)));
         group.append(self.coordinator, vec![record]).await?.await
     }
@@ -473,15 +478,15 @@ impl Group {
 
     /// Returns the kind of record for a checkpoint. Returns `None` for a node's own group without
     /// persistent members, which does not outlive the node.
-    fn checkpoint_kind(&self, coordinator: &Coordinator) -> Option<Kind> {
+    fn checkpoint_kind(&self, coordinator: &Coordinator) -> Option<GroupRecordKind> {
         let has_subscribers = || coordinator.registry.has_subscribers(&self.name);
         match self.term {
-            Term::Node => has_subscribers().then_some(Kind::Positions),
-            Term::Leader(..) => Some(Kind::Checkpoint),
+            CoordinatorTerm::Node => has_subscribers().then_some(GroupRecordKind::Positions),
+            CoordinatorTerm::Leader(..) => Some(GroupRecordKind::Checkpoint),
         }
     }
 
-    fn record(&self, kind: Kind, value: Option<bytes::Bytes>) -> KeyValue {
+    fn record(&self, kind: GroupRecordKind, value: Option<bytes::Bytes>) -> KeyValue {
         let key = kind.key(&self.name);
         KeyValue { key, value }
     }
@@ -495,7 +500,7 @@ impl Group {
     ) -> Result<mainstem_env::BoxFuture<'static, Result<(), ErrorCode>>, ErrorCode> {
         let store = &coordinator.registry.store;
         let index = store.partition_of(self.name.as_bytes());
-        if self.term == Term::Node {
+        if self.term == CoordinatorTerm::Node {
             let ticket = store.append_anywhere(index, records).await?;
             let durable = async { ticket.await.map(drop).map_err(|error| code_of(&error)) };
             return Ok(Box::pin(durable));

@@ -59,12 +59,12 @@ pub(crate) struct Member {
 pub(super) struct MemberState {
     pub(super) options: Options,
     pub(super) has_left: bool,
-    pub(super) route: Option<Route>,
+    pub(super) route: Option<MemberRoute>,
 }
 
 /// A member's path to the coordinator, for one attempt to join.
-pub(super) struct Route {
-    pub(super) link: Arc<Link>,
+pub(super) struct MemberRoute {
+    pub(super) link: Arc<CoordinatorLink>,
     pub(super) id: JoinId,
     pub(super) received: Amount,
     /// True if the member is listed in the session's `Inbox::uncredited`.
@@ -161,7 +161,7 @@ impl Member {
     }
 
     /// Asks the node of `link` to admit the member, unless the member has left or has a route.
-    pub(super) fn join(self: &Arc<Self>, link: Arc<Link>, id: JoinId) {
+    pub(super) fn join(self: &Arc<Self>, link: Arc<CoordinatorLink>, id: JoinId) {
         let mut state = self.state.lock();
         if state.has_left || state.route.is_some() {
             return;
@@ -172,7 +172,7 @@ impl Member {
             messages: self.queue.messages.min(window),
             ..self.queue
         };
-        let route = state.route.insert(Route {
+        let route = state.route.insert(MemberRoute {
             link,
             id,
             received: Amount::default(),
@@ -202,7 +202,7 @@ impl Member {
     }
 
     /// Returns the link to the coordinator, and the member's join id there.
-    pub(super) fn link(&self) -> Option<(Arc<Link>, JoinId)> {
+    pub(super) fn link(&self) -> Option<(Arc<CoordinatorLink>, JoinId)> {
         let state = self.state.lock();
         let route = state.route.as_ref()?;
         Some((route.link.clone(), route.id))
@@ -248,15 +248,15 @@ impl std::fmt::Debug for Member {
     }
 }
 
-// === impl Route ===
+// === impl MemberRoute ===
 
-impl Route {
+impl MemberRoute {
     pub(super) fn send(&self, request: Request) {
         self.link.outbox.push(self.id, request);
     }
 }
 
-impl Drop for Route {
+impl Drop for MemberRoute {
     fn drop(&mut self) {
         self.link.members.lock().remove(&self.id);
         self.send(Request::Close);
@@ -264,7 +264,7 @@ impl Drop for Route {
 }
 
 /// The channel to the groups that one node coordinates.
-pub(super) struct Link {
+pub(super) struct CoordinatorLink {
     pub(super) node: BrokerId,
     pub(super) outbox: Outbox<Request>,
     pub(super) members: Mutex<BTreeMap<JoinId, Weak<Member>>>,
@@ -272,9 +272,9 @@ pub(super) struct Link {
     pub(super) takes: Mutex<BTreeMap<JoinId, oneshot::Sender<bool>>>,
 }
 
-// === impl Link ===
+// === impl CoordinatorLink ===
 
-impl Link {
+impl CoordinatorLink {
     pub(super) fn new(node: BrokerId) -> Self {
         Self {
             node,

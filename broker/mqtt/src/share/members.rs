@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot, watch};
 
 use super::{
-    member::{Link, Member},
+    member::{CoordinatorLink, Member},
     name::ShareGroup,
     protocol::{Event, JoinId, Request, is_cluster_wide},
     transport,
@@ -32,23 +32,23 @@ use crate::{
 pub(crate) struct Members {
     pub(super) core: Arc<Core>,
     sessions: Arc<Sessions>,
-    table: Mutex<Table>,
+    table: Mutex<MemberTable>,
     /// Wakes the task that routes waiting members.
     rejoin: Notify,
     /// The link to this node's own groups.
-    pub(super) local: Arc<Link>,
+    pub(super) local: Arc<CoordinatorLink>,
     /// Held while the requests of `local` are handled.
     pub(super) local_order: Mutex<()>,
 }
 
 #[derive(Default)]
-struct Table {
+struct MemberTable {
     /// The members that have not left, by session number and group name.
     active: BTreeMap<(u64, Arc<str>), Arc<Member>>,
     /// The members that have to join again, by member number.
     waiting: BTreeMap<u64, Weak<Member>>,
     /// The links to other nodes.
-    links: BTreeMap<BrokerId, Arc<Link>>,
+    links: BTreeMap<BrokerId, Arc<CoordinatorLink>>,
 }
 
 /// The node that coordinates a group for this node's members, if one does.
@@ -83,7 +83,7 @@ impl Members {
             sessions: sessions.clone(),
             table: Mutex::default(),
             rejoin: Notify::new(),
-            local: Arc::new(Link::new(sessions.core.node_id())),
+            local: Arc::new(CoordinatorLink::new(sessions.core.node_id())),
             local_order: Mutex::default(),
         }
     }
@@ -161,7 +161,7 @@ impl Members {
     }
 
     /// Applies the events that have come by a link.
-    pub(super) fn handle(&self, link: &Link, events: Vec<(JoinId, Event)>) {
+    pub(super) fn handle(&self, link: &CoordinatorLink, events: Vec<(JoinId, Event)>) {
         for (id, event) in events {
             let member = link.members.lock().get(&id).and_then(Weak::upgrade);
             let Some(member) = member else {
@@ -200,7 +200,7 @@ impl Members {
         }
     }
 
-    fn route(self: &Arc<Self>, table: &mut Table, member: &Arc<Member>) {
+    fn route(self: &Arc<Self>, table: &mut MemberTable, member: &Arc<Member>) {
         let Some(link) = self.link_for(table, &member.group.name) else {
             table.waiting.insert(member.number, Arc::downgrade(member));
             return self.rejoin.notify_one();
@@ -209,11 +209,15 @@ impl Members {
     }
 
     /// Returns the link to a group's coordinator, or `None` if the group has no coordinator.
-    fn link_for(self: &Arc<Self>, table: &mut Table, name: &str) -> Option<Arc<Link>> {
+    fn link_for(
+        self: &Arc<Self>,
+        table: &mut MemberTable,
+        name: &str,
+    ) -> Option<Arc<CoordinatorLink>> {
         Some(match coordinator_of(&self.sessions, name)? {
             node if node == self.local.node => self.local.clone(),
             node => {
-                let open = || Link::open(self, node);
+                let open = || CoordinatorLink::open(self, node);
                 table.links.entry(node).or_insert_with(open).clone()
             }
         })
@@ -300,7 +304,7 @@ impl Members {
         }
     }
 
-    fn lose(&self, link: &Link) {
+    fn lose(&self, link: &CoordinatorLink) {
         self.table.lock().links.remove(&link.node);
         link.takes.lock().clear();
         let members = std::mem::take(&mut *link.members.lock());
@@ -312,9 +316,9 @@ impl Members {
     }
 }
 
-// === impl Link ===
+// === impl CoordinatorLink ===
 
-impl Link {
+impl CoordinatorLink {
     /// Opens a link to another node. Requests wait in the outbox until the stream is open.
     fn open(members: &Arc<Members>, node: BrokerId) -> Arc<Self> {
         let link = Arc::new(Self::new(node));

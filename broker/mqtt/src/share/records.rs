@@ -23,7 +23,7 @@ const FORMAT: u8 = 1;
 
 /// The kind of a group's record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Kind {
+pub(super) enum GroupRecordKind {
     Checkpoint,
     Positions,
     Handover(BrokerId),
@@ -38,9 +38,9 @@ pub(super) struct Checkpoint {
     pub(super) in_progress: InProgress,
 }
 
-// === impl Kind ===
+// === impl GroupRecordKind ===
 
-impl Kind {
+impl GroupRecordKind {
     pub(super) fn key(self, name: &str) -> Bytes {
         let mut writer = Writer::new(match self {
             Self::Positions => 4,
@@ -71,9 +71,9 @@ impl Kind {
 // === impl Checkpoint ===
 
 impl Checkpoint {
-    pub(super) fn encode(&self, kind: Kind) -> Bytes {
+    pub(super) fn encode(&self, kind: GroupRecordKind) -> Bytes {
         let mut writer = Writer::new(FORMAT);
-        if kind != Kind::Positions {
+        if kind != GroupRecordKind::Positions {
             writer.varint(self.nodes.len() as u64);
             for node in &self.nodes {
                 write_node(&mut writer, *node);
@@ -82,7 +82,7 @@ impl Checkpoint {
         writer.varint(self.partitions.len() as u64);
         for progress in &self.partitions {
             writer.partition(progress.partition);
-            if kind == Kind::Positions {
+            if kind == GroupRecordKind::Positions {
                 writer.offset(progress.start());
                 continue;
             }
@@ -98,16 +98,16 @@ impl Checkpoint {
         writer.finish()
     }
 
-    pub(super) fn decode(kind: Kind, bytes: &[u8]) -> Option<Self> {
+    pub(super) fn decode(kind: GroupRecordKind, bytes: &[u8]) -> Option<Self> {
         let mut reader = Reader::new(bytes);
         reader.u8().filter(|format| *format == FORMAT)?;
         let nodes = match kind {
-            Kind::Positions => Vec::new(),
+            GroupRecordKind::Positions => Vec::new(),
             _ => reader.list(read_node)?,
         };
         let partitions = reader.list(|reader| {
             let mut progress = Progress::at(reader.partition()?, reader.offset()?);
-            if kind != Kind::Positions {
+            if kind != GroupRecordKind::Positions {
                 let mut previous = 0i64;
                 progress.pending = reader.list(|reader| {
                     previous = previous.checked_add(reader.offset()?.0)?;
@@ -157,16 +157,19 @@ mod tests {
             }],
             in_progress: InProgress::default(),
         };
-        for kind in [Kind::Checkpoint, Kind::Handover(BrokerId(3))] {
-            assert_eq!(Kind::of(&kind.key("g/a")), Some((kind, "g/a")));
+        for kind in [
+            GroupRecordKind::Checkpoint,
+            GroupRecordKind::Handover(BrokerId(3)),
+        ] {
+            assert_eq!(GroupRecordKind::of(&kind.key("g/a")), Some((kind, "g/a")));
             let bytes = checkpoint.encode(kind);
             assert_eq!(Checkpoint::decode(kind, &bytes).as_ref(), Some(&checkpoint));
             assert!((0..bytes.len()).all(|cut| Checkpoint::decode(kind, &bytes[..cut]).is_none()));
         }
-        assert_eq!(&Kind::Positions.key("g/a")[..], b"\x04\x03g/a");
+        assert_eq!(&GroupRecordKind::Positions.key("g/a")[..], b"\x04\x03g/a");
         let released = [&[1, 1][..], &[7; 16], &[2, 5]].concat();
-        assert_eq!(checkpoint.encode(Kind::Positions), released);
-        let read = Checkpoint::decode(Kind::Positions, &released).expect("decodes");
+        assert_eq!(checkpoint.encode(GroupRecordKind::Positions), released);
+        let read = Checkpoint::decode(GroupRecordKind::Positions, &released).expect("decodes");
         assert_eq!(read.partitions, [Progress::at(partition, Offset(5))]);
     }
 }

@@ -21,7 +21,7 @@ use mainstem_record::{Offset, PartitionId};
 use parking_lot::Mutex;
 
 use super::{
-    records::{Checkpoint, Kind},
+    records::{Checkpoint, GroupRecordKind},
     takes,
 };
 use crate::session::{
@@ -30,9 +30,9 @@ use crate::session::{
 };
 
 /// The stored state of all groups.
-pub(super) struct Registry {
+pub(super) struct GroupRegistry {
     pub(super) store: InternalTopic,
-    groups: Mutex<BTreeMap<Arc<str>, Stored>>,
+    groups: Mutex<BTreeMap<Arc<str>, StoredGroup>>,
     /// The number of catch-ups that have begun.
     rounds: AtomicU64,
     /// The number and the result of the last catch-up that has ended.
@@ -41,9 +41,9 @@ pub(super) struct Registry {
 }
 
 #[derive(Default)]
-struct Stored {
+struct StoredGroup {
     /// The offset and the value of each record, by kind.
-    records: BTreeMap<Kind, (Offset, Bytes)>,
+    records: BTreeMap<GroupRecordKind, (Offset, Bytes)>,
     /// The value of the group's record of takes.
     takes: Option<Bytes>,
     /// The client ids of the persistent subscribers.
@@ -53,15 +53,15 @@ struct Stored {
 }
 
 /// One record of a group.
-pub(super) struct Record {
-    pub(super) kind: Kind,
+pub(super) struct GroupRecord {
+    pub(super) kind: GroupRecordKind,
     pub(super) offset: Offset,
     pub(super) value: Checkpoint,
 }
 
-// === impl Registry ===
+// === impl GroupRegistry ===
 
-impl Registry {
+impl GroupRegistry {
     pub(super) fn new(store: InternalTopic) -> Self {
         Self {
             store,
@@ -75,9 +75,9 @@ impl Registry {
     /// Applies a committed record. Returns the group's name if the coordinator has to act on the
     /// record.
     pub(super) fn apply<'a>(&self, record: &ReplayRecord<'a>) -> Option<&'a str> {
-        if let Some((kind, name)) = Kind::of(record.key) {
+        if let Some((kind, name)) = GroupRecordKind::of(record.key) {
             self.update(name, |stored| stored.set_record(kind, record));
-            return (kind != Kind::Checkpoint).then_some(name);
+            return (kind != GroupRecordKind::Checkpoint).then_some(name);
         }
         if let Some(name) = takes::name_of(record.key) {
             let value = record.value.map(Bytes::copy_from_slice);
@@ -92,7 +92,7 @@ impl Registry {
         Some(name)
     }
 
-    fn update(&self, name: &str, change: impl FnOnce(&mut Stored)) {
+    fn update(&self, name: &str, change: impl FnOnce(&mut StoredGroup)) {
         let mut groups = self.groups.lock();
         let stored = groups.entry(Arc::from(name)).or_default();
         change(stored);
@@ -169,15 +169,15 @@ impl Registry {
     pub(super) fn records(
         &self,
         name: &str,
-        is_wanted: impl Fn(Kind, Offset) -> bool,
-    ) -> Vec<Record> {
+        is_wanted: impl Fn(GroupRecordKind, Offset) -> bool,
+    ) -> Vec<GroupRecord> {
         let groups = self.groups.lock();
         let all = groups
             .get(name)
             .into_iter()
             .flat_map(|group| &group.records);
         let wanted = all.filter(|(kind, (offset, _))| is_wanted(**kind, *offset));
-        let decoded = wanted.map(|(kind, (offset, bytes))| Record {
+        let decoded = wanted.map(|(kind, (offset, bytes))| GroupRecord {
             kind: *kind,
             offset: *offset,
             value: Checkpoint::decode(*kind, bytes).unwrap_or_else(|| {
@@ -205,17 +205,17 @@ impl Registry {
     }
 }
 
-// === impl Stored ===
+// === impl StoredGroup ===
 
-impl Stored {
-    fn set_record(&mut self, kind: Kind, record: &ReplayRecord<'_>) {
+impl StoredGroup {
+    fn set_record(&mut self, kind: GroupRecordKind, record: &ReplayRecord<'_>) {
         let Some(value) = record.value else {
             self.records.remove(&kind);
             return;
         };
         let value = (record.offset, Bytes::copy_from_slice(value));
         self.records.insert(kind, value);
-        self.starts.take_if(|_| kind == Kind::Checkpoint);
+        self.starts.take_if(|_| kind == GroupRecordKind::Checkpoint);
     }
 
     fn set_subscriber(&mut self, client: &str, value: Option<&[u8]>) {
@@ -225,7 +225,7 @@ impl Stored {
             return;
         };
         self.subscribers.insert(client.to_owned());
-        if !self.records.contains_key(&Kind::Checkpoint)
+        if !self.records.contains_key(&GroupRecordKind::Checkpoint)
             && let Some(record) = SubscriptionRecord::decode(value)
         {
             let mut starts: BTreeMap<_, _> = record.starts.into_iter().collect();

@@ -42,7 +42,7 @@ const FORMAT: u8 = 1;
 #[derive(Default)]
 pub(super) struct Takes {
     /// The takes that are not decided yet, in order.
-    pub(super) asked: Vec<Question>,
+    pub(super) asked: Vec<PendingTake>,
     /// The token of each client's last successful take, and the time at which the token was
     /// learned.
     granted: BTreeMap<Arc<str>, (u64, Duration)>,
@@ -56,7 +56,7 @@ pub(super) struct Takes {
 
 /// A take that waits for an answer. If the question is dropped unanswered, the session is told to
 /// ask again.
-pub(super) struct Question {
+pub(super) struct PendingTake {
     pub(super) asker: (Arc<Peer>, JoinId),
     pub(super) client_id: Arc<str>,
     pub(super) token: u64,
@@ -81,16 +81,20 @@ pub(super) fn name_of(key: &[u8]) -> Option<&str> {
 
 impl Takes {
     /// Decides the waiting takes. Each answer may be given once the next checkpoint is durable.
-    pub(super) fn decide(&mut self, ledger: &mut Ledger, now: Duration) -> Vec<(Question, bool)> {
+    pub(super) fn decide(
+        &mut self,
+        ledger: &mut Ledger,
+        now: Duration,
+    ) -> Vec<(PendingTake, bool)> {
         let asked = std::mem::take(&mut self.asked).into_iter();
-        let decide = |question: Question| {
+        let decide = |question: PendingTake| {
             let is_taken = self.decide_one(ledger, &question, now);
             (question, is_taken)
         };
         asked.map(decide).collect()
     }
 
-    fn decide_one(&mut self, ledger: &mut Ledger, question: &Question, now: Duration) -> bool {
+    fn decide_one(&mut self, ledger: &mut Ledger, question: &PendingTake, now: Duration) -> bool {
         let (client_id, token) = (&question.client_id, question.token);
         let last = self.granted.get(client_id);
         if last.is_some_and(|(last, _)| *last == token) {
@@ -158,9 +162,9 @@ impl Takes {
     }
 }
 
-// === impl Question ===
+// === impl PendingTake ===
 
-impl Drop for Question {
+impl Drop for PendingTake {
     fn drop(&mut self) {
         let (peer, id) = &self.asker;
         let event = self.answer.map_or(Event::Ended, Event::Taken);

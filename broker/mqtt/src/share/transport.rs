@@ -19,7 +19,7 @@ use mainstem_peers::{PeerStream, Service, StreamReceiver, StreamSender};
 
 use super::{
     coordinator::{Coordinator, Peer},
-    member::Link,
+    member::CoordinatorLink,
     members::Members,
     protocol::{self, JoinId, VERSION, Wire},
     records::{read_node, write_node},
@@ -27,7 +27,7 @@ use super::{
 use crate::limits::{SHARE_FRAME_BYTES, SHARE_PEER_BYTES_MAX};
 
 /// Carries the messages of a link to another node until the stream fails.
-pub(super) async fn run_link(members: &Members, link: &Arc<Link>) -> Option<()> {
+pub(super) async fn run_link(members: &Members, link: &Arc<CoordinatorLink>) -> Option<()> {
     let mut hello = Writer::new(VERSION);
     write_node(&mut hello, members.core.me());
     let peers = members.core.access()?.peers();

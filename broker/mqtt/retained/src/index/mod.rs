@@ -22,7 +22,7 @@ const SLOT_BYTES: usize = 20;
 
 /// The in-memory part of one retained message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Slot {
+pub(super) struct IndexSlot {
     pub(super) place: Place,
     /// The offset of the entry, in the partition of `__mqtt_retained` that the topic hashes to.
     pub(super) location: Offset,
@@ -31,7 +31,7 @@ pub(super) struct Slot {
     pub(super) deadline_ms: Option<i64>,
 }
 
-impl Slot {
+impl IndexSlot {
     /// Whether the message's expiry interval has passed.
     pub(super) fn has_expired(&self, time: &Timeline) -> bool {
         let now_ms = || time.now_for(self.place.timestamp.0);
@@ -64,7 +64,7 @@ pub(super) struct Budget {
 /// The result of a search.
 #[derive(Debug, Default)]
 pub(super) struct Selection {
-    pub(super) found: Vec<(Arc<str>, Slot)>,
+    pub(super) found: Vec<(Arc<str>, IndexSlot)>,
     /// The topic after which to continue; `None` if there is no more.
     pub(super) next: Option<Arc<str>>,
 }
@@ -74,7 +74,7 @@ pub(super) struct Selection {
 pub(super) struct Index {
     slots: PackedMap,
     origins: Origins,
-    /// The sum of [`Slot::bytes`].
+    /// The sum of [`IndexSlot::bytes`].
     stored_bytes: u64,
     /// The number of messages that have a deadline.
     expiring: usize,
@@ -120,7 +120,7 @@ impl Index {
         self.slots.get(topic.as_bytes()).is_some()
     }
 
-    pub(super) fn get(&self, topic: &str) -> Option<Slot> {
+    pub(super) fn get(&self, topic: &str) -> Option<IndexSlot> {
         self.unpack(self.slots.get(topic.as_bytes())?)
     }
 
@@ -211,7 +211,7 @@ impl Index {
             self.deletions.insert(topic, place);
             return true;
         }
-        let slot = Slot {
+        let slot = IndexSlot {
             place,
             location,
             bytes,
@@ -244,12 +244,13 @@ impl Index {
         filter: &str,
         after: Option<&str>,
         budget: Budget,
-        mut is_wanted: impl FnMut(&str, &Slot) -> bool,
+        mut is_wanted: impl FnMut(&str, &IndexSlot) -> bool,
     ) -> Selection {
         let prefix = literal_prefix(filter);
         if prefix.len() < filter.len() {
-            let is_wanted =
-                |name: &str, slot: &Slot| topic::matches(filter, name) && is_wanted(name, slot);
+            let is_wanted = |name: &str, slot: &IndexSlot| {
+                topic::matches(filter, name) && is_wanted(name, slot)
+            };
             return self.search(prefix, after, budget, is_wanted);
         }
         let is_left = after.is_none_or(|after| after < filter);
@@ -268,7 +269,7 @@ impl Index {
         prefix: &str,
         after: Option<&str>,
         budget: Budget,
-        mut is_wanted: impl FnMut(&str, &Slot) -> bool,
+        mut is_wanted: impl FnMut(&str, &IndexSlot) -> bool,
     ) -> Selection {
         let from = after.map_or(prefix, |after| after.max(prefix));
         let topics = self
@@ -292,7 +293,7 @@ impl Index {
         Selection { found, next: None }
     }
 
-    fn insert(&mut self, topic: &str, slot: &Slot) {
+    fn insert(&mut self, topic: &str, slot: &IndexSlot) {
         self.stored_bytes += slot.bytes as u64;
         self.expiring += usize::from(slot.deadline_ms.is_some());
         let mut writer = Writer::default();
@@ -309,15 +310,15 @@ impl Index {
     }
 
     /// Takes a slot that is replaced or removed out of the counts.
-    fn release(&mut self, topic: &str, slot: &Slot) {
+    fn release(&mut self, topic: &str, slot: &IndexSlot) {
         self.stored_bytes -= slot.bytes as u64;
         self.expiring -= usize::from(slot.deadline_ms.is_some());
         self.origins.release(slot.place.partition, topic);
     }
 
-    fn unpack(&self, packed: &[u8]) -> Option<Slot> {
+    fn unpack(&self, packed: &[u8]) -> Option<IndexSlot> {
         let mut reader = Reader::new(packed);
-        Some(Slot {
+        Some(IndexSlot {
             place: Place {
                 partition: self.origins.get(usize::try_from(reader.varint()?).ok()?)?,
                 offset: reader.offset()?,

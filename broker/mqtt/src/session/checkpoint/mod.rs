@@ -82,12 +82,12 @@ struct Referrer {
     index: PartitionIndex,
     /// The summary of the session's stored record. `None` unless that record is known to be
     /// durable.
-    stored: Option<Summary>,
+    stored: Option<SessionSummary>,
 }
 
 /// The parts of a session that decide whether the progress may move the session's positions.
 #[derive(PartialEq, Eq)]
-struct Summary {
+struct SessionSummary {
     reference: ProgressReference,
     epoch: u32,
     subscriptions_version: u64,
@@ -98,9 +98,9 @@ struct Summary {
 }
 
 /// The write of one session, which may not be durable yet.
-struct Written {
+struct SessionWrite {
     entry: Arc<SessionEntry>,
-    summary: Option<Summary>,
+    summary: Option<SessionSummary>,
     ticket: Option<AccessTicket>,
 }
 
@@ -134,9 +134,9 @@ pub(crate) async fn write_all(writer: &SessionWriter) {
     }
 }
 
-// === impl Summary ===
+// === impl SessionSummary ===
 
-impl Summary {
+impl SessionSummary {
     /// Summarises a session, or returns `None` if the session has no position that the progress
     /// could move.
     fn of(state: &SessionState, generation: u64) -> Option<Self> {
@@ -248,11 +248,11 @@ impl Checkpoints {
         let online = self.sessions.online.iter();
         let unlisted = online.filter(|entry| !self.referrers.contains_key(entry.key()));
         let mut found: Vec<_> = unlisted.map(|entry| entry.value().clone()).collect();
-        found.retain(|entry| Summary::of(&entry.state.lock(), 0).is_some());
+        found.retain(|entry| SessionSummary::of(&entry.state.lock(), 0).is_some());
         for (examined, referrer) in self.referrers.values().enumerate() {
             pace(examined).await;
             let generation = self.generations[place(referrer.index)];
-            let present = Summary::of(&referrer.entry.state.lock(), generation);
+            let present = SessionSummary::of(&referrer.entry.state.lock(), generation);
             if present.is_none() || present != referrer.stored {
                 found.push(referrer.entry.clone());
             }
@@ -278,7 +278,7 @@ impl Checkpoints {
         }
         let env = &self.core.env;
         let deadline = env.now() + DURABLE_WAIT;
-        for Written {
+        for SessionWrite {
             entry,
             summary,
             ticket,
@@ -309,7 +309,7 @@ impl Checkpoints {
         failed
     }
 
-    async fn write_session(&self, entry: Arc<SessionEntry>, may_refer: bool) -> Written {
+    async fn write_session(&self, entry: Arc<SessionEntry>, may_refer: bool) -> SessionWrite {
         let index = self.sessions.owners.part_of(&entry.client_id).index;
         let generation = self.generations[place(index)];
         let (epoch, is_online) = {
@@ -325,8 +325,8 @@ impl Checkpoints {
                 return Vec::new();
             }
             let mut record = state.outbound_record();
-            summary = Summary::of(state, generation).filter(|_| may_refer);
-            if let Some(Summary { reference, .. }) = &mut summary {
+            summary = SessionSummary::of(state, generation).filter(|_| may_refer);
+            if let Some(SessionSummary { reference, .. }) = &mut summary {
                 let is_passed = |(id, at): &&(_, Offset)| self.highest.get(id) > Some(at);
                 let excepted = &mut reference.excepted;
                 excepted.extend(record.feeds.iter().filter(is_passed).map(|(id, _)| *id));
@@ -341,7 +341,7 @@ impl Checkpoints {
         if let Err(error @ PublishError::Transient(_)) = &written {
             tracing::debug!(%error, "failed to checkpoint session offsets");
         }
-        Written {
+        SessionWrite {
             entry,
             summary,
             ticket: written.ok().flatten(),

@@ -36,7 +36,7 @@ pub(crate) struct CatchUp<'a> {
 type Reloaded = ((PartitionId, Offset), Result<Arc<Message>, Lost>);
 
 /// The result of a read.
-enum Found {
+enum ReadOutcome {
     /// The messages in a range, and the reason if the log no longer has that range.
     Matched(MatchedRange, Option<Lost>),
     Reloaded(Vec<Reloaded>),
@@ -45,13 +45,13 @@ enum Found {
 }
 
 /// Records of one partition that the session does not get.
-struct Drops {
+struct DroppedRecords {
     why: Dropped,
     count: u64,
     id: PartitionId,
 }
 
-impl Found {
+impl ReadOutcome {
     /// Returns the result that says that `request` has no message for the session below `end`.
     fn nothing(request: &ReadRequest, end: Offset, lost: Option<Lost>) -> Self {
         let empty = MatchedRange {
@@ -103,7 +103,7 @@ impl CatchUp<'_> {
                 continue;
             }
             let mut job = job;
-            let found = self.read(&mut job).await.unwrap_or(Found::Failed);
+            let found = self.read(&mut job).await.unwrap_or(ReadOutcome::Failed);
             next = self.finish(job, found);
         }
     }
@@ -120,16 +120,16 @@ impl CatchUp<'_> {
         Some(job)
     }
 
-    fn skip(&self, job: &ReadJob) -> Option<Found> {
+    fn skip(&self, job: &ReadJob) -> Option<ReadOutcome> {
         let ReadPurpose::CatchUp(request, _) = &job.purpose else {
             return None;
         };
         let end = self.deliverer.skip_unmatched(request, &job.matcher.filters);
-        (end > request.from).then(|| Found::nothing(request, end, None))
+        (end > request.from).then(|| ReadOutcome::nothing(request, end, None))
     }
 
     /// Runs the read of `job`. Returns `None` if the read fails.
-    async fn read(&self, job: &mut ReadJob) -> Option<Found> {
+    async fn read(&self, job: &mut ReadJob) -> Option<ReadOutcome> {
         let (request, room) = match &job.purpose {
             ReadPurpose::CatchUp(request, room) => (*request, *room),
             ReadPurpose::Count(request) => (*request, usize::MAX),
@@ -139,7 +139,7 @@ impl CatchUp<'_> {
         let is_replay = job.stream.is_some();
         let matcher = &mut *job.matcher;
         if is_replay && let Some(first) = Box::pin(self.seek(matcher, &request)).await {
-            return Some(Found::nothing(&request, first, None));
+            return Some(ReadOutcome::nothing(&request, first, None));
         }
         let id = request.partition;
         let log_start = || Some(deliverer.core.reader(id).ok()?.ends().log_start);
@@ -148,7 +148,9 @@ impl CatchUp<'_> {
             Some(chunk) => chunk,
             None => match deliverer.read_behind(&request, &matcher.filters).await {
                 Reading::Chunk(chunk) => chunk,
-                Reading::Gap(end, why) => return Some(Found::nothing(&request, end, Some(why))),
+                Reading::Gap(end, why) => {
+                    return Some(ReadOutcome::nothing(&request, end, Some(why)));
+                }
                 // The session stops following a deleted topic when the node has seen the deletion.
                 Reading::Gone | Reading::Retry => return None,
             },
@@ -158,7 +160,7 @@ impl CatchUp<'_> {
         if matched.range.end < chunk.next && !self.is_compacted(id) {
             matcher.unread.keep(id, request.from, chunk);
         }
-        Some(Found::Matched(matched, None))
+        Some(ReadOutcome::Matched(matched, None))
     }
 
     /// Returns the first offset that may belong to a replay, if the time index puts that offset
@@ -190,7 +192,7 @@ impl CatchUp<'_> {
     }
 
     /// Reads the messages of a non-empty prefix of `records`, up to about the size of one read.
-    async fn reload(&self, records: &[(PartitionId, Offset)]) -> Option<Found> {
+    async fn reload(&self, records: &[(PartitionId, Offset)]) -> Option<ReadOutcome> {
         let (deliverer, entry) = (self.deliverer, self.entry);
         let mut known = BTreeMap::new();
         let mut reloaded = Vec::new();
@@ -217,7 +219,7 @@ impl CatchUp<'_> {
             let message = message.map(|message| as_subscribed(deliverer, entry, id, message));
             reloaded.push((*record, message));
         }
-        Some(Found::Reloaded(reloaded))
+        Some(ReadOutcome::Reloaded(reloaded))
     }
 
     fn is_connected(&self, state: &SessionState) -> bool {
@@ -226,7 +228,7 @@ impl CatchUp<'_> {
 
     /// Gives the result of a read to the inbox, and counts the dropped records. Returns the next
     /// job if the follower has advanced without finding a message.
-    fn finish(&self, job: ReadJob, found: Found) -> Option<ReadJob> {
+    fn finish(&self, job: ReadJob, found: ReadOutcome) -> Option<ReadJob> {
         let core = &self.deliverer.core;
         let mut state = self.entry.state.lock();
         if !self.is_connected(&state) {
@@ -236,18 +238,18 @@ impl CatchUp<'_> {
         let mut retry_at = None;
         let mut may_continue = false;
         match (found, &job.purpose) {
-            (Found::Failed, _) => retry_at = Some(core.env.now() + RETRY_PAUSE),
+            (ReadOutcome::Failed, _) => retry_at = Some(core.env.now() + RETRY_PAUSE),
             // The subscriptions have changed meanwhile, so the read is repeated with the new ones.
-            (Found::Matched(..), _) if !job.matcher.is_current(&state) => {}
+            (ReadOutcome::Matched(..), _) if !job.matcher.is_current(&state) => {}
             // A loss is not reported here, because the follower reports it on reaching the range.
-            (Found::Matched(read, _), ReadPurpose::Count(_)) => {
+            (ReadOutcome::Matched(read, _), ReadPurpose::Count(_)) => {
                 state.inbox.push_counted(&read, &core.env.timeline());
             }
-            (Found::Matched(read, lost), _) => {
+            (ReadOutcome::Matched(read, lost), _) => {
                 may_continue = read.deliveries.is_empty() && lost.is_none();
                 drops = self.queue(&mut state, &job, read, lost);
             }
-            (Found::Reloaded(messages), _) => drops = restore(&mut state, &job, messages),
+            (ReadOutcome::Reloaded(messages), _) => drops = restore(&mut state, &job, messages),
         }
         if may_continue {
             return state
@@ -256,7 +258,7 @@ impl CatchUp<'_> {
         }
         state.inbox.end_read(job, retry_at);
         drop(state);
-        for Drops { why, count, id } in drops {
+        for DroppedRecords { why, count, id } in drops {
             let client_id = &self.entry.client_id;
             self.deliverer.record_drops(why, client_id, count, id);
         }
@@ -270,7 +272,7 @@ impl CatchUp<'_> {
         job: &ReadJob,
         read: MatchedRange,
         lost: Option<Lost>,
-    ) -> Vec<Drops> {
+    ) -> Vec<DroppedRecords> {
         let core = &self.deliverer.core;
         let (id, from) = (read.partition, read.range.start);
         let image = core.image();
@@ -290,13 +292,18 @@ impl CatchUp<'_> {
         ];
         let all = unsent.into_iter().chain(skipped);
         let all = all.filter(|(_, count)| *count > 0);
-        all.map(|(why, count)| Drops { why, count, id }).collect()
+        all.map(|(why, count)| DroppedRecords { why, count, id })
+            .collect()
     }
 }
 
 /// Restores the messages of evicted entries, as far as the session may hold them.
-fn restore(state: &mut SessionState, job: &ReadJob, messages: Vec<Reloaded>) -> Vec<Drops> {
-    let mut drops: Vec<Drops> = Vec::new();
+fn restore(
+    state: &mut SessionState,
+    job: &ReadJob,
+    messages: Vec<Reloaded>,
+) -> Vec<DroppedRecords> {
+    let mut drops: Vec<DroppedRecords> = Vec::new();
     for (record, message) in messages {
         let lost = message.as_ref().err().copied();
         if !state.inbox.reload(job.stream, record, message.ok()) {
@@ -307,7 +314,7 @@ fn restore(state: &mut SessionState, job: &ReadJob, messages: Vec<Reloaded>) -> 
         };
         match drops.last_mut() {
             Some(last) if last.why == why && last.id == id => last.count += 1,
-            _ => drops.push(Drops { why, count: 1, id }),
+            _ => drops.push(DroppedRecords { why, count: 1, id }),
         }
     }
     drops

@@ -33,7 +33,7 @@ use crate::{
             SessionState,
             intents::{Inbound, Mark},
             order,
-            ticket::{PublishTicket, Stored, Ticket},
+            ticket::{InboundRef, PublishTicket, Ticket},
         },
     },
     types::Follower,
@@ -42,12 +42,12 @@ use crate::{
 /// One publish in the QoS 2 queue.
 pub(crate) struct QueuedQos2 {
     intent: Option<AccessTicket>,
-    stored: Stored,
+    stored: InboundRef,
     partition: RoutedAccess,
     append: Append,
     retained: Option<Candidate>,
     /// Held until the publish is enqueued.
-    _order: order::Turn,
+    _order: order::AppendTurn,
     reply: oneshot::Sender<Result<Enqueued, PublishError>>,
 }
 
@@ -56,12 +56,12 @@ enum Qos2Action {
     /// The record is stored already.
     Stored,
     /// The record must be appended.
-    Append(Turn),
+    Append(Qos2Attempt),
 }
 
 /// One attempt to append a QoS 2 publish.
 #[derive(Clone, Copy)]
-struct Turn {
+struct Qos2Attempt {
     sequence: u64,
     /// True if the intent must be written first.
     needs_intent: bool,
@@ -148,7 +148,7 @@ impl Session {
         };
         let ticket = match begun {
             Some(turn) => {
-                let stored = Stored {
+                let stored = InboundRef {
                     entry: self.entry.clone(),
                     packet_id: publish.packet_id,
                     sequence: turn.sequence,
@@ -219,7 +219,7 @@ impl Session {
         &self,
         publish: &mut Publish,
         destination: &Destination,
-        begun: Option<Turn>,
+        begun: Option<Qos2Attempt>,
     ) -> Result<(Append, Option<Candidate>), PublishError> {
         if destination.is_delayed() {
             return Ok((self.delayed_append(publish, begun)?, None));
@@ -248,7 +248,7 @@ impl Session {
     fn delayed_append(
         &self,
         publish: &Publish,
-        begun: Option<Turn>,
+        begun: Option<Qos2Attempt>,
     ) -> Result<Append, PublishError> {
         let (caller, rights) = self.caller_and_rights()?;
         let from = Submitter {
@@ -266,7 +266,7 @@ impl Session {
     async fn admit_retained(
         &self,
         publish: &mut Publish,
-        begun: Option<Turn>,
+        begun: Option<Qos2Attempt>,
     ) -> Result<Option<Candidate>, PublishError> {
         // A QoS 2 resend may be stored already, so it must not be rejected.
         let may_be_rejected =
@@ -355,7 +355,7 @@ impl Session {
             }
             return Ok(match known.is_stored {
                 true => Qos2Action::Stored,
-                false => Qos2Action::Append(Turn {
+                false => Qos2Action::Append(Qos2Attempt {
                     sequence: known.sequence,
                     needs_intent: is_persistent && !known.is_intended,
                     is_first: false,
@@ -379,7 +379,7 @@ impl Session {
             mark: Mark::Unwritten,
         };
         state.inbound.insert(packet_id, fresh);
-        Ok(Qos2Action::Append(Turn {
+        Ok(Qos2Action::Append(Qos2Attempt {
             sequence,
             needs_intent: is_persistent,
             is_first: true,
@@ -399,10 +399,10 @@ impl Session {
 
     async fn append_once(
         &self,
-        stored: Stored,
-        turn: Turn,
+        stored: InboundRef,
+        turn: Qos2Attempt,
         (partition, append, retained): (RoutedAccess, Append, Option<Candidate>),
-        order: order::Turn,
+        order: order::AppendTurn,
     ) -> Result<Ticket, PublishError> {
         let append = match turn.is_first {
             true => append,
@@ -435,7 +435,10 @@ impl Session {
         Ok(Ticket::Queued(receiver, Some(stored)))
     }
 
-    async fn write_intent(&self, stored: &Stored) -> Result<Option<AccessTicket>, PublishError> {
+    async fn write_intent(
+        &self,
+        stored: &InboundRef,
+    ) -> Result<Option<AccessTicket>, PublishError> {
         let has_marks = self.connections.sessions.has_intent_marks();
         let names_partition = self.connections.core.image().feature_level >= FeatureLevel::V3;
         let build = |state: &mut SessionState| {
@@ -535,7 +538,10 @@ async fn run_qos2_queue(publisher: Arc<Publisher>, mut items: mpsc::Receiver<Que
     }
 }
 
-async fn durable_intent(intent: Option<AccessTicket>, stored: &Stored) -> Result<(), PublishError> {
+async fn durable_intent(
+    intent: Option<AccessTicket>,
+    stored: &InboundRef,
+) -> Result<(), PublishError> {
     let Some(ticket) = intent else { return Ok(()) };
     let written = ticket.await.inspect_err(|_| stored.entry.forget_marks());
     written.map_err(|error| append_error(&error))?;

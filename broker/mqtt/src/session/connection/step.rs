@@ -39,9 +39,9 @@ enum Step {
 }
 
 /// A guard that tells the inbox when the connection stops waiting, even if the call is cancelled.
-struct Waiting<'a>(&'a SessionEntry);
+struct WaitingGuard<'a>(&'a SessionEntry);
 
-impl Drop for Waiting<'_> {
+impl Drop for WaitingGuard<'_> {
     fn drop(&mut self) {
         if let Some(inbox) = self.0.state.lock().inbox.used() {
             inbox.set_waiting(false);
@@ -91,7 +91,7 @@ impl Session {
                         .drop_passed_starts(&self.entry),
                     Step::Again => {}
                     Step::Wait(until) => {
-                        let _waiting = Waiting(&self.entry);
+                        let _waiting = WaitingGuard(&self.entry);
                         match until {
                             None => self.entry.notify.notified().await,
                             Some(until) => Box::pin(self.wait_until(until)).await,

@@ -43,7 +43,7 @@ pub(super) struct Backlog {
 /// The matching records ahead of the follower in one partition.
 #[derive(Debug)]
 struct Counted {
-    entries: VecDeque<Entry>,
+    entries: VecDeque<BacklogEntry>,
     /// The offset up to which `entries` is complete.
     end: Offset,
     /// The offset at which counting stops, however fast the partition grows.
@@ -51,7 +51,7 @@ struct Counted {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Entry {
+struct BacklogEntry {
     offset: Offset,
     timestamp_ms: i64,
     bytes: usize,
@@ -110,7 +110,7 @@ impl Backlog {
         self.counted.retain(|partition, counted| {
             let next = stream.follower.position(*partition);
             let next = next.filter(|_| stream.follower.is_behind(*partition));
-            let is_passed = |entry: &Entry| next.is_none_or(|next| entry.offset < next);
+            let is_passed = |entry: &BacklogEntry| next.is_none_or(|next| entry.offset < next);
             let passed = counted.entries.partition_point(is_passed);
             for entry in counted.entries.drain(..passed) {
                 size.remove(entry.bytes);
@@ -146,10 +146,10 @@ impl Backlog {
         // messages precede counted ones.
         let mut in_order: Vec<_> = queued().collect();
         in_order.sort_unstable_by_key(|(sequence, _)| *sequence);
-        let mut waiting: BTreeMap<PartitionId, VecDeque<(u64, Entry)>> = BTreeMap::new();
+        let mut waiting: BTreeMap<PartitionId, VecDeque<(u64, BacklogEntry)>> = BTreeMap::new();
         for (sequence, delivery) in in_order {
             let of_partition = waiting.entry(delivery.token.partition).or_default();
-            of_partition.push_back((*sequence, Entry::of(delivery)));
+            of_partition.push_back((*sequence, BacklogEntry::of(delivery)));
         }
         for partition in self.counted.keys() {
             waiting.entry(*partition).or_default();
@@ -184,7 +184,7 @@ impl Backlog {
     fn first(
         &self,
         partition: PartitionId,
-        queued: &VecDeque<(u64, Entry)>,
+        queued: &VecDeque<(u64, BacklogEntry)>,
     ) -> Option<Reverse<(i64, PartitionId)>> {
         let counted = || self.counted.get(&partition)?.entries.front();
         let first = queued.front().map(|(_, entry)| entry).or_else(counted)?;
@@ -196,7 +196,7 @@ impl Backlog {
         &mut self,
         partition: PartitionId,
         stream: &mut DeliveryStream,
-    ) -> Option<Entry> {
+    ) -> Option<BacklogEntry> {
         let entry = self.counted.get_mut(&partition)?.entries.pop_front()?;
         self.size.remove(entry.bytes);
         stream.follower.seek(partition, entry.offset.next());
@@ -204,9 +204,9 @@ impl Backlog {
     }
 }
 
-// === impl Entry ===
+// === impl BacklogEntry ===
 
-impl Entry {
+impl BacklogEntry {
     fn of(delivery: &Delivery) -> Self {
         Self {
             offset: delivery.token.offset,
@@ -301,7 +301,7 @@ impl Inbox {
         for delivery in &read.deliveries {
             let is_due = self.own.follower.will_deliver(read.partition, delivery);
             if is_due && !delivery.message.has_expired(time) {
-                counted.entries.push_back(Entry::of(delivery));
+                counted.entries.push_back(BacklogEntry::of(delivery));
                 backlog.size.add(delivery.message.payload.len());
             }
         }

@@ -47,7 +47,7 @@ use self::{
     delivery::{Delivery, Origin, Token},
     flow::Flow,
     inflight::{InflightMessage, InflightSource},
-    queue::Batch,
+    queue::DeliveryBatch,
     replays::Replay,
     stream::DeliveryStream,
 };
@@ -259,7 +259,8 @@ impl Inbox {
         bytes_max: usize,
         time: &Timeline,
     ) -> (Vec<Delivery>, u64) {
-        let mut batch = Batch::new(window, bytes_max.min(self.flow.batch_bytes_max()), time);
+        let mut batch =
+            DeliveryBatch::new(window, bytes_max.min(self.flow.batch_bytes_max()), time);
         if !self.is_replays_turn {
             self.own.queue.take(&mut batch);
         }

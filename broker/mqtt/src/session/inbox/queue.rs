@@ -47,7 +47,7 @@ pub(super) struct DeliveryQueue {
 }
 
 /// The messages that one call hands out, from all queues of a session.
-pub(super) struct Batch {
+pub(super) struct DeliveryBatch {
     /// The number of QoS 1 and 2 messages that may still be added.
     window: usize,
     count_max: usize,
@@ -58,9 +58,9 @@ pub(super) struct Batch {
     pub(super) expired: Vec<Token>,
 }
 
-// === impl Batch ===
+// === impl DeliveryBatch ===
 
-impl Batch {
+impl DeliveryBatch {
     pub(super) fn new(window: usize, bytes_max: usize, time: &Timeline) -> Self {
         Self {
             window,
@@ -261,7 +261,7 @@ impl DeliveryQueue {
     }
 
     /// Moves the messages that may be sent now to `batch`.
-    pub(super) fn take(&mut self, batch: &mut Batch) {
+    pub(super) fn take(&mut self, batch: &mut DeliveryBatch) {
         self.is_full = false;
         let due = self.passing.len() + self.windowed.len().min(batch.window);
         batch.taken.reserve(due.min(DELIVERIES_PER_CALL_MAX));

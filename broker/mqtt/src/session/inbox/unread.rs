@@ -18,7 +18,8 @@ impl Unread {
     /// Keeps a read that began at `from`, if the read is compressed history from the disk.
     pub(crate) fn keep(&mut self, id: PartitionId, from: Offset, chunk: Chunk) {
         let first = chunk.batches.first().map(|run| BatchHeader::parse(run));
-        let is_history = !chunk.from_cache && matches!(first, Some(Ok(it)) if is_packed(&it));
+        let is_history =
+            !chunk.from_cache && matches!(first, Some(Ok(header)) if is_packed(&header));
         if is_history && self.0.len() < PARTITIONS_MAX {
             self.0.push((id, from, chunk));
         }

@@ -23,7 +23,7 @@ use super::{
         Sessions,
         keeping::{KeeperRule, SCAN_STEP},
         owners::SessionsPartition,
-        table::{ALWAYS, Due, Stored},
+        table::{ALWAYS, Due, StoredSession},
         writer::SessionWriter,
     },
     subscriptions::Subscriptions,
@@ -115,15 +115,15 @@ impl Keeper {
         let (mut seen, mut swept) = (None, Duration::ZERO);
         loop {
             changes.borrow_and_update();
-            let (situation, now) = (Some(self.sessions.situation()), self.core.env.now());
-            let has_changed = situation != seen;
+            let (cluster_view, now) = (Some(self.sessions.cluster_view()), self.core.env.now());
+            let has_changed = cluster_view != seen;
             // An owner's last records may arrive after the owner was found to be gone, so sweep
             // periodically.
             let sweeps = has_changed || now >= swept + SWEEP_INTERVAL;
             let earliest = if sweeps { ALWAYS } else { ALWAYS + 1 };
             if sweeps {
                 let is_done = self.register_all(self.sessions.unclaimed()).await;
-                (seen, swept) = (situation.filter(|_| is_done), now);
+                (seen, swept) = (cluster_view.filter(|_| is_done), now);
             }
             for part in self.sessions.owners.parts() {
                 if !self.attend(part, earliest..=self.core.env.wall_ms()).await {
@@ -227,7 +227,7 @@ impl Keeper {
     async fn adopt(
         self: &Arc<Self>,
         client: &Arc<str>,
-        is_wanted: impl Fn(&Stored) -> bool,
+        is_wanted: impl Fn(&StoredSession) -> bool,
     ) -> Result<Option<Arc<SessionEntry>>, ErrorCode> {
         let _turn = self.sessions.owners.acquiring(client).lock().await;
         let part = self.sessions.owners.part_of(client);

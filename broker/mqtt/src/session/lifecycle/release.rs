@@ -27,7 +27,7 @@ use crate::{
     rules::Standing,
     session::{
         state::{SessionState, encode},
-        store::keeping::is_cared_for,
+        store::keeping::is_owner_live,
     },
     types::Disconnect,
 };
@@ -64,7 +64,7 @@ impl SessionLifecycle {
         let claim = self.sessions.owners.claim(client)?;
         let image = self.core.image();
         if claim.owner != self.core.me()
-            && is_cared_for(&image, claim.owner)
+            && is_owner_live(&image, claim.owner)
             && image.feature_level >= FeatureLevel::V2
         {
             self.call_owner(claim, client, user).await;

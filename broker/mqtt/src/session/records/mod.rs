@@ -252,7 +252,10 @@ impl SessionRecord {
             w.text(&will.topic).bytes(&will.payload);
             match self.will_intent {
                 None => w.u8(will.qos as u8),
-                Some(it) => w.u8(QOS2_INTENDED).partition(it.partition).i64(it.since_ms),
+                Some(intent) => w
+                    .u8(QOS2_INTENDED)
+                    .partition(intent.partition)
+                    .i64(intent.since_ms),
             };
             w.u8(will.retain.into()).u32(will.delay_s);
             will.properties.write(w);

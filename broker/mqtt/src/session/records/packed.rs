@@ -41,11 +41,11 @@ const NO_EXCEPTIONS_BYTES: usize = 2;
 #[derive(Default)]
 pub(crate) struct Packer {
     /// The vectors in use, most recently used first.
-    bases: VecDeque<Base>,
+    bases: VecDeque<BaseVector>,
 }
 
 /// A vector that new records refer to.
-struct Base {
+struct BaseVector {
     id: VectorId,
     positions: Vec<Position>,
     encoded: Bytes,
@@ -54,7 +54,7 @@ struct Base {
 }
 
 /// A value in format 1, split around the positions.
-struct Parts<'a> {
+struct SplitValue<'a> {
     before: &'a [u8],
     positions: Vec<Position>,
     after: &'a [u8],
@@ -90,8 +90,8 @@ impl Packer {
         batch.splice(..0, vectors);
     }
 
-    fn pack_value(&mut self, kind: u8, value: &[u8], stays: bool) -> Option<(Bytes, &Base)> {
-        let mut parts = Parts::of(kind, value)?;
+    fn pack_value(&mut self, kind: u8, value: &[u8], stays: bool) -> Option<(Bytes, &BaseVector)> {
+        let mut parts = SplitValue::of(kind, value)?;
         if parts.positions.len() < POSITIONS_MIN {
             return None;
         }
@@ -128,7 +128,7 @@ impl Packer {
         }
         let encoded = vector::encode(positions);
         self.bases.truncate(BASES_MAX - 1);
-        self.bases.push_front(Base {
+        self.bases.push_front(BaseVector {
             id: VectorId::of(&encoded),
             positions: positions.to_vec(),
             encoded,
@@ -139,7 +139,7 @@ impl Packer {
 
     /// Removes and returns the vector that shares the most partitions with `positions`, and at
     /// least half of them. Among equals, the smallest vector wins.
-    fn take_closest(&mut self, positions: &[Position]) -> Option<Base> {
+    fn take_closest(&mut self, positions: &[Position]) -> Option<BaseVector> {
         let mut closest = None;
         for (at, base) in self.bases.iter().enumerate() {
             let shared = vector::places(&base.positions, positions).flatten().count();
@@ -155,9 +155,9 @@ impl Packer {
     }
 }
 
-// === impl Parts ===
+// === impl SplitValue ===
 
-impl<'a> Parts<'a> {
+impl<'a> SplitValue<'a> {
     fn of(kind: u8, value: &'a [u8]) -> Option<Self> {
         let mut reader = open(value)?;
         match kind {
@@ -194,7 +194,7 @@ pub(crate) fn unpack(key: &[u8], value: &[u8], vector: Option<&[u8]>) -> Option<
     let mut reader = Reader::new(value);
     reader.u8().and(reader.id())?;
     let exceptions = reader.bytes()?;
-    let mut parts = Parts::of(*key.first()?, reader.rest())?;
+    let mut parts = SplitValue::of(*key.first()?, reader.rest())?;
     if let Some(vector) = vector {
         let shared = vector::apply(&vector::decode(vector)?, exceptions)?;
         parts.positions.extend(shared);

@@ -13,7 +13,7 @@ use mainstem_broker_mqtt_retained::Retained;
 
 use super::{
     PendingRetained,
-    phase::{JoinTimeout, Offsets, Pass, Phase, ResumePoint, Stage, Stored},
+    phase::{JoinTimeout, Offsets, Pass, Phase, ResumePoint, Stage, StoredPhase},
     stored::settle_retained,
 };
 use crate::{
@@ -112,7 +112,7 @@ impl<'a> Subscribing<'a> {
         pending.is_joining = true;
         for (subscription, is_new) in &self.wanted {
             // A new subscription's own starts say where the live messages begin.
-            let stored = self.walk_room.map_or(Stored::Nothing, |_| {
+            let stored = self.walk_room.map_or(StoredPhase::Nothing, |_| {
                 pending.stored_from_start(subscription, is_new.then(Arc::default))
             });
             let phase = Phase::new(subscription.clone(), *is_new, stored);
@@ -221,7 +221,7 @@ impl Interrupted {
             }
             let stored = match former.stored {
                 // A later SUBSCRIBE may have raised the QoS without asking for retained messages.
-                Stored::Filter => pending.stored_from_start(present, None),
+                StoredPhase::Filter => pending.stored_from_start(present, None),
                 stored => stored,
             };
             let mut phase = Phase::new(present.clone(), false, stored);

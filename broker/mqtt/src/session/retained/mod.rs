@@ -34,7 +34,7 @@ use mainstem_broker_follower::LogFollower;
 use mainstem_record::PartitionId;
 
 use self::{
-    phase::{Pass, Phase, Stage, Stored},
+    phase::{Pass, Phase, Stage, StoredPhase},
     replacements::Replacements,
 };
 use super::inbox::delivery::{Delivery, WalkId};
@@ -47,7 +47,7 @@ pub(crate) struct PendingRetained {
     turns: BTreeMap<u64, Arc<str>>,
     /// The filters of the phases in [`Stage::JoiningLate`].
     late: BTreeSet<Arc<str>>,
-    /// The filters of the phases with a [`Stored::Walk`].
+    /// The filters of the phases with a [`StoredPhase::Walk`].
     walks: BTreeMap<WalkId, Arc<str>>,
     /// The last number given to a turn or a walk.
     last_number: u64,
@@ -205,7 +205,7 @@ impl PendingRetained {
     pub(super) fn on_sent(&mut self, id: WalkId, topic: &str) {
         let filter = self.walks.get(&id);
         let phase = filter.and_then(|filter| self.phases.get_mut(filter));
-        let Some(Stored::Walk(_, cursor)) = phase.map(|phase| &mut phase.stored) else {
+        let Some(StoredPhase::Walk(_, cursor)) = phase.map(|phase| &mut phase.stored) else {
             return;
         };
         cursor.after = Some(Arc::from(topic));

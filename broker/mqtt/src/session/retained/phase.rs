@@ -30,7 +30,7 @@ pub(crate) struct Phase {
     pub(crate) is_new: bool,
     pub(super) stage: Stage,
     pub(super) pass: Pass,
-    pub(super) stored: Stored,
+    pub(super) stored: StoredPhase,
     /// The index of the granted filter that is being read. A stored walk reads all granted filters
     /// at once.
     pub(super) part: usize,
@@ -90,7 +90,7 @@ pub(super) struct ResumePoint {
 
 /// The part of a phase that is stored for the session's next owner.
 #[derive(Debug, Clone)]
-pub(super) enum Stored {
+pub(super) enum StoredPhase {
     /// The session is not persistent, or the feature level is below 3.
     Nothing,
     /// A subscription of QoS 0 or 1 starts again with the first message.
@@ -111,7 +111,7 @@ pub(super) enum Verdict {
 }
 
 impl Phase {
-    pub(super) fn new(subscription: Arc<Subscription>, is_new: bool, stored: Stored) -> Self {
+    pub(super) fn new(subscription: Arc<Subscription>, is_new: bool, stored: StoredPhase) -> Self {
         Self {
             subscription,
             is_new,
@@ -125,13 +125,13 @@ impl Phase {
     }
 
     pub(super) fn is_stored(&self) -> bool {
-        !matches!(self.stored, Stored::Nothing)
+        !matches!(self.stored, StoredPhase::Nothing)
     }
 
     pub(super) fn walk_id(&self) -> Option<WalkId> {
         match self.stored {
-            Stored::Walk(id, _) => Some(id),
-            Stored::Nothing | Stored::Filter => None,
+            StoredPhase::Walk(id, _) => Some(id),
+            StoredPhase::Nothing | StoredPhase::Filter => None,
         }
     }
 
@@ -144,7 +144,7 @@ impl Phase {
     pub(super) fn begin_part(&mut self, part: usize) {
         self.part = part;
         self.next = match (&self.stored, &self.pass) {
-            (Stored::Walk(_, cursor), _) => Walk::after(cursor.after.clone()),
+            (StoredPhase::Walk(_, cursor), _) => Walk::after(cursor.after.clone()),
             (_, Pass::Missed(timeout)) => Walk::since(timeout.cut.clone()),
             _ => Walk::default(),
         };
@@ -191,7 +191,7 @@ impl Phase {
         }
         let is_acknowledged =
             self.subscription.options.qos.min(entry.message.qos) > QoS::AtMostOnce;
-        if let Stored::Walk(_, cursor) = &self.stored
+        if let StoredPhase::Walk(_, cursor) = &self.stored
             && let Some(live_from) = &cursor.live_from
             && is_acknowledged
             && (!self.is_new || matches!(self.pass, Pass::Missed(_)))

@@ -8,7 +8,7 @@ use mainstem_record::{Offset, PartitionId};
 
 use super::{
     PendingRetained,
-    phase::{Phase, Stage, Stored},
+    phase::{Phase, Stage, StoredPhase},
 };
 use crate::session::{
     inbox::{Inbox, delivery::WalkId},
@@ -34,7 +34,7 @@ pub(crate) fn retained_record(inbox: &Inbox) -> (Vec<String>, Vec<WalkRecord>) {
         return (Vec::new(), Vec::new());
     };
     let phases = pending.phases.iter();
-    let plain = phases.filter(|(_, phase)| matches!(phase.stored, Stored::Filter));
+    let plain = phases.filter(|(_, phase)| matches!(phase.stored, StoredPhase::Filter));
     let bytes: usize = plain.clone().map(|(filter, _)| filter.len()).sum();
     let filters = match bytes > FILTER_BYTES_MAX {
         true => vec![ALL_FILTERS.to_owned()],
@@ -56,13 +56,13 @@ pub(crate) fn restore_retained(state: &mut SessionState, stored: &OutboundRecord
     for (filter, subscription) in all {
         let is_implied = subscription.options.qos != QoS::ExactlyOnce;
         if listed.contains(&**filter) || (is_implied && listed.contains(ALL_FILTERS)) {
-            let phase = Phase::new(subscription.clone(), false, Stored::Filter);
+            let phase = Phase::new(subscription.clone(), false, StoredPhase::Filter);
             pending.insert(phase, Stage::Interrupted);
         }
     }
     for cursor in &stored.walks {
         if let Some(subscription) = all.get(&cursor.filter) {
-            let walk = Stored::Walk(pending.next_walk_id(), cursor.clone());
+            let walk = StoredPhase::Walk(pending.next_walk_id(), cursor.clone());
             let phase = Phase::new(subscription.clone(), false, walk);
             pending.insert(phase, Stage::Interrupted);
         }
@@ -77,8 +77,8 @@ impl PendingRetained {
     fn cursors(&self) -> impl Iterator<Item = &WalkRecord> {
         let phases = self.walks.values().map(|filter| &self.phases[filter]);
         phases.filter_map(|phase| match &phase.stored {
-            Stored::Walk(_, cursor) => Some(cursor),
-            Stored::Nothing | Stored::Filter => None,
+            StoredPhase::Walk(_, cursor) => Some(cursor),
+            StoredPhase::Nothing | StoredPhase::Filter => None,
         })
     }
 
@@ -88,16 +88,16 @@ impl PendingRetained {
         &mut self,
         subscription: &Subscription,
         live_from: Option<Arc<[(PartitionId, Offset)]>>,
-    ) -> Stored {
+    ) -> StoredPhase {
         if subscription.options.qos != QoS::ExactlyOnce {
-            return Stored::Filter;
+            return StoredPhase::Filter;
         }
         let cursor = WalkRecord {
             filter: subscription.full.clone(),
             after: None,
             live_from,
         };
-        Stored::Walk(self.next_walk_id(), cursor)
+        StoredPhase::Walk(self.next_walk_id(), cursor)
     }
 
     /// Whether a subscription has a stored walk, which needs the subscription's starts.

@@ -21,7 +21,7 @@ use crate::{
 const SUBSCRIPTIONS_PER_CHANGE: usize = 4;
 
 /// The addition, replacement or removal of one subscription.
-pub(crate) struct Change {
+pub(crate) struct SubscriptionChange {
     /// The version of the subscriptions after this change.
     version: u64,
     pub(crate) removed: Option<Arc<Subscription>>,
@@ -29,7 +29,7 @@ pub(crate) struct Change {
 }
 
 /// The kept changes, oldest first.
-pub(crate) type Changes = VecDeque<Change>;
+pub(crate) type Changes = VecDeque<SubscriptionChange>;
 
 impl SessionState {
     /// Adds, replaces or removes the subscription to `full`, and returns the former subscription.
@@ -51,7 +51,7 @@ impl SessionState {
         while self.notes.changes.len() >= count / SUBSCRIPTIONS_PER_CHANGE {
             self.notes.changes.pop_front();
         }
-        self.notes.changes.push_back(Change {
+        self.notes.changes.push_back(SubscriptionChange {
             version: self.subscriptions_version,
             removed: removed.clone(),
             added,
@@ -61,7 +61,10 @@ impl SessionState {
 
     /// Returns the changes since the subscriptions had `version`, or `None` if some are no longer
     /// kept.
-    pub(crate) fn changes_since(&self, version: u64) -> Option<impl Iterator<Item = &Change>> {
+    pub(crate) fn changes_since(
+        &self,
+        version: u64,
+    ) -> Option<impl Iterator<Item = &SubscriptionChange>> {
         let first = self
             .notes
             .changes

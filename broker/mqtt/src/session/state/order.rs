@@ -4,7 +4,7 @@
 //! publishes of a connection ──> its will ──> publishes of the next connection
 //! ```
 //!
-//! Within a connection, a publish holds a [`Turn`] until the publish is enqueued on its partition.
+//! Within a connection, a publish holds a [`AppendTurn`] until the publish is enqueued on its partition.
 //! When the connection ends, a task waits for those turns, and then publishes the will. The tasks
 //! of one client run one after another, and [`SessionState::pending`] completes with the last task.
 //! The next connection publishes nothing before that. If a will is overdue, only the publishes to
@@ -54,7 +54,7 @@ pub(crate) type Parked = (Ticket, usize);
 
 /// A guard that is held until a publish is enqueued.
 #[derive(Debug)]
-pub(crate) enum Turn {
+pub(crate) enum AppendTurn {
     /// The turn of a QoS 2 publish, which waits for its intent in the QoS 2 queue. That queue keeps
     /// the order.
     Shared { _guard: OwnedRwLockReadGuard<()> },
@@ -79,13 +79,13 @@ pub(crate) fn is_alone(chain: &AppendChain) -> bool {
 // === impl Appends ===
 
 impl Appends {
-    pub(crate) async fn turn(&self, qos: QoS) -> Turn {
+    pub(crate) async fn turn(&self, qos: QoS) -> AppendTurn {
         let turns = self.turns.clone();
         match qos {
-            QoS::ExactlyOnce => Turn::Shared {
+            QoS::ExactlyOnce => AppendTurn::Shared {
                 _guard: turns.read_owned().await,
             },
-            _ => Turn::Exclusive {
+            _ => AppendTurn::Exclusive {
                 _guard: turns.write_owned().await,
             },
         }

@@ -45,22 +45,25 @@ pub(crate) enum Ticket {
     /// Nothing was appended, and there is nothing to wait for.
     Nothing,
     /// An append that is acknowledged when durable.
-    Append(AccessTicket, Option<Stored>),
+    Append(AccessTicket, Option<InboundRef>),
     /// A QoS 0 append, which is not acknowledged.
     Unacked(AccessTicket),
     /// An append whose outcome a separate task reports.
-    Task(oneshot::Receiver<Result<(), PublishError>>, Option<Stored>),
+    Task(
+        oneshot::Receiver<Result<(), PublishError>>,
+        Option<InboundRef>,
+    ),
     /// A publish that waits in the QoS 2 queue.
     Queued(
         oneshot::Receiver<Result<Enqueued, PublishError>>,
-        Option<Stored>,
+        Option<InboundRef>,
     ),
 }
 
 // === impl Enqueued ===
 
 impl Enqueued {
-    pub(crate) fn into_ticket(self, stored: Option<Stored>) -> Ticket {
+    pub(crate) fn into_ticket(self, stored: Option<InboundRef>) -> Ticket {
         match self {
             Self::Append(ticket) => Ticket::Append(ticket, stored),
             Self::Task(receiver) => Ticket::Task(receiver, stored),
@@ -195,15 +198,15 @@ impl Future for Ticket {
 
 /// A reference to the unreleased QoS 2 publish that is updated once the record is stored.
 #[derive(Debug, Clone)]
-pub(crate) struct Stored {
+pub(crate) struct InboundRef {
     pub(crate) entry: Arc<SessionEntry>,
     pub(crate) packet_id: u16,
     pub(crate) sequence: u64,
 }
 
-// === impl Stored ===
+// === impl InboundRef ===
 
-impl Stored {
+impl InboundRef {
     pub(crate) fn update(&self, change: impl FnOnce(&mut Inbound)) {
         let mut state = self.entry.state.lock();
         let known = state.inbound.get_mut(&self.packet_id);

@@ -42,7 +42,7 @@ use crate::{
 #[derive(Default)]
 pub(crate) struct Fences {
     /// The gates of the partitions that this node has led.
-    gates: DashMap<PartitionId, Arc<tokio::sync::Mutex<Gate>>>,
+    gates: DashMap<PartitionId, Arc<tokio::sync::Mutex<FenceGate>>>,
     /// The term of each claim that this node has lost while appends under the claim may be in
     /// flight, by client id.
     lost: Mutex<HashMap<Arc<str>, u32>>,
@@ -51,7 +51,7 @@ pub(crate) struct Fences {
 /// The fencing state of one partition. Locked from the check of an append until the append is
 /// enqueued, so that the log's order is the order of the checks.
 #[derive(Default)]
-struct Gate {
+struct FenceGate {
     /// The leader epoch of the last check.
     epoch: Option<LeaderEpoch>,
     /// The partitions of `__mqtt_sessions` of which an earlier leader may have applied more.
@@ -64,7 +64,7 @@ struct Gate {
 pub(crate) struct Fence<'a> {
     sessions: &'a Sessions,
     partition: &'a Partition,
-    gate: Option<OwnedMutexGuard<Gate>>,
+    gate: Option<OwnedMutexGuard<FenceGate>>,
     /// The partitions of `__mqtt_sessions` that are known to have every claim of this batch applied.
     complete: Vec<PartitionIndex>,
 }
@@ -182,7 +182,7 @@ impl<'a> Fence<'a> {
 // === impl Sessions ===
 
 impl Sessions {
-    fn gate(&self, id: PartitionId) -> Arc<tokio::sync::Mutex<Gate>> {
+    fn gate(&self, id: PartitionId) -> Arc<tokio::sync::Mutex<FenceGate>> {
         let gates = &self.fences.gates;
         if let Some(known) = gates.get(&id) {
             return known.clone();
@@ -195,7 +195,7 @@ impl Sessions {
     }
 
     /// Notes that the partition has reached `epoch`, by rolls or through another leader.
-    fn begin_epoch(&self, gate: &mut Gate, id: PartitionId, epoch: LeaderEpoch) {
+    fn begin_epoch(&self, gate: &mut FenceGate, id: PartitionId, epoch: LeaderEpoch) {
         let image = self.core.image();
         let has_only_rolled = image.partition(id).is_some_and(|record| {
             let since = gate.epoch.unwrap_or(record.first_epoch);
@@ -211,7 +211,7 @@ impl Sessions {
     /// Succeeds unless another node has led the partition of a link's checkpoint since the epoch of `claim`.
     async fn check_link_owner(
         &self,
-        gate: &mut Gate,
+        gate: &mut FenceGate,
         link: &str,
         claim: Option<Claim>,
     ) -> Result<(), AppendError> {

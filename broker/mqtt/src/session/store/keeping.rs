@@ -9,7 +9,7 @@ use super::{
     Sessions,
     owners::SessionsPartition,
     restore::ReplayedSession,
-    table::{ALWAYS, Stored},
+    table::{ALWAYS, StoredSession},
 };
 use crate::session::state::SessionEntry;
 
@@ -28,7 +28,7 @@ pub(crate) struct KeeperRule {
 }
 
 /// Whether a session's owner is the current incarnation of a broker that is not fenced.
-pub(crate) fn is_cared_for(image: &Image, owner: Member) -> bool {
+pub(crate) fn is_owner_live(image: &Image, owner: Member) -> bool {
     let broker = image.brokers.get(&owner.broker);
     image.is_current(owner) && broker.is_some_and(|broker| !broker.fenced)
 }
@@ -45,13 +45,13 @@ impl KeeperRule {
     }
 
     fn keeps_for(&self, owner: Option<Member>) -> bool {
-        match owner.filter(|owner| is_cared_for(&self.image, *owner)) {
+        match owner.filter(|owner| is_owner_live(&self.image, *owner)) {
             Some(owner) => owner == self.me,
             None => self.leads,
         }
     }
 
-    pub(crate) fn keeps(&self, stored: &Stored) -> bool {
+    pub(crate) fn keeps(&self, stored: &StoredSession) -> bool {
         self.keeps_for(stored.claim().map(|claim| claim.owner))
     }
 }
@@ -59,7 +59,7 @@ impl KeeperRule {
 // === impl Sessions ===
 
 impl Sessions {
-    pub(crate) fn situation(&self) -> ClusterView {
+    pub(crate) fn cluster_view(&self) -> ClusterView {
         let image = self.core.image();
         let brokers = image.brokers.values();
         let brokers =
@@ -99,7 +99,8 @@ impl Sessions {
     pub(crate) fn parked(&self, client: &str) -> Option<ReplayedSession> {
         let part = self.owners.part_of(client);
         let keeping = KeeperRule::of(self, part);
-        let is_parked = |stored: &Stored| stored.due() != Some(ALWAYS) && keeping.keeps(stored);
+        let is_parked =
+            |stored: &StoredSession| stored.due() != Some(ALWAYS) && keeping.keeps(stored);
         let is_parked = part.known.lock().session(client).is_some_and(is_parked);
         is_parked.then(|| self.owners.session(client))?
     }
@@ -121,7 +122,10 @@ impl Sessions {
 
     /// Returns the offline sessions that this node keeps and that pass `is_wanted`, with or without
     /// an entry.
-    pub(crate) async fn find_offline(&self, is_wanted: impl Fn(&Stored) -> bool) -> Vec<Arc<str>> {
+    pub(crate) async fn find_offline(
+        &self,
+        is_wanted: impl Fn(&StoredSession) -> bool,
+    ) -> Vec<Arc<str>> {
         let mut found = Vec::new();
         for part in self.owners.parts() {
             let keeping = KeeperRule::of(self, part);

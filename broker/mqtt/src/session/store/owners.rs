@@ -42,7 +42,7 @@ use tokio_util::sync::DropGuard;
 use super::{
     admission::Admitted,
     restore::ReplayedSession,
-    table::{Stored, Table},
+    table::{SessionTable, StoredSession},
 };
 use crate::{
     limits::{APPLY_WAIT, RELEASES_AT_ONCE},
@@ -86,7 +86,7 @@ pub(crate) struct SessionsPartition {
 /// This node's knowledge of the sessions of one partition.
 #[derive(Default)]
 pub(crate) struct SessionIndex {
-    pub(crate) table: Table,
+    pub(crate) table: SessionTable,
     /// The records that this node has admitted as the leader, which may not be applied yet.
     pub(crate) admitted: Admitted,
     /// The unclaimed sessions whose tombstones are not applied yet, each with the number of the
@@ -162,13 +162,15 @@ impl Owners {
     /// Whether the applied records say that a session has no connection.
     pub(crate) fn is_offline(&self, client: &str) -> bool {
         let known = self.part_of(client).known.lock();
-        known.session(client).is_some_and(Stored::is_offline)
+        known.session(client).is_some_and(StoredSession::is_offline)
     }
 
     /// Whether a claim is the only applied record of a session.
     pub(crate) fn has_only_claim(&self, client: &str) -> bool {
         let known = self.part_of(client).known.lock();
-        known.session(client).is_some_and(Stored::is_only_claim)
+        known
+            .session(client)
+            .is_some_and(StoredSession::is_only_claim)
     }
 
     /// Returns the latest applied claim on a session.
@@ -333,7 +335,7 @@ impl SessionsPartition {
 
 impl SessionIndex {
     /// Returns the records of a session, unless the session has ended at this node.
-    pub(crate) fn session(&self, client: &str) -> Option<&Stored> {
+    pub(crate) fn session(&self, client: &str) -> Option<&StoredSession> {
         let stored = self.table.get(client);
         stored.filter(|stored| !self.ended.contains_key(client) || stored.claim().is_some())
     }

@@ -32,7 +32,7 @@ use crate::session::records::{
 pub(crate) const ALWAYS: i64 = i64::MIN;
 /// The number of records beyond which a session's records are kept in a tree.
 const FEW_MAX: usize = 32;
-/// The bytes before the key of a [`Record`].
+/// The bytes before the key of a [`PackedRecord`].
 const KEY_LENGTH_BYTES: usize = size_of::<u32>();
 
 /// The time at which a session needs an entry, in milliseconds since the Unix epoch, and the client
@@ -41,8 +41,8 @@ pub(crate) type Due = (i64, Arc<str>);
 
 /// The applied records of one partition.
 #[derive(Default)]
-pub(crate) struct Table {
-    sessions: BTreeMap<Arc<str>, Stored>,
+pub(crate) struct SessionTable {
+    sessions: BTreeMap<Arc<str>, StoredSession>,
     due: BTreeSet<Due>,
     /// The number of offline sessions, by the owner that the claim names.
     offline: BTreeMap<Option<Member>, usize>,
@@ -59,14 +59,14 @@ struct Vector {
 }
 
 /// The records of one session, by key.
-pub(crate) enum Stored {
-    Few(Vec<Record>),
-    Many(BTreeSet<Record>),
+pub(crate) enum StoredSession {
+    Few(Vec<PackedRecord>),
+    Many(BTreeSet<PackedRecord>),
 }
 
 /// One record, packed as the key's length, the key without the client id, and the value. Records
 /// are compared by key.
-pub(crate) struct Record(Box<[u8]>);
+pub(crate) struct PackedRecord(Box<[u8]>);
 
 /// The attributes of a session that the table indexes.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -76,9 +76,9 @@ struct Indexed {
     owner: Option<Member>,
 }
 
-// === impl Table ===
+// === impl SessionTable ===
 
-impl Table {
+impl SessionTable {
     /// Applies a record. Returns `None` if the key is corrupt. Kinds that do not belong to sessions
     /// are ignored.
     pub(crate) fn apply(&mut self, key: &[u8], value: Option<&[u8]>) -> Option<()> {
@@ -112,7 +112,7 @@ impl Table {
             None => Arc::from(client),
         };
         let stored = self.sessions.entry(client.clone());
-        let stored = stored.or_insert(Stored::Few(Vec::new()));
+        let stored = stored.or_insert(StoredSession::Few(Vec::new()));
         let before = stored.indexed();
         let former = stored.set(key, value);
         let after = stored.indexed();
@@ -156,12 +156,15 @@ impl Table {
         }
     }
 
-    pub(crate) fn get(&self, client: &str) -> Option<&Stored> {
+    pub(crate) fn get(&self, client: &str) -> Option<&StoredSession> {
         self.sessions.get(client)
     }
 
     /// The sessions from a client id on, in order.
-    pub(crate) fn sessions(&self, from: Bound<&str>) -> impl Iterator<Item = (&Arc<str>, &Stored)> {
+    pub(crate) fn sessions(
+        &self,
+        from: Bound<&str>,
+    ) -> impl Iterator<Item = (&Arc<str>, &StoredSession)> {
         self.sessions.range::<str, _>((from, Bound::Unbounded))
     }
 
@@ -180,7 +183,7 @@ impl Table {
     /// decoded.
     pub(crate) fn read(&self, client: &str, mut each: impl FnMut(&[u8], &[u8]) -> bool) -> usize {
         let mut damaged = 0;
-        for record in self.get(client).into_iter().flat_map(Stored::iter) {
+        for record in self.get(client).into_iter().flat_map(StoredSession::iter) {
             let (own_key, value) = (record.key(), record.value());
             let mut key = Writer::new(own_key[0]);
             key.text(client).raw(&own_key[1..]);
@@ -227,9 +230,9 @@ impl Table {
     }
 }
 
-// === impl Stored ===
+// === impl StoredSession ===
 
-impl Stored {
+impl StoredSession {
     pub(crate) fn claim(&self) -> Option<Claim> {
         claim_of(self.value(CLAIM)?)
     }
@@ -257,7 +260,7 @@ impl Stored {
         self.indexed().due
     }
 
-    /// Whether the session needs an entry now. After a step of the clock, that is later than [`Stored::due`].
+    /// Whether the session needs an entry now. After a step of the clock, that is later than [`StoredSession::due`].
     pub(crate) fn is_due(&self, time: &Timeline) -> bool {
         let head = self.value(SESSION).and_then(SessionHead::decode);
         let since_ms = head.and_then(|head| head.offline_since_ms);
@@ -293,7 +296,7 @@ impl Stored {
         (record.key() == [kind]).then(|| record.value())
     }
 
-    fn first_from(&self, key: &[u8]) -> Option<&Record> {
+    fn first_from(&self, key: &[u8]) -> Option<&PackedRecord> {
         match self {
             Self::Few(few) => few.get(few.partition_point(|record| record.key() < key)),
             Self::Many(many) => {
@@ -307,7 +310,7 @@ impl Stored {
         self.first_from(&[]).is_none()
     }
 
-    fn iter(&self) -> Box<dyn Iterator<Item = &Record> + '_> {
+    fn iter(&self) -> Box<dyn Iterator<Item = &PackedRecord> + '_> {
         match self {
             Self::Few(few) => Box::new(few.iter()),
             Self::Many(many) => Box::new(many.iter()),
@@ -315,8 +318,8 @@ impl Stored {
     }
 
     /// Sets or removes a record, and returns the former record.
-    fn set(&mut self, key: &[u8], value: Option<&[u8]>) -> Option<Record> {
-        let record = value.map(|value| Record::new(key, value));
+    fn set(&mut self, key: &[u8], value: Option<&[u8]>) -> Option<PackedRecord> {
+        let record = value.map(|value| PackedRecord::new(key, value));
         let few = match (&mut *self, record.is_some()) {
             (Self::Many(many), true) => return many.replace(record?),
             (Self::Many(many), false) => return many.take(key),
@@ -334,9 +337,9 @@ impl Stored {
     }
 }
 
-// === impl Record ===
+// === impl PackedRecord ===
 
-impl Record {
+impl PackedRecord {
     fn new(key: &[u8], value: &[u8]) -> Self {
         // A key is part of a batch, which is far shorter than 4 GiB.
         let length = (key.len() as u32).to_ne_bytes();
@@ -357,31 +360,31 @@ impl Record {
     }
 }
 
-impl Borrow<[u8]> for Record {
+impl Borrow<[u8]> for PackedRecord {
     fn borrow(&self) -> &[u8] {
         self.key()
     }
 }
 
-impl Ord for Record {
+impl Ord for PackedRecord {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
         self.key().cmp(other.key())
     }
 }
 
-impl PartialOrd for Record {
+impl PartialOrd for PackedRecord {
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl PartialEq for Record {
+impl PartialEq for PackedRecord {
     fn eq(&self, other: &Self) -> bool {
         self.key() == other.key()
     }
 }
 
-impl Eq for Record {}
+impl Eq for PackedRecord {}
 
 #[cfg(test)]
 mod tests;

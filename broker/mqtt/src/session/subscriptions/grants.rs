@@ -36,7 +36,7 @@ use crate::session::{
 pub(crate) struct PresentEnds(HashMap<TopicId, Vec<(PartitionId, Offset)>>);
 
 /// A subscription before and after a change of rules.
-struct Change {
+struct GrantChange {
     former: Arc<Subscription>,
     granted: Arc<Subscription>,
 }
@@ -153,7 +153,7 @@ impl Subscriptions {
         let mut changes = Vec::new();
         for (at, former) in all.iter().enumerate() {
             pace(at).await;
-            changes.extend(self.grant(&rights, former).map(|granted| Change {
+            changes.extend(self.grant(&rights, former).map(|granted| GrantChange {
                 former: former.clone(),
                 granted: Arc::new(granted),
             }));
@@ -183,7 +183,7 @@ impl Subscriptions {
     /// Earlier records were published while the session could not read them.
     async fn opened_by(
         &self,
-        changes: &[Change],
+        changes: &[GrantChange],
         former: &[Arc<Subscription>],
         ends: &mut PresentEnds,
     ) -> Vec<(PartitionId, Offset)> {
@@ -218,7 +218,7 @@ impl Subscriptions {
     fn apply_grants(
         self: &Arc<Self>,
         entry: &Arc<SessionEntry>,
-        changes: &[Change],
+        changes: &[GrantChange],
         cursors: Vec<(PartitionId, Offset)>,
     ) {
         {
@@ -226,13 +226,13 @@ impl Subscriptions {
             for (partition, next) in cursors {
                 state.inbox.follower_mut().park_at(partition, next);
             }
-            for Change { granted, .. } in changes {
+            for GrantChange { granted, .. } in changes {
                 let full = granted.full.clone();
                 state.subscriptions.insert(full, granted.clone());
             }
             state.subscriptions_version += 1;
         }
-        for Change { former, granted } in changes {
+        for GrantChange { former, granted } in changes {
             match &granted.group {
                 None => self.relist(entry, Some(former), Some(granted)),
                 Some(_) if granted.is_granted() => self.members.join(entry, granted),

@@ -15,7 +15,7 @@ use crate::session::records::{
 #[derive(Default)]
 struct Log {
     packer: Packer,
-    table: Table,
+    table: SessionTable,
     records: Vec<KeyValue>,
 }
 
@@ -55,8 +55,8 @@ impl Log {
         last
     }
 
-    fn replayed(&self) -> Table {
-        let mut table = Table::default();
+    fn replayed(&self) -> SessionTable {
+        let mut table = SessionTable::default();
         for record in self.compacted() {
             table.apply(&record.key, record.value.as_deref());
         }
@@ -64,7 +64,7 @@ impl Log {
     }
 }
 
-fn cursors(table: &Table, client: &str) -> Vec<Position> {
+fn cursors(table: &SessionTable, client: &str) -> Vec<Position> {
     let mut feeds = Vec::new();
     let damaged = table.read(client, |_, value| {
         feeds = OutboundRecord::decode(value).expect("format 1").feeds;
