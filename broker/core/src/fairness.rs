@@ -1,7 +1,7 @@
 //! Keeps one client's work from delaying other clients.
 //!
 //! Work that grows with a client's bytes runs in one of two places. On the client's task, the work
-//! is charged to the task, which then yields. In a [`Lane`], the work runs off the async workers.
+//! is charged to the task, which then yields. In a [`CpuJobQueue`], the work runs off the async workers.
 
 use std::{num::NonZero, sync::Arc};
 
@@ -11,14 +11,14 @@ use tokio::sync::Semaphore;
 
 /// Runs CPU-bound jobs in order of arrival, at most one per core. The limit also bounds the jobs'
 /// memory, and leaves the blocking pool to reads of the log.
-pub(crate) struct Lane {
+pub(crate) struct CpuJobQueue {
     name: &'static str,
     places: Arc<Semaphore>,
 }
 
-// === impl Lane ===
+// === impl CpuJobQueue ===
 
-impl Lane {
+impl CpuJobQueue {
     pub(crate) fn new(name: &'static str) -> Self {
         let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
         Self {
@@ -54,7 +54,7 @@ mod tests {
 
     #[tokio::test]
     async fn job_keeps_its_place_after_its_caller_is_gone() {
-        let (env, lane) = (Env::real(), Lane::new("test"));
+        let (env, lane) = (Env::real(), CpuJobQueue::new("test"));
         let places = lane.places.available_permits();
         let (release, held) = mpsc::channel::<()>();
         let mut running = Box::pin(lane.run(&env, move || held.recv()));

@@ -20,7 +20,7 @@ pub struct TopicRates {
 }
 
 #[derive(Debug, Default)]
-struct Flow {
+struct TopicCounters {
     records_out: AtomicU64,
     bytes_out: AtomicU64,
     rates: TopicRates,
@@ -30,7 +30,7 @@ struct Flow {
 /// refreshes the gauges takes those counts, reads the append counts from the log, and stores the
 /// rates.
 #[derive(Debug, Default)]
-pub struct TopicTraffic(DashMap<TopicId, Flow>);
+pub struct TopicTraffic(DashMap<TopicId, TopicCounters>);
 
 impl TopicTraffic {
     /// Counts records that are sent to a client.

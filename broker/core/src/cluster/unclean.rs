@@ -97,7 +97,8 @@ fn waits_for(image: &Image, open: &SegmentRecord) -> BTreeSet<Member> {
 /// Returns the offline eligible replicas of a segment that has fewer than `min_insync` live in-sync
 /// replicas. The segment would wait for these replicas if a live replica lost unsynced records.
 fn fallbacks(
-    (isr, elr): (Vec<Member>, Vec<Member>),
+    isr: Vec<Member>,
+    elr: Vec<Member>,
     min_insync: usize,
     is_alive: impl Fn(BrokerId) -> bool,
 ) -> BTreeSet<Member> {
@@ -123,11 +124,9 @@ fn all_waits(image: &Image, elected: &BTreeSet<PartitionId>) -> Waits {
             };
             let mut members = waits_for(image, open);
             if !elected.contains(&id) {
-                let eligible = (
-                    image.current(&open.isr).collect(),
-                    image.current(&open.elr).collect(),
-                );
-                members.extend(fallbacks(eligible, open.min_insync_count(), |broker| {
+                let isr = image.current(&open.isr).collect();
+                let elr = image.current(&open.elr).collect();
+                members.extend(fallbacks(isr, elr, open.min_insync_count(), |broker| {
                     is_alive(image, broker)
                 }));
             }
@@ -186,7 +185,7 @@ mod tests {
     fn offline_replicas_are_fallbacks_only_below_the_minimum_in_sync() {
         let [a, b, c] = [1, 2, 3].map(|id| Member::new(BrokerId(id), Incarnation(1)));
         let of = |isr: &[Member], elr: &[Member]| {
-            fallbacks((isr.to_vec(), elr.to_vec()), 2, |id| id != b.broker)
+            fallbacks(isr.to_vec(), elr.to_vec(), 2, |id| id != b.broker)
         };
         assert_eq!(of(&[a], &[b, c]), [b].into());
         assert_eq!(of(&[a, b], &[]), [b].into());

@@ -162,7 +162,7 @@ impl InternalTopic {
         if !self.is_committed(&partition, end).await {
             return Err(NotReplayed::NotYet(ErrorCode::NotEnoughReplicas));
         }
-        let replayed = self.replay_to((&partition, end), position, each);
+        let replayed = self.replay_to(&partition, end, position, each);
         let Err(error) = replayed.await else {
             return Ok(());
         };
@@ -185,7 +185,7 @@ impl InternalTopic {
             return;
         };
         let end = partition.ends().committed_end;
-        if let Err(error) = self.replay_to((&partition, end), position, each).await {
+        if let Err(error) = self.replay_to(&partition, end, position, each).await {
             let partition = self.partition_name(index);
             tracing::debug!(%partition, %error, "failed to replay a followed partition; retrying");
         }
@@ -214,13 +214,14 @@ impl InternalTopic {
             .map_err(|code| self.broken(index, &code))?;
         let end = partition.ends().committed_end;
         let position = &mut Position::default();
-        self.replay_to((&partition, end), position, each).await?;
+        self.replay_to(&partition, end, position, each).await?;
         Ok(end)
     }
 
     async fn replay_to(
         &self,
-        (partition, end): (&Partition, Offset),
+        partition: &Partition,
+        end: Offset,
         position: &mut Position,
         each: &mut (dyn FnMut(ReplayRecord<'_>) + Send),
     ) -> Result<(), BrokerError> {
@@ -285,7 +286,7 @@ impl InternalTopic {
         while !self.core.stop.is_cancelled() {
             if let Ok(reader) = self.core.reader_when_open(self.partition_id(index)).await
                 && let Err(error) = self
-                    .follow_by(&reader, (index, &mut from), each, reached)
+                    .follow_by(&reader, index, &mut from, each, reached)
                     .await
             {
                 let name = self.partition_name(index);
@@ -343,7 +344,8 @@ impl InternalTopic {
     async fn follow_by(
         &self,
         reader: &Reader,
-        (index, from): (PartitionIndex, &mut Offset),
+        index: PartitionIndex,
+        from: &mut Offset,
         each: &mut (dyn FnMut(ReplayRecord<'_>) + Send),
         reached: &(dyn Fn(Offset) + Sync),
     ) -> Result<(), BrokerError> {

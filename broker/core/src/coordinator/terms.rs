@@ -38,7 +38,7 @@ pub struct Term {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Standing {
+enum TermStatus {
     Loading,
     Serving,
     Broken,
@@ -47,7 +47,7 @@ enum Standing {
 /// The terms of this node.
 #[derive(Default)]
 pub struct Terms {
-    present: RwLock<BTreeMap<PartitionIndex, (Arc<Term>, Standing)>>,
+    present: RwLock<BTreeMap<PartitionIndex, (Arc<Term>, TermStatus)>>,
     /// The [`Term::appending`] of each partition that has had a term.
     appending: RwLock<BTreeMap<PartitionIndex, Arc<tokio::sync::RwLock<()>>>>,
     /// Notified when a term ends for a reason that the image does not show.
@@ -76,16 +76,16 @@ impl Terms {
             None => Err(ErrorCode::NotCoordinator),
             // A new term begins shortly.
             Some((term, _)) if term.is_over() => Err(ErrorCode::CoordinatorLoadInProgress),
-            Some((_, Standing::Loading)) => Err(ErrorCode::CoordinatorLoadInProgress),
-            Some((_, Standing::Broken)) => Err(ErrorCode::CoordinatorNotAvailable),
-            Some((term, Standing::Serving)) => Ok(term.clone()),
+            Some((_, TermStatus::Loading)) => Err(ErrorCode::CoordinatorLoadInProgress),
+            Some((_, TermStatus::Broken)) => Err(ErrorCode::CoordinatorNotAvailable),
+            Some((term, TermStatus::Serving)) => Ok(term.clone()),
         }
     }
 
     /// Whether this node leads the partition but cannot read the partition's log.
     pub(crate) fn is_broken(&self, index: PartitionIndex) -> bool {
         let present = self.present.read();
-        matches!(present.get(&index), Some((_, Standing::Broken)))
+        matches!(present.get(&index), Some((_, TermStatus::Broken)))
     }
 
     /// Begins a term, which the caller must load. Returns `None` if the partition already has a
@@ -101,25 +101,25 @@ impl Terms {
             over: AtomicBool::new(false),
             appending: self.appending.write().entry(index).or_default().clone(),
         });
-        present.insert(index, (term.clone(), Standing::Loading));
+        present.insert(index, (term.clone(), TermStatus::Loading));
         Some(term)
     }
 
     /// Marks the term as serving, after the whole log has been replayed.
     pub fn loaded(&self, term: &Arc<Term>) {
-        self.stand(term, Standing::Serving);
+        self.set_status(term, TermStatus::Serving);
     }
 
     /// Marks the term as broken, because the log cannot be read.
     pub fn broken(&self, term: &Arc<Term>) {
-        self.stand(term, Standing::Broken);
+        self.set_status(term, TermStatus::Broken);
     }
 
-    fn stand(&self, term: &Arc<Term>, standing: Standing) {
+    fn set_status(&self, term: &Arc<Term>, status: TermStatus) {
         if let Some((present, now)) = self.present.write().get_mut(&term.index)
             && Arc::ptr_eq(present, term)
         {
-            *now = standing;
+            *now = status;
         }
     }
 

@@ -43,7 +43,7 @@ pub(crate) use self::{
 };
 use crate::{
     error_code::ErrorCode,
-    fairness::Lane,
+    fairness::CpuJobQueue,
     partition::{offsets::ProducerIds, produce::Rejections},
     rights::Authorize,
     routing::{Access, Appender},
@@ -114,9 +114,9 @@ pub struct Core {
     /// The rejected batches that idempotent producers must send again.
     pub(crate) rejections: Rejections,
     /// Validates the batches that are too large for a connection's task.
-    pub(crate) validation: Lane,
+    pub(crate) validation: CpuJobQueue,
     /// Recompresses batches with the topic's codec.
-    pub(crate) recompression: Lane,
+    pub(crate) recompression: CpuJobQueue,
     /// Held while the set of topics and partitions changes, so that metadata and open partitions
     /// change together.
     pub topics_change: Mutex<()>,
@@ -199,8 +199,8 @@ impl Core {
                 failed: DashMap::default(),
                 topic_configs,
                 producer_ids: Mutex::default(),
-                validation: Lane::new("validate"),
-                recompression: Lane::new("recompress"),
+                validation: CpuJobQueue::new("validate"),
+                recompression: CpuJobQueue::new("recompress"),
                 rejections: Rejections::default(),
                 topics_change: Mutex::new(()),
                 access: OnceLock::new(),

@@ -24,25 +24,25 @@ use crate::{Caller, Core, ErrorCode, ProduceError, TopicRef, core::leads_since};
 const WRITERS_MAX: usize = 100_000;
 
 /// A partition, and the hashes of a listener's name and of a client id.
-type Key = (PartitionId, i32, i32);
+type WriterKey = (PartitionId, i32, i32);
 
 /// A gateway, and the client's address as that gateway sees it.
 type Connection = (BrokerId, SocketAddr);
 
 /// The gateways through which producers write to the partitions that this broker leads.
 #[derive(Debug, Default)]
-pub struct GatewayFence(Mutex<Writers>);
+pub struct GatewayFence(Mutex<LastWriters>);
 
 #[derive(Debug, Default)]
-struct Writers {
-    last: HashMap<Key, Writer>,
+struct LastWriters {
+    last: HashMap<WriterKey, LastWriter>,
     has_forgotten: bool,
 }
 
 /// The connection that wrote the last batch, with the leader epoch and the gateway generation of
 /// that write.
 #[derive(Debug, Clone, Copy)]
-struct Writer {
+struct LastWriter {
     connection: Connection,
     epoch: LeaderEpoch,
     generation: u64,
@@ -53,7 +53,7 @@ struct Writer {
 /// A batch that is admitted and not enqueued yet.
 #[derive(Debug, Clone, Copy)]
 pub struct Admitted {
-    key: Key,
+    key: WriterKey,
     connection: Connection,
     /// The gateway generation in which the connection was opened.
     generation: u64,
@@ -137,7 +137,7 @@ impl GatewayFence {
             writers.last.clear();
             writers.has_forgotten = true;
         }
-        let writer = Writer {
+        let writer = LastWriter {
             connection: batch.connection,
             epoch,
             generation,
@@ -152,7 +152,7 @@ impl GatewayFence {
     /// # Errors
     /// REQUEST_TIMED_OUT if a batch that may have overtaken this one was admitted meanwhile.
     pub fn confirm(&self, admitted: Admitted) -> Result<(), ProduceError> {
-        let overtakes = |last: &Writer| {
+        let overtakes = |last: &LastWriter| {
             last.connection.0 != admitted.connection.0
                 || (last.connection != admitted.connection && admitted.generation < last.generation)
         };

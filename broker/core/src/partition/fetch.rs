@@ -14,8 +14,8 @@ use crate::{
     error_code::ErrorCode,
     gateway::fetch::Followed,
     partition::{
-        gap::bridged,
-        source::{FetchSubscription, Source},
+        gap::with_gap_marker,
+        source::{FetchSource, FetchSubscription},
     },
     rights::{Permit, op},
     routing::{is_missing_locally, is_only_stored},
@@ -49,7 +49,7 @@ pub struct FetchError {
 #[derive(Clone)]
 pub struct FetchPartition {
     core: Arc<Core>,
-    partition: Source,
+    partition: FetchSource,
     record: Arc<PartitionRecord>,
     isolation: Isolation,
 }
@@ -153,10 +153,10 @@ impl Core {
         let (topic, epoch) = (topic.get(), current_leader_epoch);
         let (partition, record) = if self.is_gateway() {
             let (followed, record) = self.followed_partition(topic, index, epoch)?;
-            (Source::Followed(Arc::new(followed)), record)
+            (FetchSource::Followed(Arc::new(followed)), record)
         } else {
             let (led, record) = self.led_partition(topic, index, epoch)?;
-            (Source::Local(led), record)
+            (FetchSource::Local(led), record)
         };
         Ok(FetchPartition {
             core: self.clone(),
@@ -170,15 +170,15 @@ impl Core {
     /// replica from the offset `from`.
     pub fn fetch_follower(
         self: &Arc<Self>,
-        partition: (&TopicRef<'_>, PartitionIndex),
+        (topic, index): (&TopicRef<'_>, PartitionIndex),
         (current_leader_epoch, isolation): (LeaderEpoch, Isolation),
         (rack, from): (&str, Offset),
     ) -> Option<FetchPartition> {
         let (local, record) =
-            self.follower_partition(partition, current_leader_epoch, (rack, from))?;
+            self.follower_partition(topic, index, current_leader_epoch, rack, from)?;
         Some(FetchPartition {
             core: self.clone(),
-            partition: Source::Local(local),
+            partition: FetchSource::Local(local),
             record,
             isolation,
         })
@@ -215,10 +215,11 @@ impl FetchPartition {
 
     /// The follower that a consumer in `rack` should read from instead, at the offset `from`.
     pub fn preferred_replica(&self, rack: &str, from: Offset) -> Option<mainstem_record::BrokerId> {
-        let is_local = matches!(self.partition, Source::Local(_));
-        let partition = (self.id(), &*self.record);
-        (is_local && from <= self.high_watermark())
-            .then(|| self.core.preferred_replica(partition, (rack, from)))?
+        let is_local = matches!(self.partition, FetchSource::Local(_));
+        (is_local && from <= self.high_watermark()).then(|| {
+            self.core
+                .preferred_replica(self.id(), &self.record, rack, from)
+        })?
     }
 
     /// Wakes `notify` whenever there may be more to read. Subscribe before checking for records.
@@ -234,7 +235,7 @@ impl FetchPartition {
     /// See [`mainstem_log::Partition::prefetch_ends`].
     #[inline]
     pub fn prefetch_ends(&self) {
-        if let Source::Local(partition) = &self.partition {
+        if let FetchSource::Local(partition) = &self.partition {
             partition.prefetch_ends();
         }
     }
@@ -242,7 +243,7 @@ impl FetchPartition {
     /// Returns the partition's end offsets if a read from `from` is known to find neither records
     /// nor an error.
     pub fn ends_if_caught_up(&self, from: Offset, last_fetched_epoch: LeaderEpoch) -> Option<Ends> {
-        let Source::Local(partition) = &self.partition else {
+        let FetchSource::Local(partition) = &self.partition else {
             return None;
         };
         let ends = partition.ends_if_readable(from)?;
@@ -300,8 +301,8 @@ impl FetchPartition {
             self.check_divergence(from, last_fetched_epoch)?;
         }
         let partition = match &self.partition {
-            Source::Local(partition) => partition,
-            Source::Followed(followed) => {
+            FetchSource::Local(partition) => partition,
+            FetchSource::Followed(followed) => {
                 return Box::pin(self.read_tail(followed, from, bytes_max, at_least_one)).await;
             }
         };
@@ -319,7 +320,7 @@ impl FetchPartition {
         match self.isolation.read(partition, read).await {
             Ok(chunk) if chunk.next < end && chunk.is_without_records() => Ok(None),
             Err(local_error) if is_missing_locally(&local_error) => Ok(None),
-            found => Ok(Some(bridged(found?, &read))),
+            found => Ok(Some(with_gap_marker(found?, &read))),
         }
     }
 
@@ -384,7 +385,7 @@ impl FetchPartition {
 
     async fn read_anywhere(&self, read: Read) -> Result<Chunk, FetchError> {
         let reading = self.partition.read_remote(&self.core, read, self.isolation);
-        Ok(bridged(reading.await?, &read))
+        Ok(with_gap_marker(reading.await?, &read))
     }
 
     fn check_divergence(&self, from: Offset, last: LeaderEpoch) -> Result<(), FetchError> {

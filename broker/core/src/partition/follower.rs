@@ -18,7 +18,8 @@ use crate::{
 fn nearby<'a>(
     image: &'a Image,
     record: &'a PartitionRecord,
-    (rack, from): (&'a str, Offset),
+    rack: &'a str,
+    from: Offset,
 ) -> impl Iterator<Item = BrokerId> + use<'a> {
     let open = record.active();
     let open = open.filter(|open| open.state == SegmentState::Active && from >= record.log_start);
@@ -53,15 +54,17 @@ impl Core {
     /// is the leader.
     pub(crate) fn preferred_replica(
         &self,
-        (id, record): (PartitionId, &PartitionRecord),
-        (rack, from): (&str, Offset),
+        id: PartitionId,
+        record: &PartitionRecord,
+        rack: &str,
+        from: Offset,
     ) -> Option<BrokerId> {
         let cluster = &self.config.cluster;
         if cluster.rack.as_deref() == Some(rack) || !cluster.fetches_from_followers() {
             return None;
         }
         let image = self.image();
-        let nearby: Vec<BrokerId> = nearby(&image, record, (rack, from)).collect();
+        let nearby: Vec<BrokerId> = nearby(&image, record, rack, from).collect();
         let place = usize::try_from(id.index.0).ok()?;
         nearby.get(place.checked_rem(nearby.len())?).copied()
     }
@@ -70,9 +73,11 @@ impl Core {
     /// replica.
     pub(crate) fn follower_partition(
         &self,
-        (topic, index): (&TopicRef<'_>, PartitionIndex),
+        topic: &TopicRef<'_>,
+        index: PartitionIndex,
         epoch: LeaderEpoch,
-        (rack, from): (&str, Offset),
+        rack: &str,
+        from: Offset,
     ) -> Option<(Partition, Arc<PartitionRecord>)> {
         let image = self.image();
         let topic = self.find_topic(&image, topic).ok()?.id;
@@ -84,7 +89,7 @@ impl Core {
         // reset.
         let ends = partition.ends();
         let serves = self.config.cluster.fetches_from_followers()
-            && nearby(&image, record, (rack, from)).any(|broker| broker == self.node_id())
+            && nearby(&image, record, rack, from).any(|broker| broker == self.node_id())
             && (ends.log_start..=ends.log_end).contains(&from)
             && !partition.has_failed();
         serves.then(|| (partition, record.clone()))

@@ -19,7 +19,7 @@ const COMMIT: Marker = Marker {
 
 /// Returns the response for the `chunk` that `read` has found. A chunk that skips offsets and holds
 /// no record is replaced by a marker.
-pub(super) fn bridged(chunk: Chunk, read: &Read) -> Chunk {
+pub(super) fn with_gap_marker(chunk: Chunk, read: &Read) -> Chunk {
     // Only compaction empties batches, and compaction's output is not cached.
     if chunk.next <= read.from || chunk.from_cache && chunk.bytes > 0 {
         return chunk;
@@ -114,7 +114,7 @@ mod tests {
     #[test]
     fn gap_is_answered_with_a_marker_at_its_last_offset_if_there_is_room() {
         let gap = || Chunk::empty(Offset(UNCLEAN_GAP));
-        let chunk = bridged(gap(), &read(7, 0, true));
+        let chunk = with_gap_marker(gap(), &read(7, 0, true));
         let batch = &chunk.batches[0];
         check_stored(batch).expect("a valid batch");
         let header = BatchHeader::parse(batch).expect("a header");
@@ -126,10 +126,13 @@ mod tests {
             (chunk.bytes, chunk.next),
             (batch.len(), Offset(UNCLEAN_GAP))
         );
-        assert_eq!(bridged(gap(), &read(7, chunk.bytes, false)), chunk);
-        let without_room = bridged(gap(), &read(7, chunk.bytes - 1, false));
+        assert_eq!(with_gap_marker(gap(), &read(7, chunk.bytes, false)), chunk);
+        let without_room = with_gap_marker(gap(), &read(7, chunk.bytes - 1, false));
         assert_eq!(without_room, Chunk::empty(Offset(7)));
-        assert_eq!(bridged(gap(), &read(UNCLEAN_GAP, 1000, true)), gap());
+        assert_eq!(
+            with_gap_marker(gap(), &read(UNCLEAN_GAP, 1000, true)),
+            gap()
+        );
     }
 
     #[test]
@@ -147,7 +150,7 @@ mod tests {
             (whole.freeze(), emptied.expect("a batch").freeze())
         };
         let ((first, _), (_, second), (third, emptied)) = (batches(0), batches(3), batches(6));
-        let fetched = |batches: &[&Bytes]| bridged(chunk_of(batches), &read(0, 1000, true));
+        let fetched = |batches: &[&Bytes]| with_gap_marker(chunk_of(batches), &read(0, 1000, true));
         let all = [&first, &second, &third];
         assert_eq!(fetched(&all), chunk_of(&all));
         assert_eq!(fetched(&[&first, &second, &emptied]), chunk_of(&[&first]));

@@ -9,7 +9,7 @@ use tokio::sync::Notify;
 use crate::{Isolation, core::Core, gateway::fetch::Followed, routing::ReaderSubscription};
 
 #[derive(Clone)]
-pub(super) enum Source {
+pub(super) enum FetchSource {
     Local(Partition),
     Followed(Arc<Followed>),
 }
@@ -25,9 +25,9 @@ enum Waker {
     },
 }
 
-// === impl Source ===
+// === impl FetchSource ===
 
-impl Source {
+impl FetchSource {
     pub(super) fn id(&self) -> PartitionId {
         match self {
             Self::Local(partition) => partition.id(),

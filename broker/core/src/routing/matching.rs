@@ -94,13 +94,11 @@ impl Reader {
         Box::pin(async move {
             let hits = match hits {
                 Hits::Local(hits) => {
-                    return self
-                        .read_local_hits(hits, (from, bytes_max), isolation)
-                        .await;
+                    return self.read_local_hits(hits, from, bytes_max, isolation).await;
                 }
                 Hits::Stored(hits) => hits,
             };
-            let stored = Box::pin(self.core.read_stored_hits(self.id, hits, (from, bytes_max)));
+            let stored = Box::pin(self.core.read_stored_hits(self.id, hits, from, bytes_max));
             match stored.await {
                 Ok(Some(chunk)) => Ok(isolation.restrict(chunk)),
                 Err(error) if self.core.needs_store(self.id, from) => {
@@ -124,10 +122,11 @@ impl Reader {
     async fn read_local_hits(
         &self,
         hits: &mainstem_log::Hits,
-        (from, bytes_max): (Offset, usize),
+        from: Offset,
+        bytes_max: usize,
         isolation: Isolation,
     ) -> Result<Chunk, ReadError> {
-        let chunk = self.read_hits(hits, (from, bytes_max)).await?;
+        let chunk = self.read_hits(hits, from, bytes_max).await?;
         let end = self.ends().stable_end;
         let is_decided = || chunk.next <= end && !chunk.is_transactional();
         if isolation == Isolation::ReadUncommitted || is_decided() {
@@ -156,7 +155,8 @@ impl Reader {
     async fn read_hits(
         &self,
         hits: &mainstem_log::Hits,
-        (from, bytes_max): (Offset, usize),
+        from: Offset,
+        bytes_max: usize,
     ) -> Result<Chunk, ReadError> {
         if let Some(here) = self.local() {
             match here.read_hits(hits, from, bytes_max).await {

@@ -101,7 +101,7 @@ impl Core {
         })
     }
 
-    /// Like [`Core::reader`], but waits up to [`CALL_TIMEOUT`] for the leader's first answer.
+    /// Like [`Core::reader`], but waits a few seconds for the leader's first answer.
     pub fn reader_when_open(
         self: &Arc<Self>,
         id: PartitionId,

@@ -39,7 +39,7 @@ const QUESTION: u8 = 6;
 const OPEN_WAIT: Duration = Duration::from_secs(1);
 
 /// A filtered read that one node requests from another.
-pub(super) struct Question {
+pub(super) struct SelectRequest {
     partition: PartitionId,
     read: Read,
     isolation: Isolation,
@@ -47,9 +47,9 @@ pub(super) struct Question {
     filters: LabelFilters,
 }
 
-// === impl Question ===
+// === impl SelectRequest ===
 
-impl Question {
+impl SelectRequest {
     /// Encodes the question. Returns `None` if the filters match everything.
     fn encode(&self) -> Option<Bytes> {
         let filters = self.filters.filters()?;
@@ -123,7 +123,7 @@ impl Reader {
             return None;
         }
         let peers = core.access()?.peers();
-        let question = Question {
+        let question = SelectRequest {
             partition: self.id,
             read,
             isolation,

@@ -24,12 +24,12 @@ const NEAR_BYTES: u64 = 8 << 10;
 const NEAR_RECORDS: i64 = 64;
 
 /// The plain reads of a reader at one isolation level.
-struct Plain<'a> {
+struct PlainReads<'a> {
     reader: &'a Reader,
     isolation: Isolation,
 }
 
-impl BatchSource for Plain<'_> {
+impl BatchSource for PlainReads<'_> {
     fn read(&self, read: Read) -> BoxFuture<'_, Result<Chunk, ReadError>> {
         Box::pin(self.reader.read_isolated(read, self.isolation))
     }
@@ -150,8 +150,8 @@ impl Reader {
         Some(SegmentView::elsewhere(self.id, segment.id, offsets, None))
     }
 
-    fn plain(&self, isolation: Isolation) -> Plain<'_> {
-        Plain {
+    fn plain(&self, isolation: Isolation) -> PlainReads<'_> {
+        PlainReads {
             reader: self,
             isolation,
         }

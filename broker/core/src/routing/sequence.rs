@@ -10,7 +10,7 @@ use mainstem_record::Incarnation;
 
 /// The position of a batch among the batches of one sender.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Position {
+pub(crate) struct BatchPosition {
     pub(crate) incarnation: Incarnation,
     /// A number that grows with each batch of the incarnation. A retry gets a new number.
     pub(crate) number: u64,
@@ -32,19 +32,19 @@ pub(super) enum OutOfTurn {
 
 /// The newest batch that was enqueued.
 #[derive(Debug, Default)]
-pub(super) struct Sequence {
+pub(super) struct BatchSequencer {
     /// The incarnation and the number of the newest batch.
     newest: (u64, u64),
     /// The chain for a successor. `None` if no batch may follow the newest.
     chain: Option<AppendChain>,
 }
 
-// === impl Sequence ===
+// === impl BatchSequencer ===
 
-impl Sequence {
+impl BatchSequencer {
     /// Makes `batch` the newest batch, and returns the chain for the batch's appends. Fails if the
     /// batch is out of order.
-    pub(super) fn admit(&mut self, batch: Position) -> Result<AppendChain, OutOfTurn> {
+    pub(super) fn admit(&mut self, batch: BatchPosition) -> Result<AppendChain, OutOfTurn> {
         let this = (batch.incarnation.0, batch.number);
         if this <= self.newest {
             return Err(OutOfTurn::Stale);
@@ -90,7 +90,7 @@ mod tests {
 
     /// The contents of the log after the events that the digits of `history` name, and the remaining writes.
     fn log_after(mut history: usize, names_predecessors: bool) -> Vec<usize> {
-        let (mut sequence, mut enqueued) = (Sequence::default(), VecDeque::new());
+        let (mut sequence, mut enqueued) = (BatchSequencer::default(), VecDeque::new());
         let mut log = Vec::new();
         let mut write = |(chain, content): (AppendChain, usize)| {
             log.extend(chain.failure().is_none().then_some(content));
@@ -99,7 +99,7 @@ mod tests {
             let event = history % EVENTS;
             history /= EVENTS;
             if let Some(&(number, predecessor, content)) = BATCHES.get(event) {
-                let position = Position {
+                let position = BatchPosition {
                     incarnation: Incarnation(1),
                     number,
                     predecessor: predecessor.filter(|_| names_predecessors),
@@ -137,12 +137,12 @@ mod tests {
 
     #[test]
     fn batch_that_was_not_wholly_enqueued_has_no_successor() {
-        let position = |number, predecessor| Position {
+        let position = |number, predecessor| BatchPosition {
             incarnation: Incarnation(1),
             number,
             predecessor,
         };
-        let mut sequence = Sequence::default();
+        let mut sequence = BatchSequencer::default();
         assert!(sequence.admit(position(1, None)).is_ok());
         let successor = sequence.admit(position(2, Some(1)));
         assert_eq!(successor.err(), Some(OutOfTurn::Gap));

@@ -12,7 +12,7 @@ use tokio::sync::{Mutex, Notify, oneshot};
 
 use super::{
     AccessTicket, Appender, Enqueued, Outcome,
-    sequence::{OutOfTurn, Sequence},
+    sequence::{BatchSequencer, OutOfTurn},
     wire::{ForwardedBatch, encode_outcomes},
 };
 use crate::{
@@ -25,17 +25,17 @@ const PREDECESSOR_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The batches of one sender for one partition.
 #[derive(Default)]
-struct Pipeline {
+struct IncomingPipeline {
     /// Locked while a batch is enqueued.
-    sequence: Mutex<Sequence>,
+    sequence: Mutex<BatchSequencer>,
     /// Wakes the batches that wait for a predecessor.
     advanced: Notify,
 }
 
 /// Serves [`Service::PRODUCE`].
-struct Appends {
+struct AppendService {
     core: Weak<Core>,
-    pipelines: DashMap<(PartitionId, BrokerId), Arc<Pipeline>>,
+    pipelines: DashMap<(PartitionId, BrokerId), Arc<IncomingPipeline>>,
 }
 
 // === impl Core ===
@@ -45,17 +45,17 @@ impl Core {
     /// serving them.
     pub fn serve_appends(self: &Arc<Self>, appender: Weak<dyn Appender>) {
         self.set_appender(appender);
-        let appends = Appends {
+        let appends = AppendService {
             core: Arc::downgrade(self),
             pipelines: DashMap::new(),
         };
-        Endpoint::calls(Arc::new(appends), Appends::append).serve(self, Service::PRODUCE);
+        Endpoint::calls(Arc::new(appends), AppendService::append).serve(self, Service::PRODUCE);
     }
 }
 
-// === impl Appends ===
+// === impl AppendService ===
 
-impl Appends {
+impl AppendService {
     async fn append(self: Arc<Self>, call: Incoming) -> Reply {
         let serving = self.core.upgrade().and_then(|core| {
             let appender = core.appender().filter(|appender| !appender.is_closing())?;
@@ -97,9 +97,9 @@ async fn outcomes(core: &Core, appends: Vec<Enqueued>) -> Vec<Outcome> {
     outcomes
 }
 
-// === impl Pipeline ===
+// === impl IncomingPipeline ===
 
-impl Pipeline {
+impl IncomingPipeline {
     /// Enqueues `batch` after its predecessor. A rejection means that no item of the batch was
     /// appended.
     async fn enqueue(

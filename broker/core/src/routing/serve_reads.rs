@@ -46,7 +46,7 @@ async fn reply(core: Weak<Core>, call: Incoming) -> Reply {
         let answer = core.evicted_qos2_here(id, since).await;
         return Ok(answer.ok_or_else(not_here)?.encode());
     }
-    if let Some(question) = remote_select::Question::decode(&call.body) {
+    if let Some(question) = remote_select::SelectRequest::decode(&call.body) {
         return Box::pin(question.answer(&core)).await;
     }
     let question = ReadRequest::decode(&call.body).ok_or_else(malformed)?;
@@ -84,8 +84,16 @@ async fn reply(core: Weak<Core>, call: Incoming) -> Reply {
             let is_tiered = core.is_left_to_store(partition.id(), from);
             // A `read_committed` requester has no producer state with which to complete a remote
             // read itself.
-            let goes_on = is_tiered || isolation == Isolation::ReadCommitted;
-            let answer = read(&core, &partition, (from, bytes_max), isolation, goes_on).await;
+            let reads_remotely = is_tiered || isolation == Isolation::ReadCommitted;
+            let answer = read(
+                &core,
+                &partition,
+                from,
+                bytes_max,
+                isolation,
+                reads_remotely,
+            )
+            .await;
             match answer {
                 Ok(answer) => Ok(answer.encode()),
                 Err(error @ ReadError::Damaged { .. }) => {
@@ -171,12 +179,21 @@ async fn respond(
         let Some(request) = requests.remove(&id) else {
             continue;
         };
-        let range = (request.from, READ_BYTES_MAX);
+        let from = request.from;
         let isolation = Isolation::ReadUncommitted;
         let answer = match core.leads(id) {
-            true => match read(core, &request.partition, range, isolation, false).await {
+            true => match read(
+                core,
+                &request.partition,
+                from,
+                READ_BYTES_MAX,
+                isolation,
+                false,
+            )
+            .await
+            {
                 Ok(answer) => Some(answer),
-                Err(error) => passing(request.partition.ends(), &error),
+                Err(error) => answer_past_missing(request.partition.ends(), &error),
             },
             false => None,
         };
@@ -187,7 +204,7 @@ async fn respond(
 
 /// Builds the answer of a leader that lacks the requested records: the offset after the missing
 /// range. A reader that wants those records asks the other replicas.
-fn passing(ends: Ends, error: &ReadError) -> Option<Answer> {
+fn answer_past_missing(ends: Ends, error: &ReadError) -> Option<Answer> {
     let (ReadError::NotHeld { end: Some(end), .. } | ReadError::Damaged { end, .. }) = error else {
         return None;
     };
@@ -199,14 +216,15 @@ async fn send(sender: &StreamSender, partition: PartitionId, answer: Option<Answ
     sender.send(response.encode()).await.ok()
 }
 
-/// Reads the local replica for another node. With `goes_on`, locally missing records are read from
+/// Reads the local replica for another node. With `reads_remotely`, locally missing records are read from
 /// other brokers or the store.
 async fn read(
     core: &Core,
     partition: &Partition,
-    (from, bytes_max): (Offset, u32),
+    from: Offset,
+    bytes_max: u32,
     isolation: Isolation,
-    goes_on: bool,
+    reads_remotely: bool,
 ) -> Result<Answer, ReadError> {
     let mut ends = partition.ends();
     if core.image().feature_level < FeatureLevel::V2 {
@@ -225,7 +243,7 @@ async fn read(
         return Ok(Answer::empty(ends, read.from));
     }
     let chunk = match isolation.read(partition, read).await {
-        Err(error) if goes_on && is_missing_locally(&error) => {
+        Err(error) if reads_remotely && is_missing_locally(&error) => {
             let image = core.image();
             let remote = Box::pin(core.read_sealed_isolated(&image, partition, read, isolation));
             let found = remote.await.map_err(|other| shorter_damage(error, other))?;

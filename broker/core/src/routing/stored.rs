@@ -194,7 +194,7 @@ impl Core {
         let reader = self.store_reader()?;
         let ask = |tiered| async move { reader.read(&tiered, read).await };
         let chunk = self
-            .ask_store((id, read.from), self.read_limit(), ask)
+            .ask_store(id, read.from, self.read_limit(), ask)
             .await?;
         Ok(isolation.restrict(chunk))
     }
@@ -239,7 +239,8 @@ impl Core {
         &self,
         id: PartitionId,
         hits: &mainstem_tier::Hits,
-        (from, bytes_max): (Offset, usize),
+        from: Offset,
+        bytes_max: usize,
     ) -> Result<Option<Chunk>, ReadError> {
         let reader = self.store_reader()?;
         self.tiered(id, from)?;
@@ -261,7 +262,7 @@ impl Core {
             decompressed_bytes_max: self.config.storage.decompressed_batch_bytes_max,
         };
         let ask = |tiered| async move { reader.find(&tiered, search).await };
-        let found = self.ask_store((id, from), TIME_LIMIT, ask).await;
+        let found = self.ask_store(id, from, TIME_LIMIT, ask).await;
         found.map_err(|error| self.unless_held(id, error))
     }
 
@@ -273,7 +274,7 @@ impl Core {
     ) -> Result<Option<(Offset, LeaderEpoch)>, ReadError> {
         let reader = self.store_reader()?;
         let ask = |tiered| async move { reader.locate(&tiered, offset).await };
-        self.ask_store((id, offset), self.store_wait(), ask).await
+        self.ask_store(id, offset, self.store_wait(), ask).await
     }
 
     fn read_limit(&self) -> Duration {
@@ -319,7 +320,8 @@ impl Core {
     /// failure.
     async fn ask_store<T, F: Future<Output = Result<T, Failure>>>(
         &self,
-        (id, from): (PartitionId, Offset),
+        id: PartitionId,
+        from: Offset,
         limit: Duration,
         ask: impl Fn(Tiered) -> F,
     ) -> Result<T, ReadError> {

@@ -47,7 +47,7 @@ pub(super) struct Tails {
 /// The newest committed records and the end offsets of one partition, as the leader reports them.
 pub(super) struct Tail {
     id: PartitionId,
-    state: Mutex<State>,
+    state: Mutex<TailState>,
     subscribers: Mutex<Subscribers>,
     /// Whether a reader has arrived since the last check. A Fetch holds the tail only while the
     /// Fetch runs.
@@ -68,7 +68,7 @@ pub(super) struct TailSubscription {
 }
 
 #[derive(Default)]
-struct State {
+struct TailState {
     /// `None` until the leader has answered for the first time.
     ends: Option<Ends>,
     /// The base offset, the end offset and the batches of each chunk. A chunk may repeat batches of
@@ -110,7 +110,8 @@ impl Tails {
         self: &Arc<Self>,
         core: &Arc<Core>,
         leader: BrokerId,
-        (partition, from): (PartitionId, Offset),
+        partition: PartitionId,
+        from: Offset,
     ) -> Option<Answer> {
         let (reply, receiver) = oneshot::channel();
         let request = TailRequest {
@@ -187,7 +188,7 @@ async fn run(core: Arc<Core>, tails: Arc<Tails>, tail: Arc<Tail>) {
                         core.ask(leader, ReadRequest::Ends(id)).await?;
                         tail.state.lock().detached_since = None;
                     }
-                    tails.request(&core, leader, (id, from)).await
+                    tails.request(&core, leader, id, from).await
                 }
                 // The partition may move to this node, and is then read locally.
                 (Leader::Here(_) | Leader::Nobody, _) => None,
@@ -324,7 +325,7 @@ impl Tail {
     fn take(&self, answer: Answer) {
         {
             let mut state = self.state.lock();
-            let State {
+            let TailState {
                 ends,
                 chunks,
                 bytes,
@@ -352,9 +353,9 @@ impl Tail {
     }
 }
 
-// === impl State ===
+// === impl TailState ===
 
-impl State {
+impl TailState {
     /// Drops the oldest chunks until the rest fits, or only `chunks_min` are left.
     fn trim(&mut self, bytes_max: usize, chunks_min: usize) {
         while self.bytes > bytes_max

@@ -13,7 +13,7 @@ use mainstem_record::{
     BrokerId, EncodedRecord, EncodedRecords, Incarnation, Member, Offset, PartitionId, TimestampMs,
 };
 
-use super::sequence::Position;
+use super::sequence::BatchPosition;
 use crate::codec::{Reader, Writer};
 
 /// The version of all bodies.
@@ -109,7 +109,7 @@ pub enum Payload {
 #[derive(Debug)]
 pub(crate) struct ForwardedBatch {
     pub(crate) partition: PartitionId,
-    pub(crate) position: Position,
+    pub(crate) position: BatchPosition,
     pub(crate) items: Vec<Item>,
 }
 
@@ -387,7 +387,7 @@ pub fn read_claim(reader: &mut Reader<'_>) -> Option<Claim> {
 /// Encodes the body of a [`ForwardedBatch`].
 pub(super) fn encode_batch<'a>(
     partition: PartitionId,
-    position: Position,
+    position: BatchPosition,
     items: impl ExactSizeIterator<Item = &'a Item> + Clone,
 ) -> Bytes {
     let mut writer = Writer::new(VERSION);
@@ -415,7 +415,7 @@ impl ForwardedBatch {
             [] => None,
             _ => Some(reader.u64()?),
         };
-        let position = Position {
+        let position = BatchPosition {
             incarnation,
             number,
             predecessor,
@@ -530,7 +530,7 @@ mod tests {
             topic: TopicId(uuid::Uuid::from_u128(3)),
             index: PartitionIndex(4),
         };
-        let position = Position {
+        let position = BatchPosition {
             incarnation: Incarnation(5),
             number: 7,
             predecessor: Some(6),

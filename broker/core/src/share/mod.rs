@@ -85,7 +85,7 @@ struct SharePartition {
     /// Every record below this offset is acquired, released, kept or done.
     next: Offset,
     acquired: Runs<Acquired>,
-    released: Runs<History>,
+    released: Runs<DeliveryHistory>,
     kept: BTreeSet<Offset>,
 }
 
@@ -95,12 +95,12 @@ struct Acquired {
     /// The member's acquisition sequence. `None` if the record was acquired as part of a range.
     sequence: Option<u64>,
     deadline: Duration,
-    history: History,
+    history: DeliveryHistory,
 }
 
 /// The delivery history of a record in flight.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct History {
+struct DeliveryHistory {
     /// The number of ended deliveries that count towards the delivery limit.
     deliveries: i16,
     /// The number of records in the range in which this record was first acquired.
@@ -215,7 +215,7 @@ impl Ledger {
             None if self.in_flight >= self.in_flight_max => return false,
             None => {
                 self.in_flight += 1;
-                History::new(1)
+                DeliveryHistory::new(1)
             }
         };
         let acquired = Acquired {
@@ -364,15 +364,16 @@ impl SharePartition {
     fn release(&mut self, offsets: impl Iterator<Item = Offset>) {
         for offset in offsets {
             if self.released.get(offset).is_none() {
-                self.released.insert(single(offset), History::new(1));
+                self.released
+                    .insert(single(offset), DeliveryHistory::new(1));
             }
         }
     }
 }
 
-// === impl History ===
+// === impl DeliveryHistory ===
 
-impl History {
+impl DeliveryHistory {
     fn new(cohort: usize) -> Self {
         Self {
             deliveries: 0,

@@ -5,7 +5,7 @@ use std::{ops::Range, time::Duration};
 
 use mainstem_record::{Offset, PartitionId};
 
-use super::{Acquired, History, Ledger, MemberId, count};
+use super::{Acquired, DeliveryHistory, Ledger, MemberId, count};
 
 /// The part of a partition's state that survives a change of leader, including delivery counts.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -76,9 +76,9 @@ impl Ledger {
         let mut ledger = Self::new(&[], usize::MAX);
         ledger.add_partition(id, snapshot.next);
         for pending in &snapshot.pending {
-            let history = History {
+            let history = DeliveryHistory {
                 deliveries: pending.deliveries,
-                ..History::new(count(&pending.offsets))
+                ..DeliveryHistory::new(count(&pending.offsets))
             };
             ledger.in_flight += history.cohort;
             if let Some(partition) = ledger.partitions.get_mut(&id) {
@@ -160,7 +160,7 @@ impl Ledger {
         }
         if offsets.contains(&partition.next) {
             let new = partition.next..offsets.end;
-            let history = History::new(count(&new));
+            let history = DeliveryHistory::new(count(&new));
             self.in_flight += history.cohort;
             partition.acquired.insert(new, by_member(history));
             partition.next = offsets.end;

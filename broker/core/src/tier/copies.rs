@@ -25,7 +25,7 @@ use crate::core::Core;
 const PACKS_MAX: usize = 1024;
 
 /// Finds and reads the segments in packs.
-pub(super) struct Packs(pub(super) Weak<Core>);
+pub(super) struct PackCopies(pub(super) Weak<Core>);
 
 /// Loads the committed manifest, or returns `None` if the metadata names none.
 pub(super) async fn load_manifest(
@@ -46,7 +46,8 @@ pub(super) async fn load_manifest(
 /// have been rolled back.
 async fn search(
     store: &dyn Store,
-    (id, segment): (PartitionId, SegmentId),
+    id: PartitionId,
+    segment: SegmentId,
     named: &BTreeSet<Key>,
 ) -> Result<Vec<Entry>, ObjectError> {
     let listed = list_partitions(store, &Key::partition_prefix(id)).await;
@@ -68,7 +69,8 @@ async fn search(
 /// packs finds.
 async fn locate(
     store: &dyn Store,
-    (id, record): (PartitionId, &PartitionRecord),
+    id: PartitionId,
+    record: &PartitionRecord,
     sealed: &SegmentRecord,
 ) -> Result<Vec<Entry>, ObjectError> {
     let mut named = BTreeSet::new();
@@ -89,11 +91,11 @@ async fn locate(
     match listed.await {
         Ok(Some(entry)) if entry.id == sealed.id => Ok(vec![entry]),
         Err(error @ ObjectError::Unavailable(_)) => Err(error),
-        _ => search(store, (id, sealed.id), &named).await,
+        _ => search(store, id, sealed.id, &named).await,
     }
 }
 
-impl Packs {
+impl PackCopies {
     fn core(&self) -> Result<Arc<Core>, String> {
         let stopping = || "the node is stopping".to_owned();
         self.0.upgrade().ok_or_else(stopping)
@@ -141,12 +143,12 @@ impl Packs {
             return Ok(Vec::new());
         };
         let store = &**tier.store().map_err(|down| down.to_string())?;
-        let located = locate(store, (id, &**record), sealed).await;
+        let located = locate(store, id, record, sealed).await;
         located.map_err(|error| error.to_string())
     }
 }
 
-impl TieredCopies for Packs {
+impl TieredCopies for PackCopies {
     fn find(
         &self,
         id: PartitionId,

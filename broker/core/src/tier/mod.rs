@@ -75,7 +75,7 @@ pub(crate) fn start(core: &Arc<Core>, tier: &Arc<Tier>) {
     );
     let indexes = producer_state::NewestIndexes(Arc::downgrade(tier));
     core.replication.set_tiered_indexes(Box::new(indexes));
-    let packs = copies::Packs(Arc::downgrade(core));
+    let packs = copies::PackCopies(Arc::downgrade(core));
     core.replication.set_tiered_copies(Box::new(packs));
     core.spawn(
         "tier gauges",

@@ -14,7 +14,7 @@ use mainstem_tier::{ObjectError, verify_pack};
 use super::{
     Tier,
     copies::load_manifest,
-    upload::{Failure, round},
+    upload::{DutyError, round},
 };
 use crate::core::Core;
 
@@ -36,7 +36,7 @@ struct Scrub {
 }
 
 /// The result of checking the segment at one offset.
-struct Checked {
+struct ScrubResult {
     /// The offset after the checked range.
     next: Offset,
     /// The size of the segment's batches, or 0 if no segment was found.
@@ -119,7 +119,7 @@ impl Scrub {
     }
 
     /// Checks one segment, and returns the segment's size.
-    async fn step(&mut self) -> Result<u64, Failure> {
+    async fn step(&mut self) -> Result<u64, DutyError> {
         let Some((id, from)) = self.next_place() else {
             return Ok(0);
         };
@@ -135,7 +135,7 @@ impl Scrub {
                 .as_ref()
                 .is_err_and(|second| *second != first)
             {
-                return Err(Failure::Stale);
+                return Err(DutyError::Stale);
             }
         }
         match checked.result {
@@ -170,7 +170,7 @@ impl Scrub {
 
     /// Reads the manifest of the newest image, and verifies the segment that holds `from`, or else
     /// the next segment.
-    async fn check(&self, id: PartitionId, from: Offset) -> Checked {
+    async fn check(&self, id: PartitionId, from: Offset) -> ScrubResult {
         let (image, store) = (self.core.image(), &**self.tier.unchecked_store());
         let (mut next, mut bytes) = (END, 0);
         let read = async {
@@ -190,7 +190,7 @@ impl Scrub {
             verify_pack(&self.core.env, store, &[entry]).await
         };
         let result = read.await;
-        Checked {
+        ScrubResult {
             next,
             bytes,
             result,

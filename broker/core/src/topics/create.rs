@@ -148,7 +148,8 @@ impl Core {
     /// Places the first segments of new partitions.
     pub(super) fn first_segments(
         &self,
-        (count, factor): (i32, i16),
+        count: i32,
+        factor: i16,
         replicas: &Replicas,
         flush: SegmentFlush,
     ) -> Result<Vec<NewSegment>, TopicError> {
@@ -206,7 +207,6 @@ impl Core {
             }
             let factor = self.replication_factor(&image, &new.replicas, new.origin);
             let flush = flush_of(config.flush_policy(usize::try_from(factor).unwrap_or(1)));
-            let shape = (new.partitions, factor);
             let command = Command::CreateTopic {
                 id,
                 name: new.name.clone(),
@@ -214,7 +214,7 @@ impl Core {
                 origin: new.origin,
                 replication_factor: factor,
                 configs: self.first_configs(&image, &new, factor),
-                partitions: self.first_segments(shape, &new.replicas, flush)?,
+                partitions: self.first_segments(new.partitions, factor, &new.replicas, flush)?,
                 leader: self.node_id(),
             };
             match self.metadata.propose(command).await {
@@ -289,13 +289,13 @@ impl Core {
                 .topic_by_id(id)
                 .ok_or(ErrorCode::UnknownTopicOrPartition)?;
             self.check_cluster_partitions(&image, usize::try_from(total - present).unwrap_or(0))?;
-            let shape = (total - present, topic.replication_factor);
+            let factor = topic.replication_factor;
             let flush = self.configured_flush(topic);
             let command = Command::CreatePartitions {
                 topic: id,
                 // The command is rejected if another request has grown the topic first.
                 expected_count: present,
-                add: self.first_segments(shape, &replicas, flush)?,
+                add: self.first_segments(total - present, factor, &replicas, flush)?,
             };
             match self.metadata.propose(command).await {
                 Ok(_) => break,

@@ -97,9 +97,9 @@ impl Core {
         let factor = topic.replication_factor;
         let config = self.resolve_topic_config(&topic.configs, false);
         let flush = flush_of(config.flush_policy(usize::try_from(factor).unwrap_or(1)));
-        let shape = (i32::try_from(histories.len()).unwrap_or(i32::MAX), factor);
+        let count = i32::try_from(histories.len()).unwrap_or(i32::MAX);
         for attempt in 1.. {
-            let segments = self.first_segments(shape, &Replicas::Count(factor), flush)?;
+            let segments = self.first_segments(count, factor, &Replicas::Count(factor), flush)?;
             let placed = segments.into_iter().zip(&histories);
             let placed = placed.map(|(segment, history)| RestoredPartition {
                 segment,

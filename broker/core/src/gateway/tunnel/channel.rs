@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::sync::CancellationToken;
 
-use super::{Origin, link::Link, wire};
+use super::{Origin, link::TunnelLink, wire};
 
 /// The maximum number of sent but unread bytes of a channel, in each direction.
 pub(super) const WINDOW_BYTES: usize = 512 << 10;
@@ -27,7 +27,7 @@ const MESSAGE_BYTES_MAX: usize = 128 << 10;
 ///
 /// `&Channel` implements reading and writing, for one reader and one writer at a time.
 pub struct Channel {
-    link: Arc<Link>,
+    link: Arc<TunnelLink>,
     id: u64,
     pipe: Arc<Pipe>,
     pub(super) origin: Option<Origin>,
@@ -35,12 +35,12 @@ pub struct Channel {
 
 /// The buffer and flow control state that a channel shares with the channel's link.
 pub(super) struct Pipe {
-    state: Mutex<State>,
+    state: Mutex<PipeState>,
     ending: CancellationToken,
 }
 
 #[derive(Default)]
-struct State {
+struct PipeState {
     inbox: VecDeque<Bytes>,
     /// The number of received bytes for which no credit has been returned yet.
     received: usize,
@@ -97,7 +97,7 @@ impl Pipe {
 // === impl Channel ===
 
 impl Channel {
-    pub(super) fn new(link: Arc<Link>, id: u64, pipe: Arc<Pipe>) -> Self {
+    pub(super) fn new(link: Arc<TunnelLink>, id: u64, pipe: Arc<Pipe>) -> Self {
         Self {
             link,
             id,

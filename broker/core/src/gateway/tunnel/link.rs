@@ -22,15 +22,15 @@ use crate::Caller;
 /// connection.
 const CHANNELS_MAX: usize = 1 << 20;
 
-pub(super) struct Link {
-    state: Mutex<State>,
+pub(super) struct TunnelLink {
+    state: Mutex<TunnelLinkState>,
     has_messages: Notify,
     /// Cancelled when the node stops.
     stop: CancellationToken,
 }
 
 #[derive(Default)]
-struct State {
+struct TunnelLinkState {
     channels: BTreeMap<u64, Arc<Pipe>>,
     /// The unsent messages. The windows of the channels bound the queue's size.
     outbox: VecDeque<Bytes>,
@@ -39,11 +39,11 @@ struct State {
 }
 
 /// A guard that closes the link however the link's task ends.
-struct CloseOnDrop<'a>(&'a Link);
+struct CloseOnDrop<'a>(&'a TunnelLink);
 
-// === impl Link ===
+// === impl TunnelLink ===
 
-impl Link {
+impl TunnelLink {
     pub(super) fn new(stop: &CancellationToken) -> Arc<Self> {
         Arc::new(Self {
             state: Mutex::default(),
@@ -69,7 +69,7 @@ impl Link {
         Some(self.add(&mut state, id))
     }
 
-    fn add(self: &Arc<Self>, state: &mut State, id: u64) -> Channel {
+    fn add(self: &Arc<Self>, state: &mut TunnelLinkState, id: u64) -> Channel {
         let pipe = Arc::new(Pipe::new(self.stop.child_token()));
         state.channels.insert(id, pipe.clone());
         Channel::new(self.clone(), id, pipe)
@@ -162,9 +162,9 @@ impl Link {
     }
 
     pub(super) fn close(&self) {
-        let closed = State {
+        let closed = TunnelLinkState {
             is_closed: true,
-            ..State::default()
+            ..TunnelLinkState::default()
         };
         let state = std::mem::replace(&mut *self.state.lock(), closed);
         state.channels.values().for_each(|pipe| pipe.close());

@@ -8,7 +8,7 @@
 //!
 //! A [`Channel`] stands for an authenticated TCP connection. A channel is ordered, has separate
 //! flow control, and is never resumed, so no byte arrives twice. All channels of one [`Traffic`]
-//! class to one broker share a [`link::Link`], which is one stream between the nodes. A waiting
+//! class to one broker share a [`link::TunnelLink`], which is one stream between the nodes. A waiting
 //! request therefore occupies no call, and an unread channel delays no other channel.
 
 mod channel;
@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 pub use self::channel::Channel;
-use self::{link::Link, wire::Hello};
+use self::{link::TunnelLink, wire::Hello};
 use crate::{
     Caller, Core,
     calls::{Code, Endpoint, Incoming},
@@ -62,10 +62,10 @@ pub struct Tunnels {
 }
 
 /// The place of one link, which is locked while the link is being opened.
-type LinkSlot = tokio::sync::Mutex<Option<Arc<Link>>>;
+type LinkSlot = tokio::sync::Mutex<Option<Arc<TunnelLink>>>;
 
 /// Serves [`Service::KAFKA_TUNNEL`] at a broker.
-struct Server {
+struct TunnelServer {
     has_security: bool,
     stop: CancellationToken,
     accept: Acceptor,
@@ -76,13 +76,13 @@ struct Server {
 impl Core {
     /// Accepts the channels of gateways from now on.
     pub fn serve_tunnels(&self, has_security: bool, accept: Acceptor) {
-        let server = Server {
+        let server = TunnelServer {
             has_security,
             stop: self.stop.clone(),
             accept,
         };
         Endpoint::no_calls("this service has only streams")
-            .streams(Arc::new(server), Server::run)
+            .streams(Arc::new(server), TunnelServer::run)
             .serve(self, Service::KAFKA_TUNNEL);
     }
 }
@@ -133,7 +133,7 @@ impl Tunnels {
         link.as_ref()?.open(caller, origin.as_ref())
     }
 
-    async fn connect(&self, to: BrokerId) -> Option<Arc<Link>> {
+    async fn connect(&self, to: BrokerId) -> Option<Arc<TunnelLink>> {
         let core = &self.core;
         let has_security = self.has_security;
         let hello = Hello { has_security }.encode();
@@ -145,7 +145,7 @@ impl Tunnels {
                 return None;
             }
         };
-        let (link, stop) = (Link::new(&core.stop), core.stop.clone());
+        let (link, stop) = (TunnelLink::new(&core.stop), core.stop.clone());
         let running = link.clone();
         core.spawn("tunnel", async move {
             stop.run_until_cancelled(running.run(stream, None)).await;
@@ -154,13 +154,17 @@ impl Tunnels {
     }
 }
 
-// === impl Server ===
+// === impl TunnelServer ===
 
-impl Server {
+impl TunnelServer {
     async fn run(self: Arc<Self>, hello: Incoming, stream: PeerStream) {
         match self.admit(hello.from, &hello.body) {
             // The link outlasts `stop`, so that accepted requests still get responses.
-            Ok(()) => Link::new(&self.stop).run(stream, Some(&self.accept)).await,
+            Ok(()) => {
+                TunnelLink::new(&self.stop)
+                    .run(stream, Some(&self.accept))
+                    .await
+            }
             Err(rejection) => stream.reject(rejection),
         }
     }

@@ -11,8 +11,8 @@ use crate::{Principal, Protocol};
 
 /// Both ends of a link, without a network.
 struct Ends {
-    gateway: Arc<Link>,
-    broker: Arc<Link>,
+    gateway: Arc<TunnelLink>,
+    broker: Arc<TunnelLink>,
     accept: Acceptor,
 }
 
@@ -37,8 +37,8 @@ impl Ends {
         let (sender, accepted) = mpsc::channel(8);
         let stop = CancellationToken::new();
         let ends = Self {
-            gateway: Link::new(&stop),
-            broker: Link::new(&stop),
+            gateway: TunnelLink::new(&stop),
+            broker: TunnelLink::new(&stop),
             accept: Box::new(move |caller, channel| {
                 assert_eq!(channel.origin(), Some(&origin()));
                 assert!(sender.try_send((caller, channel)).is_ok());
@@ -49,9 +49,10 @@ impl Ends {
 
     /// Carries messages while `test` runs.
     async fn run(&self, test: impl Future<Output = ()>) {
-        let carry = async |from: &Arc<Link>, to: &Arc<Link>, accept: Option<&Acceptor>| {
-            while to.receive(&from.next_message().await, accept).is_some() {}
-        };
+        let carry =
+            async |from: &Arc<TunnelLink>, to: &Arc<TunnelLink>, accept: Option<&Acceptor>| {
+                while to.receive(&from.next_message().await, accept).is_some() {}
+            };
         tokio::select! {
             biased;
             () = test => {}
@@ -124,7 +125,7 @@ fn violations_are_detected() {
 fn a_broker_without_security_rejects_a_gateway_with_it() {
     let from = BrokerId(101);
     let code = |has_security, hello: &[u8]| {
-        let server = Server {
+        let server = TunnelServer {
             has_security,
             stop: CancellationToken::new(),
             accept: Box::new(|_, _| {}),

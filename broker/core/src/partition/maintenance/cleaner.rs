@@ -64,11 +64,11 @@ struct Postponed {
 struct Candidate {
     partition: Partition,
     config: Arc<TopicConfig>,
-    dirty: Dirty,
+    dirty: DirtyRange,
 }
 
 /// The range of a partition that is eligible for compaction and not compacted yet.
-struct Dirty {
+struct DirtyRange {
     first: Offset,
     end: Offset,
     /// The dirty bytes as a share of the clean and dirty bytes.
@@ -261,7 +261,7 @@ impl Cleaner {
             }
             // Segments whose replacement could not be committed are not worth compacting.
             segments.truncate(self.core.replication.compactable(id));
-            self.core.keep_read(id, &mut segments);
+            self.core.truncate_to_read(id, &mut segments);
             let Some(mut dirty) = dirty(&segments, record, &config, &time) else {
                 continue;
             };
@@ -333,9 +333,9 @@ impl Cleaner {
     }
 }
 
-// === impl Dirty ===
+// === impl DirtyRange ===
 
-impl Dirty {
+impl DirtyRange {
     fn rank(&self) -> (bool, f64) {
         (self.is_overdue, self.ratio)
     }
@@ -348,7 +348,7 @@ fn dirty(
     record: &PartitionRecord,
     config: &TopicConfig,
     time: &Timeline,
-) -> Option<Dirty> {
+) -> Option<DirtyRange> {
     let first = first_dirty(record)?;
     let (mut clean_bytes, mut dirty_bytes) = (0, 0);
     let mut end = None;
@@ -369,7 +369,7 @@ fn dirty(
     }
     let all = clean_bytes + dirty_bytes;
     let end = end.filter(|_| dirty_bytes > 0)?;
-    Some(Dirty {
+    Some(DirtyRange {
         first,
         end,
         ratio: dirty_bytes as f64 / all as f64,

@@ -49,7 +49,7 @@ pub fn start(core: &Arc<Core>) -> Result<(), prometheus::Error> {
         share.clone(),
     );
     core.spawn("retention", keep_retention(core.clone(), share));
-    core.spawn("segment age", keep_age(core.clone()));
+    core.spawn("segment age", roll_by_age(core.clone()));
     let repacker = Repacker::new(core, RepackMetrics::register(&core.registry)?);
     core.spawn("cleaner", cleaner.run(repacker));
     core.spawn(
@@ -68,7 +68,7 @@ impl Core {
     }
 
     /// Truncates `segments` to the segments that the compaction reader has passed.
-    fn keep_read(&self, id: PartitionId, segments: &mut Vec<SegmentInfo>) {
+    fn truncate_to_read(&self, id: PartitionId, segments: &mut Vec<SegmentInfo>) {
         let reader = self.compaction_reader.get().and_then(Weak::upgrade);
         if let Some(from) = reader.and_then(|reader| reader.needs_from(id, Offset(i64::MAX))) {
             segments.retain(|segment| segment.end.is_some_and(|end| end <= from));
@@ -76,7 +76,7 @@ impl Core {
     }
 }
 
-async fn keep_age(core: Arc<Core>) {
+async fn roll_by_age(core: Arc<Core>) {
     while wait(&core, AGE_CHECK_INTERVAL).await {
         let image = core.image();
         for partition in core.led_partitions() {

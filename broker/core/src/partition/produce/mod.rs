@@ -34,7 +34,7 @@ use crate::{
 pub use record_errors::RECORD_ERRORS_MAX;
 use record_errors::RecordRules;
 pub(crate) use rejections::Rejections;
-use rejections::Turn;
+use rejections::SequencedBatch;
 pub use transactional::Verified;
 
 /// The maximum decompressed size of the records of a batch that is validated on the connection's
@@ -251,15 +251,15 @@ impl Core {
             topic: topic.id,
             index,
         };
-        let turn = Turn::of(id, &batch);
+        let sequenced = SequencedBatch::of(id, &batch);
         let enqueued = self
-            .enqueue(&topic, id, (turn, batch), acks, verified)
+            .enqueue(&topic, id, sequenced, batch, acks, verified)
             .await;
-        if let Some(turn) = turn {
+        if let Some(sequenced) = sequenced {
             let code = enqueued.as_ref().err().map(|error| error.code);
             let rejected = code.filter(|code| code.is_retriable());
             let now = self.env.now();
-            self.rejections.note(turn, rejected, now);
+            self.rejections.note(sequenced, rejected, now);
         }
         enqueued.map_err(|error| match error.code {
             // This rejection comes from the coordinator and not from the log, so no log start is
@@ -273,7 +273,8 @@ impl Core {
         self: &Arc<Self>,
         topic: &Topic,
         id: PartitionId,
-        (turn, batch): (Option<Turn>, Bytes),
+        sequenced: Option<SequencedBatch>,
+        batch: Bytes,
         acks: Acks,
         verified: Option<&Verified>,
     ) -> Result<ProduceTicket, ProduceError> {
@@ -281,9 +282,9 @@ impl Core {
         let config = self.topic_config(topic);
         let batch = self.checked_batch(batch, &config).await?;
         let batch = self.recompressed(batch, &config).await?;
-        let earlier = turn.and_then(|turn| self.rejections.before(turn));
-        if let Some((turn, code)) = turn.zip(earlier)
-            && !partition.knows_producer(turn.producer())
+        let earlier = sequenced.and_then(|sequenced| self.rejections.before(sequenced));
+        if let Some((sequenced, code)) = sequenced.zip(earlier)
+            && !partition.knows_producer(sequenced.producer())
         {
             return Err(code.into());
         }

@@ -20,13 +20,13 @@ use crate::error_code::ErrorCode;
 /// The time for which later batches are held back behind a rejected batch. Clients retry within a
 /// second. After this time, a later batch is rejected once and replaces the entry, so a client that
 /// has abandoned the first batch can continue.
-const KEPT: Duration = Duration::from_secs(10);
+const REJECTION_LIFETIME: Duration = Duration::from_secs(10);
 
 /// The maximum number of tracked rejections. Beyond this limit, only the log enforces the order.
 const REJECTIONS_MAX: usize = 10_000;
 
 /// The partition and the producer that a sequence belongs to.
-type Stream = (PartitionId, ProducerId, ProducerEpoch);
+type ProducerStream = (PartitionId, ProducerId, ProducerEpoch);
 
 #[derive(Debug, Clone, Copy)]
 struct Rejection {
@@ -41,19 +41,19 @@ pub(crate) struct Rejections {
     /// Whether the map has entries. The map is nearly always empty, and this flag then avoids the
     /// lock.
     any: AtomicBool,
-    map: Mutex<HashMap<Stream, Rejection>>,
+    map: Mutex<HashMap<ProducerStream, Rejection>>,
 }
 
 /// The position of a batch in a producer's sequence.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Turn {
-    stream: Stream,
+pub(super) struct SequencedBatch {
+    stream: ProducerStream,
     sequence: Sequence,
 }
 
-// === impl Turn ===
+// === impl SequencedBatch ===
 
-impl Turn {
+impl SequencedBatch {
     /// Returns `None` for a batch without a producer id, because such a batch has no sequence.
     pub(super) fn of(partition: PartitionId, batch: &[u8]) -> Option<Self> {
         let header = BatchHeader::parse(batch).ok()?;
@@ -73,28 +73,35 @@ impl Turn {
 impl Rejections {
     /// Returns the rejection of an earlier batch of the same producer that has not been sent again
     /// yet.
-    pub(super) fn before(&self, turn: Turn) -> Option<ErrorCode> {
+    pub(super) fn before(&self, sequenced: SequencedBatch) -> Option<ErrorCode> {
         if !self.any.load(Ordering::Acquire) {
             return None;
         }
         let rejections = self.map.lock();
-        let before = rejections.get(&turn.stream)?;
-        let waits = turn.sequence.is_after(before.sequence);
+        let before = rejections.get(&sequenced.stream)?;
+        let waits = sequenced.sequence.is_after(before.sequence);
         waits.then_some(before.code)
     }
 
     /// Records the outcome of a batch. `rejected` is set if the producer must send the batch again.
-    pub(super) fn note(&self, turn: Turn, rejected: Option<ErrorCode>, now: Duration) {
+    pub(super) fn note(
+        &self,
+        sequenced: SequencedBatch,
+        rejected: Option<ErrorCode>,
+        now: Duration,
+    ) {
         if rejected.is_none() && !self.any.load(Ordering::Acquire) {
             return;
         }
         let mut rejections = self.map.lock();
-        let first = rejections.get(&turn.stream);
-        if first.is_some_and(|first| first.until > now && turn.sequence.is_after(first.sequence)) {
+        let first = rejections.get(&sequenced.stream);
+        if first
+            .is_some_and(|first| first.until > now && sequenced.sequence.is_after(first.sequence))
+        {
             return;
         }
         let Some(code) = rejected else {
-            rejections.remove(&turn.stream);
+            rejections.remove(&sequenced.stream);
             self.any.store(!rejections.is_empty(), Ordering::Release);
             return;
         };
@@ -103,11 +110,11 @@ impl Rejections {
         }
         if rejections.len() < REJECTIONS_MAX {
             let rejection = Rejection {
-                sequence: turn.sequence,
+                sequence: sequenced.sequence,
                 code,
-                until: now + KEPT,
+                until: now + REJECTION_LIFETIME,
             };
-            rejections.insert(turn.stream, rejection);
+            rejections.insert(sequenced.stream, rejection);
             self.any.store(true, Ordering::Release);
         }
     }
@@ -139,26 +146,26 @@ mod tests {
             topic: TopicId(uuid::Uuid::from_u128(1)),
             index: PartitionIndex(index),
         };
-        let turn = |index, producer, sequence| {
-            Turn::of(partition(index), &batch(producer, sequence)).expect("a producer")
+        let sequenced = |index, producer, sequence| {
+            SequencedBatch::of(partition(index), &batch(producer, sequence)).expect("a producer")
         };
         let rejected = Some(ErrorCode::NotEnoughReplicas);
-        let first = turn(0, 7, i32::MAX);
+        let first = sequenced(0, 7, i32::MAX);
         rejections.note(first, rejected, START);
         for later in [0, 5] {
-            assert_eq!(rejections.before(turn(0, 7, later)), rejected);
-            rejections.note(turn(0, 7, later), rejected, START);
-            rejections.note(turn(0, 7, later), None, START);
+            assert_eq!(rejections.before(sequenced(0, 7, later)), rejected);
+            rejections.note(sequenced(0, 7, later), rejected, START);
+            rejections.note(sequenced(0, 7, later), None, START);
         }
         assert_eq!(rejections.before(first), None, "sent again");
-        assert_eq!(rejections.before(turn(0, 8, 0)), None);
-        assert_eq!(rejections.before(turn(1, 7, 0)), None);
-        let later = START + KEPT;
-        rejections.note(turn(0, 7, 0), rejected, later);
-        assert_eq!(rejections.before(turn(0, 7, 0)), None, "given up");
-        assert_eq!(rejections.before(turn(0, 7, 1)), rejected);
+        assert_eq!(rejections.before(sequenced(0, 8, 0)), None);
+        assert_eq!(rejections.before(sequenced(1, 7, 0)), None);
+        let later = START + REJECTION_LIFETIME;
+        rejections.note(sequenced(0, 7, 0), rejected, later);
+        assert_eq!(rejections.before(sequenced(0, 7, 0)), None, "given up");
+        assert_eq!(rejections.before(sequenced(0, 7, 1)), rejected);
         rejections.note(first, None, START);
-        assert_eq!(rejections.before(turn(0, 7, 1)), None);
-        assert!(Turn::of(partition(0), &batch(-1, -1)).is_none());
+        assert_eq!(rejections.before(sequenced(0, 7, 1)), None);
+        assert!(SequencedBatch::of(partition(0), &batch(-1, -1)).is_none());
     }
 }

@@ -24,7 +24,7 @@ use mainstem_record::PartitionId;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 
-use self::worker::Worker;
+use self::worker::ForwardWorker;
 use super::{
     Outcome,
     wire::{Item, Payload},
@@ -37,7 +37,7 @@ const WAITING_MAX: usize = 4096;
 const WAITING_BYTES_MAX: usize = 4 << 20;
 /// The time for which publishes are rejected after the whole queue has failed. By then the clients
 /// have seen the failure, and resend the failed publishes before newer ones.
-const CALM: Duration = Duration::from_millis(250);
+const REJECT_AFTER_FAILURE: Duration = Duration::from_millis(250);
 
 /// The forwarding queue of one partition. The queue ends when the node stops or the partition is
 /// deleted.
@@ -54,7 +54,7 @@ pub struct Forwarder {
 /// The appends that the worker has not taken yet.
 #[derive(Default)]
 struct Inbox {
-    waiting: VecDeque<Waiting>,
+    waiting: VecDeque<QueuedAppend>,
     /// The time and the error of the last failure of the whole queue.
     given_up: Option<(Duration, AppendError)>,
     /// True once the worker has ended.
@@ -62,7 +62,7 @@ struct Inbox {
 }
 
 /// One append in the queue.
-struct Waiting {
+struct QueuedAppend {
     item: Item,
     /// The writer's chain, which breaks if the queue fails this append.
     chain: Option<AppendChain>,
@@ -82,7 +82,7 @@ impl Forwarder {
             room: Arc::new(Semaphore::new(WAITING_BYTES_MAX)),
             env: core.env.clone(),
         });
-        let worker = Worker::new(core.clone(), forwarder.clone());
+        let worker = ForwardWorker::new(core.clone(), forwarder.clone());
         core.spawn("forwarded appends", worker.run());
         forwarder
     }
@@ -112,7 +112,7 @@ impl Forwarder {
         let room = self.room.clone().acquire_many_owned(cost(&item)).await;
         let room = room.map_err(|_| AppendError::NotLeader)?;
         let calm = match &item.payload {
-            Payload::Record { .. } | Payload::Burst { .. } => CALM,
+            Payload::Record { .. } | Payload::Burst { .. } => REJECT_AFTER_FAILURE,
             // An internal topic needs no pause, because the writer of a failed record starts again.
             Payload::Records(_) => Duration::ZERO,
         };
@@ -130,7 +130,7 @@ impl Forwarder {
             return Err(error);
         }
         let is_first = inbox.waiting.is_empty();
-        inbox.waiting.push_back(Waiting {
+        inbox.waiting.push_back(QueuedAppend {
             item,
             chain,
             reply,
@@ -158,9 +158,9 @@ impl std::fmt::Debug for Forwarder {
     }
 }
 
-// === impl Waiting ===
+// === impl QueuedAppend ===
 
-impl Waiting {
+impl QueuedAppend {
     fn answer(self, outcome: Outcome) {
         // The chain is broken and released before the caller can see the failure.
         if let (Some(chain), Err(error)) = (self.chain, outcome) {

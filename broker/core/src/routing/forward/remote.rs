@@ -20,12 +20,12 @@ use mainstem_record::BrokerId;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::{
-    Waiting,
-    worker::{Worker, WorkerStep},
+    QueuedAppend,
+    worker::{ForwardWorker, WorkerStep},
 };
 use crate::routing::{
     Access, FORWARDED_CALLS_MAX, Leader,
-    sequence::Position,
+    sequence::BatchPosition,
     wire::{ITEMS_MAX, decode_outcomes, encode_batch},
 };
 
@@ -46,7 +46,7 @@ type Response = Result<Bytes, CallError>;
 
 /// The batches in flight, all to one leader, oldest first.
 #[derive(Default)]
-pub(super) struct Pipeline {
+pub(super) struct OutgoingPipeline {
     calls: VecDeque<Call>,
     /// The round-trip time of the last answered batch.
     round_trip: Duration,
@@ -57,19 +57,19 @@ struct Call {
     leader: BrokerId,
     number: u64,
     sent_at: Duration,
-    appends: Vec<Waiting>,
+    appends: Vec<QueuedAppend>,
     response: MaybeDone<BoxFuture<'static, Response>>,
 }
 
-// === impl Pipeline ===
+// === impl OutgoingPipeline ===
 
-impl Pipeline {
+impl OutgoingPipeline {
     pub(super) fn is_empty(&self) -> bool {
         self.calls.is_empty()
     }
 
     /// Stops waiting for the responses, and returns the appends in order.
-    pub(super) fn abandon(&mut self) -> impl DoubleEndedIterator<Item = Waiting> {
+    pub(super) fn abandon(&mut self) -> impl DoubleEndedIterator<Item = QueuedAppend> {
         self.calls.drain(..).flat_map(|call| call.appends)
     }
 
@@ -81,9 +81,9 @@ impl Pipeline {
     }
 }
 
-// === impl Worker ===
+// === impl ForwardWorker ===
 
-impl Worker {
+impl ForwardWorker {
     /// Sends the first batch of a pipeline. No batch may be in flight.
     pub(super) async fn start_pipeline(&mut self, leader: BrokerId) -> WorkerStep {
         let core = self.core.clone();
@@ -148,7 +148,7 @@ impl Worker {
         });
         let count = fitting.count();
         let appends: Vec<_> = self.queue.drain(..count).collect();
-        let position = Position {
+        let position = BatchPosition {
             incarnation: self.core.me().incarnation,
             number: access.next_number(),
             predecessor: self.pipeline.calls.back().map(|call| call.number),
@@ -236,7 +236,7 @@ impl Worker {
     /// Returns `first` and all later appends in flight to the front of the queue. If `unknown` is
     /// set, the appends may already be stored. Unacknowledged appends then fail with that error,
     /// because their guarantee is at most once.
-    fn requeue(&mut self, first: VecDeque<Waiting>, unknown: Option<AppendError>) {
+    fn requeue(&mut self, first: VecDeque<QueuedAppend>, unknown: Option<AppendError>) {
         let behind = self.queue.len();
         for waiting in first.into_iter().chain(self.pipeline.abandon()).rev() {
             match (waiting.item.ack, unknown) {

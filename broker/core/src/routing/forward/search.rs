@@ -12,7 +12,7 @@ use mainstem_log::{Appended, Doubt, Qos2Id};
 use mainstem_metadata::FeatureLevel;
 use mainstem_record::{Offset, TimestampMs};
 
-use super::{Waiting, worker::Worker};
+use super::{QueuedAppend, worker::ForwardWorker};
 use crate::routing::wire::Payload;
 
 /// The maximum time by which the clock of a leader that stamps records may be behind this node's
@@ -28,9 +28,9 @@ const FOUND: Appended = Appended {
     duplicate: true,
 };
 
-// === impl Waiting ===
+// === impl QueuedAppend ===
 
-impl Waiting {
+impl QueuedAppend {
     /// Returns the identity and the search state of a QoS 2 publish that may already be stored.
     /// Returns `None` for any other append.
     fn in_doubt(&self) -> Option<(Qos2Id, Doubt)> {
@@ -41,15 +41,15 @@ impl Waiting {
     }
 }
 
-// === impl Worker ===
+// === impl ForwardWorker ===
 
-impl Worker {
+impl ForwardWorker {
     /// Marks the QoS 2 publishes among the first `count` queued appends as possibly stored.
     pub(super) fn mark_retry(&mut self, count: usize) {
         if self.core.image().feature_level < FeatureLevel::V3 {
             return;
         }
-        for Waiting { item, .. } in self.queue.iter_mut().take(count) {
+        for QueuedAppend { item, .. } in self.queue.iter_mut().take(count) {
             if let Payload::Record {
                 qos2: Some(_),
                 timestamp,
@@ -70,7 +70,7 @@ impl Worker {
     /// node.
     pub(super) async fn answer_stored(&mut self) -> Option<()> {
         let (core, id) = (self.core.clone(), self.forwarder.id);
-        let doubts = self.queue.iter().filter_map(Waiting::in_doubt);
+        let doubts = self.queue.iter().filter_map(QueuedAppend::in_doubt);
         let oldest_ms = doubts.map(|(_, doubt)| doubt.since.0).min();
         let Some(oldest_ms) = oldest_ms else {
             self.has_doubts = false;
@@ -92,7 +92,7 @@ impl Worker {
 
     /// Returns the offset at which the search continues, or `None` if no publish is in doubt.
     fn searched_to(&self) -> Option<Offset> {
-        let doubts = self.queue.iter().filter_map(Waiting::in_doubt);
+        let doubts = self.queue.iter().filter_map(QueuedAppend::in_doubt);
         doubts.map(|(_, doubt)| doubt.searched_to).min()
     }
 

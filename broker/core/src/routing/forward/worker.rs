@@ -12,14 +12,14 @@ use std::{
 
 use mainstem_log::{Ack, AppendChain, AppendError};
 
-use super::{Forwarder, Waiting, remote::Pipeline};
+use super::{Forwarder, QueuedAppend, remote::OutgoingPipeline};
 use crate::{
     core::Core,
     routing::{AccessTicket, Enqueued, FollowUp, Leader},
 };
 
 /// The time for which appends are retried without any answer. A failover takes less time.
-const TRIED_FOR: Duration = Duration::from_secs(20);
+const RETRY_LIMIT: Duration = Duration::from_secs(20);
 /// The pause before the leader is looked up again.
 const PAUSE: Duration = Duration::from_millis(50);
 /// The interval at which a queue frees spare memory, and checks whether the partition still exists.
@@ -27,21 +27,21 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// An append that is enqueued in a partition that this node leads.
 struct InFlight {
-    waiting: Waiting,
+    waiting: QueuedAppend,
     ticket: AccessTicket,
     follow_up: Option<FollowUp>,
 }
 
-pub(super) struct Worker {
+pub(super) struct ForwardWorker {
     pub(super) core: Arc<Core>,
     pub(super) forwarder: Arc<Forwarder>,
     /// The appends that are not in flight, with retries at the front.
-    pub(super) queue: VecDeque<Waiting>,
+    pub(super) queue: VecDeque<QueuedAppend>,
     /// The appends in flight in this node's log, which all belong to `chain`.
     in_flight: VecDeque<InFlight>,
     chain: AppendChain,
     /// The batches in flight to another node. Either this pipeline or `in_flight` is empty.
-    pub(super) pipeline: Pipeline,
+    pub(super) pipeline: OutgoingPipeline,
     /// The time at which an append was last answered, or arrived at an empty queue.
     pub(super) progressed_at: Duration,
     /// The time until which appends whose guards cannot be checked are failed without an attempt.
@@ -62,9 +62,9 @@ pub(super) enum WorkerStep {
     End,
 }
 
-// === impl Worker ===
+// === impl ForwardWorker ===
 
-impl Worker {
+impl ForwardWorker {
     pub(super) fn new(core: Arc<Core>, forwarder: Arc<Forwarder>) -> Self {
         Self {
             core,
@@ -72,7 +72,7 @@ impl Worker {
             queue: VecDeque::new(),
             in_flight: VecDeque::new(),
             chain: AppendChain::default(),
-            pipeline: Pipeline::default(),
+            pipeline: OutgoingPipeline::default(),
             progressed_at: Duration::ZERO,
             sheds_until: None,
             has_doubts: false,
@@ -291,7 +291,7 @@ impl Worker {
             let failure = waiting.chain.as_ref().and_then(AppendChain::failure);
             let is_behind_one = self.sheds_until.is_some() && failure.is_some();
             if is_behind_one || appender.is_unverifiable(&waiting.item) {
-                self.sheds_until = Some(now + TRIED_FOR);
+                self.sheds_until = Some(now + RETRY_LIMIT);
                 waiting.answer(Err(AppendError::NotLeader));
             } else {
                 self.queue.push_back(waiting);
@@ -302,7 +302,7 @@ impl Worker {
 
     fn give_up_if_late(&mut self) {
         let waited = self.core.env.now().saturating_sub(self.progressed_at);
-        if waited >= TRIED_FOR && !self.is_empty() {
+        if waited >= RETRY_LIMIT && !self.is_empty() {
             self.give_up(AppendError::NotLeader);
         }
     }
@@ -322,7 +322,7 @@ impl Worker {
     }
 }
 
-impl Drop for Worker {
+impl Drop for ForwardWorker {
     /// Closes the inbox, so that no append waits for a task that was dropped unfinished.
     fn drop(&mut self) {
         let mut inbox = self.forwarder.inbox.lock();

@@ -69,9 +69,9 @@ impl Core {
                     // The future is boxed, because this rare case would enlarge the future of every
                     // read.
                     let remote = Box::pin(self.read_missing(here, ahead, isolation)).await;
-                    remote.map_err(|error| match worse(local_error, error) {
+                    remote.map_err(|error| match combined_error(local_error, error) {
                         ReadError::Damaged { .. } if awaits_rebuild => {
-                            worse(local_error, UNANSWERED)
+                            combined_error(local_error, UNANSWERED)
                         }
                         error => error,
                     })
@@ -398,7 +398,7 @@ pub(crate) fn is_missing_locally(error: &ReadError) -> bool {
 
 /// Chooses the error for a read that failed locally with `local_error`, and on other brokers with
 /// `error`.
-fn worse(local_error: ReadError, error: ReadError) -> ReadError {
+fn combined_error(local_error: ReadError, error: ReadError) -> ReadError {
     match (&local_error, error) {
         (_, error @ (ReadError::OutOfRange { .. } | ReadError::Removed)) => error,
         (_, error @ ReadError::Damaged { .. }) => shorter_damage(local_error, error),

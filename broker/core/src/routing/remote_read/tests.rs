@@ -83,18 +83,21 @@ fn only_what_nobody_else_has_is_damaged() {
         log_start: end,
         log_end: end,
     };
-    assert_eq!(worse(not_held, unanswered), not_held);
-    assert_eq!(worse(not_held, not_held), not_held);
-    assert_eq!(worse(damaged, unanswered), not_held);
-    assert_eq!(worse(damaged, not_held), damaged);
+    assert_eq!(combined_error(not_held, unanswered), not_held);
+    assert_eq!(combined_error(not_held, not_held), not_held);
+    assert_eq!(combined_error(damaged, unanswered), not_held);
+    assert_eq!(combined_error(damaged, not_held), damaged);
     let shorter = ReadError::Damaged {
         segment: segment(),
         base,
         end: Offset(5),
     };
-    assert_eq!(worse(not_held, damaged), damaged);
-    assert_eq!(worse(damaged, shorter), shorter);
-    assert_eq!(worse(shorter, damaged), shorter);
-    assert_eq!(worse(not_held, deleted), deleted);
-    assert_eq!(worse(damaged, ReadError::Removed), ReadError::Removed);
+    assert_eq!(combined_error(not_held, damaged), damaged);
+    assert_eq!(combined_error(damaged, shorter), shorter);
+    assert_eq!(combined_error(shorter, damaged), shorter);
+    assert_eq!(combined_error(not_held, deleted), deleted);
+    assert_eq!(
+        combined_error(damaged, ReadError::Removed),
+        ReadError::Removed
+    );
 }

@@ -7,7 +7,7 @@ use mainstem_log::{Partition, ReadError, Sought, TimeFound};
 use mainstem_metadata::PartitionRecord;
 use mainstem_record::{Offset, PartitionId, SegmentId, TimestampMs};
 
-use super::{UNANSWERED, not_held_if_unanswered, worse};
+use super::{UNANSWERED, combined_error, not_held_if_unanswered};
 use crate::{core::Core, routing::stored::is_only_stored};
 
 // === impl Core ===
@@ -28,7 +28,7 @@ impl Core {
         let mut from = here.ends().log_start;
         loop {
             let record = self.record_of(id)?;
-            if let Some(found) = self.find_dropped((id, &record), from, sought).await? {
+            if let Some(found) = self.find_dropped(id, &record, from, sought).await? {
                 return Ok(Some(found));
             }
             from = from.max(record.local_start());
@@ -58,11 +58,11 @@ impl Core {
                 .iter()
                 .find(|candidate| candidate.id == segment);
             let offsets = base.map_or(from, |found| found.base.max(from))..end;
-            match self.find_missing(id, (segment, offsets), sought).await {
+            match self.find_missing(id, segment, offsets, sought).await {
                 Ok(None) => from = end,
                 Ok(found) => return Ok(found),
                 Err(ReadError::OutOfRange { .. }) => return Err(local_error),
-                Err(error) => return Err(worse(local_error, error)),
+                Err(error) => return Err(combined_error(local_error, error)),
             }
         }
     }
@@ -81,7 +81,7 @@ impl Core {
         let mut best = known.here;
         let tiered_max = record.tier.as_ref().map(|tier| tier.max_timestamp);
         if tiered_max >= best.map(|(_, timestamp)| timestamp) {
-            let dropped = self.find_dropped((id, &record), from, Sought::Highest);
+            let dropped = self.find_dropped(id, &record, from, Sought::Highest);
             best = better(best, dropped.await?);
         }
         let mut remote = by_highest(&record, &known.remote);
@@ -90,11 +90,14 @@ impl Core {
             if !segment.may_beat(best) {
                 continue;
             }
-            let within = (segment.segment, from.max(segment.base)..segment.end);
-            best = match self.find_missing(id, within, Sought::Highest).await {
+            let offsets = from.max(segment.base)..segment.end;
+            best = match self
+                .find_missing(id, segment.segment, offsets, Sought::Highest)
+                .await
+            {
                 Ok(found) => better(best, found),
                 Err(ReadError::OutOfRange { .. }) => return Err(segment.error()),
-                Err(error) => return Err(worse(segment.error(), error)),
+                Err(error) => return Err(combined_error(segment.error(), error)),
             };
         }
         Ok(best)
@@ -103,7 +106,8 @@ impl Core {
     /// Searches the records from `from` on that only the store has.
     async fn find_dropped(
         &self,
-        (id, record): (PartitionId, &PartitionRecord),
+        id: PartitionId,
+        record: &PartitionRecord,
         from: Offset,
         sought: Sought,
     ) -> Result<TimeFound, ReadError> {
@@ -128,7 +132,8 @@ impl Core {
     async fn find_missing(
         &self,
         id: PartitionId,
-        (segment, offsets): (SegmentId, Range<Offset>),
+        segment: SegmentId,
+        offsets: Range<Offset>,
         sought: Sought,
     ) -> Result<TimeFound, ReadError> {
         let (from, record) = (offsets.start, self.record_of(id)?);

@@ -23,9 +23,9 @@ fn batches(bases: &[i64]) -> Vec<u8> {
 fn reads_span_chunks_and_stop_at_limits_and_holes() {
     let run = |base: i64| Bytes::from(batches(&[base, base + 2]));
     let chunk = |base: i64| (Offset(base), Offset(base + 4), run(base));
-    let state = State {
+    let state = TailState {
         chunks: [10, 14, 30].map(chunk).into(),
-        ..State::default()
+        ..TailState::default()
     };
     let size = batch(0).len();
     let read = |from, end, bytes_max, at_least_one_batch| {

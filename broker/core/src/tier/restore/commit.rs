@@ -14,7 +14,7 @@ use mainstem_tier::{Key, Marker, Origin, Recovered, TopicDescription};
 use super::{
     PARTITIONS_AT_ONCE, Restore, SEQ_GAP, TopicOutcome, check_restorable,
     order::{SourceTopic, check_route_order, needs_offsets},
-    plan::{Plan, StoredTopic},
+    plan::{RestorePlan, StoredTopic},
     rejected,
     routes::{self, TopicRoutes},
     store_failed,
@@ -53,7 +53,7 @@ fn routes_of<'t>(topics: impl IntoIterator<Item = &'t StoredTopic>) -> Vec<MqttR
 }
 
 /// Whether the topic of `route` is restored. A restore of all topics includes every route.
-fn is_restored(plan: &Plan, route: &MqttRoute) -> bool {
+fn is_restored(plan: &RestorePlan, route: &MqttRoute) -> bool {
     let mut topics = plan.topics.iter();
     !plan.is_partial || topics.any(|topic| topic.description.name == route.topic)
 }
@@ -76,7 +76,7 @@ fn check_versions(
 }
 
 /// Fails if subscribers could not determine the order of the route changes after this restore.
-fn check_order(plan: &Plan, wanted: &[MqttRoute], image: &Image) -> Result<(), TopicError> {
+fn check_order(plan: &RestorePlan, wanted: &[MqttRoute], image: &Image) -> Result<(), TopicError> {
     let mut topics: Vec<&StoredTopic> = plan.topics.iter().collect();
     check_versions(&topics, image, plan.is_partial)?;
     if !topics.is_empty() && !plan.left_out.is_empty() {
@@ -104,7 +104,7 @@ fn check_order(plan: &Plan, wanted: &[MqttRoute], image: &Image) -> Result<(), T
 impl Restore {
     /// Fails if a route would take MQTT topics from a Kafka topic of this cluster, or if the order
     /// of route changes would be lost.
-    pub(super) fn check_routes(&self, plan: &Plan) -> Result<(), TopicError> {
+    pub(super) fn check_routes(&self, plan: &RestorePlan) -> Result<(), TopicError> {
         let (image, mut wanted) = (self.core.image(), routes_of(&plan.topics));
         if image.feature_level >= FeatureLevel::V3 {
             check_order(plan, &wanted, &image)?;
@@ -126,7 +126,7 @@ impl Restore {
 
     /// Restores the routes and topics of `plan`. Returns the selected topics, whether restored or
     /// already present.
-    pub(super) async fn commit(&self, plan: Plan) -> Result<Vec<TopicId>, TopicError> {
+    pub(super) async fn commit(&self, plan: RestorePlan) -> Result<Vec<TopicId>, TopicError> {
         let total = plan.topics.iter().map(|topic| topic.partitions.len()).sum();
         self.begin_step("restoring partitions", total);
         if !self.core.image().tier.store_marked {
@@ -150,7 +150,7 @@ impl Restore {
         Ok(ids)
     }
 
-    async fn restore_routes(&self, plan: &Plan) -> Result<(), TopicError> {
+    async fn restore_routes(&self, plan: &RestorePlan) -> Result<(), TopicError> {
         let wanted = routes_of(&plan.topics);
         let first = self.core.image();
         let mut order = restore_order(&first, &wanted);
@@ -419,7 +419,7 @@ mod tests {
             ..Image::default()
         };
         let check = |in_a: [i64; 2]| {
-            let plan = Plan {
+            let plan = RestorePlan {
                 takes_over: true,
                 of_owner: None,
                 is_partial: true,

@@ -6,7 +6,7 @@
 
 use mainstem_metadata::{FeatureLevel, Image, Topic};
 
-use super::{Restore, plan::Plan, rejected};
+use super::{Restore, plan::RestorePlan, rejected};
 use crate::topics::{OFFSET_GAP, TopicError};
 
 fn lacks_gap(topic: &Topic) -> bool {
@@ -29,7 +29,7 @@ fn early_topics(image: &Image, counts: impl Fn(&Topic) -> bool) -> Option<String
 impl Restore {
     /// Rejects a take-over of all topics if early topics exist that would get the offset gap if
     /// created after the restore.
-    pub(super) fn check_no_early_topics(&self, plan: &Plan) -> Result<(), TopicError> {
+    pub(super) fn check_no_early_topics(&self, plan: &RestorePlan) -> Result<(), TopicError> {
         let image = self.core.image();
         let applies =
             !plan.is_partial && !plan.topics.is_empty() && image.feature_level >= FeatureLevel::V3;

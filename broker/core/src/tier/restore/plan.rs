@@ -29,7 +29,7 @@ const PRODUCER_ID_GAP: i64 = 1 << 32;
 type Listings = BTreeMap<PartitionId, Listing>;
 
 /// The changes that a restore will make.
-pub(super) struct Plan {
+pub(super) struct RestorePlan {
     /// Whether `store.json` must be written.
     pub(super) takes_over: bool,
     /// The newest objects in the store, if the store is taken over from another cluster that may
@@ -143,7 +143,7 @@ fn start_above(topics: &[StoredTopic], now_ms: i64) -> (Offset, LeaderEpoch) {
 // === impl Restore ===
 
 impl Restore {
-    pub(super) async fn plan(&self, names: &BTreeSet<String>) -> Result<Plan, TopicError> {
+    pub(super) async fn plan(&self, names: &BTreeSet<String>) -> Result<RestorePlan, TopicError> {
         let marker = match Marker::read(self.store()).await {
             Err(MarkerError::Corrupt) => None,
             marker => marker.map_err(store_failed)?,
@@ -200,7 +200,7 @@ impl Restore {
             return Err(rejected(format!("the store has no topic named {name}")));
         }
         self.check(&image, &topics)?;
-        Ok(Plan {
+        Ok(RestorePlan {
             takes_over,
             of_owner,
             is_partial: !names.is_empty(),

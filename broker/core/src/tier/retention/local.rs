@@ -8,7 +8,10 @@ use mainstem_tier::{Entry, Flaw, Key, Manifest, ObjectError, verify_pack};
 
 use crate::{
     partition::maintenance::spans::{self, Limits, Span},
-    tier::upload::{Catalog, Failure, NextRun, SEGMENTS_MAX, View, Worker, is_on_a_broker, round},
+    tier::upload::{
+        Catalog, DutyError, NextRun, PartitionView, SEGMENTS_MAX, UploadWorker, is_on_a_broker,
+        round,
+    },
 };
 
 /// The interval at which a growing partition's size is compared with `local.retention.bytes`.
@@ -43,10 +46,10 @@ impl LocalState {
     }
 }
 
-impl Worker {
+impl UploadWorker {
     /// Returns the newest segment that should leave the disk, whether or not the store has that
     /// segment. All earlier segments should leave too.
-    pub(in crate::tier) fn last_unwanted(&self, view: &View) -> Option<Span> {
+    pub(in crate::tier) fn last_unwanted(&self, view: &PartitionView) -> Option<Span> {
         let spans = spans::of_chain(&view.record, view.partition.segments());
         let local = view.config.local_retention();
         let limits = Limits {
@@ -63,9 +66,9 @@ impl Worker {
     /// Drops the unwanted segments that the store has, and seals an unwanted active one.
     pub(in crate::tier) async fn apply_local_retention(
         &mut self,
-        view: &View,
+        view: &PartitionView,
         catalog: &Catalog,
-    ) -> Result<NextRun, Failure> {
+    ) -> Result<NextRun, DutyError> {
         let log_end = Some(view.partition.ends().log_end);
         let has_grown = std::mem::replace(&mut self.local.log_end, log_end) != log_end;
         let is_bounded = view.config.local_retention().bytes >= 0;
@@ -112,7 +115,7 @@ impl Worker {
         Ok(NextRun::Now)
     }
 
-    async fn seal_active(&mut self, view: &View) {
+    async fn seal_active(&mut self, view: &PartitionView) {
         let now = self.core.env.now();
         if now >= self.local.seal_not_before
             && !view.config.remote_log_copy_disable
@@ -126,19 +129,19 @@ impl Worker {
 
     async fn drop_local(
         &mut self,
-        view: &View,
+        view: &PartitionView,
         catalog: &Catalog,
         segments: &[&SegmentRecord],
-    ) -> Result<(), Failure> {
+    ) -> Result<(), DutyError> {
         let tier = self.tier.clone();
         let looked = async {
             self.verify(view, catalog, segments).await?;
             let _turn = tier.turn().await;
             tier.check().await?;
-            self.look(view, catalog, segments).await
+            self.check_readable(view, catalog, segments).await
         };
         match looked.await {
-            Err(Failure::Object(error)) => {
+            Err(DutyError::Object(error)) => {
                 self.confirm_damage(view, &error).await?;
                 return Err(error.into());
             }
@@ -148,7 +151,7 @@ impl Worker {
             && view.topic.replication_factor > 1
         {
             let confirmed = tier.confirm_shared(&self.core, manifest).await;
-            confirmed.map_err(Failure::Local)?;
+            confirmed.map_err(DutyError::Local)?;
         }
         let command = Command::DropLocal {
             partition: self.id,
@@ -157,7 +160,7 @@ impl Worker {
         match self.core.metadata.propose(command).await {
             // Total retention has deleted some of the segments.
             Err(ProposeError::Apply(ApplyError::StaleSegment { .. })) => {
-                return Err(Failure::Stale);
+                return Err(DutyError::Stale);
             }
             answer => answer?,
         };
@@ -173,10 +176,10 @@ impl Worker {
     /// be the only one. Recently verified segments are skipped.
     async fn verify(
         &mut self,
-        view: &View,
+        view: &PartitionView,
         catalog: &Catalog,
         segments: &[&SegmentRecord],
-    ) -> Result<(), Failure> {
+    ) -> Result<(), DutyError> {
         let (Some(first), Some(last)) = (segments.first(), segments.last()) else {
             return Ok(());
         };
@@ -196,7 +199,7 @@ impl Worker {
         for pack in packs {
             let known = self.handle.state.lock().suspects.clone();
             if pack.iter().any(|entry| known.contains(&entry.pack)) {
-                return Err(Failure::Stale);
+                return Err(DutyError::Stale);
             }
             let _turn = self.tier.verify_turn().await;
             match verify_pack(env, store, pack).await {
@@ -211,12 +214,12 @@ impl Worker {
 
     /// Checks that a reader would find `segments` in the store: the manifest is intact and lists
     /// the segments, and the packs exist and are long enough.
-    async fn look(
+    async fn check_readable(
         &self,
-        view: &View,
+        view: &PartitionView,
         catalog: &Catalog,
         segments: &[&SegmentRecord],
-    ) -> Result<(), Failure> {
+    ) -> Result<(), DutyError> {
         let (record, store) = (&*view.record, &*self.store);
         let is_readable = |segment: &SegmentRecord| segment.end > Some(record.log_start);
         let mut tiered = segments.to_vec();
@@ -235,7 +238,7 @@ impl Worker {
             .eq(tiered.iter().map(|segment| segment.id))
         {
             let why = format!("the manifest lacks a segment from offset {} on", first.base);
-            return Err(Failure::Local(why));
+            return Err(DutyError::Local(why));
         }
         let known = self.handle.state.lock().suspects.clone();
         let local = entries.iter().filter(|entry| is_on_a_broker(record, entry));
@@ -244,7 +247,7 @@ impl Worker {
             .collect();
         for (key, end) in ends {
             if known.contains(&key) {
-                return Err(Failure::Stale);
+                return Err(DutyError::Stale);
             }
             let read = store.get(&key.to_string(), end - 1..end).await;
             let last_byte = read.map_err(|error| ObjectError::of_request(key, error))?;

@@ -16,7 +16,7 @@ use crate::{core::Core, partition::maintenance::spans::Span};
 /// Returns spans that cover the offsets from `start` to `end`, using the known part of the
 /// manifest. The rest is one span with the timestamp `newest`. A page that reaches past `end` is
 /// part of that rest, so that no byte counts twice.
-fn cover(history: &[Span], (start, end): (Offset, Offset), newest: TimestampMs) -> Vec<Span> {
+fn cover(history: &[Span], start: Offset, end: Offset, newest: TimestampMs) -> Vec<Span> {
     let is_within = |span: &&Span| span.end > Some(start) && span.end <= Some(end);
     let mut spans: Vec<Span> = history.iter().filter(is_within).copied().collect();
     let known_end = spans.last().and_then(|last| last.end).unwrap_or(start);
@@ -43,8 +43,13 @@ impl Core {
             return Vec::new();
         };
         let history = self.tier().map(|tier| tier.uploads.history(id));
-        let offsets = (record.log_start, tiered.end.min(front.base));
-        cover(&history.unwrap_or_default(), offsets, tiered.max_timestamp)
+        let end = tiered.end.min(front.base);
+        cover(
+            &history.unwrap_or_default(),
+            record.log_start,
+            end,
+            tiered.max_timestamp,
+        )
     }
 
     /// Whether the store is known to be ahead of the metadata, which may then lack a longer retention.
@@ -74,7 +79,7 @@ mod tests {
     #[test]
     fn what_the_manifest_does_not_explain_is_as_young_as_the_newest_tiered_record() {
         let history = [span(0, 10, 1, 1), span(10, 20, 2, 2), span(20, 90, 7, 3)];
-        let of = |history, start, end| cover(history, (Offset(start), Offset(end)), TimestampMs(9));
+        let of = |history, start, end| cover(history, Offset(start), Offset(end), TimestampMs(9));
         assert_eq!(of(&history, 10, 90), history[1..]);
         assert_eq!(of(&history, 15, 50), [history[1], span(20, 50, 0, 9)]);
         assert_eq!(of(&[], 15, 50), [span(15, 50, 0, 9)]);

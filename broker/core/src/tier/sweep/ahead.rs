@@ -14,7 +14,7 @@ use mainstem_tier::{Entry, Key, Kind, Manifest, ObjectError, read_entries};
 use super::{Deletions, lost_change::lost_change, survey::Survey};
 use crate::tier::{
     describe::describe,
-    upload::{Failure, View, Worker},
+    upload::{DutyError, PartitionView, UploadWorker},
 };
 
 /// Whether the metadata has sealed exactly this segment, or has repacked or deleted the segment's
@@ -33,13 +33,13 @@ fn is_known(record: &PartitionRecord, entry: &Entry) -> bool {
         })
 }
 
-impl Worker {
+impl UploadWorker {
     /// Fails if `survey` shows that the store is ahead, or if that cannot be decided yet.
     pub(super) async fn check_not_ahead(
         &mut self,
-        view: &View,
+        view: &PartitionView,
         survey: &Survey,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), DutyError> {
         let committed = view.record.tier_seq();
         let mut found = survey.ahead();
         if found.is_none() && self.is_next_commit_lost(view, survey).await? {
@@ -56,7 +56,7 @@ impl Worker {
         if fresh.record.tier_seq() != committed
             || survey.ahead().is_none() && !self.is_next_commit_lost(&fresh, survey).await?
         {
-            return Err(Failure::Stale);
+            return Err(DutyError::Stale);
         }
         self.sweep.due = None;
         self.deletions = Deletions::default();
@@ -68,13 +68,17 @@ impl Worker {
                  deleted; run `mainstem tier restore` in a cluster with empty data directories"
             );
         }
-        Err(Failure::Ahead { committed, found })
+        Err(DutyError::Ahead { committed, found })
     }
 
     /// Whether the objects of the next commit were written under metadata that `view` lacks. The
     /// metadata can go back only with a restart, so a leader checks this only before the first
     /// write.
-    async fn is_next_commit_lost(&mut self, view: &View, survey: &Survey) -> Result<bool, Failure> {
+    async fn is_next_commit_lost(
+        &mut self,
+        view: &PartitionView,
+        survey: &Survey,
+    ) -> Result<bool, DutyError> {
         if !self.sweep.is_store_unknown() {
             return Ok(false);
         }

@@ -9,8 +9,8 @@ use futures_util::future::try_join_all;
 use mainstem_record::Offset;
 use mainstem_tier::{Key, Kind, Store, StoreError};
 
-use super::survey::{Name, ORPHANS_MAX};
-use crate::tier::upload::{Failure, NextRun, View, Worker};
+use super::survey::{ORPHANS_MAX, ObjectName};
+use crate::tier::upload::{DutyError, NextRun, PartitionView, UploadWorker};
 
 /// The maximum number of objects that are deleted concurrently.
 const BATCH_MAX: usize = 16;
@@ -21,22 +21,22 @@ const WAITING_MAX: usize = 2 * ORPHANS_MAX;
 /// the leadership, and the next leader's sweep finds the objects again.
 #[derive(Default)]
 pub(in crate::tier) struct Deletions {
-    by_time: BTreeSet<(Duration, Name)>,
-    names: BTreeSet<Name>,
+    by_time: BTreeSet<(Duration, ObjectName)>,
+    names: BTreeSet<ObjectName>,
     /// Packs that also wait until the tier end or the log start has reached an offset.
-    held: BTreeMap<Name, (Offset, Duration)>,
+    held: BTreeMap<ObjectName, (Offset, Duration)>,
 }
 
 /// Returns the first of `names` that may be deleted concurrently. A batch holds one kind of object,
 /// so that a manifest is deleted before the objects that the manifest names.
-pub(super) fn batch<'a>(names: impl Iterator<Item = &'a Name>) -> Vec<Name> {
+pub(super) fn batch<'a>(names: impl Iterator<Item = &'a ObjectName>) -> Vec<ObjectName> {
     let mut names = names.take(BATCH_MAX).peekable();
     let kind = names.peek().map(|first| first.kind);
     let alike = names.take_while(|name| Some(name.kind) == kind);
     alike.cloned().collect()
 }
 
-pub(super) async fn delete(store: &dyn Store, batch: &[Name]) -> Result<(), StoreError> {
+pub(super) async fn delete(store: &dyn Store, batch: &[ObjectName]) -> Result<(), StoreError> {
     let requests: Vec<_> = batch.iter().map(|name| store.delete(&name.text)).collect();
     try_join_all(requests).await.map(drop)
 }
@@ -49,7 +49,7 @@ impl Deletions {
     pub(in crate::tier) fn extend(
         &mut self,
         due: Duration,
-        names: impl IntoIterator<Item = impl Into<Name>>,
+        names: impl IntoIterator<Item = impl Into<ObjectName>>,
     ) {
         for name in names.into_iter().map(Into::into) {
             if self.names.len() < WAITING_MAX && self.names.insert(name.clone()) {
@@ -65,7 +65,7 @@ impl Deletions {
         &mut self,
         due: Duration,
         untiered: Option<Offset>,
-        orphans: BTreeSet<Name>,
+        orphans: BTreeSet<ObjectName>,
     ) {
         for name in orphans {
             let is_pack = Key::parse(&name.text).is_some_and(|key| key.kind == Kind::Pack);
@@ -95,11 +95,14 @@ impl Deletions {
     }
 }
 
-// === impl Worker ===
+// === impl UploadWorker ===
 
-impl Worker {
+impl UploadWorker {
     /// Deletes one batch of the objects that are due.
-    pub(in crate::tier) async fn delete_due(&mut self, view: &View) -> Result<NextRun, Failure> {
+    pub(in crate::tier) async fn delete_due(
+        &mut self,
+        view: &PartitionView,
+    ) -> Result<NextRun, DutyError> {
         let reached = view.record.tier_end().max(view.record.log_start);
         self.deletions.release_held(reached);
         let now = self.core.env.now();

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use mainstem_tier::{Flaw, Key, Kind, ObjectError, Store, read_entries};
 
-use super::survey::Name;
+use super::survey::ObjectName;
 use crate::tier::restore::SEQ_GAP;
 
 /// The packs in a listing that were written before the partition's last restore.
@@ -33,7 +33,7 @@ impl Inherited {
         }
     }
 
-    pub(super) fn add(&mut self, name: &Name, bytes: u64) {
+    pub(super) fn add(&mut self, name: &ObjectName, bytes: u64) {
         let Some(key) = Key::parse(&name.text) else {
             return;
         };
@@ -46,10 +46,10 @@ impl Inherited {
     pub(super) async fn spare_corrupt(
         self,
         store: &dyn Store,
-        orphans: &mut BTreeSet<Name>,
+        orphans: &mut BTreeSet<ObjectName>,
     ) -> Result<(), ObjectError> {
         for (key, bytes) in self.packs {
-            let name = Name::from(key);
+            let name = ObjectName::from(key);
             if !orphans.contains(&name) {
                 continue;
             }
@@ -96,7 +96,7 @@ mod tests {
             key(SEQ_GAP + 8, Kind::Pack),
         ];
         let mut inherited = Inherited::new(SEQ_GAP + 9);
-        let mut orphans = BTreeSet::from(keys.map(Name::from));
+        let mut orphans = BTreeSet::from(keys.map(ObjectName::from));
         for name in &orphans {
             let put = store.put(&name.text, Bytes::from_static(b"rubbish")).await;
             put.expect("written");
@@ -104,6 +104,9 @@ mod tests {
         }
         let spared = inherited.spare_corrupt(&store, &mut orphans).await;
         spared.expect("the store answers");
-        assert_eq!(orphans, BTreeSet::from([keys[1], keys[2]].map(Name::from)));
+        assert_eq!(
+            orphans,
+            BTreeSet::from([keys[1], keys[2]].map(ObjectName::from))
+        );
     }
 }

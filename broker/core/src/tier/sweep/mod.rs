@@ -19,9 +19,9 @@ use mainstem_tier::{Flaw, Key, Manifest, ObjectError, Store, StoreError};
 pub(super) use self::{deletions::Deletions, topics::empty_deleted_topics};
 use self::{
     inherited::{Inherited, is_inherited},
-    survey::{Name, Survey},
+    survey::{ObjectName, Survey},
 };
-use super::upload::{Catalog, Failure, NextRun, View, Worker, round};
+use super::upload::{Catalog, DutyError, NextRun, PartitionView, UploadWorker, round};
 
 /// A worker's state for the sweep.
 #[derive(Default)]
@@ -48,13 +48,13 @@ pub(super) struct SweepState {
 async fn list(
     store: &dyn Store,
     prefix: &str,
-    mut visit: impl FnMut(Name, u64),
+    mut visit: impl FnMut(ObjectName, u64),
 ) -> Result<(), StoreError> {
     let mut token = None;
     loop {
         let page = store.list(prefix, token).await?;
         for object in page.objects {
-            if let Some(name) = Name::parse(object.key) {
+            if let Some(name) = ObjectName::parse(object.key) {
                 visit(name, object.bytes);
             }
         }
@@ -96,9 +96,9 @@ impl SweepState {
     }
 }
 
-// === impl Worker ===
+// === impl UploadWorker ===
 
-impl Worker {
+impl UploadWorker {
     fn sweep_interval(&self) -> Duration {
         Duration::from_millis(self.core.config.tier.sweep_interval_ms)
     }
@@ -124,9 +124,9 @@ impl Worker {
 
     pub(super) async fn sweep_if_due(
         &mut self,
-        view: &View,
+        view: &PartitionView,
         catalog: &Catalog,
-    ) -> Result<NextRun, Failure> {
+    ) -> Result<NextRun, DutyError> {
         let has_passed = self.sweep.leftovers.is_some_and(|seq| seq <= catalog.seq);
         let now = self.core.env.now();
         if let Some(due) = self.sweep.due.filter(|due| now < *due && !has_passed) {
@@ -142,7 +142,10 @@ impl Worker {
 
     /// Lists the partition's objects, and queues the orphans for deletion. If the manifest or a
     /// page is corrupt, no object counts as an orphan, and the call returns that error.
-    pub(super) async fn survey(&mut self, view: &View) -> Result<Option<ObjectError>, Failure> {
+    pub(super) async fn survey(
+        &mut self,
+        view: &PartitionView,
+    ) -> Result<Option<ObjectError>, DutyError> {
         let (named, damage) = match self.named().await {
             Err(error @ ObjectError::Unavailable(_)) => return Err(error.into()),
             Err(damage) if !self.sweep.is_store_unknown() => {
@@ -156,7 +159,7 @@ impl Worker {
         let mut survey = Survey::new(view.record.tier_seq(), named);
         let prefix = Key::partition_prefix(self.id);
         let mut inherited = Inherited::new(view.record.tier_seq());
-        let visit = |name: Name, bytes: u64| {
+        let visit = |name: ObjectName, bytes: u64| {
             inherited.add(&name, bytes);
             survey.add(name, bytes);
         };

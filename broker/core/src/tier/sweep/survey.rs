@@ -19,7 +19,7 @@ const MISSING_MAX: usize = 16;
 
 /// The name of a Mainstem object, or of an object's temporary file. Manifests sort first.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::tier) struct Name {
+pub(in crate::tier) struct ObjectName {
     pub(super) kind: Kind,
     seq: u64,
     pub(super) text: String,
@@ -28,7 +28,7 @@ pub(in crate::tier) struct Name {
 /// The first [`ORPHANS_MAX`] names of a listing, in sort order.
 #[derive(Default)]
 pub(super) struct Orphans {
-    pub(super) names: BTreeSet<Name>,
+    pub(super) names: BTreeSet<ObjectName>,
     pub(super) has_more: bool,
 }
 
@@ -45,9 +45,9 @@ pub(super) struct Survey {
     orphans: Orphans,
 }
 
-// === impl Name ===
+// === impl ObjectName ===
 
-impl Name {
+impl ObjectName {
     /// Parses a name. Returns `None` if the object is not Mainstem's.
     pub(super) fn parse(text: String) -> Option<Self> {
         let Key { kind, seq, .. } = Key::parse(&text).or_else(|| Key::parse_temporary(&text))?;
@@ -55,7 +55,7 @@ impl Name {
     }
 }
 
-impl From<Key> for Name {
+impl From<Key> for ObjectName {
     fn from(key: Key) -> Self {
         Self {
             kind: key.kind,
@@ -68,7 +68,7 @@ impl From<Key> for Name {
 // === impl Orphans ===
 
 impl Orphans {
-    pub(super) fn add(&mut self, name: Name) {
+    pub(super) fn add(&mut self, name: ObjectName) {
         self.names.insert(name);
         if self.names.len() > ORPHANS_MAX {
             self.names.pop_last();
@@ -91,7 +91,7 @@ impl Survey {
         }
     }
 
-    pub(super) fn add(&mut self, name: Name, bytes: u64) {
+    pub(super) fn add(&mut self, name: ObjectName, bytes: u64) {
         self.highest = self.highest.max(name.seq);
         let key = Key::parse(&name.text);
         if let (Some(0), Kind::Manifest) | (Some(1), _) =
@@ -144,7 +144,7 @@ impl Survey {
         !self.orphans.has_more
     }
 
-    pub(super) fn into_orphans(self) -> BTreeSet<Name> {
+    pub(super) fn into_orphans(self) -> BTreeSet<ObjectName> {
         self.orphans.names
     }
 }
@@ -168,7 +168,7 @@ mod tests {
 
     fn survey(named: Option<&[Key]>, listed: impl IntoIterator<Item = String>) -> Survey {
         let mut survey = Survey::new(5, named.map(|keys| keys.iter().copied().collect()));
-        for name in listed.into_iter().filter_map(Name::parse) {
+        for name in listed.into_iter().filter_map(ObjectName::parse) {
             survey.add(name, 0);
         }
         survey

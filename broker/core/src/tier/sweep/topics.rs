@@ -19,13 +19,13 @@ use crate::{
     core::Core,
     tier::{
         Tier,
-        upload::{Backoff, Failure, round},
+        upload::{Backoff, DutyError, round},
     },
 };
 
 /// The controller's progress with a deleted topic. A new controller starts over.
 #[derive(Default)]
-struct Progress {
+struct DeletionProgress {
     due: Duration,
     /// True if the prefix was empty one sweep interval before `due`.
     was_emptied: bool,
@@ -35,7 +35,7 @@ struct Progress {
 /// Empties the prefixes of deleted topics while this node is the controller.
 pub(in crate::tier) async fn empty_deleted_topics(core: Arc<Core>, tier: Arc<Tier>) {
     let (mut changes, mut leadership) = (core.metadata.changes(), core.metadata.leadership());
-    let mut topics = BTreeMap::<TopicId, Progress>::new();
+    let mut topics = BTreeMap::<TopicId, DeletionProgress>::new();
     loop {
         tier.wait_up().await;
         changes.mark_unchanged();
@@ -68,7 +68,7 @@ pub(in crate::tier) async fn empty_deleted_topics(core: Arc<Core>, tier: Arc<Tie
 }
 
 /// Deletes the objects of a deleted topic. Returns the pause until the topic's next visit.
-async fn visit(core: &Core, tier: &Tier, id: TopicId, progress: &mut Progress) -> Duration {
+async fn visit(core: &Core, tier: &Tier, id: TopicId, progress: &mut DeletionProgress) -> Duration {
     let config = &core.config.tier;
     let visited = async {
         let doomed = objects_of(tier, id).await?;
@@ -81,7 +81,7 @@ async fn visit(core: &Core, tier: &Tier, id: TopicId, progress: &mut Progress) -
         delete_all(tier, doomed).await?;
         tier.store()?.prune(&Key::topic_prefix(id)).await?;
         progress.was_emptied = !has_more;
-        Ok::<_, Failure>(())
+        Ok::<_, DutyError>(())
     };
     match visited.await {
         Ok(()) if progress.was_emptied => Duration::from_millis(config.sweep_interval_ms),
@@ -97,7 +97,7 @@ async fn visit(core: &Core, tier: &Tier, id: TopicId, progress: &mut Progress) -
     }
 }
 
-async fn objects_of(tier: &Tier, id: TopicId) -> Result<Orphans, Failure> {
+async fn objects_of(tier: &Tier, id: TopicId) -> Result<Orphans, DutyError> {
     tier.check().await?;
     let mut doomed = Orphans::default();
     let prefix = Key::topic_prefix(id);
@@ -107,7 +107,7 @@ async fn objects_of(tier: &Tier, id: TopicId) -> Result<Orphans, Failure> {
 
 /// Deletes the objects. All manifests go first, so that a restore never brings back a topic that
 /// lacks packs.
-async fn delete_all(tier: &Tier, mut doomed: Orphans) -> Result<(), Failure> {
+async fn delete_all(tier: &Tier, mut doomed: Orphans) -> Result<(), DutyError> {
     while !doomed.names.is_empty() {
         let batch = batch(doomed.names.iter());
         delete(&**tier.store()?, &batch).await?;

@@ -6,7 +6,7 @@ use mainstem_metadata::{ManifestRef, PartitionRecord};
 use mainstem_record::Offset;
 use mainstem_tier::{Entry, Key, Manifest, ObjectError, PAGE_ENTRIES, PageSource, Store};
 
-use super::{SEGMENTS_MAX, View, Worker};
+use super::{PartitionView, SEGMENTS_MAX, UploadWorker};
 use crate::{partition::maintenance::spans::Span, tier::describe::describe};
 
 /// A partition's manifest as of one commit.
@@ -57,7 +57,7 @@ fn spans(manifest: &Manifest, first_page: &[Entry]) -> Arc<[Span]> {
 impl Catalog {
     /// Creates a manifest without entries that ends at `end`, to replace the manifest that `view`
     /// names.
-    pub(super) fn empty(worker: &Worker, view: &View, end: Offset) -> Self {
+    pub(super) fn empty(worker: &UploadWorker, view: &PartitionView, end: Offset) -> Self {
         let mut manifest =
             Manifest::new(worker.id, describe(&view.image, &view.topic, &view.config));
         if end > Offset::ZERO {
@@ -134,11 +134,11 @@ impl Catalog {
     }
 }
 
-// === impl Worker ===
+// === impl UploadWorker ===
 
-impl Worker {
+impl UploadWorker {
     /// Loads the manifest that `view` names, unless that manifest is already loaded.
-    pub(super) async fn load_catalog(&mut self, view: &View) -> Result<(), ObjectError> {
+    pub(super) async fn load_catalog(&mut self, view: &PartitionView) -> Result<(), ObjectError> {
         if self.catalog_of(view).is_ok() {
             return Ok(());
         }

@@ -7,12 +7,12 @@ use mainstem_record::{LeaderEpoch, Offset};
 use mainstem_tier::{Entry, Key};
 use prometheus::{IntCounter, IntCounterVec, Opts, Registry};
 
-use super::{Catalog, Failure, NextRun, View, Worker};
+use super::{Catalog, DutyError, NextRun, PartitionView, UploadWorker};
 use crate::tier::describe::{describe, origin};
 
 /// The change that a commit makes, in addition to trimming the manifest and updating the topic's
 /// description.
-pub(super) enum Change {
+pub(super) enum ManifestChange {
     Keep,
     Append {
         /// The entries of packs that were uploaded and read back.
@@ -60,16 +60,16 @@ impl CommitMetrics {
     }
 }
 
-// === impl Worker ===
+// === impl UploadWorker ===
 
-impl Worker {
+impl UploadWorker {
     /// Commits a manifest without new segments, if the current manifest is missing or outdated, or
     /// if leftovers of the next `seq` must become orphans.
     pub(super) async fn refresh(
         &mut self,
-        view: &View,
+        view: &PartitionView,
         catalog: &Catalog,
-    ) -> Result<NextRun, Failure> {
+    ) -> Result<NextRun, DutyError> {
         let is_due = match catalog.object {
             None => !view.config.remote_log_copy_disable,
             Some(_) => {
@@ -82,24 +82,32 @@ impl Worker {
         }
         let tier = self.tier.clone();
         let _turn = tier.turn().await;
-        self.commit(catalog, Change::Keep).await?;
+        self.commit(catalog, ManifestChange::Keep).await?;
         Ok(NextRun::Now)
     }
 
     /// Writes and commits the successor of `base`.
-    pub(super) async fn commit(&mut self, base: &Catalog, change: Change) -> Result<(), Failure> {
+    pub(super) async fn commit(
+        &mut self,
+        base: &Catalog,
+        change: ManifestChange,
+    ) -> Result<(), DutyError> {
         let written = self.write_manifest(base, change).await;
         // Even after a failed write, the manifest or a page may be in the store.
         self.in_doubt = Some(written.inspect_err(|_| self.sweep_soon())?);
         self.settle().await
     }
 
-    async fn write_manifest(&self, base: &Catalog, change: Change) -> Result<Proposal, Failure> {
+    async fn write_manifest(
+        &self,
+        base: &Catalog,
+        change: ManifestChange,
+    ) -> Result<Proposal, DutyError> {
         let store = &*self.store;
         self.tier.check().await?;
         let view = self.view()?;
         if view.record.tier_seq() != base.seq {
-            return Err(Failure::Stale);
+            return Err(DutyError::Stale);
         }
         let (seq, log_start) = (base.seq + 1, view.record.log_start);
         let (mut manifest, mut released) = base.trimmed(log_start, store).await?;
@@ -108,19 +116,19 @@ impl Worker {
         // If the log start has passed new segments meanwhile, the next commit trims those segments.
         let mut trimmed_to = log_start;
         let change = match change {
-            Change::Keep => TierChange::Keep,
-            Change::Append { entries, epoch } => {
+            ManifestChange::Keep => TierChange::Keep,
+            ManifestChange::Append { entries, epoch } => {
                 if entries.first().is_some_and(|first| first.end <= log_start) {
                     trimmed_to = base.trimmed_to;
                 }
                 let end = entries.last().map_or(manifest.end(), |last| last.end);
                 let appended = manifest.append(&entries, end, epoch);
-                appended.map_err(|overlap| Failure::Local(overlap.to_string()))?;
+                appended.map_err(|overlap| DutyError::Local(overlap.to_string()))?;
                 TierChange::Append(entries.iter().map(|entry| entry.id).collect())
             }
             // The released packs are left to the sweep, which keeps a pack until the pack's
             // segments are uploaded again.
-            Change::Rewind { base, end } => {
+            ManifestChange::Rewind { base, end } => {
                 manifest.truncate(end, store).await?;
                 TierChange::Rewind(base)
             }
@@ -157,7 +165,7 @@ impl Worker {
     /// safe, because the `seq` lets a commit apply only once. The objects of a rejected commit are
     /// left to the sweep, because an earlier copy of the proposal may still apply until another
     /// commit has taken the `seq`.
-    pub(super) async fn settle(&mut self) -> Result<(), Failure> {
+    pub(super) async fn settle(&mut self) -> Result<(), DutyError> {
         let Some(proposal) = self.in_doubt.take() else {
             return Ok(());
         };
@@ -176,7 +184,7 @@ impl Worker {
                 Ok(())
             }
             // The commit has applied, but tiering was turned off right afterwards.
-            Ok(_) => Err(Failure::Stale),
+            Ok(_) => Err(DutyError::Stale),
             Err(ProposeError::Apply(error)) => {
                 self.metrics.rejected.inc();
                 self.sweep_soon();

@@ -46,7 +46,7 @@ pub(super) use self::{
     catalog::Catalog,
     plan::SEGMENTS_MAX,
     repair::is_on_a_broker,
-    worker::{Failure, NextRun, View, Worker},
+    worker::{DutyError, NextRun, PartitionView, UploadWorker},
 };
 use self::{commit::CommitMetrics, notices::Outbox};
 use super::{retention, scrub, sweep};
@@ -77,7 +77,7 @@ pub struct Uploads {
     verifies: Semaphore,
     others: Semaphore,
     throttle: Throttle,
-    workers: Mutex<BTreeMap<PartitionId, Arc<Handle>>>,
+    workers: Mutex<BTreeMap<PartitionId, Arc<UploadHandle>>>,
     outbox: Outbox,
     pub(crate) repacks: Arc<Repacks>,
     local_reader: OnceLock<Weak<dyn LocalReader>>,
@@ -91,14 +91,14 @@ pub trait LocalReader: Send + Sync {
 }
 
 /// The state that a worker shares with the rest of the node.
-pub(super) struct Handle {
+pub(super) struct UploadHandle {
     wake: Notify,
     stop: CancellationToken,
-    pub(super) state: Mutex<HandleState>,
+    pub(super) state: Mutex<UploadHandleState>,
 }
 
 #[derive(Default)]
-pub(super) struct HandleState {
+pub(super) struct UploadHandleState {
     /// Objects that were found corrupt or missing.
     pub(super) suspects: BTreeSet<Key>,
     /// A disk needs the space of the segments that begin at or below this offset.
@@ -225,14 +225,14 @@ impl Uploads {
         ahead.count() as u64
     }
 
-    fn handle(&self, id: PartitionId) -> Option<Arc<Handle>> {
+    fn handle(&self, id: PartitionId) -> Option<Arc<UploadHandle>> {
         self.workers.lock().get(&id).cloned()
     }
 }
 
-// === impl Handle ===
+// === impl UploadHandle ===
 
-impl Handle {
+impl UploadHandle {
     /// Reports a corrupt or missing object to the worker.
     pub(super) fn suspect(&self, key: Key) {
         let suspects = &mut self.state.lock().suspects;

@@ -7,9 +7,9 @@ use mainstem_metadata::SegmentRecord;
 use mainstem_tier::{Entry, Key, Kind, PackError, PackSegment, verify_pack, write_pack};
 
 use super::{
-    Failure, NextRun, View, Worker,
-    commit::Change,
-    plan::{Plan, SEGMENTS_MAX, Waiting, plan},
+    DutyError, NextRun, PartitionView, UploadWorker,
+    commit::ManifestChange,
+    plan::{SEGMENTS_MAX, UntieredSegment, UploadPlan, plan},
 };
 use crate::partition::maintenance::repack;
 
@@ -26,9 +26,9 @@ fn sealed_ms(later: &[SegmentInfo]) -> Option<i64> {
     next.map(|segment| segment.created_wall_ms)
 }
 
-impl Worker {
+impl UploadWorker {
     /// Uploads and verifies the packs that are due, and adds all of them in one commit.
-    pub(super) async fn upload(&mut self, view: &View) -> Result<NextRun, Failure> {
+    pub(super) async fn upload(&mut self, view: &PartitionView) -> Result<NextRun, DutyError> {
         if let Err(next) = self.choose(view) {
             return next;
         }
@@ -51,7 +51,7 @@ impl Worker {
         if let Some(last) = entries.last().copied() {
             let (segments, epoch) = (entries.len(), last.epoch);
             self.local.note_verified(&entries, self.core.env.now());
-            self.commit(&catalog, Change::Append { entries, epoch })
+            self.commit(&catalog, ManifestChange::Append { entries, epoch })
                 .await?;
             tracing::info!(
                 partition = %self.core.partition_name(self.id),
@@ -67,10 +67,10 @@ impl Worker {
     /// failure, and that failure.
     async fn put_packs(
         &mut self,
-        view: &View,
+        view: &PartitionView,
         seq: u64,
         packs: &[Pack<'_>],
-    ) -> (Vec<Entry>, Option<Failure>) {
+    ) -> (Vec<Entry>, Option<DutyError>) {
         let (mut keys, mut puts) = (Vec::new(), Vec::new());
         for pack in packs {
             let key = Key::random(&self.core.env, self.id, seq, Kind::Pack);
@@ -95,7 +95,10 @@ impl Worker {
     }
 
     /// Returns the packs that are due. If there are none, the error holds the result of this turn.
-    fn choose<'a>(&self, view: &'a View) -> Result<Vec<Pack<'a>>, Result<NextRun, Failure>> {
+    fn choose<'a>(
+        &self,
+        view: &'a PartitionView,
+    ) -> Result<Vec<Pack<'a>>, Result<NextRun, DutyError>> {
         let mut untiered: Vec<_> = view.record.untiered().take(SEGMENTS_MAX).collect();
         let is_enabled = view.topic.is_tiered() && !view.config.remote_log_copy_disable;
         let Some(first) = untiered.first().copied().filter(|_| is_enabled) else {
@@ -103,23 +106,22 @@ impl Worker {
         };
         let waiting = self.waiting(view, &untiered);
         match plan(&waiting, self.core.config.tier.pack_bytes) {
-            Plan::Packs(counts) => {
+            UploadPlan::Packs(counts) => {
                 let packs = counts
                     .into_iter()
                     .map(|count| untiered.drain(..count).collect());
                 Ok(packs.collect())
             }
-            Plan::Wait => Err(Ok(NextRun::Round)),
-            Plan::Blocked if first.complete.is_empty() => Err(Err(Failure::Local(format!(
-                "no broker has the segment at offset {}",
-                first.base
-            )))),
+            UploadPlan::Wait => Err(Ok(NextRun::Round)),
+            UploadPlan::Blocked if first.complete.is_empty() => Err(Err(DutyError::Local(
+                format!("no broker has the segment at offset {}", first.base),
+            ))),
             // Repair copies a missing segment to the leader.
-            Plan::Blocked => Err(Ok(NextRun::Soon)),
+            UploadPlan::Blocked => Err(Ok(NextRun::Soon)),
         }
     }
 
-    fn waiting(&self, view: &View, untiered: &[&SegmentRecord]) -> Vec<Waiting> {
+    fn waiting(&self, view: &PartitionView, untiered: &[&SegmentRecord]) -> Vec<UntieredSegment> {
         let (local, stable_end) = (view.partition.segments(), view.partition.ends().stable_end);
         let mut damages = self.core.log.damages();
         damages.retain(|damage| damage.partition == self.id);
@@ -144,7 +146,7 @@ impl Worker {
                 && (0..REPACK_WAIT_MS).contains(&age_ms)
                 && Some(segment.base) > released
                 && self.tier.uploads.repacks.request(&view.record, segment);
-            Waiting {
+            UntieredSegment {
                 bytes: segment.bytes,
                 is_ready: !awaits_repack && end.is_some_and(|end| end <= stable_end),
                 is_damaged: damages.iter().any(|damage| damage.segment == segment.id),
@@ -158,7 +160,7 @@ impl Worker {
 
     /// Checks that the disk has room for a pack. The default store shares the log's disk, and must
     /// leave the metadata's reserve free.
-    fn check_room(&self, segments: &[&SegmentRecord]) -> Result<(), Failure> {
+    fn check_room(&self, segments: &[&SegmentRecord]) -> Result<(), DutyError> {
         let config = &self.core.config;
         if config.tier.url != TierUrl::Default {
             return Ok(());
@@ -166,7 +168,7 @@ impl Worker {
         let bytes: u64 = segments.iter().map(|segment| segment.bytes).sum();
         let needed = bytes.saturating_add(config.storage.low_space_bytes);
         match self.core.env.fs.space(&config.data_dir) {
-            Ok(space) if space.available < needed => Err(Failure::Local(format!(
+            Ok(space) if space.available < needed => Err(DutyError::Local(format!(
                 "the disk of the store has too little space for a pack of {bytes} bytes"
             ))),
             _ => Ok(()),
@@ -175,10 +177,10 @@ impl Worker {
 
     async fn put_pack(
         &self,
-        view: &View,
+        view: &PartitionView,
         key: Key,
         segments: &[&SegmentRecord],
-    ) -> Result<Vec<Entry>, Failure> {
+    ) -> Result<Vec<Entry>, DutyError> {
         let (env, store, partition) = (&self.core.env, &*self.store, &view.partition);
         let mut parts = Vec::with_capacity(segments.len());
         for segment in segments {
@@ -196,7 +198,7 @@ impl Worker {
         let written = write_pack(env, store, key, partition, &parts, pace).await;
         let entries = written.map_err(|error| match error {
             PackError::Store(error) => error.into(),
-            local => Failure::Local(local.to_string()),
+            local => DutyError::Local(local.to_string()),
         })?;
         verify_pack(env, store, &entries).await?;
         Ok(entries)

@@ -11,7 +11,7 @@ pub(in crate::tier) const SEGMENTS_MAX: usize = 1024;
 
 /// A sealed segment that the store lacks.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Waiting {
+pub(super) struct UntieredSegment {
     pub(super) bytes: u64,
     /// True if the segment is local, ends at or below the last stable offset, and waits for no
     /// repack.
@@ -25,7 +25,7 @@ pub(super) struct Waiting {
 
 /// The next uploads of a partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Plan {
+pub(super) enum UploadPlan {
     /// The packs to upload. Each value is a pack's number of segments, oldest first.
     Packs(Vec<usize>),
     /// A pack is due, but some of the pack's segments are not ready.
@@ -35,7 +35,7 @@ pub(super) enum Plan {
 }
 
 /// Plans the next packs. `waiting` is ordered oldest first.
-pub(super) fn plan(waiting: &[Waiting], pack_bytes: u64) -> Plan {
+pub(super) fn plan(waiting: &[UntieredSegment], pack_bytes: u64) -> UploadPlan {
     let mut rest = waiting.get(..SEGMENTS_MAX).unwrap_or(waiting);
     let mut counts = Vec::new();
     while counts.len() < PACKS_MAX {
@@ -48,12 +48,12 @@ pub(super) fn plan(waiting: &[Waiting], pack_bytes: u64) -> Plan {
             Err(_) => break,
         }
     }
-    Plan::Packs(counts)
+    UploadPlan::Packs(counts)
 }
 
 /// Returns the number of segments in the first pack. The segment that reaches `pack_bytes` is the
 /// pack's last.
-fn next_pack(waiting: &[Waiting], pack_bytes: u64) -> Result<usize, Plan> {
+fn next_pack(waiting: &[UntieredSegment], pack_bytes: u64) -> Result<usize, UploadPlan> {
     let mut bytes = 0;
     let fitting = waiting.iter().take_while(|segment| {
         let has_room = bytes < pack_bytes;
@@ -64,7 +64,7 @@ fn next_pack(waiting: &[Waiting], pack_bytes: u64) -> Result<usize, Plan> {
     let is_full = bytes >= pack_bytes || pack.len() == SEGMENTS_MAX;
     // A corrupt segment is tried only as the first of a pack, so that the failure holds back no
     // older segment.
-    let joins = |(place, segment): &(usize, &Waiting)| {
+    let joins = |(place, segment): &(usize, &UntieredSegment)| {
         segment.is_ready && (*place == 0 || !segment.is_damaged)
     };
     let ready = pack.iter().enumerate().take_while(joins).count();
@@ -72,8 +72,8 @@ fn next_pack(waiting: &[Waiting], pack_bytes: u64) -> Result<usize, Plan> {
     match first_urgent {
         Some(place) if place < ready => Ok(ready),
         _ if is_full && ready > 0 && ready == pack.len() => Ok(ready),
-        None if !is_full => Err(Plan::Wait),
-        _ => Err(Plan::Blocked),
+        None if !is_full => Err(UploadPlan::Wait),
+        _ => Err(UploadPlan::Blocked),
     }
 }
 
@@ -81,8 +81,8 @@ fn next_pack(waiting: &[Waiting], pack_bytes: u64) -> Result<usize, Plan> {
 mod tests {
     use super::*;
 
-    fn waiting(sizes: &[u64]) -> Vec<Waiting> {
-        let segments = sizes.iter().map(|bytes| Waiting {
+    fn waiting(sizes: &[u64]) -> Vec<UntieredSegment> {
+        let segments = sizes.iter().map(|bytes| UntieredSegment {
             bytes: *bytes,
             is_ready: true,
             is_damaged: false,
@@ -93,41 +93,47 @@ mod tests {
 
     #[test]
     fn pack_ends_with_the_segment_that_fills_it() {
-        assert_eq!(plan(&[], 100), Plan::Wait);
-        assert_eq!(plan(&waiting(&[40, 59]), 100), Plan::Wait);
-        assert_eq!(plan(&waiting(&[40, 60, 1]), 100), Plan::Packs(vec![2]));
-        assert_eq!(plan(&waiting(&[40, 59, 500, 1]), 100), Plan::Packs(vec![3]));
+        assert_eq!(plan(&[], 100), UploadPlan::Wait);
+        assert_eq!(plan(&waiting(&[40, 59]), 100), UploadPlan::Wait);
+        assert_eq!(
+            plan(&waiting(&[40, 60, 1]), 100),
+            UploadPlan::Packs(vec![2])
+        );
+        assert_eq!(
+            plan(&waiting(&[40, 59, 500, 1]), 100),
+            UploadPlan::Packs(vec![3])
+        );
         assert_eq!(
             plan(&waiting(&[500; 5]), 100),
-            Plan::Packs(vec![1; PACKS_MAX])
+            UploadPlan::Packs(vec![1; PACKS_MAX])
         );
         let tiny = waiting(&[1; SEGMENTS_MAX + 1]);
-        assert_eq!(plan(&tiny, u64::MAX), Plan::Packs(vec![SEGMENTS_MAX]));
+        assert_eq!(plan(&tiny, u64::MAX), UploadPlan::Packs(vec![SEGMENTS_MAX]));
     }
 
     #[test]
     fn urgent_segment_takes_along_those_that_are_ready() {
         let mut segments = waiting(&[10, 10, 10]);
         segments[0].is_urgent = true;
-        assert_eq!(plan(&segments, 100), Plan::Packs(vec![3]));
+        assert_eq!(plan(&segments, 100), UploadPlan::Packs(vec![3]));
         segments[2].is_ready = false;
-        assert_eq!(plan(&segments, 100), Plan::Packs(vec![2]));
+        assert_eq!(plan(&segments, 100), UploadPlan::Packs(vec![2]));
         segments[1].is_damaged = true;
-        assert_eq!(plan(&segments, 100), Plan::Packs(vec![1]));
+        assert_eq!(plan(&segments, 100), UploadPlan::Packs(vec![1]));
         assert_eq!(
             plan(&segments[1..], 10),
-            Plan::Packs(vec![1]),
+            UploadPlan::Packs(vec![1]),
             "tried alone"
         );
         segments[0].is_ready = false;
-        assert_eq!(plan(&segments, 100), Plan::Blocked);
+        assert_eq!(plan(&segments, 100), UploadPlan::Blocked);
     }
 
     #[test]
     fn full_pack_waits_for_all_its_segments() {
         let mut segments = waiting(&[50, 50]);
         segments[1].is_ready = false;
-        assert_eq!(plan(&segments, 100), Plan::Blocked);
-        assert_eq!(plan(&segments, 101), Plan::Wait);
+        assert_eq!(plan(&segments, 100), UploadPlan::Blocked);
+        assert_eq!(plan(&segments, 101), UploadPlan::Wait);
     }
 }

@@ -11,7 +11,7 @@ use mainstem_metadata::PartitionRecord;
 use mainstem_record::Offset;
 use mainstem_tier::{Entry, Key, Kind, Manifest, ObjectError};
 
-use super::{Catalog, Failure, NextRun, View, Worker, commit::Change};
+use super::{Catalog, DutyError, NextRun, PartitionView, UploadWorker, commit::ManifestChange};
 
 /// Whether a broker has the readable records of `entry`.
 pub(in crate::tier) fn is_on_a_broker(record: &PartitionRecord, entry: &Entry) -> bool {
@@ -23,22 +23,22 @@ pub(in crate::tier) fn is_on_a_broker(record: &PartitionRecord, entry: &Entry) -
 
 /// Returns the rewind that removes all segments from `offset` on from the manifest, or `None` if
 /// the metadata does not allow that rewind.
-fn rewind_to(record: &PartitionRecord, offset: Offset) -> Option<Change> {
+fn rewind_to(record: &PartitionRecord, offset: Offset) -> Option<ManifestChange> {
     let readable = offset.max(record.log_start);
     let mut segments = record.segments.iter();
     let first = segments.find(|segment| segment.end.is_none_or(|end| end > readable))?;
     let base = Some(first.base).filter(|base| *base <= readable)?;
     let end = record.tier_end_after_rewind(base)?;
-    Some(Change::Rewind { base, end })
+    Some(ManifestChange::Rewind { base, end })
 }
 
-impl Worker {
+impl UploadWorker {
     /// Handles the newest object that was reported as corrupt or missing.
     pub(super) async fn repair(
         &mut self,
-        view: &View,
+        view: &PartitionView,
         catalog: &Catalog,
-    ) -> Result<NextRun, Failure> {
+    ) -> Result<NextRun, DutyError> {
         let Some(key) = self.handle.state.lock().suspects.last().copied() else {
             return Ok(NextRun::Round);
         };
@@ -55,10 +55,10 @@ impl Worker {
     /// names the object, or if no repair is possible.
     async fn remedy(
         &self,
-        view: &View,
+        view: &PartitionView,
         catalog: &Catalog,
         key: Key,
-    ) -> Result<Option<Change>, Failure> {
+    ) -> Result<Option<ManifestChange>, DutyError> {
         let (record, store) = (&*view.record, &*self.store);
         let from = match key.kind {
             Kind::Manifest => {
@@ -66,7 +66,7 @@ impl Worker {
                     return Ok(None);
                 };
                 return match Manifest::load(store, key, Some(digest)).await {
-                    Err(ObjectError::Damaged { .. }) => Ok(Some(Change::Keep)),
+                    Err(ObjectError::Damaged { .. }) => Ok(Some(ManifestChange::Keep)),
                     loaded => Ok(loaded.map(|_| None)?),
                 };
             }
@@ -98,13 +98,13 @@ impl Worker {
             // The manifest keeps naming the object, so that the intact parts are served, and the
             // object stays reported.
             let why = format!("{key}: waiting for the repair of a local copy: {damage}");
-            return Err(Failure::Local(why));
+            return Err(DutyError::Local(why));
         }
         let change = from.and_then(|from| rewind_to(record, from));
         if key.kind == Kind::Pack && from.is_some() && change.is_none() {
             // The pack stays reported, which keeps the pack's segments on the brokers.
             let why = format!("{key}: a later segment is only in the store");
-            return Err(Failure::Local(why));
+            return Err(DutyError::Local(why));
         }
         Ok(change)
     }
@@ -114,13 +114,15 @@ impl Worker {
     /// back, or until the log start has passed the records that only the store has.
     pub(super) async fn start_over(
         &mut self,
-        view: &View,
+        view: &PartitionView,
         damage: ObjectError,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), DutyError> {
         let record = &*view.record;
         let (change, end) = match rewind_to(record, record.log_start) {
-            _ if record.tiered_range().is_none() => (Change::Keep, record.tier_end()),
-            Some(Change::Rewind { base, end }) => (Change::Rewind { base, end }, end),
+            _ if record.tiered_range().is_none() => (ManifestChange::Keep, record.tier_end()),
+            Some(ManifestChange::Rewind { base, end }) => {
+                (ManifestChange::Rewind { base, end }, end)
+            }
             _ => return Err(damage.into()),
         };
         self.replace(view, &Catalog::empty(self, view, end), change)
@@ -129,11 +131,11 @@ impl Worker {
 
     async fn replace(
         &mut self,
-        view: &View,
+        view: &PartitionView,
         base: &Catalog,
-        change: Change,
-    ) -> Result<(), Failure> {
-        if let Change::Rewind { end, .. } = change {
+        change: ManifestChange,
+    ) -> Result<(), DutyError> {
+        if let ManifestChange::Rewind { end, .. } = change {
             self.sweep.note_rewind(view.record.tier_end());
             tracing::warn!(
                 partition = %self.core.partition_name(self.id),

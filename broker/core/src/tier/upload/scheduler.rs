@@ -6,7 +6,7 @@ use mainstem_metadata::{Image, PartitionRecord, Topic};
 use mainstem_record::{Member, PartitionId, PartitionIndex};
 use tokio::sync::Notify;
 
-use super::{Handle, Worker, commit::CommitMetrics};
+use super::{UploadHandle, UploadWorker, commit::CommitMetrics};
 use crate::{
     core::{Core, leads_since},
     tier::Tier,
@@ -26,12 +26,13 @@ pub(super) async fn run(core: Arc<Core>, tier: Arc<Tier>, metrics: CommitMetrics
             stop_former(&mut workers, &image, core.me());
             for id in changed(&before, &image, core.me()) {
                 let handle = workers.entry(id).or_insert_with(|| {
-                    let handle = Arc::new(Handle {
+                    let handle = Arc::new(UploadHandle {
                         wake: Notify::new(),
                         stop: core.stop.child_token(),
                         state: Default::default(),
                     });
-                    let worker = Worker::new(&core, &tier, id, handle.clone(), metrics.clone());
+                    let worker =
+                        UploadWorker::new(&core, &tier, id, handle.clone(), metrics.clone());
                     core.spawn("tier upload", Box::pin(worker.run()));
                     handle
                 });
@@ -50,7 +51,7 @@ fn leads(record: &PartitionRecord, me: Member) -> bool {
     leads_since(record, me, record.epoch())
 }
 
-fn stop_former(workers: &mut BTreeMap<PartitionId, Arc<Handle>>, image: &Image, me: Member) {
+fn stop_former(workers: &mut BTreeMap<PartitionId, Arc<UploadHandle>>, image: &Image, me: Member) {
     workers.retain(|id, handle| {
         let is_led = image.partition(*id).is_some_and(|record| leads(record, me));
         if !is_led {

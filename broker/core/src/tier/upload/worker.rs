@@ -16,7 +16,7 @@ use mainstem_tier::{Entry, Key, ObjectError, Store, StoreError};
 use tokio::sync::SemaphorePermit;
 
 use super::{
-    Backoff, Catalog, Handle,
+    Backoff, Catalog, UploadHandle,
     commit::{CommitMetrics, Proposal},
     round,
 };
@@ -33,12 +33,12 @@ use crate::{
 const FAILURES_DEGRADED: u32 = 3;
 
 /// The uploader of one partition, for one unbroken leadership.
-pub(in crate::tier) struct Worker {
+pub(in crate::tier) struct UploadWorker {
     pub(in crate::tier) core: Arc<Core>,
     pub(in crate::tier) tier: Arc<Tier>,
     pub(in crate::tier) store: Arc<dyn Store>,
     pub(in crate::tier) id: PartitionId,
-    pub(in crate::tier) handle: Arc<Handle>,
+    pub(in crate::tier) handle: Arc<UploadHandle>,
     pub(super) metrics: CommitMetrics,
     /// The committed manifest. `None` until loaded.
     pub(in crate::tier) catalog: Option<Arc<Catalog>>,
@@ -55,7 +55,7 @@ pub(in crate::tier) struct Worker {
 }
 
 /// A partition as one metadata image shows it.
-pub(in crate::tier) struct View {
+pub(in crate::tier) struct PartitionView {
     pub(in crate::tier) image: Arc<Image>,
     pub(in crate::tier) topic: Arc<Topic>,
     pub(in crate::tier) record: Arc<PartitionRecord>,
@@ -76,7 +76,7 @@ pub(in crate::tier) enum NextRun {
 
 /// The reason why a duty was not completed.
 #[derive(Debug, thiserror::Error)]
-pub(in crate::tier) enum Failure {
+pub(in crate::tier) enum DutyError {
     /// The metadata has changed meanwhile.
     #[error("the partition has changed")]
     Stale,
@@ -125,7 +125,7 @@ struct Retry {
     not_before: Duration,
 }
 
-impl From<StoreError> for Failure {
+impl From<StoreError> for DutyError {
     fn from(error: StoreError) -> Self {
         Self::Object(ObjectError::Unavailable(error.to_string()))
     }
@@ -148,14 +148,14 @@ impl Duty {
     }
 }
 
-// === impl Worker ===
+// === impl UploadWorker ===
 
-impl Worker {
+impl UploadWorker {
     pub(super) fn new(
         core: &Arc<Core>,
         tier: &Arc<Tier>,
         id: PartitionId,
-        handle: Arc<Handle>,
+        handle: Arc<UploadHandle>,
         metrics: CommitMetrics,
     ) -> Self {
         Self {
@@ -243,12 +243,12 @@ impl Worker {
                 }
                 next
             }
-            Err(Failure::Stale | Failure::Down(_)) => NextRun::Soon,
+            Err(DutyError::Stale | DutyError::Down(_)) => NextRun::Soon,
             Err(failure) => NextRun::After(self.note_failure(duty, &failure)),
         }
     }
 
-    async fn perform(&mut self, duty: Duty) -> Result<NextRun, Failure> {
+    async fn perform(&mut self, duty: Duty) -> Result<NextRun, DutyError> {
         self.tier.store()?;
         let view = self.view()?;
         if duty == Duty::Prepare {
@@ -271,7 +271,7 @@ impl Worker {
     }
 
     /// Records and logs a failure. Returns the pause before the duty is retried.
-    fn note_failure(&mut self, duty: Duty, failure: &Failure) -> Duration {
+    fn note_failure(&mut self, duty: Duty, failure: &DutyError) -> Duration {
         let retry = &mut self.retries[duty as usize];
         let max = Duration::from_millis(self.core.config.tier.retry_backoff_ms_max);
         let pause = retry.backoff.next(max);
@@ -286,7 +286,7 @@ impl Worker {
             error = %failure,
             "a step of tiered storage failed; will retry"
         );
-        if retry.failures >= FAILURES_DEGRADED || matches!(failure, Failure::Ahead { .. }) {
+        if retry.failures >= FAILURES_DEGRADED || matches!(failure, DutyError::Ahead { .. }) {
             let reason = format!("failed to {}: {failure}", duty.name());
             self.tier.set_degraded(self.id, duty.name(), reason);
         }
@@ -294,7 +294,7 @@ impl Worker {
     }
 
     /// Settles a commit in doubt, loads the committed manifest, and makes sure that the store is not ahead.
-    async fn prepare(&mut self) -> Result<NextRun, Failure> {
+    async fn prepare(&mut self) -> Result<NextRun, DutyError> {
         let view = self.view()?;
         let is_loaded = self.catalog_of(&view).is_ok();
         if is_loaded && self.in_doubt.is_none() && !self.sweep.is_store_unknown() {
@@ -322,11 +322,11 @@ impl Worker {
     }
 
     /// Returns the partition in the newest image. Fails unless the partition is open on this node.
-    pub(in crate::tier) fn view(&self) -> Result<View, Failure> {
+    pub(in crate::tier) fn view(&self) -> Result<PartitionView, DutyError> {
         let image = self.core.image();
         let view = || {
             let topic = image.topic_by_id(self.id.topic)?;
-            Some(View {
+            Some(PartitionView {
                 record: image.partition(self.id)?.clone(),
                 config: self.core.topic_config(topic),
                 partition: self.core.partition(self.id).ok()?,
@@ -334,30 +334,30 @@ impl Worker {
                 image: image.clone(),
             })
         };
-        view().ok_or(Failure::Stale)
+        view().ok_or(DutyError::Stale)
     }
 
     /// Returns the manifest that `view` names. Fails unless that manifest is loaded.
-    pub(super) fn catalog_of(&self, view: &View) -> Result<Arc<Catalog>, Failure> {
+    pub(super) fn catalog_of(&self, view: &PartitionView) -> Result<Arc<Catalog>, DutyError> {
         let catalog = self.catalog.clone();
         let current = catalog.filter(|catalog| catalog.seq == view.record.tier_seq());
-        current.ok_or(Failure::Stale)
+        current.ok_or(DutyError::Stale)
     }
 
     /// Logs and counts a corrupt or missing object that the manifest of `view` names. Fails if the store is
     /// not the cluster's, or if a later commit may have released the object.
     pub(in crate::tier) async fn confirm_damage(
         &mut self,
-        view: &View,
+        view: &PartitionView,
         error: &ObjectError,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), DutyError> {
         let ObjectError::Damaged { key, flaw } = error else {
             return Err(error.clone().into());
         };
         self.tier.check().await?;
         self.core.metadata.barrier().await?;
         if self.view()?.record.tier_seq() != view.record.tier_seq() {
-            return Err(Failure::Stale);
+            return Err(DutyError::Stale);
         }
         if self.last_damaged.replace(*key) != Some(*key) {
             self.tier.metrics.damaged.inc();
