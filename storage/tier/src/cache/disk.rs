@@ -20,7 +20,7 @@ use tokio::sync::Semaphore;
 
 use super::{
     CacheOptions,
-    lru::{Lru, Place},
+    lru::{Lru, ObjectPosition},
 };
 
 /// The maximum number of bytes that wait for the writer. A download beyond this limit is not
@@ -47,11 +47,11 @@ pub(super) struct Disk {
     dir: PathBuf,
     free_bytes_min: u64,
     size: IntGauge,
-    state: Mutex<State>,
+    state: Mutex<DiskCacheState>,
     reads: Arc<Semaphore>,
 }
 
-struct State {
+struct DiskCacheState {
     files: Lru<CachedFile>,
     last_number: u64,
     jobs: VecDeque<Job>,
@@ -78,15 +78,15 @@ enum Job {
     Clear,
     Delete(u64),
     Write {
-        start: Place,
+        start: ObjectPosition,
         number: u64,
         content: Bytes,
     },
 }
 
-// === impl State ===
+// === impl DiskCacheState ===
 
-impl State {
+impl DiskCacheState {
     fn accepts_writes(&self, now: Duration) -> bool {
         self.paused_until.is_none() && self.pace.has_credit(now)
     }
@@ -110,7 +110,7 @@ impl WritePace {
 impl Disk {
     /// Creates the disk cache, and empties the directory in the background.
     pub(super) fn start(env: Env, options: &CacheOptions, size: IntGauge) -> Arc<Self> {
-        let state = State {
+        let state = DiskCacheState {
             files: Lru::new(options.bytes_max),
             last_number: 0,
             jobs: VecDeque::from([Job::Clear]),
@@ -140,12 +140,12 @@ impl Disk {
         }
     }
 
-    pub(super) fn contains(&self, place: Place) -> bool {
+    pub(super) fn contains(&self, place: ObjectPosition) -> bool {
         self.state.lock().files.contains(place)
     }
 
     /// Stores a download if there is room. The call does not wait for the write.
-    pub(super) fn insert(self: &Arc<Self>, start: Place, content: Bytes) {
+    pub(super) fn insert(self: &Arc<Self>, start: ObjectPosition, content: Bytes) {
         let bytes = content.len() as u64;
         let cost = bytes.next_multiple_of(FILE_UNIT_BYTES);
         {
@@ -183,7 +183,7 @@ impl Disk {
 
     /// Reads up to `bytes_max` bytes from `place` on, without verification. Returns `None` if the
     /// bytes cannot be read.
-    pub(super) async fn read(&self, place: Place, bytes_max: u64) -> Option<Bytes> {
+    pub(super) async fn read(&self, place: ObjectPosition, bytes_max: u64) -> Option<Bytes> {
         let (offset, file) = {
             let mut state = self.state.lock();
             let (start, file) = state.files.get(place)?;
@@ -213,7 +213,7 @@ impl Disk {
     }
 
     /// Deletes the file that holds `place`.
-    pub(super) fn discard(self: &Arc<Self>, place: Place) {
+    pub(super) fn discard(self: &Arc<Self>, place: ObjectPosition) {
         {
             let state = &mut *self.state.lock();
             let start = state.files.get(place).map(|(start, _)| (place.0, start));
@@ -265,7 +265,7 @@ impl Disk {
         job
     }
 
-    fn write(&self, start: Place, number: u64, content: &Bytes) -> io::Result<()> {
+    fn write(&self, start: ObjectPosition, number: u64, content: &Bytes) -> io::Result<()> {
         let fs = &self.env.fs;
         let needed = self.free_bytes_min.saturating_add(content.len() as u64);
         if fs.space(&self.dir)?.available < needed {
@@ -310,7 +310,7 @@ impl Disk {
         let _ = self.clear();
     }
 
-    fn report_size(&self, state: &State) {
+    fn report_size(&self, state: &DiskCacheState) {
         let bytes = i64::try_from(state.files.used());
         self.size.set(bytes.unwrap_or(i64::MAX));
     }

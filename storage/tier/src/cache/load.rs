@@ -5,10 +5,10 @@ use std::{ops::Range, sync::Arc};
 use bytes::Bytes;
 use mainstem_log::CHUNK_BYTES;
 
-use super::{Cache, Chunked, Fault, Parsed, REQUEST_CHUNKS_MAX, lru::Place};
+use super::{Cache, Chunked, Fault, Parsed, REQUEST_CHUNKS_MAX, lru::ObjectPosition};
 use crate::{Key, Kind, StoreError};
 
-type Check = Arc<dyn Fn(Bytes) -> Option<Checked> + Send + Sync>;
+type Check = Arc<dyn Fn(Bytes) -> Option<VerifiedRange> + Send + Sync>;
 
 /// A range to load.
 pub(super) struct Load {
@@ -23,7 +23,7 @@ pub(super) struct Load {
 
 /// The verified result of a load.
 #[derive(Clone)]
-pub(super) struct Checked {
+pub(super) struct VerifiedRange {
     /// The verified prefix of the range, which is never empty.
     pub(super) bytes: Bytes,
     /// The parsed value and the value's size in memory. `None` for chunks.
@@ -39,7 +39,7 @@ impl Load {
             let chunks = (first..).zip(bytes.chunks(CHUNK_BYTES as usize));
             let right = chunks.take_while(|(number, chunk)| digests.is_chunk(*number, chunk));
             let len: usize = right.map(|(_, chunk)| chunk.len()).sum();
-            (len > 0).then(|| Checked {
+            (len > 0).then(|| VerifiedRange {
                 bytes: bytes.slice(..len),
                 parsed: None,
             })
@@ -61,7 +61,7 @@ impl Load {
         let check = move |bytes: Bytes| {
             let (value, size) = parse(bytes.clone())?;
             let value: Parsed = Arc::new(value);
-            Some(Checked {
+            Some(VerifiedRange {
                 bytes,
                 parsed: Some((value, size)),
             })
@@ -80,7 +80,7 @@ impl Load {
         }
     }
 
-    pub(super) fn start(&self) -> Place {
+    pub(super) fn start(&self) -> ObjectPosition {
         (self.key, self.range.start)
     }
 
@@ -92,7 +92,7 @@ impl Load {
 // === impl Cache ===
 
 impl Cache {
-    pub(super) async fn load(&self, load: &Load) -> Result<Checked, Fault> {
+    pub(super) async fn load(&self, load: &Load) -> Result<VerifiedRange, Fault> {
         let start = load.start();
         if let Some(bytes) = self.disk.read(start, load.bytes()).await
             && let Some(checked) = self.check(load, bytes).await?
@@ -118,7 +118,7 @@ impl Cache {
         Err(Fault::Corrupt)
     }
 
-    async fn check(&self, load: &Load, bytes: Bytes) -> Result<Option<Checked>, Fault> {
+    async fn check(&self, load: &Load, bytes: Bytes) -> Result<Option<VerifiedRange>, Fault> {
         let check = load.check.clone();
         let checked = self.env.blocking("tier-check", move || check(bytes));
         checked.await.ok_or_else(Fault::stopping)

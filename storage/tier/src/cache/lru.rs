@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 use crate::Key;
 
 /// A position in an object.
-pub(super) type Place = (Key, u64);
+pub(super) type ObjectPosition = (Key, u64);
 
 /// Values for non-overlapping ranges. The sum of the values' costs is bounded.
 pub(super) struct Lru<V> {
     capacity: u64,
     used: u64,
-    slots: BTreeMap<Place, Slot<V>>,
+    slots: BTreeMap<ObjectPosition, Slot<V>>,
     /// The ranges in eviction order.
-    order: BTreeMap<Rank, Place>,
+    order: BTreeMap<Rank, ObjectPosition>,
     ticks: u64,
 }
 
@@ -30,10 +30,10 @@ struct Slot<V> {
 /// Returns the start and the value of the range that holds `place`. `bytes` returns a value's
 /// length.
 pub(super) fn covering<V>(
-    ranges: &BTreeMap<Place, V>,
-    place: Place,
+    ranges: &BTreeMap<ObjectPosition, V>,
+    place: ObjectPosition,
     bytes: impl FnOnce(&V) -> u64,
-) -> Option<(Place, &V)> {
+) -> Option<(ObjectPosition, &V)> {
     let (start, value) = ranges.range((place.0, 0)..=place).next_back()?;
     (place.1 - start.1 < bytes(value)).then_some((*start, value))
 }
@@ -61,24 +61,24 @@ impl<V> Lru<V> {
     }
 
     /// Whether a range holds `place`. The call does not count as a use.
-    pub(super) fn contains(&self, place: Place) -> bool {
+    pub(super) fn contains(&self, place: ObjectPosition) -> bool {
         self.start_of(place).is_some()
     }
 
     /// Returns the start and the value of the range that holds `place`, and makes that range the
     /// last to be evicted.
-    pub(super) fn get(&mut self, place: Place) -> Option<(u64, &V)> {
+    pub(super) fn get(&mut self, place: ObjectPosition) -> Option<(u64, &V)> {
         let start = self.start_of(place)?;
         Some((start.1, self.rank(start, true)?))
     }
 
     /// Returns the value of the range that begins at `start`. The call does not count as a use.
-    pub(super) fn peek_mut(&mut self, start: Place) -> Option<&mut V> {
+    pub(super) fn peek_mut(&mut self, start: ObjectPosition) -> Option<&mut V> {
         self.slots.get_mut(&start).map(|slot| &mut slot.value)
     }
 
     /// Marks the range that ends at `end` for eviction before all ranges that are still wanted.
-    pub(super) fn demote(&mut self, end: Place) {
+    pub(super) fn demote(&mut self, end: ObjectPosition) {
         let before = end
             .1
             .checked_sub(1)
@@ -90,7 +90,13 @@ impl<V> Lru<V> {
 
     /// Adds a range of `bytes`, and returns the evicted values. A range that costs more than the
     /// capacity is kept alone.
-    pub(super) fn insert(&mut self, start: Place, bytes: u64, cost: u64, value: V) -> Vec<V> {
+    pub(super) fn insert(
+        &mut self,
+        start: ObjectPosition,
+        bytes: u64,
+        cost: u64,
+        value: V,
+    ) -> Vec<V> {
         let mut evicted = Vec::from_iter(self.remove(start));
         while self.used.saturating_add(cost) > self.capacity
             && let Some((_, oldest)) = self.order.pop_first()
@@ -111,18 +117,18 @@ impl<V> Lru<V> {
         evicted
     }
 
-    pub(super) fn remove(&mut self, start: Place) -> Option<V> {
+    pub(super) fn remove(&mut self, start: ObjectPosition) -> Option<V> {
         let slot = self.slots.remove(&start)?;
         self.order.remove(&slot.rank);
         self.used -= slot.cost;
         Some(slot.value)
     }
 
-    fn start_of(&self, place: Place) -> Option<Place> {
+    fn start_of(&self, place: ObjectPosition) -> Option<ObjectPosition> {
         covering(&self.slots, place, |slot| slot.bytes).map(|(start, _)| start)
     }
 
-    fn rank(&mut self, start: Place, is_wanted: bool) -> Option<&V> {
+    fn rank(&mut self, start: ObjectPosition, is_wanted: bool) -> Option<&V> {
         let slot = self.slots.get_mut(&start)?;
         self.ticks += 1;
         self.order.remove(&slot.rank);

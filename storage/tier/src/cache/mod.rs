@@ -22,8 +22,8 @@ use tokio::sync::{Semaphore, watch};
 
 use self::{
     disk::Disk,
-    load::{Checked, Load},
-    lru::{Lru, Place, covering},
+    load::{Load, VerifiedRange},
+    lru::{Lru, ObjectPosition, covering},
 };
 use crate::{Key, Store};
 
@@ -92,23 +92,23 @@ pub(crate) struct Cache {
     store: Arc<dyn Store>,
     disk: Arc<Disk>,
     /// Locked before the state of `disk`.
-    state: Mutex<State>,
+    state: Mutex<CacheState>,
     downloads: Semaphore,
 }
 
-struct State {
+struct CacheState {
     chunks: Lru<Bytes>,
     parsed: Lru<Parsed>,
-    loads: BTreeMap<Place, InFlight>,
+    loads: BTreeMap<ObjectPosition, InFlight>,
     /// The sum of [`Load::weight`] of `loads`.
     loading_chunks: u32,
     /// The ranges that failed verification twice, each with the time until which the range is not
     /// requested.
-    corrupt: BTreeMap<Place, Duration>,
+    corrupt: BTreeMap<ObjectPosition, Duration>,
 }
 
 type Parsed = Arc<dyn Any + Send + Sync>;
-type Outcome = Option<Result<Checked, Fault>>;
+type Outcome = Option<Result<VerifiedRange, Fault>>;
 
 struct InFlight {
     bytes: u64,
@@ -116,7 +116,7 @@ struct InFlight {
 }
 
 /// The load that a look-up waits for after a miss in memory.
-struct Pending {
+struct PendingLoad {
     /// The position at which the load begins.
     start: u64,
     outcome: watch::Receiver<Outcome>,
@@ -134,7 +134,7 @@ impl Chunked {
 
     /// Returns the position at which a chunk begins, or the end of the range for a number beyond
     /// the last chunk.
-    fn place(&self, number: usize) -> Place {
+    fn place(&self, number: usize) -> ObjectPosition {
         let position = self.range.start + number as u64 * CHUNK_BYTES;
         (self.pack, position.min(self.range.end))
     }
@@ -153,7 +153,7 @@ impl Cache {
         let chunks_bytes = options
             .bytes_max
             .clamp(CHUNKS_BYTES.start, CHUNKS_BYTES.end);
-        let state = State {
+        let state = CacheState {
             chunks: Lru::new(chunks_bytes),
             parsed: Lru::new(PARSED_BYTES_MAX),
             loads: BTreeMap::new(),
@@ -195,7 +195,7 @@ impl Cache {
                 if let Some(bytes) = found.and_then(|(start, bytes)| rest(start, bytes)) {
                     return Ok(bytes);
                 }
-                let plan = |state: &State| self.plan(state, of, number, window);
+                let plan = |state: &CacheState| self.plan(state, of, number, window);
                 self.join(&mut state, place, plan)?
             };
             let start = pending.start;
@@ -230,7 +230,7 @@ impl Cache {
                 if state.loading_chunks >= READ_AHEAD_CHUNKS_MAX {
                     return;
                 }
-                let plan = |state: &State| self.plan(state, of, number, window);
+                let plan = |state: &CacheState| self.plan(state, of, number, window);
                 self.join(&mut state, place, plan)
             };
             match pending {
@@ -267,7 +267,7 @@ impl Cache {
         parsed.downcast().map_err(|_| Fault::Corrupt)
     }
 
-    fn is_known(&self, state: &State, place: Place) -> bool {
+    fn is_known(&self, state: &CacheState, place: ObjectPosition) -> bool {
         state.chunks.contains(place)
             || covering(&state.loads, place, |load| load.bytes).is_some()
             || self.disk.contains(place)
@@ -275,7 +275,7 @@ impl Cache {
 
     /// Plans the load of a chunk that is neither in memory nor in flight. The load overlaps no
     /// cached or loading chunk.
-    fn plan(&self, state: &State, of: &Chunked, number: usize, window: usize) -> Load {
+    fn plan(&self, state: &CacheState, of: &Chunked, number: usize, window: usize) -> Load {
         let limit = match self.disk.contains(of.place(number)) {
             true => number + 1,
             false => of.count().min(number + window.clamp(1, REQUEST_CHUNKS_MAX)),
@@ -288,12 +288,12 @@ impl Cache {
     /// returns.
     fn join(
         &self,
-        state: &mut State,
-        place: Place,
-        plan: impl FnOnce(&State) -> Load,
-    ) -> Result<Pending, Fault> {
+        state: &mut CacheState,
+        place: ObjectPosition,
+        plan: impl FnOnce(&CacheState) -> Load,
+    ) -> Result<PendingLoad, Fault> {
         if let Some((start, load)) = covering(&state.loads, place, |load| load.bytes) {
-            return Ok(Pending {
+            return Ok(PendingLoad {
                 start: start.1,
                 outcome: load.outcome.clone(),
                 new: None,
@@ -314,14 +314,14 @@ impl Cache {
         };
         state.loading_chunks += load.weight;
         state.loads.insert(place, in_flight);
-        Ok(Pending {
+        Ok(PendingLoad {
             start: place.1,
             outcome,
             new: Some((load, sender)),
         })
     }
 
-    async fn wait(self: &Arc<Self>, mut pending: Pending) -> Result<Checked, Fault> {
+    async fn wait(self: &Arc<Self>, mut pending: PendingLoad) -> Result<VerifiedRange, Fault> {
         self.spawn(pending.new);
         let outcome = pending.outcome.wait_for(Option::is_some).await;
         let outcome = outcome.ok().and_then(|outcome| outcome.clone());
@@ -340,7 +340,7 @@ impl Cache {
         });
     }
 
-    fn finish(&self, load: &Load, outcome: &Result<Checked, Fault>) {
+    fn finish(&self, load: &Load, outcome: &Result<VerifiedRange, Fault>) {
         let start = load.start();
         // The evicted values are freed after the lock is released.
         let (_chunks, _parsed);
@@ -348,7 +348,7 @@ impl Cache {
         state.loads.remove(&start);
         state.loading_chunks -= load.weight;
         match outcome {
-            Ok(Checked { bytes, parsed }) => {
+            Ok(VerifiedRange { bytes, parsed }) => {
                 let len = bytes.len() as u64;
                 if let Some((value, size)) = parsed {
                     let cost = *size as u64 + ITEM_BYTES;

@@ -20,12 +20,12 @@ const READ_BYTES: u64 = 16 << 20;
 pub struct PackCheck {
     /// The parts that are not complete yet. The size of the first part is the number of bytes still
     /// missing.
-    parts: VecDeque<Expected>,
+    parts: VecDeque<ExpectedPart>,
     batches: SegmentHasher,
     other: Box<XxHash3_128>,
 }
 
-struct Expected {
+struct ExpectedPart {
     part: Part,
     is_batches: bool,
     flaw: Flaw,
@@ -42,7 +42,7 @@ impl PackCheck {
                 ("index", entry.index),
                 ("dictionary", entry.dictionary),
             ]
-            .map(|(name, part)| Expected {
+            .map(|(name, part)| ExpectedPart {
                 part,
                 is_batches: name == "batches",
                 flaw: entry.corrupt(name),

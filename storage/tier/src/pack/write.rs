@@ -48,7 +48,7 @@ pub async fn write_pack<F: Future<Output = ()>>(
     segments: &[PackSegment],
     throttle: impl FnMut(u64) -> F,
 ) -> Result<Vec<Entry>, PackError> {
-    let mut writer = Writer {
+    let mut writer = PackWriter {
         key,
         upload: store.upload(&key.to_string()).await?,
         position: 0,
@@ -68,14 +68,14 @@ pub async fn write_pack<F: Future<Output = ()>>(
     Ok(entries)
 }
 
-struct Writer<T> {
+struct PackWriter<T> {
     key: Key,
     upload: Box<dyn Upload>,
     position: u64,
     throttle: T,
 }
 
-impl<T: FnMut(u64) -> F, F: Future<Output = ()>> Writer<T> {
+impl<T: FnMut(u64) -> F, F: Future<Output = ()>> PackWriter<T> {
     async fn add(
         &mut self,
         env: &Env,

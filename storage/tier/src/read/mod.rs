@@ -23,7 +23,7 @@ use prometheus::IntGauge;
 pub use self::time::TimeSearch;
 use self::{
     segment::{Cursor, Segment, chunk_of},
-    streams::{Pace, Stream, Streams},
+    streams::{LastRead, LastReads, Pace},
 };
 use crate::{
     Entry, Key, MANIFEST_BYTES_MAX, Manifest, PageSource, PageSummary, Store,
@@ -38,7 +38,7 @@ const SEGMENTS_AHEAD_MAX: usize = 8;
 pub struct Reader {
     env: Env,
     cache: Arc<Cache>,
-    streams: Arc<Mutex<Streams>>,
+    streams: Arc<Mutex<LastReads>>,
 }
 
 /// The tiered part of a partition, according to the metadata.
@@ -147,7 +147,7 @@ impl Reader {
                     self.env.spawn("tier read-ahead", ahead);
                 }
             }
-            let stream = Stream {
+            let stream = LastRead {
                 offsets: read.from..chunk.next,
                 bytes: chunk.bytes as u64,
                 run,

@@ -20,14 +20,14 @@ const SEQUENTIAL_BYTES_MIN: u64 = CHUNK_BYTES / 2;
 
 /// The last read of each reader, by the read's end offset.
 #[derive(Default)]
-pub(super) struct Streams {
-    by_next: BTreeMap<(PartitionId, Offset), Stream>,
+pub(super) struct LastReads {
+    by_next: BTreeMap<(PartitionId, Offset), LastRead>,
     pruned: Duration,
 }
 
 /// A reader's last read.
 #[derive(Clone)]
-pub(super) struct Stream {
+pub(super) struct LastRead {
     pub(super) offsets: Range<Offset>,
     pub(super) bytes: u64,
     /// The bytes that the reader had read sequentially before this read.
@@ -47,12 +47,17 @@ pub(super) struct Pace {
     pub(super) ahead: usize,
 }
 
-// === impl Streams ===
+// === impl LastReads ===
 
-impl Streams {
+impl LastReads {
     /// Finds the reader that continues at `from`, which is at the end of that reader's last read or
     /// within that read.
-    pub(super) fn find(&mut self, id: PartitionId, from: Offset, now: Duration) -> Option<Stream> {
+    pub(super) fn find(
+        &mut self,
+        id: PartitionId,
+        from: Offset,
+        now: Duration,
+    ) -> Option<LastRead> {
         if now >= self.pruned + IDLE / 4 {
             self.by_next.retain(|_, stream| now < stream.at + IDLE);
             self.pruned = now;
@@ -62,7 +67,7 @@ impl Streams {
     }
 
     /// Records a read that follows `last`.
-    pub(super) fn advance(&mut self, id: PartitionId, last: Option<&Stream>, read: Stream) {
+    pub(super) fn advance(&mut self, id: PartitionId, last: Option<&LastRead>, read: LastRead) {
         if let Some(last) = last {
             self.by_next.remove(&(id, last.offsets.end));
         }
@@ -76,9 +81,9 @@ impl Streams {
     }
 }
 
-// === impl Stream ===
+// === impl LastRead ===
 
-impl Stream {
+impl LastRead {
     /// Returns the bytes that the reader has read sequentially when continuing at `from`.
     pub(super) fn run_at(&self, from: Offset) -> u64 {
         let Range { start, end } = self.offsets;

@@ -20,10 +20,10 @@ const BYTES_COUNTED_MAX: u64 = 4 * PART_BYTES;
 #[derive(Clone)]
 pub struct TimedStore {
     inner: Arc<dyn Store>,
-    timer: Arc<Timer>,
+    timer: Arc<RequestTimer>,
 }
 
-struct Timer {
+struct RequestTimer {
     env: Env,
     metrics: TierMetrics,
     /// Whether the back end needs this wrapper's timeouts.
@@ -34,7 +34,7 @@ struct Timer {
 
 struct TimedUpload {
     inner: Box<dyn Upload>,
-    timer: Arc<Timer>,
+    timer: Arc<RequestTimer>,
     written: u64,
 }
 
@@ -43,7 +43,7 @@ struct TimedUpload {
 impl TimedStore {
     /// Wraps a back end.
     pub fn new(env: Env, inner: Arc<dyn Store>, metrics: TierMetrics) -> Self {
-        let timer = Arc::new(Timer {
+        let timer = Arc::new(RequestTimer {
             env,
             metrics,
             is_limiting: !inner.has_time_limits(),
@@ -182,9 +182,9 @@ impl Upload for TimedUpload {
     }
 }
 
-// === impl Timer ===
+// === impl RequestTimer ===
 
-impl Timer {
+impl RequestTimer {
     /// Runs and records one request that transfers up to `bytes`.
     async fn request<T>(
         &self,

@@ -14,7 +14,7 @@ use tokio::{
     task::JoinSet,
 };
 
-use super::failure::Failure;
+use super::failure::S3Failure;
 use crate::store::{REQUEST_LIMIT, StoreError};
 
 /// The number of threads for TLS, checksums and copying, which would otherwise delay the sockets of
@@ -146,10 +146,10 @@ impl Client {
         &self,
         request: Request,
         mut begin: impl FnMut(AmazonS3) -> F + Send,
-    ) -> Result<T, Failure>
+    ) -> Result<T, S3Failure>
     where
         T: Send + 'static,
-        F: Future<Output = Result<T, Failure>> + Send + 'static,
+        F: Future<Output = Result<T, S3Failure>> + Send + 'static,
     {
         let began = self.env.now();
         let (mut attempts, mut timeouts, mut backoff) = (0, 0, PAUSE_MIN);
@@ -160,7 +160,7 @@ impl Client {
                 result => return result,
             };
             attempts += 1;
-            timeouts += u32::from(matches!(failure, Failure::TimedOut(_)));
+            timeouts += u32::from(matches!(failure, S3Failure::TimedOut(_)));
             let percent = 50 + (self.env.random_u64() % 51) as u32;
             let pause = backoff * percent / 100;
             let is_late = self.env.now() + pause > began + SMALL_RETRY_LIMIT;
@@ -181,8 +181,8 @@ impl Client {
     async fn attempt<T: Send + 'static>(
         &self,
         request: Request,
-        attempt: impl Future<Output = Result<T, Failure>> + Send + 'static,
-    ) -> Result<T, Failure> {
+        attempt: impl Future<Output = Result<T, S3Failure>> + Send + 'static,
+    ) -> Result<T, S3Failure> {
         let limit = request.limit(self.is_link_fast.load(Ordering::Relaxed));
         let began = self.env.now();
         // Dropping the set cancels the request.
@@ -190,12 +190,12 @@ impl Client {
         task.spawn_on(attempt, &self.handle);
         let result = match self.env.timeout(limit, task.join_next()).await {
             Ok(Some(Ok(result))) => result,
-            Ok(_) => Err(Failure::Other("the request was cancelled".to_owned())),
-            Err(_) => Err(Failure::TimedOut(limit)),
+            Ok(_) => Err(S3Failure::Other("the request was cancelled".to_owned())),
+            Err(_) => Err(S3Failure::TimedOut(limit)),
         };
         let is_fast = match &result {
             Ok(_) => request.shows_fast_link(self.env.now().saturating_sub(began)),
-            Err(Failure::TimedOut(_)) => Some(false),
+            Err(S3Failure::TimedOut(_)) => Some(false),
             Err(_) => None,
         };
         if let Some(is_fast) = is_fast {

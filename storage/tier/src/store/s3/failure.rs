@@ -27,7 +27,7 @@ const TRANSIENT_CODES: [&str; 8] = [
 
 /// A failed request. The type has no `Debug`, because a response may quote the access key id and
 /// the session token.
-pub(super) enum Failure {
+pub(super) enum S3Failure {
     /// The connection could not be made, or broke. The text is the innermost error.
     Transport(String),
     /// The server's error response, or another error of the library.
@@ -36,7 +36,7 @@ pub(super) enum Failure {
     TimedOut(Duration),
 }
 
-impl Failure {
+impl S3Failure {
     /// The HTTP status of the response.
     pub(super) fn status(&self) -> Option<u16> {
         let Self::Other(cause) = self else {
@@ -74,7 +74,7 @@ impl Failure {
     }
 }
 
-impl From<object_store::Error> for Failure {
+impl From<object_store::Error> for S3Failure {
     fn from(error: object_store::Error) -> Self {
         let mut cause: &(dyn Error + 'static) = &error;
         let mut is_transport = false;
@@ -89,8 +89,8 @@ impl From<object_store::Error> for Failure {
     }
 }
 
-impl From<Failure> for StoreError {
-    fn from(failure: Failure) -> Self {
+impl From<S3Failure> for StoreError {
+    fn from(failure: S3Failure) -> Self {
         failure.shown()
     }
 }

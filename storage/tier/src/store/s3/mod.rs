@@ -20,7 +20,7 @@ use object_store::{
 pub use self::options::{S3Dialect, S3Keys, S3Options};
 use self::{
     client::{Client, Request},
-    failure::Failure,
+    failure::S3Failure,
     upload::S3Upload,
 };
 use super::{Object, PART_BYTES, Page, REQUEST_LIMIT, Store, StoreError, Upload};
@@ -141,7 +141,7 @@ impl Store for S3Store {
                 };
                 async move {
                     let listed = s3.list_paginated(prefix.as_deref(), options).await;
-                    listed.map_err(Failure::from)
+                    listed.map_err(S3Failure::from)
                 }
             };
             let listed = self.client.send(Request::List, list).await?;
@@ -164,7 +164,7 @@ impl Store for S3Store {
             let path = self.path(key)?;
             let delete = |s3: AmazonS3| {
                 let path = path.clone();
-                async move { s3.delete(&path).await.map_err(Failure::from) }
+                async move { s3.delete(&path).await.map_err(S3Failure::from) }
             };
             let deleted = self.client.send(Request::Delete, delete).await;
             match deleted {
@@ -181,8 +181,13 @@ impl Store for S3Store {
 }
 
 /// Downloads a range at any speed. Fails if nothing arrives for [`REQUEST_LIMIT`].
-async fn download(env: Env, s3: AmazonS3, path: Path, range: Range<u64>) -> Result<Bytes, Failure> {
-    let stalled = |_: Elapsed| Failure::TimedOut(REQUEST_LIMIT);
+async fn download(
+    env: Env,
+    s3: AmazonS3,
+    path: Path,
+    range: Range<u64>,
+) -> Result<Bytes, S3Failure> {
+    let stalled = |_: Elapsed| S3Failure::TimedOut(REQUEST_LIMIT);
     let get = s3.get_opts(&path, GetOptions::new().with_range(Some(range)));
     let response = env.timeout(REQUEST_LIMIT, get).await.map_err(stalled)??;
     let announced = response.range.end.saturating_sub(response.range.start);

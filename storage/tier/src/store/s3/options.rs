@@ -5,7 +5,7 @@ use object_store::{
     aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, S3ConditionalPut},
 };
 
-use super::failure::Failure;
+use super::failure::S3Failure;
 use crate::store::StoreError;
 
 /// The library's own timeouts for a request and for connecting, which are above any timeout that
@@ -95,7 +95,7 @@ impl S3Options<'_> {
             ("aws_checksum_algorithm", self.dialect.checksum),
         ] {
             if let Some(value) = value {
-                let key = name.parse::<AmazonS3ConfigKey>().map_err(Failure::from)?;
+                let key = name.parse::<AmazonS3ConfigKey>().map_err(S3Failure::from)?;
                 builder = builder.with_config(key, value);
             }
         }
@@ -121,7 +121,7 @@ impl S3Options<'_> {
                 ..RetryConfig::default()
             })
             .build();
-        Ok(built.map_err(Failure::from)?)
+        Ok(built.map_err(S3Failure::from)?)
     }
 
     fn builder_with_keys(&self) -> AmazonS3Builder {

@@ -14,7 +14,7 @@ use object_store::{
 
 use super::{
     client::{Client, Request},
-    failure::Failure,
+    failure::S3Failure,
 };
 use crate::store::{PART_BYTES, StoreError, Upload};
 
@@ -39,14 +39,14 @@ pub(super) async fn put(
     path: &Path,
     payload: PutPayload,
     mode: PutMode,
-) -> Result<(), Failure> {
+) -> Result<(), S3Failure> {
     let request = Request::Put(payload.content_length() as u64);
     let put = |s3: AmazonS3| {
         let (path, payload, mode) = (path.clone(), payload.clone(), mode.clone());
         async move {
             s3.put_opts(&path, payload, mode.into())
                 .await
-                .map_err(Failure::from)
+                .map_err(S3Failure::from)
         }
     };
     client.send(request, put).await.map(drop)
@@ -73,20 +73,20 @@ impl S3Upload {
     }
 
     /// Returns the id of the multipart upload, and begins the upload if necessary.
-    async fn begin(&mut self) -> Result<MultipartId, Failure> {
+    async fn begin(&mut self) -> Result<MultipartId, S3Failure> {
         if let Some(id) = &self.id {
             return Ok(id.clone());
         }
         let create = |s3: AmazonS3| {
             let path = self.path.clone();
-            async move { s3.create_multipart(&path).await.map_err(Failure::from) }
+            async move { s3.create_multipart(&path).await.map_err(S3Failure::from) }
         };
         let id = self.client.send(Request::Step(0), create).await?;
         self.id = Some(id.clone());
         Ok(id)
     }
 
-    async fn send_part(&mut self) -> Result<(), Failure> {
+    async fn send_part(&mut self) -> Result<(), S3Failure> {
         let (bytes, number) = (self.buffered_bytes, self.parts.len());
         let payload = self.take_buffered();
         let id = self.begin().await?;
@@ -95,7 +95,7 @@ impl S3Upload {
             async move {
                 s3.put_part(&path, &id, number, payload)
                     .await
-                    .map_err(Failure::from)
+                    .map_err(S3Failure::from)
             }
         };
         let part = self.client.send(Request::Step(bytes), put).await?;
@@ -104,7 +104,7 @@ impl S3Upload {
         Ok(())
     }
 
-    async fn complete(&mut self) -> Result<(), Failure> {
+    async fn complete(&mut self) -> Result<(), S3Failure> {
         let Some(id) = self.id.clone() else {
             let payload = self.take_buffered();
             return put(&self.client, &self.path, payload, PutMode::Overwrite).await;
@@ -119,7 +119,7 @@ impl S3Upload {
             async move {
                 s3.complete_multipart(&path, &id, parts)
                     .await
-                    .map_err(Failure::from)
+                    .map_err(S3Failure::from)
             }
         };
         let completed = self.client.send(Request::Complete, complete).await;
@@ -137,7 +137,7 @@ impl S3Upload {
     async fn stored_bytes(&self) -> Option<u64> {
         let head = |s3: AmazonS3| {
             let path = self.path.clone();
-            async move { s3.head(&path).await.map_err(Failure::from) }
+            async move { s3.head(&path).await.map_err(S3Failure::from) }
         };
         let object = self.client.send(Request::Step(0), head).await.ok()?;
         Some(object.size)
@@ -149,7 +149,11 @@ impl S3Upload {
         Some(Box::pin(async move {
             let abort = |s3: AmazonS3| {
                 let (path, id) = (path.clone(), id.clone());
-                async move { s3.abort_multipart(&path, &id).await.map_err(Failure::from) }
+                async move {
+                    s3.abort_multipart(&path, &id)
+                        .await
+                        .map_err(S3Failure::from)
+                }
             };
             let aborted = client.send(Request::Delete, abort);
             let _ = client.env.timeout(ABORT_LIMIT, aborted).await;
