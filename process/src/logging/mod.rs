@@ -19,11 +19,11 @@ use mainstem_env::{Clock, RealClock};
 use tracing::{Event, Subscriber};
 use tracing_subscriber::{EnvFilter, Layer, layer::Context, prelude::*};
 
-use self::{limit::Limiter, writer::Writer};
+use self::{limit::Limiter, writer::LogWriter};
 
 pub use self::recent::warnings;
 
-static STDERR: OnceLock<Writer> = OnceLock::new();
+static STDERR: OnceLock<LogWriter> = OnceLock::new();
 
 /// The prefixes that a filter may name, each with the module path that the prefix stands for. The
 /// first match counts.
@@ -91,19 +91,19 @@ const ALIASES: &[(&str, &str)] = &[
 ];
 
 /// Turns events into lines.
-struct Lines {
+struct LineLayer {
     format: LogFormat,
     limiter: Limiter,
-    writer: Writer,
+    writer: LogWriter,
 }
 
 /// Installs the process's subscriber.
 pub fn start(config: &Config) -> Result<(), String> {
     let filter = filter(config)?;
-    let writer = Writer::start(std::io::stderr(), config.log_format)
+    let writer = LogWriter::start(std::io::stderr(), config.log_format)
         .map_err(|error| format!("failed to start the log writer: {error}"))?;
     let writer = STDERR.get_or_init(|| writer).clone();
-    let lines = Lines::new(config.log_format, Arc::new(RealClock::new()), writer);
+    let lines = LineLayer::new(config.log_format, Arc::new(RealClock::new()), writer);
     tracing_subscriber::registry()
         .with(filter)
         .with(lines)
@@ -134,13 +134,13 @@ pub fn filter(config: &Config) -> Result<EnvFilter, String> {
 /// Waits briefly until all lines are written. Returns false if standard error is blocked, in which
 /// case a direct write would not return.
 pub fn flush() -> bool {
-    STDERR.get().is_none_or(Writer::flush)
+    STDERR.get().is_none_or(LogWriter::flush)
 }
 
-// === impl Lines ===
+// === impl LineLayer ===
 
-impl Lines {
-    fn new(format: LogFormat, clock: Arc<dyn Clock>, writer: Writer) -> Self {
+impl LineLayer {
+    fn new(format: LogFormat, clock: Arc<dyn Clock>, writer: LogWriter) -> Self {
         Self {
             format,
             limiter: Limiter::new(clock),
@@ -149,7 +149,7 @@ impl Lines {
     }
 }
 
-impl<S: Subscriber> Layer<S> for Lines {
+impl<S: Subscriber> Layer<S> for LineLayer {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         if event.metadata().target() == AUDIT_TARGET {
             self.writer.write(&format::audit(event));

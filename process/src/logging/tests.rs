@@ -48,8 +48,8 @@ impl Clock for ManualClock {
 /// The lines that `events` logs; the human ones without their time and level.
 fn logged(format: LogFormat, events: impl FnOnce(&ManualClock, &Output)) -> Vec<String> {
     let (output, clock) = (Output::default(), Arc::<ManualClock>::default());
-    let writer = Writer::start(output.clone(), format).expect("thread");
-    let lines = Lines::new(format, clock.clone(), writer.clone());
+    let writer = LogWriter::start(output.clone(), format).expect("thread");
+    let lines = LineLayer::new(format, clock.clone(), writer.clone());
     let subscriber = tracing_subscriber::registry().with(lines);
     tracing::subscriber::with_default(subscriber, || events(&clock, &output));
     while !writer.flush() {}

@@ -20,17 +20,17 @@ const FLUSH_WAIT: Duration = Duration::from_secs(2);
 
 /// A handle to the writer thread, which lives as long as the process. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct Writer(Arc<Shared>);
+pub(super) struct LogWriter(Arc<LogOutput>);
 
 #[derive(Default)]
-struct Shared {
-    queue: Mutex<Queue>,
+struct LogOutput {
+    queue: Mutex<LineQueue>,
     filled: Condvar,
     written: Condvar,
 }
 
 #[derive(Default)]
-struct Queue {
+struct LineQueue {
     text: String,
     /// The number of submitted lines. `done` counts the lines that the thread has written or
     /// dropped.
@@ -40,14 +40,14 @@ struct Queue {
     is_blocked: bool,
 }
 
-// === impl Writer ===
+// === impl LogWriter ===
 
-impl Writer {
+impl LogWriter {
     pub(super) fn start(
         out: impl io::Write + Send + 'static,
         format: LogFormat,
     ) -> io::Result<Self> {
-        let shared = Arc::<Shared>::default();
+        let shared = Arc::<LogOutput>::default();
         let writer = Self(shared.clone());
         let thread = std::thread::Builder::new().name("log-writer".to_owned());
         thread.spawn(move || shared.run(out, format))?;
@@ -74,10 +74,10 @@ impl Writer {
     }
 }
 
-// === impl Shared ===
+// === impl LogOutput ===
 
-impl Shared {
-    fn wait(&self, queue: &mut MutexGuard<'_, Queue>, limit: Duration) -> bool {
+impl LogOutput {
+    fn wait(&self, queue: &mut MutexGuard<'_, LineQueue>, limit: Duration) -> bool {
         let wanted = queue.received;
         self.written
             .wait_while_for(queue, |queue| queue.done < wanted, limit);

@@ -35,7 +35,7 @@ pub struct Limits {
 type Progress = Option<Duration>;
 
 /// The watchdog's decisions, without threads and clocks.
-struct Watch {
+struct StallDetector {
     limits: Limits,
     /// The last progress value of each worker, and the value's age.
     workers: Vec<(Progress, Duration)>,
@@ -68,7 +68,7 @@ pub fn start(watched: Workers, limits: Limits) -> io::Result<()> {
         (terminate, signal(SignalKind::interrupt())?)
     };
     let watch = async move {
-        let (mut watch, clock) = (Watch::new(limits), RealClock::new());
+        let (mut watch, clock) = (StallDetector::new(limits), RealClock::new());
         loop {
             tokio::select! {
                 _ = terminate.recv() => watch.signalled(),
@@ -94,9 +94,9 @@ fn abort(why: &str) -> ! {
     std::process::abort()
 }
 
-// === impl Watch ===
+// === impl StallDetector ===
 
-impl Watch {
+impl StallDetector {
     fn new(limits: Limits) -> Self {
         Self {
             limits,

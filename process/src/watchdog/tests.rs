@@ -23,7 +23,7 @@ fn busy_since(ms: u64) -> Progress {
 
 #[test]
 fn idle_and_busy_workers_are_not_stalled_and_a_stall_alone_ends_nothing() {
-    let mut watch = Watch::new(LIMITS);
+    let mut watch = StallDetector::new(LIMITS);
     for tick in 1..100 {
         assert_eq!(watch.tick(&[PARKED, busy_since(tick)]), None);
         assert_eq!(watch.stalled, 0);
@@ -38,7 +38,7 @@ fn idle_and_busy_workers_are_not_stalled_and_a_stall_alone_ends_nothing() {
 
 #[test]
 fn a_shutdown_gets_its_time_however_many_signals_come() {
-    let mut watch = Watch::new(LIMITS);
+    let mut watch = StallDetector::new(LIMITS);
     for _ in 0..LIMITS.shutdown.div_duration_f64(TICK) as u32 {
         watch.signalled();
         assert_eq!(watch.tick(&[PARKED]), None);
