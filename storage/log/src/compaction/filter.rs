@@ -110,7 +110,9 @@ impl NewestBatches {
 
 impl Filter {
     pub(super) fn new(
-        (map, aborted, clean_end): (OffsetMap, Aborted, Offset),
+        map: OffsetMap,
+        aborted: Aborted,
+        clean_end: Offset,
         newest: NewestBatches,
         options: FilterOptions,
     ) -> Self {

@@ -186,8 +186,8 @@ impl Compaction {
         let secrets = [tools.env.random_u64(), tools.env.random_u64()];
         let map = OffsetMap::new(options.map_bytes_max, keys_max.unsigned_abs(), secrets);
         let unpack = tools.options.decompressed_bytes_max;
-        let files = (tools.env.fs.clone(), dirty);
-        let mut survey = Survey::new(files, (from, limit), map, aborted, unpack);
+        let fs = tools.env.fs.clone();
+        let mut survey = Survey::new(fs, dirty, from, limit, map, aborted, unpack);
         let mut throttle = Throttle::new(options.io_bytes_per_second);
         loop {
             let (moved, done, read) = run(&shared, &tools, move || {
@@ -211,7 +211,7 @@ impl Compaction {
             delete_retention_ms: options.delete_retention_ms,
             decompressed_bytes_max: unpack,
         };
-        let filter = Filter::new((map, aborted, clean_end), newest, filter_options);
+        let filter = Filter::new(map, aborted, clean_end, newest, filter_options);
         let groups = match clean_end > from {
             true => groups(&sources, clean_end, options.segment_bytes_max),
             false => VecDeque::new(),
@@ -285,7 +285,7 @@ impl Compaction {
         let created = group.iter().map(|s| s.created_wall_ms).max().unwrap_or(0);
         let (walk, end) = (Walk::new(fs.clone(), group.clone()), last.end);
         let mut rewrite = run(&self.shared, &self.tools, move || {
-            let output = Output::create(fs, (&dir, spec), (interval, keeps_parity), created)?;
+            let output = Output::create(fs, &dir, spec, interval, keeps_parity, created)?;
             Ok(Rewrite {
                 walk,
                 filter,

@@ -71,8 +71,10 @@ pub(super) struct Finished {
 impl Output {
     pub(super) fn create(
         fs: Arc<dyn Fs>,
-        (dir, spec): (&std::path::Path, SegmentSpec),
-        (index_interval, keeps_parity): (u32, bool),
+        dir: &std::path::Path,
+        spec: SegmentSpec,
+        index_interval: u32,
+        keeps_parity: bool,
         created_wall_ms: i64,
     ) -> io::Result<Self> {
         let path = paths::segment(dir, spec.base, spec.id);

@@ -31,7 +31,8 @@ struct Repack {
 pub(crate) async fn repack(
     shared: &SharedPartition,
     tools: &Tools,
-    (old, id): (SegmentId, SegmentId),
+    old: SegmentId,
+    id: SegmentId,
     options: RepackOptions,
     io_bytes_per_second: Option<u64>,
 ) -> Result<Option<Replacement>, CompactError> {
@@ -51,9 +52,19 @@ pub(crate) async fn repack(
         ..source.spec
     };
     let (fs, dir) = (tools.env.fs.clone(), shared.dir.clone());
-    let layout = (tools.options.index_interval_bytes, shared.keeps_parity());
+    let interval = tools.options.index_interval_bytes;
+    let keeps_parity = shared.keeps_parity();
     let created = source.created_wall_ms;
-    let create = move || Ok(Output::create(fs, (&dir, spec), layout, created)?);
+    let create = move || {
+        Ok(Output::create(
+            fs,
+            &dir,
+            spec,
+            interval,
+            keeps_parity,
+            created,
+        )?)
+    };
     let group: Arc<[SourceSegment]> = Arc::new([source]);
     let mut repack = Repack {
         output: run(shared, tools, create).await?,

@@ -28,8 +28,10 @@ pub(super) struct Survey {
 impl Survey {
     /// Creates a survey of the offsets `from..limit`, which `sources` must cover.
     pub(super) fn new(
-        (fs, sources): (Arc<dyn Fs>, Arc<[SourceSegment]>),
-        (from, limit): (Offset, Offset),
+        fs: Arc<dyn Fs>,
+        sources: Arc<[SourceSegment]>,
+        from: Offset,
+        limit: Offset,
         map: OffsetMap,
         aborted: Aborted,
         decompressed_bytes_max: usize,
@@ -56,7 +58,7 @@ impl Survey {
             if header.next_offset() <= from || has_no_keys {
                 return Ok(Visit::Next);
             }
-            if let Some(full_at) = put_keys(map, (header, batch), from, unpack)? {
+            if let Some(full_at) = put_keys(map, header, batch, from, unpack)? {
                 *limit = full_at.min(*limit);
                 return Ok(Visit::Stop);
             }
@@ -74,7 +76,8 @@ impl Survey {
 /// Puts the keys of a batch into the map. Returns the offset of the first record that did not fit.
 fn put_keys(
     map: &mut OffsetMap,
-    (header, batch): (&BatchHeader, &[u8]),
+    header: &BatchHeader,
+    batch: &[u8],
     from: Offset,
     decompressed_bytes_max: usize,
 ) -> Result<Option<Offset>, CompactError> {

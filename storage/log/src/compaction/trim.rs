@@ -16,7 +16,8 @@ use crate::partition::{Tools, shared::SharedPartition, spec::SegmentSpec};
 pub(crate) async fn trim(
     shared: &SharedPartition,
     tools: &Tools,
-    (old, id): (SegmentId, SegmentId),
+    old: SegmentId,
+    id: SegmentId,
     bytes_max: u64,
 ) -> Result<Option<(Offset, Replacement)>, CompactError> {
     let source = shared
@@ -37,9 +38,19 @@ pub(crate) async fn trim(
         ..source.spec
     };
     let (fs, dir) = (tools.env.fs.clone(), shared.dir.clone());
-    let layout = (tools.options.index_interval_bytes, shared.keeps_parity());
+    let interval = tools.options.index_interval_bytes;
+    let keeps_parity = shared.keeps_parity();
     let created = source.created_wall_ms;
-    let create = move || Ok(Output::create(fs, (&dir, spec), layout, created)?);
+    let create = move || {
+        Ok(Output::create(
+            fs,
+            &dir,
+            spec,
+            interval,
+            keeps_parity,
+            created,
+        )?)
+    };
     let mut output = run(shared, tools, create).await?;
     let mut step = Step::More;
     while step == Step::More {

@@ -96,8 +96,8 @@ impl SpaceGuard {
     pub(crate) fn end(&mut self) {
         let (reserved, taken) = (&mut self.reserved, &mut self.taken);
         if *reserved > 0 || *taken > 0 {
-            let counts = (std::mem::take(reserved), std::mem::take(taken));
-            self.alarm.settle(counts);
+            self.alarm
+                .settle(std::mem::take(reserved), std::mem::take(taken));
         }
     }
 
@@ -165,7 +165,7 @@ impl SpaceAlarm {
     }
 
     /// Ends a turn that reserved `reserved` bytes and wrote `taken`.
-    fn settle(&self, (reserved, taken): (u64, u64)) {
+    fn settle(&self, reserved: u64, taken: u64) {
         let mut state = self.state.lock();
         state.in_flight -= reserved;
         state.taken = state.taken - reserved + taken;

@@ -63,7 +63,8 @@ pub(crate) fn put(
     fs: &dyn Fs,
     dir: &Path,
     path: &Path,
-    (what, wall_ms): (&str, i64),
+    what: &str,
+    wall_ms: i64,
 ) -> io::Result<PathBuf> {
     let trash = paths::trash(dir);
     fs.create_dir_all(&trash)?;
@@ -87,7 +88,7 @@ pub(crate) fn put(
 /// beyond [`RING_STARTS_MAX`]. Blocks.
 pub(crate) fn put_ring(fs: &dyn Fs, dir: &Path, path: &Path, wall_ms: i64) -> io::Result<PathBuf> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    let place = put(fs, dir, path, (&format!("{RING_PREFIX}{name}"), wall_ms))?;
+    let place = put(fs, dir, path, &format!("{RING_PREFIX}{name}"), wall_ms)?;
     let trash = paths::trash(dir);
     let rings: Vec<(i64, String)> = fs
         .read_dir(&trash)?
@@ -234,7 +235,7 @@ mod tests {
             let file = fs.open(&path, OpenMode::Create).expect("made");
             file.write_all_vectored_at(&[io::IoSlice::new(content)], 0)
                 .expect("written");
-            put(&fs, dir, &path, ("x.log", 5)).expect("moved");
+            put(&fs, dir, &path, "x.log", 5).expect("moved");
             assert!(!fs.exists(&path).expect("known"));
         }
         let names = |fs: &MemFs| {

@@ -43,7 +43,7 @@ struct BadSectorFile {
     /// `None` in offline tools, which read no metadata.
     partition: Option<PartitionName>,
     path: PathBuf,
-    /// With `None`, every error counts as permanent at once.
+    /// The clock that times failures. `None` makes every error count as permanent at once.
     clock: Option<Arc<dyn Clock>>,
     /// The times of the first and the latest failure.
     failing: Mutex<Option<(Duration, Duration)>>,

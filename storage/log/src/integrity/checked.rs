@@ -35,8 +35,8 @@ pub(crate) struct Checks {
     file: Arc<dyn File>,
     bytes: u64,
     chunks: Vec<u128>,
-    /// With an index, a digest mismatch that a bad batch checksum explains is left to the batch's
-    /// reader.
+    /// The segment's index, if known. A digest mismatch that a bad batch checksum explains is then
+    /// left to the batch's reader.
     index: Option<Arc<Index>>,
 }
 
@@ -150,7 +150,7 @@ impl CheckedFile {
                 continue;
             }
             let digest = checks.chunks.get(number).copied().unwrap_or_default();
-            if chunk_is(&*checks.file, checks.bytes, (number, digest))? {
+            if chunk_is(&*checks.file, checks.bytes, number, digest)? {
                 self.last.store(number + 1, Ordering::Relaxed);
                 continue;
             }

@@ -66,7 +66,8 @@ pub(crate) fn digest_of_chunks(chunks: &[u128]) -> u128 {
 pub(crate) fn chunk_is(
     file: &dyn File,
     bytes: u64,
-    (chunk, digest): (usize, u128),
+    chunk: usize,
+    digest: u128,
 ) -> io::Result<bool> {
     let range = chunk_range(chunk as u64, bytes);
     let read = read_range(file, range.start, range.end)?;

@@ -75,7 +75,8 @@ impl Parity {
 /// single corrupt block. Does not write. Blocks.
 pub(crate) fn restore(
     file: &dyn File,
-    (bytes, chunks): (u64, &[u128]),
+    bytes: u64,
+    chunks: &[u128],
     parity: &[u8],
 ) -> io::Result<Outcome> {
     let mut damage = Parity {
@@ -144,8 +145,7 @@ mod tests {
         let file = fs.open(Path::new("/f"), OpenMode::Create).expect("file");
         file.write_all_vectored_at(&[IoSlice::new(corrupted)], 0)
             .expect("write");
-        let whole = (bytes.len() as u64, &digests[..]);
-        restore(&*file, whole, &parity.into_bytes()).expect("read")
+        restore(&*file, bytes.len() as u64, &digests, &parity.into_bytes()).expect("read")
     }
 
     #[test]

@@ -44,7 +44,7 @@ pub(crate) fn open(env: &Env, options: &LogOptions, shard: usize) -> io::Result<
             check_room(fs, options)?;
             fs.create_dir_all(&journal)?;
             let temporary = path.with_added_extension(paths::TEMPORARY);
-            make(fs, &temporary, path, (id, bytes)).inspect_err(|_| {
+            make(fs, &temporary, path, id, bytes).inspect_err(|_| {
                 // Free the space for other writers. The next start would remove the file too.
                 let _ = fs.remove_file(&temporary);
             })?
@@ -95,7 +95,8 @@ fn make(
     fs: &dyn Fs,
     temporary: &Path,
     path: PathBuf,
-    (ring, bytes): (u128, u64),
+    ring: u128,
+    bytes: u64,
 ) -> io::Result<RingFile> {
     let file = fs.open(temporary, OpenMode::Truncate)?;
     let closed = Header {

@@ -121,7 +121,7 @@ pub(crate) async fn replay(
         checkpoint
             .write(&*fs)
             .map_err(LogError::io(paths::checkpoint(&root)))?;
-        empty(&*fs, &root, &rings, (&unapplied, wall_ms))
+        empty(&*fs, &root, &rings, &unapplied, wall_ms)
     });
     finish.await.ok_or(LogError::Closed)??;
     if payloads > 0 {
@@ -303,7 +303,7 @@ async fn apply(
             let mut part = part.into_iter();
             let result = part
                 .try_for_each(|(target, pieces)| {
-                    apply_to(&*fs, &dir, (target, &pieces), &mut unapplied)
+                    apply_to(&*fs, &dir, target, &pieces, &mut unapplied)
                 })
                 .map(|()| unapplied);
             // The receiver is gone only if the start was abandoned.
@@ -323,7 +323,8 @@ async fn apply(
 fn apply_to(
     fs: &dyn Fs,
     dir: &Path,
-    ((id, segment, base), pieces): (Target, &[Piece]),
+    (id, segment, base): Target,
+    pieces: &[Piece],
     unapplied: &mut RingSet,
 ) -> Result<(), LogError> {
     let path = paths::segment(&paths::partition(dir, id), base, segment);
@@ -397,7 +398,8 @@ fn empty(
     fs: &dyn Fs,
     dir: &Path,
     rings: &Rings,
-    (unapplied, wall_ms): (&RingSet, i64),
+    unapplied: &RingSet,
+    wall_ms: i64,
 ) -> Result<(), LogError> {
     for ring in &rings.open {
         let io = |error| LogError::io(&ring.path)(error);

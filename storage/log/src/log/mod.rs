@@ -137,7 +137,8 @@ impl Log {
         let checkpoint = Arc::new(checkpoint);
         replay(&env, &options, &checkpoint).await?;
         let files = Arc::new(Files::new(
-            (env.fs.clone(), env.clock.clone()),
+            env.fs.clone(),
+            env.clock.clone(),
             // The other half is for active segments.
             options.open_files_max / 2,
             options.index_interval_bytes,
@@ -166,8 +167,8 @@ impl Log {
         for shard in 0..options.shards {
             let (health, reports) = Health::new(shard);
             let (inbox, messages) = Inbox::new(env, options, health.clone());
-            let core = ShardCore::new(&tools, health, (events.clone(), checkpoint.clone()));
-            let run = Shard::new(core, (messages, reports), inbox.hw_updates().clone()).run();
+            let core = ShardCore::new(&tools, health, events.clone(), checkpoint.clone());
+            let run = Shard::new(core, messages, reports, inbox.hw_updates().clone()).run();
             env.tasks
                 .may_block("log-shard", shard, Box::pin(run))
                 .map_err(LogError::io(&options.dir))?;

@@ -221,16 +221,15 @@ impl LogInner {
                 let Some(_reservation) = self.reserve(id) else {
                     continue;
                 };
-                let what = (
-                    &*format!("{}-{}", topic.0, index.0),
-                    self.tools.env.wall_ms(),
-                );
+                let what = format!("{}-{}", topic.0, index.0);
+                let wall_ms = self.tools.env.wall_ms();
                 // An empty directory is common: the replica of an unused partition was replaced
                 // after a crash.
                 let is_empty = fs
                     .read_dir(&partition_dir)
                     .is_ok_and(|files| files.iter().all(|file| !file.is_dir && file.len == 0));
-                let place = trash::put(fs, &self.tools.options.dir, &partition_dir, what)?;
+                let place =
+                    trash::put(fs, &self.tools.options.dir, &partition_dir, &what, wall_ms)?;
                 if !is_empty {
                     tracing::warn!(
                         path = %partition_dir.display(), moved_to = %place.display(),

@@ -287,7 +287,8 @@ impl NextJob {
         }
         // `create_active` also syncs the directory.
         create_active(
-            (fs, &self.pool),
+            fs,
+            &self.pool,
             &self.shared.name,
             dir,
             &self.next,

@@ -139,7 +139,7 @@ impl Partition {
         let (tools, shared) = (self.inner.tools.clone(), self.inner.shared.clone());
         let options = recover_options(&self.inner);
         chain::blocking(&self.inner, move || {
-            SegmentCopy::of_own_file(&tools, (&options, &shared), segment, (bytes, digest))
+            SegmentCopy::of_own_file(&tools, &options, &shared, segment, bytes, digest)
         })
         .await
     }
@@ -159,7 +159,7 @@ impl Partition {
     ) -> Result<SegmentCopy, PartitionError> {
         let find = |shared: &SharedPartition| lacking(shared, id);
         let reserve_bytes = self.inner.tools.options.low_space_bytes;
-        begin(&self.inner, find, (digest, facts), reserve_bytes).await
+        begin(&self.inner, find, digest, facts, reserve_bytes).await
     }
 
     /// Adds a complete copy to the chain. The batches are verified, the file becomes durable under
@@ -186,7 +186,7 @@ impl Partition {
     ) -> Result<SegmentCopy, PartitionError> {
         let find = |shared: &SharedPartition| sealed(shared, id, true);
         let reserve_bytes = self.inner.tools.options.low_space_bytes;
-        begin(&self.inner, find, (digest, facts), reserve_bytes).await
+        begin(&self.inner, find, digest, facts, reserve_bytes).await
     }
 
     /// Like [`Partition::add_copy`], but replaces the corrupt file.
@@ -297,7 +297,8 @@ async fn read_chunk(tools: &Tools, segment: Arc<Segment>, number: u32) -> Result
 pub(super) async fn begin(
     inner: &PartitionInner,
     find: impl FnOnce(&SharedPartition) -> Result<Arc<Segment>, PartitionError>,
-    (digest, facts): (Option<u128>, Bytes),
+    digest: Option<u128>,
+    facts: Bytes,
     reserve_bytes: u64,
 ) -> Result<SegmentCopy, PartitionError> {
     let opened = {

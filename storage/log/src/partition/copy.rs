@@ -225,7 +225,7 @@ impl SegmentCopy {
             if start >= there {
                 break;
             }
-            if chunk_is(&*self.file, self.bytes, (at, *digest))? {
+            if chunk_is(&*self.file, self.bytes, at, *digest)? {
                 self.missing.remove(&number);
             }
         }
@@ -235,9 +235,11 @@ impl SegmentCopy {
     /// Returns a complete copy if the file on disk holds the whole segment. Blocks.
     pub(super) fn of_own_file(
         tools: &Tools,
-        (options, shared): (&RecoverOptions, &SharedPartition),
+        options: &RecoverOptions,
+        shared: &SharedPartition,
         segment: Arc<Segment>,
-        (bytes, digest): (u64, Option<u128>),
+        bytes: u64,
+        digest: Option<u128>,
     ) -> io::Result<Option<Self>> {
         let (fs, path) = (tools.env.fs.clone(), segment.path.clone());
         let copy = copy_path(&path);
@@ -328,8 +330,8 @@ impl SegmentCopy {
             }
             None => {
                 let before = self.before(shared);
-                let segment = (before.as_slice(), &self.spec);
-                scan_without_index(options, &shared.dir, segment, &*self.file).map_err(io_of)?
+                scan_without_index(options, &shared.dir, &before, &self.spec, &*self.file)
+                    .map_err(io_of)?
             }
         };
         let fs = &*options.fs;

@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! freeze               all of the segment is synced in its own file: the journal has nothing new
-//! look                 index, digest and memories up to the cut; a cut that cannot be is refused
+//! look                 index, digest and producer state up to the cut; or the cut is rejected
 //! checkpoint           the synced point is lowered: a shorter file is no damage
 //! note in the journal  what older records hold above the cut does not count any more
 //! file                 is cut and synced
@@ -96,7 +96,7 @@ async fn prepare(
     };
     let (file, bytes, segment) = (frozen.file.clone(), frozen.bytes, frozen.segment.id);
     blocking(inner, move || {
-        let found = rebuild(&options, &shared.dir, &chain, (&*file, bytes), end);
+        let found = rebuild(&options, &shared.dir, &chain, &*file, bytes, end);
         let Some(rebuilt) = found.map_err(io_of)? else {
             return Ok(None);
         };

@@ -144,7 +144,8 @@ pub(super) async fn matching(
 pub(super) async fn read_hits(
     shared: &Arc<SharedPartition>,
     tools: &Tools,
-    (hits, from): (&Hits, Offset),
+    hits: &Hits,
+    from: Offset,
     bytes_max: usize,
 ) -> Result<Chunk, ReadError> {
     in_range(shared, from)?;
@@ -208,7 +209,7 @@ impl Hits {
         let mut chunk = Chunk::empty(self.end);
         chunk.from_cache = false;
         for position in self.positions.get(behind..).unwrap_or_default() {
-            let batch = match walk.batch(files, &mut reader, (u64::from(*position), from)) {
+            let batch = match walk.batch(files, &mut reader, u64::from(*position), from) {
                 Ok(Some(batch)) => batch,
                 Ok(None) => continue,
                 // Return the batches before the corruption first. The next read reports the error.
@@ -245,7 +246,8 @@ impl Walk<'_> {
         &mut self,
         files: &Files,
         reader: &mut BatchReader<'_>,
-        (position, from): (u64, Offset),
+        position: u64,
+        from: Offset,
     ) -> Result<Option<Bytes>, ReadError> {
         let end = self.segment.end().unwrap_or(from);
         let io = |error| io_error(&error, self.segment, from, end);

@@ -242,7 +242,7 @@ impl Partition {
     ) -> BoxFuture<'a, Result<Chunk, ReadError>> {
         Box::pin(async move {
             let (shared, tools) = (&self.inner.shared, &self.inner.tools);
-            matching::read_hits(shared, tools, (hits, from), bytes_max).await
+            matching::read_hits(shared, tools, hits, from, bytes_max).await
         })
     }
 
@@ -266,9 +266,9 @@ impl Partition {
         at_least: TimestampMs,
         from: Offset,
     ) -> BoxFuture<'_, Result<TimeFound, ReadError>> {
-        Box::pin(async move {
-            time::find(&self.inner.shared, &self.inner.tools, (at_least, from)).await
-        })
+        Box::pin(
+            async move { time::find(&self.inner.shared, &self.inner.tools, at_least, from).await },
+        )
     }
 
     /// Finds the readable record with the highest timestamp. Among equal timestamps, the first
@@ -293,7 +293,7 @@ impl Partition {
     ) -> BoxFuture<'_, Result<TimeFound, ReadError>> {
         Box::pin(async move {
             let segment = copies::held(&self.inner.shared, id)?;
-            time::find_in_sealed(&self.inner.tools, (segment, from), sought).await
+            time::find_in_sealed(&self.inner.tools, segment, from, sought).await
         })
     }
 
@@ -404,12 +404,7 @@ impl Partition {
         bytes_max: u64,
     ) -> BoxFuture<'_, Result<Option<(Offset, crate::Replacement)>, CompactError>> {
         let (shared, tools) = (&self.inner.shared, &self.inner.tools);
-        Box::pin(crate::compaction::trim(
-            shared,
-            tools,
-            (old, new),
-            bytes_max,
-        ))
+        Box::pin(crate::compaction::trim(shared, tools, old, new, bytes_max))
     }
 
     /// Sets the time for which the files of dropped or replaced segments are kept, so that readers

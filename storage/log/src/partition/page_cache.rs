@@ -76,7 +76,7 @@ fn read_batches(
     let len = Some(readable(located, position, wanted)).filter(|len| *len <= READ_BYTES_MAX)?;
     let fill = |buffer: &mut [u8]| located.file.read_cached_at(buffer, position);
     let bytes = files.buffers.filled(len, fill)?;
-    let (length, next) = whole_batches(&bytes, segment.rule, (first.base_offset, bound));
+    let (length, next) = whole_batches(&bytes, segment.rule, first.base_offset, bound);
     if length == 0 {
         return None;
     }

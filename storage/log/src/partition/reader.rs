@@ -42,7 +42,8 @@ pub(super) async fn read(
 pub(super) fn cached_tail(
     shared: &SharedPartition,
     tools: &Tools,
-    (from, bytes_max): (Offset, usize),
+    from: Offset,
+    bytes_max: usize,
     at_least_one_batch: bool,
 ) -> Option<Chunk> {
     let bound = shared.ends().log_end;
@@ -65,7 +66,8 @@ pub(super) fn cached_tail(
 pub(super) async fn read_tail(
     shared: &Arc<SharedPartition>,
     tools: &Tools,
-    (from, bytes_max): (Offset, usize),
+    from: Offset,
+    bytes_max: usize,
 ) -> Result<Chunk, ReadError> {
     let read = Read {
         from,
@@ -375,7 +377,7 @@ fn read_segment(
     let reaches_end = sealed_end.is_some() && ask_ahead(segment, &located, position);
     let stop = located.limit.min(position.saturating_add(wanted as u64));
     let bytes = read_intact(&located, position..stop).map_err(io)?;
-    let (length, next) = whole_batches(&bytes, segment.rule, (first.base_offset, bound));
+    let (length, next) = whole_batches(&bytes, segment.rule, first.base_offset, bound);
     if length == 0 {
         return Err(damaged(position, Some(first.next_offset())));
     }
@@ -447,7 +449,8 @@ fn seek(
 pub(super) fn whole_batches(
     bytes: &[u8],
     rule: BatchRule,
-    (first, bound): (Offset, Offset),
+    first: Offset,
+    bound: Offset,
 ) -> (usize, Offset) {
     let mut length = 0;
     let mut next = first;

@@ -162,7 +162,7 @@ impl Prefix {
         }))
     }
 
-    /// Blocks.
+    /// Reads whole batches from the batch that holds `from` on. Blocks.
     fn read(&self, from: Offset, bytes_max: usize) -> io::Result<Chunk> {
         let mut batches = BatchReader::new(&*self.file, self.bytes, SEEK_WINDOW_BYTES);
         let (mut position, _) = self.index.by_offset(from.max(self.index.base()));
@@ -175,8 +175,7 @@ impl Prefix {
         };
         let stop = position.saturating_add(bytes_max.max(first.size_bytes()) as u64);
         let bytes = read_range(&*self.file, position, stop.min(self.bytes))?;
-        let (length, next) =
-            reader::whole_batches(&bytes, self.rule, (first.base_offset, self.end));
+        let (length, next) = reader::whole_batches(&bytes, self.rule, first.base_offset, self.end);
         if length == 0 {
             return Err(io::ErrorKind::InvalidData.into());
         }
@@ -186,7 +185,7 @@ impl Prefix {
         Ok(chunk)
     }
 
-    /// Blocks.
+    /// Searches the records at or above `from` by timestamp. Blocks.
     fn find(&self, from: Offset, sought: Sought, limit: usize) -> io::Result<TimeFound> {
         let (mut next, mut best): (Offset, TimeFound) = (from, None);
         while next < self.end {

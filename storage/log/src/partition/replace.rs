@@ -44,7 +44,8 @@ impl Partition {
         Box::pin(repack(
             shared,
             tools,
-            (old, new),
+            old,
+            new,
             options,
             io_bytes_per_second,
         ))
@@ -97,7 +98,7 @@ impl Partition {
         };
         // A replacement frees space, which a full disk needs most, so the reserve is smaller.
         let reserve_bytes = self.inner.tools.options.low_space_bytes / INTERNAL_PART;
-        copies::begin(&self.inner, unknown, (Some(digest), facts), reserve_bytes).await
+        copies::begin(&self.inner, unknown, Some(digest), facts, reserve_bytes).await
     }
 
     /// Verifies a complete copy of a compacted segment that the metadata does not know, and makes

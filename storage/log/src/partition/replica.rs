@@ -89,7 +89,7 @@ impl Partition {
     /// As [`Partition::read`].
     pub async fn read_tail(&self, from: Offset, bytes_max: usize) -> Result<Chunk, ReadError> {
         let (shared, tools) = (&self.inner.shared, &self.inner.tools);
-        reader::read_tail(shared, tools, (from, bytes_max)).await
+        reader::read_tail(shared, tools, from, bytes_max).await
     }
 
     /// Like [`Partition::read_tail`], but only from memory and without waiting. Returns `None` if
@@ -102,7 +102,7 @@ impl Partition {
         at_least_one_batch: bool,
     ) -> Option<Chunk> {
         let (shared, tools) = (&self.inner.shared, &self.inner.tools);
-        reader::cached_tail(shared, tools, (from, bytes_max), at_least_one_batch)
+        reader::cached_tail(shared, tools, from, bytes_max, at_least_one_batch)
     }
 
     /// Drops the batches that begin below `end` from the tail cache. The shard's limit still counts

@@ -42,20 +42,20 @@ impl Partition {
             }
             let named = paths::segment(&shared.dir, end, id);
             let copy = named.with_added_extension(paths::TEMPORARY);
-            if let Err(error) = copy_from(fs, (&*file, bytes), &copy) {
+            if let Err(error) = copy_from(fs, &*file, bytes, &copy) {
                 delete_file(fs, &copy)?;
                 return Err(error);
             }
             let name = named.file_name().unwrap_or_default().display();
             let what = format!("{}-{}-{name}", shared.id.topic.0, shared.id.index.0);
-            trash::put(fs, &tools.options.dir, &copy, (&what, tools.env.wall_ms())).map(Some)
+            trash::put(fs, &tools.options.dir, &copy, &what, tools.env.wall_ms()).map(Some)
         })
         .await
     }
 }
 
 /// Copies `file` from `start` on to `path`, and syncs the copy. Blocks.
-fn copy_from(fs: &dyn Fs, (file, start): (&dyn File, u64), path: &Path) -> io::Result<()> {
+fn copy_from(fs: &dyn Fs, file: &dyn File, start: u64, path: &Path) -> io::Result<()> {
     let copy = fs.open(path, OpenMode::Truncate)?;
     let mut at = start;
     loop {

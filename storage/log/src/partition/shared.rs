@@ -233,12 +233,7 @@ impl SharedPartition {
 
     /// Seals the last segment at `end` if still active, and appends `next` to the chain. An empty
     /// segment is removed instead. Unless `held`, the sealed segment is marked as not stored here.
-    pub(crate) fn replace_last(
-        &self,
-        files: &Files,
-        (end, held): (Offset, bool),
-        next: Arc<Segment>,
-    ) {
+    pub(crate) fn replace_last(&self, files: &Files, end: Offset, held: bool, next: Arc<Segment>) {
         let mut chain = self.chain.write();
         if let Some(last) = chain.last().cloned().filter(|last| last.end().is_none()) {
             if end == last.base {

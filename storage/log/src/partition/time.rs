@@ -52,7 +52,8 @@ struct Range {
 pub(super) async fn find(
     shared: &Arc<SharedPartition>,
     tools: &Tools,
-    (at_least, from): (TimestampMs, Offset),
+    at_least: TimestampMs,
+    from: Offset,
 ) -> Result<TimeFound, ReadError> {
     let found = search(shared, tools, from, move |files, chain, range| {
         for segment in chain {
@@ -110,7 +111,8 @@ pub(super) async fn max(
 /// Searches the records at or above `from` in a held sealed segment.
 pub(super) async fn find_in_sealed(
     tools: &Tools,
-    (segment, from): (Arc<Segment>, Offset),
+    segment: Arc<Segment>,
+    from: Offset,
     sought: Sought,
 ) -> Result<TimeFound, ReadError> {
     let range = Range {
@@ -193,7 +195,7 @@ fn find_in(
         return Ok(None);
     }
     let start = segment.base.max(range.start);
-    walk(files, segment, (at_least, start), range, |header, batch| {
+    walk(files, segment, at_least, start, range, |header, batch| {
         if header.max_timestamp < at_least {
             return Ok(None);
         }
@@ -223,8 +225,8 @@ fn max_in(
     // batch in the range.
     let mut top: TimeFound = None;
     let start = segment.base.max(range.start);
-    let from = (TimestampMs(i64::MIN), start);
-    walk(files, segment, from, range, |header, batch| {
+    let at_least = TimestampMs(i64::MIN);
+    walk(files, segment, at_least, start, range, |header, batch| {
         let beaten = top.is_some_and(|(_, timestamp)| header.max_timestamp <= timestamp);
         if !beaten {
             let found = max_of(batch, range)?;
@@ -245,7 +247,8 @@ struct BadBatch;
 fn walk(
     files: &Files,
     segment: &Segment,
-    (at_least, start): (TimestampMs, Offset),
+    at_least: TimestampMs,
+    start: Offset,
     range: Range,
     mut visit: impl FnMut(&BatchHeader, &[u8]) -> Result<TimeFound, BadBatch>,
 ) -> Result<TimeFound, ReadError> {

@@ -131,7 +131,8 @@ impl ProducerState {
     /// time, because a client's own timestamp may be years old.
     pub(crate) fn replay(
         &mut self,
-        (header, batch): (&BatchHeader, &[u8]),
+        header: &BatchHeader,
+        batch: &[u8],
         base: Offset,
         now_ms: i64,
         decompressed_bytes_max: usize,

@@ -72,7 +72,8 @@ struct Start {
 pub(super) fn open(
     options: &RecoverOptions,
     dir: &Path,
-    (spec, producer_state_known): (&SegmentSpec, bool),
+    spec: &SegmentSpec,
+    producer_state_known: bool,
     before: impl FnOnce() -> Result<ProducerState, LogError>,
 ) -> Result<RecoveredActive, LogError> {
     let fs = &*options.fs;
@@ -124,12 +125,13 @@ pub(super) fn open(
             created_wall_ms: options.wall_ms,
         },
     };
-    opening.scan((file, len), start)
+    opening.scan(file, len, start)
 }
 
 /// Creates the file of a new active segment, or reuses an existing empty file.
 pub(crate) fn create_active(
-    (fs, pool): (&dyn Fs, &ShardPool),
+    fs: &dyn Fs,
+    pool: &ShardPool,
     partition: &PartitionName,
     dir: &Path,
     spec: &SegmentSpec,
@@ -145,8 +147,8 @@ pub(crate) fn create_active(
         fs.sync_dir(dir)?;
     }
     let index = Index::new(spec.base, index_interval);
-    let segment = active_segment(partition, dir, spec, wall_ms, (file.clone(), index), 0);
-    Ok(Active::new(segment, file, (spec.base, 0), Digest::new()))
+    let segment = active_segment(partition, dir, spec, wall_ms, file.clone(), index, 0);
+    Ok(Active::new(segment, file, spec.base, 0, Digest::new()))
 }
 
 fn active_segment(
@@ -154,7 +156,8 @@ fn active_segment(
     dir: &Path,
     spec: &SegmentSpec,
     created_wall_ms: i64,
-    (file, index): (Arc<dyn File>, Index),
+    file: Arc<dyn File>,
+    index: Index,
     bytes: u64,
 ) -> Arc<Segment> {
     let state = SegmentState {
@@ -225,7 +228,8 @@ impl Opening<'_> {
         if self.synced_bytes() == 0 || self.salvages() {
             let interval = options.index_interval;
             let active = create_active(
-                (&*options.fs, &options.pool),
+                &*options.fs,
+                &options.pool,
                 &options.partition,
                 self.dir,
                 spec,
@@ -346,7 +350,8 @@ impl Opening<'_> {
     /// Scans the segment to find the valid prefix, and truncates a torn tail.
     fn scan(
         mut self,
-        (file, len): (Arc<dyn File>, u64),
+        file: Arc<dyn File>,
+        len: u64,
         start: Start,
     ) -> Result<RecoveredActive, LogError> {
         let scan_options = ScanOptions {
@@ -363,7 +368,7 @@ impl Opening<'_> {
         if let Some(synced) = self.synced.filter(|_| self.salvages()) {
             let may_end;
             (scan, may_end) =
-                salvage::scan_past_corruption(&*file, (&scan_options, synced), scan, &mut dedupe)
+                salvage::scan_past_corruption(&*file, &scan_options, synced, scan, &mut dedupe)
                     .map_err(LogError::io(&self.path))?;
             self.synced
                 .take_if(|synced| may_end && scan.position < synced.position);
@@ -374,7 +379,7 @@ impl Opening<'_> {
         {
             // Batches after a corrupt range that may hide a marker are truncated, as if by a power
             // cut.
-            scan = salvage::scan_past_corruption(&*file, (&scan_options, end), scan, &mut dedupe)
+            scan = salvage::scan_past_corruption(&*file, &scan_options, end, scan, &mut dedupe)
                 .map_err(LogError::io(&self.path))?
                 .0;
         }
@@ -382,7 +387,7 @@ impl Opening<'_> {
             .progress
             .scanned(scan.position - saved_position);
         if scan.position < self.synced_bytes() && !planted(Bug::CutBelowSynced) {
-            return self.damaged((file, len), scan, dedupe);
+            return self.damaged(file, len, scan, dedupe);
         }
         self.check_tail(&*file, &scan_options, &scan)?;
         if scan.position < len {
@@ -396,13 +401,14 @@ impl Opening<'_> {
             file.set_len(scan.position)
                 .map_err(LogError::io(&self.path))?;
         }
-        self.make_durable(&*file, (scan.position, len))?;
+        self.make_durable(&*file, scan.position, len)?;
         let segment = active_segment(
             &self.options.partition,
             self.dir,
             self.spec,
             start.created_wall_ms,
-            (file.clone(), scan.index),
+            file.clone(),
+            scan.index,
             scan.position,
         );
         if scan.position > saved_position {
@@ -410,8 +416,7 @@ impl Opening<'_> {
             // safe, since retention then deletes nothing early.
             segment.note_write(self.options.wall_ms);
         }
-        let at = (scan.next, scan.position);
-        let mut active = Active::new(segment.clone(), file, at, scan.digest);
+        let mut active = Active::new(segment.clone(), file, scan.next, scan.position, scan.digest);
         active.saved_position = saved_position;
         Ok(RecoveredActive {
             segment,
@@ -435,7 +440,7 @@ impl Opening<'_> {
         if !self.options.open.is_intact {
             return Ok(None);
         }
-        salvage::sound_end(file, (options, self.spec.id), scan).map_err(LogError::io(&self.path))
+        salvage::sound_end(file, options, self.spec.id, scan).map_err(LogError::io(&self.path))
     }
 
     /// Fails if acknowledged records above the synced position may be lost, and the owner asked for
@@ -470,7 +475,7 @@ impl Opening<'_> {
     /// synced point will cover those bytes. Data written before a crash may be only in the page
     /// cache. If a sync of the earlier process failed, the pages are marked clean although not on
     /// disk.
-    fn make_durable(&self, file: &dyn File, (position, len): (u64, u64)) -> Result<(), LogError> {
+    fn make_durable(&self, file: &dyn File, position: u64, len: u64) -> Result<(), LogError> {
         let synced_bytes = self.synced_bytes();
         if position > synced_bytes && !planted(Bug::NoRewrite) {
             rewrite(file, synced_bytes, position).map_err(LogError::io(&self.path))?;
@@ -489,7 +494,8 @@ impl Opening<'_> {
     /// Handles corruption below the synced point: changes no file, and serves the readable batches.
     fn damaged(
         self,
-        (file, len): (Arc<dyn File>, u64),
+        file: Arc<dyn File>,
+        len: u64,
         scan: Scan,
         dedupe: ProducerState,
     ) -> Result<RecoveredActive, LogError> {
@@ -505,7 +511,8 @@ impl Opening<'_> {
         let (spec, options) = (self.spec, self.options);
         let index = index_headers(
             &*file,
-            (spec.base, BatchRule::of(spec)),
+            spec.base,
+            BatchRule::of(spec),
             options.index_interval,
             len,
         )
@@ -516,7 +523,8 @@ impl Opening<'_> {
                 self.dir,
                 spec,
                 options.wall_ms,
-                (file, index),
+                file,
+                index,
                 len,
             ),
             active: None,

@@ -28,7 +28,8 @@ pub(crate) fn rebuild(
     options: &RecoverOptions,
     dir: &Path,
     chain: &[SegmentSpec],
-    (file, bytes): (&dyn File, u64),
+    file: &dyn File,
+    bytes: u64,
     end: Offset,
 ) -> Result<Option<Rebuilt>, LogError> {
     let Some((spec, sealed)) = chain.split_last() else {

@@ -152,7 +152,7 @@ pub(crate) fn recover(
             Some(dedupe) => Ok(dedupe),
             None => dedupe_after_sealed(),
         };
-        let found = active::open(options, dir, (last, !needs_producer_state), before)?;
+        let found = active::open(options, dir, last, !needs_producer_state, before)?;
         if found.failure.is_none() {
             replaced::remove_points(options, dir, &replaced)?;
         }
@@ -230,7 +230,8 @@ fn dedupe_before(
 pub(crate) fn scan_without_index(
     options: &RecoverOptions,
     dir: &Path,
-    (before, spec): (&[SegmentSpec], &SegmentSpec),
+    before: &[SegmentSpec],
+    spec: &SegmentSpec,
     file: &dyn File,
 ) -> Result<(Scan, ProducerState), LogError> {
     let point = sealed::last_point(options, dir, spec)?;
@@ -238,7 +239,7 @@ pub(crate) fn scan_without_index(
         Some(_) => ProducerState::new(options.expiry_ms),
         None => dedupe_before(options, dir, before)?,
     };
-    let scan = sealed::scan_sealed(options, file, (spec, point), &mut dedupe);
+    let scan = sealed::scan_sealed(options, file, spec, point, &mut dedupe);
     Ok((scan.map_err(LogError::io(dir))?, dedupe))
 }
 
@@ -370,7 +371,7 @@ fn tidy(
             continue;
         }
         let what = format!("{}-{}-{}", spec.id.topic.0, spec.id.index.0, entry.name);
-        let place = trash::put(fs, &options.log_dir, &path, (&what, options.wall_ms))
+        let place = trash::put(fs, &options.log_dir, &path, &what, options.wall_ms)
             .map_err(LogError::io(&path))?;
         tracing::warn!(
             partition = %spec.name, path = %path.display(), moved_to = %place.display(),

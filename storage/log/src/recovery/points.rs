@@ -205,7 +205,8 @@ impl RecoveryPoints {
         &mut self,
         env: &Env,
         segment: SegmentId,
-        (position, kept): (u64, Offset),
+        position: u64,
+        kept: Offset,
         interval: u32,
     ) {
         let Some(current) = self.current.as_mut().filter(|c| c.segment == segment) else {

@@ -71,7 +71,8 @@ pub(crate) fn save_point(
 /// transaction. Blocks.
 pub(super) fn scan_past_corruption(
     file: &dyn File,
-    (options, synced): (&ScanOptions, SyncedPoint),
+    options: &ScanOptions,
+    synced: SyncedPoint,
     mut scanned: Scan,
     dedupe: &mut ProducerState,
 ) -> io::Result<(Scan, bool)> {
@@ -85,12 +86,7 @@ pub(super) fn scan_past_corruption(
             .as_ref()
             .map(|header| start + header.size_bytes() as u64);
         let candidates = stated_end.into_iter().chain(start + 1..limit);
-        let sound = first_sound(
-            &mut reader,
-            (options.rule, scanned.next),
-            candidates,
-            synced,
-        )?;
+        let sound = first_sound(&mut reader, options.rule, scanned.next, candidates, synced)?;
         let at_synced = Some((synced.position, synced.offset));
         let at_synced = at_synced.filter(|_| !is_short && scanned.next < synced.offset);
         let Some((position, next)) = sound.or(at_synced) else {
@@ -115,7 +111,8 @@ pub(super) fn scan_past_corruption(
 /// Blocks.
 pub(super) fn sound_end(
     file: &dyn File,
-    (options, segment): (&ScanOptions, SegmentId),
+    options: &ScanOptions,
+    segment: SegmentId,
     scanned: &Scan,
 ) -> io::Result<Option<SyncedPoint>> {
     let mut reader = BatchReader::new(file, options.limit, WINDOW_BYTES);
@@ -145,7 +142,8 @@ pub(super) fn sound_end(
 /// the offset.
 fn first_sound(
     reader: &mut BatchReader<'_>,
-    (rule, after): (BatchRule, Offset),
+    rule: BatchRule,
+    after: Offset,
     candidates: impl Iterator<Item = u64>,
     synced: SyncedPoint,
 ) -> io::Result<Option<(u64, Offset)>> {

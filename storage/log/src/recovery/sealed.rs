@@ -124,7 +124,7 @@ pub(super) fn dedupe_after(
         let path = paths::segment(dir, spec.base, spec.id);
         match options.fs.open(&path, OpenMode::Read) {
             Ok(file) => {
-                scan_sealed(options, &*file, (spec, point), &mut dedupe)
+                scan_sealed(options, &*file, spec, point, &mut dedupe)
                     .map_err(LogError::io(path))?;
             }
             // The loss was reported when the segment was opened.
@@ -217,7 +217,8 @@ pub(super) fn read_contents(
 pub(super) fn scan_sealed(
     options: &RecoverOptions,
     file: &dyn File,
-    (spec, point): (&SegmentSpec, Option<Contents>),
+    spec: &SegmentSpec,
+    point: Option<Contents>,
     dedupe: &mut ProducerState,
 ) -> io::Result<Scan> {
     let mut scan_options = ScanOptions {
@@ -278,7 +279,7 @@ fn rebuild(
     let created_wall_ms = sealed
         .or(whole_point)
         .map_or(options.wall_ms, |header| header.created_wall_ms);
-    let scan = scan_sealed(options, &*file, (spec, point), dedupe).map_err(LogError::io(&path))?;
+    let scan = scan_sealed(options, &*file, spec, point, dedupe).map_err(LogError::io(&path))?;
     state.max_timestamp = scan.index.max_timestamp();
     // The scan has hashed every byte, so no chunk is missing.
     let chunks = scan.digest.chunks().unwrap_or_default();

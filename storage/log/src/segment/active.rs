@@ -71,11 +71,12 @@ pub(crate) struct Frozen {
 // === impl Active ===
 
 impl Active {
-    /// Creates the state of a segment that is written and synced up to `(next, position)`.
+    /// Creates the state of a segment that is written and synced up to offset `next` and `position`.
     pub(crate) fn new(
         segment: Arc<Segment>,
         file: Arc<dyn File>,
-        (next, position): (Offset, u64),
+        next: Offset,
+        position: u64,
         digest: Digest,
     ) -> Self {
         Self {

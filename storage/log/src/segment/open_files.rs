@@ -84,7 +84,8 @@ impl OpenSegment {
 
 impl Files {
     pub(crate) fn new(
-        (fs, clock): (Arc<dyn Fs>, Arc<dyn Clock>),
+        fs: Arc<dyn Fs>,
+        clock: Arc<dyn Clock>,
         files_max: usize,
         index_interval: u32,
         expiry_ms: i64,
@@ -121,11 +122,9 @@ impl Files {
             Some((index, digest)) => (index, digest.chunks()),
             // The index is derived data, which can always be rebuilt from the batches.
             None => {
-                let begin = (segment.base, segment.rule);
-                (
-                    index_headers(&*file, begin, self.index_interval, limit)?,
-                    None,
-                )
+                let interval = self.index_interval;
+                let index = index_headers(&*file, segment.base, segment.rule, interval, limit)?;
+                (index, None)
             }
         };
         let index = Arc::new(index);
@@ -358,7 +357,7 @@ mod tests {
             mainstem_record::PartitionName::new("p", mainstem_record::PartitionIndex(0));
         let segment = Arc::new(Segment::new(&partition, Path::new("/p"), &spec, 0, state));
         fs.open(&segment.path, OpenMode::Create).expect("file");
-        let files = Files::new((fs, Env::real().clock), 10, 4096, 0);
+        let files = Files::new(fs, Env::real().clock, 10, 4096, 0);
         let open = files.get(&segment, 0).expect("opens");
         assert!(files.cached(segment.id).is_some());
         let gone = [segment.clone()];

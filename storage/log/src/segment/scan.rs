@@ -277,7 +277,7 @@ pub(crate) fn scan(
         let limit = options.decompressed_bytes_max;
         let base = scan.index.base();
         if !planted(Bug::ProducersNotRebuilt)
-            && let Some(aborted) = dedupe.replay((&header, batch), base, options.wall_ms, limit)
+            && let Some(aborted) = dedupe.replay(&header, batch, base, options.wall_ms, limit)
         {
             scan.index.aborted.push(aborted);
         }
@@ -291,7 +291,8 @@ pub(crate) fn scan(
 /// allows reading around corruption. Reads through this index still verify each batch.
 pub(crate) fn index_headers(
     file: &dyn File,
-    (base, rule): (Offset, BatchRule),
+    base: Offset,
+    rule: BatchRule,
     interval: u32,
     limit: u64,
 ) -> io::Result<Index> {

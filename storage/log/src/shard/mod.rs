@@ -123,7 +123,8 @@ impl ShardCore {
     pub(crate) fn new(
         tools: &Tools,
         health: Arc<Health>,
-        (events, checkpoint): (mpsc::Sender<LogEvent>, Arc<Checkpoint>),
+        events: mpsc::Sender<LogEvent>,
+        checkpoint: Arc<Checkpoint>,
     ) -> Self {
         let Tools {
             env,
@@ -232,7 +233,8 @@ impl ShardCore {
 impl Shard {
     pub(crate) fn new(
         core: ShardCore,
-        (receiver, reports): (mpsc::Receiver<Message>, FailureReports),
+        receiver: mpsc::Receiver<Message>,
+        reports: FailureReports,
         hw_updates: Arc<HighWatermarkUpdates>,
     ) -> Self {
         Self {
@@ -351,7 +353,7 @@ impl Shard {
 
     fn control(&mut self, shared: Arc<SharedPartition>, control: Control) {
         if let Control::Open(active, settings, role, reply) = control {
-            self.open(shared, active.map(|active| *active), (settings, role));
+            self.open(shared, active.map(|active| *active), settings, role);
             let _ = reply.send(());
             return;
         }
@@ -417,7 +419,8 @@ impl Shard {
         &mut self,
         shared: Arc<SharedPartition>,
         active: Option<Active>,
-        settings: (PartitionSettings, Role),
+        settings: PartitionSettings,
+        role: Role,
     ) {
         let slot = self.free.pop().unwrap_or_else(|| {
             self.writers.push(None);
@@ -429,7 +432,7 @@ impl Shard {
             active.position - active.saved_position
         });
         self.core.points.track(slot, unsaved);
-        let writer = Writer::new(shared, slot, settings, active);
+        let writer = Writer::new(shared, slot, settings, role, active);
         if let Some(place) = self.writers.get_mut(slot) {
             *place = Some(Box::new(writer));
         }

@@ -53,7 +53,7 @@ pub(super) fn find<'a>(
     let bytes = contents.header.bytes;
     let chunks = contents.digest.chunks().unwrap_or_default();
     for (number, digest) in chunks.into_iter().enumerate() {
-        if chunk_is(file, bytes, (number, digest))? {
+        if chunk_is(file, bytes, number, digest)? {
             continue;
         }
         let Range { start, end } = chunk_range(number as u64, bytes);
@@ -104,7 +104,7 @@ fn by_parity<'a>(
     parity: &[u8],
 ) -> io::Result<Option<FlippedBatch<'a>>> {
     let chunks = contents.digest.chunks().unwrap_or_default();
-    let Outcome::One(block) = restore(file, (contents.header.bytes, &chunks), parity)? else {
+    let Outcome::One(block) = restore(file, contents.header.bytes, &chunks, parity)? else {
         return Ok(None);
     };
     let end = block.position + block.bytes.len() as u64;

@@ -77,7 +77,8 @@ impl Checker<'_> {
         &mut self,
         partition: &PartitionDir,
         before: Vec<SegmentFiles>,
-        (links, synced): (Vec<ChainSegment>, Option<SyncedPoint>),
+        links: Vec<ChainSegment>,
+        synced: Option<SyncedPoint>,
     ) {
         let after = match layout::list(self.fs, &partition.path) {
             Ok(listing) => listing.segments,

@@ -91,7 +91,8 @@ impl Checker<'_> {
     /// Returns a view of a segment file as the next start's replay would leave the file.
     pub(super) fn with_journal(
         &mut self,
-        (file, path): (Arc<dyn File>, &Path),
+        file: Arc<dyn File>,
+        path: &Path,
         target: Target,
     ) -> io::Result<Arc<dyn File>> {
         let Some(pieces) = self.pieces.remove(&target) else {

@@ -67,7 +67,7 @@ pub(super) fn partitions(
     for topic_entry in fs.read_dir(&dir)? {
         let topic_dir = dir.join(&topic_entry.name);
         let topic = paths::parse_topic(&topic_entry.name);
-        let Some(topic) = directory((&topic_entry, &topic_dir), topic, &mut other) else {
+        let Some(topic) = directory(&topic_entry, &topic_dir, topic, &mut other) else {
             continue;
         };
         let entries = match fs.read_dir(&topic_dir) {
@@ -80,7 +80,7 @@ pub(super) fn partitions(
         for entry in entries {
             let path = topic_dir.join(&entry.name);
             let index = paths::parse_index(&entry.name);
-            if let Some(index) = directory((&entry, &path), index, &mut other) {
+            if let Some(index) = directory(&entry, &path, index, &mut other) {
                 let id = PartitionId { topic, index };
                 found.push(PartitionDir { id, path });
             }
@@ -92,7 +92,8 @@ pub(super) fn partitions(
 /// Returns the parsed name of an entry, if the entry is one of the log's directories. Otherwise
 /// reports a finding.
 fn directory<T>(
-    (entry, path): (&DirEntry, &Path),
+    entry: &DirEntry,
+    path: &Path,
     said: Result<T, UnknownName>,
     mut tell: impl FnMut(Finding),
 ) -> Option<T> {

@@ -220,7 +220,7 @@ impl<'a> Checker<'a> {
             }
             links.push(link);
         }
-        self.chain(partition, segments, (links, synced));
+        self.chain(partition, segments, links, synced);
     }
 
     /// Classifies a missing segment file at `path`, whose sibling with extension `told_by` was

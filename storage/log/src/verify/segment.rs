@@ -108,7 +108,7 @@ impl Checker<'_> {
             }
         } else {
             let target = (partition.id, files.id, files.base);
-            match self.with_journal((file, &path), target) {
+            match self.with_journal(file, &path, target) {
                 Ok(file) => {
                     if files.snapshot {
                         self.snapshot(&path.with_extension(paths::SNAPSHOT), &*file, files);
@@ -278,12 +278,12 @@ impl Checker<'_> {
                 // Compaction may have emptied the end.
                 let next = walk.place().1;
                 if next > header.end {
-                    self.other_end((path, header.bytes), next, header.end);
+                    self.other_end(path, header.bytes, next, header.end);
                 }
                 let index_path = path.with_extension(paths::INDEX);
                 self.compare_totals(&index_path, contents, &compare);
             }
-            let found = self.digest(path, (file, contents), &damaged)?;
+            let found = self.digest(path, file, contents, &damaged)?;
             if found.is_some() && parity.is_some() && found != parity {
                 let reason = "the parity does not match the batches".to_owned();
                 let index_path = path.with_extension(paths::INDEX);
@@ -298,7 +298,7 @@ impl Checker<'_> {
         })
     }
 
-    fn other_end(&mut self, (path, position): (&Path, u64), found: Offset, expected: Offset) {
+    fn other_end(&mut self, path: &Path, position: u64, found: Offset, expected: Offset) {
         let problem = Problem::End { found, expected };
         self.found(Finding::new(path, problem).at(position));
     }
@@ -351,7 +351,8 @@ impl Checker<'_> {
     fn digest(
         &mut self,
         path: &Path,
-        (file, contents): (&dyn File, &Contents),
+        file: &dyn File,
+        contents: &Contents,
         damaged: &[u64],
     ) -> io::Result<Option<Vec<u8>>> {
         let header = &contents.header;
@@ -482,7 +483,7 @@ impl Checker<'_> {
                 Ok(Step::End) if len >= header.bytes => {
                     let next = walk.place().1;
                     if next != header.end {
-                        self.other_end((path, header.bytes), next, header.end);
+                        self.other_end(path, header.bytes, next, header.end);
                     }
                     self.compare_totals(path, &contents, &compare);
                     return;
@@ -524,7 +525,7 @@ pub(crate) fn damaged_batches(
         entries: contents.index.entries(),
     };
     let (position, base) = contents.index.by_position(bytes.start);
-    let mut walk = Walk::from(file, expected, (position, base));
+    let mut walk = Walk::from(file, expected, position, base);
     let mut damaged: Option<(Offset, Offset)> = None;
     while walk.place().0 < bytes.end {
         match walk.step().ok()? {

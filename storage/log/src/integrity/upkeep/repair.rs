@@ -206,7 +206,7 @@ fn repair_file(fs: &dyn Fs, segment: &Segment) -> io::Result<RepairOutcome> {
     else {
         return Ok(RepairOutcome::NoParity);
     };
-    let restored = match restore(&*file, (bytes, &chunks), &parity)? {
+    let restored = match restore(&*file, bytes, &chunks, &parity)? {
         Outcome::One(restored) => restored,
         Outcome::Whole => return Ok(RepairOutcome::Needless),
         Outcome::TooMuch => return Ok(RepairOutcome::Impossible),

@@ -338,7 +338,7 @@ impl SegmentScrub {
 
     fn chunk(&self, number: usize) -> io::Result<bool> {
         let digest = self.chunks.get(number).copied().unwrap_or_default();
-        chunk_is(&*self.file, self.contents.header.bytes, (number, digest))
+        chunk_is(&*self.file, self.contents.header.bytes, number, digest)
     }
 
     fn range(&self, number: usize) -> Range<u64> {

@@ -252,19 +252,20 @@ pub(crate) fn with_labels(
         Labelled::Seekable => TAG_SEEKABLE,
         Labelled::NotYet | Labelled::Yes | Labelled::Never => TAG_LABELS,
     };
-    with_section(file, (tag, labels), Some(labelled))
+    with_section(file, tag, labels, Some(labelled))
 }
 
 /// Returns a copy of the file with the segment's parity.
 pub(crate) fn with_parity(file: &[u8], parity: &[u8]) -> Result<Vec<u8>, IndexFileError> {
-    with_section(file, (TAG_PARITY, Some(parity)), None)
+    with_section(file, TAG_PARITY, Some(parity), None)
 }
 
 /// Returns a copy of the file in which section `replaced` is `new`, or is absent for `None`. A
 /// given `labelled` replaces the header's value.
 fn with_section(
     file: &[u8],
-    (replaced, new): (u32, Option<&[u8]>),
+    replaced: u32,
+    new: Option<&[u8]>,
     labelled: Option<Labelled>,
 ) -> Result<Vec<u8>, IndexFileError> {
     let mut fields = checked(file)?;

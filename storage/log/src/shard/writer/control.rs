@@ -108,7 +108,7 @@ impl Writer {
             base >= self.shared.ends().log_end && base >= end,
             "an offset must not be assigned twice"
         );
-        self.shared.replace_last(&core.files, (end, held), next);
+        self.shared.replace_last(&core.files, end, held, next);
         self.begin_producer_state(held && last_is_here, producer_state);
         {
             // Everything below the new segment is sealed, and so counts as committed (R14).

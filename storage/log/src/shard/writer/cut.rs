@@ -109,8 +109,7 @@ impl Writer {
         if !planted(Bug::CutKeepsProducers) {
             *self.shared.dedupe.lock() = dedupe;
         }
-        let at = (scan.next, scan.position);
-        let mut active = Active::new(cut.segment, cut.file, at, scan.digest);
+        let mut active = Active::new(cut.segment, cut.file, scan.next, scan.position, scan.digest);
         active.saved_position = cut.saved_position.min(scan.position);
         core.note_synced(self.shared.id, &active);
         self.active = Some(active);

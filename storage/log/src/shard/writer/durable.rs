@@ -176,8 +176,8 @@ impl Writer {
     }
 
     fn job(&self, active: &Active) -> SyncJob {
-        // Who reads the newest records reads them where they are led: elsewhere they would only take the
-        // memory that others need.
+        // Consumers read the newest records at the leader. On a follower, the cached pages would
+        // only take memory that other partitions need.
         let follows = self.role == Role::Follower;
         SyncJob {
             mark: Self::mark(self.slot, active),

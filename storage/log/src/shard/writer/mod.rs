@@ -186,7 +186,8 @@ impl Writer {
     pub(crate) fn new(
         shared: Arc<SharedPartition>,
         slot: usize,
-        (settings, role): (PartitionSettings, Role),
+        settings: PartitionSettings,
+        role: Role,
         active: Option<Active>,
     ) -> Self {
         let gate = Gate::new(active.is_none());

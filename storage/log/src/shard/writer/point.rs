@@ -47,7 +47,7 @@ impl Writer {
             let (segment, position) = (active.segment.id, active.synced_position);
             let kept = self.kept_end();
             core.points
-                .synced(&core.env, segment, (position, kept), interval);
+                .synced(&core.env, segment, position, kept, interval);
         }
     }
 

@@ -73,7 +73,8 @@ impl SequenceGapGuard {
         &mut self,
         producers: &Producers,
         header: &BatchHeader,
-        (now, wall_ms): (Duration, i64),
+        now: Duration,
+        wall_ms: i64,
     ) -> Result<Verdict, AppendError> {
         let verdict = producers.check(header, wall_ms);
         let is_unknown =

@@ -143,8 +143,9 @@ impl Writer {
                 got: header.base_sequence,
             });
         }
-        let now = (core.now, core.wall_ms);
-        let verdict = self.gap_guard.check(&state.producers, header, now)?;
+        let verdict = self
+            .gap_guard
+            .check(&state.producers, header, core.now, core.wall_ms)?;
         if verdict == Verdict::New {
             state.check_transaction(header, marker, fencing)?;
         }

@@ -204,7 +204,7 @@ impl Dumper<'_> {
         }
         if self.options.batches || self.options.records {
             let limit = sealed.as_ref().map_or(len, |c| len.min(c.header.bytes));
-            self.batches(&path, (&*file, limit), files, sealed.as_ref())?;
+            self.batches(&path, &*file, limit, files, sealed.as_ref())?;
         }
         Ok(())
     }
@@ -310,7 +310,8 @@ impl Dumper<'_> {
     fn batches(
         &mut self,
         path: &Path,
-        (file, limit): (&dyn File, u64),
+        file: &dyn File,
+        limit: u64,
         files: &SegmentFiles,
         sealed: Option<&Contents>,
     ) -> io::Result<()> {
