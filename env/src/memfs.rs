@@ -20,11 +20,11 @@ type Content = Arc<RwLock<Vec<u8>>>;
 /// An in-memory file system. Every write counts as synced at once. Clones share the content.
 #[derive(Debug, Clone, Default)]
 pub struct MemFs {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<MemFsState>>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct MemFsState {
     files: BTreeMap<PathBuf, Content>,
     dirs: BTreeSet<PathBuf>,
     locks: BTreeSet<PathBuf>,

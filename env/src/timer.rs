@@ -14,10 +14,10 @@ use crate::{BoxFuture, Elapsed, Env};
 /// nothing.
 #[derive(Default)]
 pub struct Timer {
-    running: Option<Running>,
+    running: Option<RunningSleep>,
 }
 
-struct Running {
+struct RunningSleep {
     fires_at: Duration,
     sleep: BoxFuture<'static, ()>,
 }
@@ -64,7 +64,7 @@ impl Timer {
     ) -> Poll<()> {
         self.running.take_if(|running| running.fires_at > deadline);
         loop {
-            let running = self.running.get_or_insert_with(|| Running {
+            let running = self.running.get_or_insert_with(|| RunningSleep {
                 fires_at: deadline,
                 sleep: env.sleep(deadline.saturating_sub(env.now())),
             });

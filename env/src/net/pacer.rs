@@ -47,11 +47,11 @@ const HANDLING_WAIT: Duration = Duration::from_millis(500);
 /// pacer's task ends when the last clone is dropped.
 #[derive(Clone)]
 pub struct Pacer {
-    queue: Arc<Queue>,
+    queue: Arc<PacerQueue>,
     _alive: Arc<oneshot::Sender<()>>,
 }
 
-struct Queue {
+struct PacerQueue {
     env: Env,
     /// The sockets that have closed, or that [`Pacer::catch_up`] has found readable, and whose
     /// connections have not handled the event yet.
@@ -59,14 +59,14 @@ struct Queue {
     sockets: OwnedFd,
     /// The state of each socket. The lock is held from taking events until every affected slot is
     /// updated.
-    slots: Mutex<Slab<Arc<Mutex<Slot>>>>,
+    slots: Mutex<Slab<Arc<Mutex<PacedSocket>>>>,
 }
 
 #[derive(Default)]
-struct Slot {
+struct PacedSocket {
     readiness: Readiness,
     reader: Option<Waker>,
-    /// The socket's entry in [`Queue::unhandled`]. The entry is dropped when the reader has read
+    /// The socket's entry in [`PacerQueue::unhandled`]. The entry is dropped when the reader has read
     /// everything and polls again, or with the socket.
     unhandled: Option<Box<UnfinishedWork>>,
 }
@@ -82,17 +82,17 @@ pub(super) enum Readiness {
 }
 
 /// A socket's entry in a pacer's queue.
-pub(super) struct Registration {
-    queue: Arc<Queue>,
+pub(super) struct PacerRegistration {
+    queue: Arc<PacerQueue>,
     key: usize,
-    slot: Arc<Mutex<Slot>>,
+    slot: Arc<Mutex<PacedSocket>>,
 }
 
 // === impl Pacer ===
 
 impl Pacer {
     pub(super) fn start(env: &Env, period: Duration) -> io::Result<Self> {
-        let queue = Arc::new(Queue {
+        let queue = Arc::new(PacerQueue {
             env: env.clone(),
             unhandled: Unfinished::default(),
             sockets: epoll::create(CreateFlags::CLOEXEC)?,
@@ -133,9 +133,9 @@ impl Pacer {
         self.queue.unhandled.wait(&self.queue.env).await;
     }
 
-    pub(super) fn register(&self, socket: &TcpStream) -> io::Result<Registration> {
-        let slot = Arc::<Mutex<Slot>>::default();
-        let registration = Registration {
+    pub(super) fn register(&self, socket: &TcpStream) -> io::Result<PacerRegistration> {
+        let slot = Arc::<Mutex<PacedSocket>>::default();
+        let registration = PacerRegistration {
             queue: self.queue.clone(),
             key: self.queue.slots.lock().insert(slot.clone()),
             slot,
@@ -147,9 +147,9 @@ impl Pacer {
     }
 }
 
-// === impl Queue ===
+// === impl PacerQueue ===
 
-impl Queue {
+impl PacerQueue {
     /// Runs the pacer's task, which ends only with the runtime.
     async fn run(&self, env: &Env, gate: &AsyncFd<OwnedFd>, period: Duration) {
         let set_gate = |flags| {
@@ -186,7 +186,7 @@ impl Queue {
         self.wake_and_track(Readiness::Closed)
     }
 
-    /// Like [`Queue::wake_readers`]. The sockets with at least the readiness `tracked` count as
+    /// Like [`PacerQueue::wake_readers`]. The sockets with at least the readiness `tracked` count as
     /// unhandled.
     fn wake_and_track(&self, tracked: Readiness) -> usize {
         let slots = self.slots.lock();
@@ -228,9 +228,9 @@ impl Queue {
     }
 }
 
-// === impl Registration ===
+// === impl PacerRegistration ===
 
-impl Registration {
+impl PacerRegistration {
     /// Takes the socket's readiness. The caller must give the readiness back unless the caller has
     /// read all data.
     pub(super) fn poll_take(&self, context: &Context<'_>) -> Poll<Readiness> {
@@ -258,7 +258,7 @@ impl Registration {
     }
 }
 
-impl Drop for Registration {
+impl Drop for PacerRegistration {
     fn drop(&mut self) {
         self.queue.slots.lock().remove(self.key);
     }

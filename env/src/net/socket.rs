@@ -14,7 +14,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::{
     FileSender, Stream,
-    pacer::{Pacer, Readiness, Registration},
+    pacer::{Pacer, PacerRegistration, Readiness},
 };
 
 /// The minimum pause between the packets of a quiet client. Such a client loses little throughput
@@ -29,16 +29,16 @@ const READ_BYTES_MAX: usize = 16 << 10;
 
 /// An accepted socket. One task must poll both directions.
 pub(super) struct Socket {
-    state: State,
+    state: SocketMode,
     /// `None` if the socket is never paced.
     pacer: Option<Pacer>,
     read_at: Option<Instant>,
     pauses: u8,
 }
 
-enum State {
+enum SocketMode {
     Prompt(tokio::net::TcpStream),
-    Paced(TcpStream, Registration),
+    Paced(TcpStream, PacerRegistration),
     /// The socket could not be registered with the runtime again.
     Lost,
 }
@@ -48,7 +48,7 @@ enum State {
 impl Socket {
     pub(super) fn new(stream: tokio::net::TcpStream) -> Self {
         Self {
-            state: State::Prompt(stream),
+            state: SocketMode::Prompt(stream),
             pacer: None,
             read_at: None,
             pauses: 0,
@@ -67,29 +67,32 @@ impl Socket {
             Some(last) if now - last >= PAUSE => self.pauses.saturating_add(1),
             _ => 0,
         };
-        if (self.pauses >= PAUSES_MIN) != matches!(self.state, State::Paced(..)) {
+        if (self.pauses >= PAUSES_MIN) != matches!(self.state, SocketMode::Paced(..)) {
             self.change_queue(context);
         }
     }
 
     #[cold]
     fn change_queue(&mut self, context: &Context<'_>) {
-        let prompt = |stream| tokio::net::TcpStream::from_std(stream).map(State::Prompt);
-        let changed = match (std::mem::replace(&mut self.state, State::Lost), &self.pacer) {
-            (State::Prompt(stream), Some(pacer)) => {
+        let prompt = |stream| tokio::net::TcpStream::from_std(stream).map(SocketMode::Prompt);
+        let changed = match (
+            std::mem::replace(&mut self.state, SocketMode::Lost),
+            &self.pacer,
+        ) {
+            (SocketMode::Prompt(stream), Some(pacer)) => {
                 stream
                     .into_std()
                     .and_then(|stream| match pacer.register(&stream) {
-                        Ok(registration) => Ok(State::Paced(stream, registration)),
+                        Ok(registration) => Ok(SocketMode::Paced(stream, registration)),
                         Err(_) => prompt(stream),
                     })
             }
-            (State::Paced(stream, registration), _) => {
+            (SocketMode::Paced(stream, registration), _) => {
                 registration.remove(&stream).and_then(|()| prompt(stream))
             }
             (state, _) => Ok(state),
         };
-        self.state = changed.unwrap_or(State::Lost);
+        self.state = changed.unwrap_or(SocketMode::Lost);
         // The task may still wait for the other direction in the former queue.
         context.waker().wake_by_ref();
     }
@@ -101,7 +104,7 @@ impl Socket {
         context: &Context<'_>,
         write: impl FnOnce(&TcpStream) -> io::Result<usize>,
     ) -> Poll<io::Result<usize>> {
-        let State::Paced(stream, _) = &self.state else {
+        let SocketMode::Paced(stream, _) = &self.state else {
             return Poll::Ready(Err(io::ErrorKind::NotConnected.into()));
         };
         match write(stream) {
@@ -116,7 +119,8 @@ impl Socket {
 }
 
 fn read_paced(
-    (stream, registration): (&TcpStream, &Registration),
+    stream: &TcpStream,
+    registration: &PacerRegistration,
     context: &mut Context<'_>,
     buffer: &mut ReadBuf<'_>,
 ) -> Poll<io::Result<()>> {
@@ -144,7 +148,7 @@ fn read_paced(
 impl Stream for Socket {
     fn file_sender(&self) -> Option<FileSender> {
         match (&self.state, &self.pacer) {
-            (State::Prompt(stream), None) => stream.file_sender(),
+            (SocketMode::Prompt(stream), None) => stream.file_sender(),
             _ => None,
         }
     }
@@ -162,9 +166,9 @@ impl AsyncRead for Socket {
     ) -> Poll<io::Result<()>> {
         let room = buffer.remaining();
         ready!(match &mut self.state {
-            State::Prompt(stream) => Pin::new(stream).poll_read(context, buffer),
-            State::Paced(stream, at) => read_paced((stream, at), context, buffer),
-            State::Lost => Poll::Ready(Err(io::ErrorKind::NotConnected.into())),
+            SocketMode::Prompt(stream) => Pin::new(stream).poll_read(context, buffer),
+            SocketMode::Paced(stream, at) => read_paced(stream, at, context, buffer),
+            SocketMode::Lost => Poll::Ready(Err(io::ErrorKind::NotConnected.into())),
         })?;
         // A new queue notices buffered bytes only later, so the queue is changed only after a read
         // that has drained the socket.
@@ -182,7 +186,7 @@ impl AsyncWrite for Socket {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         match &mut self.state {
-            State::Prompt(stream) => Pin::new(stream).poll_write(context, bytes),
+            SocketMode::Prompt(stream) => Pin::new(stream).poll_write(context, bytes),
             _ => self.write_paced(context, |mut stream| stream.write(bytes)),
         }
     }
@@ -193,7 +197,7 @@ impl AsyncWrite for Socket {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         match &mut self.state {
-            State::Prompt(stream) => Pin::new(stream).poll_write_vectored(context, slices),
+            SocketMode::Prompt(stream) => Pin::new(stream).poll_write_vectored(context, slices),
             _ => self.write_paced(context, |mut stream| stream.write_vectored(slices)),
         }
     }
@@ -208,9 +212,9 @@ impl AsyncWrite for Socket {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &mut self.state {
-            State::Prompt(stream) => Pin::new(stream).poll_shutdown(context),
-            State::Paced(stream, _) => Poll::Ready(stream.shutdown(Shutdown::Write)),
-            State::Lost => Poll::Ready(Ok(())),
+            SocketMode::Prompt(stream) => Pin::new(stream).poll_shutdown(context),
+            SocketMode::Paced(stream, _) => Poll::Ready(stream.shutdown(Shutdown::Write)),
+            SocketMode::Lost => Poll::Ready(Ok(())),
         }
     }
 }

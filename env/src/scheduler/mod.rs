@@ -53,7 +53,7 @@ pub struct Scheduler {
 }
 
 /// A guard that removes a task from the pool's list when the task's future is dropped.
-struct Registration {
+struct TaskRegistration {
     pool: Arc<Pool>,
     key: usize,
 }
@@ -115,7 +115,7 @@ impl Scheduler {
         let pool = self.pool.clone();
         let mut tasks = self.pool.tasks.lock();
         let entry = tasks.vacant_entry();
-        let registration = Registration {
+        let registration = TaskRegistration {
             pool: pool.clone(),
             key: entry.key(),
         };
@@ -174,9 +174,9 @@ impl Tasks for Scheduler {
     }
 }
 
-// === impl Registration ===
+// === impl TaskRegistration ===
 
-impl Drop for Registration {
+impl Drop for TaskRegistration {
     fn drop(&mut self) {
         let waker = self.pool.tasks.lock().try_remove(self.key);
         // The waker is dropped outside the lock, because the last waker frees the task.

@@ -5,7 +5,7 @@
 //! or waits in the driver, where a push wakes it. A worker goes to sleep only while another one is active, and
 //! one that detaches wakes a replacement. So a queued task waits only while every thread is in a slow task.
 //!
-//! Locks are taken in this order: the list of workers, a worker's own state, [`State`].
+//! Locks are taken in this order: the list of workers, a worker's own state, [`PoolState`].
 
 use std::{
     collections::VecDeque,
@@ -34,7 +34,7 @@ pub(super) struct Pool {
     /// Every task that has not ended. As in tokio, the list keeps a task alive even if nothing else
     /// can wake the task.
     pub(super) tasks: Mutex<Slab<Waker>>,
-    pub(super) state: Mutex<State>,
+    pub(super) state: Mutex<PoolState>,
     /// The number of may-block tasks that the monitor has found blocked. Such tasks share a disk,
     /// so the others would block next.
     pub(super) stalled: AtomicUsize,
@@ -43,7 +43,7 @@ pub(super) struct Pool {
     clock: RealClock,
 }
 
-pub(super) struct State {
+pub(super) struct PoolState {
     pub(super) queue: VecDeque<Runnable>,
     /// The runtime that has the sockets and timers, unless a worker has taken it.
     pub(super) driver: Option<Box<Runtime>>,
@@ -73,7 +73,7 @@ impl Pool {
             monitor: Monitor::default(),
             workers: RwLock::default(),
             tasks: Mutex::default(),
-            state: Mutex::new(State {
+            state: Mutex::new(PoolState {
                 queue: VecDeque::new(),
                 driver: Some(Box::new(driver)),
                 poller: None,
@@ -100,13 +100,13 @@ impl Pool {
     }
 
     /// Whether [`Pool::wake_one`] would find a worker.
-    pub(super) fn has_idle_worker(&self, state: &State) -> bool {
+    pub(super) fn has_idle_worker(&self, state: &PoolState) -> bool {
         state.poller.is_some()
             || (state.active < self.options.cores.get() && !state.sleepers.is_empty())
     }
 
     /// Wakes an idle worker, if there is one, to take the shared queue or else wait for events.
-    pub(super) fn wake_one(&self, mut state: MutexGuard<'_, State>) {
+    pub(super) fn wake_one(&self, mut state: MutexGuard<'_, PoolState>) {
         if state.poller.is_some() {
             if !state.queue.is_empty() {
                 wake_poller(state);
@@ -133,7 +133,7 @@ impl Pool {
         wake_poller(state);
         self.monitor.stop();
         let mut state = self.state.lock();
-        let is_running = |state: &mut State| state.threads > 0;
+        let is_running = |state: &mut PoolState| state.threads > 0;
         let waited = (self.worker_ended).wait_while_until(&mut state, is_running, deadline);
         // A blocked task may yet return and use a timer, which panics once the driver is shut down.
         if waited.timed_out() {
@@ -165,7 +165,7 @@ impl Pool {
 }
 
 /// Wakes the worker that waits in the driver. The system call is made outside the lock.
-fn wake_poller(mut state: MutexGuard<'_, State>) {
+fn wake_poller(mut state: MutexGuard<'_, PoolState>) {
     let poller = state.poller.take();
     drop(state);
     if let Some(poller) = poller {

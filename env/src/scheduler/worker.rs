@@ -33,13 +33,13 @@ sys::thread_local! {
 pub(super) struct Worker {
     pool: Arc<Pool>,
     /// Only the monitor and the watchdog contend for this lock.
-    local: Mutex<Local>,
+    local: Mutex<WorkerState>,
     /// Notified when the worker is taken off the list of sleepers.
     pub(super) woken: Condvar,
 }
 
 #[derive(Default)]
-struct Local {
+struct WorkerState {
     queue: VecDeque<Runnable>,
     /// The waker that ends this worker's wait in the driver.
     poller: Option<Waker>,
@@ -306,7 +306,7 @@ impl Worker {
         }
     }
 
-    fn detach(&self, local: &mut Local) {
+    fn detach(&self, local: &mut WorkerState) {
         local.is_detached = true;
         let mut state = self.pool.state.lock();
         state.active -= 1;

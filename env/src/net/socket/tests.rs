@@ -11,7 +11,7 @@ use crate::Env;
 const NEVER: Duration = Duration::from_secs(3600);
 
 fn is_paced(socket: &Socket) -> bool {
-    matches!(socket.state, State::Paced(..))
+    matches!(socket.state, SocketMode::Paced(..))
 }
 
 async fn connect(pacer: &Pacer) -> (TcpStream, Socket) {
