@@ -163,7 +163,7 @@ pub fn scan_below(
     topic: &mut String,
     visit: impl FnMut(&Scanned<'_>) -> ControlFlow<()>,
 ) {
-    let skipped = walk(scan, chunk, (from, prefix), topic, visit);
+    let skipped = walk(scan, chunk, from, prefix, topic, visit);
     if skipped > 0 {
         scan.drops
             .record(Dropped::RoutedElsewhere, "", skipped, &scan.kafka_topic);
@@ -179,13 +179,14 @@ pub fn inspect(
     topic: &mut String,
     visit: impl FnMut(&Scanned<'_>) -> ControlFlow<()>,
 ) -> u64 {
-    walk(scan, chunk, (from, ""), topic, visit)
+    walk(scan, chunk, from, "", topic, visit)
 }
 
 fn walk(
     scan: &Scan<'_>,
     chunk: &Chunk,
-    (from, prefix): (Offset, &str),
+    from: Offset,
+    prefix: &str,
     topic: &mut String,
     mut visit: impl FnMut(&Scanned<'_>) -> ControlFlow<()>,
 ) -> u64 {

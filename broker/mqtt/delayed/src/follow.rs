@@ -176,7 +176,7 @@ impl PartitionFollower<'_> {
                 return std::future::pending().await;
             };
             slot.until_applied(end).await;
-            let term = Term::new(self.delayed, self.topic, (self.index, since), &table);
+            let term = Term::new(self.delayed, self.topic, self.index, since, &table);
             let term = Arc::new(term);
             *slot.term.lock() = Some(term.clone());
             term.run(self.publisher).await;

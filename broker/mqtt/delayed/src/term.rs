@@ -51,7 +51,8 @@ impl Term {
     pub(super) fn new(
         delayed: &Arc<Delayed>,
         topic: &InternalTopic,
-        (index, since): (PartitionIndex, LeaderEpoch),
+        index: PartitionIndex,
+        since: LeaderEpoch,
         table: &Arc<Mutex<DelayedTable>>,
     ) -> Self {
         Self {

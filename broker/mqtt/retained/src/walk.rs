@@ -125,9 +125,7 @@ impl Retained {
             }),
             WalkPhase::Cleared(cut) => return Ok(self.cleared(filter, cut, limit)),
             WalkPhase::Log { ends, index, from } => {
-                let (entries, phase) = self
-                    .scan(filter, after, ends, (*index, *from), limit)
-                    .await?;
+                let (entries, phase) = self.scan(filter, after, ends, *index, *from, limit).await?;
                 let after = walk.after.clone();
                 let next = Some(Walk { after, phase });
                 return Ok(Stride { entries, next });
@@ -236,7 +234,8 @@ impl Retained {
         filter: &str,
         after: Option<&str>,
         ends: &Arc<[Offset]>,
-        (index, from): (PartitionIndex, Offset),
+        index: PartitionIndex,
+        from: Offset,
         limit: usize,
     ) -> Result<(Vec<RetainedEntry>, WalkPhase), PublishError> {
         let (ends, mut entries) = (ends.clone(), Vec::new());

@@ -47,7 +47,8 @@ impl<'a> ClientIds<'a> {
 /// Lists the selected sessions within `scope`, each converted by `item`.
 pub(super) async fn sessions<T: Item>(
     sessions: &SessionAdmin,
-    (of, scope): (&Selection, Scope),
+    of: &Selection,
+    scope: Scope,
     range: &Range,
     item: impl Fn(Session) -> Option<T>,
 ) -> Scan<T> {
@@ -92,7 +93,7 @@ pub(super) async fn subscriptions(
     while let Some(id) = ids.next().await {
         let after = if *id == *last_id { last_filter } else { "" };
         if client_id.is_some_and(|wanted| *wanted != *id)
-            || !subscriptions_of(sessions, (&id, after), topic, &mut collector).await
+            || !subscriptions_of(sessions, &id, after, topic, &mut collector).await
         {
             break;
         }
@@ -104,7 +105,8 @@ pub(super) async fn subscriptions(
 /// ended.
 async fn subscriptions_of(
     sessions: &SessionAdmin,
-    (id, after): (&str, &str),
+    id: &str,
+    after: &str,
     topic: Option<&str>,
     collector: &mut Collector<Subscription>,
 ) -> bool {

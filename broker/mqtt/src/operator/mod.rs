@@ -320,13 +320,13 @@ impl MqttAdmin {
         };
         Ok(match request {
             Request::Clients(of, range) => {
-                let of = (&of, Scope::Unparked);
+                let scope = Scope::Unparked;
                 Answer::Clients(
-                    list::sessions(sessions, of, &range, |session| session.client).await,
+                    list::sessions(sessions, &of, scope, &range, |session| session.client).await,
                 )
             }
             Request::Sessions(of, range) => {
-                Answer::Sessions(list::sessions(sessions, (&of, Scope::All), &range, Some).await)
+                Answer::Sessions(list::sessions(sessions, &of, Scope::All, &range, Some).await)
             }
             Request::Subscriptions {
                 client_id,

@@ -93,7 +93,8 @@ pub(super) async fn run(reporter: Arc<Reporter>, id: PartitionId) {
 /// continue, which is `from` if nothing can be read now.
 async fn read(
     core: &Core,
-    (reader, id): (&Reader, PartitionId),
+    reader: &Reader,
+    id: PartitionId,
     from: Offset,
     mut visit: impl FnMut(&RecordView<'_>) -> ControlFlow<()>,
 ) -> Offset {
@@ -202,7 +203,7 @@ impl<'a> CopyTerm<'a> {
             let reader = core.reader_when_open(id).await?;
             let mut next = from;
             if from < reader.ends().committed_end {
-                next = read(core, (&reader, id), from, |record| self.learn(record)).await;
+                next = read(core, &reader, id, from, |record| self.learn(record)).await;
             }
             match next > std::mem::replace(&mut from, next) {
                 true => tokio::task::yield_now().await,
@@ -255,7 +256,7 @@ impl<'a> CopyTerm<'a> {
     async fn copy(&mut self, reader: &Reader) -> Result<(), Interrupted> {
         let (core, source, from) = (self.core, self.source, self.next);
         let now_ms = core.env.wall_ms();
-        let next = read(core, (reader, source), from, |record| {
+        let next = read(core, reader, source, from, |record| {
             self.take(record, now_ms)
         })
         .await;

@@ -49,10 +49,7 @@ impl Claims {
         claim: Claim,
         user: Option<&User>,
     ) -> Result<Offset, ErrorCode> {
-        let appended = match self
-            .append_claim(client, (claim, user), GuardKind::New)
-            .await
-        {
+        let appended = match self.append_claim(client, claim, user, GuardKind::New).await {
             Ok(ticket) => ticket.await,
             Err(error) => Err(error),
         };
@@ -67,7 +64,8 @@ impl Claims {
     async fn append_claim(
         &self,
         client: &str,
-        (claim, user): (Claim, Option<&User>),
+        claim: Claim,
+        user: Option<&User>,
         kind: GuardKind,
     ) -> Result<AccessTicket, AppendError> {
         let record = KeyValue {
@@ -95,9 +93,8 @@ impl Claims {
         let (Some(claim), user) = entry.state.lock().claim_and_user() else {
             return Ok(());
         };
-        let named = (claim, user.as_deref());
         let appended = self
-            .append_claim(&entry.client_id, named, GuardKind::Present)
+            .append_claim(&entry.client_id, claim, user.as_deref(), GuardKind::Present)
             .await;
         drop(order);
         let confirmed = async { appended?.await }.await;
@@ -118,8 +115,8 @@ impl Claims {
         let _order = entry.writes.lock().await;
         let (claim, former) = entry.state.lock().claim_and_user();
         if let Some(claim) = claim.filter(|_| former.as_ref() != user) {
-            let named = (claim, user.map(Arc::as_ref));
-            let appended = self.append_claim(&entry.client_id, named, GuardKind::New);
+            let named = user.map(Arc::as_ref);
+            let appended = self.append_claim(&entry.client_id, claim, named, GuardKind::New);
             let claimed = async { appended.await?.await }.await;
             if claimed == Err(AppendError::InvalidProducerEpoch) {
                 self.lose(entry);
@@ -157,8 +154,8 @@ impl Claims {
             owner: self.core.me(),
         };
         let claimed = async {
-            let named = (claim, user.as_deref());
-            let appended = self.append_claim(&entry.client_id, named, GuardKind::New);
+            let named = user.as_deref();
+            let appended = self.append_claim(&entry.client_id, claim, named, GuardKind::New);
             let ticket = appended.await?;
             {
                 let mut state = entry.state.lock();

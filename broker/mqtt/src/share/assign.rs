@@ -111,7 +111,8 @@ impl Candidate {
 impl Consumer {
     pub(super) fn new(
         id: MemberId,
-        (peer, join_id): (Arc<Peer>, JoinId),
+        peer: Arc<Peer>,
+        join_id: JoinId,
         client_id: &Arc<str>,
         room: Amount,
     ) -> Self {

@@ -139,7 +139,7 @@ impl Coordinator {
                     room,
                 } => {
                     let member = MemberId(self.sessions.next_number());
-                    let consumer = Consumer::new(member, (peer.clone(), id), client_id, *room);
+                    let consumer = Consumer::new(member, peer.clone(), id, client_id, *room);
                     match self.join(group, consumer) {
                         Some(group) => _ = peer.members.lock().insert(id, (group, member)),
                         None => peer.outbox.push(id, Event::Ended),

@@ -136,15 +136,15 @@ impl Group {
                     consumer.rewind(received);
                 }
                 let discarded = state.ledger.held_by(member, received.messages);
-                self.settle(coordinator, state, (member, Outcome::Released), &discarded);
+                self.settle(coordinator, state, member, Outcome::Released, &discarded);
             }
             Request::Settle(outcome, records) => {
-                self.settle(coordinator, state, (member, outcome), &records);
+                self.settle(coordinator, state, member, outcome, &records);
             }
             Request::Leave => _ = self.remove_member(state, member),
             Request::Close => {
                 let held = state.ledger.held_by(member, 0);
-                self.settle(coordinator, state, (member, Outcome::Released), &held);
+                self.settle(coordinator, state, member, Outcome::Released, &held);
                 // A member that has not left is still connected at its node, and looks for the
                 // group again.
                 if let Some(lost) = self.remove_member(state, member) {
@@ -167,7 +167,8 @@ impl Group {
         &self,
         coordinator: &Coordinator,
         state: &mut GroupState,
-        (member, outcome): (MemberId, Outcome),
+        member: MemberId,
+        outcome: Outcome,
         records: &[(PartitionId, Offset)],
     ) {
         let is_released = outcome != Outcome::Acknowledged;

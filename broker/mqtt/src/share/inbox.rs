@@ -39,7 +39,8 @@ impl MemberSession for SessionEntry {
         &self,
         member: &Arc<Member>,
         rules: Option<&Rules>,
-        (id, sequence): (JoinId, u64),
+        id: JoinId,
+        sequence: u64,
         records: Vec<Assigned>,
     ) {
         let mut session = self.state.lock();

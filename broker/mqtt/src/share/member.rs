@@ -23,13 +23,14 @@ use crate::{rules::Rules, session::records::Options};
 /// The session of a member. The session's queue refers to members, so members know the session only
 /// through this trait.
 pub(super) trait MemberSession: Send + Sync {
-    /// Queues the records that the session may read, as far as they fit. `place` is the id of the
-    /// member's route, and the number of records that were sent on that route before.
+    /// Queues the records that the session may read, as far as they fit. `id` names the member's
+    /// route, and `sequence` is the number of records that were sent on that route before.
     fn receive(
         &self,
         member: &Arc<Member>,
         rules: Option<&Rules>,
-        place: (JoinId, u64),
+        id: JoinId,
+        sequence: u64,
         records: Vec<Assigned>,
     );
 

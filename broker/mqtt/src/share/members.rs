@@ -180,7 +180,8 @@ impl Members {
                     Some(session) => session.receive(
                         &member,
                         self.sessions.rules.as_deref(),
-                        (id, sequence),
+                        id,
+                        sequence,
                         records,
                     ),
                     // A delivery may outlive the session, and the group must not wait until the
@@ -227,15 +228,17 @@ impl Members {
     /// whether the session got the records, or `None` if no coordinator answers.
     pub(crate) async fn take(
         self: &Arc<Self>,
-        (take, client_id): (&Take, &Arc<str>),
-        (member, records): (&Arc<Member>, Vec<(PartitionId, Offset)>),
+        take: &Take,
+        client_id: &Arc<str>,
+        member: &Arc<Member>,
+        records: Vec<(PartitionId, Offset)>,
     ) -> Option<bool> {
         let Some((link, id)) = member.link() else {
             return Some(false);
         };
-        let is_taken = match link.ask(self, (take, client_id), Some((id, records))).await {
+        let is_taken = match link.ask(self, take, client_id, Some((id, records))).await {
             Some(is_taken) => is_taken,
-            None => self.resolve((take, client_id)).await?,
+            None => self.resolve(take, client_id).await?,
         };
         if !is_taken {
             // After a rejoin, the group assigns all records that the member held again, in order.
@@ -246,14 +249,18 @@ impl Members {
 
     /// Asks for the outcome of a take whose answer has not arrived. A take that has not succeeded
     /// by then never will. Returns `None` if no coordinator answers.
-    pub(crate) async fn resolve(self: &Arc<Self>, take: (&Take, &Arc<str>)) -> Option<bool> {
+    pub(crate) async fn resolve(
+        self: &Arc<Self>,
+        take: &Take,
+        client_id: &Arc<str>,
+    ) -> Option<bool> {
         let env = &self.core.env;
         let deadline = env.now() + SHARE_JOIN_WAIT;
         while env.now() < deadline && !self.sessions.is_closing() && !self.core.stop.is_cancelled()
         {
-            let link = self.link_for(&mut self.table.lock(), &take.0.group);
+            let link = self.link_for(&mut self.table.lock(), &take.group);
             if let Some(link) = link
-                && let Some(is_taken) = link.ask(self, take, None).await
+                && let Some(is_taken) = link.ask(self, take, client_id, None).await
             {
                 return Some(is_taken);
             }
@@ -339,7 +346,8 @@ impl CoordinatorLink {
     async fn ask(
         &self,
         members: &Members,
-        (take, client_id): (&Take, &Arc<str>),
+        take: &Take,
+        client_id: &Arc<str>,
         held: Option<(JoinId, Vec<(PartitionId, Offset)>)>,
     ) -> Option<bool> {
         let (id, (asker, answer)) = (JoinId(members.sessions.next_number()), oneshot::channel());

@@ -91,7 +91,7 @@ impl Connections {
                 }
             }
             request.clean_start |= standing == Standing::Over;
-            let connected = self.connect_entry(&entry, (&caller, user), &request).await;
+            let connected = self.connect_entry(&entry, &caller, user, &request).await;
             if connected.is_err() {
                 self.discard_unused(&entry);
             }
@@ -134,7 +134,8 @@ impl Connections {
     async fn connect_entry(
         self: &Arc<Self>,
         entry: &Arc<SessionEntry>,
-        (caller, user): (&Caller, Option<Arc<User>>),
+        caller: &Caller,
+        user: Option<Arc<User>>,
         request: &ConnectRequest,
     ) -> Result<Connected, ConnectError> {
         let expiry_s = request
@@ -239,10 +240,7 @@ impl Connections {
             let must_wait = is_persistent && !state.undeleted.is_empty();
             (keys, state.claim, must_wait)
         };
-        let tombstones = self
-            .writer
-            .delete_records(entry, keys, (claim, false))
-            .await;
+        let tombstones = self.writer.delete_records(entry, keys, claim, false).await;
         if !must_wait {
             return true;
         }

@@ -27,7 +27,8 @@ impl Session {
     pub(crate) fn extend<'a>(
         &self,
         append: &mut Append,
-        (first, destination): (&Publish, &Destination),
+        first: &Publish,
+        destination: &Destination,
         followers: impl ExactSizeIterator<Item = Follower<'a>>,
     ) -> usize {
         let count_max = followers.len() + 1;
@@ -51,7 +52,7 @@ impl Session {
         let mut last: Option<(&str, Destination)> = None;
         for follower in followers {
             if last.as_ref().is_none_or(|last| last.0 != follower.topic) {
-                let joined = self.joins((follower.topic, first.qos), destination, partition);
+                let joined = self.joins(follower.topic, first.qos, destination, partition);
                 last = joined.map(|destination| (follower.topic, destination));
             }
             let Some((_, own)) = &last else { break };
@@ -120,7 +121,8 @@ impl Session {
     /// the same `partition` as `first`.
     fn joins(
         &self,
-        (topic, qos): (&str, QoS),
+        topic: &str,
+        qos: QoS,
         first: &Destination,
         partition: PartitionIndex,
     ) -> Option<Destination> {

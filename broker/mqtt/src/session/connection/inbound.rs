@@ -144,7 +144,7 @@ impl Session {
         self.mark_unhurried(&mut append);
         let count = match forwarded {
             Some(_) if followers.len() == 0 || !self.connections.core.forwards_bursts() => 1,
-            _ => self.extend(&mut append, (&publish, &destination), followers),
+            _ => self.extend(&mut append, &publish, &destination, followers),
         };
         let ticket = match begun {
             Some(turn) => {
@@ -153,8 +153,8 @@ impl Session {
                     packet_id: publish.packet_id,
                     sequence: turn.sequence,
                 };
-                let what = (partition, append, candidate);
-                Box::pin(self.append_once(stored, turn, what, order)).await?
+                Box::pin(self.append_once(stored, turn, partition, append, candidate, order))
+                    .await?
             }
             None => match self
                 .connections
@@ -401,7 +401,9 @@ impl Session {
         &self,
         stored: InboundRef,
         turn: Qos2Attempt,
-        (partition, append, retained): (RoutedAccess, Append, Option<Candidate>),
+        partition: RoutedAccess,
+        append: Append,
+        retained: Option<Candidate>,
         order: order::AppendTurn,
     ) -> Result<Ticket, PublishError> {
         let append = match turn.is_first {

@@ -64,13 +64,13 @@ impl Session {
             false => self.written_since(id, since_ms).await,
         };
         let evicted = evicted.ok_or_else(unavailable)?;
-        self.note_stored((id, since_ms), &[], evicted.start);
+        self.note_stored(id, since_ms, &[], evicted.start);
         let mut from = evicted.start.max(searched_to);
         while from < evicted.end && self.is_in_doubt(packet_id) {
             self.check_owner()?;
             let reading = self.connections.delivery.read_qos2(id, from).await;
             let (found, next) = reading.ok_or_else(unavailable)?;
-            self.note_stored((id, since_ms), &found, next);
+            self.note_stored(id, since_ms, &found, next);
             from = next;
         }
         Ok(())
@@ -98,7 +98,7 @@ impl Session {
     }
 
     /// Applies one read of a search that began at `since_ms` to the session's unreleased publishes.
-    fn note_stored(&self, (id, since_ms): (PartitionId, i64), found: &[Qos2Id], next: Offset) {
+    fn note_stored(&self, id: PartitionId, since_ms: i64, found: &[Qos2Id], next: Offset) {
         let mut state = self.entry.state.lock();
         let own = found.iter().filter(|identity| identity.session == state.id);
         let own: Vec<u64> = own.map(|identity| identity.sequence).collect();

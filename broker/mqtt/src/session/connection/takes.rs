@@ -36,7 +36,7 @@ impl Session {
                 state => state.inbox.commit_to(&take),
             };
             let members = &connections.members;
-            let taking = members.take((&take, &entry.client_id), (&member, records));
+            let taking = members.take(&take, &entry.client_id, &member, records);
             let unavailable =
                 || PublishError::Transient("the share group has no coordinator".into());
             let is_taken = taking.await.ok_or_else(unavailable)?;
@@ -75,7 +75,7 @@ impl Connections {
             else {
                 return Some(());
             };
-            let resolving = self.members.resolve((&take, &entry.client_id));
+            let resolving = self.members.resolve(&take, &entry.client_id);
             let is_taken = Box::pin(resolving).await?;
             let inbox = &mut entry.state.lock().inbox;
             for packet_id in inbox.end_take(&take) {

@@ -194,7 +194,7 @@ impl SessionLifecycle {
             self.metrics.sessions_expired.inc_by((expiry_s > 0).into());
             self.end_session(&entry).await;
         } else {
-            self.start_timers(&entry, epoch, (expiry_s, delay_s), elapsed_s);
+            self.start_timers(&entry, epoch, expiry_s, delay_s, elapsed_s);
         }
         drop(control);
         entry

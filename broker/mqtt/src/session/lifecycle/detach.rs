@@ -78,7 +78,7 @@ impl SessionLifecycle {
             self.publish_pending_will(entry, epoch);
         }
         let delay_s = delay_s.filter(|delay_s| *delay_s > 0);
-        self.start_timers(entry, epoch, (expiry_s, delay_s), 0);
+        self.start_timers(entry, epoch, expiry_s, delay_s, 0);
     }
 
     /// Starts the timers of a session that has been offline for `elapsed_s`.
@@ -86,7 +86,8 @@ impl SessionLifecycle {
         self: &Arc<Self>,
         entry: &Arc<SessionEntry>,
         epoch: u32,
-        (expiry_s, delay_s): (u32, Option<u32>),
+        expiry_s: u32,
+        delay_s: Option<u32>,
         elapsed_s: u32,
     ) {
         let remaining =
@@ -97,7 +98,7 @@ impl SessionLifecycle {
             keys.push(
                 self.sessions
                     .timers
-                    .start(after, (entry.clone(), epoch), TimerKind::Will),
+                    .start(after, entry.clone(), epoch, TimerKind::Will),
             );
         }
         if expiry_s != u32::MAX {
@@ -105,7 +106,7 @@ impl SessionLifecycle {
             keys.push(
                 self.sessions
                     .timers
-                    .start(after, (entry.clone(), epoch), TimerKind::Expiry),
+                    .start(after, entry.clone(), epoch, TimerKind::Expiry),
             );
         }
         entry.state.lock().timers.extend(keys);
@@ -215,7 +216,7 @@ impl SessionLifecycle {
             let ended = &mut part.known.lock().ended;
             ended.insert(entry.client_id.clone(), entry.number);
         }
-        let Some(ticket) = self.writer.delete_records(entry, keys, (claim, true)).await else {
+        let Some(ticket) = self.writer.delete_records(entry, keys, claim, true).await else {
             return;
         };
         if claim.is_none() {

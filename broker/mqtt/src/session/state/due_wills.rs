@@ -46,7 +46,8 @@ impl DueWill {
     /// Rebuilds a due will from its separate record.
     pub(crate) fn of(
         record: SessionRecord,
-        (caller, user): (Caller, Option<Arc<User>>),
+        caller: Caller,
+        user: Option<Arc<User>>,
     ) -> Option<Self> {
         Some(Self {
             will: Box::new(record.will?),

@@ -4,7 +4,7 @@
 //! publishes of a connection ──> its will ──> publishes of the next connection
 //! ```
 //!
-//! Within a connection, a publish holds a [`AppendTurn`] until the publish is enqueued on its partition.
+//! Within a connection, a publish holds an [`AppendTurn`] until the publish is enqueued on its partition.
 //! When the connection ends, a task waits for those turns, and then publishes the will. The tasks
 //! of one client run one after another, and [`SessionState::pending`] completes with the last task.
 //! The next connection publishes nothing before that. If a will is overdue, only the publishes to

@@ -134,8 +134,8 @@ impl Sessions {
                 state.will = None;
             }
             state.epoch = state.epoch.max(record.epoch);
-            let sender = caller_of(client, Some(&record));
-            let due = DueWill::of(record, sender);
+            let (caller, user) = caller_of(client, Some(&record));
+            let due = DueWill::of(record, caller, user);
             state.order.due_wills.extend(due.map(Arc::new));
         }
         for (packet_id, intent) in session.intents {

@@ -49,7 +49,8 @@ impl Timers {
     pub(crate) fn start(
         &self,
         after: Duration,
-        (entry, epoch): (Arc<SessionEntry>, u32),
+        entry: Arc<SessionEntry>,
+        epoch: u32,
         kind: TimerKind,
     ) -> TimerKey {
         let due = self.env.now().saturating_add(after);

@@ -101,7 +101,8 @@ impl SessionWriter {
         &self,
         entry: &SessionEntry,
         keys: Vec<bytes::Bytes>,
-        (claim, is_last): (Option<Claim>, bool),
+        claim: Option<Claim>,
+        is_last: bool,
     ) -> Option<AccessTicket> {
         let (mut records, mut bytes, mut ticket) = (Vec::new(), 0, None);
         let mut keys = keys.into_iter().peekable();

@@ -57,7 +57,8 @@ impl Subscriptions {
     pub(crate) async fn starts_of(
         &self,
         entry: &SessionEntry,
-        (image, filter): (&Image, &str),
+        image: &Image,
+        filter: &str,
         known: &KnownStarts,
     ) -> Result<Starts, PublishError> {
         let (level, _) = split_first_level(filter);

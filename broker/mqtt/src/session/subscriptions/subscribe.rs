@@ -183,7 +183,7 @@ impl Subscriptions {
                 continue;
             }
             match self
-                .add_subscription(entry, (&image, rights.as_deref()), &filter, &mut starts)
+                .add_subscription(entry, &image, rights.as_deref(), &filter, &mut starts)
                 .await?
             {
                 Ok((subscription, is_new)) => {
@@ -275,7 +275,8 @@ impl Subscriptions {
     async fn add_subscription(
         self: &Arc<Self>,
         entry: &Arc<SessionEntry>,
-        (image, rights): (&Image, Option<&MqttRights>),
+        image: &Image,
+        rights: Option<&MqttRights>,
         asked: &SubscribeFilter,
         known_starts: &mut KnownStarts,
     ) -> Result<Result<(Arc<Subscription>, bool), u8>, PublishError> {
@@ -292,7 +293,7 @@ impl Subscriptions {
             }
             (former, total_cost(&entry.client_id, &mut state))
         };
-        let Ok(narrowed) = self.authorize_filter(entry, rights, asked, (plain, group)) else {
+        let Ok(narrowed) = self.authorize_filter(entry, rights, asked, plain, group) else {
             return Ok(Err(NOT_AUTHORIZED));
         };
         // The first release stored `$replay/…` as a plain filter.
@@ -306,7 +307,7 @@ impl Subscriptions {
             // trie.
             Some(former) => (Starts::of(former), former.narrowed.clone()),
             None => (
-                self.starts_of(entry, (image, plain), known_starts).await?,
+                self.starts_of(entry, image, plain, known_starts).await?,
                 narrowed,
             ),
         };
@@ -387,7 +388,8 @@ impl Subscriptions {
         entry: &SessionEntry,
         rights: Option<&MqttRights>,
         asked: &SubscribeFilter,
-        (plain, group): (&str, Option<&str>),
+        plain: &str,
+        group: Option<&str>,
     ) -> Result<Option<Arc<Narrowed>>, Rejection> {
         let Some((rules, rights)) = self.rules.as_ref().zip(rights) else {
             return Ok(None);
