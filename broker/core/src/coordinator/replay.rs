@@ -341,6 +341,7 @@ impl InternalTopic {
         Ok((chunk.next < end).then_some(chunk.next))
     }
 
+    /// Follows a partition through `reader`, until the partition must be read from another source.
     async fn follow_by(
         &self,
         reader: &Reader,
