@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!              prepare(request)        begin(incarnation)           end()
-//!  last life ──────────────────> asked ─────────────────> running ─────────> clean
+//!   previous ──────────────────> asked ─────────────────> running ─────────> clean
 //!                                                            └─ doubt() ──> doubtful
 //! ```
 //! Each step replaces and syncs the file before the broker continues. An incarnation is recorded

@@ -140,7 +140,7 @@ impl Recovery {
         let image = self.image();
         let losses = image
             .partitions()
-            .filter_map(|(id, _, record)| loss(image, (id, record), &survivors));
+            .filter_map(|(id, _, record)| loss(image, id, record, &survivors));
         let open = image
             .partitions()
             .filter_map(|(.., record)| record.active());
@@ -168,7 +168,7 @@ impl Recovery {
         let kept = self.kept(&plan.survivors);
         let (node, replayed) = (self.node, self.replayed);
         let force = move |store: &dyn Store| {
-            replayed.force(store, (node, &kept), plan.commands)?;
+            replayed.force(store, node, &kept, plan.commands)?;
             store.close()
         };
         let forced = on_store(&self.env, &self.store, force).await;
@@ -183,7 +183,8 @@ fn damaged(path: &Path, damage: StoreError) -> MetadataError {
 
 pub(crate) fn loss(
     image: &Image,
-    (partition, record): (PartitionId, &PartitionRecord),
+    partition: PartitionId,
+    record: &PartitionRecord,
     survivors: &BTreeSet<BrokerId>,
 ) -> Option<Loss> {
     let survives = |member: Member| image.is_current(member) && survivors.contains(&member.broker);

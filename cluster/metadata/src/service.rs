@@ -15,14 +15,14 @@ use crate::{
     image::Image,
     log::MetadataLog,
     quorum::{Leadership, QuorumStatus},
-    raft::{Begin, Links, Published, RaftLog, RaftOptions, check},
+    raft::{PublishedImage, QuorumConnections, RaftBootstrap, RaftLog, RaftOptions, check},
     store::{MemoryDisk, MemoryStore, Store, on_store},
 };
 
 /// The metadata store's directory in the data directory.
 pub const STORE_DIR: &str = "metadata";
 /// The pause before a start that found no leader tries again.
-const INSIST_PAUSE: Duration = Duration::from_millis(100);
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The number of times that a removed node tries to leave the quorum before it stops anyway.
 const LEAVE_ATTEMPTS: usize = 20;
 
@@ -76,7 +76,7 @@ pub struct MetadataHealth {
 #[derive(Clone)]
 pub struct Metadata {
     log: Arc<dyn MetadataLog>,
-    published: Arc<Published>,
+    published: Arc<PublishedImage>,
     pub(crate) hub: Option<Arc<Hub>>,
 }
 
@@ -184,11 +184,11 @@ impl Metadata {
         let node_id = options.node_id;
         let latest = FeatureLevel::LATEST;
         let feature_level_max = options.feature_level_max.unwrap_or(latest).min(latest);
-        let published = Arc::new(Published::default());
+        let published = Arc::new(PublishedImage::default());
         let transport = cluster
             .as_ref()
             .map(|cluster| Arc::clone(&cluster.transport));
-        let links = Links::new(transport);
+        let links = QuorumConnections::new(transport);
         if !known.is_empty() {
             links.set_cluster_id(&known);
         }
@@ -243,14 +243,14 @@ impl Metadata {
         &self,
         env: &Env,
         log: &Arc<RaftLog>,
-        links: &Links,
+        links: &QuorumConnections,
         has_seeds: bool,
     ) -> Result<(), MetadataError> {
         if let Some(hub) = &self.hub {
             hub.serve_log(Arc::clone(log));
             env.spawn("metadata-members", care(Arc::clone(hub), Arc::clone(log)));
         }
-        self.insist(env, &Command::Barrier).await?;
+        self.propose_until_applied(env, &Command::Barrier).await?;
         if self.image().cluster_id.is_empty() {
             let promised = links.cluster_id();
             let cluster_id = if promised.is_empty() {
@@ -258,7 +258,7 @@ impl Metadata {
             } else {
                 promised
             };
-            self.insist(env, &Command::SetClusterId { cluster_id })
+            self.propose_until_applied(env, &Command::SetClusterId { cluster_id })
                 .await?;
         }
         let standing = self.image().cluster_id.clone();
@@ -276,7 +276,11 @@ impl Metadata {
     }
 
     /// Proposes `command` until it is applied. In a cluster, other nodes may have to start first.
-    async fn insist(&self, env: &Env, command: &Command) -> Result<(), MetadataError> {
+    async fn propose_until_applied(
+        &self,
+        env: &Env,
+        command: &Command,
+    ) -> Result<(), MetadataError> {
         loop {
             let error = match self.propose(command.clone()).await {
                 Ok(_) => return Ok(()),
@@ -292,7 +296,7 @@ impl Metadata {
                 return Err(error.into());
             }
             tracing::info!(reason = %error, "waiting for a metadata leader");
-            env.sleep(INSIST_PAUSE).await;
+            env.sleep(RETRY_PAUSE).await;
         }
     }
 
@@ -339,7 +343,7 @@ impl Metadata {
             if self.leave(me).await.is_ok() {
                 return;
             }
-            env.sleep(INSIST_PAUSE).await;
+            env.sleep(RETRY_PAUSE).await;
         }
     }
 
@@ -452,7 +456,7 @@ async fn begin(
     options: &RaftOptions,
     hub: Option<&Hub>,
     has_seeds: bool,
-) -> Result<Begin, MetadataError> {
+) -> Result<RaftBootstrap, MetadataError> {
     let stored = on_store(&options.env, &options.store, |store| {
         let is_blank = check(store)? && store.last()?.is_none();
         Ok((is_blank, Promise::load(store)?))
@@ -465,21 +469,21 @@ async fn begin(
             Some(promise) if is_blank => Err(MetadataError::NoConnections {
                 nodes: promise.founders.len(),
             }),
-            _ if is_blank => Ok(Begin::Alone),
-            _ => Ok(Begin::Wait),
+            _ if is_blank => Ok(RaftBootstrap::Alone),
+            _ => Ok(RaftBootstrap::Wait),
         };
     };
     let promise = match hub.load_promise().await? {
-        _ if !is_blank => return Ok(Begin::Wait),
+        _ if !is_blank => return Ok(RaftBootstrap::Wait),
         Some(promise) => promise,
-        None if !has_seeds => return Ok(Begin::Alone),
+        None if !has_seeds => return Ok(RaftBootstrap::Alone),
         None => hub.promised().await?,
     };
     if promise.founder() != Some(options.node) {
-        return Ok(Begin::Wait);
+        return Ok(RaftBootstrap::Wait);
     }
     hub.bind_founders(&promise).await?;
-    Ok(Begin::Found(promise.founders))
+    Ok(RaftBootstrap::Found(promise.founders))
 }
 
 impl std::fmt::Debug for Metadata {

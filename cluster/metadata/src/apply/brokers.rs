@@ -20,7 +20,7 @@ use crate::{
 
 /// The data that a broker provably kept from its previous incarnation (R2).
 #[derive(Clone, Copy, Debug)]
-struct Proof {
+struct RestartProof {
     /// True if the broker kept every record that it acknowledged.
     intact: bool,
     /// True if the broker kept every record that it synced.
@@ -72,8 +72,8 @@ pub(super) fn register(image: &mut Image, command: &Command) -> Result<Applied, 
     if let Some(owner) = owner.filter(|owner| owner.id != *id) {
         return Err(ApplyError::DirectoryTaken { owner: owner.id });
     }
-    let proof = before.map_or(Proof::NONE, |before| {
-        Proof::of(
+    let proof = before.map_or(RestartProof::NONE, |before| {
+        RestartProof::of(
             before,
             before.directory_id == *directory_id,
             *intact,
@@ -161,7 +161,7 @@ fn is_repeated(before: &Broker, command: &Command) -> bool {
         && Rule::R1.holds()
 }
 
-impl Proof {
+impl RestartProof {
     /// The proof of a broker that may have lost everything.
     const NONE: Self = Self {
         intact: false,
@@ -213,7 +213,7 @@ fn names(segment: &SegmentRecord, broker: BrokerId) -> bool {
 
 /// Returns the segment after a broker has restarted as `now`, or `None` if the segment is
 /// unchanged.
-fn restarted(segment: &SegmentRecord, now: Member, proof: Proof) -> Option<SegmentRecord> {
+fn restarted(segment: &SegmentRecord, now: Member, proof: RestartProof) -> Option<SegmentRecord> {
     if segment.state.is_open() {
         return restarted_open(segment, now, proof);
     }
@@ -234,7 +234,11 @@ fn restarted(segment: &SegmentRecord, now: Member, proof: Proof) -> Option<Segme
     Some(after)
 }
 
-fn restarted_open(segment: &SegmentRecord, now: Member, proof: Proof) -> Option<SegmentRecord> {
+fn restarted_open(
+    segment: &SegmentRecord,
+    now: Member,
+    proof: RestartProof,
+) -> Option<SegmentRecord> {
     let mut after = segment.clone();
     let covered = proof.covers(segment.flush);
     let keeps = |rule: Rule| (covered && Rule::R3.holds()) || (!covered && !rule.holds());
@@ -289,7 +293,7 @@ pub(super) fn report_loss(
     check_incarnation(image, member)?;
     let open = partition_mut(image, partition)?.segments.back_mut();
     if let Some(open) = open.filter(|open| open.id == segment && open.state.is_open())
-        && let Some(after) = restarted_open(open, member, Proof::NONE)
+        && let Some(after) = restarted_open(open, member, RestartProof::NONE)
     {
         *open = after;
         open.unverified.retain(|broker| *broker != member.broker);
@@ -402,7 +406,7 @@ pub(super) fn declare_lost(
     let remembers = image.feature_level >= FeatureLevel::V3;
     for_each_segment(image, |segment| {
         let broker = member.broker;
-        let mut after = names(segment, broker).then(|| given_up(segment, broker))??;
+        let mut after = names(segment, broker).then(|| without_lost_broker(segment, broker))??;
         if after.state != SegmentState::Sealing {
             after.unverified.retain(|other| *other != broker);
         } else if remembers && segment.is_eligible(broker) {
@@ -416,7 +420,7 @@ pub(super) fn declare_lost(
 
 /// Returns the segment without the memberships and copies of a broker that was declared lost, or
 /// `None` if the segment is unchanged.
-fn given_up(segment: &SegmentRecord, broker: BrokerId) -> Option<SegmentRecord> {
+fn without_lost_broker(segment: &SegmentRecord, broker: BrokerId) -> Option<SegmentRecord> {
     let mut after = segment.clone();
     if !segment.state.is_open() {
         after.complete.retain(|copy| copy.broker != broker);

@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// The validated values with which an open segment is sealed.
-struct Ending {
+struct SealedEnd {
     end: Offset,
     bytes: u64,
     max_timestamp: TimestampMs,
@@ -48,7 +48,7 @@ pub(super) fn seal_and_open(image: &mut Image, seal: &SealAndOpen) -> Result<Ope
     for member in &segment.isr {
         complete.push(current_incarnation(image, *member, Rule::R29)?);
     }
-    let ending = Ending {
+    let ending = SealedEnd {
         end: seal.end,
         bytes: seal.bytes,
         max_timestamp: seal.max_timestamp,
@@ -141,7 +141,7 @@ pub(super) fn single(image: &mut Image, seal: &SealAndOpenSingle) -> Result<Open
         leader,
         flush: SegmentFlush::Os,
     };
-    let ending = Ending {
+    let ending = SealedEnd {
         end: seal.end,
         bytes: seal.bytes,
         max_timestamp: seal.max_timestamp,
@@ -244,8 +244,8 @@ fn completed(members: &[Member], durable: &[Member]) -> Vec<Complete> {
     complete.collect()
 }
 
-fn ending(commit: &CommitSeal, complete: &[Member], lossy: bool) -> Ending {
-    Ending {
+fn ending(commit: &CommitSeal, complete: &[Member], lossy: bool) -> SealedEnd {
+    SealedEnd {
         end: commit.end,
         bytes: commit.bytes,
         max_timestamp: commit.max_timestamp,
@@ -355,7 +355,7 @@ pub(super) fn check_replicas(image: &Image, replicas: &[BrokerId]) -> Result<(),
 fn end(
     image: &mut Image,
     id: PartitionId,
-    ending: Ending,
+    ending: SealedEnd,
     mut next: SegmentRecord,
 ) -> Result<Opened, ApplyError> {
     let partition = find_partition(image, id)?;
@@ -405,7 +405,7 @@ fn end(
     Ok(opened)
 }
 
-fn seal(segment: &mut SegmentRecord, ending: Ending) {
+fn seal(segment: &mut SegmentRecord, ending: SealedEnd) {
     segment.state = SegmentState::Sealed;
     segment.end = Some(ending.end);
     segment.bytes = ending.bytes;

@@ -5,15 +5,15 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::{Hub, Standing, founding::Silence, gateway::Patience};
-use crate::raft::{Absences, RaftLog};
+use super::{Hub, Standing, founding::SeedError, gateway::ObstacleTimer};
+use crate::raft::{GatewayAbsences, RaftLog};
 
 /// The pause between two rounds of maintenance.
 const PAUSE: Duration = Duration::from_millis(250);
 
 /// Maintains the membership until the log is closed or the node leaves the quorum.
 pub(crate) async fn care(hub: Arc<Hub>, log: Arc<RaftLog>) {
-    let (mut absences, mut patience) = (Absences::default(), Patience::default());
+    let (mut absences, mut patience) = (GatewayAbsences::default(), ObstacleTimer::default());
     while !log.is_stopped() && !hub.leaving.initialized() {
         log.promote().await;
         log.expire_gateways(&mut absences, hub.gateway_timeout)
@@ -21,12 +21,12 @@ pub(crate) async fn care(hub: Arc<Hub>, log: Arc<RaftLog>) {
         if log.heard_leader().is_none() {
             look_for_moved(&hub, &log, &mut patience).await;
         } else {
-            patience = Patience::default();
+            patience = ObstacleTimer::default();
         }
         // A node that was removed from the quorum while offline was never notified, and hears no
         // leader.
         if log.known_as().as_ref() != Some(hub.me()) || log.heard_leader().is_none() {
-            let outcome = say_where(&hub, &log).await;
+            let outcome = report_address(&hub, &log).await;
             // The rejection is logged once, because the same rejection repeats until an operator
             // acts.
             if outcome != hub.rejection()
@@ -43,7 +43,7 @@ pub(crate) async fn care(hub: Arc<Hub>, log: Arc<RaftLog>) {
 /// Asks the seeds for their node ids and updates their addresses. If all nodes have moved at once,
 /// no node can report its new address, and only the seed addresses are known. A gateway also learns
 /// from the seeds that another process has replaced it.
-async fn look_for_moved(hub: &Hub, log: &RaftLog, patience: &mut Patience) {
+async fn look_for_moved(hub: &Hub, log: &RaftLog, patience: &mut ObstacleTimer) {
     let said = hub.ask_seeds().await;
     if hub.me().gateway
         && let Some(why) = patience.displaced(hub.node, &said, hub.env().now())
@@ -61,13 +61,13 @@ async fn look_for_moved(hub: &Hub, log: &RaftLog, patience: &mut Patience) {
 
 /// Reports this node's address and roles to the quorum. Returns the reason if the quorum rejects
 /// the node.
-async fn say_where(hub: &Hub, log: &RaftLog) -> Option<String> {
+async fn report_address(hub: &Hub, log: &RaftLog) -> Option<String> {
     let told = hub.rejoin_by(log).await;
     if told.is_ok() {
         return None;
     }
     let mut rejected = match told {
-        Err(Silence::Rejected(why)) => return Some(why),
+        Err(SeedError::Rejected(why)) => return Some(why),
         _ => None,
     };
     if log.heard_leader().is_some() {
@@ -77,7 +77,7 @@ async fn say_where(hub: &Hub, log: &RaftLog) -> Option<String> {
         if said.is_ok() {
             match hub.rejoin(&seed).await {
                 Ok(()) => return None,
-                Err(Silence::Rejected(why)) => rejected = Some(why),
+                Err(SeedError::Rejected(why)) => rejected = Some(why),
                 Err(_) => {}
             }
         }

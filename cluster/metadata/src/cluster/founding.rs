@@ -9,11 +9,11 @@ use super::{Hello, Standing};
 use crate::raft::{NodeId, QuorumNode};
 
 /// A seed's answer, or the reason why the seed could not be asked.
-pub(super) type Said = Result<Hello, Silence>;
+pub(super) type SeedAnswer = Result<Hello, SeedError>;
 
 /// The reason why a seed gave no answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Silence {
+pub(super) enum SeedError {
     /// The address is this node's own.
     Myself,
     /// The seed is unreachable, and may answer later.
@@ -26,7 +26,7 @@ pub(super) enum Silence {
 
 /// The next action of a blank node.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum BootstrapStep {
     /// Ask again later.
     Wait(String),
     /// Join the cluster of the node that answers at this seed address.
@@ -38,7 +38,7 @@ pub(super) enum Step {
 }
 
 /// Returns the next step of the blank node `own`, given the seeds' answers.
-pub(super) fn next(own: &Hello, said: &BTreeMap<String, Said>) -> Step {
+pub(super) fn next(own: &Hello, said: &BTreeMap<String, SeedAnswer>) -> BootstrapStep {
     if let Some(step) = standing_cluster(said) {
         return step;
     }
@@ -49,20 +49,22 @@ pub(super) fn next(own: &Hello, said: &BTreeMap<String, Said>) -> Step {
         let hello = match said {
             Ok(hello) if hello.me.directory_id == own.me.directory_id => own,
             Ok(hello) => hello,
-            Err(Silence::Myself) => own,
-            Err(Silence::Rejected(why)) => return Step::Reject(format!("seed {seed}: {why}")),
-            Err(Silence::Duplicate) => {
+            Err(SeedError::Myself) => own,
+            Err(SeedError::Rejected(why)) => {
+                return BootstrapStep::Reject(format!("seed {seed}: {why}"));
+            }
+            Err(SeedError::Duplicate) => {
                 waiting.get_or_insert_with(|| duplicate(own.node));
                 continue;
             }
-            Err(Silence::Unreachable(why)) => {
+            Err(SeedError::Unreachable(why)) => {
                 waiting.get_or_insert_with(|| format!("seed {seed} is unreachable: {why}"));
                 continue;
             }
         };
         is_seed |= hello == own;
         if let Some(why) = contradiction(own, seed, hello, &founders) {
-            return Step::Reject(why);
+            return BootstrapStep::Reject(why);
         }
         if hello.standing == Standing::Starting {
             waiting.get_or_insert_with(|| format!("seed {seed} is starting"));
@@ -70,31 +72,31 @@ pub(super) fn next(own: &Hello, said: &BTreeMap<String, Said>) -> Step {
         founders.insert(hello.node, (seed.clone(), hello.me.clone()));
     }
     if let Some(why) = waiting {
-        return Step::Wait(why);
+        return BootstrapStep::Wait(why);
     }
     if !is_seed {
-        return Step::Wait("the seeds have not bootstrapped the cluster yet".to_owned());
+        return BootstrapStep::Wait("the seeds have not bootstrapped the cluster yet".to_owned());
     }
     match founders.first_key_value() {
         Some((first, _)) if *first == own.node => {
             let founders = founders.into_iter().map(|(id, (_, node))| (id, node));
-            Step::Found(founders.collect())
+            BootstrapStep::Found(founders.collect())
         }
         Some((first, _)) => {
-            Step::Wait(format!("node {first} has not bootstrapped the cluster yet"))
+            BootstrapStep::Wait(format!("node {first} has not bootstrapped the cluster yet"))
         }
-        None => Step::Reject("no seeds are configured".to_owned()),
+        None => BootstrapStep::Reject("no seeds are configured".to_owned()),
     }
 }
 
-/// Returns the message for [`Silence::Duplicate`].
+/// Returns the message for [`SeedError::Duplicate`].
 pub(super) fn duplicate(node: NodeId) -> String {
     format!("duplicate node id: another process is connected to the cluster as node {node}")
 }
 
 /// Returns the step to take if a seed already belongs to a cluster. An existing cluster is always
 /// joined, never bootstrapped again.
-pub(super) fn standing_cluster(said: &BTreeMap<String, Said>) -> Option<Step> {
+pub(super) fn standing_cluster(said: &BTreeMap<String, SeedAnswer>) -> Option<BootstrapStep> {
     let members: Vec<(&String, &String)> = said
         .iter()
         .filter_map(|(seed, said)| match said {
@@ -107,11 +109,11 @@ pub(super) fn standing_cluster(said: &BTreeMap<String, Said>) -> Option<Step> {
         .collect();
     let clusters: BTreeSet<&String> = members.iter().map(|(_, cluster_id)| *cluster_id).collect();
     match members.first() {
-        Some(_) if clusters.len() > 1 => Some(Step::Reject(format!(
+        Some(_) if clusters.len() > 1 => Some(BootstrapStep::Reject(format!(
             "the seeds belong to different clusters: {}",
             list(members.iter().map(|(seed, id)| format!("{seed} to {id}")))
         ))),
-        Some((seed, _)) => Some(Step::Join((*seed).clone())),
+        Some((seed, _)) => Some(BootstrapStep::Join((*seed).clone())),
         None => None,
     }
 }
@@ -182,45 +184,54 @@ mod tests {
         }
     }
 
-    fn said(nodes: [Said; 3]) -> BTreeMap<String, Said> {
+    fn said(nodes: [SeedAnswer; 3]) -> BTreeMap<String, SeedAnswer> {
         SEEDS.map(str::to_owned).into_iter().zip(nodes).collect()
     }
 
-    fn all_blank(own: NodeId) -> [Said; 3] {
+    fn all_blank(own: NodeId) -> [SeedAnswer; 3] {
         [1, 2, 3].map(|id| match id == own {
-            true => Err(Silence::Myself),
+            true => Err(SeedError::Myself),
             false => Ok(node(id)),
         })
     }
 
-    fn rejection(step: Step) -> String {
+    fn rejection(step: BootstrapStep) -> String {
         match step {
-            Step::Reject(why) => why,
+            BootstrapStep::Reject(why) => why,
             other => panic!("{other:?}"),
         }
     }
 
     #[test]
     fn only_the_lowest_founds_and_only_with_all_of_them() {
-        let Step::Found(founders) = next(&node(1), &said(all_blank(1))) else {
+        let BootstrapStep::Found(founders) = next(&node(1), &said(all_blank(1))) else {
             panic!("node 1 founds")
         };
         assert_eq!(founders.keys().copied().collect::<Vec<_>>(), [1, 2, 3]);
         for id in [2, 3] {
             assert!(matches!(
                 next(&node(id), &said(all_blank(id))),
-                Step::Wait(_)
+                BootstrapStep::Wait(_)
             ));
         }
-        assert!(matches!(next(&node(4), &said(all_blank(4))), Step::Wait(_)));
+        assert!(matches!(
+            next(&node(4), &said(all_blank(4))),
+            BootstrapStep::Wait(_)
+        ));
         for missing in 0..3 {
             let mut nodes = all_blank(1);
-            nodes[missing] = Err(Silence::Unreachable("refused".to_owned()));
-            assert!(matches!(next(&node(1), &said(nodes)), Step::Wait(_)));
+            nodes[missing] = Err(SeedError::Unreachable("refused".to_owned()));
+            assert!(matches!(
+                next(&node(1), &said(nodes)),
+                BootstrapStep::Wait(_)
+            ));
             let mut nodes = all_blank(1);
             if missing > 0 {
                 nodes[missing].as_mut().expect("said").standing = Standing::Starting;
-                assert!(matches!(next(&node(1), &said(nodes)), Step::Wait(_)));
+                assert!(matches!(
+                    next(&node(1), &said(nodes)),
+                    BootstrapStep::Wait(_)
+                ));
             }
         }
     }
@@ -234,13 +245,17 @@ mod tests {
             seeds: Vec::new(),
             ..node(id)
         };
-        let away = || Err(Silence::Unreachable("refused".to_owned()));
+        let away = || Err(SeedError::Unreachable("refused".to_owned()));
         let step = next(
             &node(1),
-            &said([Err(Silence::Myself), away(), Ok(member(3, "C"))]),
+            &said([Err(SeedError::Myself), away(), Ok(member(3, "C"))]),
         );
-        assert_eq!(step, Step::Join("c:1".to_owned()));
-        let two = said([Err(Silence::Myself), Ok(member(2, "D")), Ok(member(3, "C"))]);
+        assert_eq!(step, BootstrapStep::Join("c:1".to_owned()));
+        let two = said([
+            Err(SeedError::Myself),
+            Ok(member(2, "D")),
+            Ok(member(3, "C")),
+        ]);
         assert!(rejection(next(&node(1), &two)).contains("different clusters"));
     }
 
@@ -255,12 +270,12 @@ mod tests {
         assert!(with(|other| other.node = 1).contains("duplicate node id"));
         assert!(with(|other| other.node = 3).contains("duplicate node id"));
         assert!(with(|other| other.me.controller = false).contains("controller role"));
-        let twice = said([Err(Silence::Myself), Ok(node(2)), Ok(node(2))]);
+        let twice = said([Err(SeedError::Myself), Ok(node(2)), Ok(node(2))]);
         assert!(rejection(next(&node(1), &twice)).contains("the same node"));
-        let refused = Err(Silence::Rejected("wrong secret".to_owned()));
+        let refused = Err(SeedError::Rejected("wrong secret".to_owned()));
         let step = next(
             &node(1),
-            &said([Err(Silence::Myself), refused, Ok(node(3))]),
+            &said([Err(SeedError::Myself), refused, Ok(node(3))]),
         );
         assert!(rejection(step).contains("wrong secret"));
     }

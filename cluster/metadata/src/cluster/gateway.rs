@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::founding::{Said, Silence, Step, duplicate, standing_cluster};
+use super::founding::{BootstrapStep, SeedAnswer, SeedError, duplicate, standing_cluster};
 use crate::{FeatureLevel, raft::NodeId};
 
 /// The time that a gateway waits for the connections of another process with the same id to close,
@@ -21,7 +21,7 @@ pub struct GatewayOptions {
 
 /// Turns an obstacle that may be temporary into an error once it has lasted for [`PATIENCE`].
 #[derive(Debug, Default)]
-pub(super) struct Patience {
+pub(super) struct ObstacleTimer {
     /// The obstacle, and the time at which it was first seen.
     obstacle: Option<(String, Duration)>,
 }
@@ -36,30 +36,30 @@ impl Default for GatewayOptions {
     }
 }
 
-// === impl Patience ===
+// === impl ObstacleTimer ===
 
-impl Patience {
+impl ObstacleTimer {
     /// Returns the next step of the gateway `node`, which has not joined yet. Never returns
-    /// [`Step::Found`].
+    /// [`BootstrapStep::Found`].
     pub(super) fn next(
         &mut self,
         node: NodeId,
-        said: &BTreeMap<String, Said>,
+        said: &BTreeMap<String, SeedAnswer>,
         now: Duration,
-    ) -> Step {
+    ) -> BootstrapStep {
         let answers = said.values().flatten();
         let level = answers.map(|hello| hello.cluster_level).max();
         let step = match standing_cluster(said) {
-            Some(Step::Join(_)) if level < Some(FeatureLevel::V2) => {
+            Some(BootstrapStep::Join(_)) if level < Some(FeatureLevel::V2) => {
                 let why = "gateways need feature level 2, but the cluster is at level 1; upgrade \
                            all of its nodes first";
                 return self.endure(why.to_owned(), now);
             }
             Some(step) => step,
             None => match (rejection(said), contest(node, said)) {
-                (Some(why), _) => Step::Reject(why),
+                (Some(why), _) => BootstrapStep::Reject(why),
                 (None, Some(why)) => return self.endure(why, now),
-                (None, None) => Step::Wait(waiting(said)),
+                (None, None) => BootstrapStep::Wait(waiting(said)),
             },
         };
         self.obstacle = None;
@@ -71,7 +71,7 @@ impl Patience {
     pub(super) fn displaced(
         &mut self,
         node: NodeId,
-        said: &BTreeMap<String, Said>,
+        said: &BTreeMap<String, SeedAnswer>,
         now: Duration,
     ) -> Option<String> {
         let Some(why) = contest(node, said) else {
@@ -79,41 +79,41 @@ impl Patience {
             return None;
         };
         match self.endure(why, now) {
-            Step::Reject(why) => Some(why),
+            BootstrapStep::Reject(why) => Some(why),
             _ => None,
         }
     }
 
-    fn endure(&mut self, why: String, now: Duration) -> Step {
+    fn endure(&mut self, why: String, now: Duration) -> BootstrapStep {
         let same = self.obstacle.take().filter(|(before, _)| *before == why);
         let since = same.map_or(now, |(_, since)| since);
         self.obstacle = Some((why.clone(), since));
         match now.saturating_sub(since) < PATIENCE {
-            true => Step::Wait(why),
-            false => Step::Reject(why),
+            true => BootstrapStep::Wait(why),
+            false => BootstrapStep::Reject(why),
         }
     }
 }
 
 /// Returns the reason why no seed will ever admit the gateway, if there is one.
-fn rejection(said: &BTreeMap<String, Said>) -> Option<String> {
-    if said.values().all(|said| *said == Err(Silence::Myself)) {
+fn rejection(said: &BTreeMap<String, SeedAnswer>) -> Option<String> {
+    if said.values().all(|said| *said == Err(SeedError::Myself)) {
         return Some("a gateway needs another node in cluster.seeds".to_owned());
     }
     said.iter().find_map(|(seed, said)| match said {
-        Err(Silence::Rejected(why)) => Some(format!("seed {seed}: {why}")),
+        Err(SeedError::Rejected(why)) => Some(format!("seed {seed}: {why}")),
         _ => None,
     })
 }
 
-fn contest(node: NodeId, said: &BTreeMap<String, Said>) -> Option<String> {
-    let is_contested = said.values().any(|said| *said == Err(Silence::Duplicate));
+fn contest(node: NodeId, said: &BTreeMap<String, SeedAnswer>) -> Option<String> {
+    let is_contested = said.values().any(|said| *said == Err(SeedError::Duplicate));
     is_contested.then(|| format!("{}; give each node its own node.id", duplicate(node)))
 }
 
-fn waiting(said: &BTreeMap<String, Said>) -> String {
+fn waiting(said: &BTreeMap<String, SeedAnswer>) -> String {
     let unreachable = said.iter().find_map(|(seed, said)| match said {
-        Err(Silence::Unreachable(why)) => Some(format!("seed {seed} is unreachable: {why}")),
+        Err(SeedError::Unreachable(why)) => Some(format!("seed {seed} is unreachable: {why}")),
         _ => None,
     });
     unreachable.unwrap_or_else(|| "the seeds have not bootstrapped the cluster yet".to_owned())
@@ -127,7 +127,7 @@ mod tests {
         raft::QuorumNode,
     };
 
-    fn seed(standing: Standing, cluster_level: FeatureLevel) -> Said {
+    fn seed(standing: Standing, cluster_level: FeatureLevel) -> SeedAnswer {
         Ok(Hello {
             node: 1,
             me: QuorumNode::default(),
@@ -138,33 +138,45 @@ mod tests {
         })
     }
 
-    fn member(level: FeatureLevel) -> Said {
+    fn member(level: FeatureLevel) -> SeedAnswer {
         let cluster_id = "C".to_owned();
         seed(Standing::Member { cluster_id }, level)
     }
 
     /// The steps at first and after [`PATIENCE`].
-    fn steps(answer: Said) -> [Step; 2] {
+    fn steps(answer: SeedAnswer) -> [BootstrapStep; 2] {
         let said = BTreeMap::from([("a:1".to_owned(), answer)]);
-        let mut patience = Patience::default();
+        let mut patience = ObstacleTimer::default();
         [Duration::ZERO, PATIENCE].map(|now| patience.next(9, &said, now))
     }
 
     #[test]
     fn a_gateway_joins_a_cluster_and_waits_while_there_is_none() {
         let joins = steps(member(FeatureLevel::V2));
-        assert!(matches!(joins, [Step::Join(_), Step::Join(_)]));
-        let down = Err(Silence::Unreachable("down".to_owned()));
+        assert!(matches!(
+            joins,
+            [BootstrapStep::Join(_), BootstrapStep::Join(_)]
+        ));
+        let down = Err(SeedError::Unreachable("down".to_owned()));
         for answer in [seed(Standing::Blank, FeatureLevel::V1), down] {
-            assert!(matches!(steps(answer), [Step::Wait(_), Step::Wait(_)]));
+            assert!(matches!(
+                steps(answer),
+                [BootstrapStep::Wait(_), BootstrapStep::Wait(_)]
+            ));
         }
-        assert!(matches!(steps(Err(Silence::Myself)), [Step::Reject(_), _]));
+        assert!(matches!(
+            steps(Err(SeedError::Myself)),
+            [BootstrapStep::Reject(_), _]
+        ));
     }
 
     #[test]
     fn a_low_feature_level_and_a_used_id_become_errors() {
-        for answer in [member(FeatureLevel::V1), Err(Silence::Duplicate)] {
-            assert!(matches!(steps(answer), [Step::Wait(_), Step::Reject(_)]));
+        for answer in [member(FeatureLevel::V1), Err(SeedError::Duplicate)] {
+            assert!(matches!(
+                steps(answer),
+                [BootstrapStep::Wait(_), BootstrapStep::Reject(_)]
+            ));
         }
     }
 }

@@ -12,15 +12,16 @@ use tokio::sync::SetOnce;
 
 use super::{
     ClusterOptions, FoundAnswer, Hello, Promise, Standing,
-    founding::{Said, Silence, Step, duplicate, next},
-    gateway::Patience,
+    founding::{BootstrapStep, SeedAnswer, SeedError, duplicate, next},
+    gateway::ObstacleTimer,
 };
 use crate::{
     FeatureLevel,
     error::MetadataError,
     identity::random_cluster_id,
     raft::{
-        JoinAnswer, JoinRequest, LinkError, Links, NodeId, Published, QuorumNode, RaftLog, broker,
+        JoinAnswer, JoinRequest, NodeId, PublishedImage, QuorumCallError, QuorumConnections,
+        QuorumNode, RaftLog, broker,
         wire::{self, Kind, Request},
     },
     store::{Store, on_store},
@@ -39,8 +40,8 @@ pub(crate) struct HubOptions {
     pub(crate) env: Env,
     pub(crate) node: NodeId,
     pub(crate) store: Arc<dyn Store>,
-    pub(crate) published: Arc<Published>,
-    pub(crate) links: Links,
+    pub(crate) published: Arc<PublishedImage>,
+    pub(crate) links: QuorumConnections,
     pub(crate) cluster: ClusterOptions,
     pub(crate) feature_level_max: FeatureLevel,
 }
@@ -54,8 +55,8 @@ pub(crate) struct Hub {
     /// The highest level that this node supports and allows.
     feature_level_max: FeatureLevel,
     store: Arc<dyn Store>,
-    published: Arc<Published>,
-    links: Links,
+    published: Arc<PublishedImage>,
+    links: QuorumConnections,
     /// True if this node may accept a founder's promise.
     is_open: Mutex<bool>,
     /// The stored promise. The lock is held during the write, so that at most one promise is
@@ -133,7 +134,7 @@ impl Hub {
     /// received it. Retries temporary failures without a time limit.
     pub(crate) async fn promised(&self) -> Result<Promise, MetadataError> {
         *self.is_open.lock() = !self.me.gateway;
-        let mut patience = Patience::default();
+        let mut patience = ObstacleTimer::default();
         let mut rounds: u64 = 0;
         loop {
             if let Some(promise) = self.promise.lock().await.clone() {
@@ -145,13 +146,13 @@ impl Hub {
                 false => next(&self.hello(), &said),
             };
             let waits_for = match step {
-                Step::Wait(why) => why,
-                Step::Reject(why) => return Err(MetadataError::Rejected(why)),
-                Step::Join(seed) => match self.join(&seed).await? {
+                BootstrapStep::Wait(why) => why,
+                BootstrapStep::Reject(why) => return Err(MetadataError::Rejected(why)),
+                BootstrapStep::Join(seed) => match self.join(&seed).await? {
                     Ok(promise) => return Ok(promise),
                     Err(why) => why,
                 },
-                Step::Found(founders) => {
+                BootstrapStep::Found(founders) => {
                     let promise = Promise::new(random_cluster_id(&self.env), founders);
                     // Another founder may have been faster, in which case that founder's promise is
                     // kept.
@@ -258,16 +259,16 @@ impl Hub {
         address: &str,
         kind: Kind,
         question: &Q,
-    ) -> Result<A, LinkError> {
+    ) -> Result<A, QuorumCallError> {
         self.links.ask(address, kind, question, ASK_MAX).await
     }
 
     /// Sends a [`Hello`] to every seed, and returns the answers by seed address.
-    pub(super) async fn ask_seeds(&self) -> BTreeMap<String, Said> {
+    pub(super) async fn ask_seeds(&self) -> BTreeMap<String, SeedAnswer> {
         let mut said = BTreeMap::new();
         for seed in &self.seeds {
             let answer = if *seed == self.me.addr {
-                Err(Silence::Myself)
+                Err(SeedError::Myself)
             } else {
                 let asked = self.ask(seed, Kind::Hello, &self.hello()).await;
                 asked.map_err(|error| self.silence(error))
@@ -303,33 +304,33 @@ impl Hub {
                 Err(MetadataError::Rejected(why))
             }
             Err(error) => match self.silence(error) {
-                Silence::Rejected(why) => Err(MetadataError::Rejected(why)),
-                Silence::Unreachable(why) => Ok(Err(why)),
-                Silence::Duplicate => Ok(Err(duplicate(self.node))),
-                Silence::Myself => Ok(Err("the seed is this node itself".to_owned())),
+                SeedError::Rejected(why) => Err(MetadataError::Rejected(why)),
+                SeedError::Unreachable(why) => Ok(Err(why)),
+                SeedError::Duplicate => Ok(Err(duplicate(self.node))),
+                SeedError::Myself => Ok(Err("the seed is this node itself".to_owned())),
             },
         }
     }
 
     /// Sends this node's current address and roles to `seed`, and asks for a place in the quorum.
-    pub(super) async fn rejoin(&self, seed: &str) -> Result<(), Silence> {
+    pub(super) async fn rejoin(&self, seed: &str) -> Result<(), SeedError> {
         let answer = self.ask(seed, Kind::Join, &self.join_request()).await;
         self.rejoined(answer.map_err(|error| self.silence(error))?)
     }
 
     /// Like [`Self::rejoin`], but sends the request to the known leader, which may be this node.
-    pub(super) async fn rejoin_by(&self, log: &RaftLog) -> Result<(), Silence> {
+    pub(super) async fn rejoin_by(&self, log: &RaftLog) -> Result<(), SeedError> {
         self.rejoined(log.join(self.join_request()).await)
     }
 
-    fn rejoined(&self, answer: JoinAnswer) -> Result<(), Silence> {
+    fn rejoined(&self, answer: JoinAnswer) -> Result<(), SeedError> {
         match answer {
             JoinAnswer::Joined { .. } => Ok(()),
-            JoinAnswer::Later(why) => Err(Silence::Unreachable(why)),
-            JoinAnswer::WrongAddress(why) => Err(Silence::Rejected(why)),
+            JoinAnswer::Later(why) => Err(SeedError::Unreachable(why)),
+            JoinAnswer::WrongAddress(why) => Err(SeedError::Rejected(why)),
             JoinAnswer::Refused(why) => {
                 self.expel(why.clone());
-                Err(Silence::Rejected(why))
+                Err(SeedError::Rejected(why))
             }
         }
     }
@@ -340,14 +341,14 @@ impl Hub {
         let _ = self.expulsion.set(why);
     }
 
-    fn silence(&self, error: LinkError) -> Silence {
+    fn silence(&self, error: QuorumCallError) -> SeedError {
         match error {
-            LinkError::Call(CallError::Myself) => Silence::Myself,
-            LinkError::Call(CallError::Never(why)) => Silence::Rejected(why),
-            LinkError::Call(CallError::Duplicate(node)) if node == broker(self.node) => {
-                Silence::Duplicate
+            QuorumCallError::Call(CallError::Myself) => SeedError::Myself,
+            QuorumCallError::Call(CallError::Never(why)) => SeedError::Rejected(why),
+            QuorumCallError::Call(CallError::Duplicate(node)) if node == broker(self.node) => {
+                SeedError::Duplicate
             }
-            error => Silence::Unreachable(error.to_string()),
+            error => SeedError::Unreachable(error.to_string()),
         }
     }
 
@@ -363,7 +364,7 @@ impl Hub {
         let ours = self.links.cluster_id();
         for (seed, said) in self.ask_seeds().await {
             let why = match said {
-                Err(Silence::Rejected(why)) => why,
+                Err(SeedError::Rejected(why)) => why,
                 Ok(Hello {
                     standing: Standing::Member { cluster_id },
                     ..

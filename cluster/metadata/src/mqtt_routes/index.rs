@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 /// A node of the trie. The root node stands for the whole trie. Each list holds positions in the
 /// route table, in ascending order. A clone shares the children.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct Index {
+pub(super) struct FilterTrie {
     /// The routes whose filter ends here.
     exact: Vec<usize>,
     /// The routes whose filter continues with `#`.
@@ -15,7 +15,7 @@ pub(super) struct Index {
     any: Option<Arc<Self>>,
 }
 
-impl Index {
+impl FilterTrie {
     pub(super) fn insert(&mut self, filter: &str, position: usize) {
         let mut node = self;
         for level in filter.split('/') {

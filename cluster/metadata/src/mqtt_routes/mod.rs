@@ -20,7 +20,7 @@ use imbl::OrdMap;
 use mainstem_record::{Offset, PartitionId, TopicId};
 use serde::{Deserialize, Serialize};
 
-use self::index::Index;
+use self::index::FilterTrie;
 pub use self::{
     order::{RestoreStep, covers, restore_order, restore_place, topics_digest},
     pattern::{PATTERN_BYTES_MAX, PATTERN_LEVELS_MAX, PatternError, RoutePattern},
@@ -38,7 +38,7 @@ pub type TopicOffsets = BTreeMap<TopicId, Vec<Offset>>;
 pub struct RouteTable {
     routes: Vec<Arc<MqttRoute>>,
     closures: Vec<Arc<MqttRoute>>,
-    by_filter: Index,
+    by_filter: FilterTrie,
     by_topic: OrdMap<String, Vec<Arc<MqttRoute>>>,
     unsettled: Vec<Arc<MqttRoute>>,
     version: u64,

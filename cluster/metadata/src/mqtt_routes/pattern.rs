@@ -21,7 +21,7 @@ pub struct RoutePattern {
     /// The filter with `+` and `#` in place of the names.
     plain: String,
     /// The parts of the key. `None` if the key is the whole topic.
-    key: Option<Vec<Part>>,
+    key: Option<Vec<KeyPart>>,
     is_reversible: bool,
 }
 
@@ -66,7 +66,7 @@ struct Texts {
 
 /// A piece of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Part {
+enum KeyPart {
     Text(String),
     /// The topic's level at this index.
     Level(usize),
@@ -88,7 +88,7 @@ impl RoutePattern {
             return Err(PatternError::TooDeep);
         }
         let mut plain = Vec::with_capacity(levels.len());
-        let mut names: Vec<(&str, Part)> = Vec::new();
+        let mut names: Vec<(&str, KeyPart)> = Vec::new();
         for (index, level) in levels.iter().enumerate() {
             let (wildcard, name) = parse_level(level)?;
             if wildcard == "#" && index + 1 < levels.len() {
@@ -100,8 +100,8 @@ impl RoutePattern {
                 return Err(PatternError::Repeated("filter", name.to_owned()));
             }
             let part = match wildcard {
-                "#" => Part::Rest(index),
-                _ => Part::Level(index),
+                "#" => KeyPart::Rest(index),
+                _ => KeyPart::Level(index),
             };
             names.push((name, part));
         }
@@ -147,16 +147,16 @@ impl RoutePattern {
         let rest = |index: usize| topic.splitn(index + 1, '/').nth(index);
         let parts = match self.key.as_deref() {
             None => return Cow::Borrowed(topic),
-            Some([Part::Level(index)]) => return Cow::Borrowed(level(*index)),
-            Some([Part::Rest(index)]) => return Cow::Borrowed(rest(*index).unwrap_or_default()),
+            Some([KeyPart::Level(index)]) => return Cow::Borrowed(level(*index)),
+            Some([KeyPart::Rest(index)]) => return Cow::Borrowed(rest(*index).unwrap_or_default()),
             Some(parts) => parts,
         };
         let mut key = String::with_capacity(topic.len());
         for part in parts {
             match part {
-                Part::Text(text) => key.push_str(text),
-                Part::Level(index) => key.push_str(level(*index)),
-                Part::Rest(index) => match rest(*index) {
+                KeyPart::Text(text) => key.push_str(text),
+                KeyPart::Level(index) => key.push_str(level(*index)),
+                KeyPart::Rest(index) => match rest(*index) {
                     Some(rest) => key.push_str(rest),
                     // `a/#` matches `a`, which has no slash for the key either.
                     None if key.ends_with('/') => key.truncate(key.len() - 1),
@@ -195,19 +195,19 @@ impl RoutePattern {
         let mut left = key;
         for (at, part) in parts.iter().enumerate() {
             match part {
-                Part::Text(text) => {
-                    let is_before_rest = matches!(parts.get(at + 1), Some(Part::Rest(_)));
+                KeyPart::Text(text) => {
+                    let is_before_rest = matches!(parts.get(at + 1), Some(KeyPart::Rest(_)));
                     if is_before_rest && text.strip_suffix('/') == Some(left) {
                         return Some(values);
                     }
                     left = left.strip_prefix(text.as_str())?;
                 }
-                Part::Level(index) => {
+                KeyPart::Level(index) => {
                     let (value, after) = left.split_at(left.find('/').unwrap_or(left.len()));
                     *values.get_mut(*index)? = Some(value);
                     left = after;
                 }
-                Part::Rest(index) => {
+                KeyPart::Rest(index) => {
                     let is_absent = at == 0 && left.is_empty();
                     *values.get_mut(*index)? = (!is_absent).then_some(left);
                     left = "";
@@ -263,7 +263,7 @@ fn parse_level(level: &str) -> Result<(&str, Option<&str>), PatternError> {
     }
 }
 
-fn parse_key(template: &str, names: &[(&str, Part)]) -> Result<Vec<Part>, PatternError> {
+fn parse_key(template: &str, names: &[(&str, KeyPart)]) -> Result<Vec<KeyPart>, PatternError> {
     check_text("key", template)?;
     let (mut parts, mut left) = (Vec::new(), template);
     while !left.is_empty() {
@@ -272,14 +272,14 @@ fn parse_key(template: &str, names: &[(&str, Part)]) -> Result<Vec<Part>, Patter
             if text.contains('}') {
                 return Err(PatternError::Brace);
             }
-            parts.push(Part::Text(text.to_owned()));
+            parts.push(KeyPart::Text(text.to_owned()));
             left = after;
             continue;
         };
         let (written, after) = opened.split_once('}').ok_or(PatternError::Brace)?;
-        let is_named = |(name, part): &&(&str, Part)| {
+        let is_named = |(name, part): &&(&str, KeyPart)| {
             written == *name
-                || (matches!(part, Part::Rest(_)) && written.strip_suffix("...") == Some(*name))
+                || (matches!(part, KeyPart::Rest(_)) && written.strip_suffix("...") == Some(*name))
         };
         let found = names.iter().find(is_named);
         let (name, part) = found.ok_or_else(|| PatternError::UnknownName(written.to_owned()))?;
@@ -295,11 +295,13 @@ fn parse_key(template: &str, names: &[(&str, Part)]) -> Result<Vec<Part>, Patter
 }
 
 /// Whether a key has all `wildcards` of its filter, each ended by a slash or by the key's end.
-fn is_reversible(parts: &[Part], wildcards: usize) -> bool {
-    let named = parts.iter().filter(|part| !matches!(part, Part::Text(_)));
-    let is_delimited = |pair: &[Part]| match pair {
-        [Part::Level(_), Part::Text(text)] => text.starts_with('/'),
-        [Part::Text(_), _] => true,
+fn is_reversible(parts: &[KeyPart], wildcards: usize) -> bool {
+    let named = parts
+        .iter()
+        .filter(|part| !matches!(part, KeyPart::Text(_)));
+    let is_delimited = |pair: &[KeyPart]| match pair {
+        [KeyPart::Level(_), KeyPart::Text(text)] => text.starts_with('/'),
+        [KeyPart::Text(_), _] => true,
         _ => false,
     };
     named.count() == wildcards && parts.windows(2).all(is_delimited)

@@ -1,6 +1,6 @@
 //! Checks the consistency of a store before Raft starts on it.
 
-use super::{Entry, LogId, Vote, from_bytes, log_store::get, state_machine::State};
+use super::{Entry, LogId, Vote, from_bytes, log_store::get, state_machine::AppliedState};
 use crate::{
     error::StoreError,
     store::{Key, Store},
@@ -19,7 +19,7 @@ pub(crate) fn check(store: &dyn Store) -> Result<bool, StoreError> {
     let vote: Option<Vote> = get(store, Key::Vote, "vote")?;
     let purged: Option<LogId> = get(store, Key::Purged, "purged log id")?;
     let committed: Option<LogId> = get(store, Key::Committed, "committed log id")?;
-    let snapshot = State::load(store)?;
+    let snapshot = AppliedState::load(store)?;
     // The log is only ever purged up to the snapshot.
     if snapshot.applied < purged {
         return Err(StoreError::Missing {

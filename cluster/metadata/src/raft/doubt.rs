@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use super::{LogId, NodeId, election::WORD};
+use super::{LogId, NodeId, election::PRE_VOTE_TTL};
 
 /// The time to wait for a silent voter. A running voter that hears no leader asks for votes about
 /// twice a second.
@@ -27,16 +27,16 @@ const LEAP_SPREAD: u64 = 9000;
 
 /// The log ends that the other voters have reported since this node started.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Doubt {
+pub(super) struct RestartDoubt {
     node: NodeId,
     started: Duration,
     /// The time of each voter's last report, and the reported log end.
     ends: BTreeMap<NodeId, (Duration, Option<LogId>)>,
 }
 
-// === impl Doubt ===
+// === impl RestartDoubt ===
 
-impl Doubt {
+impl RestartDoubt {
     pub(super) fn new(node: NodeId, started: Duration) -> Self {
         Self {
             node,
@@ -57,7 +57,7 @@ impl Doubt {
         now: Duration,
     ) -> bool {
         let mut ends = self.ends.values();
-        let patience = if ends.any(|(told, end)| now < *told + WORD && *end > last) {
+        let patience = if ends.any(|(told, end)| now < *told + PRE_VOTE_TTL && *end > last) {
             DEFERENCE_MAX
         } else if self.has_heard(voters) {
             Duration::ZERO

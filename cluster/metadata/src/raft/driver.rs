@@ -9,8 +9,8 @@ use tokio::sync::mpsc;
 
 use super::{
     LogId, Metrics, NodeId, RaftLog, Vote,
-    election::{WORD, would_vote},
-    heartbeat::Pacemaker,
+    election::{PRE_VOTE_TTL, would_vote},
+    heartbeat::HeartbeatSchedule,
     network::broker,
     wire::Kind,
 };
@@ -19,7 +19,7 @@ use crate::quorum::Leadership;
 /// The interval at which the loop checks its timers if the quorum has other members.
 const TICK: Duration = Duration::from_millis(25);
 /// The time that one round waits for pre-vote responses. Responses from distant voters still count
-/// after the round ([`WORD`]).
+/// after the round ([`PRE_VOTE_TTL`]).
 const ROUND_MAX: Duration = Duration::from_millis(250);
 
 /// A request that asks whether the receiver would grant a vote.
@@ -35,7 +35,7 @@ impl RaftLog {
     pub(super) async fn drive(self: Arc<Self>) {
         let mut metrics = self.raft.metrics();
         let mut membership = None;
-        let mut pacemaker = Pacemaker::default();
+        let mut pacemaker = HeartbeatSchedule::default();
         loop {
             let now = metrics.borrow_and_update().clone();
             if let Err(error) = &now.running_state
@@ -44,7 +44,7 @@ impl RaftLog {
                 tracing::error!(%error, "the metadata log has failed");
             }
             if now.running_state.is_err() || self.is_closing() {
-                self.tell(Leadership {
+                self.publish_leadership(Leadership {
                     term: now.current_term,
                     ..Leadership::default()
                 });
@@ -55,7 +55,7 @@ impl RaftLog {
                 self.found_at.lock().clear();
                 self.set_addresses(&now);
             }
-            self.tell(self.leadership_of(&now));
+            self.publish_leadership(self.leadership_of(&now));
             self.beat(&now, &mut pacemaker).await;
             if may_seek_votes(&now, self.node) {
                 self.seek_votes(&now).await;
@@ -75,7 +75,7 @@ impl RaftLog {
         }
     }
 
-    fn tell(&self, leadership: Leadership) {
+    fn publish_leadership(&self, leadership: Leadership) {
         self.leadership.send_if_modified(|told| {
             let changed = *told != leadership;
             *told = leadership;
@@ -183,7 +183,7 @@ impl RaftLog {
             let answered = answered.clone();
             self.env.spawn("metadata-pre-vote", async move {
                 let question = PreVote { last };
-                let word = links.call(id, Kind::PreVote, &question, WORD);
+                let word = links.call(id, Kind::PreVote, &question, PRE_VOTE_TTL);
                 if word.await.unwrap_or(false) {
                     election.lock().granted(id, asked);
                 }

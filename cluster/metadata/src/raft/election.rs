@@ -19,7 +19,7 @@ pub(super) const LEASE_MS: u64 = 500;
 pub(super) const RAFT_LEASE_MS: u64 = 400;
 /// The time for which a pre-vote response is valid, counted from the request. Also the timeout of
 /// the request.
-pub(super) const WORD: Duration = Duration::from_millis(1000);
+pub(super) const PRE_VOTE_TTL: Duration = Duration::from_millis(1000);
 /// The random part of the time until votes are sought.
 const SPREAD_MS: u64 = 300;
 
@@ -96,7 +96,7 @@ impl Election {
         let lately = self
             .granted
             .iter()
-            .filter(|(_, asked)| now < **asked + WORD);
+            .filter(|(_, asked)| now < **asked + PRE_VOTE_TTL);
         let with: BTreeSet<NodeId> = lately.map(|(id, _)| *id).chain([node]).collect();
         is_majority(voters, &with)
     }

@@ -33,11 +33,11 @@ const STARTING_SILENCE_MAX: Duration = Duration::from_secs(5);
 
 /// A value that keeps changing while a gateway is reachable: the directory id, and the wall time of
 /// the last answer to a heartbeat. `None` while the gateway is not a learner.
-type Trace = Option<(Uuid, Option<i64>)>;
+type GatewayActivity = Option<(Uuid, Option<i64>)>;
 
 /// The time since which each gateway has been silent, as far as this leader knows.
 #[derive(Debug, Default)]
-pub(crate) struct Absences(BTreeMap<NodeId, (Trace, Duration)>);
+pub(crate) struct GatewayAbsences(BTreeMap<NodeId, (GatewayActivity, Duration)>);
 
 /// Returns the message that rejects a node whose id is in use with another role.
 pub(super) fn role_conflict(node: NodeId, is_of_gateway: bool) -> String {
@@ -52,11 +52,11 @@ pub(super) fn role_conflict(node: NodeId, is_of_gateway: bool) -> String {
     }
 }
 
-// === impl Absences ===
+// === impl GatewayAbsences ===
 
-impl Absences {
+impl GatewayAbsences {
     /// Updates the silence of every gateway from its current trace.
-    fn look(&mut self, traces: impl Iterator<Item = (NodeId, Trace)>, now: Duration) {
+    fn look(&mut self, traces: impl Iterator<Item = (NodeId, GatewayActivity)>, now: Duration) {
         let traced = traces.map(|(id, trace)| {
             let known = self.0.get(&id);
             let silent = known.filter(|(before, _)| trace.is_none() || *before == trace);
@@ -96,8 +96,10 @@ impl RaftLog {
         request: &JoinRequest,
     ) -> Option<JoinAnswer> {
         let node = request.node;
-        let (at_old, objection) =
-            tokio::join!(self.who_is_at(&known.addr), self.objection(None, request));
+        let (at_old, objection) = tokio::join!(
+            self.identify_node_at(&known.addr),
+            self.objection(None, request)
+        );
         let image = self.published.image();
         let has_session = image
             .gateway(broker(node))
@@ -135,9 +137,9 @@ impl RaftLog {
 
     /// On the leader, removes silent gateways that have no session: first from the learners, and
     /// after `timeout` from the image. A failed removal is retried at the next call.
-    pub(crate) async fn expire_gateways(&self, absences: &mut Absences, timeout: Duration) {
+    pub(crate) async fn expire_gateways(&self, absences: &mut GatewayAbsences, timeout: Duration) {
         if !self.leadership.borrow().leads {
-            *absences = Absences::default();
+            *absences = GatewayAbsences::default();
             return;
         }
         let (mut learners, image, now) = (self.members(), self.published.image(), self.env.now());
@@ -210,7 +212,7 @@ mod tests {
 
     #[test]
     fn silence_ends_with_an_answer_or_a_new_process_but_not_with_the_removal_of_the_learner() {
-        let mut absences = Absences::default();
+        let mut absences = GatewayAbsences::default();
         let mut look = |now_s, trace: Option<(u128, i64)>| {
             let trace = trace.map(|(process, at)| (Uuid::from_u128(process), Some(at)));
             let now = Duration::from_secs(now_s);

@@ -23,7 +23,7 @@ use openraft::ServerState;
 use parking_lot::Mutex;
 
 use super::{
-    Metrics, NodeId, RaftLog, Vote, election::LEASE_MS, network::Links,
+    Metrics, NodeId, RaftLog, Vote, election::LEASE_MS, network::QuorumConnections,
     node::QUORUM_SILENCE_MS_MAX, wire::Kind,
 };
 use crate::quorum::QuorumContact;
@@ -42,7 +42,7 @@ pub(super) type Contacts = Arc<Mutex<BTreeMap<NodeId, QuorumContact>>>;
 
 /// The heartbeat schedule of one node's loop.
 #[derive(Debug, Default)]
-pub(super) struct Pacemaker {
+pub(super) struct HeartbeatSchedule {
     /// The term that this node leads, and the time at which the leadership began.
     leads: Option<(u64, Duration)>,
     next: Duration,
@@ -50,9 +50,9 @@ pub(super) struct Pacemaker {
     queued: Arc<AtomicBool>,
 }
 
-// === impl Pacemaker ===
+// === impl HeartbeatSchedule ===
 
-impl Pacemaker {
+impl HeartbeatSchedule {
     /// Records the term that this node leads, if any, and returns whether the leadership has only
     /// just begun.
     fn leads(&mut self, term: Option<u64>, now: Duration) -> bool {
@@ -77,7 +77,7 @@ impl Pacemaker {
 
 impl RaftLog {
     /// Sends heartbeats if this node leads and they are due.
-    pub(super) async fn beat(&self, metrics: &Metrics, pacemaker: &mut Pacemaker) {
+    pub(super) async fn beat(&self, metrics: &Metrics, pacemaker: &mut HeartbeatSchedule) {
         let now = self.env.now();
         let leads = metrics.state == ServerState::Leader;
         let begins = pacemaker.leads(leads.then_some(metrics.current_term), now);
@@ -131,7 +131,7 @@ impl RaftLog {
 }
 
 /// Sends one heartbeat, and returns whether it was answered.
-async fn send(links: Links, to: NodeId, vote: Vote) -> bool {
+async fn send(links: QuorumConnections, to: NodeId, vote: Vote) -> bool {
     let sent = links.call::<_, ()>(to, Kind::Heartbeat, &vote, ANSWER_MAX);
     let answered = sent.await;
     if let Err(error) = &answered {
@@ -150,7 +150,7 @@ mod tests {
 
     #[test]
     fn a_leader_has_begun_only_just_now_until_a_majority_should_have_answered_in_its_term() {
-        let mut pacemaker = Pacemaker::default();
+        let mut pacemaker = HeartbeatSchedule::default();
         assert!(!pacemaker.leads(None, ms(0)));
         assert!(pacemaker.leads(Some(3), ms(100)));
         assert!(pacemaker.leads(Some(3), ms(99) + BEGINS_MAX));
@@ -162,7 +162,7 @@ mod tests {
 
     #[test]
     fn beats_are_an_interval_apart_and_those_that_were_missed_are_not_made_up_for() {
-        let mut pacemaker = Pacemaker::default();
+        let mut pacemaker = HeartbeatSchedule::default();
         assert!(pacemaker.is_due(ms(1000)));
         assert!(!pacemaker.is_due(ms(999) + INTERVAL));
         assert!(pacemaker.is_due(ms(1000) + 5 * INTERVAL));

@@ -16,7 +16,9 @@ use openraft::{
 };
 use tokio::sync::watch;
 
-use super::{Entry, LogId, NodeId, StorageResult, Types, Use, Vote, from_bytes, to_bytes};
+use super::{
+    Entry, LogId, NodeId, StorageResult, StoreOperation, Types, Vote, from_bytes, to_bytes,
+};
 use crate::{
     error::StoreError,
     store::{Durability, Key, Store, on_store},
@@ -35,14 +37,14 @@ pub(crate) struct LogStore {
     store: Arc<dyn Store>,
     /// Index of the last entry known to be committed, for health.
     committed: Arc<AtomicU64>,
-    writes: Arc<Writes>,
+    writes: Arc<WriteCounts>,
     /// The last entry of the stored snapshot.
     snapshot_covers: watch::Receiver<Option<LogId>>,
 }
 
 /// The numbers of log and vote writes that have begun and that have returned.
 #[derive(Default)]
-struct Writes {
+struct WriteCounts {
     begun: AtomicU64,
     ended: AtomicU64,
 }
@@ -95,11 +97,14 @@ impl LogStore {
 
     async fn on_store<T: Send + 'static>(
         &self,
-        doing: Use,
+        doing: StoreOperation,
         work: impl FnOnce(&dyn Store) -> Result<T, StoreError> + Send + 'static,
     ) -> StorageResult<T> {
         // Reads are served from memory while the disk is stalled, so they do not count.
-        let count = u64::from(matches!(doing, Use::WriteLog | Use::WriteVote));
+        let count = u64::from(matches!(
+            doing,
+            StoreOperation::WriteLog | StoreOperation::WriteVote
+        ));
         let writes = Arc::clone(&self.writes);
         let done = on_store(&self.env, &self.store, move |store| {
             writes.begun.fetch_add(count, Ordering::Relaxed);
@@ -112,7 +117,7 @@ impl LogStore {
     }
 
     async fn read(&self, start: u64, end: u64, bytes_max: usize) -> StorageResult<Vec<Entry>> {
-        self.on_store(Use::ReadLog, move |store| {
+        self.on_store(StoreOperation::ReadLog, move |store| {
             let entries = store.read(start, end, bytes_max)?;
             entries
                 .iter()
@@ -150,7 +155,7 @@ impl RaftLogStorage<Types> for LogStore {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> StorageResult<LogState<Types>> {
-        self.on_store(Use::ReadLog, |store| {
+        self.on_store(StoreOperation::ReadLog, |store| {
             let last_purged_log_id: Option<LogId> = get(store, Key::Purged, "purged log id")?;
             let last = store.last()?;
             let last = last
@@ -170,16 +175,19 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> StorageResult<()> {
-        let vote = to_bytes("vote", vote).map_err(|error| Use::WriteVote.failed(error))?;
-        self.on_store(Use::WriteVote, move |store| {
+        let vote =
+            to_bytes("vote", vote).map_err(|error| StoreOperation::WriteVote.failed(error))?;
+        self.on_store(StoreOperation::WriteVote, move |store| {
             store.put(Key::Vote, &vote, Durability::Synced)
         })
         .await
     }
 
     async fn read_vote(&mut self) -> StorageResult<Option<Vote>> {
-        self.on_store(Use::ReadVote, |store| get(store, Key::Vote, "vote"))
-            .await
+        self.on_store(StoreOperation::ReadVote, |store| {
+            get(store, Key::Vote, "vote")
+        })
+        .await
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> StorageResult<()> {
@@ -188,17 +196,17 @@ impl RaftLogStorage<Types> for LogStore {
         };
         self.committed.fetch_max(committed.index, Ordering::Relaxed);
         let bytes = to_bytes("committed log id", &committed)
-            .map_err(|error| Use::WriteLog.failed(error))?;
+            .map_err(|error| StoreOperation::WriteLog.failed(error))?;
         // A lazy write suffices: the value only saves a restart the wait for the first commit, and
         // the quorum's logs are authoritative.
-        self.on_store(Use::WriteLog, move |store| {
+        self.on_store(StoreOperation::WriteLog, move |store| {
             store.put(Key::Committed, &bytes, Durability::Lazy)
         })
         .await
     }
 
     async fn read_committed(&mut self) -> StorageResult<Option<LogId>> {
-        self.on_store(Use::ReadLog, |store| {
+        self.on_store(StoreOperation::ReadLog, |store| {
             get(store, Key::Committed, "committed log id")
         })
         .await
@@ -213,18 +221,22 @@ impl RaftLogStorage<Types> for LogStore {
             .into_iter()
             .map(|entry| Ok((entry.log_id.index, to_bytes("log entry", &entry)?)))
             .collect();
-        let encoded = encoded.map_err(|error| Use::WriteLog.failed(error))?;
+        let encoded = encoded.map_err(|error| StoreOperation::WriteLog.failed(error))?;
         // openraft waits for the callback before it continues, so no other work could overlap with
         // the write.
-        self.on_store(Use::WriteLog, move |store| store.append(&encoded))
-            .await?;
+        self.on_store(StoreOperation::WriteLog, move |store| {
+            store.append(&encoded)
+        })
+        .await?;
         callback.log_io_completed(Ok(()));
         Ok(())
     }
 
     async fn truncate(&mut self, log_id: LogId) -> StorageResult<()> {
-        self.on_store(Use::WriteLog, move |store| store.truncate(log_id.index))
-            .await
+        self.on_store(StoreOperation::WriteLog, move |store| {
+            store.truncate(log_id.index)
+        })
+        .await
     }
 
     async fn purge(&mut self, log_id: LogId) -> StorageResult<()> {
@@ -232,11 +244,11 @@ impl RaftLogStorage<Types> for LogStore {
         // died in between would have neither the log nor the snapshot.
         let covered = self.snapshot_covers.wait_for(|last| *last >= Some(log_id));
         if covered.await.is_err() {
-            return Err(Use::WriteLog.failed(StoreError::Missing { what: "snapshot" }));
+            return Err(StoreOperation::WriteLog.failed(StoreError::Missing { what: "snapshot" }));
         }
-        let purged =
-            to_bytes("purged log id", &log_id).map_err(|error| Use::WriteLog.failed(error))?;
-        self.on_store(Use::WriteLog, move |store| {
+        let purged = to_bytes("purged log id", &log_id)
+            .map_err(|error| StoreOperation::WriteLog.failed(error))?;
+        self.on_store(StoreOperation::WriteLog, move |store| {
             store.purge(log_id.index, &purged)
         })
         .await

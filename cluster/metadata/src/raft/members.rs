@@ -17,7 +17,7 @@ use uuid::Uuid;
 use super::{
     Metrics, NodeId, QuorumNode, RaftLog,
     gateways::role_conflict,
-    network::{LinkError, broker},
+    network::{QuorumCallError, broker},
     wire::Kind,
 };
 use crate::{
@@ -230,9 +230,9 @@ impl RaftLog {
         request: &JoinRequest,
     ) -> Option<JoinAnswer> {
         let JoinRequest { node, me, .. } = request;
-        let (at_new, at_old) = tokio::join!(self.who_is_at(&me.addr), async {
+        let (at_new, at_old) = tokio::join!(self.identify_node_at(&me.addr), async {
             let moved = known.filter(|known| known.addr != me.addr && !known.addr.is_empty())?;
-            self.who_is_at(&moved.addr).await
+            self.identify_node_at(&moved.addr).await
         });
         if let Some((other, _)) = at_new.filter(|(other, _)| other != node) {
             return Some(JoinAnswer::WrongAddress(format!(
@@ -257,11 +257,14 @@ impl RaftLog {
 
     /// Returns the id of the node that answers at `address`, and that node's description unless it
     /// is this node.
-    pub(super) async fn who_is_at(&self, address: &str) -> Option<(NodeId, Option<QuorumNode>)> {
+    pub(super) async fn identify_node_at(
+        &self,
+        address: &str,
+    ) -> Option<(NodeId, Option<QuorumNode>)> {
         let asked = self.links.ask(address, Kind::Hello, &(), HELLO_MAX);
         match asked.await {
             Ok(Hello { node, me, .. }) => Some((node, Some(me))),
-            Err(LinkError::Call(CallError::Myself)) => Some((self.node, None)),
+            Err(QuorumCallError::Call(CallError::Myself)) => Some((self.node, None)),
             Err(_) => None,
         }
     }

@@ -35,12 +35,12 @@ use uuid::Uuid;
 pub(crate) use self::{
     check::check,
     election::is_majority,
-    gateways::Absences,
+    gateways::GatewayAbsences,
     members::{JoinAnswer, JoinRequest},
-    network::{LinkError, Links, broker},
-    node::{Begin, RaftLog, RaftOptions},
+    network::{QuorumCallError, QuorumConnections, broker},
+    node::{RaftBootstrap, RaftLog, RaftOptions},
     recover::Replayed,
-    state_machine::Published,
+    state_machine::PublishedImage,
 };
 use crate::{
     command::{Applied, ApplyError, Envelope},
@@ -92,7 +92,7 @@ pub(crate) struct Outcome(pub(crate) Option<Result<Applied, ApplyError>>);
 
 /// The store operation that failed.
 #[derive(Clone, Copy, Debug)]
-enum Use {
+enum StoreOperation {
     ReadLog,
     WriteLog,
     ReadVote,
@@ -101,7 +101,7 @@ enum Use {
     WriteSnapshot,
 }
 
-impl Use {
+impl StoreOperation {
     /// Converts a failure for openraft, which then stops permanently, because the state of the disk
     /// is unknown after a failed write.
     fn failed(self, error: StoreError) -> StorageError<NodeId> {

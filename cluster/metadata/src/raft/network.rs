@@ -36,14 +36,14 @@ const GATEWAY_BACKOFF_MAX: Duration = Duration::from_millis(800);
 /// The connections to the other nodes, and this node's cluster id. A quorum of one has no
 /// connections.
 #[derive(Clone)]
-pub(crate) struct Links {
+pub(crate) struct QuorumConnections {
     transport: Option<Arc<dyn Transport>>,
     cluster_id: Arc<Mutex<String>>,
 }
 
 /// The Raft client for one other node.
-pub(crate) struct Link {
-    links: Links,
+pub(crate) struct RaftClient {
+    links: QuorumConnections,
     target: NodeId,
     /// The pause after the next append that fails.
     backoff: Duration,
@@ -61,7 +61,7 @@ pub(super) struct SnapshotHead {
 
 /// The reason why a request to another node has failed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum LinkError {
+pub(crate) enum QuorumCallError {
     #[error("cluster networking is not enabled on this node")]
     Alone,
     #[error(transparent)]
@@ -72,9 +72,9 @@ pub(crate) enum LinkError {
 
 type RpcError<E = openraft::error::Infallible> = RPCError<NodeId, QuorumNode, RaftError<NodeId, E>>;
 
-// === impl Links ===
+// === impl QuorumConnections ===
 
-impl Links {
+impl QuorumConnections {
     pub(crate) fn new(transport: Option<Arc<dyn Transport>>) -> Self {
         Self {
             transport,
@@ -104,7 +104,7 @@ impl Links {
         kind: Kind,
         question: &Q,
         limit: Duration,
-    ) -> Result<A, LinkError> {
+    ) -> Result<A, QuorumCallError> {
         self.call_with(to, kind, question, &[], limit).await
     }
 
@@ -115,8 +115,8 @@ impl Links {
         question: &Q,
         raw: &[u8],
         limit: Duration,
-    ) -> Result<A, LinkError> {
-        let transport = self.transport.as_ref().ok_or(LinkError::Alone)?;
+    ) -> Result<A, QuorumCallError> {
+        let transport = self.transport.as_ref().ok_or(QuorumCallError::Alone)?;
         let body = wire::request(kind, &self.cluster_id(), question, raw)?;
         let answer = transport
             .call(broker(to), kind.purpose(), body, limit)
@@ -131,8 +131,8 @@ impl Links {
         kind: Kind,
         question: &Q,
         limit: Duration,
-    ) -> Result<A, LinkError> {
-        let transport = self.transport.as_ref().ok_or(LinkError::Alone)?;
+    ) -> Result<A, QuorumCallError> {
+        let transport = self.transport.as_ref().ok_or(QuorumCallError::Alone)?;
         let body = wire::request(kind, &self.cluster_id(), question, &[])?;
         let answer = transport.ask(address, kind.purpose(), body, limit).await?;
         Ok(wire::read_answer(&answer)?)
@@ -152,10 +152,10 @@ pub(super) fn is_credible(vote: &Vote, ours: u64) -> bool {
 /// Returns the response to a request that carried the vote `asked`, or an error if the response has
 /// an implausible term.
 fn checked<A>(
-    answer: Result<A, LinkError>,
+    answer: Result<A, QuorumCallError>,
     asked: &Vote,
     vote: impl FnOnce(&A) -> Option<Vote>,
-) -> Result<A, LinkError> {
+) -> Result<A, QuorumCallError> {
     let answer = answer?;
     let ours = asked.leader_id.term;
     match vote(&answer).filter(|vote| !is_credible(vote, ours)) {
@@ -169,11 +169,11 @@ pub(crate) fn broker(node: NodeId) -> BrokerId {
     BrokerId(i32::try_from(node).unwrap_or(i32::MAX))
 }
 
-impl RaftNetworkFactory<Types> for Links {
-    type Network = Link;
+impl RaftNetworkFactory<Types> for QuorumConnections {
+    type Network = RaftClient;
 
-    async fn new_client(&mut self, target: NodeId, node: &QuorumNode) -> Link {
-        Link {
+    async fn new_client(&mut self, target: NodeId, node: &QuorumNode) -> RaftClient {
+        RaftClient {
             links: self.clone(),
             target,
             backoff: BACKOFF,
@@ -185,9 +185,9 @@ impl RaftNetworkFactory<Types> for Links {
     }
 }
 
-// === impl Link ===
+// === impl RaftClient ===
 
-impl RaftNetwork<Types> for Link {
+impl RaftNetwork<Types> for RaftClient {
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<Types>,
@@ -205,7 +205,7 @@ impl RaftNetwork<Types> for Link {
                 self.backoff = BACKOFF;
                 Ok(answer)
             }
-            Err(LinkError::Wire(WireError::Large(_))) if entries > 1 => {
+            Err(QuorumCallError::Wire(WireError::Large(_))) if entries > 1 => {
                 let half = u64::try_from(entries / 2).unwrap_or(1);
                 let hint = PayloadTooLarge::new_entries_hint(half);
                 Err(RPCError::PayloadTooLarge(hint))
@@ -266,10 +266,10 @@ impl RaftNetwork<Types> for Link {
 /// chooses between events and its timer with randomness from outside the environment, which would
 /// make a simulation irreproducible.
 async fn failed<E: std::error::Error>(
-    error: &LinkError,
+    error: &QuorumCallError,
     pause: Duration,
 ) -> RPCError<NodeId, QuorumNode, E> {
-    if !matches!(error, LinkError::Call(CallError::OutcomeUnknown)) {
+    if !matches!(error, QuorumCallError::Call(CallError::OutcomeUnknown)) {
         EnvRuntime::sleep(pause).await;
     }
     NetworkError::new(error).into()

@@ -21,15 +21,15 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::{
-    LogId, Metrics, NodeId, Published, QuorumNode,
-    doubt::Doubt,
+    LogId, Metrics, NodeId, PublishedImage, QuorumNode,
+    doubt::RestartDoubt,
     election::{Election, LEASE_MS, RAFT_LEASE_MS},
     heartbeat::Contacts,
     log_store::LogStore,
-    network::{LinkError, Links, SNAPSHOT_CHUNK_MS, broker},
+    network::{QuorumCallError, QuorumConnections, SNAPSHOT_CHUNK_MS, broker},
     runtime::EnvRaft,
     snapshots::IncomingSnapshot,
-    state_machine::{State, StateMachine},
+    state_machine::{AppliedState, StateMachine},
     wire::Kind,
 };
 use crate::{
@@ -73,8 +73,8 @@ pub(crate) struct RaftOptions {
     pub(crate) node: NodeId,
     /// The store, which must have passed the consistency check.
     pub(crate) store: Arc<dyn Store>,
-    pub(crate) published: Arc<Published>,
-    pub(crate) links: Links,
+    pub(crate) published: Arc<PublishedImage>,
+    pub(crate) links: QuorumConnections,
     /// The membership entry that this node advertises.
     pub(crate) me: QuorumNode,
     /// The number of voters that the quorum grows to automatically.
@@ -85,7 +85,7 @@ pub(crate) struct RaftOptions {
 
 /// The action of a Raft node whose store is blank.
 #[derive(Debug)]
-pub(crate) enum Begin {
+pub(crate) enum RaftBootstrap {
     /// Initialise a quorum of one.
     Alone,
     /// Initialise a quorum of these voters, which have all promised to take part.
@@ -101,14 +101,14 @@ pub(crate) struct RaftLog {
     pub(super) raft: EnvRaft,
     pub(super) store: Arc<dyn Store>,
     pub(super) log: LogStore,
-    pub(super) links: Links,
+    pub(super) links: QuorumConnections,
     pub(super) me: QuorumNode,
     pub(super) voters_wanted: usize,
     pub(super) feature_level_max: FeatureLevel,
     pub(super) election: Arc<Mutex<Election>>,
     /// The voting restrictions after a restart. `None` once this node leads or has caught up with a
     /// leader.
-    pub(super) doubt: Mutex<Option<Doubt>>,
+    pub(super) doubt: Mutex<Option<RestartDoubt>>,
     /// The last applied entry at the time when a leader's log was found to contradict the applied
     /// entries.
     pub(super) diverged_at: Mutex<Option<LogId>>,
@@ -118,7 +118,7 @@ pub(crate) struct RaftLog {
     pub(super) contacts: Contacts,
     pub(super) incoming: Mutex<IncomingSnapshot>,
     pub(super) leadership: watch::Sender<Leadership>,
-    pub(super) published: Arc<Published>,
+    pub(super) published: Arc<PublishedImage>,
     /// A lock that is held while a node is admitted or the feature level is raised, because each
     /// decision depends on the other.
     pub(super) admission: tokio::sync::Mutex<()>,
@@ -142,7 +142,7 @@ pub(super) enum Proposed {
 }
 
 /// The destination of a proposal.
-enum Route {
+enum ProposalRoute {
     Here,
     To(NodeId),
     Nowhere,
@@ -155,7 +155,7 @@ impl RaftLog {
     /// leads. Otherwise returns at once.
     pub(crate) async fn start(
         options: RaftOptions,
-        begin: Begin,
+        begin: RaftBootstrap,
     ) -> Result<Arc<Self>, MetadataError> {
         let this = Self::open(options).await?;
         let begun = Box::pin(this.begin(begin)).await;
@@ -180,7 +180,7 @@ impl RaftLog {
             feature_level_max,
         } = options;
         let committed = Arc::new(AtomicU64::new(0));
-        let state = on_store(&env, &store, State::load)
+        let state = on_store(&env, &store, AppliedState::load)
             .await
             .map_err(raft_failed)?;
         let machine = StateMachine::new(
@@ -202,7 +202,7 @@ impl RaftLog {
         let election = Election::new(env.now(), env.random_u64());
         let election = Arc::new(Mutex::new(election));
         Ok(Arc::new(Self {
-            doubt: Mutex::new(returns.then(|| Doubt::new(node, env.now()))),
+            doubt: Mutex::new(returns.then(|| RestartDoubt::new(node, env.now()))),
             diverged_at: Mutex::default(),
             env,
             node,
@@ -226,11 +226,11 @@ impl RaftLog {
         }))
     }
 
-    async fn begin(&self, begin: Begin) -> Result<(), MetadataError> {
+    async fn begin(&self, begin: RaftBootstrap) -> Result<(), MetadataError> {
         let founders = match begin {
-            Begin::Alone => BTreeMap::from([(self.node, self.me.clone())]),
-            Begin::Found(founders) => founders,
-            Begin::Wait => BTreeMap::new(),
+            RaftBootstrap::Alone => BTreeMap::from([(self.node, self.me.clone())]),
+            RaftBootstrap::Found(founders) => founders,
+            RaftBootstrap::Wait => BTreeMap::new(),
         };
         let initialized = self.raft.call(|raft| raft.is_initialized()).await;
         if !founders.is_empty() && !initialized.map_err(raft_failed)? {
@@ -285,7 +285,7 @@ impl RaftLog {
                     .is_some_and(|ms| ms < QUORUM_SILENCE_MS_MAX))
     }
 
-    fn route(&self) -> Route {
+    fn route(&self) -> ProposalRoute {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
         match metrics.current_leader {
@@ -293,14 +293,14 @@ impl RaftLog {
                 // A node without a transport writes locally in any case, so that the write reports
                 // its own failure.
                 if self.is_heard(&metrics) || self.links.transport().is_none() {
-                    Route::Here
+                    ProposalRoute::Here
                 } else {
-                    Route::Nowhere
+                    ProposalRoute::Nowhere
                 }
             }
-            Some(leader) => Route::To(leader),
-            None if self.links.transport().is_none() => Route::Here,
-            None => Route::Nowhere,
+            Some(leader) => ProposalRoute::To(leader),
+            None if self.links.transport().is_none() => ProposalRoute::Here,
+            None => ProposalRoute::Nowhere,
         }
     }
 
@@ -319,9 +319,9 @@ impl RaftLog {
             }
             let left = (began + PROPOSE_MAX).saturating_sub(self.env.now());
             let proposed = match self.route() {
-                Route::Here => self.write_here(envelope.clone(), left).await,
-                Route::To(leader) => self.forward(leader, &envelope, left).await,
-                Route::Nowhere => Proposed::NotLeader(None),
+                ProposalRoute::Here => self.write_here(envelope.clone(), left).await,
+                ProposalRoute::To(leader) => self.forward(leader, &envelope, left).await,
+                ProposalRoute::Nowhere => Proposed::NotLeader(None),
             };
             match proposed {
                 Proposed::Applied(index, outcome) => {
@@ -391,9 +391,9 @@ impl RaftLog {
                     "failed to forward proposal to the metadata leader"
                 );
                 match error {
-                    LinkError::Call(CallError::OutcomeUnknown) => Proposed::OutcomeUnknown,
-                    LinkError::Wire(_) => Proposed::OutcomeUnknown,
-                    LinkError::Call(_) | LinkError::Alone => Proposed::NotLeader(None),
+                    QuorumCallError::Call(CallError::OutcomeUnknown) => Proposed::OutcomeUnknown,
+                    QuorumCallError::Wire(_) => Proposed::OutcomeUnknown,
+                    QuorumCallError::Call(_) | QuorumCallError::Alone => Proposed::NotLeader(None),
                 }
             }
         }
@@ -446,9 +446,9 @@ impl RaftLog {
                 return Err(ProposeError::Unavailable(Unavailability::Closing));
             }
             let (index, leader) = match self.route() {
-                Route::Here => (self.read_index().await, Some(self.node)),
-                Route::Nowhere => (None, None),
-                Route::To(leader) => {
+                ProposalRoute::Here => (self.read_index().await, Some(self.node)),
+                ProposalRoute::Nowhere => (None, None),
+                ProposalRoute::To(leader) => {
                     let asked = self
                         .links
                         .call(leader, Kind::ReadIndex, &(), LEADERLESS_MAX);

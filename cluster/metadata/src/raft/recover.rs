@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use openraft::{CommittedLeaderId, EntryPayload, Membership};
 
 use super::{
-    Entry, LogId, NodeId, QuorumNode, Vote, from_bytes, log_store::get, state_machine::State,
-    to_bytes,
+    Entry, LogId, NodeId, QuorumNode, Vote, from_bytes, log_store::get,
+    state_machine::AppliedState, to_bytes,
 };
 use crate::{
     apply::void_eligibility,
@@ -26,7 +26,7 @@ const TERM_JUMP: u64 = 1 << 20;
 /// The state of a store with the whole log applied, committed or not, because the lost nodes may
 /// have committed any entry.
 pub(crate) struct Replayed {
-    state: State,
+    state: AppliedState,
     term: u64,
 }
 
@@ -34,7 +34,7 @@ pub(crate) struct Replayed {
 
 impl Replayed {
     pub(crate) fn of(store: &dyn Store) -> Result<Self, StoreError> {
-        let mut state = State::load(store)?;
+        let mut state = AppliedState::load(store)?;
         loop {
             let next = state.applied.map_or(0, |id| id.index + 1);
             let entries = store.read(next, u64::MAX, READ_BYTES)?;
@@ -77,7 +77,8 @@ impl Replayed {
     pub(crate) fn force(
         &self,
         store: &dyn Store,
-        (node, kept): (NodeId, &BTreeSet<NodeId>),
+        node: NodeId,
+        kept: &BTreeSet<NodeId>,
         commands: Vec<Command>,
     ) -> Result<(), StoreError> {
         let term = self.term + TERM_JUMP;

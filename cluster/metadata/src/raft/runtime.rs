@@ -51,13 +51,13 @@ pub(crate) struct Timeout<F> {
 }
 
 /// The handle of a spawned task. The task continues if the handle is dropped.
-pub(crate) struct Started<T>(oneshot::Receiver<T>);
+pub(crate) struct TaskHandle<T>(oneshot::Receiver<T>);
 
 /// The error of a task that ended without a result, because the task panicked or its runtime
 /// stopped.
 #[derive(Debug, thiserror::Error)]
 #[error("task panicked or was cancelled")]
-pub(crate) struct Lost;
+pub(crate) struct TaskLost;
 
 /// The environment's randomness.
 pub(crate) struct EnvRng(Env);
@@ -136,8 +136,8 @@ impl EnvRaft {
 // === impl EnvRuntime ===
 
 impl AsyncRuntime for EnvRuntime {
-    type JoinError = Lost;
-    type JoinHandle<T: Send + 'static> = Started<T>;
+    type JoinError = TaskLost;
+    type JoinHandle<T: Send + 'static> = TaskHandle<T>;
     type Sleep = Sleep;
     type Instant = EnvInstant;
     type TimeoutError = Elapsed;
@@ -147,12 +147,12 @@ impl AsyncRuntime for EnvRuntime {
     type OneshotReceiverError = oneshot::error::RecvError;
     type OneshotReceiver<T: Send> = oneshot::Receiver<T>;
 
-    fn spawn<T>(future: T) -> Started<T::Output>
+    fn spawn<T>(future: T) -> TaskHandle<T::Output>
     where
         T: Future + Send + 'static,
         T::Output: Send + 'static,
     {
-        current(|env| Started(env.start("raft", within(env, future))))
+        current(|env| TaskHandle(env.start("raft", within(env, future))))
     }
 
     fn sleep(duration: Duration) -> Sleep {
@@ -180,7 +180,7 @@ impl AsyncRuntime for EnvRuntime {
         }
     }
 
-    fn is_panic(_lost: &Lost) -> bool {
+    fn is_panic(_lost: &TaskLost) -> bool {
         // Tasks are never cancelled individually, and once the runtime has stopped no caller is
         // left.
         true
@@ -266,15 +266,15 @@ impl<F: Future> Future for Timeout<F> {
     }
 }
 
-// === impl Started ===
+// === impl TaskHandle ===
 
-impl<T> Future for Started<T> {
-    type Output = Result<T, Lost>;
+impl<T> Future for TaskHandle<T> {
+    type Output = Result<T, TaskLost>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         Pin::new(&mut self.0)
             .poll(context)
-            .map(|result| result.map_err(|_| Lost))
+            .map(|result| result.map_err(|_| TaskLost))
     }
 }
 

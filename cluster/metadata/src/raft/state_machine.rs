@@ -16,8 +16,8 @@ use openraft::{
 use tokio::sync::watch;
 
 use super::{
-    Entry, LogId, Outcome, SnapshotMeta, StorageResult, StoredMembership, Types, Use, from_bytes,
-    log_store::get, snapshots::StoredSnapshot,
+    Entry, LogId, Outcome, SnapshotMeta, StorageResult, StoreOperation, StoredMembership, Types,
+    from_bytes, log_store::get, snapshots::StoredSnapshot,
 };
 use crate::{
     apply::apply,
@@ -29,7 +29,7 @@ use crate::{
 
 /// The latest image, as published to requests.
 #[derive(Debug)]
-pub(crate) struct Published {
+pub(crate) struct PublishedImage {
     image: ArcSwap<Image>,
     version: watch::Sender<u64>,
     snapshot_bytes: AtomicUsize,
@@ -39,14 +39,14 @@ pub(crate) struct Published {
 pub(crate) struct StateMachine {
     env: Env,
     store: Arc<dyn Store>,
-    published: Arc<Published>,
+    published: Arc<PublishedImage>,
     stored: Arc<StoredSnapshot>,
-    state: State,
+    state: AppliedState,
 }
 
 /// The content of a snapshot. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub(super) struct State {
+pub(super) struct AppliedState {
     pub(super) image: Image,
     pub(super) applied: Option<LogId>,
     pub(super) membership: StoredMembership,
@@ -54,16 +54,16 @@ pub(super) struct State {
 
 /// Builds one snapshot while the state machine continues.
 pub(crate) struct SnapshotBuilder {
-    published: Arc<Published>,
+    published: Arc<PublishedImage>,
     env: Env,
     store: Arc<dyn Store>,
     stored: Arc<StoredSnapshot>,
-    state: State,
+    state: AppliedState,
 }
 
-// === impl Published ===
+// === impl PublishedImage ===
 
-impl Published {
+impl PublishedImage {
     pub(crate) fn image(&self) -> Arc<Image> {
         self.image.load_full()
     }
@@ -82,7 +82,7 @@ impl Published {
     }
 }
 
-impl Default for Published {
+impl Default for PublishedImage {
     fn default() -> Self {
         Self {
             image: ArcSwap::default(),
@@ -92,9 +92,9 @@ impl Default for Published {
     }
 }
 
-// === impl State ===
+// === impl AppliedState ===
 
-impl State {
+impl AppliedState {
     /// The state in the stored snapshot; the empty one if there is none.
     pub(super) fn load(store: &dyn Store) -> Result<Self, StoreError> {
         let Some(meta) = get::<SnapshotMeta>(store, Key::SnapshotMeta, "snapshot metadata")? else {
@@ -148,8 +148,8 @@ impl StateMachine {
     pub(super) fn new(
         env: Env,
         store: Arc<dyn Store>,
-        published: Arc<Published>,
-        state: State,
+        published: Arc<PublishedImage>,
+        state: AppliedState,
     ) -> Self {
         published.publish(&state.image);
         Self {
@@ -220,8 +220,8 @@ impl RaftStateMachine<Types> for StateMachine {
             Ok(image)
         })
         .await
-        .map_err(|error| Use::WriteSnapshot.failed(error))?;
-        self.state = State {
+        .map_err(|error| StoreOperation::WriteSnapshot.failed(error))?;
+        self.state = AppliedState {
             image,
             applied: meta.last_log_id,
             membership: meta.last_membership.clone(),
@@ -246,7 +246,7 @@ impl RaftStateMachine<Types> for StateMachine {
             }))
         })
         .await
-        .map_err(|error| Use::ReadSnapshot.failed(error))
+        .map_err(|error| StoreOperation::ReadSnapshot.failed(error))
     }
 }
 
@@ -263,7 +263,7 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
             Ok(data)
         })
         .await
-        .map_err(|error| Use::WriteSnapshot.failed(error))?;
+        .map_err(|error| StoreOperation::WriteSnapshot.failed(error))?;
         self.published.snapshot_bytes.store(data.len(), Relaxed);
         Ok(Snapshot {
             meta,

@@ -9,11 +9,11 @@ use openraft::{
 use tokio::sync::watch;
 
 use super::{
-    Begin, Entry, Links, LogId, Published, QuorumNode, RaftLog, RaftOptions, StorageResult, Types,
-    check,
+    Entry, LogId, PublishedImage, QuorumConnections, QuorumNode, RaftBootstrap, RaftLog,
+    RaftOptions, StorageResult, Types, check,
     log_store::LogStore,
     runtime::within_sync,
-    state_machine::{State, StateMachine},
+    state_machine::{AppliedState, StateMachine},
 };
 use crate::{
     command::{Applied, Command},
@@ -32,7 +32,7 @@ impl<G: Send + Sync> StoreBuilder<Types, LogStore, StateMachine, G> for Builder<
         // The suite trims logs of which there is no snapshot.
         let (_, covers) = watch::channel(Some(LogId::new(LeaderId::new(u64::MAX, 0), 0)));
         let log = LogStore::new(env.clone(), Arc::clone(&store), Arc::default(), covers);
-        let machine = StateMachine::new(env, store, Arc::default(), State::default());
+        let machine = StateMachine::new(env, store, Arc::default(), AppliedState::default());
         Ok((guard, log, machine))
     }
 }
@@ -77,19 +77,19 @@ async fn an_append_carries_a_small_part_of_a_long_log_and_at_least_one_entry() {
     }
 }
 
-async fn start(store: &Arc<dyn Store>) -> (Arc<RaftLog>, Arc<Published>) {
-    let published = Arc::new(Published::default());
+async fn start(store: &Arc<dyn Store>) -> (Arc<RaftLog>, Arc<PublishedImage>) {
+    let published = Arc::new(PublishedImage::default());
     let options = RaftOptions {
         env: Env::real(),
         node: 1,
         store: Arc::clone(store),
         published: Arc::clone(&published),
-        links: Links::new(None),
+        links: QuorumConnections::new(None),
         me: QuorumNode::default(),
         voters_wanted: 1,
         feature_level_max: crate::FeatureLevel::LATEST,
     };
-    let log = RaftLog::start(options, Begin::Alone).await;
+    let log = RaftLog::start(options, RaftBootstrap::Alone).await;
     (log.expect("start"), published)
 }
 
@@ -247,8 +247,12 @@ async fn a_failed_store_stops_the_log_for_good() {
 async fn stored_snapshot_always_covers_what_is_trimmed() {
     let (env, store) = (Env::real(), memory());
     let at = |index| LogId::new(LeaderId::new(0, 0), index);
-    let mut machine =
-        StateMachine::new(env.clone(), store.clone(), Arc::default(), State::default());
+    let mut machine = StateMachine::new(
+        env.clone(),
+        store.clone(),
+        Arc::default(),
+        AppliedState::default(),
+    );
     let mut log = LogStore::new(
         env,
         store.clone(),

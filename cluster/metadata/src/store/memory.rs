@@ -10,14 +10,14 @@ use crate::{command::Command, error::StoreError, raft::command_of};
 /// A disk in memory, which clones share. Like a real disk, the content outlives the service, so a
 /// simulation can pass the disk to a restarted node.
 #[derive(Clone, Debug, Default)]
-pub struct MemoryDisk(Arc<Mutex<Content>>);
+pub struct MemoryDisk(Arc<Mutex<DiskContent>>);
 
 /// The store on a [`MemoryDisk`].
 #[derive(Debug)]
 pub(crate) struct MemoryStore(Mutex<Option<MemoryDisk>>);
 
 #[derive(Clone, Debug, Default)]
-struct Content {
+struct DiskContent {
     log: BTreeMap<u64, Vec<u8>>,
     values: BTreeMap<Key, Vec<u8>>,
 }
@@ -57,7 +57,7 @@ impl MemoryStore {
         Self(Mutex::new(Some(disk)))
     }
 
-    fn with<T>(&self, work: impl FnOnce(&mut Content) -> T) -> Result<T, StoreError> {
+    fn with<T>(&self, work: impl FnOnce(&mut DiskContent) -> T) -> Result<T, StoreError> {
         let disk = self.0.lock();
         let disk = disk.as_ref().ok_or(StoreError::Closed)?;
         Ok(work(&mut disk.0.lock()))

@@ -23,7 +23,7 @@ const REFUSED: u16 = 1;
 pub struct PeersTransport(Peers);
 
 /// The handler of all services.
-struct Serving(Arc<dyn Handler>);
+struct QuorumHandler(Arc<dyn Handler>);
 
 // === impl PeersTransport ===
 
@@ -64,7 +64,7 @@ impl Transport for PeersTransport {
     }
 
     fn serve(&self, handler: Arc<dyn Handler>) {
-        let serving = Arc::new(Serving(handler));
+        let serving = Arc::new(QuorumHandler(handler));
         for purpose in [
             Purpose::Vote,
             Purpose::Append,
@@ -94,7 +94,7 @@ impl Transport for PeersTransport {
     }
 }
 
-impl mainstem_peers::Handler for Serving {
+impl mainstem_peers::Handler for QuorumHandler {
     fn call<'a>(
         &'a self,
         from: &'a PeerIdentity,

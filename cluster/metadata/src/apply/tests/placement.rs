@@ -139,8 +139,8 @@ fn a_corrupt_copy_does_not_survive_in_the_plan_of_a_recovery() {
     let marked = cluster.log.apply(&Command::MarkCorrupt { copies });
     assert_eq!(only(marked), Ok(()));
     let lost = |survivor: i32| {
-        let partition = (ID, cluster.record());
-        let loss = crate::recovery::loss(&cluster.log.image, partition, &[id(survivor)].into());
+        let record = cluster.record();
+        let loss = crate::recovery::loss(&cluster.log.image, ID, record, &[id(survivor)].into());
         loss.map_or(0, |loss| loss.sealed.len())
     };
     assert_eq!((lost(1), lost(2)), (1, 0));
