@@ -176,7 +176,8 @@ impl Replication {
             let repair = Repair::start(
                 &deps.env,
                 deps.peers.as_ref(),
-                (&host, &deps.log),
+                &host,
+                &deps.log,
                 options,
                 &deps.registry,
             )?;
@@ -219,7 +220,7 @@ impl Replication {
                 }
                 None => None,
             };
-            host.lead_what_is_ours().await;
+            host.await_sole_leaderships().await;
             Ok(Self {
                 contact: Contact {
                     env: deps.env,
@@ -335,10 +336,7 @@ impl Replication {
         (segment, from): (SegmentId, Offset),
         sought: Sought,
     ) -> BoxFuture<'_, Result<TimeFound, ReadError>> {
-        Box::pin(async move {
-            let within = (segment, from);
-            self.repair.find_remote(id, within, sought).await
-        })
+        Box::pin(async move { self.repair.find_remote(id, segment, from, sought).await })
     }
 
     /// Returns the number of a partition's oldest segments that this node can compact at present.

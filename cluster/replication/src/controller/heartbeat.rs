@@ -11,7 +11,7 @@ use mainstem_env::BoxFuture;
 use mainstem_peers::{Handler, PeerIdentity, Rejection, Service};
 use mainstem_record::BrokerId;
 
-use super::{Inner, party::rejection};
+use super::{ControllerInner, party::rejection};
 use crate::wire::{Heartbeat, HeartbeatAnswer, Session, Suspect};
 
 /// The delay before a heartbeat that got no answer is sent again.
@@ -20,7 +20,7 @@ const RETRY: Duration = Duration::from_millis(100);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Serves the heartbeats of other nodes.
-pub(super) struct LivenessService(pub(super) Arc<Inner>);
+pub(super) struct LivenessService(pub(super) Arc<ControllerInner>);
 
 // === impl LivenessService ===
 
@@ -35,16 +35,16 @@ impl Handler for LivenessService {
             // A node may send heartbeats only for its own broker.
             match heartbeat.member.broker == from.node {
                 true => self.0.take_heartbeat(&heartbeat),
-                false => self.0.nothing(Session::Unknown),
+                false => self.0.empty_answer(Session::Unknown),
             }
         });
         Box::pin(std::future::ready(answer.map(|answer| answer.encode())))
     }
 }
 
-// === impl Inner ===
+// === impl ControllerInner ===
 
-impl Inner {
+impl ControllerInner {
     /// Sends heartbeats until stopped: at each interval, and at once when the controller changes or
     /// another node rejects a connection.
     pub(super) async fn send_heartbeats(self: Arc<Self>) {
@@ -80,7 +80,7 @@ impl Inner {
                     Ok(()) => due = now,
                     Err(_) => return,
                 },
-                () = self.hurry.notified() => due = now,
+                () = self.heartbeat_now.notified() => due = now,
                 () = changed => {}
                 () = self.env.sleep(due.saturating_sub(now)) => {}
             }
@@ -115,7 +115,7 @@ impl Inner {
                 inner.env.sleep(RETRY).await;
                 // If a later heartbeat is in flight, that one handles the retry.
                 if inner.heartbeats.load(Ordering::Relaxed) == number {
-                    inner.hurry.notify_one();
+                    inner.heartbeat_now.notify_one();
                 }
             }
         };
@@ -180,14 +180,14 @@ impl Inner {
     /// Handles a heartbeat on the controller's side, and returns the answer.
     fn take_heartbeat(&self, heartbeat: &Heartbeat) -> HeartbeatAnswer {
         let answer = self.with_term(|term, now| term.heartbeat(heartbeat, now));
-        let answer = answer.unwrap_or_else(|| self.nothing(Session::NotController));
+        let answer = answer.unwrap_or_else(|| self.empty_answer(Session::NotController));
         if answer.session == Session::Fenced || !heartbeat.refused.is_empty() {
             self.wake.notify_one();
         }
         answer
     }
 
-    fn nothing(&self, session: Session) -> HeartbeatAnswer {
+    fn empty_answer(&self, session: Session) -> HeartbeatAnswer {
         HeartbeatAnswer {
             image: self.metadata.image().version,
             session,

@@ -62,7 +62,7 @@ use self::{
     metrics::Metrics,
     party::{Parties, SealService},
     suspects::Suspects,
-    term::{Effect, Known, Term},
+    term::{Effect, Term, TickInputs},
 };
 pub(crate) use self::{party::Party, place::Placer};
 use crate::{machine::Timers, wire::SealQuestion};
@@ -109,10 +109,10 @@ pub(crate) struct ControllerDeps {
 /// This node's controller, whether active or not. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Controller {
-    inner: Arc<Inner>,
+    inner: Arc<ControllerInner>,
 }
 
-struct Inner {
+struct ControllerInner {
     env: Env,
     metadata: Metadata,
     peers: Option<Peers>,
@@ -137,7 +137,7 @@ struct Inner {
     /// The number of heartbeats sent.
     heartbeats: AtomicU64,
     /// Requests the next heartbeat at once.
-    hurry: Notify,
+    heartbeat_now: Notify,
     /// The number of requests in flight to each broker.
     asked: Mutex<BTreeMap<Member, usize>>,
     /// Held while surplus copies are verified and released.
@@ -162,7 +162,7 @@ impl Controller {
             local: Arc::clone(&deps.local),
             peers: deps.peers.clone(),
         };
-        let inner = Arc::new(Inner {
+        let inner = Arc::new(ControllerInner {
             env: deps.env,
             metadata: deps.metadata,
             peers: deps.peers,
@@ -180,7 +180,7 @@ impl Controller {
             announced: Mutex::default(),
             announced_max: AtomicU64::new(0),
             heartbeats: AtomicU64::new(0),
-            hurry: Notify::new(),
+            heartbeat_now: Notify::new(),
             asked: Mutex::default(),
             releasing: Arc::default(),
             stop: CancellationToken::new(),
@@ -220,9 +220,9 @@ impl Controller {
     }
 }
 
-// === impl Inner ===
+// === impl ControllerInner ===
 
-impl Inner {
+impl ControllerInner {
     /// Spawns a task that is cancelled when the controller stops.
     fn spawn(&self, name: &'static str, work: impl Future<Output = ()> + Send + 'static) {
         let stop = self.stop.clone();
@@ -289,9 +289,9 @@ impl Inner {
         tracing::info!(term = number, seals, "became the active controller");
         *self.term.lock() = Some((number, term));
         // The controller should hear its own broker first.
-        self.hurry.notify_one();
+        self.heartbeat_now.notify_one();
         let mut images = self.metadata.changes();
-        let mut shown = Shown::default();
+        let mut shown = ReportTimes::default();
         loop {
             let now = *leadership.borrow_and_update();
             if !now.leads || now.term != number {
@@ -317,14 +317,14 @@ impl Inner {
     }
 
     /// Ticks the term, and returns the effects to perform and the pause until the next tick.
-    fn tick(&self, shown: &mut Shown) -> (Vec<Effect>, Duration) {
+    fn tick(&self, shown: &mut ReportTimes) -> (Vec<Effect>, Duration) {
         let image = self.metadata.image();
         let refusing: Vec<_> = self.suspects.lock().refusing().collect();
         let ticked = self.with_term(|term, now| {
             term.image(&image, now);
             term.lives(self.parties.me, now);
             term.suspect(refusing.into_iter(), now);
-            let mut known = Known {
+            let mut known = TickInputs {
                 fresh: &mut || SegmentId(Uuid::from_bytes(self.env.random_uuid())),
                 flush: &*self.flush,
                 is_compacted: &*self.is_compacted,
@@ -350,7 +350,7 @@ impl Inner {
     }
 
     /// Updates the metrics, and logs the term's finished and waiting seals.
-    fn show(&self, term: &mut Term, shown: &mut Shown, now: Duration) {
+    fn show(&self, term: &mut Term, shown: &mut ReportTimes, now: Duration) {
         let sealed = term.sealed();
         for sealed in &sealed {
             self.metrics.sealed(sealed);
@@ -428,7 +428,7 @@ impl Inner {
 
 /// The times of the last metrics update and of the last warning.
 #[derive(Default)]
-struct Shown {
+struct ReportTimes {
     metrics: Duration,
     warned: Duration,
 }

@@ -33,7 +33,7 @@ const SETTLED_AFTER: Duration = Duration::from_secs(2);
 const ROLL_AGAIN_AFTER: Duration = Duration::from_secs(5);
 
 /// The state of the brokers at one check.
-pub(crate) struct Brokers<'a> {
+pub(crate) struct BrokerStates<'a> {
     /// The brokers that may hold new segments.
     pub(crate) healthy: &'a Healthy,
     /// True if all healthy brokers have opened their partitions.
@@ -81,7 +81,7 @@ impl Moves {
     pub(crate) fn look(
         &mut self,
         image: &Image,
-        brokers: &Brokers<'_>,
+        brokers: &BrokerStates<'_>,
         now: Duration,
     ) -> Vec<Command> {
         if !self.healthy.iter().eq(brokers.healthy.keys()) {
@@ -124,11 +124,11 @@ impl Moves {
         commands
     }
 
-    fn order_repairs(&mut self, image: &Image, brokers: &Brokers<'_>) {
+    fn order_repairs(&mut self, image: &Image, brokers: &BrokerStates<'_>) {
         let mut loads = brokers.healthy.clone();
         let healthy: BTreeSet<BrokerId> = loads.keys().map(|member| member.broker).collect();
         let sound: BTreeSet<BrokerId> = sound(brokers.healthy).collect();
-        let [among_all, among_sound] = [&healthy, &sound].map(|healthy| Fit {
+        let [among_all, among_sound] = [&healthy, &sound].map(|healthy| PlacementTarget {
             image,
             racks: racks_of(image, healthy.iter().copied()),
             healthy,
@@ -146,7 +146,7 @@ impl Moves {
                 true => &among_sound,
                 false => &among_all,
             };
-            if !fit.is_misplaced((topic, record), open) {
+            if !fit.is_misplaced(topic, record, open) {
                 continue;
             }
             let ask = Ask {
@@ -167,12 +167,17 @@ impl Moves {
             }
             let replicas = placed.replicas.iter().map(|member| member.broker);
             let replicas = replicas.filter(|_| has_placed_orders(image));
-            self.order(image, id, (replicas.collect(), None));
+            self.order(image, id, replicas.collect(), None);
         }
     }
 
     /// Takes one step towards balance: replicas first, then preferred leaders, then leaders.
-    fn balance(&mut self, image: &Image, brokers: &Brokers<'_>, now: Duration) -> Vec<Command> {
+    fn balance(
+        &mut self,
+        image: &Image,
+        brokers: &BrokerStates<'_>,
+        now: Duration,
+    ) -> Vec<Command> {
         let healthy: Vec<BrokerId> = sound(brokers.healthy).collect();
         // A plan that leaves out a broker that is about to return would be undone after the return.
         let mut staying = image.brokers.values().filter(|broker| broker.stays());
@@ -180,7 +185,7 @@ impl Moves {
             .all(|broker| healthy.contains(&broker.id) || brokers.overdue.contains(&broker.id));
         if is_whole && self.balancing.replicas && healthy.len() > 1 {
             for (id, replicas) in balance::replica_moves(image, &healthy, brokers.is_compacted) {
-                self.order(image, id, (replicas, None));
+                self.order(image, id, replicas, None);
             }
         }
         if self.rolls.is_empty() && self.balancing.leaders {
@@ -198,7 +203,7 @@ impl Moves {
                 return commands.collect();
             }
             for (id, leader) in balance::leader_moves(image, is_whole) {
-                self.order(image, id, (Vec::new(), Some(leader)));
+                self.order(image, id, Vec::new(), Some(leader));
             }
         }
         match self.rolls.values().map(BTreeMap::len).sum::<usize>() {
@@ -212,7 +217,8 @@ impl Moves {
         &mut self,
         image: &Image,
         partition: PartitionId,
-        (replicas, leader): (Vec<BrokerId>, Option<BrokerId>),
+        replicas: Vec<BrokerId>,
+        leader: Option<BrokerId>,
     ) {
         let open = image
             .partition(partition)
@@ -325,7 +331,7 @@ fn sound(healthy: &Healthy) -> impl Iterator<Item = BrokerId> {
 }
 
 /// The set of brokers against which the placement of open segments is judged.
-struct Fit<'a> {
+struct PlacementTarget<'a> {
     image: &'a Image,
     healthy: &'a BTreeSet<BrokerId>,
     /// The number of racks that the healthy brokers are in.
@@ -333,13 +339,9 @@ struct Fit<'a> {
     overdue: &'a BTreeSet<BrokerId>,
 }
 
-impl Fit<'_> {
+impl PlacementTarget<'_> {
     /// Whether a roll would give the partition better replicas.
-    fn is_misplaced(
-        &self,
-        (topic, record): (&Topic, &PartitionRecord),
-        open: &SegmentRecord,
-    ) -> bool {
+    fn is_misplaced(&self, topic: &Topic, record: &PartitionRecord, open: &SegmentRecord) -> bool {
         let (replicas, wanted) = (&open.replicas, record.replication_factor(topic));
         if open.state != SegmentState::Active {
             return false;

@@ -49,7 +49,7 @@ pub(crate) enum Cause {
 }
 
 /// The cluster state that the seal machines need for one tick.
-pub(crate) struct Outside<'a> {
+pub(crate) struct SealContext<'a> {
     pub(crate) image: &'a Image,
     /// The broker incarnations that have a heartbeat session with the controller.
     pub(crate) live: &'a BTreeSet<Member>,
@@ -63,7 +63,7 @@ pub(crate) struct Outside<'a> {
 
 /// The requests to send and the commands to propose after one tick.
 #[derive(Debug, Default)]
-pub(crate) struct Work {
+pub(crate) struct SealWork {
     pub(crate) fences: BTreeMap<Member, Vec<FenceOrder>>,
     pub(crate) copies: BTreeMap<Member, Vec<CopyOrder>>,
     pub(crate) digests: BTreeMap<Member, Vec<DigestQuestion>>,
@@ -80,7 +80,7 @@ pub(crate) struct Sealed {
 }
 
 /// A decision whose digests are being collected.
-struct Decided {
+struct PendingDecision {
     decision: SealDecision,
     lossy: bool,
     next: SegmentId,
@@ -88,11 +88,11 @@ struct Decided {
     digests: BTreeMap<Member, DigestOf>,
 }
 
-struct Drive {
+struct UnplannedSeal {
     sealing: Sealing,
     cause: Cause,
     began: Duration,
-    decided: Option<Decided>,
+    decided: Option<PendingDecision>,
     /// True while a command with the decision is in flight.
     proposing: bool,
     /// The time since which every broker that could certify the end has been absent (R38).
@@ -102,7 +102,7 @@ struct Drive {
 /// The seals of one controller.
 pub(crate) struct Seals {
     timers: Timers,
-    drives: BTreeMap<PartitionId, Drive>,
+    drives: BTreeMap<PartitionId, UnplannedSeal>,
     by_segment: BTreeMap<SegmentId, PartitionId>,
     /// The partitions that have had news since their last tick.
     dirty: BTreeSet<PartitionId>,
@@ -171,7 +171,7 @@ impl Seals {
         if let Some(sealing) = Sealing::new(image, id, self.timers) {
             self.by_segment.insert(sealing.segment().id, id);
             let cause = cause(image, sealing.segment());
-            let drive = Drive {
+            let drive = UnplannedSeal {
                 sealing,
                 cause,
                 began: now,
@@ -221,14 +221,14 @@ impl Seals {
     }
 
     /// Ticks the seals that have had news, and the other seals in round-robin order.
-    pub(crate) fn tick(&mut self, outside: &mut Outside<'_>, now: Duration) -> Work {
+    pub(crate) fn tick(&mut self, outside: &mut SealContext<'_>, now: Duration) -> SealWork {
         let mut due = std::mem::take(&mut self.dirty);
         let last = self.turned;
         if last.is_none_or(|last| now >= last.saturating_add(TURN_PAUSE)) {
             self.turned = Some(now);
             due.extend(self.turn());
         }
-        let mut work = Work::default();
+        let mut work = SealWork::default();
         for id in due {
             if let Some(drive) = self.drives.get_mut(&id) {
                 drive.tick(id, outside, now, &mut work);
@@ -279,10 +279,16 @@ fn cause(image: &Image, segment: &Segment) -> Cause {
     }
 }
 
-// === impl Drive ===
+// === impl UnplannedSeal ===
 
-impl Drive {
-    fn tick(&mut self, id: PartitionId, outside: &mut Outside<'_>, now: Duration, work: &mut Work) {
+impl UnplannedSeal {
+    fn tick(
+        &mut self,
+        id: PartitionId,
+        outside: &mut SealContext<'_>,
+        now: Duration,
+        work: &mut SealWork,
+    ) {
         let Some(topic) = outside.image.topic_by_id(id.topic) else {
             return;
         };
@@ -323,10 +329,10 @@ impl Drive {
                     work.copies.entry(to).or_default().push(order);
                 }
                 SealingEffect::Commit(decision) => {
-                    self.decide(id, (decision, false), outside, now, work)
+                    self.decide(id, decision, false, outside, now, work)
                 }
                 SealingEffect::Recover(decision) => {
-                    self.decide(id, (decision, true), outside, now, work)
+                    self.decide(id, decision, true, outside, now, work)
                 }
             }
         }
@@ -339,16 +345,17 @@ impl Drive {
     fn decide(
         &mut self,
         id: PartitionId,
-        (decision, lossy): (SealDecision, bool),
-        outside: &mut Outside<'_>,
+        decision: SealDecision,
+        lossy: bool,
+        outside: &mut SealContext<'_>,
         now: Duration,
-        work: &mut Work,
+        work: &mut SealWork,
     ) {
         if self.proposing {
             return;
         }
         let segment = self.sealing.segment();
-        let is_same = |decided: &&mut Decided| {
+        let is_same = |decided: &&mut PendingDecision| {
             let before = &decided.decision;
             before.end == decision.end && before.complete == decision.complete
         };
@@ -358,7 +365,7 @@ impl Drive {
                 decided.lossy = lossy;
                 decided
             }
-            None => self.decided.insert(Decided {
+            None => self.decided.insert(PendingDecision {
                 decision,
                 lossy,
                 next: (outside.fresh)(),
@@ -395,7 +402,7 @@ impl Drive {
         id: PartitionId,
         flush: SegmentFlush,
         now: Duration,
-        work: &mut Work,
+        work: &mut SealWork,
     ) {
         let segment = self.sealing.segment();
         let Some(decided) = &self.decided else {
@@ -471,9 +478,9 @@ impl Drive {
     }
 }
 
-// === impl Decided ===
+// === impl PendingDecision ===
 
-impl Decided {
+impl PendingDecision {
     /// Returns the largest group of replicas with the same digest below the end, and that digest
     /// (R26 (b)). Returns `None` while too few replicas have answered. An empty segment needs no
     /// digests.

@@ -8,7 +8,7 @@ use mainstem_metadata::{
 };
 use mainstem_record::{BrokerId, PartitionId};
 
-use super::Inner;
+use super::ControllerInner;
 use crate::machine::placement::racks_of;
 
 /// The pause between two checks.
@@ -61,7 +61,7 @@ impl Surplus {
                 Some(SurplusCopy {
                     partition,
                     segment: segment.id,
-                    broker: surplus_holder(image, (topic, record), segment)?,
+                    broker: surplus_holder(image, topic, record, segment)?,
                 })
             });
             copies.extend(surplus.take(CHANGES_MAX.saturating_sub(before)));
@@ -80,9 +80,9 @@ impl Surplus {
     }
 }
 
-// === impl Inner ===
+// === impl ControllerInner ===
 
-impl Inner {
+impl ControllerInner {
     /// Releases each of `copies` whose segment is sound on other brokers. Only one segment is read
     /// at a time, so the call does nothing while an earlier release is running. A later check finds
     /// the copies again.
@@ -125,11 +125,12 @@ impl Inner {
 }
 
 /// Returns one replica that a sealed segment can do without. A broker that keeps the partition is
-/// chosen only if it is online, so that it deletes its file, and if the other replicas cover as
-/// many racks.
+/// chosen only if the other replicas cover as many racks, and if the broker is online and so can
+/// delete the file.
 fn surplus_holder(
     image: &Image,
-    (topic, record): (&Topic, &PartitionRecord),
+    topic: &Topic,
+    record: &PartitionRecord,
     segment: &SegmentRecord,
 ) -> Option<BrokerId> {
     let holders = segment.replicas.iter().copied();

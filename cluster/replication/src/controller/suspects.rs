@@ -12,7 +12,7 @@ use mainstem_metadata::Image;
 use mainstem_record::{BrokerId, Incarnation, Member};
 
 #[derive(Clone, Copy, Debug)]
-struct Known {
+struct ConnectionHistory {
     incarnation: Incarnation,
     /// The number of consecutive rejected connections.
     attempts: u64,
@@ -23,7 +23,7 @@ struct Known {
 /// The connection failures that one node has seen for the other nodes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Suspects {
-    nodes: BTreeMap<BrokerId, Known>,
+    nodes: BTreeMap<BrokerId, ConnectionHistory>,
 }
 
 // === impl Suspects ===
@@ -44,7 +44,7 @@ impl Suspects {
             // Nothing is left to report about a fenced gateway, and there may be many.
             let is_over = broker.roles.gateway && broker.fenced;
             let attempts = attempts(broker.id).filter(|_| !is_over).unwrap_or(0);
-            let fresh = Known {
+            let fresh = ConnectionHistory {
                 incarnation: broker.incarnation,
                 attempts,
                 refused: None,

@@ -15,8 +15,8 @@ use mainstem_record::{BrokerId, Member, PartitionId, SegmentId};
 
 use super::{
     census::{Census, Counts, Events},
-    moves::{Brokers, Moves},
-    seals::{Outside, Sealed, Seals, Work},
+    moves::{BrokerStates, Moves},
+    seals::{SealContext, SealWork, Sealed, Seals},
     surplus::Surplus,
 };
 use crate::{
@@ -54,7 +54,7 @@ pub(crate) enum Effect {
 }
 
 /// The inputs of a tick that do not come from the metadata.
-pub(crate) struct Known<'a> {
+pub(crate) struct TickInputs<'a> {
     /// Returns a fresh segment id.
     pub(crate) fresh: &'a mut dyn FnMut() -> SegmentId,
     /// Returns the flush policy of a topic.
@@ -67,7 +67,7 @@ pub(crate) struct Known<'a> {
 
 /// One broker's report that another broker rejects its connections.
 #[derive(Clone, Copy)]
-struct Report {
+struct SuspectReport {
     /// The time of the last rejected connection.
     refused: Duration,
     /// The time at which the report arrived.
@@ -76,7 +76,7 @@ struct Report {
 
 /// A recent proposal to fence, unfence or give up a broker.
 #[derive(Clone, Copy)]
-struct Proposed {
+struct BrokerProposal {
     at: Duration,
     /// True while the proposal is in flight.
     is_open: bool,
@@ -89,11 +89,11 @@ pub(crate) struct Term {
     census: Census,
     liveness: Liveness,
     /// The reports of rejected connections, by suspect and then by reporter.
-    reports: BTreeMap<Member, BTreeMap<BrokerId, Report>>,
+    reports: BTreeMap<Member, BTreeMap<BrokerId, SuspectReport>>,
     /// The broker incarnations that have opened all their partitions.
     ready: BTreeSet<Member>,
     /// The recent proposals about each broker.
-    proposed: BTreeMap<Member, Proposed>,
+    proposed: BTreeMap<Member, BrokerProposal>,
     /// The time of the last warning that a broker is not declared lost.
     warned: BTreeMap<Member, Duration>,
     seals: Seals,
@@ -193,7 +193,7 @@ impl Term {
         self.reports.remove(&member);
         for suspect in &heartbeat.refused {
             let ago = Duration::from_millis(u64::from(suspect.ago_ms));
-            let report = Report {
+            let report = SuspectReport {
                 refused: now.saturating_sub(ago),
                 reported: now,
             };
@@ -212,7 +212,7 @@ impl Term {
         }
     }
 
-    fn report(&mut self, refusing: Member, by: BrokerId, report: Report) {
+    fn report(&mut self, refusing: Member, by: BrokerId, report: SuspectReport) {
         let is_known = self.census.image().is_current(refusing);
         if is_known && refusing.broker != by {
             self.reports.entry(refusing).or_default().insert(by, report);
@@ -289,7 +289,7 @@ impl Term {
     }
 
     /// Advances the sessions, moves and seals, and returns the effects to perform.
-    pub(crate) fn tick(&mut self, known: &mut Known<'_>, now: Duration) -> Vec<Effect> {
+    pub(crate) fn tick(&mut self, known: &mut TickInputs<'_>, now: Duration) -> Vec<Effect> {
         self.notice_own_absence(now);
         let image = Arc::clone(self.census.image());
         let registered = registered(&image);
@@ -315,7 +315,7 @@ impl Term {
             .iter()
             .filter(|broker| broker.fenced)
             .map(|broker| broker.member);
-        let brokers = Brokers {
+        let brokers = BrokerStates {
             healthy: &healthy,
             are_ready: healthy.keys().all(|member| self.ready.contains(member)),
             overdue: offline
@@ -327,7 +327,7 @@ impl Term {
         let mut commands = self.moves.look(&image, &brokers, now);
         commands.extend(self.surplus.look(&image, now));
         effects.extend(commands.into_iter().map(Effect::Propose));
-        let mut outside = Outside {
+        let mut outside = SealContext {
             image: &image,
             live: &live,
             healthy,
@@ -366,7 +366,7 @@ impl Term {
             if is_stopping(self.census.image(), member) || self.proposed.contains_key(&member) {
                 continue;
             }
-            self.proposed.insert(member, Proposed::new(now));
+            self.proposed.insert(member, BrokerProposal::new(now));
             let silent = self.liveness.silent_for(member, now);
             effects.push(Effect::Propose(match transition {
                 Transition::Fence(_) => {
@@ -389,7 +389,7 @@ impl Term {
         &mut self,
         image: &Arc<Image>,
         live: &BTreeSet<Member>,
-        known: &Known<'_>,
+        known: &TickInputs<'_>,
         now: Duration,
     ) -> Vec<Effect> {
         let may = |id: PartitionId| {
@@ -414,7 +414,7 @@ impl Term {
                 }
                 continue;
             }
-            self.proposed.insert(member, Proposed::new(now));
+            self.proposed.insert(member, BrokerProposal::new(now));
             tracing::error!(%member, "declaring broker lost: offline for too long");
             effects.push(Effect::Propose(Command::DeclareLost { member }));
         }
@@ -422,9 +422,9 @@ impl Term {
     }
 }
 
-// === impl Proposed ===
+// === impl BrokerProposal ===
 
-impl Proposed {
+impl BrokerProposal {
     fn new(at: Duration) -> Self {
         Self { at, is_open: true }
     }
@@ -467,7 +467,7 @@ fn waits_for<'a>(
 }
 
 /// Converts the work of one tick into batched requests and commands.
-fn asked(image: &Image, work: Work) -> Vec<Effect> {
+fn asked(image: &Image, work: SealWork) -> Vec<Effect> {
     let mut effects = Vec::new();
     for (to, orders) in work.fences {
         for orders in orders.chunks(SEGMENTS_PER_MESSAGE) {

@@ -18,7 +18,7 @@ use crate::machine::{is_live, replica::AtSeal};
 
 /// The end of the segment that the log was writing.
 #[derive(Clone, Copy)]
-struct Ended {
+struct SegmentEnd {
     end: Offset,
     /// The segment's end in the chain. The value is above `end` if a compacted segment that ends
     /// later has replaced the segment.
@@ -62,9 +62,8 @@ impl Host {
             };
             let sealed = record.segments.iter().find(|sealed| sealed.id == last.id);
             let sealed = sealed.or(merged);
-            let ended = how_it_ended(hosted, record, (&last, sealed), next);
-            self.step(hosted, image, (&last, sealed, ended), next)
-                .await?;
+            let ended = segment_end(hosted, record, &last, sealed, next);
+            self.step(hosted, image, &last, sealed, ended, next).await?;
         }
     }
 
@@ -88,7 +87,7 @@ impl Host {
                 let now = self.image();
                 (now.partition(id)).is_some_and(|now| now.segments.iter().any(|s| s.id == new))
             };
-            let old = match replaced(&chain, (new.id, new.base, new.end), is_newest) {
+            let old = match replaced(&chain, new.id, new.base, new.end, is_newest) {
                 Replaced::Nothing => continue,
                 Replaced::Outdated => return,
                 Replaced::Segments(old) => old,
@@ -113,7 +112,7 @@ impl Host {
                         partition = %self.partition_name(id), %segment, %error,
                         "failed to install compacted segment; retrying"
                     );
-                    self.look_later(id);
+                    self.retry_reconcile_later(id);
                     return;
                 }
             }
@@ -125,7 +124,9 @@ impl Host {
         &self,
         hosted: &Hosted,
         image: &Image,
-        (last, sealed, ended): (&SegmentInfo, Option<&SegmentRecord>, Ended),
+        last: &SegmentInfo,
+        sealed: Option<&SegmentRecord>,
+        ended: SegmentEnd,
         next: &SegmentRecord,
     ) -> Result<(), NotReconciled> {
         let me = self.me();
@@ -176,7 +177,7 @@ impl Host {
         {
             let mut state = hosted.state.lock();
             (state.replica, state.attached) = (None, false);
-            (state.frozen, state.gave_up, state.stands_still) = (None, None, None);
+            (state.frozen, state.seal_timed_out, state.frozen_for_digest) = (None, None, None);
         }
         if held && sealed.is_some_and(|sealed| sealed.id == last.id) {
             // R32: the segment was synced when it was frozen. The copy is reported to the metadata
@@ -200,7 +201,7 @@ impl Host {
         &self,
         hosted: &Hosted,
         last: &SegmentInfo,
-        ended: Ended,
+        ended: SegmentEnd,
         leads_on: bool,
     ) -> Result<bool, NotReconciled> {
         let log = hosted.log();
@@ -261,7 +262,7 @@ impl Host {
     }
 
     /// Reports the local copies that the metadata does not yet list as complete or as durable.
-    pub(super) fn say_of_copies(&self, hosted: &Hosted, image: &Image, record: &PartitionRecord) {
+    pub(super) fn report_copies(&self, hosted: &Hosted, image: &Image, record: &PartitionRecord) {
         let synced: Vec<SegmentId> = hosted.state.lock().synced.iter().copied().collect();
         if synced.is_empty() {
             return;
@@ -272,7 +273,7 @@ impl Host {
             // A copy that was released or found corrupt since is deleted, or about to be.
             let sealed = sealed.filter(|segment| segment.replicas.contains(&self.me().broker));
             match sealed.filter(|_| here.iter().any(|local| local.id == id && local.held)) {
-                Some(sealed) => self.say_of_copy(hosted, image, sealed),
+                Some(sealed) => self.report_copy(hosted, image, sealed),
                 None => {
                     hosted.state.lock().synced.remove(&id);
                 }
@@ -280,7 +281,7 @@ impl Host {
         }
     }
 
-    fn say_of_copy(&self, hosted: &Hosted, image: &Image, sealed: &SegmentRecord) {
+    fn report_copy(&self, hosted: &Hosted, image: &Image, sealed: &SegmentRecord) {
         let me = self.me();
         let known = sealed.complete.iter().find(|copy| copy.member() == me);
         let copy = SegmentCopy::of(image, hosted.id(), sealed, me);
@@ -332,12 +333,13 @@ fn merged<'a>(record: &'a PartitionRecord, last: &SegmentInfo) -> Option<&'a Seg
 
 /// Determines how `last` ended. `sealed` is the record of `last`, or of the compacted segment that
 /// replaced it.
-fn how_it_ended(
+fn segment_end(
     hosted: &Hosted,
     record: &PartitionRecord,
-    (last, sealed): (&SegmentInfo, Option<&SegmentRecord>),
+    last: &SegmentInfo,
+    sealed: Option<&SegmentRecord>,
     next: &SegmentRecord,
-) -> Ended {
+) -> SegmentEnd {
     let ends = hosted.log().ends();
     if let Some(merged) = sealed.filter(|sealed| sealed.id != last.id) {
         return end_in(merged, last, ends.log_end);
@@ -348,7 +350,7 @@ fn how_it_ended(
         // Other segments may have been opened and dropped since. Local uncommitted records may
         // differ from the records of those segments, even if the log happens to end where `next`
         // begins.
-        return Ended {
+        return SegmentEnd {
             end: ends.committed_end,
             chain_end: next.base,
             is_known: false,
@@ -358,7 +360,7 @@ fn how_it_ended(
     }
     let end = sealed.and_then(|sealed| sealed.end);
     let end = end.unwrap_or_else(|| end_without_record(hosted, last, next));
-    Ended {
+    SegmentEnd {
         end,
         chain_end: end,
         is_known: true,
@@ -371,7 +373,7 @@ fn how_it_ended(
 
 /// Determines the end of a segment that was compacted into `merged`, possibly together with later
 /// segments.
-fn end_in(merged: &SegmentRecord, last: &SegmentInfo, log_end: Offset) -> Ended {
+fn end_in(merged: &SegmentRecord, last: &SegmentInfo, log_end: Offset) -> SegmentEnd {
     let chain_end = merged.end.unwrap_or(last.base);
     let mut earlier = merged
         .compaction
@@ -385,7 +387,7 @@ fn end_in(merged: &SegmentRecord, last: &SegmentInfo, log_end: Offset) -> Ended 
         // no local record of the segment belongs to the chain.
         None => None,
     };
-    Ended {
+    SegmentEnd {
         end: end.unwrap_or(log_end.min(chain_end)),
         chain_end,
         is_known: end.is_some(),

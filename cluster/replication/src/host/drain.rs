@@ -96,7 +96,7 @@ impl Host {
                 }
             }
         });
-        self.all_at_once("hand over", rolls).await;
+        self.run_in_batches("hand over", rolls).await;
         found
     }
 }

@@ -38,7 +38,7 @@ impl Host {
             let (host, order) = (self.clone(), *order);
             (order.segment, async move { host.fence_one(order).await })
         });
-        let fenced = self.as_far_as_possible("fence", fences.collect()).await;
+        let fenced = self.run_until_deadline("fence", fences.collect()).await;
         let fenced = fenced.into_iter();
         fenced
             .map(|outcome| outcome.unwrap_or(Err(Unfenced::NotYet)))
@@ -89,7 +89,7 @@ impl Host {
             );
         }
         let hosted = self.hosted(id).ok_or(Unfenced::NotYet)?;
-        let _turn = hosted.turn.lock().await;
+        let _change_guard = hosted.change_lock.lock().await;
         if hosted.log().has_failed() {
             return Err(Unfenced::Failed);
         }
@@ -146,14 +146,14 @@ impl Host {
             let digest = async move { host.digest(question).await };
             (question.segment, digest)
         });
-        let digests = self.as_far_as_possible("digest", digests.collect()).await;
+        let digests = self.run_until_deadline("digest", digests.collect()).await;
         digests.into_iter().flatten().flatten().collect()
     }
 
     /// Runs all of `work`, a few at a time, and returns the results in order. A result is `None` if
     /// it is not ready within [`ANSWER_WAIT`], because one partition on a stalled disk must not
     /// hold up the others. Work that is still running from an earlier request is not started again.
-    async fn as_far_as_possible<T: Send + 'static, F>(
+    async fn run_until_deadline<T: Send + 'static, F>(
         &self,
         name: &'static str,
         work: Vec<(SegmentId, F)>,
@@ -203,7 +203,7 @@ impl Host {
             end,
         } = question;
         let hosted = self.hosted(id)?;
-        let _turn = hosted.turn.lock().await;
+        let _change_guard = hosted.change_lock.lock().await;
         // Only a fenced segment has a stable end. A leader's segment may still grow.
         self.answer(id, segment)?;
         if hosted.log().ends().log_end != end {
@@ -219,7 +219,7 @@ impl Host {
                 return None;
             }
         };
-        hosted.state.lock().stands_still = Some(segment);
+        hosted.state.lock().frozen_for_digest = Some(segment);
         let is_it = info.segment == segment && info.end == end;
         is_it.then_some(DigestOf {
             segment,
@@ -244,7 +244,7 @@ impl Host {
     ) -> Result<AppendTicket, NotAppended> {
         let hosted = self.hosted(id).ok_or(NotAppended::NotFollowing)?;
         // The lock keeps this copy from thawing a log that is frozen to end its segment.
-        let _turn = hosted.turn.lock().await;
+        let _change_guard = hosted.change_lock.lock().await;
         let may = hosted.feed(self, segment, |replica, _| {
             let epoch = replica.segment().epoch;
             let may = replica.accept_copy(Incoming { epoch, at });
@@ -253,7 +253,7 @@ impl Host {
         if may != Some(true) {
             return Err(NotAppended::NotFollowing);
         }
-        if hosted.state.lock().stands_still.take().is_some() {
+        if hosted.state.lock().frozen_for_digest.take().is_some() {
             // The log was frozen for a digest when the segment seemed complete.
             hosted.log().seal_abort().await;
         }

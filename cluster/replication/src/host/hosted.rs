@@ -20,15 +20,15 @@ pub(crate) struct Hosted {
     id: PartitionId,
     log: Partition,
     /// A lock that serialises changes of the chain and of the role.
-    pub(super) turn: tokio::sync::Mutex<()>,
-    pub(super) state: Mutex<State>,
+    pub(super) change_lock: tokio::sync::Mutex<()>,
+    pub(super) state: Mutex<HostedState>,
     /// The epoch under which this node leads the partition, or [`LeaderEpoch::NONE`] if this node
     /// does not lead.
     led: AtomicI32,
 }
 
 /// The part of a hosted partition that changes with images and roles.
-pub(super) struct State {
+pub(super) struct HostedState {
     /// The record that the log was last reconciled with.
     pub(super) record: Option<Arc<PartitionRecord>>,
     /// The state machine of the open segment. `None` unless this node is to hold that segment.
@@ -41,11 +41,11 @@ pub(super) struct State {
     /// The log's current settings.
     pub(super) settings: PartitionSettings,
     /// The planned seal for which the active segment is frozen, if any.
-    pub(super) frozen: Option<Planned>,
+    pub(super) frozen: Option<PlannedSeal>,
     /// The segment in which appends are rejected because a planned seal has taken too long (R30).
-    pub(super) gave_up: Option<SegmentId>,
+    pub(super) seal_timed_out: Option<SegmentId>,
     /// The fenced segment whose log is frozen because its digest was reported.
-    pub(super) stands_still: Option<SegmentId>,
+    pub(super) frozen_for_digest: Option<SegmentId>,
     /// The sealed segments that this incarnation has synced, and that the metadata does not yet
     /// list as durable.
     pub(super) synced: BTreeSet<SegmentId>,
@@ -55,14 +55,14 @@ pub(super) struct State {
 
 /// A planned seal: the segment's end, and the next segment.
 #[derive(Clone, Debug)]
-pub(super) struct Planned {
+pub(super) struct PlannedSeal {
     pub(super) info: SealInfo,
     pub(super) next: NextSegment,
 }
 
-// === impl State ===
+// === impl HostedState ===
 
-impl State {
+impl HostedState {
     /// Whether the ends of the log are watched.
     pub(super) fn is_watched(&self) -> bool {
         self.watched.is_some()
@@ -77,16 +77,16 @@ impl Hosted {
         Self {
             id: log.id(),
             log,
-            turn: tokio::sync::Mutex::new(()),
-            state: Mutex::new(State {
+            change_lock: tokio::sync::Mutex::new(()),
+            state: Mutex::new(HostedState {
                 record: None,
                 replica: None,
                 attached: false,
                 role,
                 settings,
                 frozen: None,
-                gave_up: None,
-                stands_still: None,
+                seal_timed_out: None,
+                frozen_for_digest: None,
                 synced: BTreeSet::new(),
                 watched: None,
             }),

@@ -22,7 +22,7 @@ impl Host {
             LeaderEffect::AlterIsr(proposal) => self.inner.proposals.alter_isr(id, proposal),
             LeaderEffect::Seal(proposal) => self.inner.proposals.seal(id, proposal),
             // Reconciliation thaws the log.
-            LeaderEffect::Thawed => self.look_at(id),
+            LeaderEffect::Thawed => self.schedule_reconcile(id),
             LeaderEffect::FrozenTooLong => self.give_up_leading(hosted),
             LeaderEffect::Unhealthy(member) => self.replace(hosted, member),
             LeaderEffect::ShorterThanAcked(member) => {
@@ -33,7 +33,7 @@ impl Host {
             }
             LeaderEffect::Stopped => {
                 hosted.set_led(None);
-                self.look_at(id);
+                self.schedule_reconcile(id);
             }
         }
     }
@@ -53,7 +53,7 @@ impl Host {
                 segment: replica.segment().id,
                 version: replica.segment().version,
             });
-            state.gave_up = seal.as_ref().map(|seal| seal.segment);
+            state.seal_timed_out = seal.as_ref().map(|seal| seal.segment);
             seal
         };
         tracing::warn!(
@@ -63,7 +63,7 @@ impl Host {
         if let Some(seal) = seal {
             self.inner.proposals.begin_seal(seal);
         }
-        self.look_at(id);
+        self.schedule_reconcile(id);
     }
 
     /// Handles an ISR member that receives batches but acknowledges nothing. If a spare broker

@@ -2,7 +2,7 @@
 //! node's actions in the open segment.
 //!
 //! ```text
-//!  metadata image ──> reconcile ──> Hosted { log, machine } <── streams: follow, ack, append, told
+//!  metadata image ──> reconcile ──> Hosted { log, machine } <── streams: follow, ack, append, learn_hw
 //!                                        │                  <── controller: fence
 //!             effects: high watermark,   │                  <── repair: copied tails, copies
 //!             AlterIsr, SealAndOpen  <───┘
@@ -66,7 +66,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use self::reconcile::Work;
+use self::reconcile::ReconcileQueue;
 pub(crate) use self::{
     disk::Disk,
     follow::{Following, NotAppended},
@@ -83,12 +83,12 @@ use crate::{
 };
 
 /// The number of lock stripes that serialise the opening and removal of partitions.
-const DOORS: usize = 256;
+const OPEN_LOCKS: usize = 256;
 
 /// The partitions hosted by one node. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Host {
-    inner: Arc<Inner>,
+    inner: Arc<HostInner>,
 }
 
 /// The dependencies of a [`Host`].
@@ -103,7 +103,7 @@ pub(crate) struct HostParts {
     pub(crate) placer: Placer,
 }
 
-struct Inner {
+struct HostInner {
     env: Env,
     metadata: Metadata,
     log: Log,
@@ -127,7 +127,7 @@ struct Inner {
     /// disk or the process.
     file_errors: AtomicU64,
     /// Striped locks, one of which is held while a partition is opened or removed.
-    doors: [tokio::sync::Mutex<()>; DOORS],
+    open_locks: [tokio::sync::Mutex<()>; OPEN_LOCKS],
     /// Segments that this node helps to seal without being a replica (R23).
     recruited: Mutex<BTreeMap<PartitionId, SegmentId>>,
     /// The open segments that an earlier incarnation may have written, and whose log is not open
@@ -140,7 +140,7 @@ struct Inner {
     /// True once the start has opened all partitions.
     is_open: AtomicBool,
     proposals: Proposals,
-    work: Mutex<Work>,
+    work: Mutex<ReconcileQueue>,
     /// The partitions whose log has moved, among the partitions that this node leads with
     /// followers.
     moved: Arc<Moved>,
@@ -157,7 +157,7 @@ impl Host {
     /// Creates a host without partitions. [`Host::run`] opens the partitions.
     pub(crate) fn new(parts: HostParts, config: &Config) -> Self {
         let inherited = loss::inherited(&parts.metadata.image(), parts.me);
-        let inner = Inner {
+        let inner = HostInner {
             env: parts.env,
             metadata: parts.metadata,
             log: parts.log,
@@ -173,7 +173,7 @@ impl Host {
             failed: DashMap::default(),
             space_errors: AtomicU64::new(0),
             file_errors: AtomicU64::new(0),
-            doors: std::array::from_fn(|_| tokio::sync::Mutex::new(())),
+            open_locks: std::array::from_fn(|_| tokio::sync::Mutex::new(())),
             recruited: Mutex::default(),
             inherited: Mutex::new(inherited),
             asked: Mutex::default(),

@@ -6,7 +6,7 @@ use mainstem_log::{LogError, PartitionError};
 use mainstem_metadata::{Image, PartitionRecord};
 use mainstem_record::PartitionId;
 
-use super::{DOORS, Host, Hosted, loss::NotOpened, spec};
+use super::{Host, Hosted, OPEN_LOCKS, loss::NotOpened, spec};
 
 // === impl Host ===
 
@@ -20,7 +20,7 @@ impl Host {
         id: PartitionId,
         record: &PartitionRecord,
     ) -> Result<Option<Arc<Hosted>>, PartitionError> {
-        let _door = self.door(id).lock().await;
+        let _open_guard = self.open_lock(id).lock().await;
         if let Some(hosted) = self.hosted(id) {
             return Ok(Some(hosted));
         }
@@ -30,7 +30,7 @@ impl Host {
         let recruited = self.is_recruited(id, record);
         let settings = self.settings_of(topic, record);
         let me = self.me();
-        let spec = spec::partition_spec(image, (id, record), me, (settings, recruited));
+        let spec = spec::partition_spec(image, id, record, me, settings, recruited);
         let role = spec.role;
         match Box::pin(self.open_log(image, record, spec)).await {
             Ok(log) => {
@@ -69,11 +69,11 @@ impl Host {
 
     /// Removes a partition that this node no longer holds, and deletes the files.
     pub(super) async fn remove(&self, id: PartitionId) {
-        let _door = self.door(id).lock().await;
+        let _open_guard = self.open_lock(id).lock().await;
         self.forget_failed(id);
         if let Some((_, hosted)) = self.inner.hosted.remove(&id) {
             hosted.set_led(None);
-            let _turn = hosted.turn.lock().await;
+            let _change_guard = hosted.change_lock.lock().await;
             hosted.detach();
             match self.inner.log.remove_partition(id).await {
                 Ok(()) | Err(LogError::NotOpen(_)) => {}
@@ -92,7 +92,7 @@ impl Host {
     /// Closes a partition unless it is already closed, and keeps the files.
     pub(super) async fn close_partition(&self, hosted: &Arc<Hosted>) {
         let id = hosted.id();
-        let _door = self.door(id).lock().await;
+        let _open_guard = self.open_lock(id).lock().await;
         if !self
             .hosted(id)
             .is_some_and(|current| Arc::ptr_eq(&current, hosted))
@@ -101,7 +101,7 @@ impl Host {
         }
         self.inner.hosted.remove(&id);
         hosted.set_led(None);
-        let _turn = hosted.turn.lock().await;
+        let _change_guard = hosted.change_lock.lock().await;
         hosted.detach();
         if let Err(error) = self.inner.log.close_partition(id).await {
             tracing::warn!(partition = %self.partition_name(id), %error, "failed to close partition");
@@ -109,11 +109,11 @@ impl Host {
         self.notify_watchers(id);
     }
 
-    fn door(&self, id: PartitionId) -> &tokio::sync::Mutex<()> {
+    fn open_lock(&self, id: PartitionId) -> &tokio::sync::Mutex<()> {
         let (high, low) = id.topic.0.as_u64_pair();
         let number = (high ^ low).wrapping_add(u64::from(id.index.0.unsigned_abs()));
         // The remainder is below the number of doors.
-        &self.inner.doors[(number % DOORS as u64) as usize]
+        &self.inner.open_locks[(number % OPEN_LOCKS as u64) as usize]
     }
 
     /// Returns whether this node is recruited to help seal a segment of which it is not a replica

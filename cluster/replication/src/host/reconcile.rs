@@ -21,7 +21,7 @@ const RETRY: Duration = Duration::from_millis(500);
 
 /// The partitions that wait for reconciliation, and the partitions that are being reconciled.
 #[derive(Default)]
-pub(super) struct Work {
+pub(super) struct ReconcileQueue {
     waiting: BTreeSet<PartitionId>,
     busy: BTreeSet<PartitionId>,
     /// The partitions with a scheduled retry. Each has only one retry, however often it fails
@@ -53,11 +53,11 @@ impl From<PartitionError> for NotReconciled {
 impl Host {
     /// Schedules the reconciliation of a partition with the image, and of the log with the state
     /// machine.
-    pub(super) fn look_at(&self, id: PartitionId) {
-        self.look_at_all([id]);
+    pub(super) fn schedule_reconcile(&self, id: PartitionId) {
+        self.schedule_reconcile_all([id]);
     }
 
-    pub(super) fn look_at_all(&self, ids: impl IntoIterator<Item = PartitionId>) {
+    pub(super) fn schedule_reconcile_all(&self, ids: impl IntoIterator<Item = PartitionId>) {
         let begun = {
             let mut work = self.inner.work.lock();
             work.waiting.extend(ids);
@@ -82,7 +82,7 @@ impl Host {
                     partition = %self.partition_name(id), %error,
                     "partition is not reconciled with metadata yet; retrying"
                 );
-                self.look_later(id);
+                self.retry_reconcile_later(id);
             }
         }
     }
@@ -100,7 +100,7 @@ impl Host {
         next
     }
 
-    pub(super) fn look_later(&self, id: PartitionId) {
+    pub(super) fn retry_reconcile_later(&self, id: PartitionId) {
         if !self.inner.work.lock().later.insert(id) {
             return;
         }
@@ -108,19 +108,19 @@ impl Host {
         self.spawn("look again", async move {
             host.inner.env.sleep(RETRY).await;
             host.inner.work.lock().later.remove(&id);
-            host.look_at(id);
+            host.schedule_reconcile(id);
         });
     }
 
     /// Schedules the partitions that differ between two images.
-    pub(super) fn look_at_changes(&self, before: &Image, now: &Image) {
+    pub(super) fn schedule_changed_partitions(&self, before: &Image, now: &Image) {
         let mut changed = now.affected_partitions(before);
         // A change of this broker's incarnation affects every partition, even if the partition's
         // record is unchanged.
         if before.member(self.me().broker) != now.member(self.me().broker) {
             changed.extend(self.all().iter().map(|hosted| hosted.id()));
         }
-        self.look_at_all(changed);
+        self.schedule_reconcile_all(changed);
     }
 
     /// Schedules the changes of each new image, starting from `seen`.
@@ -129,7 +129,7 @@ impl Host {
         loop {
             versions.borrow_and_update();
             let now = self.image();
-            self.look_at_changes(&seen, &now);
+            self.schedule_changed_partitions(&seen, &now);
             if seen.restore != now.restore {
                 // Coordinators pause for a restore.
                 self.inner.changes.send_modify(|count| *count += 1);
@@ -148,7 +148,7 @@ impl Host {
             // R6: the image names a later incarnation of this broker, so this process must not lead
             // anything.
             if let Some(hosted) = self.hosted(id) {
-                let _turn = hosted.turn.lock().await;
+                let _change_guard = hosted.change_lock.lock().await;
                 hosted.set_led(None);
                 self.set_role(&hosted, Role::Fenced).await?;
             }
@@ -170,7 +170,7 @@ impl Host {
             // `open` has recorded the failure.
             return Ok(());
         };
-        let _turn = hosted.turn.lock().await;
+        let _change_guard = hosted.change_lock.lock().await;
         let done = self.take_record(&hosted, &image, record).await;
         match &done {
             Ok(()) => self.forget_if_reconciled(&hosted),
@@ -216,9 +216,9 @@ impl Host {
         self.take_open_segment(hosted, image);
         self.thaw_if_given_up(hosted).await;
         let role = self.take_role(hosted, record).await;
-        self.drop_what_is_gone(hosted, record).await;
+        self.drop_removed_segments(hosted, record).await;
         super::chain::report_clean_end(hosted, record);
-        self.say_of_copies(hosted, image, record);
+        self.report_copies(hosted, image, record);
         hosted.state.lock().record = Some(record.clone());
         self.notify_watchers(hosted.id());
         role
@@ -284,7 +284,8 @@ impl Host {
             let machine = state.replica.as_ref();
             let leader = machine.and_then(|machine| machine.leader());
             let leads = leader.is_some_and(|leader| !leader.is_stopped());
-            let fenced = machine.is_none_or(Replica::is_fenced) || state.gave_up == Some(open.id);
+            let fenced =
+                machine.is_none_or(Replica::is_fenced) || state.seal_timed_out == Some(open.id);
             let role = spec::role_in(open, self.me(), fenced);
             (role, leads && matches!(role, Role::Leader(_)))
         };
@@ -332,7 +333,7 @@ impl Host {
         };
         if thaws {
             hosted.log().seal_abort().await;
-            hosted.state.lock().gave_up = None;
+            hosted.state.lock().seal_timed_out = None;
         }
     }
 
@@ -366,7 +367,7 @@ impl Host {
 
     /// Drops the local segments that the metadata has deleted or left to the object store. A
     /// follower that does not yet know that the records are committed retries later.
-    async fn drop_what_is_gone(&self, hosted: &Hosted, record: &PartitionRecord) {
+    async fn drop_removed_segments(&self, hosted: &Hosted, record: &PartitionRecord) {
         let log = hosted.log();
         let first = record.segments.front().map(|first| first.base);
         let mut gone = log.segments();
@@ -390,7 +391,7 @@ impl Host {
                 partition = %self.partition_name(hosted.id()), %error,
                 "failed to remove deleted segments; retrying"
             );
-            self.look_later(hosted.id());
+            self.retry_reconcile_later(hosted.id());
         }
     }
 }

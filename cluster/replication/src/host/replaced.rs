@@ -21,7 +21,9 @@ pub(super) enum Replaced {
 /// record: it returns whether an image taken after `chain` has a segment.
 pub(super) fn replaced(
     chain: &[SegmentInfo],
-    (new, base, end): (SegmentId, Offset, Option<Offset>),
+    new: SegmentId,
+    base: Offset,
+    end: Option<Offset>,
     is_newest: impl FnOnce(SegmentId) -> bool,
 ) -> Replaced {
     let from_there = chain
@@ -67,18 +69,19 @@ mod tests {
     #[test]
     fn an_older_record_does_not_undo_a_compaction() {
         // Segments 1 and 2 were compacted to 10, and that again to 11.
-        let compacted = |number| (id(number), Offset(0), Some(Offset(8)));
+        let base = Offset(0);
+        let end = Some(Offset(8));
         let (open, is_newest) = (segment(3, 8, None), |found| found == id(11));
         let behind = [segment(1, 0, Some(4)), segment(2, 4, Some(8)), open];
         let both = Replaced::Segments(vec![id(1), id(2)]);
-        assert_eq!(replaced(&behind, compacted(11), is_newest), both);
+        assert_eq!(replaced(&behind, id(11), base, end, is_newest), both);
         let compactor = [segment(11, 0, Some(8)), open];
         assert_eq!(
-            replaced(&compactor, compacted(11), is_newest),
+            replaced(&compactor, id(11), base, end, is_newest),
             Replaced::Nothing
         );
         assert_eq!(
-            replaced(&compactor, compacted(10), is_newest),
+            replaced(&compactor, id(10), base, end, is_newest),
             Replaced::Outdated
         );
     }

@@ -16,7 +16,7 @@ use mainstem_metadata::{
 use mainstem_record::{BrokerId, Member, PartitionId, SegmentId};
 use uuid::Uuid;
 
-use super::{Host, Hosted, hosted::Planned};
+use super::{Host, Hosted, hosted::PlannedSeal};
 use crate::machine::{
     leader::{FreezeRejection, SealProposal},
     placement::{Ask, Healthy, Placed, place, preferred_leader, spread},
@@ -98,7 +98,7 @@ impl Host {
         };
         // The lock keeps other rolls from freezing the segment, and a segment that is already
         // frozen must stay frozen.
-        let _turn = hosted.turn.lock().await;
+        let _change_guard = hosted.change_lock.lock().await;
         let is_frozen = hosted.state.lock().frozen.is_some();
         if !is_frozen {
             // The log asks again at its next append.
@@ -110,7 +110,7 @@ impl Host {
         let hosted = self.hosted(id).ok_or(RollError::NotLeader)?;
         // The appends that waited for one roll can fill the next segment before that roll has
         // released the lock.
-        drop(hosted.turn.lock().await);
+        drop(hosted.change_lock.lock().await);
         may_freeze(&hosted)?;
         let env = &self.inner.env;
         let began = env.now();
@@ -196,7 +196,7 @@ impl Host {
                 }
             })
         });
-        self.all_at_once("transfer leadership", rolls).await;
+        self.run_in_batches("transfer leadership", rolls).await;
     }
 
     /// Freezes the segment for a roll. Returns false if the segment is no longer open.
@@ -206,7 +206,7 @@ impl Host {
         segment: SegmentId,
         succession: &Succession,
     ) -> Result<bool, RollError> {
-        let _turn = hosted.turn.lock().await;
+        let _change_guard = hosted.change_lock.lock().await;
         let image = self.image();
         let record = image
             .partition(hosted.id())
@@ -234,7 +234,7 @@ impl Host {
                 return Err(error.into());
             }
         };
-        hosted.state.lock().frozen = Some(Planned { info, next });
+        hosted.state.lock().frozen = Some(PlannedSeal { info, next });
         let frozen = hosted.feed(self, segment, |replica, now| {
             let Some(leader) = replica.leader_mut() else {
                 return (Err(RollError::NotLeader), Vec::new());
@@ -369,7 +369,7 @@ impl Host {
     fn seal_outcome(&self, seal: &SealAndOpen, rejected: Option<ApplyError>) {
         let id = seal.partition;
         let Some(error) = rejected else {
-            self.look_at(id);
+            self.schedule_reconcile(id);
             return;
         };
         let partition = self.partition_name(id);
@@ -396,7 +396,7 @@ impl Host {
             planned.next = next;
         }
         drop(state);
-        self.look_at(id);
+        self.schedule_reconcile(id);
     }
 
     fn seals_unanswered(&self, seals: &[SealAndOpen], error: &ProposeError) {

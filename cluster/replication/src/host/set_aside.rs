@@ -15,7 +15,7 @@ impl Host {
     pub(super) async fn set_aside_at_open(&self, hosted: &Hosted, record: &PartitionRecord) {
         for sealed in record.segments.iter().filter(|segment| segment.lossy) {
             if let Some(end) = sealed.end {
-                self.set_aside(hosted, sealed.id, (end, sealed.bytes)).await;
+                self.set_aside(hosted, sealed.id, end, sealed.bytes).await;
             }
         }
     }
@@ -27,7 +27,7 @@ impl Host {
         let Some(hosted) = self.hosted(id) else {
             return;
         };
-        let turn = hosted.turn.lock().await;
+        let change_guard = hosted.change_lock.lock().await;
         let last = hosted.log().segments().pop();
         let Some(last) = last.filter(|last| last.held && last.end.is_none()) else {
             return;
@@ -46,14 +46,14 @@ impl Host {
         };
         let ends = hosted.log().ends();
         if ends.committed_end > end && self.is_wanted(id, record) {
-            drop(turn);
+            drop(change_guard);
             self.close_partition(&hosted).await;
         } else if ends.log_end > end {
-            self.set_aside(&hosted, last.id, (end, bytes)).await;
+            self.set_aside(&hosted, last.id, end, bytes).await;
         }
     }
 
-    async fn set_aside(&self, hosted: &Hosted, segment: SegmentId, (end, bytes): (Offset, u64)) {
+    async fn set_aside(&self, hosted: &Hosted, segment: SegmentId, end: Offset, bytes: u64) {
         let partition = self.partition_name(hosted.id());
         match hosted.log().set_aside(segment, (end, bytes)).await {
             Ok(None) => {}

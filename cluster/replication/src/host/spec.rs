@@ -75,9 +75,11 @@ pub(super) fn follows_remote_segment(image: &Image, record: &PartitionRecord, me
 /// Returns the specification that a partition's log is opened with.
 pub(super) fn partition_spec(
     image: &Image,
-    (id, record): (PartitionId, &PartitionRecord),
+    id: PartitionId,
+    record: &PartitionRecord,
     me: Member,
-    (settings, recruited): (mainstem_log::PartitionSettings, bool),
+    settings: mainstem_log::PartitionSettings,
+    recruited: bool,
 ) -> PartitionSpec {
     let segments = record.segments.iter().map(|segment| {
         let recruit = recruited && segment.state.is_open();

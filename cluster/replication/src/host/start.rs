@@ -24,7 +24,7 @@ const AT_ONCE: usize = 64;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The partitions that are still to be opened.
-struct Opening {
+struct PartitionsToOpen {
     left: parking_lot::Mutex<std::vec::IntoIter<PartitionId>>,
     opened: AtomicUsize,
 }
@@ -89,7 +89,7 @@ impl Host {
             );
         }
         let total = known.len();
-        let work = Arc::new(Opening {
+        let work = Arc::new(PartitionsToOpen {
             left: parking_lot::Mutex::new(known.into_iter()),
             opened: AtomicUsize::new(0),
         });
@@ -121,7 +121,7 @@ impl Host {
     }
 
     /// Opens partitions until none is left.
-    async fn open_some(&self, work: &Opening) {
+    async fn open_some(&self, work: &PartitionsToOpen) {
         loop {
             let next = work.left.lock().next();
             let Some(id) = next else {
@@ -132,7 +132,7 @@ impl Host {
                     partition = %self.partition_name(id), %error,
                     "partition is open but not reconciled with metadata yet; retrying"
                 );
-                self.look_later(id);
+                self.retry_reconcile_later(id);
             }
             work.opened.fetch_add(1, Ordering::Relaxed);
         }
@@ -140,7 +140,7 @@ impl Host {
 
     /// Waits until every partition that only this node can lead is led here, or has failed. The
     /// segments that an earlier incarnation led are sealed first (R5). Logs the progress.
-    pub(crate) async fn lead_what_is_ours(&self) {
+    pub(crate) async fn await_sole_leaderships(&self) {
         let mut changes = self.changes();
         let mut left: Vec<Arc<Hosted>> = Vec::new();
         loop {
@@ -207,11 +207,11 @@ impl Host {
                 let host = host.clone();
                 async move {
                     if host.reconcile(id).await.is_err() {
-                        host.look_later(id);
+                        host.retry_reconcile_later(id);
                     }
                 }
             });
-            self.all_at_once("settle", reconciled).await;
+            self.run_in_batches("settle", reconciled).await;
             while !ids.iter().all(|id| self.is_settled(*id)) {
                 if changes.changed().await.is_err() {
                     return;
@@ -240,7 +240,7 @@ impl Host {
     }
 
     /// Runs all of `work`, a few at a time, and returns the results in order.
-    pub(super) async fn all_at_once<T: Send + 'static, F>(
+    pub(super) async fn run_in_batches<T: Send + 'static, F>(
         &self,
         name: &'static str,
         work: impl Iterator<Item = F>,

@@ -28,7 +28,7 @@ pub struct Registered {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Session {
+struct BrokerSession {
     incarnation: Incarnation,
     /// The time at which the controller learned of the incarnation, from which the broker gets a
     /// full session.
@@ -45,7 +45,7 @@ pub struct Liveness {
     timeout: Duration,
     /// The time of the last tick. Initially the controller's start time.
     looked: Duration,
-    sessions: BTreeMap<BrokerId, Session>,
+    sessions: BTreeMap<BrokerId, BrokerSession>,
 }
 
 impl Liveness {
@@ -80,8 +80,8 @@ impl Liveness {
 
     /// Returns the session of the broker's newest known incarnation, and creates the session if
     /// needed.
-    fn session(&mut self, member: Member, now: Duration) -> &mut Session {
-        let fresh = Session {
+    fn session(&mut self, member: Member, now: Duration) -> &mut BrokerSession {
+        let fresh = BrokerSession {
             incarnation: member.incarnation,
             since: now,
             heard: None,
@@ -94,7 +94,7 @@ impl Liveness {
         session
     }
 
-    fn of(&self, member: Member) -> Option<&Session> {
+    fn of(&self, member: Member) -> Option<&BrokerSession> {
         let session = self.sessions.get(&member.broker);
         session.filter(|session| session.incarnation == member.incarnation)
     }

@@ -15,7 +15,7 @@ const WHOLE_BYTES_MAX: u64 = 96 << 20;
 
 /// The client of other brokers' copy service.
 #[derive(Clone)]
-pub(super) struct Asker {
+pub(super) struct CopyClient {
     peers: Option<Peers>,
 }
 
@@ -32,9 +32,9 @@ pub(super) enum AskError {
     Other,
 }
 
-// === impl Asker ===
+// === impl CopyClient ===
 
-impl Asker {
+impl CopyClient {
     pub(super) fn new(peers: Option<Peers>) -> Self {
         Self { peers }
     }

@@ -5,9 +5,9 @@ use mainstem_log::{Partition, PartitionError, SegmentCopy};
 use mainstem_record::{BrokerId, PartitionId, SegmentId};
 
 use super::{
-    Copies, Inner,
-    ask::{AskError, Asker},
-    plan::Wanted,
+    RepairHost, RepairInner,
+    ask::{AskError, CopyClient},
+    plan::WantedSegment,
 };
 use crate::wire::{Asked, CopyAnswer, CopyQuestion};
 
@@ -37,12 +37,12 @@ pub(super) enum NotCopied {
     Log(PartitionError),
 }
 
-impl<H: Copies> Inner<H> {
+impl<H: RepairHost> RepairInner<H> {
     /// Copies the missing chunks of a segment from the first holder that can provide them. The
     /// holders are tried in order, beginning at index `first`.
     pub(super) async fn copy_segment(
         &self,
-        wanted: &Wanted,
+        wanted: &WantedSegment,
         first: usize,
     ) -> Result<(), NotCopied> {
         let log = self.host.log(wanted.partition).ok_or(NotCopied::NotOpen)?;
@@ -73,7 +73,7 @@ impl<H: Copies> Inner<H> {
     async fn copy_from(
         &self,
         log: &Partition,
-        wanted: &Wanted,
+        wanted: &WantedSegment,
         from: BrokerId,
         copy: &mut Option<SegmentCopy>,
     ) -> Result<(), NotCopied> {
@@ -129,7 +129,7 @@ impl<H: Copies> Inner<H> {
     }
 
     /// Checks whether the local file is the complete segment, and if so adds the file to the log.
-    pub(super) async fn verify_own(&self, wanted: &Wanted) -> Result<bool, NotCopied> {
+    pub(super) async fn verify_own(&self, wanted: &WantedSegment) -> Result<bool, NotCopied> {
         let log = self.host.log(wanted.partition).ok_or(NotCopied::NotOpen)?;
         let known = (wanted.bytes, wanted.digest());
         let found = log.check_copy(wanted.segment, known).await;
@@ -145,7 +145,7 @@ impl<H: Copies> Inner<H> {
 }
 
 pub(super) async fn fetch(
-    asker: &Asker,
+    asker: &CopyClient,
     (partition, segment): (PartitionId, SegmentId),
     from: BrokerId,
     number: u32,

@@ -7,13 +7,13 @@ use mainstem_log::{AppendTicket, Moved, Partition};
 use mainstem_metadata::{Image, RemoveCopy, SegmentCopy, Topic};
 use mainstem_record::{Member, Offset, PartitionId, SegmentId};
 
-use super::Copies;
+use super::RepairHost;
 use crate::{
     host::{Host, NotAppended},
     machine::FenceAnswer,
 };
 
-impl Copies for Host {
+impl RepairHost for Host {
     fn me(&self) -> Member {
         self.me()
     }

@@ -7,14 +7,14 @@ use mainstem_log::PartitionError;
 use mainstem_metadata::SegmentRecord;
 use mainstem_record::PartitionId;
 
-use super::{Copies, Repair, digest_of, tail::Turn};
+use super::{Repair, RepairHost, digest_of, tail::FetchGuard};
 
 /// The pause while the partition is being opened, or while the worker searches for the segment.
 const PAUSE: Duration = Duration::from_millis(20);
 /// The maximum total time of these pauses.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
-impl<H: Copies> Repair<H> {
+impl<H: RepairHost> Repair<H> {
     /// Stores the batches of a sealed segment durably, unless this node already holds the segment.
     pub(crate) async fn import(
         &self,
@@ -26,7 +26,7 @@ impl<H: Copies> Repair<H> {
         let deadline = inner.env.now() + WAIT_MAX;
         while inner.env.now() < deadline {
             if let Some(log) = inner.host.log(id)
-                && let Some(_turn) = Turn::take(inner, sealed.id)
+                && let Some(_fetch_guard) = FetchGuard::take(inner, sealed.id)
             {
                 if log
                     .segments()

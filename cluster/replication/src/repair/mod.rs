@@ -57,7 +57,7 @@ use parking_lot::Mutex;
 use prometheus::Registry;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use self::{ask::Asker, metrics::Metrics, serve::CopyService, stage::Staged, worker::Worker};
+use self::{ask::CopyClient, metrics::Metrics, serve::CopyService, stage::Staged, worker::Worker};
 pub use self::{
     producer_state::TieredIndexes,
     rebuild::{TieredCopies, TieredCopy},
@@ -71,7 +71,7 @@ const SERVE_RATE_CONFIG: &str = mainstem_config::THROTTLE_KEYS[1];
 
 /// The host of this node's partitions, as repair uses it. All methods except `copied` return at
 /// once.
-pub(crate) trait Copies: Clone + Send + Sync + 'static {
+pub(crate) trait RepairHost: Clone + Send + Sync + 'static {
     /// Returns this broker's id and incarnation.
     fn me(&self) -> Member;
     /// The newest image.
@@ -118,20 +118,20 @@ pub(crate) struct RepairOptions {
 
 /// A node's repair service, which both fetches and serves copies. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Repair<H: Copies> {
-    inner: Arc<Inner<H>>,
+pub(crate) struct Repair<H: RepairHost> {
+    inner: Arc<RepairInner<H>>,
 }
 
-struct Inner<H> {
+struct RepairInner<H> {
     env: Env,
     host: H,
     log: Log,
-    asker: Asker,
+    asker: CopyClient,
     metrics: Metrics,
     copying: Throttle,
     offline_max: Duration,
-    /// The segments for which a fetch is in flight ([`tail::Turn`]).
-    turns: Mutex<BTreeSet<SegmentId>>,
+    /// The segments for which a fetch is in flight ([`tail::FetchGuard`]).
+    fetching: Mutex<BTreeSet<SegmentId>>,
     /// The compacted segments that were requested before the metadata listed them.
     staged: Mutex<BTreeMap<SegmentId, Staged>>,
     /// The segments passed to [`Repair::request`] since the worker's last check.
@@ -150,7 +150,7 @@ struct Inner<H> {
 
 // === impl Repair ===
 
-impl<H: Copies> Repair<H> {
+impl<H: RepairHost> Repair<H> {
     /// Starts to serve copies, and to fetch the copies that this node lacks. Without `peers`, only
     /// local files are verified.
     ///
@@ -159,20 +159,21 @@ impl<H: Copies> Repair<H> {
     pub(crate) fn start(
         env: &Env,
         peers: Option<&Peers>,
-        (host, log): (&H, &Log),
+        host: &H,
+        log: &Log,
         options: RepairOptions,
         registry: &Registry,
     ) -> Result<Self, prometheus::Error> {
         let metrics = Metrics::register(registry)?;
-        let inner = Inner {
+        let inner = RepairInner {
             env: env.clone(),
             host: host.clone(),
             log: log.clone(),
-            asker: Asker::new(peers.cloned()),
+            asker: CopyClient::new(peers.cloned()),
             metrics,
-            copying: throttle(env, host, (COPY_RATE_CONFIG, options.copy_rate)),
+            copying: throttle(env, host, COPY_RATE_CONFIG, options.copy_rate),
             offline_max: options.offline_max,
-            turns: Mutex::default(),
+            fetching: Mutex::default(),
             staged: Mutex::default(),
             requested: Mutex::default(),
             tiered: OnceLock::new(),
@@ -186,7 +187,7 @@ impl<H: Copies> Repair<H> {
             inner: Arc::new(inner),
         };
         if let Some(peers) = peers {
-            let serving = throttle(env, host, (SERVE_RATE_CONFIG, options.serve_rate));
+            let serving = throttle(env, host, SERVE_RATE_CONFIG, options.serve_rate);
             // The reference is weak, because the peers hold the service and repair holds the peers.
             let copies = Arc::downgrade(&repair.inner);
             let service = CopyService::new(host.clone(), serving, copies);
@@ -217,14 +218,14 @@ impl<H: Copies> Repair<H> {
     }
 }
 
-impl<H: Copies> std::fmt::Debug for Repair<H> {
+impl<H: RepairHost> std::fmt::Debug for Repair<H> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Repair").finish_non_exhaustive()
     }
 }
 
 /// A throttle at the rate of a dynamic broker config, or else at the configured one.
-fn throttle(env: &Env, host: &impl Copies, (name, configured): (&'static str, u64)) -> Throttle {
+fn throttle(env: &Env, host: &impl RepairHost, name: &'static str, configured: u64) -> Throttle {
     let host = host.clone();
     Throttle::changing(env, move || {
         let image = host.image();

@@ -13,7 +13,7 @@ use super::digest_of;
 
 /// A sealed segment that this node should hold, and that is missing or corrupt locally.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Wanted {
+pub(super) struct WantedSegment {
     pub(super) partition: PartitionId,
     pub(super) segment: SegmentId,
     pub(super) base: Offset,
@@ -26,7 +26,7 @@ pub(super) struct Wanted {
     /// The number of complete copies.
     pub(super) copies: usize,
     /// True if the segment has enough holders, counting one that may be offline and return
-    /// ([`View::has_holders`]).
+    /// ([`PartitionView::has_holders`]).
     pub(super) is_spare: bool,
     /// True if the segment is held locally and must be rebuilt.
     pub(super) is_corrupt: bool,
@@ -36,9 +36,9 @@ pub(super) struct Wanted {
 
 /// One repair action.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum RepairStep {
     /// Copy the segment, rebuild it, or verify the local file.
-    Copy(Wanted),
+    Copy(WantedSegment),
     /// The metadata lists this node's copy, but the file is gone or cannot be opened (R35).
     RemoveComplete(RemoveCopy),
     /// The file is gone or cannot be opened, and the metadata does not list this node's copy. The
@@ -49,7 +49,7 @@ pub(super) enum Step {
 }
 
 /// One partition, as this node's image and log show it.
-pub(super) struct View<'a> {
+pub(super) struct PartitionView<'a> {
     pub(super) image: &'a Image,
     pub(super) me: Member,
     pub(super) id: PartitionId,
@@ -66,9 +66,9 @@ pub(super) struct View<'a> {
     pub(super) damaged: &'a BTreeMap<SegmentId, DamageKind>,
 }
 
-// === impl View ===
+// === impl PartitionView ===
 
-impl View<'_> {
+impl PartitionView<'_> {
     /// Returns the locally corrupt copies that the metadata still counts as sound (R35).
     pub(super) fn newly_corrupt(&self) -> Vec<SegmentCopy> {
         if self.damaged.is_empty() || self.image.feature_level < FeatureLevel::V3 {
@@ -85,7 +85,7 @@ impl View<'_> {
     }
 
     /// Returns the repair actions for the partition.
-    pub(super) fn steps(&self) -> Vec<Step> {
+    pub(super) fn steps(&self) -> Vec<RepairStep> {
         // R6: a stale incarnation reports nothing.
         if !self.image.is_current(self.me) {
             return Vec::new();
@@ -102,7 +102,7 @@ impl View<'_> {
             .collect()
     }
 
-    fn step(&self, segment: &SegmentRecord, held: bool) -> Option<Step> {
+    fn step(&self, segment: &SegmentRecord, held: bool) -> Option<RepairStep> {
         let (image, me) = (self.image, self.me);
         let complete = segment.complete.iter().map(|copy| copy.member());
         let complete: Vec<Member> = complete
@@ -125,7 +125,7 @@ impl View<'_> {
         let has_sound_parts = matches!(damage, Some(DamageKind::Short | DamageKind::Damaged));
         let is_marked = |entry: &Complete| entry.member() == me && entry.corrupt;
         let copy = || {
-            Step::Copy(Wanted {
+            RepairStep::Copy(WantedSegment {
                 partition: self.id,
                 segment: segment.id,
                 base: segment.base,
@@ -148,13 +148,13 @@ impl View<'_> {
             // The local remains are the only copy.
             (true, _) if is_last => None,
             (true, false) if !is_replica && image.feature_level >= FeatureLevel::V2 => {
-                Some(Step::Release(segment.id))
+                Some(RepairStep::Release(segment.id))
             }
             (true, _) if damage.is_none() => None,
             // R35: the other copies may be corrupt too, or unreachable.
             (true, _) if has_sound_parts => Some(copy()),
-            (_, true) => Some(Step::RemoveComplete(removal)),
-            (true, false) => Some(Step::Discard(removal)),
+            (_, true) => Some(RepairStep::RemoveComplete(removal)),
+            (true, false) => Some(RepairStep::Discard(removal)),
             // R40: the store has the segment.
             (false, false) if is_tiered => None,
             // The first copy is still to come from the backup. A failed search would report the
@@ -229,9 +229,9 @@ pub(super) fn sources(image: &Image, complete: &[BrokerId]) -> Vec<BrokerId> {
     sources
 }
 
-// === impl Wanted ===
+// === impl WantedSegment ===
 
-impl Wanted {
+impl WantedSegment {
     /// The digest, as a number.
     pub(super) fn digest(&self) -> Option<u128> {
         self.digest.map(digest_of)

@@ -9,7 +9,7 @@ use mainstem_metadata::{Image, PartitionRecord, SegmentRecord};
 use mainstem_peers::CallError;
 use mainstem_record::{BrokerId, Member, PartitionId, SegmentId};
 
-use super::{Copies, Inner, Repair, ask::AskError, tail::Turn};
+use super::{Repair, RepairHost, RepairInner, ask::AskError, tail::FetchGuard};
 use crate::wire::Asked;
 
 /// The pause before all sources are asked again.
@@ -59,7 +59,7 @@ impl FetchError {
     }
 }
 
-impl<H: Copies> Repair<H> {
+impl<H: RepairHost> Repair<H> {
     /// Makes the object store the last source of producer state. Only the first call counts.
     pub(crate) fn set_tiered_indexes(&self, indexes: Box<dyn TieredIndexes>) {
         let _ = self.inner.tiered.set(indexes);
@@ -76,7 +76,7 @@ impl<H: Copies> Repair<H> {
         let repair = self.clone();
         self.spawn("fetch producer state", async move {
             let inner = &*repair.inner;
-            let Some(_turn) = Turn::take(inner, segment) else {
+            let Some(_fetch_guard) = FetchGuard::take(inner, segment) else {
                 return;
             };
             let place = (id, segment);
@@ -99,7 +99,10 @@ impl<H: Copies> Repair<H> {
 }
 
 /// Asks the brokers until the state is installed or no longer needed.
-async fn keep_asking_brokers<H: Copies>(inner: &Inner<H>, place: (PartitionId, SegmentId)) {
+async fn keep_asking_brokers<H: RepairHost>(
+    inner: &RepairInner<H>,
+    place: (PartitionId, SegmentId),
+) {
     let (id, segment) = place;
     let (mut has_warned, mut rejected_rounds) = (false, 0_u32);
     loop {
@@ -127,8 +130,8 @@ async fn keep_asking_brokers<H: Copies>(inner: &Inner<H>, place: (PartitionId, S
 /// Installs an empty state if the last records were lost with a broker that was declared lost, or
 /// if no broker has the state after an unclean recovery. Does nothing while a replica that may have
 /// the state is offline. Returns whether the empty state was installed.
-async fn start_empty_if_lost<H: Copies>(
-    inner: &Inner<H>,
+async fn start_empty_if_lost<H: RepairHost>(
+    inner: &RepairInner<H>,
     (id, segment): (PartitionId, SegmentId),
     nobody_has_it: bool,
 ) -> bool {
@@ -168,7 +171,7 @@ fn last_with_records(record: &PartitionRecord) -> Option<&SegmentRecord> {
 }
 
 /// Asks the store until the state is installed.
-async fn keep_asking_store<H: Copies>(inner: &Inner<H>, place: (PartitionId, SegmentId)) {
+async fn keep_asking_store<H: RepairHost>(inner: &RepairInner<H>, place: (PartitionId, SegmentId)) {
     while let Err(error) = ask_store(inner, place).await {
         tracing::debug!(
             partition = %inner.host.image().partition_name(place.0), %error,
@@ -180,8 +183,8 @@ async fn keep_asking_store<H: Copies>(inner: &Inner<H>, place: (PartitionId, Seg
 
 /// Installs the state that a fenced replica needs before it copies a tail from `source`. A source that has
 /// the tail may still lack the state at its base.
-pub(super) async fn fetch_for_tail<H: Copies>(
-    inner: &Inner<H>,
+pub(super) async fn fetch_for_tail<H: RepairHost>(
+    inner: &RepairInner<H>,
     source: BrokerId,
     place: (PartitionId, SegmentId),
 ) -> Result<(), FetchError> {
@@ -206,8 +209,8 @@ fn follows_tiered(record: &PartitionRecord) -> bool {
     record.tiered_range().is_some() && record.untiered().next().is_none()
 }
 
-async fn ask_store<H: Copies>(
-    inner: &Inner<H>,
+async fn ask_store<H: RepairHost>(
+    inner: &RepairInner<H>,
     (id, segment): (PartitionId, SegmentId),
 ) -> Result<(), FetchError> {
     let image = inner.host.image();
@@ -242,7 +245,10 @@ async fn ask_store<H: Copies>(
 
 /// Returns the open segment of a partition, if this node should lead it and the log lacks the
 /// producer state.
-fn missing_producer_state<H: Copies>(inner: &Inner<H>, id: PartitionId) -> Option<SegmentId> {
+fn missing_producer_state<H: RepairHost>(
+    inner: &RepairInner<H>,
+    id: PartitionId,
+) -> Option<SegmentId> {
     let image = inner.host.image();
     let open = image.partition(id)?.active()?;
     let log = inner.host.log(id)?;
@@ -252,7 +258,7 @@ fn missing_producer_state<H: Copies>(inner: &Inner<H>, id: PartitionId) -> Optio
 }
 
 /// Asks each broker that may have the producer state, until one provides it.
-async fn ask_all<H: Copies>(inner: &Inner<H>, place: (PartitionId, SegmentId)) -> Round {
+async fn ask_all<H: RepairHost>(inner: &RepairInner<H>, place: (PartitionId, SegmentId)) -> Round {
     let (partition, segment) = place;
     let image = inner.host.image();
     let Some(record) = image.partition(partition) else {
@@ -282,8 +288,8 @@ async fn ask_all<H: Copies>(inner: &Inner<H>, place: (PartitionId, SegmentId)) -
     round
 }
 
-async fn ask_one<H: Copies>(
-    inner: &Inner<H>,
+async fn ask_one<H: RepairHost>(
+    inner: &RepairInner<H>,
     broker: BrokerId,
     place: (PartitionId, SegmentId),
 ) -> Result<(), FetchError> {

@@ -14,10 +14,10 @@ use mainstem_peers::CallError;
 use mainstem_record::{BrokerId, PartitionId, SegmentId};
 
 use super::{
-    Copies, Inner, Repair,
+    Repair, RepairHost, RepairInner,
     ask::AskError,
     copier::{NotCopied, fetch},
-    plan::Wanted,
+    plan::WantedSegment,
 };
 use crate::wire::Asked;
 
@@ -58,24 +58,24 @@ enum Source<'a> {
 
 /// One attempt to rebuild a segment.
 struct Rebuild<'a, H> {
-    inner: &'a Inner<H>,
+    inner: &'a RepairInner<H>,
     log: Partition,
-    wanted: &'a Wanted,
+    wanted: &'a WantedSegment,
 }
 
-impl<H: Copies> Repair<H> {
+impl<H: RepairHost> Repair<H> {
     /// Makes the object store a source of rebuilds. Only the first call counts.
     pub(crate) fn set_tiered_copies(&self, copies: Box<dyn TieredCopies>) {
         let _ = self.inner.tiered_copies.set(copies);
     }
 
-    /// See [`Inner::awaits_rebuild`].
+    /// See [`RepairInner::awaits_rebuild`].
     pub(crate) fn awaits_rebuild(&self, id: PartitionId, segment: SegmentId) -> bool {
         self.inner.awaits_rebuild(id, segment)
     }
 }
 
-impl<H: Copies> Inner<H> {
+impl<H: RepairHost> RepairInner<H> {
     /// Whether this node's copy is known to be corrupt or missing.
     pub(super) fn is_corrupt_here(&self, segment: SegmentId) -> bool {
         self.log
@@ -106,7 +106,7 @@ impl<H: Copies> Inner<H> {
 
     /// Rebuilds a segment by taking each chunk from any copy that has it. The chunks found are kept
     /// for the next attempt.
-    pub(super) async fn rebuild(&self, wanted: &Wanted) -> Result<(), NotCopied> {
+    pub(super) async fn rebuild(&self, wanted: &WantedSegment) -> Result<(), NotCopied> {
         let log = self.host.log(wanted.partition).ok_or(NotCopied::NotOpen)?;
         let mut sources: Vec<_> = wanted.sources.iter().copied().map(Source::Broker).collect();
         if let Some(store) = self.tiered_copies.get() {
@@ -143,7 +143,7 @@ fn unless_corrupt<T>(taken: Result<T, PartitionError>) -> Result<Option<T>, NotC
 
 // === impl Rebuild ===
 
-impl<H: Copies> Rebuild<'_, H> {
+impl<H: RepairHost> Rebuild<'_, H> {
     async fn run(&self, mut sources: Vec<Source<'_>>) -> Result<(), NotCopied> {
         let mut copy = self.begin(&sources).await?;
         let missing: Vec<u32> = copy.missing().collect();

@@ -11,7 +11,7 @@ use mainstem_metadata::{FeatureLevel, Image, SegmentRecord, SegmentState};
 use mainstem_record::{BrokerId, Offset, PartitionId, SegmentId};
 
 use super::{
-    Copies, Inner,
+    RepairHost, RepairInner,
     remote_read::{READ_PATIENCE, TIME_PATIENCE, checked_answer, fits},
     serve::bounded,
 };
@@ -44,7 +44,7 @@ fn unanswered(segment: &SegmentRecord) -> ReadError {
     }
 }
 
-impl<H: Copies> Inner<H> {
+impl<H: RepairHost> RepairInner<H> {
     /// Keeps the local remnant of a segment for reading, after this node has found no complete
     /// copy. Does nothing if the metadata lists one.
     pub(super) async fn keep_remnant(&self, place: (PartitionId, SegmentId)) {
@@ -106,7 +106,8 @@ impl<H: Copies> Inner<H> {
     /// an empty chunk that ends after the lost offsets.
     pub(super) async fn read_remnants(
         &self,
-        (partition, segment): (PartitionId, &SegmentRecord),
+        partition: PartitionId,
+        segment: &SegmentRecord,
         from: Offset,
         bytes_max: u32,
     ) -> Result<Chunk, ReadError> {
@@ -144,7 +145,8 @@ impl<H: Copies> Inner<H> {
     /// the others find.
     pub(super) async fn find_in_remnants(
         &self,
-        (partition, segment): (PartitionId, &SegmentRecord),
+        partition: PartitionId,
+        segment: &SegmentRecord,
         from: Offset,
         sought: Sought,
     ) -> Result<TimeFound, ReadError> {
@@ -160,7 +162,7 @@ impl<H: Copies> Inner<H> {
                 .ask_replica(&image, replica, question, TIME_PATIENCE)
                 .await
             {
-                Some(CopyAnswer::Found(found)) if fits(segment, (from, sought), found) => {
+                Some(CopyAnswer::Found(found)) if fits(segment, from, sought, found) => {
                     last = last.max(found);
                 }
                 _ => return Err(unanswered(segment)),

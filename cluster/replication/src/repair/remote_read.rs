@@ -11,7 +11,7 @@ use mainstem_record::{
 };
 use uuid::Uuid;
 
-use super::{Copies, Repair, ask::TIMEOUT, plan, remnant::without_copy};
+use super::{Repair, RepairHost, ask::TIMEOUT, plan, remnant::without_copy};
 use crate::wire::{Asked, CopyAnswer, CopyQuestion, FRAME_BYTES};
 
 /// The maximum number of holders asked for one read, not counting holders whose copy is corrupt at
@@ -23,7 +23,7 @@ pub(super) const READ_PATIENCE: Duration = Duration::from_secs(1);
 /// The corresponding timeout of a timestamp lookup, which may have to read more from the disk.
 pub(super) const TIME_PATIENCE: Duration = Duration::from_secs(4);
 
-impl<H: Copies> Repair<H> {
+impl<H: RepairHost> Repair<H> {
     /// Reads whole batches from a complete replica of the sealed segment that contains `from`, or
     /// else of the next segment. Returns at least one batch, and otherwise about `bytes_max` bytes
     /// at most. Checksums, offsets and epochs are checked as for a local file.
@@ -53,11 +53,11 @@ impl<H: Copies> Repair<H> {
         let from = from.max(segment.base);
         let bytes_max = u32::try_from(bytes_max.min(FRAME_BYTES)).unwrap_or(u32::MAX);
         if without_copy(&self.inner.host.image(), (id, segment.id)).is_some() {
-            return Box::pin(self.inner.read_remnants((id, &segment), from, bytes_max)).await;
+            return Box::pin(self.inner.read_remnants(id, &segment, from, bytes_max)).await;
         }
         let asked = Asked::Batches { from, bytes_max };
         let take = |answer| checked_answer(&segment, from, answer);
-        self.ask_holders(id, &segment, (asked, READ_PATIENCE), take)
+        self.ask_holders(id, &segment, asked, READ_PATIENCE, take)
             .await
     }
 
@@ -68,7 +68,8 @@ impl<H: Copies> Repair<H> {
     pub(crate) async fn find_remote(
         &self,
         id: PartitionId,
-        (segment, from): (SegmentId, Offset),
+        segment: SegmentId,
+        from: Offset,
         sought: Sought,
     ) -> Result<TimeFound, ReadError> {
         let segment = self.sealed(id, from, |_, record| record.id == segment)?;
@@ -81,18 +82,13 @@ impl<H: Copies> Repair<H> {
         }
         let from = from.max(segment.base);
         if without_copy(&self.inner.host.image(), (id, segment.id)).is_some() {
-            return Box::pin(self.inner.find_in_remnants((id, &segment), from, sought)).await;
+            return Box::pin(self.inner.find_in_remnants(id, &segment, from, sought)).await;
         }
         let asked = Asked::Time { from, sought };
-        self.ask_holders(
-            id,
-            &segment,
-            (asked, TIME_PATIENCE),
-            |answer| match answer {
-                CopyAnswer::Found(found) => fits(&segment, (from, sought), found).then_some(found),
-                _ => None,
-            },
-        )
+        self.ask_holders(id, &segment, asked, TIME_PATIENCE, |answer| match answer {
+            CopyAnswer::Found(found) => fits(&segment, from, sought, found).then_some(found),
+            _ => None,
+        })
         .await
     }
 
@@ -126,7 +122,8 @@ impl<H: Copies> Repair<H> {
         &self,
         partition: PartitionId,
         segment: &SegmentRecord,
-        (asked, patience): (Asked, Duration),
+        asked: Asked,
+        patience: Duration,
         take: impl Fn(CopyAnswer) -> Option<T>,
     ) -> Result<T, ReadError> {
         let inner = &self.inner;
@@ -205,7 +202,8 @@ fn dropped_end(record: &PartitionRecord, from: Offset) -> Option<Offset> {
 /// Returns whether `found` is a plausible result of the timestamp lookup.
 pub(super) fn fits(
     segment: &SegmentRecord,
-    (from, sought): (Offset, Sought),
+    from: Offset,
+    sought: Sought,
     found: TimeFound,
 ) -> bool {
     let at_least = match sought {
@@ -225,23 +223,19 @@ pub(super) fn checked_answer(
     answer: CopyAnswer,
 ) -> Option<Chunk> {
     match answer {
-        CopyAnswer::Batches { end, batches } => checked(segment, from, (end, batches)),
+        CopyAnswer::Batches { end, batches } => checked(segment, from, end, batches),
         CopyAnswer::TransactionalBatches {
             end,
             aborted,
             batches,
-        } => checked(segment, from, (end, batches)).map(|chunk| Chunk { aborted, ..chunk }),
+        } => checked(segment, from, end, batches).map(|chunk| Chunk { aborted, ..chunk }),
         _ => None,
     }
 }
 
 /// Returns the chunk if the batches are valid batches of the segment, and the first batch contains
 /// or follows `from`.
-fn checked(
-    segment: &SegmentRecord,
-    from: Offset,
-    (next, batches): (Offset, Bytes),
-) -> Option<Chunk> {
+fn checked(segment: &SegmentRecord, from: Offset, next: Offset, batches: Bytes) -> Option<Chunk> {
     let end = segment.end?;
     let epochs = segment.first_epoch()..=segment.epoch;
     let is_compacted = segment.compaction.is_some();

@@ -9,7 +9,7 @@ use mainstem_metadata::FeatureLevel;
 use mainstem_peers::{Handler, PeerIdentity, Rejection};
 use mainstem_record::{BrokerId, Member, Offset, SegmentId};
 
-use super::{Copies, Inner, Repair};
+use super::{Repair, RepairHost, RepairInner};
 use crate::{
     throttle::Throttle,
     wire::{Asked, CopyAnswer, CopyQuestion, FRAME_BYTES},
@@ -31,13 +31,13 @@ const NOT_COPIED: u16 = 4;
 pub(super) struct CopyService<H> {
     host: H,
     throttle: Throttle,
-    copies: Weak<Inner<H>>,
+    copies: Weak<RepairInner<H>>,
 }
 
 // === impl CopyService ===
 
-impl<H: Copies> CopyService<H> {
-    pub(super) fn new(host: H, throttle: Throttle, copies: Weak<Inner<H>>) -> Self {
+impl<H: RepairHost> CopyService<H> {
+    pub(super) fn new(host: H, throttle: Throttle, copies: Weak<RepairInner<H>>) -> Self {
         Self {
             host,
             throttle,
@@ -64,7 +64,7 @@ impl<H: Copies> CopyService<H> {
                 from,
                 at,
                 bytes_max,
-            } => self.tail(&question, &log, (from, at), bytes_max).await,
+            } => self.tail(&question, &log, from, at, bytes_max).await,
             Asked::ProducerState { position } => {
                 let memory = log.producer_state(segment).await;
                 part(&memory.map_err(|_| not_here())?, position)
@@ -105,7 +105,7 @@ impl<H: Copies> CopyService<H> {
                 if order.by.broker != from {
                     return Err(not_here());
                 }
-                let staged = Repair { inner }.stage((partition, segment), order);
+                let staged = Repair { inner }.stage(partition, segment, order);
                 let staged = staged.map_err(|text| Rejection {
                     code: NOT_COPIED,
                     text,
@@ -144,7 +144,8 @@ impl<H: Copies> CopyService<H> {
         &self,
         question: &CopyQuestion,
         log: &Partition,
-        (from, at): (Member, Offset),
+        from: Member,
+        at: Offset,
         bytes_max: u32,
     ) -> Result<Bytes, Rejection> {
         let (partition, segment) = (question.partition, question.segment);
@@ -173,7 +174,7 @@ impl<H: Copies> CopyService<H> {
     }
 }
 
-impl<H: Copies> Handler for CopyService<H> {
+impl<H: RepairHost> Handler for CopyService<H> {
     fn call<'a>(
         &'a self,
         from: &'a PeerIdentity,

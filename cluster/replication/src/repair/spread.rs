@@ -13,7 +13,7 @@ use mainstem_peers::CallError;
 use mainstem_record::{Member, PartitionId, SegmentId};
 use tokio::sync::mpsc;
 
-use super::{Copies, Inner, Repair, ask::AskError};
+use super::{Repair, RepairHost, RepairInner, ask::AskError};
 use crate::{
     machine::is_live,
     wire::{Asked, Compacted, CopyAnswer, CopyQuestion},
@@ -45,7 +45,7 @@ pub struct TooFewCopies {
     pub need: usize,
 }
 
-impl<H: Copies> Repair<H> {
+impl<H: RepairHost> Repair<H> {
     /// Returns the number of a partition's oldest segments that this node can compact at present.
     /// Each such segment is sealed, is complete locally and matches the metadata, and enough live
     /// replicas hold all of these segments.
@@ -142,7 +142,7 @@ impl<H: Copies> Repair<H> {
                 tokio::select! {
                     biased;
                     () = tell.closed() => {}
-                    there = ask_until_there(&inner, (member, &old), question) => {
+                    there = ask_until_there(&inner, member, &old, question) => {
                         if let Some(there) = there {
                             // The channel always has room, so the send fails only if the receiver
                             // is gone.
@@ -206,11 +206,12 @@ impl<H: Copies> Repair<H> {
     }
 }
 
-/// Asks one replica until it has the segment, or until it is clear that it will not have the
-/// segment in time.
-async fn ask_until_there<H: Copies>(
-    inner: &Inner<H>,
-    (member, old): (Member, &[SegmentId]),
+/// Asks one replica until the replica has the segment, or clearly will not have the segment in
+/// time.
+async fn ask_until_there<H: RepairHost>(
+    inner: &RepairInner<H>,
+    member: Member,
+    old: &[SegmentId],
     question: CopyQuestion,
 ) -> Option<Member> {
     let began = inner.env.now();
@@ -231,7 +232,7 @@ async fn ask_until_there<H: Copies>(
         }
         let now = inner.env.now();
         let is_over = now - began > LIMIT || now - heard > PATIENCE || rejections >= REJECTIONS_MAX;
-        if is_over || !still_holds(&inner.host.image(), question.partition, (member, old)) {
+        if is_over || !still_holds(&inner.host.image(), question.partition, member, old) {
             tracing::info!(
                 partition = %inner.host.image().partition_name(question.partition),
                 segment = %question.segment,
@@ -247,7 +248,7 @@ async fn ask_until_there<H: Copies>(
 }
 
 /// Returns whether the segments `old` still exist, and the member is live and holds them.
-fn still_holds(image: &Image, id: PartitionId, (member, old): (Member, &[SegmentId])) -> bool {
+fn still_holds(image: &Image, id: PartitionId, member: Member, old: &[SegmentId]) -> bool {
     let Some(record) = image.partition(id) else {
         return false;
     };

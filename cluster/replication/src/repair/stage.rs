@@ -17,9 +17,9 @@ use mainstem_metadata::{Image, PartitionRecord, SegmentRecord, SegmentState};
 use mainstem_record::{BrokerId, Member, PartitionId, SegmentId};
 
 use super::{
-    Copies, Inner, Repair,
+    Repair, RepairHost, RepairInner,
     copier::{NotCopied, of_source},
-    tail::Turn,
+    tail::FetchGuard,
 };
 use crate::wire::{Asked, Compacted};
 
@@ -35,18 +35,18 @@ pub(super) struct Staged {
     order: Compacted,
     /// The segments that the compacted segment is to replace.
     old: Vec<SegmentId>,
-    state: State,
+    state: StageState,
     /// True if the compactor has reported that the metadata rejected the segment.
     is_rejected: bool,
 }
 
-enum State {
+enum StageState {
     Copying,
     Whole,
     Failed(String),
 }
 
-impl<H: Copies> Repair<H> {
+impl<H: RepairHost> Repair<H> {
     /// Starts or checks the copy of a compacted segment from its compactor. Returns this node's
     /// member once the segment is stored and synced. `None` means that the copy is in flight or
     /// cannot begin yet, and that the compactor should ask again.
@@ -55,15 +55,16 @@ impl<H: Copies> Repair<H> {
     /// Returns the reason why the copy failed. The compactor may ask again.
     pub(super) fn stage(
         &self,
-        (partition, segment): (PartitionId, SegmentId),
+        partition: PartitionId,
+        segment: SegmentId,
         order: Compacted,
     ) -> Result<Option<Member>, String> {
         let (image, me) = (self.inner.host.image(), self.inner.host.me());
         let mut staged = self.inner.staged.lock();
         match staged.get(&segment).map(|known| &known.state) {
-            Some(State::Whole) => return Ok(Some(me)),
-            Some(State::Copying) => return Ok(None),
-            Some(State::Failed(why)) => {
+            Some(StageState::Whole) => return Ok(Some(me)),
+            Some(StageState::Copying) => return Ok(None),
+            Some(StageState::Failed(why)) => {
                 let failed = why.clone();
                 staged.remove(&segment);
                 return Err(failed);
@@ -88,7 +89,7 @@ impl<H: Copies> Repair<H> {
             partition,
             order,
             old: old.iter().map(|sealed| sealed.id).collect(),
-            state: State::Copying,
+            state: StageState::Copying,
             is_rejected: false,
         };
         staged.insert(segment, new);
@@ -97,14 +98,14 @@ impl<H: Copies> Repair<H> {
         self.spawn("stage segment", async move {
             let place = (partition, segment);
             let state = match inner.copy_compacted(place, &order).await {
-                Ok(()) => State::Whole,
+                Ok(()) => StageState::Whole,
                 Err(error) => {
                     tracing::info!(
                         partition = %inner.host.image().partition_name(partition), %segment, %error,
                         "failed to copy compacted segment"
                     );
                     inner.discard(place, &order).await;
-                    State::Failed(error.to_string())
+                    StageState::Failed(error.to_string())
                 }
             };
             if let Some(staged) = inner.staged.lock().get_mut(&segment) {
@@ -115,7 +116,7 @@ impl<H: Copies> Repair<H> {
     }
 }
 
-impl<H: Copies> Inner<H> {
+impl<H: RepairHost> RepairInner<H> {
     async fn copy_compacted(
         &self,
         place: (PartitionId, SegmentId),
@@ -123,7 +124,7 @@ impl<H: Copies> Inner<H> {
     ) -> Result<(), NotCopied> {
         let (partition, segment) = place;
         // Once the metadata lists the segment, the worker copies it like any other.
-        let _turn = Turn::take(self, segment).ok_or(NotCopied::InFlight)?;
+        let _fetch_guard = FetchGuard::take(self, segment).ok_or(NotCopied::InFlight)?;
         let log = self.host.log(partition).ok_or(NotCopied::NotOpen)?;
         let from = order.by.broker;
         let facts = |position| Asked::Facts { position };
@@ -199,7 +200,7 @@ impl<H: Copies> Inner<H> {
 
 impl Staged {
     fn is_copying(&self) -> bool {
-        matches!(self.state, State::Copying)
+        matches!(self.state, StageState::Copying)
     }
 
     /// Returns whether the metadata has listed the segment, or never will.
@@ -207,7 +208,7 @@ impl Staged {
         let Some(record) = image.partition(self.partition) else {
             return true;
         };
-        let is_failed = matches!(self.state, State::Failed(_));
+        let is_failed = matches!(self.state, StageState::Failed(_));
         is_failed
             || self.is_rejected
             || has(record, segment)

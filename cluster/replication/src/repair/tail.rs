@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use mainstem_record::SegmentId;
 
 use super::{
-    Copies, Inner, Repair,
+    Repair, RepairHost, RepairInner,
     ask::AskError,
     producer_state::{self, FetchError},
 };
@@ -18,12 +18,12 @@ const WAIT: Duration = Duration::from_secs(3);
 
 /// A guard for the exclusive right to fetch data of a segment: the tail, the producer state at the
 /// base, or the whole segment.
-pub(super) struct Turn<'a, H> {
-    inner: &'a Inner<H>,
+pub(super) struct FetchGuard<'a, H> {
+    inner: &'a RepairInner<H>,
     segment: SegmentId,
 }
 
-impl<H: Copies> Repair<H> {
+impl<H: RepairHost> Repair<H> {
     /// Copies tails, and returns this node's resulting fence answer for each of `orders`. Every
     /// segment must be fenced both here and at the source. With `flush=always`, the reported
     /// records are synced.
@@ -49,8 +49,8 @@ impl<H: Copies> Repair<H> {
     }
 }
 
-async fn copy_tail<H: Copies>(
-    inner: &Arc<Inner<H>>,
+async fn copy_tail<H: RepairHost>(
+    inner: &Arc<RepairInner<H>>,
     order: CopyOrder,
 ) -> Result<crate::machine::FenceAnswer, Unfenced> {
     let CopyOrder {
@@ -60,7 +60,7 @@ async fn copy_tail<H: Copies>(
     if answer().is_none() {
         return Err(Unfenced::NotYet);
     }
-    if let Some(_turn) = Turn::take(inner, segment) {
+    if let Some(_fetch_guard) = FetchGuard::take(inner, segment) {
         let copying = inner.env.timeout(WAIT, copy(inner, order));
         match copying.await {
             Ok(Ok(())) => {}
@@ -97,7 +97,7 @@ enum NotCopied {
     ProducerState(#[from] FetchError),
 }
 
-async fn copy<H: Copies>(inner: &Inner<H>, order: CopyOrder) -> Result<(), NotCopied> {
+async fn copy<H: RepairHost>(inner: &RepairInner<H>, order: CopyOrder) -> Result<(), NotCopied> {
     let CopyOrder {
         partition,
         segment,
@@ -135,18 +135,18 @@ async fn copy<H: Copies>(inner: &Inner<H>, order: CopyOrder) -> Result<(), NotCo
     }
 }
 
-// === impl Turn ===
+// === impl FetchGuard ===
 
-impl<'a, H> Turn<'a, H> {
+impl<'a, H> FetchGuard<'a, H> {
     /// Acquires the guard, or returns `None` if a fetch for the segment is already in flight.
-    pub(super) fn take(inner: &'a Inner<H>, segment: SegmentId) -> Option<Self> {
-        let is_free = inner.turns.lock().insert(segment);
+    pub(super) fn take(inner: &'a RepairInner<H>, segment: SegmentId) -> Option<Self> {
+        let is_free = inner.fetching.lock().insert(segment);
         is_free.then_some(Self { inner, segment })
     }
 }
 
-impl<H> Drop for Turn<'_, H> {
+impl<H> Drop for FetchGuard<'_, H> {
     fn drop(&mut self) {
-        self.inner.turns.lock().remove(&self.segment);
+        self.inner.fetching.lock().remove(&self.segment);
     }
 }

@@ -8,13 +8,13 @@ use std::time::Duration;
 use mainstem_metadata::{FeatureLevel, Image, SegmentRecord, SurplusCopy};
 use mainstem_record::{BrokerId, PartitionId};
 
-use super::{Copies, Repair, ask::TIMEOUT};
+use super::{Repair, RepairHost, ask::TIMEOUT};
 use crate::wire::{Asked, CopyAnswer, CopyQuestion};
 
 /// The slowest rate at which a broker may read its copy before the verification times out.
 const BYTES_PER_SECOND_MIN: u64 = 4 << 20;
 
-impl<H: Copies> Repair<H> {
+impl<H: RepairHost> Repair<H> {
     /// Returns whether `copy` is surplus, and the remaining copies were just read and are sound. A
     /// broker that finds its own copy corrupt repairs that copy, and can still use `copy` as a
     /// source.

@@ -13,10 +13,10 @@ use mainstem_record::{PartitionId, SegmentId};
 use tokio::sync::mpsc;
 
 use super::{
-    Copies, Inner, Repair,
+    Repair, RepairHost, RepairInner,
     copier::NotCopied,
-    plan::{Step, View, Wanted},
-    tail::Turn,
+    plan::{PartitionView, RepairStep, WantedSegment},
+    tail::FetchGuard,
 };
 
 /// The maximum number of concurrent copies.
@@ -31,13 +31,13 @@ const BACKOFF_MAX: Duration = Duration::from_secs(60);
 const REBUILD_BACKOFF_MAX: Duration = Duration::from_secs(600);
 
 /// The worker's state, which is rebuilt from the image and the logs after a restart.
-pub(super) struct Worker<H: Copies> {
+pub(super) struct Worker<H: RepairHost> {
     repair: Repair<H>,
     changed: Arc<Moved>,
     /// The missing segments, by partition.
-    wanted: BTreeMap<PartitionId, Vec<Wanted>>,
+    wanted: BTreeMap<PartitionId, Vec<WantedSegment>>,
     running: BTreeSet<SegmentId>,
-    failed: BTreeMap<SegmentId, Failed>,
+    failed: BTreeMap<SegmentId, RetryState>,
     /// The segments whose local file was checked and is not a complete copy.
     looked_at: BTreeSet<SegmentId>,
     /// The segments that are complete and synced locally, and that the metadata does not list as
@@ -51,18 +51,18 @@ pub(super) struct Worker<H: Copies> {
     requested: BTreeMap<PartitionId, SegmentId>,
     /// The image whose brokers all partitions were last planned with.
     brokers_of: Arc<Image>,
-    done: (mpsc::Sender<Done>, mpsc::Receiver<Done>),
+    done: (mpsc::Sender<CopyOutcome>, mpsc::Receiver<CopyOutcome>),
 }
 
 /// The retry state of a segment whose copy has failed.
-struct Failed {
+struct RetryState {
     times: u32,
     again: Duration,
 }
 
 /// The outcome of a copy.
-struct Done {
-    wanted: Wanted,
+struct CopyOutcome {
+    wanted: WantedSegment,
     result: Result<(), NotCopied>,
     /// True if the local file was checked and is not a complete copy.
     looked: bool,
@@ -70,7 +70,7 @@ struct Done {
 
 // === impl Worker ===
 
-impl<H: Copies> Worker<H> {
+impl<H: RepairHost> Worker<H> {
     pub(super) fn new(repair: Repair<H>) -> Self {
         let changed = repair.inner.host.watch();
         Self {
@@ -170,7 +170,7 @@ impl<H: Copies> Worker<H> {
         self.look_for_unlisted(id, record);
         self.report_synced(&image, &log);
         let (segments, sound) = (log.segments(), BTreeMap::new());
-        let view = View {
+        let view = PartitionView {
             image: &image,
             me: host.me(),
             id,
@@ -189,8 +189,8 @@ impl<H: Copies> Worker<H> {
         for step in steps {
             match step {
                 // The metadata is about to learn that the segment is repaired.
-                Step::Copy(new) if self.is_repaired(&new) => {}
-                Step::Copy(mut new) => {
+                RepairStep::Copy(new) if self.is_repaired(&new) => {}
+                RepairStep::Copy(mut new) => {
                     if new.is_spare {
                         let known = before.iter().find(|known| known.segment == new.segment);
                         let known = known.filter(|known| known.is_spare);
@@ -198,7 +198,7 @@ impl<H: Copies> Worker<H> {
                     }
                     wanted.push(new);
                 }
-                Step::RemoveComplete(copy) => {
+                RepairStep::RemoveComplete(copy) => {
                     tracing::error!(
                         partition = %image.partition_name(id), segment = %copy.segment,
                         "local segment replica is missing or unreadable; removing it from the \
@@ -206,16 +206,16 @@ impl<H: Copies> Worker<H> {
                     );
                     host.remove_complete(copy);
                 }
-                Step::Discard(copy) => {
-                    self.deleted((id, copy.segment), log.remove_copy(copy.segment).await);
+                RepairStep::Discard(copy) => {
+                    self.deleted(id, copy.segment, log.remove_copy(copy.segment).await);
                     // A proposal to add the copy may still be in flight (R34).
                     host.remove_complete(copy);
                 }
                 // The metadata is about to list the copy, and the controller then releases it
                 // again.
-                Step::Release(segment) if self.is_being_added(id, segment) => {}
-                Step::Release(segment) => {
-                    self.deleted((id, segment), log.delete_copy(segment).await);
+                RepairStep::Release(segment) if self.is_being_added(id, segment) => {}
+                RepairStep::Release(segment) => {
+                    self.deleted(id, segment, log.delete_copy(segment).await);
                 }
             }
         }
@@ -232,7 +232,7 @@ impl<H: Copies> Worker<H> {
             || synced.is_some_and(|segments| segments.contains(&segment))
     }
 
-    fn is_repaired(&self, wanted: &Wanted) -> bool {
+    fn is_repaired(&self, wanted: &WantedSegment) -> bool {
         let synced = self.synced.get(&wanted.partition);
         wanted.is_corrupt
             && synced.is_some_and(|segments| segments.contains(&wanted.segment))
@@ -241,7 +241,8 @@ impl<H: Copies> Worker<H> {
 
     fn deleted(
         &mut self,
-        (id, segment): (PartitionId, SegmentId),
+        id: PartitionId,
+        segment: SegmentId,
         outcome: Result<(), PartitionError>,
     ) {
         if let Err(error) = outcome {
@@ -321,7 +322,7 @@ impl<H: Copies> Worker<H> {
     }
 
     /// Returns the earliest time at which a copy may begin, or zero if it may begin at once.
-    fn due(&self, wanted: &Wanted) -> Duration {
+    fn due(&self, wanted: &WantedSegment) -> Duration {
         let failed = self.failed.get(&wanted.segment);
         failed.map_or(wanted.not_before, |failed| {
             failed.again.max(wanted.not_before)
@@ -354,13 +355,13 @@ impl<H: Copies> Worker<H> {
             let looks = !self.looked_at.contains(&wanted.segment);
             let (inner, done) = (self.repair.inner.clone(), self.done.0.clone());
             self.repair.spawn("copy segment", async move {
-                let turn = Turn::take(&inner, wanted.segment);
-                let (result, looked) = match &turn {
+                let fetch_guard = FetchGuard::take(&inner, wanted.segment);
+                let (result, looked) = match &fetch_guard {
                     Some(_) => obtain(&inner, &wanted, times, looks).await,
                     None => (Err(NotCopied::InFlight), false),
                 };
-                drop(turn);
-                let done_with = Done {
+                drop(fetch_guard);
+                let done_with = CopyOutcome {
                     wanted,
                     result,
                     looked,
@@ -371,13 +372,13 @@ impl<H: Copies> Worker<H> {
         }
     }
 
-    fn over(&mut self, done: Done) -> BTreeSet<PartitionId> {
-        let Done {
+    fn over(&mut self, done: CopyOutcome) -> BTreeSet<PartitionId> {
+        let CopyOutcome {
             wanted,
             result,
             looked,
         } = done;
-        let Wanted {
+        let WantedSegment {
             partition, segment, ..
         } = wanted;
         self.running.remove(&segment);
@@ -404,7 +405,7 @@ impl<H: Copies> Worker<H> {
                     "failed to repair segment replica; retrying"
                 );
                 metrics.failed.inc();
-                let failed = self.failed.entry(segment).or_insert(Failed {
+                let failed = self.failed.entry(segment).or_insert(RetryState {
                     times: 0,
                     again: Duration::ZERO,
                 });
@@ -427,10 +428,10 @@ impl<H: Copies> Worker<H> {
 }
 
 /// Obtains a segment by copying it from a holder, or else by verifying the local file if `looks` is
-/// set, or else by a rebuild. Also returns [`Done::looked`].
-async fn obtain<H: Copies>(
-    inner: &Inner<H>,
-    wanted: &Wanted,
+/// set, or else by a rebuild. Also returns [`CopyOutcome::looked`].
+async fn obtain<H: RepairHost>(
+    inner: &RepairInner<H>,
+    wanted: &WantedSegment,
     times: u32,
     looks: bool,
 ) -> (Result<(), NotCopied>, bool) {

@@ -4,7 +4,7 @@
 //!   follower broker                                   leader broker
 //!   Followers ── one Session per leader ──────────── one stream ──────────── Leaders
 //!     Follow, Unfollow, Want, Ack      ──────────────────>   inbox -> Replicas::follow, acked
-//!     Replicas::append, told           <──────────────────   Sender: Append, Exposed, Refused
+//!     Replicas::append, learn_hw       <──────────────────   Sender: Append, Exposed, Rejected
 //! ```
 //!
 //! One stream carries all segments that one broker leads and the other follows. Neither side polls.

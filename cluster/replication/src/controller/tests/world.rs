@@ -17,7 +17,7 @@ use uuid::Uuid;
 
 use crate::{
     controller::{
-        term::{Effect, Known, Term},
+        term::{Effect, Term, TickInputs},
         *,
     },
     machine::FenceAnswer,
@@ -170,7 +170,7 @@ impl World {
             *ids += 1;
             SegmentId(Uuid::from_u128(*ids))
         };
-        let mut known = Known {
+        let mut known = TickInputs {
             fresh: &mut fresh,
             flush: &|_| SegmentFlush::Os,
             is_compacted: &|topic| topic.internal,

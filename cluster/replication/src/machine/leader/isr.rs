@@ -36,7 +36,7 @@ pub enum AlterIsrOutcome {
 
 /// A proposal in flight. A segment has at most one (R15).
 #[derive(Clone, Debug)]
-pub(super) struct Pending {
+pub(super) struct PendingIsrChange {
     pub(super) proposal: IsrProposal,
     sent: Duration,
 }
@@ -94,7 +94,7 @@ impl Leader {
             version: self.image.version,
             isr,
         };
-        self.pending = Some(Pending {
+        self.pending = Some(PendingIsrChange {
             proposal: proposal.clone(),
             sent: now,
         });

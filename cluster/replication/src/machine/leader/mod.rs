@@ -28,7 +28,7 @@ pub use freeze::{FreezeRejection, SealProposal};
 pub use isr::{AlterIsrOutcome, IsrProposal};
 pub use lag::Behind;
 
-use self::{freeze::Freeze, isr::Pending};
+use self::{freeze::Freeze, isr::PendingIsrChange};
 use super::{Ends, Segment, Timers};
 
 /// An action that the host must perform for a leader.
@@ -101,7 +101,7 @@ pub struct Leader {
     ends: Ends,
     hw: Offset,
     followers: BTreeMap<BrokerId, Progress>,
-    pending: Option<Pending>,
+    pending: Option<PendingIsrChange>,
     freeze: Option<Freeze>,
     stopped: bool,
     /// The initial min_insync, which is used only while R13 is switched off.

@@ -332,9 +332,11 @@ fn readers_get_what_is_left_of_a_segment_and_pass_the_rest_once_every_replica_ha
             assert_eq!(read(node, 0).await.unwrap().batches, first_batch.batches);
             assert_eq!(read(node, 1).await.unwrap(), Chunk::empty(Offset(3)));
             for (at_least, found) in [(50, Some((Offset(0), TimestampMs(100)))), (150, None)] {
-                let (place, sought) =
-                    ((segment, Offset(0)), Sought::AtLeast(TimestampMs(at_least)));
-                let looked = nodes[node].repair.find_remote(partition(), place, sought);
+                let sought = Sought::AtLeast(TimestampMs(at_least));
+                let looked =
+                    nodes[node]
+                        .repair
+                        .find_remote(partition(), segment, Offset(0), sought);
                 assert_eq!(looked.await, Ok(found));
             }
         }

@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use prometheus::Registry;
 use uuid::Uuid;
 
-use super::super::{Copies, Repair, RepairOptions};
+use super::super::{Repair, RepairHost, RepairOptions};
 use crate::{host::NotAppended, machine::FenceAnswer};
 
 /// Longer than anything takes.
@@ -254,7 +254,7 @@ impl Node {
             offline_max: Duration::ZERO,
         };
         let env = &process.env;
-        let repair = Repair::start(env, Some(&peers), (&host, &log), options, &registry);
+        let repair = Repair::start(env, Some(&peers), &host, &log, options, &registry);
         Self {
             id,
             repair: repair.unwrap(),
@@ -362,7 +362,7 @@ impl Node {
 
 // === impl Double ===
 
-impl Copies for Double {
+impl RepairHost for Double {
     fn is_compacted(&self, _: &mainstem_metadata::Topic) -> bool {
         false
     }

@@ -7,7 +7,7 @@ use mainstem_metadata::{Complete, FeatureLevel, Image, PartitionRecord, SegmentS
 use mainstem_record::{BrokerId, Offset, TimestampMs};
 
 use super::node::{Meta, first, partition};
-use crate::repair::plan::{Step, View};
+use crate::repair::plan::{PartitionView, RepairStep};
 
 /// A segment that is sealed on 1, 2 and 3, before one that is open on 1, 2 and 4.
 fn moved() -> (Image, PartitionRecord) {
@@ -33,7 +33,12 @@ fn moved() -> (Image, PartitionRecord) {
 }
 
 /// What broker 4 does about the sealed segment.
-fn step(image: &Image, record: &PartitionRecord, held: bool, needs_history: bool) -> Option<Step> {
+fn step(
+    image: &Image,
+    record: &PartitionRecord,
+    held: bool,
+    needs_history: bool,
+) -> Option<RepairStep> {
     let sealed = record.segments.front().expect("sealed");
     let here = SegmentInfo {
         id: sealed.id,
@@ -47,7 +52,7 @@ fn step(image: &Image, record: &PartitionRecord, held: bool, needs_history: bool
         created_wall_ms: 0,
         newest_ms: None,
     };
-    let view = View {
+    let view = PartitionView {
         image,
         me: first(4),
         id: partition(),
@@ -70,7 +75,7 @@ fn history_is_copied_only_for_missing_copies_and_one_offline_broker_is_waited_fo
             change(id, image.brokers.get_mut(&BrokerId(id)).expect("known"));
         }
         match step(&image, &record, false, false) {
-            Some(Step::Copy(wanted)) => Some(wanted.is_spare),
+            Some(RepairStep::Copy(wanted)) => Some(wanted.is_spare),
             other => other.map(|step| panic!("{step:?}")),
         }
     };
@@ -80,7 +85,10 @@ fn history_is_copied_only_for_missing_copies_and_one_offline_broker_is_waited_fo
     assert_eq!(waits(&|id, it| it.lost = id == 3), Some(false));
     assert_eq!(waits(&|id, it| it.decommissioning = id == 3), Some(false));
     let compacted = step(&image, &record, false, true);
-    assert!(matches!(compacted, Some(Step::Copy(_))), "{compacted:?}");
+    assert!(
+        matches!(compacted, Some(RepairStep::Copy(_))),
+        "{compacted:?}"
+    );
 }
 
 #[test]
@@ -89,6 +97,6 @@ fn a_copy_that_metadata_does_not_list_is_deleted() {
     let sealed = record.segments.front().expect("sealed").id;
     assert_eq!(
         step(&image, &record, true, false),
-        Some(Step::Release(sealed))
+        Some(RepairStep::Release(sealed))
     );
 }

@@ -27,7 +27,7 @@ use crate::{
 const CREDIT_PART_BYTES: u32 = CREDIT_BYTES / 4;
 
 /// The follower's state of one stream.
-pub(super) struct Link<'a, R> {
+pub(super) struct FollowerStream<'a, R> {
     session: &'a Session<R>,
     sender: &'a StreamSender,
     /// Partitions whose logs have moved.
@@ -36,7 +36,7 @@ pub(super) struct Link<'a, R> {
     by_segment: BTreeMap<SegmentId, PartitionId>,
     /// The appends that were passed to the log, in order, and the credit to return after each
     /// frame.
-    given: VecDeque<Given>,
+    given: VecDeque<InFlightItem>,
     /// The bytes of Append frames whose credit was not yet returned.
     outstanding: u64,
     /// The partitions that the leader or the log has rejected, which are retried at the next image
@@ -80,7 +80,7 @@ struct Followed {
     _subscription: Subscription,
 }
 
-enum Given {
+enum InFlightItem {
     Append {
         ticket: AppendTicket,
         id: PartitionId,
@@ -101,9 +101,9 @@ struct Installed {
     result: Result<(), PartitionError>,
 }
 
-// === impl Link ===
+// === impl FollowerStream ===
 
-impl<'a, R: Replicas> Link<'a, R> {
+impl<'a, R: Replicas> FollowerStream<'a, R> {
     pub(super) fn new(session: &'a Session<R>, sender: &'a StreamSender) -> Self {
         Self {
             session,
@@ -137,7 +137,7 @@ impl<'a, R: Replicas> Link<'a, R> {
         self.look_again(ids);
         loop {
             self.request_producer_state();
-            if let Err(end) = self.say().await {
+            if let Err(end) = self.send_pending().await {
                 return (end != StreamEnd::Finished).then(|| end.to_string());
             }
             self.pass_frames();
@@ -310,7 +310,7 @@ impl<'a, R: Replicas> Link<'a, R> {
     }
 
     fn answered(&mut self, answer: Result<Appended, AppendError>) {
-        let Some(Given::Append { id, segment, .. }) = self.given.pop_front() else {
+        let Some(InFlightItem::Append { id, segment, .. }) = self.given.pop_front() else {
             return;
         };
         let followed = self.followed.get_mut(&id);
@@ -328,7 +328,7 @@ impl<'a, R: Replicas> Link<'a, R> {
 
     /// Returns the credit of the frames whose appends have all completed.
     fn pass_frames(&mut self) {
-        while let Some(Given::Frame(bytes)) = self.given.front() {
+        while let Some(InFlightItem::Frame(bytes)) = self.given.front() {
             self.credit += bytes;
             self.outstanding -= u64::from(*bytes);
             self.given.pop_front();
@@ -337,7 +337,7 @@ impl<'a, R: Replicas> Link<'a, R> {
 
     // === what is said ===
 
-    async fn say(&mut self) -> Result<(), StreamEnd> {
+    async fn send_pending(&mut self) -> Result<(), StreamEnd> {
         for segments in self.unfollows.chunks(SEGMENTS_MAX) {
             let unfollow = FollowerSays::Unfollow(segments.to_vec());
             self.sender.send(unfollow.encode()).await?;
@@ -370,10 +370,10 @@ impl<'a, R: Replicas> Link<'a, R> {
 
 /// Awaits the result of the oldest append that the log has received. Waits forever if there is
 /// none.
-async fn front(given: &mut VecDeque<Given>) -> Result<Appended, AppendError> {
+async fn front(given: &mut VecDeque<InFlightItem>) -> Result<Appended, AppendError> {
     match given.front_mut() {
-        Some(Given::Append { ticket, .. }) => ticket.await,
-        Some(Given::Frame(_)) | None => std::future::pending().await,
+        Some(InFlightItem::Append { ticket, .. }) => ticket.await,
+        Some(InFlightItem::Frame(_)) | None => std::future::pending().await,
     }
 }
 

@@ -26,13 +26,13 @@ pub(super) struct Followers<R> {
     pub(super) metrics: Metrics,
     pub(super) streams: Streams,
     /// The sessions, by leader incarnation.
-    pub(super) sessions: BTreeMap<Member, Handle>,
+    pub(super) sessions: BTreeMap<Member, SessionHandle>,
     /// The leader that is followed in each partition.
     pub(super) leaders: BTreeMap<PartitionId, Member>,
 }
 
 /// The owner's handle to a session.
-pub(super) struct Handle {
+pub(super) struct SessionHandle {
     /// The partitions that the session must check again.
     changed: Arc<Moved>,
     /// The number of partitions that the session follows.
@@ -89,7 +89,7 @@ impl<R: Replicas> Followers<R> {
         self.sessions.insert(leader, handle);
     }
 
-    fn begin(&self, leader: Member) -> Handle {
+    fn begin(&self, leader: Member) -> SessionHandle {
         let (changed, stop) = (Arc::new(Moved::default()), CancellationToken::new());
         let session = Session {
             env: self.env.clone(),
@@ -108,7 +108,7 @@ impl<R: Replicas> Followers<R> {
             }
         };
         self.streams.spawn(&self.env, "replication-follower", work);
-        Handle {
+        SessionHandle {
             changed,
             count: 1,
             stop,

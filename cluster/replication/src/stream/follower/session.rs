@@ -7,7 +7,7 @@ use mainstem_log::Moved;
 use mainstem_peers::{CallError, PeerStream, Peers, Service, StreamEnd};
 use mainstem_record::{Member, PartitionId};
 
-use super::link::Link;
+use super::link::FollowerStream;
 use crate::{
     stream::{BACKOFF_MAX, BACKOFF_MIN, CREDIT_BYTES, Replicas, leader, metrics::Metrics},
     wire::FollowerHello,
@@ -25,7 +25,7 @@ pub(super) struct Session<R> {
 }
 
 /// A guard that counts a stream in the metrics while the stream is open.
-struct Counted<'a>(&'a Metrics);
+struct OpenStreamGauge<'a>(&'a Metrics);
 
 // === impl Session ===
 
@@ -70,10 +70,10 @@ impl<R: Replicas> Session<R> {
 
     async fn follow(&self, stream: PeerStream, ids: &mut BTreeSet<PartitionId>) -> String {
         self.metrics.following.inc();
-        let _counted = Counted(&self.metrics);
+        let _counted = OpenStreamGauge(&self.metrics);
         tracing::debug!(leader = %self.leader, "opened replication stream to leader");
         let (sender, mut receiver) = stream.split();
-        let mut link = Link::new(self, &sender);
+        let mut link = FollowerStream::new(self, &sender);
         let failed = link.run(&mut receiver, ids).await;
         match (failed, receiver.end()) {
             (Some(why), _) => why,
@@ -99,7 +99,7 @@ fn jittered(pause: Duration, env: &Env) -> Duration {
     pause - quarter * part / 1024
 }
 
-impl Drop for Counted<'_> {
+impl Drop for OpenStreamGauge<'_> {
     fn drop(&mut self) {
         self.0.following.dec();
     }

@@ -18,7 +18,7 @@ use crate::{
 const ASKS_MAX: usize = 16 * SEGMENTS_MAX;
 
 /// A request that waits for the sender.
-pub(super) enum Ask {
+pub(super) enum FollowerRequest {
     Follow(FollowOf),
     Unfollow(SegmentId),
     Want(WantOf),
@@ -31,15 +31,15 @@ pub(super) enum Ask {
 pub(super) struct Inbox {
     follower: Member,
     credit_max: i64,
-    state: Mutex<State>,
+    state: Mutex<InboxState>,
     /// Wakes the sender when a request is queued or credit has arrived.
     pub(super) notify: Notify,
 }
 
-struct State {
+struct InboxState {
     /// The bytes that may still be sent. The value is negative after a long frame.
     credit: i64,
-    asks: VecDeque<Ask>,
+    asks: VecDeque<FollowerRequest>,
     /// The segments that are being sent.
     sent: BTreeMap<SegmentId, PartitionId>,
 }
@@ -52,7 +52,7 @@ impl Inbox {
         Self {
             follower: hello.follower,
             credit_max: credit,
-            state: Mutex::new(State {
+            state: Mutex::new(InboxState {
                 credit,
                 asks: VecDeque::new(),
                 sent: BTreeMap::new(),
@@ -74,16 +74,22 @@ impl Inbox {
             let says = FollowerSays::decode(message).map_err(|error| error.to_string())?;
             match says {
                 FollowerSays::Ack { credit, acks } => self.acks(replicas, credit, &acks)?,
-                FollowerSays::Follow(all) => self.ask(all.into_iter().map(Ask::Follow))?,
-                FollowerSays::Unfollow(all) => self.ask(all.into_iter().map(Ask::Unfollow))?,
-                FollowerSays::Want(all) => self.ask(all.into_iter().map(Ask::Want))?,
-                FollowerSays::Readers(all) => self.ask(all.into_iter().map(Ask::Readers))?,
+                FollowerSays::Follow(all) => {
+                    self.ask(all.into_iter().map(FollowerRequest::Follow))?
+                }
+                FollowerSays::Unfollow(all) => {
+                    self.ask(all.into_iter().map(FollowerRequest::Unfollow))?
+                }
+                FollowerSays::Want(all) => self.ask(all.into_iter().map(FollowerRequest::Want))?,
+                FollowerSays::Readers(all) => {
+                    self.ask(all.into_iter().map(FollowerRequest::Readers))?
+                }
             }
         }
         Ok(())
     }
 
-    fn ask(&self, asks: impl Iterator<Item = Ask>) -> Result<(), String> {
+    fn ask(&self, asks: impl Iterator<Item = FollowerRequest>) -> Result<(), String> {
         let mut state = self.state.lock();
         state.asks.extend(asks);
         if state.asks.len() > ASKS_MAX {
@@ -111,13 +117,13 @@ impl Inbox {
         let rejected = sent.into_iter().filter_map(|(id, ack)| {
             let counted = replicas.acked(id, ack.segment, self.follower, ack.leo);
             let why = counted.err()?;
-            Some(Ask::Reject(ack.segment, why))
+            Some(FollowerRequest::Reject(ack.segment, why))
         });
         self.ask(rejected)
     }
 
     /// Takes the queued requests.
-    pub(super) fn take(&self) -> VecDeque<Ask> {
+    pub(super) fn take(&self) -> VecDeque<FollowerRequest> {
         std::mem::take(&mut self.state.lock().asks)
     }
 

@@ -33,12 +33,12 @@ pub(super) struct Leaders<R> {
     replicas: R,
     metrics: Metrics,
     throttle: Arc<Throttle>,
-    open: Mutex<Open>,
+    open: Mutex<OpenStreams>,
 }
 
 /// The open streams. Each follower has at most one, the newest.
 #[derive(Default)]
-struct Open {
+struct OpenStreams {
     next_number: u64,
     streams: BTreeMap<BrokerId, OpenStream>,
 }
@@ -52,7 +52,7 @@ struct OpenStream {
 }
 
 /// A guard that unregisters a stream when the stream ends.
-struct Registered<'a, R> {
+struct StreamRegistration<'a, R> {
     leaders: &'a Leaders<R>,
     follower: BrokerId,
     number: u64,
@@ -135,7 +135,7 @@ impl<R: Replicas> Leaders<R> {
         follower: Member,
         changed: Arc<Moved>,
         replaced: CancellationToken,
-    ) -> Registered<'_, R> {
+    ) -> StreamRegistration<'_, R> {
         let mut open = self.open.lock();
         let number = open.next_number;
         open.next_number += 1;
@@ -149,7 +149,7 @@ impl<R: Replicas> Leaders<R> {
             older.replaced.cancel();
         }
         self.metrics.leading.set(open.streams.len() as i64);
-        Registered {
+        StreamRegistration {
             leaders: self,
             follower: follower.broker,
             number,
@@ -180,7 +180,7 @@ impl<R: Replicas> Handler for Leaders<R> {
     }
 }
 
-impl<R> Drop for Registered<'_, R> {
+impl<R> Drop for StreamRegistration<'_, R> {
     fn drop(&mut self) {
         let mut open = self.leaders.open.lock();
         let stream = open.streams.get(&self.follower);

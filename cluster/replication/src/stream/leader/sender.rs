@@ -28,7 +28,7 @@ use mainstem_record::{LeaderEpoch, Member, Offset, PartitionId, SegmentId};
 
 use super::{
     Leaders,
-    inbox::{Ask, Inbox},
+    inbox::{FollowerRequest, Inbox},
 };
 use crate::{
     machine::leader::FollowRejection,
@@ -50,13 +50,13 @@ pub(super) struct Sender<'a, R> {
     changed: Arc<Moved>,
     /// Partitions whose logs have moved.
     moved: Arc<Moved>,
-    sent: BTreeMap<PartitionId, Sent>,
+    sent: BTreeMap<PartitionId, SentSegment>,
     /// The Follow requests for partitions that this node does not lead, or not yet.
     parked: BTreeMap<PartitionId, FollowOf>,
     ready: VecDeque<PartitionId>,
     behind: VecDeque<PartitionId>,
-    reading: Option<BoxFuture<'static, Fetched>>,
-    fetched: Option<Fetched>,
+    reading: Option<BoxFuture<'static, DiskRead>>,
+    fetched: Option<DiskRead>,
     tail_frames: u32,
     /// The partitions with an unsent high watermark. `expose_at` is the time at which to send them.
     unexposed: BTreeSet<PartitionId>,
@@ -69,7 +69,7 @@ pub(super) struct Sender<'a, R> {
 }
 
 /// The send state of one segment.
-struct Sent {
+struct SentSegment {
     segment: SegmentId,
     epoch: LeaderEpoch,
     log: Partition,
@@ -79,21 +79,21 @@ struct Sent {
     reported_hw: Offset,
     /// True if readers at the follower wait for each high watermark.
     has_readers: bool,
-    place: Place,
+    place: SendQueue,
     /// A number that distinguishes the reads for this Follow from the reads for an earlier one.
     turn: u64,
     _subscription: Subscription,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Place {
+enum SendQueue {
     Idle,
     Ready,
     Behind,
 }
 
 /// The result of a read from disk.
-struct Fetched {
+struct DiskRead {
     id: PartitionId,
     turn: u64,
     chunk: Result<Chunk, ReadError>,
@@ -194,18 +194,20 @@ impl<'a, R: Replicas> Sender<'a, R> {
 
     // === what is followed ===
 
-    fn answer(&mut self, ask: Ask) {
+    fn answer(&mut self, ask: FollowerRequest) {
         match ask {
-            Ask::Follow(follow) => self.follow(follow),
-            Ask::Unfollow(segment) => {
+            FollowerRequest::Follow(follow) => self.follow(follow),
+            FollowerRequest::Unfollow(segment) => {
                 if let Some(id) = self.inbox.end(segment) {
                     self.sent.remove(&id);
                 }
                 self.parked.retain(|_, follow| follow.segment != segment);
             }
-            Ask::Want(want) if self.wanted.len() < FOLLOWED_MAX => self.wanted.push_back(want),
-            Ask::Want(want) => self.reject(want.segment, FollowRejection::NotLeading),
-            Ask::Readers(readers) => {
+            FollowerRequest::Want(want) if self.wanted.len() < FOLLOWED_MAX => {
+                self.wanted.push_back(want)
+            }
+            FollowerRequest::Want(want) => self.reject(want.segment, FollowRejection::NotLeading),
+            FollowerRequest::Readers(readers) => {
                 if let Some(id) = self.inbox.partition_of(readers.segment)
                     && let Some(sent) = self.sent.get_mut(&id)
                 {
@@ -213,7 +215,7 @@ impl<'a, R: Replicas> Sender<'a, R> {
                     self.has_moved(id);
                 }
             }
-            Ask::Reject(segment, why) => {
+            FollowerRequest::Reject(segment, why) => {
                 if let Some(id) = self.inbox.end(segment) {
                     self.sent.remove(&id);
                     self.reject(segment, why);
@@ -249,14 +251,14 @@ impl<'a, R: Replicas> Sender<'a, R> {
         }
         self.inbox.begin(follow.segment, id);
         self.next_turn += 1;
-        let sent = Sent {
+        let sent = SentSegment {
             segment: follow.segment,
             epoch: follow.epoch,
             log,
             next: follow.log_end,
             reported_hw: Offset(-1),
             has_readers: false,
-            place: Place::Idle,
+            place: SendQueue::Idle,
             turn: self.next_turn,
             _subscription: subscription,
         };
@@ -315,8 +317,8 @@ impl<'a, R: Replicas> Sender<'a, R> {
         if !sent.is_open() {
             return self.end(id, FollowRejection::NotLeading);
         }
-        if ends.log_end > sent.next && sent.place == Place::Idle {
-            sent.place = Place::Ready;
+        if ends.log_end > sent.next && sent.place == SendQueue::Idle {
+            sent.place = SendQueue::Ready;
             self.ready.push_back(id);
         }
         if ends.committed_end > sent.reported_hw {
@@ -381,9 +383,9 @@ impl<'a, R: Replicas> Sender<'a, R> {
     }
 }
 
-// === impl Sent ===
+// === impl SentSegment ===
 
-impl Sent {
+impl SentSegment {
     /// Whether the log still writes this segment.
     fn is_open(&self) -> bool {
         self.log.epoch() == self.epoch

@@ -3,13 +3,13 @@
 
 use bytes::BytesMut;
 
-use super::{IncomingProducerState, Installed, Link};
+use super::{FollowerStream, IncomingProducerState, Installed};
 use crate::{
     stream::{PRODUCER_STATE_BYTES_MAX, REJECTED_RETRY, Replicas},
     wire::{ProducerStateOf, WantOf},
 };
 
-impl<R: Replicas> Link<'_, R> {
+impl<R: Replicas> FollowerStream<'_, R> {
     /// Requests the producer state of one segment. Only one request is in flight, which bounds the
     /// memory.
     pub(super) fn request_producer_state(&mut self) {

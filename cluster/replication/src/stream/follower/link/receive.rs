@@ -4,14 +4,14 @@ use bytes::Bytes;
 use mainstem_log::AppendError;
 use mainstem_record::{Offset, PartitionId, SegmentId};
 
-use super::{Given, Link};
+use super::{FollowerStream, InFlightItem};
 use crate::{
     host::NotAppended,
     stream::{CREDIT_BYTES, REJECTED_RETRY, ROLE_RETRY, Replicas, follower::batches::end_of},
     wire::{AppendOf, LeaderSays, RejectedOf},
 };
 
-impl<R: Replicas> Link<'_, R> {
+impl<R: Replicas> FollowerStream<'_, R> {
     pub(super) async fn take(&mut self, message: Bytes) -> Result<(), String> {
         let bytes = message.len();
         let says = LeaderSays::decode(message).map_err(|error| error.to_string())?;
@@ -44,8 +44,9 @@ impl<R: Replicas> Link<'_, R> {
             self.append(append).await?;
         }
         // The maximum message size bounds `bytes`.
-        self.given
-            .push_back(Given::Frame(u32::try_from(bytes).unwrap_or(u32::MAX)));
+        self.given.push_back(InFlightItem::Frame(
+            u32::try_from(bytes).unwrap_or(u32::MAX),
+        ));
         Ok(())
     }
 
@@ -90,7 +91,7 @@ impl<R: Replicas> Link<'_, R> {
                 followed.is_resuming = false;
                 followed.next = end;
                 followed.in_flight += 1;
-                self.given.push_back(Given::Append {
+                self.given.push_back(InFlightItem::Append {
                     ticket,
                     id,
                     segment,

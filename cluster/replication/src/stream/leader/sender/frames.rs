@@ -6,7 +6,7 @@ use mainstem_log::Chunk;
 use mainstem_peers::Message;
 use mainstem_record::{Offset, PartitionId, SegmentId};
 
-use super::{AROUND_BYTES, Fetched, Place, Sender, Sent};
+use super::{AROUND_BYTES, DiskRead, SendQueue, Sender, SentSegment};
 use crate::{
     machine::leader::FollowRejection,
     stream::Replicas,
@@ -20,7 +20,7 @@ const SHARE_BYTES: usize = 256 << 10;
 const TAIL_FRAMES: u32 = 8;
 
 /// The batches of one segment in a frame.
-struct Part {
+struct FramePart {
     /// The segment, the first offset of the batches, and the accompanying high watermark.
     to: (SegmentId, Offset, Offset),
     batches: Vec<Bytes>,
@@ -28,7 +28,7 @@ struct Part {
 }
 
 /// A segment's contribution to a frame from memory.
-enum Tail {
+enum TailRead {
     Some(Chunk),
     /// The next batch is longer than the room that is left.
     NoRoom,
@@ -69,7 +69,7 @@ impl<R: Replicas> Sender<'_, R> {
         {
             // A partition that was followed again may be queued twice.
             let sent = self.sent.get_mut(&id);
-            let Some(sent) = sent.filter(|sent| sent.place == Place::Ready) else {
+            let Some(sent) = sent.filter(|sent| sent.place == SendQueue::Ready) else {
                 continue;
             };
             let room = FRAME_BYTES - bytes - AROUND_BYTES;
@@ -78,18 +78,18 @@ impl<R: Replicas> Sender<'_, R> {
                 false => room.min(SHARE_BYTES),
             };
             match sent.tail(room, parts.is_empty()) {
-                Tail::Some(chunk) => {
+                TailRead::Some(chunk) => {
                     bytes += AROUND_BYTES + chunk.bytes;
                     self.leaders.metrics.sent_tail.inc_by(chunk.bytes as u64);
                     parts.extend(self.advance(id, chunk));
                 }
-                Tail::NoRoom => {
+                TailRead::NoRoom => {
                     self.ready.push_front(id);
                     break;
                 }
-                Tail::Nothing => sent.place = Place::Idle,
-                Tail::Behind => {
-                    sent.place = Place::Behind;
+                TailRead::Nothing => sent.place = SendQueue::Idle,
+                TailRead::Behind => {
+                    sent.place = SendQueue::Behind;
                     self.behind.push_back(id);
                 }
             }
@@ -98,13 +98,13 @@ impl<R: Replicas> Sender<'_, R> {
     }
 
     /// Builds a frame from a read from disk.
-    fn fetched_frame(&mut self, fetched: Fetched) -> Option<Message> {
-        let Fetched { id, turn, chunk } = fetched;
+    fn fetched_frame(&mut self, fetched: DiskRead) -> Option<Message> {
+        let DiskRead { id, turn, chunk } = fetched;
         let sent = self.sent.get_mut(&id);
-        let sent = sent.filter(|sent| sent.turn == turn && sent.place == Place::Behind)?;
+        let sent = sent.filter(|sent| sent.turn == turn && sent.place == SendQueue::Behind)?;
         match chunk {
             Ok(chunk) if chunk.batches.is_empty() => {
-                sent.place = Place::Idle;
+                sent.place = SendQueue::Idle;
                 self.has_moved(id);
                 None
             }
@@ -130,7 +130,7 @@ impl<R: Replicas> Sender<'_, R> {
 
     /// Records a chunk as sent, and returns its part of a frame. Returns `None` if the chunk is not
     /// the expected one.
-    fn advance(&mut self, id: PartitionId, chunk: Chunk) -> Option<Part> {
+    fn advance(&mut self, id: PartitionId, chunk: Chunk) -> Option<FramePart> {
         let sent = self.sent.get_mut(&id)?;
         let is_long = chunk.bytes >= FileSender::WORTH_BYTES;
         let stored = is_long.then(|| sent.log.fresh_at(sent.next)).flatten();
@@ -152,7 +152,7 @@ impl<R: Replicas> Sender<'_, R> {
             self.end(id, FollowRejection::NotLeading);
             return None;
         }
-        let part = Part {
+        let part = FramePart {
             to: (sent.segment, sent.next, ends.committed_end),
             batches: chunk.batches,
             stored,
@@ -160,10 +160,10 @@ impl<R: Replicas> Sender<'_, R> {
         sent.next = chunk.next;
         sent.reported_hw = ends.committed_end;
         if ends.log_end > sent.next {
-            sent.place = Place::Ready;
+            sent.place = SendQueue::Ready;
             self.ready.push_back(id);
         } else {
-            sent.place = Place::Idle;
+            sent.place = SendQueue::Idle;
         }
         self.unexposed.remove(&id);
         if self.unexposed.is_empty() {
@@ -174,7 +174,7 @@ impl<R: Replicas> Sender<'_, R> {
 }
 
 /// The batches of segments, in one frame.
-fn frame(parts: Vec<Part>) -> Option<Message> {
+fn frame(parts: Vec<FramePart>) -> Option<Message> {
     if parts.is_empty() {
         return None;
     }
@@ -191,21 +191,21 @@ fn first_offset(chunk: &Chunk) -> Option<Offset> {
     Some(Offset(i64::from_be_bytes(*bytes)))
 }
 
-// === impl Sent ===
+// === impl SentSegment ===
 
-impl Sent {
-    fn tail(&self, bytes_max: usize, at_least_one_batch: bool) -> Tail {
+impl SentSegment {
+    fn tail(&self, bytes_max: usize, at_least_one_batch: bool) -> TailRead {
         let log_end = self.log.ends().log_end;
         if self.next >= log_end {
-            return Tail::Nothing;
+            return TailRead::Nothing;
         }
         match self
             .log
             .cached_tail(self.next, bytes_max, at_least_one_batch)
         {
-            Some(chunk) if chunk.batches.is_empty() => Tail::NoRoom,
-            Some(chunk) => Tail::Some(chunk),
-            None => Tail::Behind,
+            Some(chunk) if chunk.batches.is_empty() => TailRead::NoRoom,
+            Some(chunk) => TailRead::Some(chunk),
+            None => TailRead::Behind,
         }
     }
 }

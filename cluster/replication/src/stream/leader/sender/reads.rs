@@ -1,6 +1,6 @@
 //! Reads batches and the producer state of a segment from disk, for a follower.
 
-use super::{AROUND_BYTES, Fetched, LoadedProducerState, Place, Sender};
+use super::{AROUND_BYTES, DiskRead, LoadedProducerState, SendQueue, Sender};
 use crate::{
     machine::leader::FollowRejection,
     stream::{PRODUCER_STATE_BYTES_MAX, Replicas},
@@ -16,7 +16,7 @@ impl<R: Replicas> Sender<'_, R> {
             && let Some(id) = self.behind.pop_front()
         {
             let sent = self.sent.get(&id);
-            let Some(sent) = sent.filter(|sent| sent.place == Place::Behind) else {
+            let Some(sent) = sent.filter(|sent| sent.place == SendQueue::Behind) else {
                 continue;
             };
             let (log, from, turn) = (sent.log.clone(), sent.next, sent.turn);
@@ -30,7 +30,7 @@ impl<R: Replicas> Sender<'_, R> {
                 if let (Ok(chunk), true) = (&chunk, is_throttled) {
                     throttle.take(chunk.bytes).await;
                 }
-                Fetched { id, turn, chunk }
+                DiskRead { id, turn, chunk }
             }));
         }
     }
