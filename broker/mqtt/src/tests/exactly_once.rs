@@ -185,7 +185,7 @@ async fn will_is_stored_once_though_its_route_has_changed() {
 }
 
 /// Gives the topic `t` more partitions.
-async fn add_partitions(node: &Node) {
+pub(super) async fn add_partitions(node: &Node) {
     let core = &node.mqtt().connections.core;
     let new = || NewTopic {
         name: "t".to_owned(),

@@ -66,6 +66,41 @@ async fn persistent_session_gets_what_it_missed_over_disconnect_and_crash() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn change_of_a_topic_during_a_resume_brings_no_qos_0_from_the_time_offline() {
+    let node = Node::start().await;
+    let subscriber = node.connect("s", 1000).await.session;
+    subscribe(&subscriber, "t/#", QoS::AtLeastOnce).await;
+    let keep = Disconnect {
+        publish_will: false,
+        session_expiry_s: None,
+    };
+    subscriber.disconnect(keep).await;
+    let publisher = node.connect("p", 0).await.session;
+    put(&publisher, "t/a", "offline", QoS::AtMostOnce).await;
+    put(&publisher, "t/a", "kept", QoS::AtLeastOnce).await;
+
+    // The connect is polled until the session is online. It then waits for the record of its owner.
+    let connections = &node.mqtt().connections;
+    let mut connecting = Box::pin(node.connect("s", 1000));
+    let mut connected = None;
+    while connected.is_none() && connections.sessions.online.len() < 2 {
+        connected = futures_util::FutureExt::now_or_never(&mut connecting);
+        tokio::task::yield_now().await;
+    }
+    exactly_once::add_partitions(&node).await;
+    // The task that follows the metadata has handled the new partitions once it has passed a later topic.
+    subscribe(&publisher, "later/#", QoS::AtLeastOnce).await;
+    put(&publisher, "later/a", "fence", QoS::AtLeastOnce).await;
+    take(&publisher, 1).await;
+
+    let subscriber = match connected {
+        Some(connected) => connected.session,
+        None => connecting.await.session,
+    };
+    assert_eq!(texts(&take(&subscriber, 1).await), ["kept"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn outbound_qos_2_is_resumed_after_a_crash_and_never_repeated() {
     let mut node = Node::start().await;
     let subscriber = node.connect("s", 1000).await.session;

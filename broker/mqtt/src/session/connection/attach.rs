@@ -169,6 +169,7 @@ impl Connections {
             };
             state.is_offline_stored = false;
             state.online = true;
+            state.is_resuming = true;
             state.epoch
         };
         self.sessions.online.insert(entry.number, entry.clone());
@@ -193,6 +194,7 @@ impl Connections {
         entry.state.lock().inbox.set_window(request.receive_maximum);
         let interrupted = Interrupted::take(&mut entry.state.lock());
         self.subscriptions.resume_subscriptions(entry);
+        entry.state.lock().is_resuming = false;
         if let Some(interrupted) = interrupted {
             interrupted.restart(&self.joins, entry);
         }

@@ -81,6 +81,8 @@ pub(crate) struct SessionState {
     pub(crate) gone: bool,
     /// Whether a connection has it.
     pub(crate) online: bool,
+    /// True while the session is online, but does not yet follow the topics of its stored subscriptions.
+    pub(crate) is_resuming: bool,
     /// What operators see of that connection.
     pub(crate) link: Option<Box<OnlineConnection>>,
     /// What presence has reported of that connection, until its end is enqueued.
@@ -204,6 +206,7 @@ impl SessionState {
             claimed_for: user.clone(),
             gone: false,
             online: false,
+            is_resuming: false,
             link: None,
             presence: None,
             offline_since_ms: 0,

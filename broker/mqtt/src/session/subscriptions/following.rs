@@ -94,6 +94,12 @@ impl Subscriptions {
         }
         let open = self.delivery.open(topic);
         let state = &mut *entry.state.lock();
+        // A change of the topics may get here before the resume does, and must skip the same QoS 0 messages.
+        let start = if state.is_resuming {
+            start.max(StartAt::Resumed)
+        } else {
+            start
+        };
         for stream in streams.into_iter().filter(|_| state.online) {
             let Some(follower) = state.inbox.follower_of(stream) else {
                 continue;
