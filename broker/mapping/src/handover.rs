@@ -316,6 +316,7 @@ mod tests {
             assignment: None,
             segments: Chain::default(),
             tier: None,
+            restore_gaps: Vec::new(),
         });
         for (at, name) in NAMES.into_iter().enumerate() {
             let topic = Topic {

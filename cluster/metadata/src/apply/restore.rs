@@ -100,6 +100,9 @@ fn add_history(
         record.record_hole(tier.end, &active);
     }
     let sealed = sealed_before(&active, restored).ok_or(ApplyError::InvalidRange)?;
+    let segments = restored.sealed.iter();
+    let gaps = segments.filter_map(|segment| Some(segment.base..segment.gap_end?));
+    record.restore_gaps = gaps.collect();
     record.segments = sealed.into_iter().chain([active]).collect();
     check_tier(record).map_err(|_| ApplyError::InvalidRange)
 }
@@ -137,7 +140,6 @@ fn sealed_before(
                 clean_end: segment.base,
                 first_epoch: segment.epoch,
                 earlier_epochs: Vec::new(),
-                gap_end: segment.gap_end,
             }),
             ..active.clone()
         });

@@ -101,7 +101,6 @@ pub(super) fn replace(
         clean_end: new.clean_end,
         first_epoch: first.first_epoch(),
         earlier_epochs: earlier_epochs(replaced.clone(), partition.log_start),
-        gap_end: first.compaction.as_ref().and_then(|old| old.gap_end),
     };
     let version = replaced
         .map(|segment| segment.version)

@@ -357,6 +357,7 @@ fn first_chain(
         assignment: None,
         segments: [segment].into_iter().collect(),
         tier: None,
+        restore_gaps: Vec::new(),
     })
 }
 

@@ -46,11 +46,6 @@ impl PartitionRecord {
                 };
                 ranges.extend((start < next).then_some(start..next));
             }
-            if let Some(gap_end) = segment.compaction.as_ref().and_then(|it| it.gap_end)
-                && !self.is_lost(segment)
-            {
-                ranges.push(segment.base..gap_end);
-            }
             next_base = Some(segment.base);
             if segment.base <= from {
                 break;
@@ -65,6 +60,12 @@ impl PartitionRecord {
             }
             _ => {}
         }
+        // A lost segment may contain a gap of a restore, which must not count twice.
+        let is_covered =
+            |gap: &&Range<Offset>| ranges.iter().any(|range| range.contains(&gap.start));
+        let restore_gaps = self.restore_gaps.iter().filter(|gap| !is_covered(gap));
+        let restore_gaps: Vec<_> = restore_gaps.cloned().collect();
+        ranges.extend(restore_gaps);
         let log_start = self.log_start.0;
         Gaps { log_start, ranges }
     }

@@ -32,6 +32,10 @@ pub struct PartitionRecord {
     /// What the object store has of it; `None` until the first commit, or until tiering is turned off.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tier: Option<TierRecord>,
+    /// The offsets whose records a restore has left out, in ascending order. A segment spans each of these gaps,
+    /// so that the chain stays contiguous. From feature level 4.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub restore_gaps: Vec<std::ops::Range<Offset>>,
 }
 
 /// One segment of a partition: one leader, one leader epoch, one writer for its whole life.
@@ -132,10 +136,6 @@ pub struct Compaction {
     /// The epochs before the segment's own, in order, as far as they reach above the start of the
     /// log. Each begins where the one before ends, the first where the segment does.
     pub earlier_epochs: Vec<EpochEnd>,
-    /// The end of a gap with which the segment begins, because a restore has left those records out. The
-    /// segment spans the gap, so that the chain stays contiguous. From feature level 4.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub gap_end: Option<Offset>,
 }
 
 /// A leader epoch and where it ended.
@@ -331,6 +331,7 @@ mod tests {
             assignment: None,
             segments: segments.into_iter().collect(),
             tier: None,
+            restore_gaps: Vec::new(),
         }
     }
 
@@ -347,6 +348,10 @@ mod tests {
         };
         let counts = [7, 10, 17, 50, 105, 115, 123, 130].map(|from| count(&partition, from, 125));
         assert_eq!(counts, [23, 20, 18, 15, 10, 5, 2, 0]);
+
+        // The gaps of a restore count once, whichever segments have replaced the restored ones.
+        partition.restore_gaps = vec![Offset(102)..Offset(105), Offset(110)..Offset(112)];
+        assert_eq!(count(&partition, 100, 125), 12);
 
         partition.log_start = Offset(1 << 32);
         partition.segments = [segment(1 << 32, None, 6)].into_iter().collect();
@@ -367,7 +372,6 @@ mod tests {
         let merged = SegmentRecord {
             compaction: Some(Compaction {
                 clean_end: Offset(35),
-                gap_end: None,
                 first_epoch: LeaderEpoch(1),
                 earlier_epochs: [(2, 15), (4, 20)]
                     .map(|(epoch, end)| EpochEnd {
