@@ -562,6 +562,22 @@ tests:
               description: See "Faults" in Mainstem's docs/reference/tiering.md.
               runbook_url: file:///usr/share/doc/mainstem/docs/reference/tiering.md#faults
 
+  - name: A clone has taken the store of backups
+    interval: 1m
+    input_series:
+      - series: mainstem_backup_failing{job="mainstem", instance="a"}
+        values: 0x4 1x20
+    alert_rule_test:
+      - {eval_time: 12m, alertname: MainstemBackupFailing, exp_alerts: []}
+      - eval_time: 17m
+        alertname: MainstemBackupFailing
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mainstem, instance: a}
+            exp_annotations:
+              summary: The scheduled backups of mainstem fail.
+              description: See "Scheduled backups" in Mainstem's docs/tasks/backups.md.
+              runbook_url: file:///usr/share/doc/mainstem/docs/tasks/backups.md#scheduled-backups
+
   - name: Hourly backups stop
     interval: 1m
     input_series:

@@ -307,6 +307,16 @@ groups:
           description: See "Faults" in Mainstem's docs/reference/tiering.md.
           runbook_url: file:///usr/share/doc/mainstem/docs/reference/tiering.md#faults
 
+      - alert: MainstemBackupFailing
+        expr: mainstem_backup_failing == 1
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The scheduled backups of {{ $labels.job }} fail."
+          description: See "Scheduled backups" in Mainstem's docs/tasks/backups.md.
+          runbook_url: file:///usr/share/doc/mainstem/docs/tasks/backups.md#scheduled-backups
+
       - alert: MainstemBackupOverdue
         expr: mainstem_backup_age_seconds > 2 * mainstem_backup_interval_seconds
         for: 10m

@@ -242,8 +242,14 @@ def test_every_node_shows_the_newest_backup_and_a_schedule_that_cannot_start(mak
     end_cluster(cluster)
 
 
-def test_an_original_whose_clone_has_written_first_says_that_it_is_rejected(make_broker, make_store):
-    schedule = schedule_of(f"file://{make_store('usurped').root}")
+def test_an_original_whose_clone_has_written_first_says_so_and_keeps_the_backups(make_broker, make_store):
+    store = make_store("usurped")
+    url = f"file://{store.root}"
+    schedule = schedule_of(url)
+
+    def backups():
+        return {path.name for path in store.root.glob("backups/index/*/*.json")}
+
     original, clone = make_broker("usurped-original", schedule), make_broker("usurped-clone", schedule)
     tier.create_topic(original, "orders", config={})
     wait_status(original, 0, "scheduled=true")
@@ -254,10 +260,17 @@ def test_an_original_whose_clone_has_written_first_says_that_it_is_rejected(make
     wait_status(clone.start(), 0, "scheduled=true")
     wait_status(original.start(), 1, "--take-over")
     original.wait_metric(1, "mainstem_backup_failing")
+    (dispute,) = store.root.glob("backups/disputes/*")
+    until(lambda: len(backups()) > 3, "the clone keeps more than two backups")
     clone.stop()
-    ask(original, "backup", "--to", schedule["mainstem.backup.url"], "--take-over")
+    target = make_broker("usurped-target")
+    restored = run("restore", "--from", url, *at(target))
+    assert "may hold a clone's data" in restored.stderr
+    target.stop()
+    ask(original, "backup", "--to", url, "--take-over")
     original.wait_metric(0, "mainstem_backup_failing")
     original.stop()
+    assert not dispute.exists()
 
 
 def test_a_corrupt_retained_message_costs_a_backup_only_its_partition(make_broker, make_store, tmp_path):

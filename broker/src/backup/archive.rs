@@ -5,6 +5,7 @@
 //! backups/index/<cluster>/<id>.pending   while it exists, the descriptor does not count; see `prune`
 //! backups/data/<cluster>/state/<uuid>    a backup file
 //! backups/data/<cluster>/topics/...      packs, pages and manifests, which backups share
+//! backups/disputes/<cluster>             see `writer`
 //! backups/locks/<cluster>/...            see `prune`
 //! backups/pruning/<cluster>/...          see `prune`
 //! backups/writers/<cluster>.json         see `writer`

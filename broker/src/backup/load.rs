@@ -20,6 +20,7 @@ use super::{
     copy::PACK_OFFSETS_MAX,
     failed, invalid,
     jobs::Job,
+    writer::{DISPUTE_WARNING, disputed_sequence},
 };
 use crate::Broker;
 
@@ -132,6 +133,12 @@ impl Broker {
         let begun = self.core.newest_image().await?.restore;
         let resumed = begun.filter(|it| asked.resume && !it.is_finished);
         let backup = choose(archive, asked.backup.or(resumed.map(|it| it.backup))).await?;
+        if disputed_sequence(archive, &backup.info.cluster_id)
+            .await?
+            .is_some()
+        {
+            job.warn(DISPUTE_WARNING.to_owned());
+        }
         job.begin_step("verifying the backup", 0);
         let mut progress = |bytes: u64| job.update(|status| status.bytes = bytes);
         let exclusions = Exclusions {

@@ -24,6 +24,7 @@ use super::{
     Archive, BackupInfo, Descriptor,
     archive::{INDEX, PENDING, STATE, keys, pending},
     failed, invalid,
+    writer::disputed_sequence,
 };
 
 /// The pause before a lock that could not be deleted is tried again.
@@ -159,7 +160,8 @@ impl<'a> Lock<'a> {
     }
 
     /// Deletes the data that no backup of this cluster needs. If `newest` is scheduled, it first deletes
-    /// the scheduled backups beyond `mainstem.backup.keep`, except for the newest complete one. While it cannot tell what one of the others
+    /// the scheduled backups beyond `mainstem.backup.keep`, except for the newest complete one and those
+    /// that a dispute protects. While it cannot tell what one of the others
     /// needs, it deletes no data.
     pub(super) async fn prune(&self, newest: Option<&BackupInfo>) -> Result<(), TopicError> {
         let (archive, cluster_id) = (self.archive, self.core.image().cluster_id.clone());
@@ -182,6 +184,7 @@ impl<'a> Lock<'a> {
             .rev()
             .find(|backup| backup.info.is_complete());
         let newest_complete = complete.map(|backup| backup.info.id);
+        let disputed = disputed_sequence(archive, cluster_id).await?;
         let (mut kept, mut scheduled) = (Vec::new(), 1);
         for backup in backups.into_iter().rev() {
             if backup.info.scheduled
@@ -190,6 +193,7 @@ impl<'a> Lock<'a> {
                 scheduled += 1;
                 if scheduled > self.core.config.backup.keep
                     && Some(backup.info.id) != newest_complete
+                    && disputed.is_none_or(|sequence| backup.sequence > sequence)
                 {
                     archive.store.delete(&backup.key()).await.map_err(failed)?;
                     continue;

@@ -25,7 +25,7 @@ use super::{
     jobs::Job,
     prune::Lock,
     records::CORRUPT,
-    writer::Writer,
+    writer::{DISPUTE_WARNING, Writer, disputed_sequence},
 };
 use crate::Broker;
 
@@ -132,6 +132,12 @@ impl Broker {
         let locked = async {
             lock.acquire().await?;
             writer.claim(wanted.takes_over).await?;
+            if disputed_sequence(archive, &image.cluster_id)
+                .await?
+                .is_some()
+            {
+                job.warn(DISPUTE_WARNING.to_owned());
+            }
             lock.finish_pruning().await?;
             let mut written = Written::default();
             let taken = self.take_rounds(archive, wanted, job, &mut written).await;

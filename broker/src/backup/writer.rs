@@ -6,6 +6,9 @@
 //!
 //! The clone may be first. The store therefore also lists the processes that have written, and a process
 //! that finds itself succeeded while it still runs knows that its successor is a copy.
+//!
+//! If both machines have restarted, nothing tells which is the original. The rejected machine therefore records a
+//! **dispute**, which keeps the backups of that moment from being pruned until an operator names the writer.
 
 use std::sync::Arc;
 
@@ -20,6 +23,11 @@ use super::{Archive, failed, invalid};
 /// The processes that the store lists.
 const PROCESSES_MAX: usize = 32;
 const OBJECT_BYTES_MAX: u64 = 4096;
+
+/// The warning of a backup or a restore during a dispute.
+pub(super) const DISPUTE_WARNING: &str = "two machines with this cluster's id have used this store, so the \
+    newer backups may hold a clone's data; `mainstem backup list` shows all, and \
+    `mainstem backup --to URL --take-over` at the original settles the dispute";
 
 /// The contents of `backups/writers/<cluster>.json`.
 #[derive(Default, Serialize, Deserialize)]
@@ -55,12 +63,38 @@ impl<'a> Writer<'a> {
         Ok(self.read().await?.1)
     }
 
-    /// Fails if another machine writes the backups.
+    /// Fails if another machine writes the backups, and records the dispute.
     pub(super) async fn check(&self) -> Result<(), TopicError> {
         match self.standing().await? {
-            Standing::Foreign => Err(foreign()),
+            Standing::Foreign => {
+                if let Err(error) = self.record_dispute().await {
+                    tracing::warn!(error = %error.message, "failed to record a dispute over the backups");
+                }
+                Err(foreign())
+            }
             Standing::Writer | Standing::Usurped => Ok(()),
         }
+    }
+
+    /// Stores the sequence of the newest backup, unless a dispute is recorded already.
+    async fn record_dispute(&self) -> Result<(), TopicError> {
+        let cluster_id = self.core.image().cluster_id.clone();
+        if disputed_sequence(self.archive, &cluster_id)
+            .await?
+            .is_some()
+        {
+            return Ok(());
+        }
+        let listed = self.archive.list(Some(&cluster_id), None).await;
+        let (backups, _) = listed.map_err(failed)?;
+        let sequence = backups.last().map_or(0, |newest| newest.sequence);
+        let key = dispute_key(&cluster_id);
+        let text = format!("{sequence}\n");
+        self.archive
+            .store
+            .put(&key, text.into())
+            .await
+            .map_err(failed)
     }
 
     /// Replaces the token, which needs the store's lock. Without `takes_over`, it fails as [`Self::check`] does.
@@ -93,7 +127,12 @@ impl<'a> Writer<'a> {
         self.core.metadata.propose(command).await?;
         let bytes = serde_json::to_vec(&WriterObject { token, processes }).map_err(failed)?;
         let written = self.archive.store.put(&self.key(), bytes.into()).await;
-        written.map_err(failed)
+        written.map_err(failed)?;
+        if takes_over {
+            let key = dispute_key(&self.core.image().cluster_id);
+            self.archive.store.delete(&key).await.map_err(failed)?;
+        }
+        Ok(())
     }
 
     async fn read(&self) -> Result<(Option<WriterObject>, Standing), TopicError> {
@@ -137,6 +176,24 @@ impl<'a> Writer<'a> {
         let broker = image.brokers.get(&self.core.node_id());
         broker.map_or_else(Uuid::max, |broker| broker.request)
     }
+}
+
+fn dispute_key(cluster_id: &str) -> String {
+    format!("backups/disputes/{cluster_id}")
+}
+
+/// The sequence up to which a dispute protects a cluster's backups; `None` without a dispute.
+pub(super) async fn disputed_sequence(
+    archive: &Archive,
+    cluster_id: &str,
+) -> Result<Option<u64>, TopicError> {
+    let key = dispute_key(cluster_id);
+    let bytes = match archive.store.get(&key, 0..OBJECT_BYTES_MAX).await {
+        Err(StoreError::NotFound) => return Ok(None),
+        read => read.map_err(failed)?,
+    };
+    // A corrupt object protects every backup.
+    Ok(Some(serde_json::from_slice(&bytes).unwrap_or(u64::MAX)))
 }
 
 fn foreign() -> TopicError {
