@@ -24,6 +24,12 @@ pub trait Clock: Send + Sync {
         Timeline::at(self.wall_ms())
     }
 
+    /// The timeline by which data is deleted. Just after a start it leaves out the time for which the cluster seems
+    /// to have been switched off, because the clock may be ahead and about to be corrected.
+    fn deletion_timeline(&self) -> Timeline {
+        self.timeline()
+    }
+
     /// A line for operators that says what is wrong with the host's clock, if anything is.
     fn fault(&self) -> Option<String> {
         None

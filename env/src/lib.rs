@@ -108,6 +108,11 @@ impl Env {
         self.clock.timeline()
     }
 
+    /// The timeline by which data is deleted; see [`Clock::deletion_timeline`].
+    pub fn deletion_timeline(&self) -> Timeline {
+        self.clock.deletion_timeline()
+    }
+
     /// Completes after `duration`.
     #[inline]
     pub fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {

@@ -189,7 +189,8 @@ impl Node {
             let timekeeper = Timekeeper::new(&deps.env, peers.clone());
             let metadata = start_metadata(&deps, cluster.as_ref()).await?;
             (deps.on_step)("comparing clocks: needs a majority of voters");
-            deps.env.clock = timekeeper.start(&metadata, &deps.registry).await?;
+            let wait = Duration::from_millis(deps.config.storage.retention_check_ms);
+            deps.env.clock = timekeeper.start(&metadata, &deps.registry, wait).await?;
             (deps.on_step)("enabling security: needs a metadata leader, and every node upgraded");
             reconcile_setting(&deps.env, &deps.config, &metadata).await?;
             (deps.on_step)("recovering the log");

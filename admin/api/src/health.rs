@@ -77,6 +77,16 @@ fn last_clock_step(time: &Timeline) -> Option<String> {
         .then(|| format!("The clock was stepped {direction} by {seconds} s, {ago_s} s ago"))
 }
 
+/// Describes the time since the cluster's last run, while that time deletes nothing yet.
+fn unconfirmed_clock_jump(env: &mainstem_env::Env) -> Option<String> {
+    let deletion_time = env.deletion_timeline();
+    let jump = deletion_time.steps().as_slice().last()?;
+    let hours = jump.to_ms.saturating_sub(jump.from_ms) / 3_600_000;
+    (env.timeline().steps() != deletion_time.steps()).then(|| {
+        format!("By the clock, the cluster was off for {hours} h; retention will count that time soon, unless the clock is set back")
+    })
+}
+
 async fn status_of(admin: Arc<Admin>, node: BrokerId) -> Result<Status, String> {
     let here = admin.node().map_err(|why| why.to_string())?;
     let file = debug::remote(here, node, File::Status).await;
@@ -140,7 +150,8 @@ pub(super) async fn health(call: Call) -> Reply {
         (false, _) => Verdict::Impaired,
     };
     reasons.append(&mut minor);
-    let notes = Vec::from_iter(last_clock_step(&here.core.env.timeline()));
+    let mut notes = Vec::from_iter(last_clock_step(&here.core.env.timeline()));
+    notes.extend(unconfirmed_clock_jump(&here.core.env));
     Ok(as_json(&Health {
         verdict,
         reasons,

@@ -8,7 +8,8 @@ use std::{
     time::Duration,
 };
 
-use mainstem_env::{BoxFuture, Clock, ClockSteps, Timeline};
+use mainstem_env::{BoxFuture, Clock, ClockStep, ClockSteps, Timeline};
+use mainstem_metadata::CLOCK_STEPS_MAX;
 use parking_lot::{Mutex, RwLock};
 
 use crate::agreement::agree;
@@ -30,6 +31,9 @@ pub struct ClusterClock {
     /// The number of recorded steps that the origin includes; `None` until the time is known. The lock is
     /// held while the origin changes, so other nodes are told a matching pair.
     steps_taken: Mutex<Option<u64>>,
+    /// The steps by which data is deleted while a jump at the start is unconfirmed. They end with that jump. This
+    /// lock is taken before that of `steps`.
+    unconfirmed_steps: Mutex<Option<ClockSteps>>,
 }
 
 // === impl ClusterClock ===
@@ -46,6 +50,7 @@ impl ClusterClock {
             steps: RwLock::default(),
             fault: Mutex::new(None),
             steps_taken: Mutex::new(None),
+            unconfirmed_steps: Mutex::new(None),
         }
     }
 
@@ -69,11 +74,33 @@ impl ClusterClock {
 
     /// As [`Self::set_origin`], together with the `steps` that have led there: no reader sees one without the other.
     pub(crate) fn step(&self, origin_ms: i64, steps_taken: u64, steps: ClockSteps) {
+        // A clock that has been set needs no further confirmation.
+        let mut unconfirmed = self.unconfirmed_steps.lock();
+        *unconfirmed = None;
         let mut published = self.steps.write();
         self.has_steps
             .store(!steps.as_slice().is_empty(), Ordering::Release);
         *published = steps;
         self.set_origin(origin_ms, steps_taken);
+    }
+
+    /// Keeps `jump` from deleting data until the next step, or until [`Self::confirm_jump`].
+    pub(crate) fn distrust_jump(&self, jump: ClockStep) {
+        let mut unconfirmed = self.unconfirmed_steps.lock();
+        let steps = [self.steps.read().as_slice(), &[jump]].concat();
+        let is_truncated = steps.len() > CLOCK_STEPS_MAX;
+        *unconfirmed = Some(ClockSteps::new(steps, is_truncated));
+    }
+
+    /// The jump at the start, while it is unconfirmed.
+    pub(crate) fn unconfirmed_jump(&self) -> Option<ClockStep> {
+        let unconfirmed = self.unconfirmed_steps.lock();
+        unconfirmed.as_ref()?.as_slice().last().copied()
+    }
+
+    /// Lets the jump at the start count as time that has passed.
+    pub(crate) fn confirm_jump(&self) {
+        *self.unconfirmed_steps.lock() = None;
     }
 
     pub(crate) fn set_origin(&self, origin_ms: i64, steps_taken: u64) {
@@ -125,6 +152,14 @@ impl Clock for ClusterClock {
         }
         let steps = self.steps.read();
         Timeline::new(self.wall_ms(), steps.clone())
+    }
+
+    fn deletion_timeline(&self) -> Timeline {
+        // The lock is held while the time is read, so that no step comes between.
+        match &*self.unconfirmed_steps.lock() {
+            Some(steps) => Timeline::new(self.wall_ms(), steps.clone()),
+            None => self.timeline(),
+        }
     }
 
     fn fault(&self) -> Option<String> {

@@ -22,6 +22,8 @@ const COMPARE_INTERVAL: Duration = Duration::from_secs(10);
 /// How often a cluster records the time, by which it notices a start in the past. It must stay below the time
 /// by which a [`mainstem_env::Timeline`] lets a timestamp follow its period.
 const RECORD_INTERVAL_MS: i64 = 600_000;
+/// A start this long after the last recorded time may come from a clock that is ahead.
+const SUSPECT_JUMP_MS_MIN: i64 = 3_600_000;
 /// The pause of a starting node between two attempts to reach a majority.
 const START_PAUSE: Duration = Duration::from_millis(100);
 /// How long a node that stops may take to record a step that has just happened.
@@ -48,6 +50,8 @@ struct Keeping {
     steps_taken: u64,
     /// The steps below feature level 4, which only this process knows. They precede the metadata's.
     unrecorded: Vec<ClockStep>,
+    /// The monotonic time from which a jump at the start counts as time that has passed.
+    confirm_at: Duration,
     skew_seconds: Gauge,
     steps_total: IntCounter,
 }
@@ -72,6 +76,7 @@ impl Timekeeper {
     }
 
     /// Waits until a majority of the voters has told its time, and returns the clock, which is then kept.
+    /// After a start long past the last recorded time, that jump deletes nothing for `confirmation_wait`.
     ///
     /// # Errors
     /// A metric cannot be registered.
@@ -79,6 +84,7 @@ impl Timekeeper {
         &self,
         metadata: &Metadata,
         registry: &Registry,
+        confirmation_wait: Duration,
     ) -> Result<Arc<ClusterClock>, prometheus::Error> {
         let skew_seconds = Gauge::new(
             "mainstem_clock_skew_seconds",
@@ -97,11 +103,13 @@ impl Timekeeper {
             metadata: metadata.clone(),
             steps_taken: 0,
             unrecorded: Vec::new(),
+            confirm_at: Duration::ZERO,
             skew_seconds,
             steps_total,
         };
         let others = keeping.settle().await;
         keeping.follow_hosts(&others).await;
+        keeping.distrust_long_jump(&others, confirmation_wait);
         let running = self.host.start("clock", keeping.run(self.stop.clone()));
         *self.stopped.lock() = Some(running);
         Ok(self.clock.clone())
@@ -173,6 +181,41 @@ impl Keeping {
         }
     }
 
+    /// Suspends deletions by a long jump since the last recorded time, so that a time service can correct the clock.
+    fn distrust_long_jump(&mut self, others: &[Reading], wait: Duration) {
+        let to_ms = self.clock.wall_ms();
+        let is_long_ago = |seen_ms: &i64| to_ms.saturating_sub(*seen_ms) >= SUSPECT_JUMP_MS_MIN;
+        let Some(from_ms) = self.metadata.image().clock.seen_ms.filter(is_long_ago) else {
+            return;
+        };
+        self.clock.distrust_jump(ClockStep { from_ms, to_ms });
+        self.confirm_at = self.host.now().saturating_add(wait);
+        // Beside running nodes, the jump usually shows only that this node's metadata is outdated.
+        if others.iter().all(|other| other.cluster_ms.is_none()) {
+            tracing::warn!(
+                off_seconds = to_ms.saturating_sub(from_ms) / 1000,
+                wait_seconds = wait.as_secs(),
+                "by the clock, the cluster was switched off for a long time; retention counts that time \
+                 after a wait, so correct the clock now if it is ahead"
+            );
+        }
+    }
+
+    /// Ends that suspension when its wait is over here, or at a node that has recorded the time since.
+    fn confirm_jump_if_due(&self) {
+        let Some(jump) = self.clock.unconfirmed_jump() else {
+            return;
+        };
+        let seen_ms = self.metadata.image().clock.seen_ms;
+        let is_recorded =
+            seen_ms.is_some_and(|seen_ms| jump.to_ms.saturating_sub(seen_ms) < SUSPECT_JUMP_MS_MIN);
+        // A host whose clock has just been set is about to correct the cluster's time.
+        let is_due = self.host.now() >= self.confirm_at && self.skew_ms().is_none();
+        if is_recorded || is_due {
+            self.clock.confirm_jump();
+        }
+    }
+
     async fn run(mut self, stop: CancellationToken) {
         stop.run_until_cancelled(self.keep()).await;
         if self.skew_ms().is_some() {
@@ -200,6 +243,7 @@ impl Keeping {
                 next_comparison = self.host.now() + COMPARE_INTERVAL;
             }
             self.report_skew();
+            self.confirm_jump_if_due();
             if self.is_record_due() {
                 self.record(None, self.clock.wall_ms()).await;
             }
@@ -212,6 +256,8 @@ impl Keeping {
             |seen_ms: i64| self.clock.wall_ms().saturating_sub(seen_ms) >= RECORD_INTERVAL_MS;
         image.feature_level >= FeatureLevel::V4
             && image.clock.seen_ms.is_none_or(is_old)
+            // A restart during the wait must find the jump again.
+            && self.clock.unconfirmed_jump().is_none()
             && self.metadata.leadership().borrow().leads
     }
 

@@ -6,7 +6,8 @@
 //! committed to the metadata before any node takes it, and [`mainstem_env::Timeline`] leaves it out of all ages.
 //!
 //! A node that starts takes the time of the running nodes. If none runs, it takes that of the hosts, so
-//! the time for which a cluster was switched off does count.
+//! the time for which a cluster was switched off does count. A long such time deletes data only after
+//! a wait, in which a time service can correct a clock that is ahead.
 //!
 //! ```text
 //!   clock.rs      the clock that the node's parts read

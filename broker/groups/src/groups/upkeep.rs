@@ -67,7 +67,7 @@ impl Coordinator {
             .config
             .offsets_retention_minutes
             .saturating_mul(MINUTE_MS);
-        let time = self.world.env().timeline();
+        let time = self.world.env().deletion_timeline();
         let find = || {
             let data = group.data.lock();
             data.offsets.expired(&data.retention(), retention_ms, &time)

@@ -93,7 +93,7 @@ impl Coordinator {
     /// Deletes the ids that have been idle for `transactional.id.expiration.ms`.
     async fn expire(&self) {
         let expiration_ms = self.core.config.transaction.id_expiration_ms;
-        let time = self.core.env.timeline();
+        let time = self.core.env.deletion_timeline();
         let is_expired = |entry: &Entry| {
             let state = entry.state();
             state.is_some_and(|state| {

@@ -118,7 +118,7 @@ impl Retained {
         };
         let mut after: Option<Arc<str>> = None;
         loop {
-            let time = self.core.env.timeline();
+            let time = self.core.env.deletion_timeline();
             let is_obsolete = |_: &str, slot: &Slot| {
                 slot.has_expired(&time) || deleted.contains(&slot.place.partition.topic)
             };

@@ -340,7 +340,7 @@ impl<'a> Term<'a> {
         }
         if core.env.now() >= self.next_expiry {
             let retention_ms = core.config.mqtt.presence_retention_ms;
-            let since_ms = core.env.timeline().cutoff_ms(retention_ms);
+            let since_ms = core.env.deletion_timeline().cutoff_ms(retention_ms);
             for client in self.ledger.offline_since(since_ms) {
                 self.ledger.forget(client);
                 self.append_if_full().await?;

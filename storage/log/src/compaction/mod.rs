@@ -209,7 +209,7 @@ impl Compaction {
         let sealed = state_after(&shared, &tools, sources.last()).await?;
         let (keys, newest) = (map.len(), NewestBatches::of(sealed.as_ref()));
         let filter_options = FilterOptions {
-            time: tools.env.timeline(),
+            time: tools.env.deletion_timeline(),
             delete_retention_ms: options.delete_retention_ms,
             decompressed_bytes_max: unpack,
         };

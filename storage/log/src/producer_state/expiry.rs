@@ -41,7 +41,7 @@ impl ProducerExpiry {
     ) -> MutexGuard<'a, ProducerState> {
         let mut state = state.lock();
         let expiry_ms = self.expiry_ms.load(Ordering::Relaxed);
-        let time = self.clock.timeline();
+        let time = self.clock.deletion_timeline();
         state
             .producers
             .set_expiry_ms(expiry_ms.saturating_add(skipped_ms(&time, expiry_ms)));

@@ -248,7 +248,7 @@ impl Cleaner {
             if !config.cleanup.compact || topic.is_tiered() {
                 continue;
             }
-            let time = self.core.env.timeline();
+            let time = self.core.env.deletion_timeline();
             let mut segments = dated(partition.segments());
             let Some(all) = dirty(&segments, record, &config, &time) else {
                 continue;

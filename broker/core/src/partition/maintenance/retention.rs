@@ -62,7 +62,7 @@ impl Core {
         }
         let all = spans::of_all_replicas(record, partition.segments());
         // In every round: a release does not outlast the leader.
-        let (_, kept) = all.split_at(spans::expired(&all, limits, &self.env.timeline()));
+        let (_, kept) = all.split_at(spans::expired(&all, limits, &self.env.deletion_timeline()));
         if let Some(oldest) = kept.first().filter(|it| it.end.is_some())
             && spans::excess(kept, limits).is_some()
         {
@@ -91,7 +91,7 @@ impl Core {
         if record.manifest().is_some() && !is_checked {
             (limits.ms, limits.bytes) = (-1, -1);
         }
-        let count = spans::expired(&spans, limits, &self.env.timeline());
+        let count = spans::expired(&spans, limits, &self.env.deletion_timeline());
         spans.get(count.checked_sub(1)?).copied()
     }
 

@@ -49,7 +49,7 @@ impl Worker {
             bytes: local.bytes,
             start: view.record.log_start,
         };
-        let expired = spans::expired(&spans, limits, &self.core.env.timeline());
+        let expired = spans::expired(&spans, limits, &self.core.env.deletion_timeline());
         let through = self.handle.state.lock().released;
         let released = spans.partition_point(|span| Some(span.base) <= through);
         spans.get(expired.max(released).checked_sub(1)?).copied()

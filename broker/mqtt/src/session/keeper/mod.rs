@@ -162,7 +162,7 @@ impl Keeper {
         let mut is_done = true;
         loop {
             let mut wanted = Vec::new();
-            let time = self.core.env.timeline();
+            let time = self.core.env.deletion_timeline();
             {
                 let known = part.known.lock();
                 let step = known.table.due_after(from.as_ref()).take(SCAN_STEP);
@@ -190,7 +190,7 @@ impl Keeper {
     }
 
     async fn adopt_due(self: &Arc<Self>, client: &Arc<str>) -> bool {
-        let time = self.core.env.timeline();
+        let time = self.core.env.deletion_timeline();
         match self.adopt(client, |stored| stored.is_due(&time)).await {
             Ok(Some(entry)) => self.record_offline(&entry).await,
             Ok(None) => {}

@@ -172,7 +172,11 @@ impl SessionLifecycle {
         self.sessions.revoke(&mut state);
         let (epoch, expiry_s) = (state.epoch, state.expiry_s);
         let delay_s = state.will.as_ref().map(|will| will.delay_s);
-        let elapsed_ms = self.core.env.timeline().age_ms(state.offline_since_ms);
+        let elapsed_ms = self
+            .core
+            .env
+            .deletion_timeline()
+            .age_ms(state.offline_since_ms);
         let elapsed_s = u32::try_from(elapsed_ms.max(0) / 1000).unwrap_or(u32::MAX);
         let due_wills = state.order.due_wills.clone();
         let entry = Arc::new(SessionEntry::new(

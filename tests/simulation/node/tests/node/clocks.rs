@@ -173,6 +173,33 @@ fn a_node_that_is_held_at_level_3_keeps_its_data_while_it_runs() {
 }
 
 #[test]
+fn a_start_with_a_clock_that_is_ahead_deletes_nothing_before_its_correction() {
+    for count in [1, 3] {
+        mainstem_simulation::run(3, |world| async move {
+            let flags = [("log.retention.check.interval.ms", "100000")];
+            let site = Site::start(&world, count, &flags).await;
+            let set_clocks = |days: i64| {
+                for host in 1..=count {
+                    world.host_clock(HostId(host)).jump(days * DAY_MS);
+                }
+            };
+            site.fill().await;
+            set_clocks(30);
+            // The step is lost with the processes, and a restart during the wait begins the wait again.
+            for _ in 0..2 {
+                site.kill_all();
+                site.start_all().await;
+                site.jump(ONE, 0).await;
+            }
+            set_clocks(-30);
+            world.clock().sleep(5 * CHECKS).await;
+            let left = site.left().await;
+            assert!(left.record && left.offset && left.session, "{left:?}");
+        });
+    }
+}
+
+#[test]
 fn time_without_power_counts_with_and_without_an_earlier_step() {
     for (count, earlier_days) in [(1, 0), (1, 30), (3, 0)] {
         mainstem_simulation::run(3, |world| async move {
