@@ -24,6 +24,12 @@ pub trait Clock: Send + Sync {
         Timeline::at(self.wall_ms())
     }
 
+    /// The timeline by which data is deleted. Just after a start it leaves out the time for which the cluster seems
+    /// to have been switched off, because the clock may be ahead and about to be corrected.
+    fn deletion_timeline(&self) -> Timeline {
+        self.timeline()
+    }
+
     /// Describes a fault of the host's clock for operators. Returns `None` if there is no fault.
     fn fault(&self) -> Option<String> {
         None

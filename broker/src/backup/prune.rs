@@ -28,6 +28,7 @@ use super::{
     Archive, BackupInfo, Descriptor,
     archive::{INDEX, PENDING, STATE, keys, pending},
     failed, invalid,
+    writer::disputed_sequence,
 };
 
 /// The delay before retrying a failed deletion of the lock.
@@ -167,7 +168,7 @@ impl<'a> Lock<'a> {
     /// Deletes the data that no backup of this cluster needs.
     ///
     /// If `newest` is scheduled, the scheduled backups beyond `mainstem.backup.keep` are deleted
-    /// first, except the newest complete backup. No data is deleted while the descriptor or a
+    /// first, except the newest complete backup and the backups that a dispute protects. No data is deleted while the descriptor or a
     /// manifest of any remaining backup is unreadable.
     pub(super) async fn prune(&self, newest: Option<&BackupInfo>) -> Result<(), TopicError> {
         let (archive, cluster_id) = (self.archive, self.core.image().cluster_id.clone());
@@ -190,6 +191,7 @@ impl<'a> Lock<'a> {
             .rev()
             .find(|backup| backup.info.is_complete());
         let newest_complete = complete.map(|backup| backup.info.id);
+        let disputed = disputed_sequence(archive, cluster_id).await?;
         let (mut kept, mut scheduled) = (Vec::new(), 1);
         for backup in backups.into_iter().rev() {
             if backup.info.scheduled
@@ -198,6 +200,7 @@ impl<'a> Lock<'a> {
                 scheduled += 1;
                 if scheduled > self.core.config.backup.keep
                     && Some(backup.info.id) != newest_complete
+                    && disputed.is_none_or(|sequence| backup.sequence > sequence)
                 {
                     archive.store.delete(&backup.key()).await.map_err(failed)?;
                     continue;

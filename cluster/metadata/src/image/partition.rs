@@ -35,6 +35,10 @@ pub struct PartitionRecord {
     /// turned off.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tier: Option<TierRecord>,
+    /// The offsets whose records a restore has left out, in ascending order. A segment spans each of these gaps,
+    /// so that the chain stays contiguous. From feature level 4.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub restore_gaps: Vec<std::ops::Range<Offset>>,
 }
 
 /// One segment of a partition. A segment has one leader, one leader epoch and one writer for its
@@ -137,10 +141,6 @@ pub struct Compaction {
     /// The epochs before the segment's own that end above the log start, in order. The first epoch
     /// begins at the segment's base, and each later one begins where the previous one ends.
     pub earlier_epochs: Vec<EpochEnd>,
-    /// The end of a gap with which the segment begins, because a restore has left those records out. The
-    /// segment spans the gap, so that the chain stays contiguous. From feature level 4.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub gap_end: Option<Offset>,
 }
 
 /// A leader epoch and its end offset.
@@ -336,6 +336,7 @@ mod tests {
             assignment: None,
             segments: segments.into_iter().collect(),
             tier: None,
+            restore_gaps: Vec::new(),
         }
     }
 
@@ -352,6 +353,10 @@ mod tests {
         };
         let counts = [7, 10, 17, 50, 105, 115, 123, 130].map(|from| count(&partition, from, 125));
         assert_eq!(counts, [23, 20, 18, 15, 10, 5, 2, 0]);
+
+        // The gaps of a restore count once, whichever segments have replaced the restored ones.
+        partition.restore_gaps = vec![Offset(102)..Offset(105), Offset(110)..Offset(112)];
+        assert_eq!(count(&partition, 100, 125), 12);
 
         partition.log_start = Offset(1 << 32);
         partition.segments = [segment(1 << 32, None, 6)].into_iter().collect();
@@ -372,7 +377,6 @@ mod tests {
         let merged = SegmentRecord {
             compaction: Some(Compaction {
                 clean_end: Offset(35),
-                gap_end: None,
                 first_epoch: LeaderEpoch(1),
                 earlier_epochs: [(2, 15), (4, 20)]
                     .map(|(epoch, end)| EpochEnd {

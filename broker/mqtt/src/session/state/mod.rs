@@ -86,6 +86,8 @@ pub(crate) struct SessionState {
     pub(crate) gone: bool,
     /// True while the session has a connection.
     pub(crate) online: bool,
+    /// True while the session is online, but does not yet follow the topics of its stored subscriptions.
+    pub(crate) is_resuming: bool,
     /// The details of the connection that operators see.
     pub(crate) link: Option<Box<OnlineConnection>>,
     /// The event that presence has reported for the connection. Kept until the end is enqueued.
@@ -210,6 +212,7 @@ impl SessionState {
             claimed_for: user.clone(),
             gone: false,
             online: false,
+            is_resuming: false,
             link: None,
             presence: None,
             offline_since_ms: 0,
