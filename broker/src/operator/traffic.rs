@@ -15,9 +15,11 @@ use super::{
     rpc::{Answer, Request},
 };
 
-/// The values of the labels `listener` and `protocol` that count as MQTT. All other values count as
-/// Kafka.
-const MQTT_LABELS: [&str; 4] = ["mqtt", "mqtt-ws", "mqtt-tls", "mqtt-wss"];
+/// Whether a value of the label `listener` or `protocol` counts as MQTT, rather than as Kafka. A named
+/// MQTT listener has the label `mqtt.NAME`.
+fn is_mqtt_label(value: &str) -> bool {
+    ["mqtt", "mqtt-ws", "mqtt-tls", "mqtt-wss"].contains(&value) || value.starts_with("mqtt.")
+}
 
 fn field_of<'a>(metric: &str, traffic: &'a mut Traffic) -> Option<&'a mut u64> {
     Some(match metric {
@@ -94,11 +96,12 @@ impl Operator {
     }
 
     pub(super) fn traffic_in(&self, families: &[MetricFamily]) -> NodeTraffic {
-        let (mut kafka, mut mqtt) = (Traffic::default(), Traffic::default());
+        let mut kafka = Traffic::default();
+        let mut mqtt = Traffic::default();
         for family in families {
             for metric in family.get_metric() {
                 let mut labels = metric.get_label().iter();
-                let is_mqtt = labels.any(|label| MQTT_LABELS.contains(&label.value()));
+                let is_mqtt = labels.any(|label| is_mqtt_label(label.value()));
                 let traffic = if is_mqtt { &mut mqtt } else { &mut kafka };
                 if let Some(field) = field_of(family.name(), traffic) {
                     let value = metric.get_counter().get_value() + metric.get_gauge().get_value();

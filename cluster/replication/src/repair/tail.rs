@@ -31,7 +31,8 @@ impl<H: RepairHost> Repair<H> {
         let tasks: Vec<_> = orders
             .iter()
             .map(|order| {
-                let (inner, order) = (self.inner.clone(), *order);
+                let inner = self.inner.clone();
+                let order = *order;
                 let copy = async move { copy_tail(&inner, order).await };
                 self.inner.env.start("copy tail", copy)
             })
@@ -141,7 +142,8 @@ impl<'a, H> FetchGuard<'a, H> {
     /// Acquires the guard, or returns `None` if a fetch for the segment is already in flight.
     pub(super) fn take(inner: &'a RepairInner<H>, segment: SegmentId) -> Option<Self> {
         let is_free = inner.fetching.lock().insert(segment);
-        is_free.then_some(Self { inner, segment })
+        // A guard that is built and dropped would release the segment of the fetch in flight.
+        is_free.then(|| Self { inner, segment })
     }
 }
 

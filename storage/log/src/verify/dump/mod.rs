@@ -444,6 +444,10 @@ fn readable(bytes: &[u8]) -> String {
             }
         }
         for byte in chunk.invalid() {
+            if shown == KEY_CHARS_MAX {
+                out.push('…');
+                return out;
+            }
             shown += 1;
             // Writing to a `String` cannot fail.
             let _ = write!(out, "\\x{byte:02x}");
@@ -513,5 +517,15 @@ impl fmt::Display for Item {
             write!(f, " {name}={value}")?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_binary_key_is_cut_like_a_long_text() {
+        assert_eq!(readable(&[0xff; 1000]), "\\xff".repeat(KEY_CHARS_MAX) + "…");
     }
 }
