@@ -60,7 +60,8 @@ impl Restart {
     /// Waits until the log or the metadata store has failed, and the disk has then passed enough
     /// consecutive probes.
     pub(crate) async fn due(&mut self, node: &Node) {
-        let (env, began) = (&node.env, node.env.now());
+        let env = &node.env;
+        let began = node.env.now();
         while node.config.cluster.roles.is_gateway() || !has_failed(node) {
             env.sleep(INTERVAL).await;
         }
@@ -72,7 +73,8 @@ impl Restart {
             seconds = needed,
             "storage has failed; the node restarts once its disk has worked for that long"
         );
-        let (mut passed, mut reported) = (0, None);
+        let mut passed = 0;
+        let mut reported = None;
         while passed < needed {
             env.sleep(INTERVAL).await;
             let error = probe(node).await.err();
@@ -107,7 +109,8 @@ fn has_failed(node: &Node) -> bool {
 }
 
 async fn probe(node: &Node) -> Result<(), String> {
-    let (fs, config) = (node.env.fs.clone(), node.config.clone());
+    let fs = node.env.fs.clone();
+    let config = node.config.clone();
     let work = move || {
         // The log and the metadata store may be on different disks.
         ["log", STORE_DIR].into_iter().try_for_each(|name| {

@@ -127,7 +127,8 @@ async fn start(
     mut deps: NodeDeps,
     hangup: Signal,
 ) -> Result<(Node, Option<Listening>), ServeError> {
-    let (env, config) = (deps.env.clone(), deps.config.clone());
+    let env = deps.env.clone();
+    let config = deps.config.clone();
     let began = env.now();
     let mut listeners = Listeners::bind(&env, &config).await?;
     deps.open_files_max = metrics::open_files_max(config.storage.open_files_max);
@@ -194,9 +195,10 @@ fn started(node: &Node, addresses: Addresses, process: ProcessMetrics) -> Starte
 
 async fn reload_on(mut hangup: Signal, tls: Vec<Tls>) {
     while hangup.recv().await.is_some() {
-        match tls.is_empty() {
-            true => tracing::info!("SIGHUP: there are no TLS files to reload"),
-            false => tracing::info!("SIGHUP: reloading TLS files"),
+        if tls.is_empty() {
+            tracing::info!("SIGHUP: there are no TLS files to reload")
+        } else {
+            tracing::info!("SIGHUP: reloading TLS files")
         }
         tls.iter().for_each(Tls::reload);
     }

@@ -79,7 +79,8 @@ pub(crate) fn start(core: &Arc<Core>, groups: Option<&Groups>) -> Result<(), pro
         });
     }
     let mut traffic = Sampler::register(&core.registry)?;
-    let (task_core, groups) = (core.clone(), groups.cloned());
+    let task_core = core.clone();
+    let groups = groups.cloned();
     core.spawn("broker gauges", async move {
         loop {
             gauges.refresh(&task_core, groups.as_ref());
@@ -322,7 +323,8 @@ impl Gauges {
             .collect();
         let mut by_topic: std::collections::HashMap<_, u64> = std::collections::HashMap::new();
         let partitions = core.log.partitions();
-        let (mut bytes, mut segments) = (0u64, 0usize);
+        let mut bytes = 0u64;
+        let mut segments = 0usize;
         for partition in &partitions {
             let size = partition.size_bytes();
             bytes += size;
@@ -344,7 +346,8 @@ impl Gauges {
             }
         }
         self.groups.set(count(groups.map_or(0, Groups::count)));
-        let (health, quorum) = (core.metadata.health(), core.metadata.status());
+        let health = core.metadata.health();
+        let quorum = core.metadata.status();
         self.metadata_leader.set(i64::from(quorum.leader.is_some()));
         let unapplied = health.committed.saturating_sub(health.applied);
         self.metadata_unapplied.set(count(unapplied));

@@ -119,7 +119,8 @@ impl Sampler {
     /// partition that this node did not lead at the last refresh is counted from the base of the
     /// active segment.
     fn appended(&mut self, core: &Core, image: &Image) -> BTreeMap<TopicId, TrafficDelta> {
-        let (before, mut added) = (std::mem::take(&mut self.marks), BTreeMap::new());
+        let before = std::mem::take(&mut self.marks);
+        let mut added = BTreeMap::new();
         for partition in core.led_partitions() {
             let id = partition.id();
             let Some(base) = image
@@ -129,7 +130,8 @@ impl Sampler {
                 self.marks.extend(before.get(&id).map(|last| (id, *last)));
                 continue;
             };
-            let (end, bytes) = (base, 0);
+            let end = base;
+            let bytes = 0;
             let last = before
                 .get(&id)
                 .copied()
@@ -137,9 +139,10 @@ impl Sampler {
             let end = partition.ends().log_end;
             // The estimate is exact when counted from the base of a segment.
             let since_last_base = partition.estimate_bytes(last.base, end);
-            let bytes = match base == last.base {
-                true => since_last_base,
-                false => partition.estimate_bytes(base, end),
+            let bytes = if base == last.base {
+                since_last_base
+            } else {
+                partition.estimate_bytes(base, end)
             };
             self.marks.insert(id, CountedPosition { end, base, bytes });
             let records = image.count_offsets(id, last.end..end).unsigned_abs();
@@ -174,7 +177,8 @@ impl Sampler {
             let amounts = added.get(id).copied().unwrap_or_default();
             for (index, direction) in DIRECTIONS.into_iter().enumerate() {
                 let labels = [name.as_str(), direction];
-                let (records, bytes) = (amounts.records[index], amounts.bytes[index]);
+                let records = amounts.records[index];
+                let bytes = amounts.bytes[index];
                 self.records.with_label_values(&labels).inc_by(records);
                 self.bytes.with_label_values(&labels).inc_by(bytes);
             }

@@ -252,9 +252,12 @@ pub(crate) fn parse(arguments: Vec<OsString>) -> Cli {
 fn with_aliases(mut command: clap::Command) -> clap::Command {
     for (name, alias) in [("remove", "delete"), ("delete", "remove")] {
         if command.find_subcommand(alias).is_none() {
-            command = command.mut_subcommands(|one| match one.get_name() == name {
-                true => one.alias(alias),
-                false => one,
+            command = command.mut_subcommands(|one| {
+                if one.get_name() == name {
+                    one.alias(alias)
+                } else {
+                    one
+                }
             });
         }
     }

@@ -71,7 +71,8 @@ fn show(arguments: &ShowArguments) -> Option<String> {
     config.cluster.listen = config.cluster.listen_address();
     let mut keys: Vec<&BrokerKey> = broker_keys().iter().collect();
     keys.sort_by_key(|key| key.name);
-    let (mut text, mut object) = (String::new(), Map::new());
+    let mut text = String::new();
+    let mut object = Map::new();
     for key in keys {
         let source = loaded.places.get(key.name).unwrap_or(&Place::Default);
         let is_hidden = key.kind == ConfigKind::Password && *source != Place::Default;
@@ -89,7 +90,8 @@ fn show(arguments: &ShowArguments) -> Option<String> {
         object.insert(key.name.to_owned(), shown);
     }
     for key in &loaded.listener_keys {
-        let (name, source) = (&key.name, &key.place);
+        let name = &key.name;
+        let source = &key.place;
         let line = match &key.value {
             Some(value) => format!("{name} = {}  # {source}", json!(value)),
             None => format!("# {name} is hidden  # {source}"),
@@ -99,8 +101,9 @@ fn show(arguments: &ShowArguments) -> Option<String> {
         let shown = json!({ "value": key.value, "source": source.to_string() });
         object.insert(name.clone(), shown);
     }
-    Some(match arguments.json {
-        true => escape::json(&format!("{:#}\n", json!(object))),
-        false => text,
+    Some(if arguments.json {
+        escape::json(&format!("{:#}\n", json!(object)))
+    } else {
+        text
     })
 }

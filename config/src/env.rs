@@ -118,9 +118,10 @@ impl Loader {
             return;
         }
         let mut endings = bare.match_indices('_').map(|(at, _)| &bare[at + 1..]);
-        let suggestion = match endings.any(is_service_link) {
-            true => None,
-            false => nearest(bare).map(env_name),
+        let suggestion = if endings.any(is_service_link) {
+            None
+        } else {
+            nearest(bare).map(env_name)
         };
         self.warn("", place, Problem::UnknownVariable { suggestion });
     }

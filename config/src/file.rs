@@ -106,7 +106,8 @@ impl TomlReader<'_> {
     /// # Errors
     /// The line of the first statement that is not valid alone.
     fn statements(&mut self) -> Result<(), usize> {
-        let (mut rest, mut prefix) = (self.contents, String::new());
+        let mut rest = self.contents;
+        let mut prefix = String::new();
         while !rest.is_empty() {
             let ends = rest.match_indices('\n').map(|(at, _)| at + 1);
             let mut ends = ends.chain([rest.len()]).take(STATEMENT_LINES_MAX);

@@ -201,7 +201,8 @@ impl Loader {
         };
         match ms.and_then(|ms| ms.ok_or("expected an integer")) {
             Err(reason) => {
-                let (value, reason) = (value.to_owned(), reason.to_owned());
+                let value = value.to_owned();
+                let reason = reason.to_owned();
                 self.fail(name, place, Problem::Invalid { value, reason });
             }
             Ok(_) if self.units.get(ours).is_some_and(|known| *known < unit_ms) => {}
@@ -289,9 +290,10 @@ impl Loader {
         self.warnings
             .sort_by_key(|warning| (warning.place.layer(), warning.place.line()));
         Loaded {
-            config: match self.errors.is_empty() {
-                true => Ok(self.config),
-                false => Err(ConfigErrors(self.errors)),
+            config: if self.errors.is_empty() {
+                Ok(self.config)
+            } else {
+                Err(ConfigErrors(self.errors))
             },
             warnings: self.warnings,
             places: self.places,

@@ -127,7 +127,8 @@ pub(crate) fn key_of_variable(variable: &str) -> Option<String> {
 fn inherited(node: &Config, settings: &ListenerSettings) -> Config {
     let mut config = Config::default();
     config.mqtt.connections_max = node.mqtt.connections_max;
-    let (own, node) = (&mut config.tls, node.tls.clone());
+    let own = &mut config.tls;
+    let node = node.tls.clone();
     // A listener with pre-shared keys inherits no certificate, because a certificate would admit
     // clients without a key.
     if !settings.contains_key("keystore.location") && !settings.contains_key("psk.file") {

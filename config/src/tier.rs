@@ -243,8 +243,9 @@ fn is_endpoint(text: &str) -> bool {
 /// Converts the part of an endpoint after the scheme to `host:port`, with port 80 if none is given.
 fn with_port(authority: &str) -> String {
     let authority = authority.strip_suffix('/').unwrap_or(authority);
-    match authority.ends_with(']') || !authority.contains(':') {
-        true => format!("{authority}:80"),
-        false => authority.to_owned(),
+    if authority.ends_with(']') || !authority.contains(':') {
+        format!("{authority}:80")
+    } else {
+        authority.to_owned()
     }
 }

@@ -295,8 +295,10 @@ impl TopicConfig {
         overrides: impl Iterator<Item = (&'a str, &'a str)>,
     ) -> Self {
         let mut config = defaults.clone();
-        let (mut has_policy, mut has_kafka_flush) = (false, false);
-        let (mut has_interval, mut has_kafka_interval) = (false, false);
+        let mut has_policy = false;
+        let mut has_kafka_flush = false;
+        let mut has_interval = false;
+        let mut has_kafka_interval = false;
         for (name, value) in overrides {
             let set = topic_key(name).is_some_and(|key| (key.set)(&mut config, value).is_ok());
             has_policy |= set && name == "mainstem.flush";

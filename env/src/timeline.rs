@@ -121,7 +121,8 @@ impl Timeline {
 
     /// The age of a timestamp in the latest past period that has reached it.
     fn age_before_step_back_ms(&self, stamp_ms: i64) -> Option<i64> {
-        let (mut since_ms, mut end_ms) = (0_i64, self.now_ms);
+        let mut since_ms = 0_i64;
+        let mut end_ms = self.now_ms;
         for step in self.steps.as_slice().iter().rev() {
             since_ms = since_ms.saturating_add(end_ms.saturating_sub(step.to_ms).max(0));
             end_ms = step.from_ms;

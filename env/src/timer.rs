@@ -33,7 +33,8 @@ impl Timer {
         limit: Duration,
         future: F,
     ) -> Result<F::Output, Elapsed> {
-        let (mut future, mut deadline) = (pin!(future), None);
+        let mut future = pin!(future);
+        let mut deadline = None;
         poll_fn(|context| {
             if let Poll::Ready(output) = future.as_mut().poll(context) {
                 return Poll::Ready(Ok(output));
@@ -110,9 +111,12 @@ mod tests {
         fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
             self.timers.fetch_add(1, Relaxed);
             let (seconds, end) = (self.seconds.clone(), (self.now() + duration).as_secs());
-            Box::pin(poll_fn(move |_| match seconds.load(Relaxed) >= end {
-                true => Poll::Ready(()),
-                false => Poll::Pending,
+            Box::pin(poll_fn(move |_| {
+                if seconds.load(Relaxed) >= end {
+                    Poll::Ready(())
+                } else {
+                    Poll::Pending
+                }
             }))
         }
     }

@@ -49,7 +49,8 @@ fn examples(config: &Config, clients: &ClientAddresses) -> Option<String> {
     if config.security.enable || config.listener_protocol(KAFKA_LISTENER).has_tls() {
         return None;
     }
-    let (mqtt, kafka) = (clients.mqtt?, clients.kafka(KAFKA_LISTENER)?);
+    let mqtt = clients.mqtt?;
+    let kafka = clients.kafka(KAFKA_LISTENER)?;
     Some(format!(
         "\nTry it:\n  \
          mosquitto_pub -h {} -p {} -q 1 -t sensors/kitchen/temp -m 21.5\n  \
@@ -90,9 +91,10 @@ pub fn flush_policy(config: &Config) -> String {
 
 /// Describes the risk that `--insecure` allows on this node. Returns `None` without that flag.
 pub fn insecure_risk(config: &Config) -> Option<&'static str> {
-    config.insecure.then_some(match config.security.enable {
-        true => "passwords and data cross the network in plain text on listeners without TLS",
-        false => "anyone who can reach the listeners can read and write all data",
+    config.insecure.then_some(if config.security.enable {
+        "passwords and data cross the network in plain text on listeners without TLS"
+    } else {
+        "anyone who can reach the listeners can read and write all data"
     })
 }
 

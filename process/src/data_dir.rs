@@ -8,7 +8,6 @@ const LOCK_FILE: &str = "lock";
 
 /// The reason that a data directory cannot be locked.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum DataDirError {
     #[error("data directory {dir}: {source}; choose another with --data-dir")]
     Unusable { dir: String, source: std::io::Error },

@@ -17,9 +17,10 @@ fn is_unsafe(c: char) -> bool {
 pub fn line(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
-        match is_unsafe(c) {
-            true => out.extend(c.escape_default()),
-            false => out.push(c),
+        if is_unsafe(c) {
+            out.extend(c.escape_default())
+        } else {
+            out.push(c)
         }
     }
     out
@@ -35,9 +36,10 @@ pub fn quoted(text: &str) -> String {
 /// quoted.
 pub fn value(text: &str) -> String {
     let is_special = |c: char| is_unsafe(c) || c.is_whitespace() || matches!(c, '"' | '=' | '\\');
-    match text.is_empty() || text.contains(is_special) {
-        true => quoted(text),
-        false => text.to_owned(),
+    if text.is_empty() || text.contains(is_special) {
+        quoted(text)
+    } else {
+        text.to_owned()
     }
 }
 

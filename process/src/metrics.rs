@@ -33,7 +33,8 @@ const SEGMENTS_PART: u64 = 2;
 /// the process's soft limit of open files to the hard limit.
 pub fn open_files_max(wanted: usize) -> usize {
     let limit = getrlimit(Resource::Nofile);
-    let (mut current, maximum) = (limit.current, limit.maximum);
+    let mut current = limit.current;
+    let maximum = limit.maximum;
     if current != maximum {
         let raised = Rlimit {
             current: maximum,

@@ -59,7 +59,8 @@ pub(super) async fn start_metadata(
     deps: &NodeDeps,
     cluster: Option<&Cluster>,
 ) -> Result<Metadata, MetadataError> {
-    let (env, config) = (&deps.env, &deps.config);
+    let env = &deps.env;
+    let config = &deps.config;
     let options = MetadataOptions {
         dir: config.data_dir.clone(),
         node_id: deps.identity.node_id,

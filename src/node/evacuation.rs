@@ -31,7 +31,9 @@ impl RunningListeners {
     /// second that a drain disconnects.
     pub(super) async fn evacuate(self, env: Env, broker: Broker, rate: u32) {
         let core = broker.core();
-        let (mut isolated_checks, mut cohort, mut credit) = (0_u32, 0, 0.0);
+        let mut isolated_checks = 0_u32;
+        let mut cohort = 0;
+        let mut credit = 0.0;
         loop {
             env.sleep(CHECK_INTERVAL).await;
             // Isolation counts only from the second check, because after a pause of the process the
@@ -68,11 +70,10 @@ impl RunningListeners {
     }
 
     fn set_isolated(&self, is_isolated: bool) {
-        match is_isolated {
-            true => {
-                tracing::error!("this node has lost the cluster; closing all client connections")
-            }
-            false => tracing::info!("this node has rejoined the cluster; accepting clients"),
+        if is_isolated {
+            tracing::error!("this node has lost the cluster; closing all client connections")
+        } else {
+            tracing::info!("this node has rejoined the cluster; accepting clients")
         }
         for listening in self.all() {
             listening.set_rejecting(is_isolated);

@@ -149,7 +149,8 @@ impl HandshakeSettings {
 impl Guards {
     /// Loads the TLS files.
     pub(super) async fn start(env: &Env, config: &Config) -> Result<Self, StartError> {
-        let (setups, mut tls) = (setups(config), Vec::new());
+        let setups = setups(config);
+        let mut tls = Vec::new();
         for setup in &setups {
             let mapper = PrincipalMapper::parse(&setup.mapping_rules)?;
             tls.push(Tls::start(env, setup.files.clone(), mapper).await?);
@@ -174,7 +175,8 @@ impl Guards {
             SecurityProtocol::Ssl => Some(config.tls.kafka_client_auth),
             SecurityProtocol::SaslSsl => Some(ClientAuth::None),
         };
-        let (kafka, timeout_ms) = (&config.kafka, config.security.login_timeout_ms);
+        let kafka = &config.kafka;
+        let timeout_ms = config.security.login_timeout_ms;
         let options = ListenerOptions {
             proxy: kafka
                 .proxy_protocol
@@ -192,7 +194,8 @@ impl Guards {
         config: &Config,
         listener: &MqttListener,
     ) -> Result<ListenerOptions, StartError> {
-        let (tls, timeout_ms) = (&listener.tls, config.mqtt.connect_timeout_ms);
+        let tls = &listener.tls;
+        let timeout_ms = config.mqtt.connect_timeout_ms;
         let options = ListenerOptions {
             is_ipv6_only: listener.is_ipv6_only,
             proxy: listener

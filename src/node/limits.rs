@@ -9,7 +9,8 @@ use super::{evacuation::RunningListeners, log::set_producer_expiry};
 /// service stops.
 pub(super) async fn follow(serving: RunningListeners, broker: Broker) {
     let core = broker.core();
-    let (config, mut changes) = (&core.config, core.metadata.changes());
+    let config = &core.config;
+    let mut changes = core.metadata.changes();
     // The listeners have the same order as `serving.mqtt`.
     let mqtt = config.mqtt_listeners();
     loop {

@@ -60,9 +60,10 @@ impl Listeners {
     /// A TLS file cannot be used, or an address cannot be bound.
     pub async fn bind(env: &Env, config: &Config) -> Result<Self, StartError> {
         let guards = Guards::start(env, config).await?;
-        let clients = match config.cluster.roles.serves_clients() {
-            true => Some(ClientListeners::bind(env, config, &guards).await?),
-            false => None,
+        let clients = if config.cluster.roles.serves_clients() {
+            Some(ClientListeners::bind(env, config, &guards).await?)
+        } else {
+            None
         };
         Ok(Self {
             clients,
@@ -131,7 +132,8 @@ impl Listeners {
         };
         // The first listener of each transport wins, so the listeners are collected in reverse.
         let addresses = clients.mqtt.iter().rev().filter_map(|(bound, listener)| {
-            let (bound, transport) = (bound.local_addr, Transport::from(listener.transport));
+            let bound = bound.local_addr;
+            let transport = Transport::from(listener.transport);
             let host = match &config.kafka_advertise {
                 Some(advertised) => advertised.host.clone(),
                 None if !bound.ip().is_unspecified() => bound.ip().to_string(),
@@ -224,7 +226,9 @@ impl ClientListeners {
     }
 
     fn serve(self, node: &Node, broker: &Broker) -> Result<RunningListeners, StartError> {
-        let (env, config, registry) = (&node.env, &node.config, &node.registry);
+        let env = &node.env;
+        let config = &node.config;
+        let registry = &node.registry;
         let net = NetMetrics::register(registry)?;
         let kafka = KafkaProtocol::new(KafkaDeps {
             env: env.clone(),

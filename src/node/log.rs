@@ -24,7 +24,8 @@ pub(super) async fn start_log(
     let known = image.brokers.get(&BrokerId(deps.config.node_id));
     // A registration with the same id but another directory belongs to a node that was replaced.
     let is_known = known.is_some_and(|known| known.directory_id == deps.identity.directory_id);
-    let (env, options) = (deps.env.clone(), log_options(deps));
+    let env = deps.env.clone();
+    let options = log_options(deps);
     if options.journal_bytes.saturating_mul(options.shards as u64) > options.journal_total_bytes_max
     {
         tracing::info!(

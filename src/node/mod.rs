@@ -145,12 +145,13 @@ impl NodeDeps {
             // The configuration guarantees that the id is not negative.
             let node_id = u64::try_from(config.node_id).unwrap_or(0);
             let dir = &config.data_dir;
-            let (identity, store) = match config.cluster.roles.is_gateway() {
-                true => (
+            let (identity, store) = if config.cluster.roles.is_gateway() {
+                (
                     Identity::of_gateway(&env, dir, node_id).await?,
                     StoreKind::Memory,
-                ),
-                false => (Identity::load_or_create(&env, dir, node_id).await?, store),
+                )
+            } else {
+                (Identity::load_or_create(&env, dir, node_id).await?, store)
             };
             Ok(Self {
                 env,
@@ -255,7 +256,8 @@ impl Node {
             });
         }
         if let (Some(_), Some(broker)) = (&self.cluster, &self.broker) {
-            let (env, broker) = (self.env.clone(), broker.clone());
+            let env = self.env.clone();
+            let broker = broker.clone();
             let rate = self.config.mqtt.drain_clients_per_s;
             let evacuate = self.serving.clone().evacuate(env, broker, rate);
             let evacuate = self.stop.clone().run_until_cancelled_owned(evacuate);

@@ -47,7 +47,8 @@ pub(super) async fn list(call: Call) -> Reply {
 pub(super) async fn page(mut call: Call) -> Reply {
     let security = call.security()?;
     let query: PageQuery = call.parameters().await?;
-    let (search, paging) = (query.search, paging(query.limit, query.cursor)?);
+    let search = query.search;
+    let paging = paging(query.limit, query.cursor)?;
     let user = query.user;
     let page = move || {
         let mut acls = security.authorizer().acls(&AclFilter::default());
@@ -80,7 +81,8 @@ pub(super) async fn add(mut call: Call) -> Reply {
         Ok::<_, Rejection>((closed_topics(&authorizer, &acls), acls))
     });
     let (closed_topics, acls) = prepared.await??;
-    let (authorizer, count) = (security.authorizer(), acls.len());
+    let authorizer = security.authorizer();
+    let count = acls.len();
     let added = authorizer.create_acls(&call.caller, acls).await?;
     Ok(as_json(&RulesAdded {
         added,

@@ -91,7 +91,8 @@ pub(super) async fn status(call: Call) -> Reply {
 
 pub(super) async fn records(mut call: Call) -> Reply {
     let read: ReadRecords = call.json(BODY_BYTES_MAX).await?;
-    let (broker, partition) = (call.broker()?, (read.store, read.partition));
+    let broker = call.broker()?;
+    let partition = (read.store, read.partition);
     let caller = call.caller.clone();
     Ok(as_json(
         &broker.backup_page(&caller, partition, read.from).await?,
@@ -99,7 +100,8 @@ pub(super) async fn records(mut call: Call) -> Reply {
 }
 
 pub(super) async fn catalog(call: Call) -> Reply {
-    let (broker, caller) = (call.broker()?, call.caller.clone());
+    let broker = call.broker()?;
+    let caller = call.caller.clone();
     let catalog = broker.backup_catalog(&caller).await?;
     call.audit("backup", "cluster");
     Ok(as_json(&catalog))
@@ -109,7 +111,8 @@ pub(super) async fn begin(mut call: Call) -> Reply {
     let begin: Begin = call
         .json_of(LIST_BODY_BYTES_MAX, CATALOG_VALUES_MAX)
         .await?;
-    let (broker, caller) = (call.broker()?, call.caller.clone());
+    let broker = call.broker()?;
+    let caller = call.caller.clone();
     let restored = broker.begin_restore(&caller, &begin).await?;
     call.audit("restore", &format!("backup {}", begin.catalog.id));
     Ok(as_json(&restored))
@@ -117,7 +120,8 @@ pub(super) async fn begin(mut call: Call) -> Reply {
 
 pub(super) async fn write(mut call: Call) -> Reply {
     let WriteRecords { run, chunk } = call.json(LIST_BODY_BYTES_MAX).await?;
-    let (broker, caller) = (call.broker()?, call.caller.clone());
+    let broker = call.broker()?;
+    let caller = call.caller.clone();
     match chunk {
         Some(chunk) => broker.restore_chunk(&caller, run, chunk).await?,
         None => broker.finish_restore(&caller, run).await?,

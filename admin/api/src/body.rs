@@ -53,8 +53,10 @@ pub(super) fn parse<T: DeserializeOwned>(json: &[u8], values_max: usize) -> Resu
 /// Counts the items of all lists and the fields of all objects, and finds the ranges of the long
 /// strings, including the quotes. An empty list or object counts as one value.
 fn scan(json: &[u8]) -> (usize, Vec<Range<usize>>) {
-    let (mut values, mut long_strings) = (0, Vec::new());
-    let (mut string_start, mut bytes) = (None, json.iter().enumerate());
+    let mut values = 0;
+    let mut long_strings = Vec::new();
+    let mut string_start = None;
+    let mut bytes = json.iter().enumerate();
     while let Some((at, byte)) = bytes.next() {
         match (byte, string_start) {
             (b'"', None) => string_start = Some(at),
@@ -126,9 +128,10 @@ impl Budgets {
             return Err(Rejection::TooLarge(bytes_max));
         }
         let charge = (bytes * VALUE_BYTES).min(bytes_max);
-        let budget = match charge > BODY_BYTES_MAX {
-            true => &self.large,
-            false => &self.small,
+        let budget = if charge > BODY_BYTES_MAX {
+            &self.large
+        } else {
+            &self.small
         };
         let lease = env.timeout(WAIT_MAX, budget.acquire(charge)).await;
         let lease = lease.map_err(|_| Rejection::Busy)?;

@@ -57,7 +57,8 @@ pub(super) fn check(
         let value = headers.get(name)?;
         Some(value.to_str().unwrap_or_default())
     };
-    let (host, origin) = (text("host").unwrap_or_default(), text("origin"));
+    let host = text("host").unwrap_or_default();
+    let origin = text("origin");
     let is_listed = |name: &str| names.iter().any(|one| one.eq_ignore_ascii_case(name));
     if let Some(origin) = origin {
         let authority = origin.split_once("://").map(|(_, authority)| authority);
@@ -91,9 +92,10 @@ pub(super) fn check(
     let name = name_of(host);
     // No other site controls the resolution of an IP address or of `localhost`.
     let is_fixed = name.parse::<IpAddr>().is_ok() || name.eq_ignore_ascii_case("localhost");
-    match is_secured || !is_browser || is_fixed || is_listed(name) {
-        true => Ok(()),
-        false => Err(Rejection::UnknownHost),
+    if is_secured || !is_browser || is_fixed || is_listed(name) {
+        Ok(())
+    } else {
+        Err(Rejection::UnknownHost)
     }
 }
 

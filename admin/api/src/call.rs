@@ -113,7 +113,8 @@ impl Call {
         let Some(grant) = &self.grant else {
             return Ok(());
         };
-        let (security, now_ms) = (self.security()?, self.env().wall_ms());
+        let security = self.security()?;
+        let now_ms = self.env().wall_ms();
         let has_lapsed = |token: String| {
             self.admin()
                 .tokens

@@ -58,7 +58,8 @@ pub(super) async fn reassign(mut call: Call) -> Reply {
 
 pub(super) async fn reassignments(mut call: Call) -> Reply {
     let query: ReassignmentsQuery = call.parameters().await?;
-    let (operator, paging) = (call.operator()?, paging(query.limit, query.cursor)?);
+    let operator = call.operator()?;
+    let paging = paging(query.limit, query.cursor)?;
     let page = operator.reassignments(&call.caller, &query.name, &paging);
     Ok(as_json(&page.await?))
 }
@@ -85,7 +86,8 @@ pub(super) async fn delete_offsets(mut call: Call) -> Reply {
 
 pub(super) async fn broker_configs(mut call: Call) -> Reply {
     let ConfigsQuery { node } = call.parameters().await?;
-    let (operator, node) = (call.operator()?, parsed("node", node)?);
+    let operator = call.operator()?;
+    let node = parsed("node", node)?;
     Ok(as_json(&operator.broker_configs(&call.caller, node).await?))
 }
 
@@ -115,7 +117,8 @@ pub(super) async fn elect(mut call: Call) -> Reply {
 
 pub(super) async fn transactions(mut call: Call) -> Reply {
     let query: TransactionsQuery = call.parameters().await?;
-    let (operator, paging) = (call.operator()?, paging(query.limit, query.cursor)?);
+    let operator = call.operator()?;
+    let paging = paging(query.limit, query.cursor)?;
     Ok(as_json(
         &operator.transactions(&call.caller, &paging).await?,
     ))

@@ -61,7 +61,8 @@ pub(super) async fn drain(mut call: Call) -> Reply {
 
 pub(super) async fn remove(mut call: Call) -> Reply {
     let asked: Remove = call.json(BODY_BYTES_MAX).await?;
-    let (core, node) = (call.admin().node()?.core.clone(), BrokerId(asked.node));
+    let core = call.admin().node()?.core.clone();
+    let node = BrokerId(asked.node);
     if asked.validate_only {
         core.check_removal(node).await?;
     } else {

@@ -50,9 +50,10 @@ impl File {
             (header::VARY, "Accept"),
             (header::ETAG, &tag),
         ];
-        match cached.is_some_and(|tags| tags.contains(&tag)) {
-            true => (StatusCode::NOT_MODIFIED, headers).into_response(),
-            false => (headers, self.bytes).into_response(),
+        if cached.is_some_and(|tags| tags.contains(&tag)) {
+            (StatusCode::NOT_MODIFIED, headers).into_response()
+        } else {
+            (headers, self.bytes).into_response()
         }
     }
 }

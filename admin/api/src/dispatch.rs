@@ -56,9 +56,10 @@ async fn check_and_serve(session: Arc<AdminConnection>, request: Request<Incomin
         None => Rejection::NoRoute.into_response(),
     };
     // Any user reaches the handler of a publish, so only a successful publish proves a right.
-    match is_authorized && (!is_unproven || response.status().is_success()) {
-        true => response,
-        false => closing(response),
+    if is_authorized && (!is_unproven || response.status().is_success()) {
+        response
+    } else {
+        closing(response)
     }
 }
 
@@ -70,9 +71,10 @@ fn closing(mut response: Response) -> Response {
 }
 
 async fn serve(route: &Route, call: Call) -> Reply {
-    let method = match call.head.method == Method::HEAD {
-        true => "GET",
-        false => call.head.method.as_str(),
+    let method = if call.head.method == Method::HEAD {
+        "GET"
+    } else {
+        call.head.method.as_str()
     };
     let is_long_lookup = route.access == Access::Lookup && method == "POST";
     if method != route.access.method() && !is_long_lookup {

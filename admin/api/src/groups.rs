@@ -24,7 +24,8 @@ struct PageOfGroup {
 
 pub(super) async fn list(mut call: Call) -> Reply {
     let query: SearchQuery = call.parameters().await?;
-    let (operator, paging) = (call.operator()?, paging(query.limit, query.cursor)?);
+    let operator = call.operator()?;
+    let paging = paging(query.limit, query.cursor)?;
     let page = operator.groups(&call.caller, &query.search, &paging);
     Ok(as_json(&page.await?))
 }
@@ -37,14 +38,16 @@ pub(super) async fn show(mut call: Call) -> Reply {
 
 pub(super) async fn members(mut call: Call) -> Reply {
     let query: PageOfGroup = call.parameters().await?;
-    let (operator, paging) = (call.operator()?, paging(query.limit, query.cursor)?);
+    let operator = call.operator()?;
+    let paging = paging(query.limit, query.cursor)?;
     let page = operator.members(&call.caller, &query.id, &paging);
     Ok(as_json(&page.await?))
 }
 
 pub(super) async fn offsets(mut call: Call) -> Reply {
     let query: PageOfGroup = call.parameters().await?;
-    let (operator, paging) = (call.operator()?, paging(query.limit, query.cursor)?);
+    let operator = call.operator()?;
+    let paging = paging(query.limit, query.cursor)?;
     let page = operator.offsets(&call.caller, &query.id, &paging);
     Ok(as_json(&page.await?))
 }

@@ -96,12 +96,15 @@ async fn status_of(admin: Arc<Admin>, node: BrokerId) -> Result<Status, String> 
 
 /// Collects the faults of all other nodes.
 async fn faults_of_others(admin: &Arc<Admin>, here: &Started) -> Vec<String> {
-    let (env, image, quorum) = (&here.core.env, here.core.image(), here.metadata.status());
+    let env = &here.core.env;
+    let image = here.core.image();
+    let quorum = here.metadata.status();
     let brokers = image.brokers.values().filter(|broker| !broker.removed);
     let mut nodes: BTreeSet<_> = brokers.map(|broker| broker.id).collect();
     nodes.extend(quorum.members.iter().map(|member| member.node));
     nodes.remove(&here.core.node_id());
-    let (mut faults, mut asked) = (Vec::new(), Vec::new());
+    let mut faults = Vec::new();
+    let mut asked = Vec::new();
     for node in nodes {
         match image.brokers.get(&node) {
             Some(broker) if broker.removed => {}
@@ -130,7 +133,8 @@ pub(super) async fn health(call: Call) -> Reply {
     let admin = call.admin().clone();
     let here = admin.node()?;
     let mut minor = faults_of_others(&admin, here).await;
-    let (me, counts) = (here.core.node_id(), Counts::of(&here.core.image()));
+    let me = here.core.node_id();
+    let counts = Counts::of(&here.core.image());
     minor.extend(partitions(counts.under_replicated, "under-replicated"));
     minor.extend(degraded(me, faults_of(here)));
     let mut reasons = Vec::new();

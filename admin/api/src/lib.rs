@@ -11,8 +11,6 @@
 //! reading a body. [`api`] holds the JSON bodies, which the command line shares. `openapi.yaml`
 //! describes the routes, and a test compares that file with the route table.
 
-#![expect(missing_docs, reason = "openapi.yaml describes the keys of the bodies")]
-
 mod acls;
 pub mod api;
 pub mod backup;

@@ -75,7 +75,8 @@ pub(super) async fn list(call: Call) -> Reply {
 }
 
 pub(super) async fn show(call: Call) -> Reply {
-    let (links, LinkName { name }) = (links(&call)?, call.query()?);
+    let links = links(&call)?;
+    let LinkName { name } = call.query()?;
     Ok(as_json(
         &links.shown_to(&call.caller, links.show(&name).await?),
     ))

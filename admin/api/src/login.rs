@@ -58,7 +58,8 @@ pub(super) async fn authorize(
         }
         Some(Credentials::Bearer(token)) => authenticator.token(caller, token.as_bytes()).await?,
         Some(Credentials::Session(token)) => {
-            let (tokens, now_ms) = (&session.admin.tokens, session.env.wall_ms());
+            let tokens = &session.admin.tokens;
+            let now_ms = session.env.wall_ms();
             let Some(login) = tokens.find(&token, security, now_ms) else {
                 authenticator.reject(caller, "unknown session", began).await;
                 return Err(Rejection::Lapsed);
@@ -117,9 +118,10 @@ impl Grant {
         };
         let may_scrape = self.access == Access::Scrape
             && authorizer.allows(caller, operation, Resource::Metrics);
-        match may_scrape || authorizer.authorize(caller, operation, Resource::Cluster) {
-            true => Ok(()),
-            false => Err(Rejection::Denied(caller.principal.clone(), operation)),
+        if may_scrape || authorizer.authorize(caller, operation, Resource::Cluster) {
+            Ok(())
+        } else {
+            Err(Rejection::Denied(caller.principal.clone(), operation))
         }
     }
 }

@@ -134,7 +134,8 @@ pub(super) async fn read(mut call: Call) -> Reply {
         return invalid("only a summary takes field, step_ms or merged");
     }
     let (mut read, wait) = query.into_read()?;
-    let (operator, env) = (call.operator()?, call.env().clone());
+    let operator = call.operator()?;
+    let env = call.env().clone();
     let deadline = env.now() + wait;
     loop {
         let began = env.now();

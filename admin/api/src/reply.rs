@@ -145,7 +145,8 @@ impl Rejection {
 
 impl IntoResponse for Rejection {
     fn into_response(self) -> Response {
-        let (status, mut error) = (self.status(), self.to_string());
+        let status = self.status();
+        let mut error = self.to_string();
         if error.len() > ERROR_BYTES_MAX {
             // The reason may come before or after the quote.
             let head = error.floor_char_boundary(ERROR_BYTES_MAX / 2);

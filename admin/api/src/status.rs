@@ -159,7 +159,8 @@ pub(super) async fn cluster_of(call: Call) -> Reply {
     let node = call.admin().node()?;
     let holders = node.metadata.feature_level_holders().await;
     let id = BrokerId(node.config.node_id);
-    let (image, quorum) = (node.metadata.image(), node.metadata.status());
+    let image = node.metadata.image();
+    let quorum = node.metadata.status();
     let mut status = cluster_status::status(id, &image, &quorum);
     status["feature_level_held_by"] = holders.iter().map(|holder| holder.0).collect();
     Ok(as_json(&status))
@@ -167,7 +168,8 @@ pub(super) async fn cluster_of(call: Call) -> Reply {
 
 pub(super) fn nodes_of(admin: &Admin) -> Reply {
     let node = admin.node()?;
-    let (image, quorum) = (node.metadata.image(), node.metadata.status());
+    let image = node.metadata.image();
+    let quorum = node.metadata.status();
     Ok(as_json(&cluster_status::nodes(&image, &quorum)))
 }
 

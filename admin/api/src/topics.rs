@@ -43,7 +43,8 @@ struct SegmentsQuery {
 
 pub(super) async fn list(mut call: Call) -> Reply {
     let query: ListQuery = call.parameters().await?;
-    let (operator, paging) = (call.operator()?, paging(query.limit, query.cursor)?);
+    let operator = call.operator()?;
+    let paging = paging(query.limit, query.cursor)?;
     let with_internal = parsed("internal", query.internal)?.unwrap_or(false);
     let search = query.search.unwrap_or_default();
     let page = operator.topics(&call.caller, &search, with_internal, &paging);
@@ -64,14 +65,16 @@ pub(super) async fn rates(mut call: Call) -> Reply {
 
 pub(super) async fn partitions(mut call: Call) -> Reply {
     let query: PartitionsQuery = call.parameters().await?;
-    let (operator, paging) = (call.operator()?, paging(query.limit, query.cursor)?);
+    let operator = call.operator()?;
+    let paging = paging(query.limit, query.cursor)?;
     let page = operator.partitions(&call.caller, &query.name, &paging);
     Ok(as_json(&page.await?))
 }
 
 pub(super) async fn segments(mut call: Call) -> Reply {
     let query: SegmentsQuery = call.parameters().await?;
-    let (operator, paging) = (call.operator()?, paging(query.limit, query.cursor)?);
+    let operator = call.operator()?;
+    let paging = paging(query.limit, query.cursor)?;
     let missing = || Rejection::Invalid("invalid query: missing field `partition`".to_owned());
     let partition = parsed("partition", query.partition)?.ok_or_else(missing)?;
     let page = operator.segments(&call.caller, &query.name, partition, &paging);

@@ -50,22 +50,25 @@ pub(super) async fn test(mut call: Call) -> Reply {
     let body: TestUser = call.json(BODY_BYTES_MAX).await?;
     security.users().check_held()?;
     call.audit("test-user", &body.name);
-    let protocol = match body.kafka {
-        true => Protocol::Kafka,
-        false => Protocol::Mqtt,
+    let protocol = if body.kafka {
+        Protocol::Kafka
+    } else {
+        Protocol::Mqtt
     };
     let client_id = body.client_id.as_ref().unwrap_or(&body.name);
     let mut caller = Caller::anonymous(protocol, call.caller.address, client_id);
-    let (authenticator, password) = (security.authenticator(), body.password.as_bytes());
+    let authenticator = security.authenticator();
+    let password = body.password.as_bytes();
     let LoginTest {
         is_of_service,
         outcome,
     } = authenticator.test(&caller, &body.name, password).await;
     let outcome = outcome.and_then(|login| {
         login.apply(&mut caller);
-        match security.bans().is_banned(&caller) {
-            true => Err((LoginError::Banned, LoginError::Banned.to_string())),
-            false => Ok(login),
+        if security.bans().is_banned(&caller) {
+            Err((LoginError::Banned, LoginError::Banned.to_string()))
+        } else {
+            Ok(login)
         }
     });
     let login = outcome.as_ref().ok();

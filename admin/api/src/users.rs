@@ -69,7 +69,8 @@ pub(super) async fn add(mut call: Call) -> Reply {
         return Err(Rejection::Invalid(reason.to_owned()));
     }
     let password = new_password(body.password, body.no_password)?;
-    let (name, roles) = (body.name, body.roles.unwrap_or_default());
+    let name = body.name;
+    let roles = body.roles.unwrap_or_default();
     let users = security.users();
     let password = users.add(&call.caller, &name, password, roles).await?;
     Ok(as_json(&UserChanged { name, password }))
@@ -82,7 +83,8 @@ pub(super) async fn passwd(mut call: Call) -> Reply {
         return set_roles(&security, &call.caller, body).await;
     }
     let password = new_password(body.password, body.no_password)?;
-    let (name, users) = (body.name, security.users());
+    let name = body.name;
+    let users = security.users();
     let changed = users.set_password(&call.caller, &name, password, body.roles);
     let password = changed.await?;
     Ok(as_json(&UserChanged { name, password }))
@@ -93,7 +95,8 @@ async fn set_roles(security: &Security, caller: &Caller, body: SetUser) -> Reply
         let reason = "keep_password needs roles, and excludes password and no_password";
         return Err(Rejection::Invalid(reason.to_owned()));
     };
-    let (name, password) = (body.name, None);
+    let name = body.name;
+    let password = None;
     security.users().set_roles(caller, &name, roles).await?;
     Ok(as_json(&UserChanged { name, password }))
 }
@@ -116,7 +119,9 @@ pub(super) async fn import(mut call: Call) -> Reply {
     let security = call.security()?;
     let body: ImportUsers = call.json(LIST_BODY_BYTES_MAX).await?;
     let config = call.admin().node()?.config.clone();
-    let (checker, caller, users) = (security.clone(), call.caller.clone(), body.users);
+    let checker = security.clone();
+    let caller = call.caller.clone();
+    let users = body.users;
     let checked = call.blocking(move || {
         let users = users.into_iter().enumerate().map(|(index, user)| {
             importable(&checker, &caller, &config.security.bootstrap_user, user)
@@ -147,7 +152,8 @@ fn importable(
              leave it out, or give mainstem.bootstrap.user another name"
         )));
     }
-    let (authorizer, principal) = (security.authorizer(), Principal::user(&name));
+    let authorizer = security.authorizer();
+    let principal = Principal::user(&name);
     if authorizer.is_super_user(&principal) && !authorizer.is_super_user(&caller.principal) {
         security
             .audit()

@@ -2,8 +2,6 @@
 //! length-prefixed strings. A reader never panics, and never allocates according to a length that
 //! the input claims.
 
-#![allow(missing_docs, reason = "methods are named after their field types")]
-
 use bytes::Bytes;
 use mainstem_record::{
     Offset, PartitionId, PartitionIndex, TopicId,
@@ -196,9 +194,10 @@ impl<'a> Reader<'a> {
     }
 
     pub fn optional<T>(&mut self, read: impl FnOnce(&mut Self) -> Option<T>) -> Option<Option<T>> {
-        match self.bool()? {
-            false => Some(None),
-            true => read(self).map(Some),
+        if self.bool()? {
+            read(self).map(Some)
+        } else {
+            Some(None)
         }
     }
 

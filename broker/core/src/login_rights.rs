@@ -141,9 +141,10 @@ impl LoginRights {
     /// Reads the rights at the end of a value. Returns `Some(None)` if the value has no more bytes,
     /// and `None` if the rights are corrupt.
     pub fn read_trailing(reader: &mut Reader<'_>) -> Option<Option<Arc<Self>>> {
-        match reader.rest().is_empty() {
-            true => Some(None),
-            false => Some(Some(Arc::new(Self::decode(reader.bytes()?)?))),
+        if reader.rest().is_empty() {
+            Some(None)
+        } else {
+            Some(Some(Arc::new(Self::decode(reader.bytes()?)?)))
         }
     }
 }

@@ -170,7 +170,8 @@ impl TailPosition {
     /// The number of records by which a subscriber at `offset` is behind. Released records do not
     /// count, because not even the fastest subscriber could have read them as they were written.
     pub fn lag(&self, offset: Offset) -> i64 {
-        let (begun, released) = (self.begun(), self.released());
+        let begun = self.begun();
+        let released = self.released();
         let excused = Offset(released.start).max(offset)..Offset(released.end).min(begun);
         self.count(offset..begun) - self.count(excused)
     }

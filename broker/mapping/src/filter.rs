@@ -35,7 +35,8 @@ impl<'a> Values<'a> {
     /// nothing.
     pub fn resolve(&self, filter: &str) -> Option<String> {
         let levels = filter.split('/').map(|level| {
-            let (mut text, mut is_any) = (String::new(), false);
+            let mut text = String::new();
+            let mut is_any = false;
             for part in self.parts(level) {
                 match part {
                     Value::Level(part) => text.push_str(part),
@@ -50,7 +51,8 @@ impl<'a> Values<'a> {
 
     /// Whether the rule's level `own`, once resolved, overlaps `level`. This does not allocate.
     pub fn overlaps_level(&self, own: &str, level: &str) -> bool {
-        let (mut left, mut is_any) = (Some(level), is_wildcard(level));
+        let mut left = Some(level);
+        let mut is_any = is_wildcard(level);
         for part in self.parts(own) {
             match part {
                 Value::Level(part) => left = left.and_then(|left| left.strip_prefix(part)),
@@ -102,7 +104,8 @@ pub fn intersection(one: &str, other: &str) -> Option<String> {
     if excludes(one, other) || excludes(other, one) {
         return None;
     }
-    let (mut one, mut other) = (one.split('/'), other.split('/'));
+    let mut one = one.split('/');
+    let mut other = other.split('/');
     let mut levels = Vec::new();
     loop {
         match (one.next(), other.next()) {

@@ -145,28 +145,32 @@ impl Change<'_> {
 
     /// Whether `topic` may gain MQTT topics by this change.
     fn gains(&self, image: &Image, topic: &Topic) -> bool {
-        match topic.name == self.route.topic {
-            true => self.is_addition || topic.partitions.len() > 1,
-            false => !self.is_addition && shares_topics(image, self.route, topic),
+        if topic.name == self.route.topic {
+            self.is_addition || topic.partitions.len() > 1
+        } else {
+            !self.is_addition && shares_topics(image, self.route, topic)
         }
     }
 
     /// Whether `topic` loses MQTT topics by this change, at offsets that the boundary does not give
     /// yet.
     fn is_unsettled_in(&self, image: &Image, topic: &Topic) -> bool {
-        !self.boundary.is_settled
-            && match self.is_addition {
-                true => shares_topics(image, self.route, topic),
-                false => topic.name == self.route.topic,
-            }
+        if self.boundary.is_settled {
+            false
+        } else if self.is_addition {
+            shares_topics(image, self.route, topic)
+        } else {
+            topic.name == self.route.topic
+        }
     }
 
     /// The change's offset in a partition of `topic`. Until the offset is settled, any record may
     /// lie before the change.
     fn offset(&self, image: &Image, topic: &Topic, partition: PartitionId) -> Offset {
-        match self.is_unsettled_in(image, topic) {
-            true => Offset(i64::MAX),
-            false => self.boundary.offset(partition),
+        if self.is_unsettled_in(image, topic) {
+            Offset(i64::MAX)
+        } else {
+            self.boundary.offset(partition)
         }
     }
 
@@ -204,7 +208,8 @@ impl<'i> Handovers<'i> {
         image: &'i Image,
         unread: impl Fn(PartitionId) -> Option<Range<Offset>>,
     ) -> Option<Self> {
-        let (mut pending, mut has_passed_all) = (Vec::new(), true);
+        let mut pending = Vec::new();
+        let mut has_passed_all = true;
         let mut unsettled = Vec::new();
         for route in image.mqtt_routes.with_closures() {
             // Without `from_now`, a route has moved only the messages that were published while the
@@ -292,9 +297,10 @@ impl<'i> Handovers<'i> {
         // The boundaries of concurrent changes can cross, and one partition must always advance.
         // Versions decide only in that case, because a restore can give an older change the higher
         // version.
-        match self.is_stuck && partition == *unread {
-            true => Some(limit.max(offset(first))),
-            false => Some(limit),
+        if self.is_stuck && partition == *unread {
+            Some(limit.max(offset(first)))
+        } else {
+            Some(limit)
         }
     }
 }
@@ -417,9 +423,12 @@ mod tests {
     fn a_feed_that_passes_a_change_meanwhile_releases_no_later_one() {
         let image = restored(&[(2, 3), (1, 2), (0, 1)], true);
         let live = Cell::new(Offset::ZERO);
-        let handovers = Handovers::new(&image, |partition| match partition == id(0) {
-            true => Some(live.replace(Offset(5))..Offset(9)),
-            false => Some(Offset::ZERO..Offset(9)),
+        let handovers = Handovers::new(&image, |partition| {
+            if partition == id(0) {
+                Some(live.replace(Offset(5))..Offset(9))
+            } else {
+                Some(Offset::ZERO..Offset(9))
+            }
         });
         assert_eq!(handovers.expect("changes").limit(id(2)), Some(Offset::ZERO));
     }

@@ -63,9 +63,10 @@ impl User {
     /// Reads the optional user at the end of a value. Returns `Some(None)` if no bytes are left,
     /// and `None` if the value is corrupt.
     pub fn read_trailing(reader: &mut Reader<'_>) -> Option<Option<Self>> {
-        match reader.rest().is_empty() {
-            true => Some(None),
-            false => Self::read(reader).map(Some),
+        if reader.rest().is_empty() {
+            Some(None)
+        } else {
+            Self::read(reader).map(Some)
         }
     }
 }

@@ -152,7 +152,8 @@ impl LeaderAppends {
             return failed(error);
         }
         let follow_up = pending.map(store_entry);
-        let (append, routed) = (item.append(), item.routed.as_ref());
+        let append = item.append();
+        let routed = item.routed.as_ref();
         let ticket = self.routes.append(partition, chain, append, routed).await;
         let ticket = ticket.map(AccessTicket::Local);
         Enqueued { ticket, follow_up }

@@ -236,7 +236,8 @@ impl Mqtt {
 
     /// Returns the current counts of sessions, subscriptions and retained messages.
     pub fn stats(&self) -> MqttStats {
-        let (sessions, metrics) = (&self.connections.sessions, &self.connections.metrics);
+        let sessions = &self.connections.sessions;
+        let metrics = &self.connections.metrics;
         MqttStats {
             sessions_online: sessions.online.len(),
             sessions_offline: sessions.offline_count(),

@@ -193,16 +193,18 @@ impl TopicChanges {
         before: &BTreeMap<TopicId, TopicState>,
         now: &BTreeMap<TopicId, TopicState>,
     ) {
-        let (mut closed, mut reopened) = (Vec::new(), Vec::new());
+        let mut closed = Vec::new();
+        let mut reopened = Vec::new();
         for (id, seen) in now {
             let Some((old, topic)) = before.get(id).zip(image.topic_by_id(*id)) else {
                 continue;
             };
             // The subscribers of other levels always follow the overflow topic.
             if old.is_closed != seen.is_closed && mapping::was_always_own(image, &topic.name) {
-                match seen.is_closed {
-                    true => closed.push(topic.name.clone()),
-                    false => reopened.push(topic.name.clone()),
+                if seen.is_closed {
+                    closed.push(topic.name.clone())
+                } else {
+                    reopened.push(topic.name.clone())
                 }
             }
         }
@@ -229,7 +231,8 @@ impl TopicChanges {
         let since = TimestampMs(since_ms.max(reopened_ms.unwrap_or(since_ms)));
         for id in partitions_of(overflow) {
             closed.set_start(id, levels, None);
-            let (watcher, levels) = (self.clone(), levels.to_vec());
+            let watcher = self.clone();
+            let levels = levels.to_vec();
             self.core.spawn("mqtt closed levels", async move {
                 let following = Box::pin(watcher.follow_since(id, &levels, since));
                 watcher.core.stop.run_until_cancelled(following).await;

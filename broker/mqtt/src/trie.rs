@@ -104,9 +104,10 @@ impl<T> Trie<T> {
             }
             node = self.child(node, level)?;
         }
-        let values = match ends_with_hash {
-            true => &mut self.nodes[node].hash,
-            false => &mut self.nodes[node].here,
+        let values = if ends_with_hash {
+            &mut self.nodes[node].hash
+        } else {
+            &mut self.nodes[node].here
         };
         let removed = values.remove(id)?;
         self.len -= 1;
@@ -122,7 +123,8 @@ impl<T> Trie<T> {
         mut visit: impl FnMut(&'a T),
     ) {
         // The levels that all filters share are compared without splitting or hashing.
-        let (mut start, mut rest) = (ROOT, Some(topic));
+        let mut start = ROOT;
+        let mut rest = Some(topic);
         while let Some((text, (level, child))) = rest.zip(self.nodes[start].sole_child()) {
             rest = match text.strip_prefix(level) {
                 Some("") => None,
@@ -163,7 +165,8 @@ impl<T> Trie<T> {
 
     /// Returns a prefix that every matching topic begins with.
     pub(crate) fn common_prefix(&self) -> String {
-        let (mut node, mut levels) = (&self.nodes[ROOT], Vec::new());
+        let mut node = &self.nodes[ROOT];
+        let mut levels = Vec::new();
         while let Some((level, child)) = node.sole_child().filter(|_| node.here.entries.is_empty())
         {
             levels.push(level);

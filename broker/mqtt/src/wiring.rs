@@ -58,7 +58,8 @@ impl Mqtt {
         let retained = Retained::open(core, metrics.drops.clone()).await?;
         let router = Router::start(core, metrics.drops.clone(), security.clone());
         let subscribers = Subscribers::default();
-        let (trie, group_trie) = (subscribers.sessions.clone(), subscribers.groups.clone());
+        let trie = subscribers.sessions.clone();
+        let group_trie = subscribers.groups.clone();
         let delivery = Arc::new(Deliverer::new(
             core,
             metrics.clone(),
@@ -93,7 +94,8 @@ impl Mqtt {
             delivery: delivery.clone(),
         });
         let shares = Arc::new(Shares::new(&sessions, &starts, group_trie)?);
-        let (members, coordinator) = (shares.members.clone(), shares.coordinator.clone());
+        let members = shares.members.clone();
+        let coordinator = shares.coordinator.clone();
 
         let broadcasts = Arc::new(Broadcasts::new(trie.clone(), metrics.clone()));
         let writer = Arc::new(SessionWriter {

@@ -122,7 +122,8 @@ impl Admission {
 
 impl AdmissionShared {
     async fn revoke_on_changes(self: Arc<Self>, core: Arc<Core>) {
-        let (mut users, mut metadata) = (self.users.changes(), core.metadata.changes());
+        let mut users = self.users.changes();
+        let mut metadata = core.metadata.changes();
         let mut seen = None;
         loop {
             let bans = core.image().security.bans.clone();

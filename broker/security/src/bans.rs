@@ -72,7 +72,8 @@ impl Bans {
 
     /// The bans in force.
     pub fn list(&self) -> Vec<Ban> {
-        let (image, now_ms) = (self.core.image(), self.core.env.wall_ms());
+        let image = self.core.image();
+        let now_ms = self.core.env.wall_ms();
         let bans = image.security.bans.iter();
         bans.filter(|(_, until_ms)| is_in_force(**until_ms, now_ms))
             .map(|(target, until_ms)| Ban {
@@ -158,9 +159,10 @@ impl Bans {
             }
             BanTarget::User(name) => {
                 check_may_change(config, &self.audit, caller, name)?;
-                match *name == config.bootstrap_user {
-                    true => Err(invalid("the bootstrap user cannot be banned")),
-                    false => Ok(()),
+                if *name == config.bootstrap_user {
+                    Err(invalid("the bootstrap user cannot be banned"))
+                } else {
+                    Ok(())
                 }
             }
             BanTarget::Client(_) | BanTarget::Ip(_) => Ok(()),

@@ -27,9 +27,10 @@ pub async fn reconcile_setting(
     let was_enabled = || metadata.image().security.was_enabled;
     if !config.security.enable {
         let stated = config.configured_value_of("mainstem.security.enable");
-        return match was_enabled() && stated.is_none() {
-            true => Err(SecurityError::NotStated),
-            false => Ok(()),
+        return if was_enabled() && stated.is_none() {
+            Err(SecurityError::NotStated)
+        } else {
+            Ok(())
         };
     }
     let mut logged = None;

@@ -192,7 +192,8 @@ pub(super) fn pending(keys: &[String]) -> Vec<String> {
 
 /// Lists all keys under a prefix.
 pub(super) async fn keys(store: &dyn Store, prefix: &str) -> Result<Vec<String>, StoreError> {
-    let (mut keys, mut token) = (Vec::new(), None);
+    let mut keys = Vec::new();
+    let mut token = None;
     loop {
         let page = store.list(prefix, token).await?;
         keys.extend(page.objects.into_iter().map(|object| object.key));
@@ -241,7 +242,8 @@ impl Descriptor {
         let text = str::from_utf8(bytes).unwrap_or_default();
         let mut fields = text.strip_prefix('[').unwrap_or_default().splitn(3, ',');
         let mut number = || fields.next()?.parse::<u32>().ok();
-        let (format, crc) = (number(), number());
+        let format = number();
+        let crc = number();
         if let Some(format) = format.filter(|format| *format != FORMAT) {
             return Err(damaged(key, newer_format(format)));
         }
@@ -319,7 +321,8 @@ impl Archive {
     ) -> Result<(Vec<Descriptor>, Vec<ArchiveError>), ArchiveError> {
         let prefix = cluster_id.map_or_else(|| INDEX.to_owned(), |id| format!("{INDEX}{id}/"));
         let suffix = id.map_or_else(|| ".json".to_owned(), |id| format!("/{id}.json"));
-        let (mut backups, mut damage) = (Vec::new(), Vec::new());
+        let mut backups = Vec::new();
+        let mut damage = Vec::new();
         let mut found = keys(&*self.store, &prefix).await?;
         let unconfirmed = pending(&found);
         found.retain(|key| key.ends_with(&suffix) && !unconfirmed.contains(key));
@@ -360,14 +363,16 @@ impl Archive {
         exclusions: &Exclusions,
         progress: &mut (dyn FnMut(u64) + Send),
     ) -> Result<Verified, ArchiveError> {
-        let (mut state, mut catalog) = (self.state(backup), None);
+        let mut state = self.state(backup);
+        let mut catalog = None;
         while let Some(line) = state.next_line().await? {
             if let Line::Catalog(found) = line {
                 catalog = Some(*found).filter(|catalog| catalog.id == backup.info.id);
             }
         }
         let catalog = catalog.ok_or_else(|| backup.damaged(&backup.state, "of another backup"))?;
-        let (mut partitions, mut bytes) = (Partitions::new(), 0);
+        let mut partitions = Partitions::new();
+        let mut bytes = 0;
         let data: &dyn Store = &state.data;
         let mut left_out = Vec::new();
         let mut leave_out = |missing: MissingRange, cause: Option<ArchiveError>| match cause {

@@ -117,7 +117,8 @@ fn tag_at(record: Option<&PartitionRecord>, offset: Offset) -> u128 {
 /// Returns the number of trailing small packs to merge by copying again. Like the carry in a binary
 /// counter, merging keeps the number of small packs logarithmic in the number of backups.
 fn small_at_end(entries: &[Entry]) -> usize {
-    let (mut count, mut bytes) = (0, 0);
+    let mut count = 0;
+    let mut bytes = 0;
     for entry in entries.iter().rev() {
         let is_small = entry.bytes < PACK_BYTES as u64 / 2 && tag_of(entry) == UNCOMPACTED;
         if !is_small || (count > 0 && entry.bytes > 2 * bytes) {
@@ -224,9 +225,10 @@ impl Copier<'_> {
         if let Some(last) = filling {
             entries.push(self.put_pack(id, seq, last).await?);
         }
-        let image = match from < cut.end() {
-            true => self.core.newest_image().await?,
-            false => self.core.image(),
+        let image = if from < cut.end() {
+            self.core.newest_image().await?
+        } else {
+            self.core.image()
         };
         let log_start = image
             .partition(id)
@@ -287,10 +289,8 @@ impl Copier<'_> {
         cut: &PartitionCut,
         listing: &Listing,
     ) {
-        let (log_start, end) = (
-            record.map_or(Offset::ZERO, |record| record.log_start),
-            cut.end(),
-        );
+        let log_start = record.map_or(Offset::ZERO, |record| record.log_start);
+        let end = cut.end();
         entries.retain(|entry| entry.end > log_start);
         let is_reusable = |entry: &&Entry| {
             let bounds = [entry.base.max(log_start), entry.end.plus(-1)];
@@ -339,7 +339,8 @@ impl Copier<'_> {
         cut: &PartitionCut,
         entries: &mut Vec<Entry>,
     ) -> Result<Vec<Range<Offset>>, TopicError> {
-        let (mut corrupt, mut previous_end) = (Vec::new(), Offset::ZERO);
+        let mut corrupt = Vec::new();
+        let mut previous_end = Offset::ZERO;
         for (index, entry) in entries.iter().enumerate() {
             if tag_of(entry) == BEHIND_CORRUPT {
                 let gap = previous_end..entry.base;
@@ -373,7 +374,8 @@ impl Copier<'_> {
         let mut expected = Pack::new(UNCOMPACTED, &header, None);
         expected.epoch = entry.epoch;
         expected.push(&header, &bytes);
-        let (key, end) = (entry.pack.to_string(), entry.log_range().end);
+        let key = entry.pack.to_string();
+        let end = entry.log_range().end;
         let range = end.saturating_sub(bytes.len() as u64)..end;
         let stored = self.data.get(&key, range).await.map_err(failed)?;
         Ok(stored == expected.batches)
@@ -381,10 +383,8 @@ impl Copier<'_> {
 
     async fn put_pack(&self, id: PartitionId, seq: u64, pack: Pack) -> Result<Entry, TopicError> {
         let env = &self.core.env;
-        let (key, batches) = (
-            Key::random(env, id, seq, Kind::Pack),
-            Bytes::from(pack.batches),
-        );
+        let key = Key::random(env, id, seq, Kind::Pack);
+        let batches = Bytes::from(pack.batches);
         let hashed = batches.clone();
         let hash = move || {
             let mut hasher = SegmentHasher::default();

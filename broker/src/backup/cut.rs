@@ -89,7 +89,8 @@ impl Cut {
         core: &Arc<Core>,
         deadline: &mut Option<Duration>,
     ) -> Result<Option<Self>, TopicError> {
-        let (mut states, mut commits) = (Followed::new(STATE_TOPIC), Commits::default());
+        let mut states = Followed::new(STATE_TOPIC);
+        let mut commits = Commits::default();
         let mut groups = Followed::new(Store::Offsets.topic_name());
         let mut offsets = Offsets::default();
         // Most of both topics is read before the first window, which keeps the window short.
@@ -117,7 +118,8 @@ impl Cut {
         for (_, spans) in window {
             hold(&mut partitions, spans);
         }
-        let (mut ahead, causes) = (groups.clone(), &mut offsets.causes);
+        let mut ahead = groups.clone();
+        let causes = &mut offsets.causes;
         // Only a commit with group offsets is known to have read anything.
         let topic = topic_id(core, groups.name);
         let mut may_lack_causes = partitions.keys().any(|id| Some(id.topic) == topic);

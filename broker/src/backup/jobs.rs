@@ -84,9 +84,10 @@ impl Job {
     pub(super) fn newest(&self) -> Option<JobStatus> {
         let mut latest = self.0.lock();
         let running = latest.running().cloned();
-        let last = match latest.is_scheduled_newer {
-            true => &latest.scheduled,
-            false => &latest.asked,
+        let last = if latest.is_scheduled_newer {
+            &latest.scheduled
+        } else {
+            &latest.asked
         };
         running.or_else(|| latest.failed_start.as_ref().or(last.as_ref()).cloned())
     }
@@ -166,7 +167,8 @@ impl Broker {
         url: Option<&str>,
         wanted: Wanted,
     ) -> Result<JobStatus, TopicError> {
-        let (broker, archive) = (self.clone(), self.archive(url)?);
+        let broker = self.clone();
+        let archive = self.archive(url)?;
         let is_scheduled = wanted.scheduled;
         let work = async move { broker.take_backup(&archive, &wanted, &broker.job).await };
         self.spawn_job("backup", is_scheduled, work.boxed())
@@ -182,7 +184,8 @@ impl Broker {
         asked: RestoreFrom,
     ) -> Result<JobStatus, TopicError> {
         self.check_super_user(caller)?;
-        let (broker, archive) = (self.clone(), self.archive(Some(&asked.from))?);
+        let broker = self.clone();
+        let archive = self.archive(Some(&asked.from))?;
         let caller = caller.clone();
         let work = async move {
             broker
@@ -234,15 +237,17 @@ impl Broker {
                 let message = "a backup or restore is already running at this node";
                 return Err(TopicError::new(ErrorCode::DuplicateResource, message));
             }
-            match is_scheduled {
-                true => latest.scheduled = Some(status.clone()),
-                false => latest.asked = Some(status.clone()),
+            if is_scheduled {
+                latest.scheduled = Some(status.clone());
+            } else {
+                latest.asked = Some(status.clone());
             }
             latest.is_scheduled_newer = is_scheduled;
             latest.failed_start = None;
             latest.begun = self.core.env.now();
         }
-        let (job, stop) = (self.job.clone(), self.core.stop.clone());
+        let job = self.job.clone();
+        let stop = self.core.stop.clone();
         self.core.spawn(operation, async move {
             let result = stop.run_until_cancelled(work).await;
             let result = result.unwrap_or_else(|| Err(invalid("the node is stopping")));

@@ -253,10 +253,12 @@ impl Broker {
         asked: &RestoreFrom,
         warnings: &mut Vec<String>,
     ) -> bool {
-        let (image, mut has_records) = (self.core.image(), true);
+        let image = self.core.image();
+        let mut has_records = true;
         let pauses = self.core.config.tier.enable && !asked.without_tier;
         for topic in &mut catalog.topics {
-            let (name, present) = (&topic.name, image.topic_by_id(topic.id));
+            let name = &topic.name;
+            let present = image.topic_by_id(topic.id);
             let is_held = backup.topics.is_empty() || backup.topics.contains(name);
             if present.is_some_and(|existing| {
                 existing
@@ -292,7 +294,8 @@ impl Broker {
         job: &Job,
     ) -> Result<(), TopicError> {
         job.begin_step("restoring records", partitions.len());
-        let (data, mut loads) = (archive.data(&backup.info.cluster_id), Vec::new());
+        let data = archive.data(&backup.info.cluster_id);
+        let mut loads = Vec::new();
         for (id, stored) in partitions {
             let data = &data;
             let load = async move {

@@ -286,7 +286,8 @@ impl Broker {
                 is_tiered: topic.is_tiered(),
                 ends: ((0..).zip(&topic.partitions))
                     .filter_map(|(index, record)| {
-                        let (topic, index) = (topic.id, PartitionIndex(index));
+                        let topic = topic.id;
+                        let index = PartitionIndex(index);
                         let found = ends.get(&PartitionId { topic, index })?;
                         Some((found.log_end, record.epoch()))
                     })
@@ -333,7 +334,8 @@ async fn add_ends(
             asked.push(async move { (id, ends_of(core, id).await) }.boxed());
         }
     }
-    let (mut answers, mut has_all) = (stream::iter(asked).buffered(ENDS_AT_ONCE), true);
+    let mut answers = stream::iter(asked).buffered(ENDS_AT_ONCE);
+    let mut has_all = true;
     while let Some((id, ends)) = answers.next().await {
         if ends.is_err() && core.image().partition(id).is_none() {
             has_all = false;

@@ -98,9 +98,11 @@ impl<'a> Lock<'a> {
 
     /// Commits a backup whose data has been written, by storing the descriptor.
     pub(super) async fn commit(&self, backup: &Descriptor) -> Result<(), TopicError> {
-        let (store, key) = (&*self.archive.store, backup.key());
+        let store = &*self.archive.store;
+        let key = backup.key();
         let marker = format!("{}{PENDING}", key.trim_end_matches(".json"));
-        let (empty, bytes) = (Bytes::from_static(b"\n"), backup.encode().map_err(failed)?);
+        let empty = Bytes::from_static(b"\n");
+        let bytes = backup.encode().map_err(failed)?;
         store.put(&marker, empty).await.map_err(failed)?;
         store.put(&key, bytes).await.map_err(failed)?;
         self.check().await?;
@@ -111,11 +113,13 @@ impl<'a> Lock<'a> {
 
     /// Deletes the lock object, retrying in the background if the store is down.
     pub(super) async fn release(self) {
-        let (store, key) = (self.archive.store.clone(), self.key);
+        let store = self.archive.store.clone();
+        let key = self.key;
         if store.delete(&key).await.is_ok() {
             return;
         }
-        let (env, stop) = (self.core.env.clone(), self.core.stop.clone());
+        let env = self.core.env.clone();
+        let stop = self.core.stop.clone();
         self.core.spawn("backup lock", async move {
             let retry = async {
                 while store.delete(&key).await.is_err() {
@@ -171,7 +175,8 @@ impl<'a> Lock<'a> {
     /// first, except the newest complete backup and the backups that a dispute protects. No data is deleted while the descriptor or a
     /// manifest of any remaining backup is unreadable.
     pub(super) async fn prune(&self, newest: Option<&BackupInfo>) -> Result<(), TopicError> {
-        let (archive, cluster_id) = (self.archive, self.core.image().cluster_id.clone());
+        let archive = self.archive;
+        let cluster_id = self.core.image().cluster_id.clone();
         let cluster_id = cluster_id.as_str();
         let prefix = format!("{NOTICES}{cluster_id}/");
         let mut notices = keys(&*archive.store, &prefix).await.map_err(failed)?;
@@ -192,7 +197,8 @@ impl<'a> Lock<'a> {
             .find(|backup| backup.info.is_complete());
         let newest_complete = complete.map(|backup| backup.info.id);
         let disputed = disputed_sequence(archive, cluster_id).await?;
-        let (mut kept, mut scheduled) = (Vec::new(), 1);
+        let mut kept = Vec::new();
+        let mut scheduled = 1;
         for backup in backups.into_iter().rev() {
             if backup.info.scheduled
                 && newest.is_some_and(|info| info.scheduled && info.id != backup.info.id)

@@ -216,7 +216,8 @@ impl Newest {
         } else {
             records.extend(self.values);
         }
-        let (mut chunks, mut bytes) = (Vec::<Chunk>::new(), 0);
+        let mut chunks = Vec::<Chunk>::new();
+        let mut bytes = 0;
         for (key, value) in records {
             bytes += key.0.len() + value.0.len();
             match chunks.last_mut().filter(|_| bytes < CHUNK_BYTES) {
@@ -278,7 +279,8 @@ impl Broker {
         store: Store,
         partition: i32,
     ) -> Result<Vec<Chunk>, TopicError> {
-        let (mut newest, mut next) = (Newest::default(), Some(0));
+        let mut newest = Newest::default();
+        let mut next = Some(0);
         while let Some(from) = next {
             let page = self.page((store, partition), from).await?;
             next = page.next;
@@ -360,7 +362,8 @@ pub(super) async fn read_page(
     (index, from): (PartitionIndex, Offset),
     each: &mut (dyn FnMut(ReplayRecord<'_>) + Send),
 ) -> Result<Option<Offset>, TopicError> {
-    let (core, id) = (&topic.core, topic.partition_id(index));
+    let core = &topic.core;
+    let id = topic.partition_id(index);
     let read = Box::pin(topic.read_page((index, from), each));
     let read = core.env.timeout(PAGE_WAIT_MAX, read).await;
     let error = match read.map_err(|late| unavailable(core, id, &late))? {

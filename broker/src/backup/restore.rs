@@ -101,7 +101,8 @@ impl Broker {
         stored: &Partitions,
     ) -> Result<Restored, TopicError> {
         self.check_super_user(caller)?;
-        let (image, catalog) = (self.newest_image().await?, &begin.catalog);
+        let image = self.newest_image().await?;
+        let catalog = &begin.catalog;
         match image.restore {
             None => {
                 self.check_empty(&image, catalog).await?;
@@ -125,7 +126,8 @@ impl Broker {
             }
         }
         self.check_fits(&image, begin)?;
-        let (expected, run) = (image.restore, Uuid::from_bytes(self.core.env.random_uuid()));
+        let expected = image.restore;
+        let run = Uuid::from_bytes(self.core.env.random_uuid());
         let state = RestoreState {
             backup: catalog.id,
             run,
@@ -267,7 +269,8 @@ impl Broker {
             return Err(not_empty("it has had share groups"));
         }
         for topic in &catalog.topics {
-            let (name, present) = (&topic.name, image.topics.get(&topic.name));
+            let name = &topic.name;
+            let present = image.topics.get(&topic.name);
             let is_replaced = image
                 .topic(name)
                 .is_some_and(|existing| existing.is_presence());
@@ -303,7 +306,8 @@ impl Broker {
             .filter(|broker| broker.stays())
             .count();
         let brokers = i16::try_from(brokers).unwrap_or(i16::MAX);
-        let (name, mut configs) = (topic.name.clone(), topic.configs.clone());
+        let name = topic.name.clone();
+        let mut configs = topic.configs.clone();
         if brokers < topic.replication_factor {
             warnings.push(format!(
                 "topic {name}: lowered the replication factor to {brokers}"
@@ -377,16 +381,15 @@ impl Broker {
     ) -> Result<(), TopicError> {
         self.check_run(caller, run).await?;
         if chunk.store == Store::Retained && !chunk.records.is_empty() {
-            let (image, records) = (self.core.image(), &mut chunk.records);
+            let image = self.core.image();
+            let records = &mut chunk.records;
             records.retain(|(_, value)| !mqtt::is_presence_entry(&image, &value.0));
             if records.is_empty() {
                 return Ok(());
             }
         }
-        let (users, now) = (
-            self.security().map(|enabled| enabled.users()),
-            self.core.env.wall_ms(),
-        );
+        let users = self.security().map(|enabled| enabled.users());
+        let now = self.core.env.wall_ms();
         let records = chunk
             .records
             .into_iter()
@@ -403,7 +406,8 @@ impl Broker {
                 Store::Delayed => mqtt::restored_delayed(value, users),
                 Store::Shares | Store::SetAside => Some(value.into()),
             };
-            let (key, value) = (key.into(), Some(value?));
+            let key = key.into();
+            let value = Some(value?);
             Some(KeyValue { key, value })
         });
         let records: Option<Vec<KeyValue>> = records.collect();
@@ -473,7 +477,8 @@ fn commands(catalog: &Catalog, now_ms: i64) -> Vec<Command> {
         delete: Vec::new(),
     }));
     for (level, route) in &catalog.levels {
-        let (level, target) = (level.clone(), route.target);
+        let level = level.clone();
+        let target = route.target;
         let is_known = |id| catalog.topics.iter().any(|topic| topic.id == id);
         if !matches!(target, RouteTarget::OwnTopic(id) if !is_known(id)) {
             commands.push(Command::DecideRoute { level, target });

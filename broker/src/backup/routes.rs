@@ -20,11 +20,10 @@ use crate::Broker;
 /// Several removed routes can be equal, and are then matched by age.
 fn counterpart(table: &RouteTable, source: &[MqttRoute], route: &MqttRoute) -> Option<u64> {
     let is_same = |other: &MqttRoute| {
-        let is_alike = match route.is_active() {
-            true => other.is_active(),
-            false => {
-                !other.is_active() && other.topic == route.topic && other.pattern == route.pattern
-            }
+        let is_alike = if route.is_active() {
+            other.is_active()
+        } else {
+            !other.is_active() && other.topic == route.topic && other.pattern == route.pattern
         };
         is_alike && other.pattern.plain() == route.pattern.plain()
     };

@@ -122,7 +122,8 @@ impl Schedule {
     /// Whether this node should take scheduled backups. A cluster without topics may be waiting for
     /// a restore, and must not add an empty backup.
     fn is_wanted_here(&self) -> bool {
-        let (core, image) = (&self.broker.core, self.broker.core.image());
+        let core = &self.broker.core;
+        let image = self.broker.core.image();
         scheduler(&image) == Some(core.node_id())
             && image
                 .topics_by_id
@@ -131,7 +132,8 @@ impl Schedule {
     }
 
     async fn look(&mut self) -> Result<(), TopicError> {
-        let (core, image) = (&self.broker.core, self.broker.core.image());
+        let core = &self.broker.core;
+        let image = self.broker.core.image();
         // This is read before the listing, because a job that ends during the listing may be
         // missing from the result.
         let is_busy = self.broker.job.is_running();

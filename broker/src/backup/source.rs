@@ -106,10 +106,12 @@ impl<'a> Source<'a> {
         from: Offset,
     ) -> Result<Self, TopicError> {
         let mut source = Self::new(core, id, cut, cut.stable);
-        let (end, mut open) = (cut.end(), BTreeMap::new());
+        let end = cut.end();
+        let mut open = BTreeMap::new();
         while source.next < end {
             for (header, bytes) in source.read(end, Isolation::ReadUncommitted).await? {
-                let (producer, offset) = (header.producer_id, header.base_offset);
+                let producer = header.producer_id;
+                let offset = header.base_offset;
                 if let Some(marker) = Marker::of(&header, &bytes) {
                     let is_held = marker.commit && offset < cut.committed;
                     if let Some(first) = open.remove(&producer).filter(|_| is_held) {
@@ -130,7 +132,8 @@ impl<'a> Source<'a> {
 
     /// Returns the next batches, or `None` at the cut.
     pub(super) async fn next_batches(&mut self) -> Result<Option<Vec<Batch>>, TopicError> {
-        let (stable, end) = (self.cut.stable, self.cut.end());
+        let stable = self.cut.stable;
+        let end = self.cut.end();
         let (offsets, isolation) = match self.next {
             next if next < stable => (next..stable, Isolation::ReadCommitted),
             next if next < end => (next..end, Isolation::ReadUncommitted),
@@ -167,7 +170,8 @@ impl<'a> Source<'a> {
     }
 
     fn holds(&self, header: &BatchHeader) -> bool {
-        let (producer, offset) = (header.producer_id, header.base_offset);
+        let producer = header.producer_id;
+        let offset = header.base_offset;
         let mut begun = self
             .held
             .range((producer, Offset::ZERO)..=(producer, offset));
@@ -177,7 +181,8 @@ impl<'a> Source<'a> {
     /// Reads and verifies the next batches below `end`, omitting batches that are known to be
     /// aborted. Deleted and corrupt offsets are skipped.
     async fn read(&mut self, end: Offset, isolation: Isolation) -> Result<Vec<Batch>, TopicError> {
-        let (core, id) = (self.core, self.id);
+        let core = self.core;
+        let id = self.id;
         let deadline = core.env.now() + READ_WAIT_MAX;
         let (from, chunk) = loop {
             let image = core.image();

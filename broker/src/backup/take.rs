@@ -292,10 +292,12 @@ async fn copy_all(
 ) -> Result<Vec<Copied>, TopicError> {
     copier.job.begin_step("copying records", ids.len());
     let listed = list_partitions(copier.data, Key::TOPICS_PREFIX).await;
-    let (mut listed, empty) = (listed.map_err(failed)?, PartitionCut::EMPTY);
+    let mut listed = listed.map_err(failed)?;
+    let empty = PartitionCut::EMPTY;
     let mut copies = Vec::new();
     for id in ids {
-        let (cut, listing) = (cuts.get(&id), listed.remove(&id).unwrap_or_default());
+        let cut = cuts.get(&id);
+        let listing = listed.remove(&id).unwrap_or_default();
         copies.push(copier.partition(id, cut.unwrap_or(&empty), listing).boxed());
     }
     let copied = stream::iter(copies).buffer_unordered(PARTITIONS_AT_ONCE);

@@ -19,7 +19,8 @@ impl Operator {
     /// # Errors
     /// The broker that schedules backups does not respond.
     pub async fn newest_backup_job(&self) -> Result<Option<JobStatus>, Error> {
-        let (own, image) = (self.0.broker.newest_job(), self.core().image());
+        let own = self.0.broker.newest_job();
+        let image = self.core().image();
         let is_running = own.as_ref().is_some_and(|job| job.status.step.is_some());
         let asks = !is_running && image.feature_level >= FeatureLevel::V4;
         let Some(node) = scheduler(&image).filter(|_| asks) else {

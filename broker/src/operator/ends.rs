@@ -90,7 +90,8 @@ impl Operator {
     }
 
     pub(super) fn led_ends(&self, partitions: Vec<PartitionId>) -> Vec<(PartitionId, Bounds)> {
-        let (core, image) = (self.core(), self.core().image());
+        let core = self.core();
+        let image = self.core().image();
         let bounds = |id| {
             let led = core.led(id).ok()?;
             let ends = led.ends();

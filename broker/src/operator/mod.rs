@@ -50,7 +50,8 @@ fn partitions_of(topic: &Topic, only: Option<i32>) -> Result<Vec<PartitionId>, E
         None => 0..count,
         Some(index) if (0..count).contains(&index) => index..index + 1,
         Some(index) => {
-            let (name, last) = (&topic.name, count - 1);
+            let name = &topic.name;
+            let last = count - 1;
             let text = format!("topic '{name}' has no partition {index}, only 0 to {last}");
             return Err(Error::NotFound(text));
         }
@@ -63,7 +64,8 @@ fn partitions_of(topic: &Topic, only: Option<i32>) -> Result<Vec<PartitionId>, E
 }
 
 fn denied(caller: &Caller, operation: Operation, resource: Resource<'_>) -> Error {
-    let (principal, operation) = (&caller.principal, operation.name());
+    let principal = &caller.principal;
+    let operation = operation.name();
     Error::Denied(format!(
         "{principal} is not allowed to {operation} {resource}"
     ))

@@ -76,7 +76,8 @@ fn text_of(error: &ProduceError) -> String {
 fn encode(record: NewRecord) -> Option<(EncodedRecord, Option<Vec<u8>>)> {
     let bytes =
         |field: Option<Binary>| field.map_or(Some(None), |binary| binary.into_bytes().map(Some));
-    let (key, value) = (bytes(record.key)?, bytes(record.value)?);
+    let key = bytes(record.key)?;
+    let value = bytes(record.value)?;
     let headers = record.headers.into_iter();
     let headers = headers.map(|(name, value)| Some((name, bytes(value)?)));
     let headers = headers.collect::<Option<Vec<_>>>()?;
@@ -132,7 +133,8 @@ impl Operator {
             async move { operator.append_all(id, batches).await }
         });
         let appends = stream::iter(appends.collect::<Vec<_>>()).buffered(CONCURRENCY);
-        let (mut stored, mut failure) = (Vec::new(), None);
+        let mut stored = Vec::new();
+        let mut failure = None;
         for outcome in appends.collect::<Vec<_>>().await {
             stored.extend(outcome.stored);
             // An error that leaves records in doubt takes precedence.
@@ -193,7 +195,8 @@ impl Operator {
         topic: &Topic,
         request: Produce,
     ) -> Result<Vec<(PartitionId, Vec<Batch>)>, Error> {
-        let (core, ids) = (self.core(), partitions_of(topic, request.partition)?);
+        let core = self.core();
+        let ids = partitions_of(topic, request.partition)?;
         let config = core.topic_config(topic);
         let count = i32::try_from(ids.len()).unwrap_or(i32::MAX);
         let any = partition_for_key(&core.env.random_u64().to_le_bytes(), count);
@@ -245,7 +248,8 @@ impl Operator {
 
     async fn append(&self, id: PartitionId, batch: &Bytes) -> Result<Offset, Error> {
         let core = self.core();
-        let (name, retry_until) = (core.partition_name(id), core.env.now() + RETRY_WAIT);
+        let name = core.partition_name(id);
+        let retry_until = core.env.now() + RETRY_WAIT;
         loop {
             let image = core.image();
             let reason = match image

@@ -83,7 +83,8 @@ pub(super) fn config(entry: ConfigEntry) -> Config {
 }
 
 fn partition(image: &Image, id: PartitionId, ends: &Ends) -> Option<Partition> {
-    let (record, bounds) = (image.partition(id)?, ends.get(&id));
+    let record = image.partition(id)?;
+    let bounds = ends.get(&id);
     let newest = record.segments.last()?;
     Some(Partition {
         partition: id.index.0,
@@ -117,12 +118,12 @@ fn segment(image: &Image, record: &PartitionRecord, segment: &SegmentRecord) -> 
         let mut complete = segment.complete.iter().filter(|replica| !replica.corrupt);
         Replica {
             node: node.0,
-            complete: match is_open {
-                true => image
+            complete: if is_open {
+                image
                     .current(&segment.isr)
-                    .any(|member| member.broker == *node),
-                false => complete
-                    .any(|replica| replica.broker == *node && is_current(replica.incarnation)),
+                    .any(|member| member.broker == *node)
+            } else {
+                complete.any(|replica| replica.broker == *node && is_current(replica.incarnation))
             },
             live: broker.is_some_and(|known| !known.fenced),
         }
@@ -143,7 +144,8 @@ fn segment(image: &Image, record: &PartitionRecord, segment: &SegmentRecord) -> 
 /// Describes the tiered history below the local chain as one pseudo-segment. The individual
 /// segments are listed only in the manifest, which is in the store.
 fn history(record: &PartitionRecord) -> Option<Segment> {
-    let (tier, end) = (record.tier.as_ref()?, record.local_start());
+    let tier = record.tier.as_ref()?;
+    let end = record.local_start();
     let also_local = record
         .segments
         .iter()
@@ -175,15 +177,18 @@ impl Operator {
         with_internal: bool,
         paging: &Paging,
     ) -> Result<Page<Topic>, Error> {
-        let (image, range) = (self.core().image(), paging.range()?);
+        let image = self.core().image();
+        let range = paging.range()?;
         let from = range.after.map_or(Bound::Unbounded, Bound::Excluded);
         let is_wanted = |topic: &&Arc<metadata::Topic>| {
             (with_internal || !topic.internal)
                 && topic.name.contains(search)
                 && self.allows(caller, Operation::Describe, Resource::Topic(&topic.name))
         };
-        let (mut found, mut partitions) = (Vec::new(), Vec::new());
-        let (mut last, mut next) = (None, None);
+        let mut found = Vec::new();
+        let mut partitions = Vec::new();
+        let mut last = None;
+        let mut next = None;
         for (examined, (name, id)) in image.topics.range((from, Bound::Unbounded)).enumerate() {
             if found.len() >= range.limit || examined + partitions.len() >= EXAMINED_MAX {
                 next = last.map(page::encode_cursor);

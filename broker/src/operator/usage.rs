@@ -73,7 +73,8 @@ impl Operator {
         if self.0.history.refresh.set(refresh).is_err() {
             return;
         }
-        let (operator, stop) = (self.clone(), self.core().stop.clone());
+        let operator = self.clone();
+        let stop = self.core().stop.clone();
         let sampling = async move {
             let env = &operator.core().env;
             loop {

@@ -61,10 +61,12 @@ impl Bridges {
         let mut bridges = Self::default();
         for section in conf.bridges().map(Section) {
             let psk = section.all(&["bridge_psk", "bridge_identity"]);
-            let (links, secrets) = (bridges.links.len(), bridges.secrets.len());
-            let added = match psk.is_empty() {
-                true => bridges.add(&section, has_security)?,
-                false => Err("a link cannot log in with a pre-shared key".to_owned()),
+            let links = bridges.links.len();
+            let secrets = bridges.secrets.len();
+            let added = if psk.is_empty() {
+                bridges.add(&section, has_security)?
+            } else {
+                Err("a link cannot log in with a pre-shared key".to_owned())
             };
             section.0[0].carry_over();
             if let Err(why) = added {
@@ -205,12 +207,16 @@ impl Bridges {
 
     /// Converts `wanted` to a legal link name, and appends a number if the name is taken.
     fn unused_name(&self, wanted: &str) -> String {
-        let legal = |char: char| match char.is_ascii_alphanumeric() || "_-".contains(char) {
-            true => char,
-            false => '_',
+        let legal = |char: char| {
+            if char.is_ascii_alphanumeric() || "_-".contains(char) {
+                char
+            } else {
+                '_'
+            }
         };
         let base: String = wanted.chars().take(NAME_CHARS_MAX).map(legal).collect();
-        let (mut name, mut number) = (base.clone(), 1);
+        let mut name = base.clone();
+        let mut number = 1;
         while self.links.iter().any(|(other, _)| *other == name) {
             number += 1;
             name = format!("{base}-{number}");

@@ -129,9 +129,10 @@ impl Conf {
 pub(super) fn last_of<'a>(lines: &[&'a Line]) -> Option<&'a Line> {
     let last = *lines.last()?;
     for line in lines {
-        match line.text.value == last.text.value {
-            true => line.carry_over(),
-            false => line.leave_out("a later line of this option applies instead"),
+        if line.text.value == last.text.value {
+            line.carry_over()
+        } else {
+            line.leave_out("a later line of this option applies instead")
         }
     }
     Some(last)
@@ -166,7 +167,8 @@ impl Line {
     }
 
     pub(super) fn note(&self, text: &str) -> String {
-        let (file, ConfLine { line, name, .. }) = (self.file.display(), &self.text);
+        let file = self.file.display();
+        let ConfLine { line, name, .. } = &self.text;
         format!("{file}: line {line}: {name}: {text}")
     }
 

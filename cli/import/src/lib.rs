@@ -266,9 +266,10 @@ fn at<E: Display>(path: &Path) -> impl FnOnce(E) -> Failure {
 
 /// Reads a regular file. Devices and pipes are rejected, because a read might never end.
 fn read(path: &Path) -> Result<Vec<u8>, Failure> {
-    match fs::metadata(path).map_err(at(path))?.is_file() {
-        true => fs::read(path).map_err(at(path)),
-        false => Err(at(path)("not a regular file")),
+    if fs::metadata(path).map_err(at(path))?.is_file() {
+        fs::read(path).map_err(at(path))
+    } else {
+        Err(at(path)("not a regular file"))
     }
 }
 

@@ -105,7 +105,8 @@ impl<'a> Listener<'a> {
         let (line, port, host) = match conf.take_of(number, "listener") {
             Some(line) => (Some(line), line.number::<u16>()?, line.text.words().nth(1)),
             None => {
-                let (port, host) = (conf.take(&["port"]), conf.take(&["bind_address"]));
+                let port = conf.take(&["port"]);
+                let host = conf.take(&["bind_address"]);
                 // If the configuration declares no listener, Mosquitto 2 serves only the local
                 // machine.
                 let local = port.is_none().then_some("127.0.0.1");
@@ -117,9 +118,10 @@ impl<'a> Listener<'a> {
                 )
             }
         };
-        let anonymous = match conf.is_per_listener()? {
-            true => conf.take_of(number, "allow_anonymous"),
-            false => conf.take(&["allow_anonymous"]),
+        let anonymous = if conf.is_per_listener()? {
+            conf.take_of(number, "allow_anonymous")
+        } else {
+            conf.take(&["allow_anonymous"])
         };
         let anonymous = flag(
             conf.take_of(number, "listener_allow_anonymous")
@@ -180,12 +182,13 @@ impl<'a> Listener<'a> {
         source: &MosquittoData,
         ids_are_users: bool,
     ) -> Result<Option<&'static str>, Failure> {
-        let (needs_certificate, names_users) =
-            (self.is_set("require_certificate")?, self.names_users()?);
+        let needs_certificate = self.is_set("require_certificate")?;
+        let names_users = self.names_users()?;
         let lacks_cas = self.has("certfile") && !self.has("cafile") && needs_certificate;
-        let lacks_identity = match self.has("certfile") {
-            true => names_users && !needs_certificate,
-            false => (names_users || needs_certificate) && !self.has("psk_hint"),
+        let lacks_identity = if self.has("certfile") {
+            names_users && !needs_certificate
+        } else {
+            (names_users || needs_certificate) && !self.has("psk_hint")
         };
         let gains_passwords = source.has_passwords
             && !(self.allows_anonymous || names_users || checks_passwords(self.conf, self.number)?);
@@ -252,10 +255,12 @@ impl<'a> Listener<'a> {
     }
 
     fn set(&self, source: &MosquittoData, settings: &mut Settings) -> Result<(), Failure> {
-        let (host, port) = (self.bound_host(settings), self.port);
-        let address = match host.contains(':') {
-            true => format!("[{host}]:{port}"),
-            false => format!("{host}:{port}"),
+        let host = self.bound_host(settings);
+        let port = self.port;
+        let address = if host.contains(':') {
+            format!("[{host}]:{port}")
+        } else {
+            format!("{host}:{port}")
         };
         settings.set(&self.key("listen"), address);
         // Mosquitto sets IPV6_V6ONLY on every IPv6 socket.
@@ -298,9 +303,10 @@ impl<'a> Listener<'a> {
             && !self.names_users()?
             && !checks_passwords(self.conf, self.number)?
         {
-            let text = match source.has_passwords {
-                true => "a user name now needs its password, as on the other listeners",
-                false => "no password proves a user name, so a client with one counts as anonymous",
+            let text = if source.has_passwords {
+                "a user name now needs its password, as on the other listeners"
+            } else {
+                "no password proves a user name, so a client with one counts as anonymous"
             };
             self.note(settings, text);
         }
@@ -357,9 +363,10 @@ impl<'a> Listener<'a> {
         let hint = self.take("psk_hint");
         if let Some(hint) = hint {
             hint.leave_out("the keys are carried over, but no hint is sent");
-            let keys = match self.conf.is_per_listener()? {
-                true => self.take("psk_file"),
-                false => self.conf.take(&["psk_file"]),
+            let keys = if self.conf.is_per_listener()? {
+                self.take("psk_file")
+            } else {
+                self.conf.take(&["psk_file"])
             };
             let keys = keys.ok_or_else(|| hint.bad("it needs psk_file"))?;
             settings.set_path(&self.key("psk.file"), &keys.path()?)?;

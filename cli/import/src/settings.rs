@@ -144,7 +144,9 @@ impl Settings {
                 );
                 continue;
             }
-            let (number, least, most) = (line.number::<i64>()?, *range.start(), *range.end());
+            let number = line.number::<i64>()?;
+            let least = *range.start();
+            let most = *range.end();
             let is_unlimited = number <= 0 && number < least;
             if !is_unlimited && !range.contains(&number) {
                 line.leave_out("the value is out of Mainstem's range, and the nearest one applies");

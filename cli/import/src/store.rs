@@ -137,7 +137,8 @@ async fn store_security(
 ) -> Result<(), AdminError> {
     let users = security.users();
     let hashed = source.users.values().filter_map(|user| {
-        let (name, hash) = (user.name.clone(), user.hash.clone()?);
+        let name = user.name.clone();
+        let hash = user.hash.clone()?;
         Some(ImportedUser { name, hash })
     });
     let hashed: Vec<_> = hashed.collect();
@@ -246,9 +247,10 @@ impl Importer<'_> {
         if let Err(PublishError::Rejected(reason)) = &result {
             let is_denied = matches!(reason, Rejection::NotAuthorized);
             let text = format!("a message on {topic}: {reason}");
-            match is_denied && is_checked && self.source.has_exact_rules() {
-                true => self.stored.notes.push(format!("{text}, as in Mosquitto")),
-                false => self.stored.lost.push(text),
+            if is_denied && is_checked && self.source.has_exact_rules() {
+                self.stored.notes.push(format!("{text}, as in Mosquitto"))
+            } else {
+                self.stored.lost.push(text)
             }
             return Ok(None);
         }
@@ -263,15 +265,17 @@ impl Importer<'_> {
         retain: bool,
         as_publisher: bool,
     ) -> Result<BTreeMap<u64, Option<Location>>, Failure> {
-        let (broker, database) = (self.broker, self.database);
+        let broker = self.broker;
+        let database = self.database;
         let mut stored = BTreeMap::new();
         for ids in Vec::from_iter(ids).chunks(APPENDS_AT_ONCE) {
             let mut tickets = Vec::new();
             for id in ids {
                 let message = &database.messages[id];
-                let user = match as_publisher && !message.client_id.is_empty() {
-                    true => message.user.as_str(),
-                    false => SUPER_USER,
+                let user = if as_publisher && !message.client_id.is_empty() {
+                    message.user.as_str()
+                } else {
+                    SUPER_USER
                 };
                 let sender = Sender {
                     caller: &caller(broker, Protocol::Mqtt, user, &message.client_id),
@@ -337,7 +341,8 @@ impl Importer<'_> {
             let answers = session.subscribe(filters.to_vec()).await?;
             for (asked, answer) in filters.iter().zip(answers) {
                 if let Err(code) = answer {
-                    let (client_id, filter) = (session.client_id(), &asked.filter);
+                    let client_id = session.client_id();
+                    let filter = &asked.filter;
                     self.stored.notes.push(format!(
                         "session {client_id}: the subscription {filter} is rejected with code {code:#x}"
                     ));
@@ -371,7 +376,8 @@ impl Importer<'_> {
     /// Counts the messages of `queue` that the client will receive. The client's rights are checked
     /// when the client reconnects.
     fn count(&mut self, client_id: &str, saved: &SavedSession, queue: &[Queued]) {
-        let (broker, source) = (self.broker, self.source);
+        let broker = self.broker;
+        let source = self.source;
         let rights_of = |user: &str| {
             let security = broker.security()?;
             let subject = Subject::of(&caller(broker, Protocol::Mqtt, user, client_id));
@@ -379,13 +385,15 @@ impl Importer<'_> {
         };
         let as_saved = || rights_of(&saved.user).filter(|_| !saved.is_user_unsure);
         let there = as_saved();
-        let here = match source.proves_users {
-            true => as_saved(),
-            false => rights_of(""),
+        let here = if source.proves_users {
+            as_saved()
+        } else {
+            rights_of("")
         };
         let waiting = queue.iter().filter(|queued| !queued.is_released);
         let mut waiting: BTreeSet<u16> = waiting.map(|queued| queued.packet_id).collect();
-        let (mut withheld, mut lost) = (0, 0);
+        let mut withheld = 0;
+        let mut lost = 0;
         for exchange in &saved.exchanges {
             if exchange.stage == Stage::Inbound || !waiting.remove(&exchange.packet_id) {
                 continue;
@@ -423,7 +431,9 @@ impl Importer<'_> {
         saved: &SavedSession,
         locations: &BTreeMap<u64, Option<Location>>,
     ) -> Vec<Queued> {
-        let (mut queue, mut packet_ids, mut unnumbered) = (Vec::new(), BTreeSet::from([0]), 0);
+        let mut queue = Vec::new();
+        let mut packet_ids = BTreeSet::from([0]);
+        let mut unnumbered = 0;
         let outbound = saved
             .exchanges
             .iter()

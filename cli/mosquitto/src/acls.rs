@@ -133,7 +133,8 @@ fn check_no_placeholder(filter: &str) -> Result<(), String> {
 /// Whether some topic could match both filters, for some user and client id.
 pub(super) fn may_overlap(one: &str, other: &str) -> bool {
     let is_any = |level: &str| level == "+" || PLACEHOLDERS.iter().any(|one| level.contains(one));
-    let (mut one, mut other) = (one.split('/'), other.split('/'));
+    let mut one = one.split('/');
+    let mut other = other.split('/');
     loop {
         match (one.next(), other.next()) {
             (Some("#"), _) | (_, Some("#")) | (None, None) => return true,
@@ -186,9 +187,10 @@ impl<'a> Parser<'a> {
         if !is_pattern {
             check_no_placeholder(filter)?;
         }
-        let principal = match is_pattern {
-            true => EVERY_USER,
-            false => &*self.user.0,
+        let principal = if is_pattern {
+            EVERY_USER
+        } else {
+            &*self.user.0
         };
         for operation in operations {
             let acl = filter_rule(principal, filter, *operation, permission);

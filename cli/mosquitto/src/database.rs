@@ -166,16 +166,24 @@ pub fn parse_database(file: &[u8]) -> Result<Database, BadDatabase> {
 
 impl Database {
     fn header(&mut self, mut chunk: ChunkReader<'_>) -> Option<()> {
-        let (_last_id, at_shutdown, id_bytes) = (chunk.id()?, chunk.u8()?, chunk.u8()?);
+        let _last_id = chunk.id()?;
+        let at_shutdown = chunk.u8()?;
+        let id_bytes = chunk.u8()?;
         self.is_snapshot = at_shutdown == 0;
         (id_bytes == 8).then_some(())
     }
 
     fn message(&mut self, mut chunk: ChunkReader<'_>) -> Option<()> {
-        let (id, expires_s, payload_bytes) = (chunk.id()?, chunk.time()?, chunk.u32()?);
+        let id = chunk.id()?;
+        let expires_s = chunk.time()?;
+        let payload_bytes = chunk.u32()?;
         let _packet_id = chunk.u16()?;
-        let (id_bytes, user_bytes, topic_bytes) = (chunk.u16()?, chunk.u16()?, chunk.u16()?);
-        let (_port, qos, retain) = (chunk.u16()?, chunk.qos()?, chunk.u8()? != 0);
+        let id_bytes = chunk.u16()?;
+        let user_bytes = chunk.u16()?;
+        let topic_bytes = chunk.u16()?;
+        let _port = chunk.u16()?;
+        let qos = chunk.qos()?;
+        let retain = chunk.u8()? != 0;
         let message = SavedMessage {
             client_id: chunk.text(id_bytes)?,
             user: chunk.text(user_bytes)?,
@@ -190,8 +198,12 @@ impl Database {
     }
 
     fn exchange(&mut self, mut chunk: ChunkReader<'_>) -> Option<()> {
-        let (message, packet_id, id_bytes) = (chunk.id()?, chunk.u16()?, chunk.u16()?);
-        let (qos, state, retain_and_dup) = (chunk.qos()?, chunk.u8()?, chunk.u8()?);
+        let message = chunk.id()?;
+        let packet_id = chunk.u16()?;
+        let id_bytes = chunk.u16()?;
+        let qos = chunk.qos()?;
+        let state = chunk.u8()?;
+        let retain_and_dup = chunk.u8()?;
         let stage = match (chunk.u8()?, state) {
             (0, _) => Stage::Inbound,
             // In these states, Mosquitto must resend PUBREL or is waiting for PUBCOMP.
@@ -225,10 +237,14 @@ impl Database {
     }
 
     fn subscription(&mut self, mut chunk: ChunkReader<'_>) -> Option<()> {
-        let (identifier, id_bytes, filter_bytes) = (chunk.u32()?, chunk.u16()?, chunk.u16()?);
-        let (qos, options) = (chunk.qos()?, chunk.u8()?);
+        let identifier = chunk.u32()?;
+        let id_bytes = chunk.u16()?;
+        let filter_bytes = chunk.u16()?;
+        let qos = chunk.qos()?;
+        let options = chunk.u8()?;
         chunk.skip_padding(id_bytes, filter_bytes)?;
-        let (client_id, filter) = (chunk.text(id_bytes)?, chunk.text(filter_bytes)?);
+        let client_id = chunk.text(id_bytes)?;
+        let filter = chunk.text(filter_bytes)?;
         if let Some(session) = self.sessions.get_mut(&client_id) {
             session.subscriptions.push(SubscribeFilter {
                 filter,
@@ -248,8 +264,10 @@ impl Database {
         version: u32,
         last: &mut LastUser,
     ) -> Option<()> {
-        let (expires_s, expiry_s) = (chunk.time()?, chunk.u32()?);
-        let (_last_packet_id, id_bytes) = (chunk.u16()?, chunk.u16()?);
+        let expires_s = chunk.time()?;
+        let expiry_s = chunk.u32()?;
+        let _last_packet_id = chunk.u16()?;
+        let id_bytes = chunk.u16()?;
         let (_port, user_bytes) = match version {
             5 => (0, 0),
             _ => (chunk.u16()?, chunk.u16()?),
@@ -356,14 +374,16 @@ impl<'a> ChunkReader<'a> {
     }
 
     fn chunk(&mut self) -> Option<(u32, Self)> {
-        let (kind, bytes) = (self.u32()?, self.u32()?);
+        let kind = self.u32()?;
+        let bytes = self.u32()?;
         Some((kind, Self(self.take(bytes as usize)?)))
     }
 
     /// Parses the rest of the chunk into the properties of a PUBLISH and the subscription
     /// identifier.
     fn properties(&mut self) -> Option<(MessageProperties, Option<u32>)> {
-        let (mut found, mut subscription_id) = (MessageProperties::default(), None);
+        let mut found = MessageProperties::default();
+        let mut subscription_id = None;
         if !self.0.is_empty() && self.varint()? as usize != self.0.len() {
             return None;
         }

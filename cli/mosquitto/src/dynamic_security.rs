@@ -202,7 +202,8 @@ fn covers(wide: &str, narrow: &str) -> bool {
     if wide.starts_with(['#', '+']) && narrow.starts_with('$') {
         return false;
     }
-    let (mut wide, mut narrow) = (wide.split('/'), narrow.split('/'));
+    let mut wide = wide.split('/');
+    let mut narrow = narrow.split('/');
     loop {
         match (wide.next(), narrow.next()) {
             (Some("#"), _) | (None, None) => return true,
@@ -271,9 +272,10 @@ impl File {
         let levels = rule.topic.split('/').enumerate().map(|(at, level)| {
             // `+` does not match a first level that starts with `$`.
             let is_reserved = at == 0 && level.starts_with('$');
-            match self.is_literal(rule, level) && !is_reserved {
-                true => "+",
-                false => level,
+            if self.is_literal(rule, level) && !is_reserved {
+                "+"
+            } else {
+                level
             }
         });
         levels.collect::<Vec<_>>().join("/")
@@ -296,7 +298,8 @@ impl File {
         });
         let others = others.filter(|other| other.allow && !self.has_literal_placeholder(other));
         let narrower = others.filter_map(|other| {
-            let (one, other) = (rule.topic.as_str(), other.topic.as_str());
+            let one = rule.topic.as_str();
+            let other = other.topic.as_str();
             let other_if_narrower = covers(one, other).then_some(other);
             covers(other, one).then_some(one).or(other_if_narrower)
         });
@@ -345,7 +348,8 @@ impl File {
 impl DynamicSecurity {
     fn add_rule(&mut self, file: &File, role: &Role, rule: &Rule, principals: &[String]) {
         let mut note = |text: &str| {
-            let (role, topic) = (&role.rolename, &rule.topic);
+            let role = &role.rolename;
+            let topic = &rule.topic;
             self.notes.push(format!("role {role}, {topic}: {text}"));
         };
         let why = match file.version {

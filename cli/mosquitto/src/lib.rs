@@ -65,9 +65,10 @@ fn for_each_line<'a>(
         parsed.err().map(|text| LineNote { line, text })
     });
     let errors: Vec<_> = errors.take(BAD_LINES_MAX).collect();
-    match errors.is_empty() {
-        true => Ok(()),
-        false => Err(BadLines(errors)),
+    if errors.is_empty() {
+        Ok(())
+    } else {
+        Err(BadLines(errors))
     }
 }
 

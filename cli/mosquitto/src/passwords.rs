@@ -42,7 +42,8 @@ pub fn parse_passwords(file: &[u8]) -> Result<Vec<PasswordLine<'_>>, BadLines> {
 
 fn name_and_hash(text: &str) -> Result<(&str, &str), String> {
     let (name, hash) = text.split_once(':').ok_or("expected NAME:HASH")?;
-    let (name, hash) = (name.trim_ascii(), hash.trim_ascii());
+    let name = name.trim_ascii();
+    let hash = hash.trim_ascii();
     if hash.is_empty() {
         return Err("the user has no password".to_owned());
     }

@@ -23,8 +23,10 @@ impl Deployment<'_> {
     pub(super) fn configuration(&self) -> String {
         // A JSON string is also a valid TOML string.
         let path = |name| serde_json::Value::from(self.path(name));
-        let (data, password) = (path("data"), path("admin.password"));
-        let (node, ca) = (path("node.pem"), path("ca.pem"));
+        let data = path("data");
+        let password = path("admin.password");
+        let node = path("node.pem");
+        let ca = path("ca.pem");
         let listen = match self.hosts {
             [] => "127.0.0.1",
             hosts if hosts.iter().any(|host| is_ipv6(host)) => "[::]",
@@ -68,7 +70,8 @@ mqtt.header.format = "text"
 
     /// Renders `client.properties`.
     pub(super) fn client_properties(&self) -> String {
-        let (server, password) = (self.bootstrap_server(), self.password);
+        let server = self.bootstrap_server();
+        let password = self.password;
         let ca = java_escaped(&self.path("ca.pem"));
         format!(
             r#"# For Java clients and Kafka's tools (--command-config). It logs in as the super user "admin".
@@ -140,8 +143,9 @@ fn java_escaped(text: &str) -> String {
 
 fn shell_word(text: &str) -> String {
     let is_plain = |c: char| c.is_alphanumeric() || "/._-".contains(c);
-    match text.chars().all(is_plain) {
-        true => text.to_owned(),
-        false => format!("'{}'", text.replace('\'', r"'\''")),
+    if text.chars().all(is_plain) {
+        text.to_owned()
+    } else {
+        format!("'{}'", text.replace('\'', r"'\''"))
     }
 }

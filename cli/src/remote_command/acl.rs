@@ -129,9 +129,10 @@ struct ResourceArguments {
 /// Validates a host and keeps the spelling, because Kafka's tools store other spellings of an IPv6
 /// address.
 fn host(text: &str) -> Result<String, &'static str> {
-    match text == "*" || text.parse::<IpAddr>().is_ok() {
-        true => Ok(text.to_owned()),
-        false => Err("expected an IP address or *"),
+    if text == "*" || text.parse::<IpAddr>().is_ok() {
+        Ok(text.to_owned())
+    } else {
+        Err("expected an IP address or *")
     }
 }
 
@@ -147,9 +148,10 @@ fn add(
             summary += &format!(" ({} already existed)", added.existing);
         }
         let closed = added.closed_topics.iter().map(|(principal, topics)| {
-            let topics = match topics.iter().any(|topic| topic == "*") {
-                true => "every topic (*)".to_owned(),
-                false => output::list(topics),
+            let topics = if topics.iter().any(|topic| topic == "*") {
+                "every topic (*)".to_owned()
+            } else {
+                output::list(topics)
             };
             let principal = escape::value(principal);
             format!("over Kafka, the Deny closes whole topics to {principal}: {topics}")
@@ -251,13 +253,15 @@ impl Action for AclAction {
 
 impl RuleArguments {
     fn acls(&self) -> Vec<Acl> {
-        let (permission, operations) = match self.deny.is_empty() {
-            true => (Permission::Allow, &self.allow),
-            false => (Permission::Deny, &self.deny),
+        let (permission, operations) = if self.deny.is_empty() {
+            (Permission::Allow, &self.allow)
+        } else {
+            (Permission::Deny, &self.deny)
         };
-        let pattern = match self.prefixed {
-            true => PatternType::Prefixed,
-            false => PatternType::Literal,
+        let pattern = if self.prefixed {
+            PatternType::Prefixed
+        } else {
+            PatternType::Literal
         };
         let (resource, name) = self.resource.in_acl();
         let acls = operations.iter().map(|operation| Acl {

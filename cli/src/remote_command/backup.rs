@@ -205,7 +205,8 @@ impl BackupArguments {
 
     fn write(client: &Client, path: &Path, mut file: File) -> Result<Summary, CommandError> {
         let failed = |error| CommandError::file(path, error);
-        let (mut summary, mut lines) = (Summary::default(), Lines::default());
+        let mut summary = Summary::default();
+        let mut lines = Lines::default();
         let mut write = |line: Option<Line>| -> Result<(), CommandError> {
             let line = line.unwrap_or_else(|| lines.checksum());
             summary.add(&line);
@@ -213,9 +214,11 @@ impl BackupArguments {
         };
         write(Some(Line::FIRST))?;
         let mut copy = |store: Store| -> Result<(), CommandError> {
-            let (mut partition, mut partitions) = (0, 1);
+            let mut partition = 0;
+            let mut partitions = 1;
             while partition < partitions {
-                let (mut newest, mut next) = (Newest::default(), Some(0));
+                let mut newest = Newest::default();
+                let mut next = Some(0);
                 while let Some(from) = next {
                     let read = ReadRecords {
                         store,
@@ -337,7 +340,8 @@ impl RestoreArguments {
             return Ok(code);
         };
         check_is_file(path, "--from")?;
-        let (mut summary, mut catalog) = (Summary::default(), None);
+        let mut summary = Summary::default();
+        let mut catalog = None;
         let mut user_ids = UserIds::default();
         read(path, |line| {
             summary.add(&line);

@@ -140,7 +140,8 @@ pub(super) fn run_job(
 ) -> Result<ExitCode, CommandError> {
     let client = Client::new(options)?;
     let mut status: JobStatus = client.post(path, body)?;
-    let (id, mut progress) = (status.id, ProgressLines::new());
+    let id = status.id;
+    let mut progress = ProgressLines::new();
     while let Some(step) = &status.step {
         progress.show(|| match (status.total, status.bytes >> 20) {
             (0, mib) => format!("{step}: {mib} MiB"),
@@ -164,7 +165,8 @@ pub(super) fn run_job(
         transferred_bytes: status.bytes,
     };
     let code = output::show(options, &done, |done| {
-        let (backup, bytes) = (describe(&done.backup), done.transferred_bytes);
+        let backup = describe(&done.backup);
+        let bytes = done.transferred_bytes;
         vec![format!("{verb} {backup} transferred_bytes={bytes}")]
     })?;
     let code = report_missing(&done.backup, code);
@@ -187,13 +189,15 @@ async fn inspect(
     let mut lines: Vec<Line> = damage.into_iter().map(|error| line(error, None)).collect();
     let mut progress = ProgressLines::new();
     for backup in backups {
-        let (id, total) = (backup.info.id, backup.info.bytes >> 20);
+        let id = backup.info.id;
+        let total = backup.info.bytes >> 20;
         let mut show = |bytes: u64| {
             progress.show(|| format!("backup {id}: verified {} of {total} MiB", bytes >> 20));
         };
-        let verified = match verifies {
-            true => archive.verify(&backup, &mut show).await,
-            false => Ok(()),
+        let verified = if verifies {
+            archive.verify(&backup, &mut show).await
+        } else {
+            Ok(())
         };
         // The cluster may have pruned the backup during the verification.
         if verified.is_err() && archive.list(None, Some(id)).await?.0.is_empty() {
@@ -267,9 +271,10 @@ impl StoreAction {
             }
         }
         Ok(
-            match lines.iter().any(|line| matches!(line, Line::Damage { .. })) {
-                true => ExitCode::from(log_command::DAMAGED),
-                false => code,
+            if lines.iter().any(|line| matches!(line, Line::Damage { .. })) {
+                ExitCode::from(log_command::DAMAGED)
+            } else {
+                code
             },
         )
     }

@@ -37,7 +37,8 @@ pub(crate) struct TargetArguments {
 
 fn line(ban: &Ban) -> String {
     let left = ban.seconds_left.map(|seconds| seconds.to_string());
-    let (kind, value) = (ban.kind.name(), escape::value(&ban.value));
+    let kind = ban.kind.name();
+    let value = escape::value(&ban.value);
     let left = left.as_deref().unwrap_or("-");
     format!("kind={kind} value={value} seconds_left={left}")
 }
@@ -60,7 +61,8 @@ impl Action for BanAction {
                 output::show(options, &ban, |ban| vec![format!("banned {}", line(ban))])
             }
             Self::Remove(target) => {
-                let (kind, value) = (target.kind, target.checked_value()?);
+                let kind = target.kind;
+                let value = target.checked_value()?;
                 let body = RemoveBan { kind, value };
                 let removed: RemoveBan = Client::new(options)?.post("/bans/remove", &body)?;
                 output::show(options, &removed, |ban| {

@@ -97,9 +97,10 @@ impl Client {
         path: &str,
         parameters: &impl Serialize,
     ) -> Result<T, CommandError> {
-        match query::encode(parameters)?.len() <= QUERY_BYTES_MAX {
-            true => self.query(path, parameters),
-            false => self.post(path, parameters),
+        if query::encode(parameters)?.len() <= QUERY_BYTES_MAX {
+            self.query(path, parameters)
+        } else {
+            self.post(path, parameters)
         }
     }
 
@@ -197,7 +198,8 @@ impl Client {
     }
 
     fn rejected(&self, response: &Response<Bytes>) -> CommandError {
-        let (status, body) = (response.status(), response.body());
+        let status = response.status();
+        let body = response.body();
         match serde_json::from_slice::<Failure>(body) {
             Ok(_) if status == StatusCode::UNAUTHORIZED && self.target.login.is_none() => {
                 let reason = "login required: use --config, or --login and --login-password-file";

@@ -43,7 +43,8 @@ pub(crate) struct GroupConfigArguments {
 }
 
 fn line(config: &Config) -> String {
-    let (name, source) = (escape::value(&config.name), escape::value(&config.source));
+    let name = escape::value(&config.name);
+    let source = escape::value(&config.source);
     let value = optional(config.display.as_deref().or(config.value.as_deref()));
     format!("config={name} value={value} source={source}")
 }
@@ -56,9 +57,12 @@ pub(super) fn show_altered(
     for warning in &altered.warnings {
         output::warn(warning);
     }
-    output::show(options, altered, |altered| match altered.dry_run {
-        true => vec!["dry run: the change is valid; nothing was changed".to_owned()],
-        false => altered.configs.iter().map(line).collect(),
+    output::show(options, altered, |altered| {
+        if altered.dry_run {
+            vec!["dry run: the change is valid; nothing was changed".to_owned()]
+        } else {
+            altered.configs.iter().map(line).collect()
+        }
     })
 }
 

@@ -85,9 +85,10 @@ pub(super) fn parse(file: &[u8], scheme: &Scheme) -> Result<Vec<EmqxUser>, Strin
         "the file is not UTF-8; expected EMQX's CSV or JSON, not the archive of `emqx ctl data export`",
     )?;
     let text = text.strip_prefix('\u{feff}').unwrap_or(&text);
-    let entries = match text.trim_start().starts_with(['[', '{']) {
-        true => json_entries(text)?,
-        false => csv_entries(text)?,
+    let entries = if text.trim_start().starts_with(['[', '{']) {
+        json_entries(text)?
+    } else {
+        csv_entries(text)?
     };
     let mut names = HashSet::new();
     let users = entries.into_iter().map(|(place, fields)| {
@@ -145,7 +146,8 @@ fn csv_entries(text: &str) -> Result<Vec<Entry>, String> {
         .flexible(true)
         .trim(csv::Trim::All)
         .from_reader(text.as_bytes());
-    let (mut names, mut entries) = (None::<csv::StringRecord>, Vec::new());
+    let mut names = None::<csv::StringRecord>;
+    let mut entries = Vec::new();
     for row in reader.records() {
         let row = row.map_err(|error| format!("invalid CSV: {error}"))?;
         let number = row.position().map_or(0, |position| {
@@ -270,9 +272,10 @@ impl Scheme {
     /// Converts a hash to the format that a node stores.
     fn stored(&self, salt: &[u8], hash: &str) -> Result<String, String> {
         let Some(head) = &self.head else {
-            return match hash.starts_with("$2") {
-                true => Ok(hash.to_owned()),
-                false => Err("the hash is not one of bcrypt; check --algorithm".to_owned()),
+            return if hash.starts_with("$2") {
+                Ok(hash.to_owned())
+            } else {
+                Err("the hash is not one of bcrypt; check --algorithm".to_owned())
             };
         };
         let hash = from_hex(hash).ok_or("the hash is not hexadecimal; check --algorithm")?;

@@ -134,7 +134,8 @@ fn offset_line(offset: &GroupOffset) -> String {
 
 fn describe(id: &str, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
     let client = Client::new(options)?;
-    let (query, mut unreachable) = (json!({ "id": id }), Vec::new());
+    let query = json!({ "id": id });
+    let mut unreachable = Vec::new();
     let description = Description {
         group: client.look_up("/api/v1/groups/show", &query)?,
         members: listing::all(&client, "/api/v1/groups/members", &query, &mut unreachable)?,
@@ -155,15 +156,18 @@ fn describe(id: &str, options: &ConnectionOptions) -> Result<ExitCode, CommandEr
 
 fn reset_lines(reset: &GroupReset) -> Vec<String> {
     let moves = reset.offsets.iter().map(|moved| {
-        let (topic, previous) = (escape::value(&moved.topic), number(moved.previous));
-        let (partition, offset) = (moved.partition, moved.offset);
+        let topic = escape::value(&moved.topic);
+        let previous = number(moved.previous);
+        let partition = moved.partition;
+        let offset = moved.offset;
         format!("  topic={topic} partition={partition} previous={previous} offset={offset}")
     });
     let count = output::counted(reset.offsets.len(), "offset");
     let group = escape::value(&reset.id);
-    let summary = match reset.dry_run {
-        true => format!("dry run: would reset {count} of group {group}"),
-        false => format!("reset {count} of group {group}"),
+    let summary = if reset.dry_run {
+        format!("dry run: would reset {count} of group {group}")
+    } else {
+        format!("reset {count} of group {group}")
     };
     std::iter::once(summary).chain(moves).collect()
 }
@@ -194,9 +198,10 @@ fn announce_creation(client: &Client, reset: &ResetGroup, asks: bool) -> Result<
     output::warn(&format!(
         "the reset {creates} group {id}, because {missing}"
     ));
-    match asks {
-        true => input::confirm(&format!("Create group {id}?")),
-        false => Ok(()),
+    if asks {
+        input::confirm(&format!("Create group {id}?"))
+    } else {
+        Ok(())
     }
 }
 

@@ -26,7 +26,9 @@ pub(crate) struct DeleteArguments {
 
 impl DeleteArguments {
     pub(super) fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
-        let (client, id, dry_run) = (Client::new(options)?, self.group.clone(), self.dry_run);
+        let client = Client::new(options)?;
+        let id = self.group.clone();
+        let dry_run = self.dry_run;
         let deleted: OffsetsDeleted = match self.topic.clone() {
             Some(topic) => {
                 let body = DeleteOffsets {
@@ -43,9 +45,10 @@ impl DeleteArguments {
     }
 
     fn lines(&self, deleted: &OffsetsDeleted) -> Vec<String> {
-        let verb = match deleted.dry_run {
-            true => "dry run: would delete",
-            false => "deleted",
+        let verb = if deleted.dry_run {
+            "dry run: would delete"
+        } else {
+            "deleted"
         };
         let count = output::counted(deleted.offsets.len(), "offset");
         let group = escape::value(&deleted.id);
@@ -54,7 +57,9 @@ impl DeleteArguments {
             None => format!("{verb} group {group} with {count}"),
         };
         let offsets = deleted.offsets.iter().map(|one| {
-            let (topic, partition, offset) = (escape::value(&one.topic), one.partition, one.offset);
+            let topic = escape::value(&one.topic);
+            let partition = one.partition;
+            let offset = one.offset;
             format!("  topic={topic} partition={partition} offset={offset}")
         });
         std::iter::once(summary).chain(offsets).collect()

@@ -130,7 +130,8 @@ pub(super) fn nearest<'a>(name: &str, names: &'a [String]) -> Option<&'a str> {
     if name.len() > NAME_BYTES_MAX {
         return None;
     }
-    let (typed, distance_max) = (name.to_lowercase(), (name.len() / 3).min(DISTANCE_MAX));
+    let typed = name.to_lowercase();
+    let distance_max = (name.len() / 3).min(DISTANCE_MAX);
     let others = names.iter().map(String::as_str);
     others
         .filter(|other| *other != name && other.len().abs_diff(name.len()) <= distance_max)

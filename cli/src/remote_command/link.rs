@@ -267,7 +267,8 @@ fn details(link: &LinkInfo) -> Vec<String> {
         lines.push(format!("last error: {}", escape::line(error)));
     }
     if let Some(record) = &status.blocked_record {
-        let (record, name) = (escape::line(record), escape::value(&link.name));
+        let record = escape::line(record);
+        let name = escape::value(&link.name);
         lines.push(format!("`mainstem link skip {name}` passes {record}"));
     }
     lines.extend(set_aside_lines(link));
@@ -318,7 +319,8 @@ impl LinkArguments {
     }
 
     fn to_alter(&self, reset: &[String]) -> Result<AlterLink, CommandError> {
-        let (mut options, known) = (self.given()?, object(self)?);
+        let mut options = self.given()?;
+        let known = object(self)?;
         for option in reset {
             let key = option.replace('-', "_");
             if !known.contains_key(&key) || options.insert(key, Value::Null).is_some() {

@@ -49,11 +49,12 @@ pub(super) fn print(
 /// Rejects listing options that precede a subcommand, because the subcommand would ignore the
 /// options.
 pub(super) fn check_unused<T: Default + PartialEq>(options: &T) -> Result<(), CommandError> {
-    match *options == T::default() {
-        true => Ok(()),
-        false => Err(CommandError::Usage(
+    if *options == T::default() {
+        Ok(())
+    } else {
+        Err(CommandError::Usage(
             "the options of the listing cannot come before a subcommand".to_owned(),
-        )),
+        ))
     }
 }
 
@@ -76,7 +77,8 @@ pub(super) fn all<T: DeserializeOwned>(
     query: &Value,
     unreachable: &mut Vec<Unreachable>,
 ) -> Result<Vec<T>, CommandError> {
-    let (mut query, mut items) = (query.clone(), Vec::new());
+    let mut query = query.clone();
+    let mut items = Vec::new();
     query["limit"] = PAGE_ITEMS_MAX.to_string().into();
     loop {
         let page: Page<T> = client.look_up(path, &query)?;
@@ -148,10 +150,13 @@ impl PageArguments {
         let limit = if self.all { usize::MAX } else { limit };
         print(|out| {
             let mut write = |text: String| out.write_all(text.as_bytes());
-            let (mut cursor, mut count, mut unreachable) = (self.cursor.clone(), 0, Vec::new());
+            let mut cursor = self.cursor.clone();
+            let mut count = 0;
+            let mut unreachable = Vec::new();
             // A table's layout needs all rows, so short pages are combined into one table of
             // bounded size.
-            let (mut rows, has_tables) = (Vec::new(), output::has_tables());
+            let mut rows = Vec::new();
+            let has_tables = output::has_tables();
             loop {
                 let wanted = (limit - count).min(PAGE_ITEMS_MAX);
                 let page = fetch((Some(wanted.to_string()), cursor))?;
@@ -179,7 +184,8 @@ impl PageArguments {
             }
             if options.json {
                 let start = if count == 0 { "{\"items\": [" } else { "\n" };
-                let (next, unreachable) = (json(&cursor)?, json(&unreachable)?);
+                let next = json(&cursor)?;
+                let unreachable = json(&unreachable)?;
                 let end = format!("{start}], \"next\": {next}, \"unreachable\": {unreachable}}}\n");
                 return write(end).map_err(CommandError::Output);
             }

@@ -133,12 +133,13 @@ fn pinned(keystore: &Path, password: Option<&str>) -> Result<Trust, CommandError
 /// Returns the absolute path of a file for a profile. Fails unless the file is a regular file,
 /// which later commands can read again.
 fn absolute_regular_file(file: &Path) -> Result<PathBuf, CommandError> {
-    match file.is_file() {
-        true => std::path::absolute(file).map_err(|error| CommandError::file(file, error)),
-        false => Err(CommandError::file(
+    if file.is_file() {
+        std::path::absolute(file).map_err(|error| CommandError::file(file, error))
+    } else {
+        Err(CommandError::file(
             file,
             "a profile needs a regular file that exists",
-        )),
+        ))
     }
 }
 
@@ -225,7 +226,8 @@ impl ConnectionOptions {
 
     /// Returns the options with missing values filled in from the fallback.
     fn completed(&self) -> Result<Self, CommandError> {
-        let (fallback, mut options) = (self.fallback()?, self.clone());
+        let fallback = self.fallback()?;
+        let mut options = self.clone();
         if let (None, Some(text)) = (&self.admin, &fallback.admin) {
             let address = AdminAddress::parse(text).map_err(|error| CommandError::Unreachable {
                 node: text.clone(),

@@ -28,14 +28,18 @@ pub(super) fn show_lines<T: Serialize>(
     items: &[T],
     text: impl Fn(&T) -> String,
 ) -> Result<ExitCode, CommandError> {
-    let lines = items.iter().map(|item| match options.json {
-        true => serde_json::to_string(item).map(|json| escape::json(&json)),
-        false => Ok(text(item)),
+    let lines = items.iter().map(|item| {
+        if options.json {
+            serde_json::to_string(item).map(|json| escape::json(&json))
+        } else {
+            Ok(text(item))
+        }
     });
     let lines = lines.collect::<Result<Vec<_>, _>>()?;
-    match options.json {
-        true => unless_closed(print(&lines)),
-        false => unless_closed(print(&laid_out(lines))),
+    if options.json {
+        unless_closed(print(&lines))
+    } else {
+        unless_closed(print(&laid_out(lines)))
     }
 }
 
@@ -73,9 +77,10 @@ pub(super) fn show_or_fail<T: Serialize>(
     value: &T,
     text: impl FnOnce(&T) -> Vec<String>,
 ) -> Result<ExitCode, CommandError> {
-    let lines = match options.json {
-        true => vec![escape::json(&serde_json::to_string_pretty(value)?)],
-        false => laid_out(text(value)),
+    let lines = if options.json {
+        vec![escape::json(&serde_json::to_string_pretty(value)?)]
+    } else {
+        laid_out(text(value))
     };
     print(&lines)
 }
@@ -94,21 +99,26 @@ pub(super) fn warn(text: &str) {
 
 /// Formats a list as the value of a `name=value` pair: separated by commas, or `-` if empty.
 pub(super) fn list(items: &[String]) -> String {
-    let item = |item: &String| match item.contains(',') || item == "-" {
-        true => escape::quoted(item),
-        false => escape::value(item),
+    let item = |item: &String| {
+        if item.contains(',') || item == "-" {
+            escape::quoted(item)
+        } else {
+            escape::value(item)
+        }
     };
-    match items.is_empty() {
-        true => "-".to_owned(),
-        false => items.iter().map(item).collect::<Vec<_>>().join(","),
+    if items.is_empty() {
+        "-".to_owned()
+    } else {
+        items.iter().map(item).collect::<Vec<_>>().join(",")
     }
 }
 
 /// Formats a size as `NAME_bytes=31670`, or on a terminal as `NAME=30.9KiB`.
 pub(super) fn size(name: &str, bytes: Option<u64>) -> String {
-    match has_tables() {
-        true => format!("{name}={}", number(bytes.map(rounded_size))),
-        false => format!("{name}_bytes={}", number(bytes)),
+    if has_tables() {
+        format!("{name}={}", number(bytes.map(rounded_size)))
+    } else {
+        format!("{name}_bytes={}", number(bytes))
     }
 }
 

@@ -74,11 +74,12 @@ struct Profiles {
 
 fn parse_name(text: &str) -> Result<String, String> {
     let is_legal = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
-    match (1..=NAME_BYTES_MAX).contains(&text.len()) && text.chars().all(is_legal) {
-        true => Ok(text.to_owned()),
-        false => Err(format!(
+    if (1..=NAME_BYTES_MAX).contains(&text.len()) && text.chars().all(is_legal) {
+        Ok(text.to_owned())
+    } else {
+        Err(format!(
             "expected 1 to {NAME_BYTES_MAX} letters, digits, dots, dashes or underscores"
-        )),
+        ))
     }
 }
 

@@ -103,11 +103,13 @@ impl Action for QuotaAction {
         let client = Client::new(options)?;
         let changed: EntityQuotas = match self {
             Self::Set { entity, quotas } => {
-                let (entity, quotas) = (entity.entity(), quotas.iter().copied().collect());
+                let entity = entity.entity();
+                let quotas = quotas.iter().copied().collect();
                 client.post("/quotas/set", &EntityQuotas { entity, quotas })?
             }
             Self::Remove { entity, keys } => {
-                let (entity, keys) = (entity.entity(), keys.clone());
+                let entity = entity.entity();
+                let keys = keys.clone();
                 client.post("/quotas/remove", &RemoveQuotas { entity, keys })?
             }
             Self::List => {
@@ -116,9 +118,10 @@ impl Action for QuotaAction {
             }
         };
         output::show(options, &changed, |changed| {
-            match changed.quotas.is_empty() {
-                true => vec![format!("{} has no quotas", line(changed))],
-                false => vec![line(changed)],
+            if changed.quotas.is_empty() {
+                vec![format!("{} has no quotas", line(changed))]
+            } else {
+                vec![line(changed)]
             }
         })
     }

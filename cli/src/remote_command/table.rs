@@ -30,7 +30,8 @@ struct Column<'a> {
 
 /// Lays out `lines` for a terminal that is `width` characters wide.
 pub(super) fn lay_out(lines: &[String], width: usize) -> Vec<String> {
-    let (mut shown, mut rows) = (Vec::new(), Vec::<Row<'_>>::new());
+    let mut shown = Vec::new();
+    let mut rows = Vec::<Row<'_>>::new();
     for line in lines {
         let row = Row::parse(line);
         let kind = row.as_ref().map(Row::kind);
@@ -59,12 +60,14 @@ fn table(rows: &[Row<'_>], width: usize) -> Vec<String> {
     let Some(first) = rows.first() else {
         return Vec::new();
     };
-    let (mut lines, mut margin) = (Vec::new(), " ".repeat(first.indent));
+    let mut lines = Vec::new();
+    let mut margin = " ".repeat(first.indent);
     if let Some(label) = first.label {
         lines.push(format!("{margin}{label}"));
         margin.push_str("  ");
     }
-    let (owned, width) = (columns(rows), width.saturating_sub(margin.len()));
+    let owned = columns(rows);
+    let width = width.saturating_sub(margin.len());
     let columns: Vec<_> = owned.iter().collect();
     let body = match (total_width(&columns) <= width, rows.len()) {
         (true, _) => grid(&columns),
@@ -140,7 +143,8 @@ fn split<'c, 'a>(columns: &[&'c Column<'a>], width: usize) -> Vec<Vec<&'c Column
     let Some((keys, rest)) = candidates.find(|(keys, _)| tell_rows_apart(keys)) else {
         return vec![columns.to_vec()];
     };
-    let (mut parts, mut part) = (Vec::new(), keys.to_vec());
+    let mut parts = Vec::new();
+    let mut part = keys.to_vec();
     for &column in rest {
         if part.len() > keys.len() && total_width(&part) + GAP + column.width > width {
             parts.push(std::mem::replace(&mut part, keys.to_vec()));
@@ -179,8 +183,10 @@ fn display_width(text: &str) -> usize {
 
 /// Splits at the blanks outside double quotes.
 fn words(text: &str) -> Vec<&str> {
-    let (mut words, mut start) = (Vec::new(), 0);
-    let (mut is_quoted, mut is_escaped) = (false, false);
+    let mut words = Vec::new();
+    let mut start = 0;
+    let mut is_quoted = false;
+    let mut is_escaped = false;
     for (at, c) in text.char_indices() {
         match c {
             _ if is_escaped => is_escaped = false,

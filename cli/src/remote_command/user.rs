@@ -147,9 +147,10 @@ fn remove(options: &ConnectionOptions, body: &RemoveUser) -> Result<ExitCode, Co
     if removed.retained_withheld.is_none() {
         output::warn("its retained messages are withheld, and could not be counted");
     }
-    let [remove, keep, withhold] = match body.dry_run {
-        true => ["would remove", "would keep", "would withhold"],
-        false => ["removed", "kept", "withheld"],
+    let [remove, keep, withhold] = if body.dry_run {
+        ["would remove", "would keep", "would withhold"]
+    } else {
+        ["removed", "kept", "withheld"]
     };
     output::show(options, &removed, |user| {
         let mut lines = vec![format!("{remove} user {}", escape::value(&user.name))];
@@ -183,7 +184,8 @@ fn list(options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
 }
 
 fn line(user: &User) -> String {
-    let (roles, credentials) = (output::list(&user.roles), output::list(&user.credentials));
+    let roles = output::list(&user.roles);
+    let credentials = output::list(&user.credentials);
     let name = escape::value(&user.name);
     format!("name={name} roles={roles} credentials={credentials}")
 }

@@ -64,9 +64,10 @@ impl TestArguments {
             TestResult::Unavailable => ("unavailable", ExitCode::FAILURE),
         };
         output::show(options, &tested, |tested| {
-            let checker = match tested.by_service {
-                true => "the node asked the login service",
-                false => "checked by the node itself",
+            let checker = if tested.by_service {
+                "the node asked the login service"
+            } else {
+                "checked by the node itself"
             };
             let reason = tested.reason.as_deref().map(escape::line);
             let reason = reason.map(|text| format!(": {text}")).unwrap_or_default();

@@ -59,7 +59,9 @@ pub(crate) async fn read_clocks(
 
     let (sender, mut answers) = mpsc::channel(members.len().max(1));
     for member in members {
-        let (peers, clock, sender) = (peers.clone(), clock.clone(), sender.clone());
+        let peers = peers.clone();
+        let clock = clock.clone();
+        let sender = sender.clone();
         env.spawn("read clock", async move {
             if let Ok(reading) = read_clock(&peers, &clock, member.node).await {
                 // The round may be over.

@@ -85,7 +85,8 @@ impl Identity {
         dir: &Path,
         node_id: u64,
     ) -> Result<Self, MetadataError> {
-        let (world, dir) = (env.clone(), dir.to_owned());
+        let world = env.clone();
+        let dir = dir.to_owned();
         env.blocking("identity", move || load_or_create(&world, &dir, node_id))
             .await
             .unwrap_or(Err(MetadataError::ShuttingDown))
@@ -96,7 +97,8 @@ impl Identity {
     /// # Errors
     /// Fails if the file is missing, is corrupt or has another format.
     pub async fn read(env: &Env, dir: &Path) -> Result<Self, MetadataError> {
-        let (world, path) = (env.clone(), dir.join(IDENTITY_FILE));
+        let world = env.clone();
+        let path = dir.join(IDENTITY_FILE);
         env.blocking("identity", move || load(&world, &path, None))
             .await
             .unwrap_or(Err(MetadataError::ShuttingDown))
@@ -109,7 +111,8 @@ impl Identity {
     /// Fails if `dir` is the data directory of a broker or a controller. The directory is not
     /// changed.
     pub async fn of_gateway(env: &Env, dir: &Path, node_id: u64) -> Result<Self, MetadataError> {
-        let (world, dir) = (env.clone(), dir.to_owned());
+        let world = env.clone();
+        let dir = dir.to_owned();
         let check = move || {
             for path in [IDENTITY_FILE, STORE_DIR].map(|name| dir.join(name)) {
                 if world
@@ -141,7 +144,8 @@ impl Identity {
     ) -> Result<(), MetadataError> {
         self.cluster_id = cluster_id;
         self.store_made = true;
-        let (world, path) = (env.clone(), dir.join(IDENTITY_FILE));
+        let world = env.clone();
+        let path = dir.join(IDENTITY_FILE);
         env.blocking("identity", move || store(&world, &path, &self))
             .await
             .unwrap_or(Err(MetadataError::ShuttingDown))

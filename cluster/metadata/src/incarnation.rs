@@ -104,7 +104,8 @@ impl IncarnationFile {
     /// # Errors
     /// Fails if the file cannot be read or the runtime stops.
     pub async fn load(env: &Env, dir: &Path) -> Result<Self, MetadataError> {
-        let (world, dir) = (env.clone(), dir.to_owned());
+        let world = env.clone();
+        let dir = dir.to_owned();
         let load = move || {
             let path = dir.join(INCARNATION_FILE);
             let note = read(&world, &path)?.unwrap_or(Note::EMPTY);

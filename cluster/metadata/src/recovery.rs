@@ -166,7 +166,8 @@ impl Recovery {
     /// Fails if the store cannot be written. The plan is stored completely or not at all.
     pub async fn apply(self, plan: RecoveryPlan) -> Result<(), MetadataError> {
         let kept = self.kept(&plan.survivors);
-        let (node, replayed) = (self.node, self.replayed);
+        let node = self.node;
+        let replayed = self.replayed;
         let force = move |store: &dyn Store| {
             replayed.force(store, node, &kept, plan.commands)?;
             store.close()
@@ -237,12 +238,13 @@ fn commands(image: &Image, survivors: &BTreeSet<BrokerId>) -> Vec<Command> {
     for node in nodes.filter(|node| !node.roles.gateway && !survivors.contains(&node.id)) {
         let member = Member::new(node.id, node.incarnation);
         commands.push(Command::FenceBroker { member });
-        commands.push(match image.feature_level >= FeatureLevel::V2 {
-            true => Command::RemoveBroker {
+        commands.push(if image.feature_level >= FeatureLevel::V2 {
+            Command::RemoveBroker {
                 member,
                 force: true,
-            },
-            false => Command::UnregisterBroker { member },
+            }
+        } else {
+            Command::UnregisterBroker { member }
         });
     }
     commands

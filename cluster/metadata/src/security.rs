@@ -202,12 +202,14 @@ impl SecurityState {
 
 impl fmt::Display for Acl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (permission, operation) = (self.permission.name(), self.operation.name());
+        let permission = self.permission.name();
+        let operation = self.operation.name();
         write!(f, "{permission} {} {operation} on ", self.principal)?;
         if self.pattern == PatternType::Prefixed {
             f.write_str("prefixed ")?;
         }
-        let (resource, name) = (self.resource.name(), &self.name);
+        let resource = self.resource.name();
+        let name = &self.name;
         write!(f, "{resource} {name} from host {}", self.host)
     }
 }

@@ -153,7 +153,8 @@ impl Metadata {
         let on = Self::on(env.clone(), &options, store, known.clone(), cluster);
         let (metadata, standing) = Box::pin(on).await?;
         let settled = if identity.store_made && standing != known {
-            let (found, expected) = (standing, known);
+            let found = standing;
+            let expected = known;
             Err(MetadataError::StoreOfOtherCluster {
                 path,
                 found,
@@ -501,7 +502,8 @@ pub(crate) async fn open_store(
     path: &std::path::Path,
     create: bool,
 ) -> Result<Arc<dyn Store>, MetadataError> {
-    let (world, path) = (env.clone(), path.to_owned());
+    let world = env.clone();
+    let path = path.to_owned();
     let open = move || -> Result<Arc<dyn Store>, MetadataError> {
         if !create {
             check_files(&world, &path)?;

@@ -77,7 +77,8 @@ impl Contact {
     }
 
     fn has_others(&self) -> bool {
-        let (image, me) = (self.host.image(), self.host.me().broker);
+        let image = self.host.image();
+        let me = self.host.me().broker;
         let mut nodes = image.brokers.values();
         self.peers.is_some() && nodes.any(|node| node.id != me && !node.roles.gateway && !node.lost)
     }
@@ -88,7 +89,8 @@ impl Contact {
         let Some(peers) = self.peers.as_ref().filter(|_| self.has_lost_controller()) else {
             return false;
         };
-        let (image, me) = (self.host.image(), self.host.me());
+        let image = self.host.image();
+        let me = self.host.me();
         let mut others = image.brokers.values().filter(|node| !node.roles.gateway);
         let mut open = image
             .partitions()

@@ -34,8 +34,9 @@ impl Gateway {
     pub(crate) async fn register(
         registration: Registration<'_>,
     ) -> Result<(Self, IncarnationFile), ReplicationError> {
-        let (env, metadata, config) =
-            (registration.env, registration.metadata, registration.config);
+        let env = registration.env;
+        let metadata = registration.metadata;
+        let config = registration.config;
         let process = NewGateway {
             id: mainstem_record::BrokerId(config.node_id),
             directory_id: registration.directory_id,

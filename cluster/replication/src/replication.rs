@@ -187,7 +187,8 @@ impl Replication {
             };
             // Heartbeats start before any partition is opened, because opening may take longer than
             // a session.
-            let (policies, compaction) = (deps.policies.clone(), deps.policies);
+            let policies = deps.policies.clone();
+            let compaction = deps.policies;
             let controller = Controller::start(ControllerDeps {
                 env: deps.env.clone(),
                 metadata: deps.metadata,
@@ -269,7 +270,8 @@ impl Replication {
         let image = self.host.image();
         let record = image.partition(id).ok_or(NotLed::Unknown)?;
         let open = record.active().ok_or(NotLed::NoLeader)?;
-        let (leader, epoch) = (open.leader, open.epoch);
+        let leader = open.leader;
+        let epoch = open.epoch;
         if leader != self.me().broker {
             return Err(match open.state {
                 SegmentState::Active => NotLed::OtherLeader { leader, epoch },

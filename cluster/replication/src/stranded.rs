@@ -18,7 +18,9 @@ pub(crate) fn unready_because(image: &Image) -> Option<String> {
         let is_unclean = open.isr.is_empty() && open.elr.is_empty();
         open.state == SegmentState::Sealing && (is_unclean || have < open.min_insync_count())
     };
-    let (mut stranded, mut is_internal, mut serves_any) = (Vec::new(), false, false);
+    let mut stranded = Vec::new();
+    let mut is_internal = false;
+    let mut serves_any = false;
     for (_, topic, record) in image.partitions() {
         let open = record.active().filter(is_stranded);
         is_internal |= topic.internal && open.is_some();

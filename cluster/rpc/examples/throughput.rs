@@ -50,16 +50,18 @@ async fn start(env: &Env, id: i32) -> Result<Peers, Box<dyn Error>> {
         directory_id: Uuid::from_u128(id as u128),
         listen: Some("127.0.0.1:0".parse()?),
         secret: None,
-        tls: match std::env::args().any(|argument| argument == "--tls") {
-            true => TlsMode::Require,
-            false => TlsMode::Off,
+        tls: if std::env::args().any(|argument| argument == "--tls") {
+            TlsMode::Require
+        } else {
+            TlsMode::Off
         },
     };
     Ok(Peers::start(env, options, &Registry::new()).await?)
 }
 
 async fn measure(env: Env) -> Result<(), Box<dyn Error>> {
-    let (one, two) = (start(&env, 1).await?, start(&env, 2).await?);
+    let one = start(&env, 1).await?;
+    let two = start(&env, 2).await?;
     two.serve(Service::ADMIN, Arc::new(Sink));
     two.serve(Service::REPLICATION, Arc::new(Sink));
     let address = two.local_addr().ok_or("it does not listen")?;

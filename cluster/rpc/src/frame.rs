@@ -269,9 +269,10 @@ impl Header {
     pub fn check(&self, payload: &[u8]) -> Result<(), FrameError> {
         let covered = payload.get(..self.covered_bytes);
         let is_right = covered.is_some_and(|covered| crc32c::crc32c(covered) == self.covered_crc);
-        match payload.len() == self.payload_bytes && is_right {
-            true => Ok(()),
-            false => Err(FrameError::PayloadChecksum),
+        if payload.len() == self.payload_bytes && is_right {
+            Ok(())
+        } else {
+            Err(FrameError::PayloadChecksum)
         }
     }
 }

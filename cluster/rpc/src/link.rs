@@ -166,7 +166,8 @@ impl Link {
     fn failed(&self, shared: &PeersState, why: Unreachable, last: &mut Option<Unreachable>) {
         shared.metrics.dial_failed(&why);
         shared.not_reached(self.node, &why);
-        let (node, lane) = (self.node, self.lane.name());
+        let node = self.node;
+        let lane = self.lane.name();
         if last.as_ref() == Some(&why) {
             tracing::debug!(%node, lane, %why, "node is still unreachable");
         } else {

@@ -82,7 +82,8 @@ fn accepted(
         shared.metrics.evicted.inc();
         oldest.cancel();
     }
-    let (task, greeting) = (Arc::clone(shared), Arc::clone(greeting));
+    let task = Arc::clone(shared);
+    let greeting = Arc::clone(greeting);
     shared.spawn("peer-accepted", async move {
         let greeted = token
             .run_until_cancelled(greet(&task, stream, address, id))
@@ -131,9 +132,10 @@ impl PendingHandshakes {
     /// evicted.
     fn enter(&self, id: u64, token: CancellationToken) -> Option<CancellationToken> {
         let mut tokens = self.tokens.lock();
-        let oldest = match tokens.len() >= HANDSHAKES_MAX {
-            true => tokens.pop_first().map(|(_, token)| token),
-            false => None,
+        let oldest = if tokens.len() >= HANDSHAKES_MAX {
+            tokens.pop_first().map(|(_, token)| token)
+        } else {
+            None
         };
         tokens.insert(id, token);
         oldest

@@ -290,9 +290,10 @@ impl Peers {
     ) -> Result<T, CallError> {
         let result = self.shared.env.timeout(timeout, work).await;
         result.unwrap_or_else(|_| {
-            Err(match is_sent.load(Ordering::Relaxed) {
-                true => CallError::TimedOut,
-                false => CallError::Unreachable(Unreachable::TimedOut),
+            Err(if is_sent.load(Ordering::Relaxed) {
+                CallError::TimedOut
+            } else {
+                CallError::Unreachable(Unreachable::TimedOut)
             })
         })
     }

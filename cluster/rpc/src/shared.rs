@@ -146,7 +146,8 @@ impl PeersState {
     /// Runs a connection until it ends, and logs the reason.
     pub(crate) async fn run_connection(&self, made: Admitted, stream: Box<dyn Stream>) {
         let Admitted(connection, admission) = made;
-        let (lane, side) = (connection.lane.name(), connection.side.name());
+        let lane = connection.lane.name();
+        let side = connection.side.name();
         let id = connection.id;
         tracing::debug!(peer = %connection.identity, lane, side, id, "peer connected");
         if self.stop.is_cancelled() {

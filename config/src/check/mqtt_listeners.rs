@@ -18,7 +18,8 @@ pub(crate) fn of_named_listener(
     if !config.cluster.roles.serves_clients() {
         return found;
     }
-    let (address, tls) = (listener.address, &listener.tls);
+    let address = listener.address;
+    let tls = &listener.tls;
     let has_tls = listener.transport.has_tls();
     let missing = match (config.security.enable, has_tls || listener.allow_plaintext) {
         (true, true) => None,

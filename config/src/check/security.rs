@@ -62,7 +62,8 @@ pub(crate) fn security_warnings(config: &Config) -> Vec<(&'static str, Problem)>
             ignored(key.name, "mainstem.auth.http.url is not set");
         }
     }
-    let (tls, serves_clients) = (&config.tls, config.cluster.roles.serves_clients());
+    let tls = &config.tls;
+    let serves_clients = config.cluster.roles.serves_clients();
     let has_ssl = kafka_listeners(config)
         .any(|(_, name, _)| config.listener_protocol(name) == SecurityProtocol::Ssl);
     if serves_clients && tls.kafka_client_auth != ClientAuth::None && !has_ssl {

@@ -226,7 +226,8 @@ fn a_tilde_is_the_home_directory() {
 
 #[test]
 fn variables_need_not_repeat_the_product_name() {
-    let (short, long) = ("MAINSTEM_LOG_LEVEL", "MAINSTEM_MAINSTEM_LOG_LEVEL");
+    let short = "MAINSTEM_LOG_LEVEL";
+    let long = "MAINSTEM_MAINSTEM_LOG_LEVEL";
     for name in [short, long] {
         let loaded = env(&[(name, "debug")]);
         assert!(loaded.warnings.is_empty());

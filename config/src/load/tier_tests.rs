@@ -154,7 +154,8 @@ fn local_retention_never_exceeds_the_total() {
             retention_bytes: total,
             ..TopicConfig::default()
         };
-        let (ms, bytes) = (expected, expected);
+        let ms = expected;
+        let bytes = expected;
         assert_eq!(config.local_retention(), LocalRetention { ms, bytes });
     }
 }

@@ -106,7 +106,8 @@ impl Pacer {
         )]
         let gate = AsyncFd::with_interest(gate, Interest::READABLE)?;
         let (alive, dropped) = oneshot::channel();
-        let (own, own_env) = (queue.clone(), env.clone());
+        let own = queue.clone();
+        let own_env = env.clone();
         env.spawn("pacer", async move {
             tokio::select! {
                 biased;
@@ -157,7 +158,8 @@ impl PacerQueue {
                 .expect("changing a registration takes no resource");
         };
         loop {
-            let (mut since, mut packets) = (env.now(), self.wake_readers());
+            let mut since = env.now();
+            let mut packets = self.wake_readers();
             while packets < BUSY_PACKETS {
                 let Ok(mut ready) = gate.readable().await else {
                     return;
@@ -209,9 +211,10 @@ impl PacerQueue {
                     continue;
                 };
                 let mut slot = slot.lock();
-                slot.readiness = slot.readiness.max(match flags == EventFlags::IN {
-                    true => Readiness::Data,
-                    false => Readiness::Closed,
+                slot.readiness = slot.readiness.max(if flags == EventFlags::IN {
+                    Readiness::Data
+                } else {
+                    Readiness::Closed
                 });
                 if slot.readiness >= tracked && slot.unhandled.is_none() {
                     let work = self.unhandled.begin(self.env.now() + HANDLING_WAIT);

@@ -41,7 +41,8 @@ pub(super) fn start(pool: &Arc<Pool>) -> io::Result<()> {
 }
 
 fn run(pool: &Pool) {
-    let (state, slice) = (&pool.monitor.state, pool.options.slice);
+    let state = &pool.monitor.state;
+    let slice = pool.options.slice;
     loop {
         match state.load(SeqCst) {
             STOPPED => return,

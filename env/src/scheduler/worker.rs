@@ -125,9 +125,10 @@ pub(super) fn observe<T>(profile: &mut Profile, poll: impl FnOnce() -> T) -> T {
         let output = poll();
         worker.end_poll();
         let limit = worker.pool.options.slice * profile.slices_per_poll_max();
-        profile.slow_polls = match worker.pool.now() - began > limit {
-            true => SLOW_POLLS,
-            false => profile.slow_polls.saturating_sub(1),
+        profile.slow_polls = if worker.pool.now() - began > limit {
+            SLOW_POLLS
+        } else {
+            profile.slow_polls.saturating_sub(1)
         };
         output
     })
@@ -144,10 +145,7 @@ impl Profile {
     }
 
     fn slices_per_poll_max(&self) -> u32 {
-        match self.may_block {
-            true => 1,
-            false => SLOW_SLICES,
-        }
+        if self.may_block { 1 } else { SLOW_SLICES }
     }
 }
 
@@ -238,9 +236,10 @@ impl Worker {
         let is_idle = local.queue.is_empty() && state.queue.is_empty() && !state.is_closed;
         local.poller = is_idle.then(|| context.waker().clone());
         state.poller.clone_from(&local.poller);
-        match is_idle {
-            true => Poll::Pending,
-            false => Poll::Ready(()),
+        if is_idle {
+            Poll::Pending
+        } else {
+            Poll::Ready(())
         }
     }
 

@@ -62,10 +62,8 @@ pub(super) fn object(
         };
         (name.to_owned(), value)
     });
-    let (level, fields) = (
-        event.metadata().level().as_str(),
-        Json::Object(fields.collect()),
-    );
+    let level = event.metadata().level().as_str();
+    let fields = Json::Object(fields.collect());
     json!({ "timestamp": timestamp(), "level": level, "fields": fields })
 }
 
@@ -122,9 +120,10 @@ fn human(name: &str, value: &Value) -> String {
     match value {
         Value::Plain(plain) => format!("{name}={plain}"),
         Value::Text(text) | Value::Formatted(text) if name == MESSAGE => {
-            match text.contains(['=', '"', '\\']) {
-                true => escape::quoted(text),
-                false => escape::line(text),
+            if text.contains(['=', '"', '\\']) {
+                escape::quoted(text)
+            } else {
+                escape::line(text)
             }
         }
         Value::Text(text) => format!("{name}={}", escape::quoted(text)),
@@ -168,9 +167,10 @@ impl fmt::Write for Bounded {
             self.text.push_str(&text[..end]);
             self.is_full = end < text.len();
         }
-        match self.is_full {
-            true => Err(fmt::Error),
-            false => Ok(()),
+        if self.is_full {
+            Err(fmt::Error)
+        } else {
+            Ok(())
         }
     }
 }

@@ -43,9 +43,10 @@ pub(super) fn keep(event: &Event<'_>, suppressed: u64) {
     }
     let is_of_client = metadata.fields().field("client_id").is_some();
     let object = format::object(event, suppressed, |name, text| {
-        match is_of_client && !CLIENT_TEXTS.contains(&name) {
-            true => escape::HIDDEN.to_owned(),
-            false => escape::without_url_secrets(text),
+        if is_of_client && !CLIENT_TEXTS.contains(&name) {
+            escape::HIDDEN.to_owned()
+        } else {
+            escape::without_url_secrets(text)
         }
     });
     RECENT.lock().push(is_of_client, object);
@@ -67,9 +68,10 @@ impl Recent {
     }
 
     fn push(&mut self, is_of_client: bool, object: Value) {
-        let events = match is_of_client {
-            true => &mut self.of_clients,
-            false => &mut self.of_node,
+        let events = if is_of_client {
+            &mut self.of_clients
+        } else {
+            &mut self.of_node
         };
         if events.len() == EVENTS_MAX {
             events.pop_front();

@@ -92,7 +92,8 @@ impl LogOutput {
                 self.filled.wait(&mut queue);
                 continue;
             }
-            let (mut text, received) = (std::mem::take(&mut queue.text), queue.received);
+            let mut text = std::mem::take(&mut queue.text);
+            let received = queue.received;
             if queue.dropped > 0 {
                 text.push_str(&format::dropped(format, std::mem::take(&mut queue.dropped)));
             }

@@ -68,7 +68,8 @@ pub fn start(watched: Workers, limits: Limits) -> io::Result<()> {
         (terminate, signal(SignalKind::interrupt())?)
     };
     let watch = async move {
-        let (mut watch, clock) = (StallDetector::new(limits), RealClock::new());
+        let mut watch = StallDetector::new(limits);
+        let clock = RealClock::new();
         loop {
             tokio::select! {
                 _ = terminate.recv() => watch.signalled(),

@@ -237,9 +237,10 @@ impl Url {
         if !is_https && !is_loopback && !is_insecure {
             return Err(HttpError::Url("http: is allowed only on loopback"));
         }
-        let port = match authority.as_str() == host {
-            true => default_port,
-            false => authority.port_u16().ok_or_else(malformed)?,
+        let port = if authority.as_str() == host {
+            default_port
+        } else {
+            authority.port_u16().ok_or_else(malformed)?
         };
         let target = match url.query() {
             Some(query) => format!("{}?{query}", url.path()),
@@ -391,9 +392,10 @@ impl ServerCertVerifier for PinnedVerifier {
         _ocsp_response: &[u8],
         _now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        match end_entity.as_ref() == self.certificate.as_ref() {
-            true => Ok(ServerCertVerified::assertion()),
-            false => Err(CertificateError::UnknownIssuer.into()),
+        if end_entity.as_ref() == self.certificate.as_ref() {
+            Ok(ServerCertVerified::assertion())
+        } else {
+            Err(CertificateError::UnknownIssuer.into())
         }
     }
 

@@ -79,9 +79,10 @@ pub async fn login_service(env: &Env, config: &Config) -> Result<Option<HttpsPos
     let headers = headers(env, &url, path).await;
     let headers = headers.map_err(|why| unusable("mainstem.auth.http.headers.file", path, why))?;
     let path = security.http_ca_file.as_deref();
-    let tls = match url.is_https {
-        true => trust(env, path).await.map(Some),
-        false => Ok(None),
+    let tls = if url.is_https {
+        trust(env, path).await.map(Some)
+    } else {
+        Ok(None)
     };
     let pool = Arc::new(Pool {
         env: env.clone(),
@@ -102,7 +103,8 @@ pub async fn login_service(env: &Env, config: &Config) -> Result<Option<HttpsPos
 }
 
 async fn read(env: &Env, path: &Path) -> Result<Vec<u8>, String> {
-    let (fs, path) = (env.fs.clone(), path.to_owned());
+    let fs = env.fs.clone();
+    let path = path.to_owned();
     let read = env.blocking("read secret", move || fs.read(&path, FILE_BYTES_MAX));
     let read = read.await.ok_or("the node is shutting down")?;
     read.map_err(|error| error.to_string())
@@ -186,7 +188,8 @@ impl Pool {
     }
 
     fn take_idle(&self) -> Option<Connection> {
-        let (now, mut idle) = (self.env.now(), self.idle.lock());
+        let now = self.env.now();
+        let mut idle = self.idle.lock();
         idle.retain(|connection| {
             now < connection.used_at + IDLE_MAX
                 && now < connection.opened_at + AGE_MAX
@@ -243,7 +246,8 @@ impl Pool {
     ) -> Result<Connection, HttpError> {
         let opened = http1::handshake::<_, Full<Bytes>>(TokioIo::new(stream)).await;
         let (sender, connection) = opened.map_err(|error| HttpError::Http(error.into()))?;
-        let (close, now) = (CancellationToken::new(), self.env.now());
+        let close = CancellationToken::new();
+        let now = self.env.now();
         let driven = close.clone().run_until_cancelled_owned(connection);
         // A connection error also fails the call, so it is ignored here.
         self.env

@@ -183,7 +183,8 @@ impl Links {
                 Some("a message was rejected; you may not describe its topic".to_owned());
             status.blocked_record = (status.blocked_record.as_ref()).map(|_| "(hidden)".to_owned());
         }
-        let (broker, is_mqtt) = (&self.0.broker, Kind::of(&link.options) == Kind::Mqtt);
+        let broker = &self.0.broker;
+        let is_mqtt = Kind::of(&link.options) == Kind::Mqtt;
         status.set_aside_topics.retain(|held| {
             if is_mqtt {
                 return broker.mqtt().admin().may_describe(caller, &held.topic);
@@ -216,7 +217,8 @@ impl Links {
         options: AddOptions,
     ) -> BoxFuture<'a, Result<LinkInfo, Error>> {
         Box::pin(async move {
-            let (image, env) = (self.permit(caller).await?, &self.0.core().env);
+            let image = self.permit(caller).await?;
+            let env = &self.0.core().env;
             if image.links.contains_key(name) {
                 return Err(Error::Conflict(format!("link {name} already exists")));
             }
@@ -426,7 +428,8 @@ impl Links {
     /// How long an outage may last before retention deletes unsent records.
     fn retention_note(&self, selection: &Selection, spec: &LinkSpec) -> Option<String> {
         spec.out.first()?;
-        let (core, image) = (self.0.core(), self.0.broker.image());
+        let core = self.0.core();
+        let image = self.0.broker.image();
         let mqtt = &core.config.mqtt;
         let span = |ms: i64| match ms {
             ..0 => "any time".to_owned(),

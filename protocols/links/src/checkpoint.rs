@@ -278,7 +278,8 @@ impl Checkpoint {
             };
             Some((TopicId(id), backlog))
         })?;
-        let (mut copies, mut producer) = (None, None);
+        let mut copies = None;
+        let mut producer = None;
         if !reader.rest().is_empty() {
             copies = Some(RemoteCopies::read(&mut reader)?);
             producer = reader.optional(SharedProducer::read)?;

@@ -133,10 +133,8 @@ impl<'a> Decoder<'a> {
             is_mqtt,
         };
         let Some(view) = &self.selection.view else {
-            let (key, value) = (
-                record.key.unwrap_or_default(),
-                record.value.unwrap_or_default(),
-            );
+            let key = record.key.unwrap_or_default();
+            let value = record.value.unwrap_or_default();
             let mark = self
                 .selection
                 .marker
@@ -146,7 +144,8 @@ impl<'a> Decoder<'a> {
                     return None;
                 }
                 Passed::SameWay => {
-                    let (source, next) = (self.source(record.offset), record.offset.next());
+                    let source = self.source(record.offset);
+                    let next = record.offset.next();
                     self.items.push(Item::Lost(source, next, Skip::Loop, 1));
                     return None;
                 }

@@ -180,7 +180,8 @@ impl Feeds {
 
     /// The offsets that are not read yet; `None` if the end of a partition is not known.
     pub(crate) fn unread(&self) -> Option<u64> {
-        let (image, state) = (self.selection.core.image(), self.state.lock());
+        let image = self.selection.core.image();
+        let state = self.state.lock();
         let counts = state
             .feeds
             .iter()
@@ -205,7 +206,8 @@ impl Feeds {
         ))
         .await;
         self.has_read_initial.store(true, Ordering::Relaxed);
-        let (mut changes, mut opened) = (core.metadata.changes(), core.opened_partitions());
+        let mut changes = core.metadata.changes();
+        let mut opened = core.opened_partitions();
         let mut may_rest = false;
         loop {
             changes.borrow_and_update();
@@ -404,7 +406,8 @@ impl Feeds {
     }
 
     async fn read(&self, image: &Image, Fetch { from, end, reader }: Fetch, outbox: &Outbox) {
-        let (id, offset) = (from.partition, from.offset);
+        let id = from.partition;
+        let offset = from.offset;
         let read = Read {
             from: offset,
             bytes_max: READ_BYTES,

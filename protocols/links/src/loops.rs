@@ -64,7 +64,8 @@ impl Marker {
     }
 
     pub(crate) fn mark(&self, way: Way, topic: &str, key: &[u8], value: &[u8]) -> Mark {
-        let (content, topic) = (fold(fold(0, key), value), murmur2(topic.as_bytes()));
+        let content = fold(fold(0, key), value);
+        let topic = murmur2(topic.as_bytes());
         let way = match way {
             Way::In => 'i',
             Way::Out => 'o',

@@ -52,7 +52,8 @@ impl Pace {
         if self.rates.0 == [None, None] {
             return true;
         }
-        let (now, mut ready_at) = (self.env.now(), self.ready_at.lock());
+        let now = self.env.now();
+        let mut ready_at = self.ready_at.lock();
         let is_due = *ready_at <= now;
         if is_due {
             *ready_at = self.rates.after(*ready_at, bytes, now);

@@ -123,7 +123,8 @@ impl Refill {
         stored: Option<RemoteCopies>,
     ) -> Self {
         let hash = |filter: &str| {
-            let (local, remote) = (&spec.local_prefix, &spec.remote_prefix);
+            let local = &spec.local_prefix;
+            let remote = &spec.remote_prefix;
             murmur2(format!("{local}\0{remote}\0{filter}").as_bytes()).cast_unsigned()
         };
         let filters = view.map(LinkView::filters).unwrap_or_default().iter();

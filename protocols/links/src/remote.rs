@@ -61,9 +61,10 @@ impl Remote {
     /// The places of the URL's hosts, in the order in which the next login tries them.
     pub(crate) fn next_order(&self) -> impl Iterator<Item = usize> + use<> {
         let count = self.hosts.len();
-        let first = match self.spec.round_robin {
-            true => self.turn.load(Ordering::Relaxed),
-            false => 0,
+        let first = if self.spec.round_robin {
+            self.turn.load(Ordering::Relaxed)
+        } else {
+            0
         };
         (first..first + count).map(move |place| place % count)
     }
@@ -75,9 +76,10 @@ impl Remote {
 
     /// Connects to `host:port`, with TLS if the URL says so.
     pub(crate) async fn connect(&self, address: &str) -> Result<Box<dyn Io>, Failure> {
-        let tls = match self.has_tls {
-            true => Some(Box::pin(self.tls_client()).await?),
-            false => None,
+        let tls = if self.has_tls {
+            Some(Box::pin(self.tls_client()).await?)
+        } else {
+            None
         };
         let connecting = Box::pin(async {
             let stream = self.connect_tcp(address).await?;
@@ -118,11 +120,12 @@ impl Remote {
         let mut bytes = self.secret(file).await?;
         let end = bytes.iter().position(|byte| matches!(byte, b'\r' | b'\n'));
         bytes.truncate(end.unwrap_or(bytes.len()));
-        match (1..=PASSWORD_BYTES_MAX).contains(&bytes.len()) {
-            true => Ok(Some(bytes)),
-            false => Err(Failure::blocked(format!(
+        if (1..=PASSWORD_BYTES_MAX).contains(&bytes.len()) {
+            Ok(Some(bytes))
+        } else {
+            Err(Failure::blocked(format!(
                 "the first line of {file} must have 1 to {PASSWORD_BYTES_MAX} bytes"
-            ))),
+            )))
         }
     }
 
@@ -137,7 +140,8 @@ impl Remote {
                 dir.display()
             )));
         }
-        let (fs, name) = (self.env.fs.clone(), path.display().to_string());
+        let fs = self.env.fs.clone();
+        let name = path.display().to_string();
         let read = move || fs.read(&path, FILE_BYTES_MAX);
         let read = self.env.blocking("link secret", read).await;
         let read = read.unwrap_or_else(|| Err(io::ErrorKind::Interrupted.into()));
@@ -174,7 +178,8 @@ impl Remote {
                 loaded.unwrap_or_default()
             }
         };
-        let (identity, alpn) = (self.identity().await?, self.spec.alpn.clone());
+        let identity = self.identity().await?;
+        let alpn = self.spec.alpn.clone();
         if self.spec.tls_provider.as_deref() != Some("openssl") {
             return TlsClient::rustls(authorities, identity, &alpn);
         }

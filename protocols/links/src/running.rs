@@ -150,7 +150,8 @@ impl Running {
 
     async fn attempt_forever(&self) {
         let env = &self.remote.env;
-        let (mut back_off, mut memory) = (BACK_OFF_MIN, mqtt::Memory::default());
+        let mut back_off = BACK_OFF_MIN;
+        let mut memory = mqtt::Memory::default();
         self.set_aside.loaded().await;
         loop {
             let failure = tokio::select! {
@@ -193,10 +194,13 @@ impl Running {
         let mut condition = self.condition.lock();
         let has_worked = condition.has_worked(self.moment());
         if has_worked || condition.last_failure.as_ref() != Some(&failure) {
-            let (link, reason, record) = (&self.name, &failure.reason, failure.record.as_deref());
-            match failure.is_blocked {
-                true => tracing::warn!(%link, %reason, record, "link is blocked; retrying"),
-                false => tracing::warn!(%link, %reason, "link is disconnected; retrying"),
+            let link = &self.name;
+            let reason = &failure.reason;
+            let record = failure.record.as_deref();
+            if failure.is_blocked {
+                tracing::warn!(%link, %reason, record, "link is blocked; retrying")
+            } else {
+                tracing::warn!(%link, %reason, "link is disconnected; retrying")
             }
         }
         self.inbound_lag(None);
@@ -315,7 +319,8 @@ impl Running {
     /// Stores the positions, if they have changed.
     pub(crate) async fn save(&self) -> Result<(), Failure> {
         let mut stored = self.stored.lock().await;
-        let (image, mut sent) = (self.broker.image(), self.outbox.sent());
+        let image = self.broker.image();
+        let mut sent = self.outbox.sent();
         sent.offsets.retain(|id, _| image.partition(*id).is_some());
         let mut backlogs = self.feeds.backlogs();
         self.outbox.add_unsent(&mut backlogs);
@@ -344,7 +349,8 @@ impl Running {
 impl Running {
     /// The remote at `address` has accepted the login.
     pub(crate) fn connected(&self, address: &str) {
-        let (mut condition, moment) = (self.condition.lock(), self.moment());
+        let mut condition = self.condition.lock();
+        let moment = self.moment();
         condition.connected = Some(moment);
         condition.address = Some(address.to_owned());
         if condition.blocked_by(moment).is_none() {

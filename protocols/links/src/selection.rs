@@ -37,7 +37,8 @@ pub(crate) struct Selection {
 
 impl Selection {
     pub(crate) fn new(broker: &Broker, name: &str, spec: &LinkSpec) -> Self {
-        let (core, kind) = (broker.core().clone(), Kind::of(spec));
+        let core = broker.core().clone();
+        let kind = Kind::of(spec);
         let user = spec.local_user.as_deref();
         let caller = Caller {
             principal: user.map_or_else(Principal::anonymous, Principal::user),
@@ -116,12 +117,13 @@ impl Selection {
         if !is_built_in && security.users().id_of(user.name()).is_none() {
             return Err(Failure::blocked(format!("the local {user} does not exist")));
         }
-        match security.bans().is_banned(&self.caller) {
-            true => Err(Failure::blocked(format!(
+        if security.bans().is_banned(&self.caller) {
+            Err(Failure::blocked(format!(
                 "the local {user}, or the client id {}, is banned",
                 self.caller.client_id
-            ))),
-            false => Ok(()),
+            )))
+        } else {
+            Ok(())
         }
     }
 
@@ -130,7 +132,8 @@ impl Selection {
         let Some(security) = self.broker.security() else {
             return std::future::pending().await;
         };
-        let (mut bans, mut users) = (self.core.metadata.changes(), security.users().changes());
+        let mut bans = self.core.metadata.changes();
+        let mut users = security.users().changes();
         loop {
             bans.borrow_and_update();
             users.borrow_and_update();

@@ -51,9 +51,10 @@ pub(crate) enum Start {
 
 impl Kind {
     pub(crate) fn of(spec: &LinkSpec) -> Self {
-        match spec.url.starts_with("kafka") {
-            true => Self::Kafka,
-            false => Self::Mqtt,
+        if spec.url.starts_with("kafka") {
+            Self::Kafka
+        } else {
+            Self::Mqtt
         }
     }
 
@@ -141,10 +142,8 @@ pub(crate) fn sets_aside(spec: &LinkSpec) -> bool {
 
 /// Whether an MQTT link receives a topic that it also sends.
 pub(crate) fn is_two_way(spec: &LinkSpec) -> bool {
-    let (out, inbound) = (
-        prefixed(&spec.remote_prefix, &spec.out),
-        prefixed(&spec.remote_prefix, &spec.inbound),
-    );
+    let out = prefixed(&spec.remote_prefix, &spec.out);
+    let inbound = prefixed(&spec.remote_prefix, &spec.inbound);
     let overlaps = mainstem_broker_mapping::filter::overlaps;
     out.iter()
         .any(|sent| inbound.iter().any(|received| overlaps(sent, received)))
@@ -237,9 +236,10 @@ fn check_sizes(spec: &LinkSpec, url: &Url) -> Result<(), String> {
             .components()
             .any(|it| it == Component::ParentDir)
     };
-    match files.into_iter().flatten().any(climbs) {
-        true => Err("a link's files must be in mainstem.link.secrets.dir, and have no `..`".into()),
-        false => Ok(()),
+    if files.into_iter().flatten().any(climbs) {
+        Err("a link's files must be in mainstem.link.secrets.dir, and have no `..`".into())
+    } else {
+        Ok(())
     }
 }
 
@@ -251,8 +251,10 @@ fn check_rules(spec: &LinkSpec, url: &Url) -> Result<(), String> {
         || spec.keep_alive.is_some()
         || spec.max_inflight.is_some()
         || spec.no_retain;
-    let (mechanism, protocol) = (spec.sasl_mechanism.as_deref(), spec.protocol.as_deref());
-    let (has_user, has_password) = (spec.user.is_some(), spec.password_file.is_some());
+    let mechanism = spec.sasl_mechanism.as_deref();
+    let protocol = spec.protocol.as_deref();
+    let has_user = spec.user.is_some();
+    let has_password = spec.password_file.is_some();
     let has_token = mechanism == Some(OAUTHBEARER);
     let is_v3 = protocol == Some("3.1.1");
     let also_needs_mqtt = spec.max_packet_size.is_some()

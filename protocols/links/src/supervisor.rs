@@ -80,9 +80,12 @@ impl Supervisor {
     }
 
     async fn supervise(self: Arc<Self>) {
-        let (core, _ended) = (self.broker.core(), self.ended.clone().drop_guard());
-        let (mut changes, mut led) = (core.metadata.changes(), core.led_changes());
-        let (mut tasks, mut before) = (BTreeMap::new(), None::<Arc<Image>>);
+        let core = self.broker.core();
+        let _ended = self.ended.clone().drop_guard();
+        let mut changes = core.metadata.changes();
+        let mut led = core.led_changes();
+        let mut tasks = BTreeMap::new();
+        let mut before = None::<Arc<Image>>;
         loop {
             changes.borrow_and_update();
             led.borrow_and_update();
@@ -206,7 +209,8 @@ impl Supervisor {
         let all: Vec<_> = self.running.borrow().values().cloned().collect();
         let faults = all.iter().filter_map(|link| {
             let status = link.status();
-            let (seconds, state) = (status.stalled_seconds?, status.state.name());
+            let seconds = status.stalled_seconds?;
+let state = status.state.name();
             Some(format!(
                 "link {} has records and has made no progress for {seconds} s; its state is {state}",
                 link.name

@@ -169,15 +169,17 @@ impl Bound {
     /// The address cannot be bound.
     pub fn bind(env: &Env, options: ListenerOptions) -> BoxFuture<'_, Result<Self, NetError>> {
         Box::pin(async move {
-            let (name, address) = (options.name, options.address);
+            let name = options.name;
+            let address = options.address;
             let refused = |source: io::Error| NetError::Listen {
                 name,
                 address,
                 source,
             };
-            let binding = match options.is_ipv6_only {
-                true => env.net.listen_ipv6_only(address),
-                false => env.net.listen(address),
+            let binding = if options.is_ipv6_only {
+                env.net.listen_ipv6_only(address)
+            } else {
+                env.net.listen(address)
             };
             let listener = binding.await.map_err(refused)?;
             let local_addr = listener.local_addr().map_err(refused)?;
@@ -384,7 +386,8 @@ impl ListenerShared {
     /// Counts and logs a connection that is closed before a protocol knows its client.
     pub(crate) fn reject(&self, peer: SocketAddr, reason: &'static str, why: impl fmt::Display) {
         self.metrics.count_rejected(reason);
-        let (listener, port) = (self.options.name, self.port);
+        let listener = self.options.name;
+        let port = self.port;
         // The client id is not known before the first request, but the field makes the log
         // rate-limit this line.
         tracing::warn!(client_id = "", reason, listener, port, %peer, "rejected connection: {why}");
@@ -469,7 +472,8 @@ impl Acceptor {
 
     fn accepted(&self, stream: Box<dyn Stream>, peer: SocketAddr) {
         let shared = &self.shared;
-        let (listener, limit) = (shared.options.name, shared.connections_max());
+        let listener = shared.options.name;
+        let limit = shared.connections_max();
         if shared
             .is_rejecting
             .load(std::sync::atomic::Ordering::Relaxed)
@@ -518,12 +522,14 @@ impl Acceptor {
         let live = shared.metrics.live();
         let abort = shared.abort.clone();
         let is_guarded = shared.has_tls() || shared.options.proxy.is_some() || eviction.is_some();
-        let mut served = match is_guarded {
-            true => self.serve_guarded(connection, eviction),
-            false => (self.handler)(connection.counted(shared)),
+        let mut served = if is_guarded {
+            self.serve_guarded(connection, eviction)
+        } else {
+            (self.handler)(connection.counted(shared))
         };
         let task = shared.connections.track_future(async move {
-            let (mut aborted, mut seldom) = (pin!(abort.cancelled()), Seldom::default());
+            let mut aborted = pin!(abort.cancelled());
+            let mut seldom = Seldom::default();
             poll_fn(
                 |task| match seldom.poll(task, |own| aborted.as_mut().poll(own)) {
                     Some(Poll::Ready(())) => Poll::Ready(()),

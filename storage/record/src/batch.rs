@@ -235,7 +235,8 @@ impl BatchHeader {
 /// Reads the header of exactly one whole batch: no bytes missing, none too many.
 pub(crate) fn whole(batch: &[u8]) -> Result<BatchHeader, BatchError> {
     let header = BatchHeader::parse(batch)?;
-    let (need, have) = (header.size_bytes(), batch.len());
+    let need = header.size_bytes();
+    let have = batch.len();
     if have < need {
         return Err(BatchError::Truncated { need, have });
     }
@@ -429,7 +430,8 @@ impl Iterator for Batches {
                 return Some(Err(error));
             }
         };
-        let (need, have) = (header.size_bytes(), self.rest.len());
+        let need = header.size_bytes();
+        let have = self.rest.len();
         if have < need {
             self.failed = true;
             return Some(Err(BatchError::Truncated { need, have }));

@@ -231,7 +231,8 @@ impl<'a> RecordIter<'a> {
         let attributes = take(&mut fields, 1)?.first().copied().unwrap_or_default();
         let timestamp_delta = read_varlong(&mut fields)?;
         let delta = read_varint(&mut fields)?;
-        let (previous, last) = (self.previous_delta, self.header.last_offset_delta);
+        let previous = self.previous_delta;
+        let last = self.header.last_offset_delta;
         if delta <= previous || delta > last {
             return Err(RecordError::OffsetDelta {
                 delta,

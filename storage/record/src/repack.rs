@@ -116,10 +116,8 @@ impl Repacker {
     /// Compresses a batch, or returns `None` if the result is not smaller. The result is verified
     /// by decompression, because the original is about to be deleted.
     fn compressed(&self, plain: &[u8]) -> Option<BytesMut> {
-        let (target, limit) = (
-            self.options.compression,
-            self.options.decompressed_bytes_max,
-        );
+        let target = self.options.compression;
+        let limit = self.options.decompressed_bytes_max;
         let packed = recompress(plain, target, limit).ok()?;
         let body = decompress(target.codec, packed.get(BATCH_HEADER_BYTES..)?, limit).ok()?;
         (packed.len() < plain.len() && plain.get(BATCH_HEADER_BYTES..)? == body).then_some(packed)

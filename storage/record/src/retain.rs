@@ -157,9 +157,10 @@ impl RetainedBatch {
                 0 => TimestampMs::NONE,
                 _ => self.base_timestamp,
             },
-            max_timestamp: match stamped {
-                true => self.original.max_timestamp,
-                false => self.max_timestamp,
+            max_timestamp: if stamped {
+                self.original.max_timestamp
+            } else {
+                self.max_timestamp
             },
             record_count: saturated(self.record_count),
             ..self.original

@@ -134,9 +134,10 @@ pub(crate) async fn put_verified(
 ) -> Result<(), ObjectError> {
     let put = store.put(&key.to_string(), bytes.clone()).await;
     put.map_err(|error| ObjectError::Unavailable(error.to_string()))?;
-    match get(store, key, 0..bytes.len() as u64 + 1).await? == bytes {
-        true => Ok(()),
-        false => Err(Flaw::Digest.of(key)),
+    if get(store, key, 0..bytes.len() as u64 + 1).await? == bytes {
+        Ok(())
+    } else {
+        Err(Flaw::Digest.of(key))
     }
 }
 

@@ -147,7 +147,8 @@ impl TierMetrics {
     }
 
     pub(crate) fn note_request(&self, op: Op, outcome: Outcome, took: Duration) {
-        let (op, outcome) = (OPS[op as usize], OUTCOMES[outcome as usize]);
+        let op = OPS[op as usize];
+        let outcome = OUTCOMES[outcome as usize];
         self.requests.with_label_values(&[op, outcome]).inc();
         let seconds = self.request_seconds.with_label_values(&[op]);
         seconds.observe(took.as_secs_f64());

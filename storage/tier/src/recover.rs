@@ -59,7 +59,8 @@ pub async fn recover_partition(
     partition: PartitionId,
     listing: &Listing,
 ) -> Result<Recovered, ObjectError> {
-    let (mut flaws, mut candidates) = (Vec::new(), Vec::new());
+    let mut flaws = Vec::new();
+    let mut candidates = Vec::new();
     for key in listing.newest_manifests() {
         let load = async {
             let manifest = Manifest::load(store, key, None).await?;

@@ -69,7 +69,8 @@ fn config(config: &Config, image: &Image) -> Value {
 }
 
 fn cluster(node: &Started) -> Value {
-    let (image, quorum) = (node.metadata.image(), node.metadata.status());
+    let image = node.metadata.image();
+    let quorum = node.metadata.status();
     json!({
         "status": cluster_status::status(BrokerId(node.config.node_id), &image, &quorum),
         "nodes": cluster_status::nodes(&image, &quorum),

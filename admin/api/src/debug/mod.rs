@@ -54,9 +54,10 @@ struct Responder {
 pub(super) async fn file(mut call: Call) -> Reply {
     let ReadFile { node, file } = call.json(BODY_BYTES_MAX).await?;
     let here = call.admin().node()?;
-    let content = match node == here.config.node_id {
-        true => own(call.env(), call.admin().clone(), file).await?,
-        false => remote(here, BrokerId(node), file).await?,
+    let content = if node == here.config.node_id {
+        own(call.env(), call.admin().clone(), file).await?
+    } else {
+        remote(here, BrokerId(node), file).await?
     };
     call.audit("debug-bundle", &format!("node {node}"));
     Ok(as_json(&content))
@@ -64,7 +65,8 @@ pub(super) async fn file(mut call: Call) -> Reply {
 
 /// Starts to serve this node's files to other nodes.
 pub fn serve(env: &Env, peers: &Peers, admin: &Arc<Admin>) {
-    let (env, admin) = (env.clone(), Arc::downgrade(admin));
+    let env = env.clone();
+    let admin = Arc::downgrade(admin);
     peers.serve(Service::DEBUG, Arc::new(Responder { env, admin }));
 }
 
@@ -74,7 +76,8 @@ async fn own(env: &Env, admin: Arc<Admin>, file: File) -> Result<Content, Reject
 }
 
 pub(super) async fn remote(here: &Started, node: BrokerId, file: File) -> Result<Content, Error> {
-    let (image, quorum) = (here.metadata.image(), here.metadata.status());
+    let image = here.metadata.image();
+    let quorum = here.metadata.status();
     let is_known = image
         .brokers
         .get(&node)

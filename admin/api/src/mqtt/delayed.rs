@@ -22,7 +22,8 @@ pub struct CancelDelayed {
 
 pub(crate) async fn list(mut call: Call) -> Reply {
     let query: RetainedQuery = call.parameters().await?;
-    let (mqtt, paging) = (call.mqtt()?, paging(query.limit, query.cursor)?);
+    let mqtt = call.mqtt()?;
+    let paging = paging(query.limit, query.cursor)?;
     let page = mqtt
         .admin()
         .delayed(&call.caller, query.filter.as_deref(), &paging);
@@ -32,7 +33,8 @@ pub(crate) async fn list(mut call: Call) -> Reply {
 pub(crate) async fn cancel(mut call: Call) -> Reply {
     let mqtt = call.mqtt()?;
     let CancelDelayed { id, filter } = call.json(BODY_BYTES_MAX).await?;
-    let (admin, caller) = (mqtt.admin(), &call.caller);
+    let admin = mqtt.admin();
+    let caller = &call.caller;
     let done = match (id, filter) {
         (Some(id), None) => admin.cancel_delayed(caller, &id).await,
         (None, Some(filter)) => admin.cancel_delayed_matching(caller, &filter).await,

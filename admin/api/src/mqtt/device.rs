@@ -50,9 +50,10 @@ fn rights(security: &Security, device: &Device, allow_without_acl: bool) -> Opti
     let user = device.session.as_ref()?.user.as_deref();
     let principal = user.map_or_else(Principal::anonymous, named);
     let authorizer = security.authorizer();
-    let mut roles = match device.by_service {
-        true => Vec::new(),
-        false => security.users().roles(principal.name()),
+    let mut roles = if device.by_service {
+        Vec::new()
+    } else {
+        security.users().roles(principal.name())
     };
     roles.extend(
         device

@@ -33,7 +33,8 @@ pub(crate) async fn session(mut call: Call) -> Reply {
 
 pub(crate) async fn subscriptions(mut call: Call) -> Reply {
     let query: SubscriptionsQuery = call.parameters().await?;
-    let (mqtt, paging) = (call.mqtt()?, paging(query.limit, query.cursor)?);
+    let mqtt = call.mqtt()?;
+    let paging = paging(query.limit, query.cursor)?;
     let page = mqtt
         .admin()
         .subscriptions(&call.caller, query.client_id, query.topic, &paging);
@@ -43,7 +44,8 @@ pub(crate) async fn subscriptions(mut call: Call) -> Reply {
 pub(crate) async fn retained(mut call: Call) -> Reply {
     let query: RetainedQuery = call.parameters().await?;
     let filter = query.filter.as_deref().unwrap_or("#");
-    let (mqtt, paging) = (call.mqtt()?, paging(query.limit, query.cursor)?);
+    let mqtt = call.mqtt()?;
+    let paging = paging(query.limit, query.cursor)?;
     Ok(as_json(
         &mqtt.admin().retained(&call.caller, filter, &paging).await?,
     ))
@@ -51,7 +53,8 @@ pub(crate) async fn retained(mut call: Call) -> Reply {
 
 pub(crate) async fn retained_tree(mut call: Call) -> Reply {
     let query: TreeQuery = call.parameters().await?;
-    let (mqtt, paging) = (call.mqtt()?, paging(query.limit, query.cursor)?);
+    let mqtt = call.mqtt()?;
+    let paging = paging(query.limit, query.cursor)?;
     let page = mqtt
         .admin()
         .retained_tree(&call.caller, query.parent.as_deref(), &paging);

@@ -48,7 +48,8 @@ impl Code {
 
     /// Creates a rejection with this code and a human-readable text.
     pub fn with(self, text: &str) -> Rejection {
-        let (code, text) = (self.number(), text.to_owned());
+        let code = self.number();
+        let text = text.to_owned();
         Rejection { code, text }
     }
 }

@@ -137,9 +137,10 @@ impl Core {
             }
             let command = Command::SetDecommissioning { broker, on };
             self.metadata.propose(command).await?;
-            match on {
-                true => tracing::info!(%broker, "draining broker on request"),
-                false => tracing::info!(%broker, "drain of broker cancelled"),
+            if on {
+                tracing::info!(%broker, "draining broker on request")
+            } else {
+                tracing::info!(%broker, "drain of broker cancelled")
             }
             Ok(())
         })

@@ -75,10 +75,8 @@ pub fn replicas_of(image: &Image, topic: &Topic, index: usize) -> Vec<BrokerId> 
 }
 
 fn preferred_leader(image: &Image, id: PartitionId) -> Option<BrokerId> {
-    let (topic, index) = (
-        image.topic_by_id(id.topic)?,
-        usize::try_from(id.index.0).ok()?,
-    );
+    let topic = image.topic_by_id(id.topic)?;
+    let index = usize::try_from(id.index.0).ok()?;
     replicas_of(image, topic, index).first().copied()
 }
 
@@ -156,9 +154,10 @@ impl Core {
             }
             for (leader, moves) in moves {
                 for moves in moves.chunks(TRANSFERS_PER_CALL) {
-                    match leader == self.node_id() {
-                        true => self.replication.transfer_leadership(moves.to_vec()).await,
-                        false => rpc::transfer(self, leader, moves).await,
+                    if leader == self.node_id() {
+                        self.replication.transfer_leadership(moves.to_vec()).await
+                    } else {
+                        rpc::transfer(self, leader, moves).await
                     }
                 }
             }

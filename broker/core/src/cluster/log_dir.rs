@@ -23,7 +23,8 @@ pub struct LogDir {
 impl Core {
     /// Describes the data directory (`DescribeLogDirs`).
     pub async fn log_dir(&self) -> LogDir {
-        let (fs, dir) = (self.env.fs.clone(), self.config.data_dir.clone());
+        let fs = self.env.fs.clone();
+        let dir = self.config.data_dir.clone();
         let path = std::path::absolute(&dir).unwrap_or_else(|_| dir.clone());
         let space = self.env.blocking("disk space", move || fs.space(&dir));
         let space = space.await.and_then(Result::ok);

@@ -33,7 +33,8 @@ pub struct Reassignment {
 impl Reassignment {
     /// Returns a partition's reassignment, or `None` if none is in progress.
     pub fn of(record: &PartitionRecord) -> Option<Self> {
-        let (assigned, original) = (record.assigned(), record.reassigned_from()?);
+        let assigned = record.assigned();
+        let original = record.reassigned_from()?;
         let without = |some: &[BrokerId], others: &[BrokerId]| -> Vec<BrokerId> {
             let some = some.iter().copied();
             some.filter(|id| !others.contains(id)).collect()

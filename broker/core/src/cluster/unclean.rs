@@ -69,7 +69,8 @@ fn check(image: &Image, id: PartitionId) -> Result<(), TopicError> {
     if !open.replicas.iter().any(|id| is_alive(image, *id)) {
         return Err(unavailable("no replica of the partition is alive"));
     }
-    let (have, need) = (live_brokers(image).count(), open.min_insync_count());
+    let have = live_brokers(image).count();
+    let need = open.min_insync_count();
     if have < need {
         return Err(unavailable(format!(
             "min.insync.replicas is {need}, but only {have} broker(s) are alive"

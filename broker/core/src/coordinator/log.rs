@@ -115,7 +115,8 @@ impl StateLog for InternalTopic {
     }
 
     fn awaits_leader(&self) -> bool {
-        let (image, me) = (self.core.image(), self.core.me().broker);
+        let image = self.core.image();
+        let me = self.core.me().broker;
         let indexes = (0..self.partition_count()).map(PartitionIndex);
         let mut open =
             indexes.filter_map(|index| image.partition(self.partition_id(index))?.active());
@@ -141,7 +142,8 @@ impl StateLog for InternalTopic {
     }
 
     fn followed(&self) -> Vec<PartitionIndex> {
-        let (image, me) = (self.core.image(), self.core.me());
+        let image = self.core.image();
+        let me = self.core.me();
         let indexes = (0..self.partition_count()).map(PartitionIndex);
         let followed = indexes.filter(|index| {
             let record = image.partition(self.partition_id(*index));

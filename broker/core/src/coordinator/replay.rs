@@ -100,9 +100,10 @@ impl BatchKind {
             let control = control.unwrap_or(ControlType::Other(-1));
             return Ok(Self::Marker(header.producer_id, control));
         }
-        Ok(match header.attributes.is_transactional() {
-            true => Self::Transactional(header.producer_id),
-            false => Self::Plain,
+        Ok(if header.attributes.is_transactional() {
+            Self::Transactional(header.producer_id)
+        } else {
+            Self::Plain
         })
     }
 }
@@ -113,7 +114,8 @@ impl InternalTopic {
     /// Whether the whole partition is stored on this node alone, so that no other node can help to
     /// read the partition.
     pub fn can_load(&self, index: PartitionIndex) -> bool {
-        let (id, image) = (self.partition_id(index), self.core.image());
+        let id = self.partition_id(index);
+        let image = self.core.image();
         let is_whole = image.partition(id).is_some_and(|record| {
             let mut segments = record.segments.iter();
             segments.all(|segment| segment.replicas == [self.core.node_id()])
@@ -312,9 +314,11 @@ impl InternalTopic {
         (index, from): (PartitionIndex, Offset),
         each: &mut (dyn FnMut(ReplayRecord<'_>) + Send),
     ) -> Result<Option<Offset>, BrokerError> {
-        let (id, failed) = (self.partition_id(index), |code| self.broken(index, &code));
+        let id = self.partition_id(index);
+        let failed = |code| self.broken(index, &code);
         let ends = self.core.leader_ends(id).await.map_err(failed)?;
-        let (from, end) = (from.max(ends.log_start), ends.committed_end);
+        let from = from.max(ends.log_start);
+        let end = ends.committed_end;
         if from >= end {
             return Ok(None);
         }
@@ -361,9 +365,10 @@ impl InternalTopic {
                     () = self.core.stop.cancelled() => false,
                     is_more = reader.more(&notify) => is_more,
                 };
-                match is_more {
-                    true => continue,
-                    false => return Ok(()),
+                if is_more {
+                    continue;
+                } else {
+                    return Ok(());
                 }
             }
             let read = Read {

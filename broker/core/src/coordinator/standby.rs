@@ -50,7 +50,8 @@ pub(super) async fn follow<C: Coordinated>(
         changes.borrow_and_update();
         let followed = log.followed();
         let slots: Vec<_> = {
-            let (mut all, led) = (standbys.0.lock(), log.led());
+            let mut all = standbys.0.lock();
+            let led = log.led();
             // The standby of a newly led partition is kept for the load.
             all.retain(|index, _| {
                 followed.contains(index) || led.iter().any(|partition| partition.0 == *index)

@@ -4,8 +4,6 @@
 //! an `i32` length. A length of -1 means null. In flexible versions, a length is an unsigned varint
 //! that is one above the count, and a struct ends with tagged fields.
 
-#![allow(missing_docs, reason = "methods are named after their field types")]
-
 use bytes::{BufMut, Bytes, BytesMut};
 use mainstem_record::{
     fields::{read_array, read_slice},
@@ -143,7 +141,8 @@ impl<'a> Reader<'a> {
         mut each: impl FnMut(u32, &mut Self) -> Result<(), FormatError>,
     ) -> Result<(), FormatError> {
         for _ in 0..self.uvarint()? {
-            let (tag, length) = (self.uvarint()?, self.uvarint()?);
+            let tag = self.uvarint()?;
+            let length = self.uvarint()?;
             each(tag, &mut Self::new(self.take(length as usize)?))?;
         }
         Ok(())

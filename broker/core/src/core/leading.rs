@@ -64,9 +64,10 @@ pub(crate) fn check_epoch(
         return Err(ErrorCode::UnknownLeaderEpoch);
     }
     let is_current = claimed == LeaderEpoch::NONE || claimed == present;
-    match is_current || leads_since(record, leader, claimed) {
-        true => Ok(()),
-        false => Err(ErrorCode::FencedLeaderEpoch),
+    if is_current || leads_since(record, leader, claimed) {
+        Ok(())
+    } else {
+        Err(ErrorCode::FencedLeaderEpoch)
     }
 }
 

@@ -107,7 +107,8 @@ impl GatewayFence {
         let mut writers = self.0.lock();
         let image = core.image();
         let record = image.partition(batch.key.0)?;
-        let (last, epoch) = (writers.last.get(&batch.key).copied(), record.epoch());
+        let last = writers.last.get(&batch.key).copied();
+        let epoch = record.epoch();
         // Unless this broker has led throughout, another leader may have stored a batch of another
         // connection.
         let has_seen_all = match last {

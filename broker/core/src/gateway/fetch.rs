@@ -132,7 +132,8 @@ impl Followed {
         read: Read,
         isolation: Isolation,
     ) -> Result<Option<Chunk>, ErrorCode> {
-        let (log_start, log_end) = (self.log_start(), self.ends().log_end);
+        let log_start = self.log_start();
+        let log_end = self.ends().log_end;
         if read.from < log_start || read.from > log_end && read.from > self.leader_log_end().await?
         {
             return Err(read_code(&ReadError::OutOfRange { log_start, log_end }));

@@ -76,7 +76,8 @@ impl Core {
         if gateways.is_empty() {
             // Clients discard metadata without brokers, so this gateway, which does respond,
             // advertises itself.
-            let (id, image) = (self.node_id(), self.image());
+            let id = self.node_id();
+            let image = self.image();
             let own = image.brokers.get(&id);
             let own = own.and_then(|me| me.listeners.get(listener));
             gateways.extend(own.map(|endpoint| BrokerEndpoint {

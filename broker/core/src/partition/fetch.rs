@@ -150,7 +150,8 @@ impl Core {
         current_leader_epoch: LeaderEpoch,
         isolation: Isolation,
     ) -> Result<FetchPartition, ErrorCode> {
-        let (topic, epoch) = (topic.get(), current_leader_epoch);
+        let topic = topic.get();
+        let epoch = current_leader_epoch;
         let (partition, record) = if self.is_gateway() {
             let (followed, record) = self.followed_partition(topic, index, epoch)?;
             (FetchSource::Followed(Arc::new(followed)), record)

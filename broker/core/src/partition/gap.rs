@@ -47,7 +47,8 @@ fn up_to_last_record(chunk: &Chunk) -> Option<Chunk> {
         .enumerate()
         .rev()
         .find_map(|(at, run)| {
-            let (mut position, mut last) = (0, None);
+            let mut position = 0;
+            let mut last = None;
             while let Some(Ok(header)) = run.get(position..).map(BatchHeader::parse) {
                 position += header.size_bytes();
                 if header.record_count > 0 {
@@ -73,7 +74,8 @@ fn marker(offset: Offset) -> Bytes {
         attributes: Attributes::default().with_control(true),
         ..BatchOptions::default()
     });
-    let (key, value) = (COMMIT.key(), COMMIT.value());
+    let key = COMMIT.key();
+    let value = COMMIT.value();
     builder.push_record(0, TimestampMs::NONE, Some(&key), Some(&value), []);
     let mut batch = builder.finish().expect("one small record makes a batch");
     // A client checks its position against the end of the last epoch that it saw (KIP-320). Every

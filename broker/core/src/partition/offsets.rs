@@ -88,9 +88,10 @@ fn boundary(record: &PartitionRecord, ends: &Ends, offset: Offset) -> FoundOffse
         timestamp: TimestampMs::NONE,
         // The marker of a gap has no epoch for the same reason: an epoch that stays empty would
         // later be reported to end before this offset.
-        epoch: match offset == ends.committed_end && ends_gap(record, offset) {
-            true => LeaderEpoch::NONE,
-            false => epoch_of(record, offset),
+        epoch: if offset == ends.committed_end && ends_gap(record, offset) {
+            LeaderEpoch::NONE
+        } else {
+            epoch_of(record, offset)
         },
     }
 }
@@ -145,7 +146,8 @@ impl Core {
         query: OffsetQuery,
     ) -> Result<FoundOffset, ErrorCode> {
         let (partition, record) = self.led_partition(topic.get(), index, current_leader_epoch)?;
-        let (id, ends) = (partition.id(), partition.ends());
+        let id = partition.id();
+        let ends = partition.ends();
         let end = isolation.end_of(&ends);
         let log_start = ends.log_start.max(record.log_start);
         let found = match query {
@@ -182,12 +184,11 @@ impl Core {
         let Some((offset, timestamp)) = found.filter(|(offset, _)| *offset < end) else {
             return Ok(FoundOffset::NONE);
         };
-        let epoch = match is_only_stored(&record, offset) {
-            true => {
-                let located = self.locate_stored(id, offset).await.ok().flatten();
-                located.map_or(LeaderEpoch::NONE, |(_, epoch)| epoch)
-            }
-            false => epoch_of(&record, offset),
+        let epoch = if is_only_stored(&record, offset) {
+            let located = self.locate_stored(id, offset).await.ok().flatten();
+            located.map_or(LeaderEpoch::NONE, |(_, epoch)| epoch)
+        } else {
+            epoch_of(&record, offset)
         };
         Ok(FoundOffset {
             offset,

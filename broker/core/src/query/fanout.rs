@@ -91,7 +91,8 @@ async fn reply<R: Responder>(responder: Weak<R>, call: Incoming) -> Reply {
 /// id.
 pub async fn ask_all<R: Responder>(responder: &Arc<R>, request: R::Request) -> Answers<R::Answer> {
     let core = responder.core();
-    let (image, me) = (core.image(), core.node_id());
+    let image = core.image();
+    let me = core.node_id();
     let brokers = image.brokers.values();
     let mut requests: Vec<_> = brokers
         .filter(|one| one.roles.serves_clients() && !one.lost)
@@ -116,7 +117,8 @@ pub async fn ask_each<R: Responder>(
     };
     let started: Vec<_> = requests.into_iter().map(start).collect();
     let deadline = env.now() + ANSWER_WAIT;
-    let (mut answered, mut unreachable) = (Vec::new(), Vec::new());
+    let mut answered = Vec::new();
+    let mut unreachable = Vec::new();
     for (node, answer) in started {
         let left = deadline.saturating_sub(env.now());
         let error = match env.timeout(left, answer).await {

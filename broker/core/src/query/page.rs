@@ -98,7 +98,8 @@ pub fn merge<T: Item>(answers: Answers<Scan<T>>, limit: usize) -> Page<T> {
 impl Paging {
     /// Checks the limit and decodes the cursor.
     pub fn range(&self) -> Result<Range, Error> {
-        let (after, limit) = (self.after()?, self.limit);
+        let after = self.after()?;
+        let limit = self.limit;
         Ok(Range { after, limit })
     }
 

@@ -50,9 +50,10 @@ impl Core {
             } else {
                 self.evicted_qos2_here(id, since).await?
             };
-            Some(match answer.next <= answer.ends.committed_end {
-                true => answer.next..answer.ends.committed_end,
-                false => Offset::ZERO..Offset::ZERO,
+            Some(if answer.next <= answer.ends.committed_end {
+                answer.next..answer.ends.committed_end
+            } else {
+                Offset::ZERO..Offset::ZERO
             })
         })
     }
@@ -67,12 +68,12 @@ impl Core {
             return None;
         };
         let ends = partition.ends();
-        let from = match partition.may_have_evicted_qos2() {
-            true => self
-                .offset_in(&partition, since)
+        let from = if partition.may_have_evicted_qos2() {
+            self.offset_in(&partition, since)
                 .await?
-                .min(ends.committed_end),
-            false => ends.committed_end.next(),
+                .min(ends.committed_end)
+        } else {
+            ends.committed_end.next()
         };
         Some(Answer::empty(ends, from))
     }

@@ -177,7 +177,8 @@ impl Access {
     pub(crate) fn start(core: &Arc<Core>, peers: Peers) -> Self {
         serve_reads::serve(core, &peers);
         let waiting_readers = Arc::<PartitionWaiters>::default();
-        let (waiting, changes) = (waiting_readers.clone(), core.partition_changes());
+        let waiting = waiting_readers.clone();
+        let changes = core.partition_changes();
         let stop = core.stop.clone();
         core.spawn("waiting readers", async move {
             stop.run_until_cancelled(waiting.follow(changes)).await;
@@ -289,7 +290,8 @@ impl Core {
     /// are answered. With `only`, waits just for those topics.
     pub async fn drain_forwarded(&self, only: Option<&[TopicId]>, limit: Duration) {
         let Some(access) = self.access() else { return };
-        let (image, mut draining) = (self.image(), Vec::new());
+        let image = self.image();
+        let mut draining = Vec::new();
         for entry in &access.forwarders {
             let forwarder = entry.value().clone();
             let topic = image.topic_by_id(forwarder.id().topic);

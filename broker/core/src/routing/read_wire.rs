@@ -177,9 +177,10 @@ impl Answer {
     }
 
     fn version(&self) -> u8 {
-        match self.ends.stable_end == self.ends.committed_end && self.aborted.is_empty() {
-            true => VERSION,
-            false => TRANSACTIONS_VERSION,
+        if self.ends.stable_end == self.ends.committed_end && self.aborted.is_empty() {
+            VERSION
+        } else {
+            TRANSACTIONS_VERSION
         }
     }
 
@@ -254,9 +255,10 @@ impl Answer {
     pub(crate) fn into_chunk(self) -> Chunk {
         Chunk {
             bytes: self.batches.len(),
-            batches: match self.batches.is_empty() {
-                true => Vec::new(),
-                false => vec![self.batches],
+            batches: if self.batches.is_empty() {
+                Vec::new()
+            } else {
+                vec![self.batches]
             },
             next: self.next,
             from_cache: false,

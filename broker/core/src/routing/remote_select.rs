@@ -78,9 +78,10 @@ impl SelectRequest {
                 bytes_max: reader.u32()?.min(READ_BYTES_MAX) as usize,
                 at_least_one_batch: true,
             },
-            isolation: match reader.bool()? {
-                true => Isolation::ReadCommitted,
-                false => Isolation::ReadUncommitted,
+            isolation: if reader.bool()? {
+                Isolation::ReadCommitted
+            } else {
+                Isolation::ReadUncommitted
             },
             fingerprint: reader.u64()?,
             filters: LabelFilters::new(reader.list(|reader| reader.text())?),
@@ -118,7 +119,8 @@ impl Reader {
         read: Read,
         isolation: Isolation,
     ) -> Option<Chunk> {
-        let (core, image) = (&self.core, self.core.image());
+        let core = &self.core;
+        let image = self.core.image();
         if image.feature_level < FeatureLevel::V4 {
             return None;
         }

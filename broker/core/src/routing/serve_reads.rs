@@ -181,8 +181,8 @@ async fn respond(
         };
         let from = request.from;
         let isolation = Isolation::ReadUncommitted;
-        let answer = match core.leads(id) {
-            true => match read(
+        let answer = if core.leads(id) {
+            match read(
                 core,
                 &request.partition,
                 from,
@@ -194,8 +194,9 @@ async fn respond(
             {
                 Ok(answer) => Some(answer),
                 Err(error) => answer_past_missing(request.partition.ends(), &error),
-            },
-            false => None,
+            }
+        } else {
+            None
         };
         send(sender, id, answer).await?;
     }

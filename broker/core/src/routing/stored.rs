@@ -207,7 +207,8 @@ impl Core {
         id: PartitionId,
         from: Offset,
     ) -> Result<Option<SegmentView>, ReadError> {
-        let (reader, tiered) = (self.store_reader()?, self.tiered(id, from)?);
+        let reader = self.store_reader()?;
+        let tiered = self.tiered(id, from)?;
         let entry = self.try_store(reader.entry_at(&tiered, from)).await?;
         Ok(entry.flatten().map(|entry| {
             let dictionary = entry.dictionary_range().map(|_| {
@@ -225,7 +226,8 @@ impl Core {
         from: Offset,
         matches: impl FnMut(&[u8]) -> bool + Send + 'static,
     ) -> Result<mainstem_tier::Lookup, ReadError> {
-        let (reader, tiered) = (self.store_reader()?, self.tiered(id, from)?);
+        let reader = self.store_reader()?;
+        let tiered = self.tiered(id, from)?;
         let lookup = self
             .try_store(reader.matching(&tiered, from, matches))
             .await?;
@@ -255,7 +257,8 @@ impl Core {
         offsets: Range<Offset>,
         sought: Sought,
     ) -> Result<TimeFound, ReadError> {
-        let (reader, from) = (self.store_reader()?, offsets.start);
+        let reader = self.store_reader()?;
+        let from = offsets.start;
         let search = &TimeSearch {
             sought,
             offsets,
@@ -289,7 +292,8 @@ impl Core {
     fn tiered(&self, id: PartitionId, from: Offset) -> Result<Tiered, ReadError> {
         let image = self.image();
         let record = image.partition(id).ok_or(ReadError::Removed)?;
-        let (log_start, end) = (record.log_start, record.tier_end());
+        let log_start = record.log_start;
+        let end = record.tier_end();
         if from < log_start {
             let log_end = end.max(log_start);
             return Err(ReadError::OutOfRange { log_start, log_end });
@@ -392,9 +396,10 @@ impl Core {
         let Some(record) = image.partition(id) else {
             return ReadError::Removed;
         };
-        let bound = match is_only_stored(record, from) {
-            true => Some(record.local_start()),
-            false => segment_at(record, from).and_then(|segment| segment.end),
+        let bound = if is_only_stored(record, from) {
+            Some(record.local_start())
+        } else {
+            segment_at(record, from).and_then(|segment| segment.end)
         };
         ReadError::Damaged {
             segment: UNKNOWN_SEGMENT,

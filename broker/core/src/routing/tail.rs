@@ -175,7 +175,8 @@ async fn carry(core: Arc<Core>, leader: BrokerId, mut requests: mpsc::Receiver<T
 
 /// Follows one partition for as long as the tail has readers.
 async fn run(core: Arc<Core>, tails: Arc<Tails>, tail: Arc<Tail>) {
-    let (id, mut looked) = (tail.id, core.env.now());
+    let id = tail.id;
+    let mut looked = core.env.now();
     loop {
         let known = tail.ends().map(|ends| ends.committed_end);
         let step = async {
@@ -381,7 +382,8 @@ impl TailState {
             if *base > found.next {
                 break;
             }
-            let (mut start, mut end) = (0, 0);
+            let mut start = 0;
+            let mut end = 0;
             while let Some(Ok(header)) = run.get(end..).map(BatchHeader::parse) {
                 let bytes = header.size_bytes();
                 let is_owed = found.bytes == 0 && read.at_least_one_batch;

@@ -409,7 +409,8 @@ impl ForwardedBatch {
     pub(crate) fn decode(body: &Bytes) -> Option<Self> {
         let mut reader = open(body)?;
         let partition = reader.partition()?;
-        let (incarnation, number) = (Incarnation(reader.u64()?), reader.u64()?);
+        let incarnation = Incarnation(reader.u64()?);
+        let number = reader.u64()?;
         let items = reader.list(|reader| Item::read(reader, body))?;
         let predecessor = match reader.rest() {
             [] => None,

@@ -202,7 +202,8 @@ impl Ledger {
         offsets: &Range<Offset>,
         select: impl Fn(MemberId, Duration) -> bool,
     ) -> Vec<Range<Offset>> {
-        let (mut rest, mut selected) = (offsets.clone(), Vec::new());
+        let mut rest = offsets.clone();
+        let mut selected = Vec::new();
         let partition = self.partitions.get(&id);
         while let Some((found, acquired)) =
             partition.and_then(|partition| partition.acquired.first_in(&rest))
@@ -235,7 +236,8 @@ impl Ledger {
         let Some(partition) = self.partitions.get_mut(&id) else {
             return 0;
         };
-        let (mut rest, mut exhausted) = (offsets.clone(), 0);
+        let mut rest = offsets.clone();
+        let mut exhausted = 0;
         while let Some((found, mut acquired)) = partition.acquired.pop(&rest) {
             rest.start = found.end;
             if let Settlement::LockedUntil(deadline) = settlement {
@@ -256,9 +258,10 @@ impl Ledger {
                 }
                 other => other == Settlement::Done,
             };
-            match is_done {
-                true => self.in_flight -= count(&found),
-                false => partition.released.insert(found, history),
+            if is_done {
+                self.in_flight -= count(&found);
+            } else {
+                partition.released.insert(found, history)
             }
         }
         exhausted

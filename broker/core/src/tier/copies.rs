@@ -107,7 +107,8 @@ impl PackCopies {
     }
 
     async fn verify_entry(&self, id: PartitionId, segment: SegmentId) -> Result<(), String> {
-        let (core, tier) = (self.core()?, self.tier()?);
+        let core = self.core()?;
+        let tier = self.tier()?;
         let store = &**tier.store().map_err(|down| down.to_string())?;
         let image = core.image();
         let unlisted = || "the manifest does not list the segment".to_owned();

@@ -184,9 +184,10 @@ impl Tier {
     }
 
     async fn read_marker(&self) -> Result<Option<Marker>, MarkerError> {
-        let limit = match self.uploads.is_busy() {
-            true => BUSY_CHECK_LIMIT,
-            false => CHECK_LIMIT,
+        let limit = if self.uploads.is_busy() {
+            BUSY_CHECK_LIMIT
+        } else {
+            CHECK_LIMIT
         };
         let read = self.env.timeout(limit, Marker::read(&*self.store));
         read.await.unwrap_or_else(|_| {
@@ -199,7 +200,8 @@ impl Tier {
         let unclaimed = |_: ProposeError| TierDown::Unclaimed;
         // A deposed controller must not treat a store as new that the next controller has claimed.
         self.metadata.barrier().await.map_err(unclaimed)?;
-        let (image, note) = (self.metadata.image(), Command::MarkTierStore);
+        let image = self.metadata.image();
+        let note = Command::MarkTierStore;
         if image.tier.store_marked || note.feature_level() > image.feature_level {
             return self.probe().await;
         }

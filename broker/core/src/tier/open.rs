@@ -28,11 +28,9 @@ pub(super) async fn back_end_of_node(
     metrics: &TierMetrics,
 ) -> Result<Arc<dyn Store>, BrokerError> {
     if config.tier.url == TierUrl::Default {
-        let (fs, root, parent) = (
-            env.fs.clone(),
-            default_root(config),
-            config.data_dir.clone(),
-        );
+        let fs = env.fs.clone();
+        let root = default_root(config);
+        let parent = config.data_dir.clone();
         let create = move || fs.create_dir_all(&root).and_then(|()| fs.sync_dir(&parent));
         // The health check then reports the store as down.
         if let Some(Err(error)) = env.blocking("tier directory", create).await {
@@ -65,7 +63,8 @@ fn back_end(
     metrics: &TierMetrics,
     is_private: bool,
 ) -> Result<Arc<dyn Store>, BrokerError> {
-    let (env, tier) = (env.clone(), &config.tier);
+    let env = env.clone();
+    let tier = &config.tier;
     Ok(match &tier.url {
         TierUrl::Default => Arc::new(DirectoryStore::new(env, &default_root(config))),
         TierUrl::Directory(root) => Arc::new(DirectoryStore::new(env, root).private(is_private)),

@@ -68,7 +68,8 @@ impl Tier {
         if self.is_shared.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let (image, mut why) = (core.image(), "no other node is up".to_owned());
+        let image = core.image();
+        let mut why = "no other node is up".to_owned();
         let mut others = live_others(core, &image);
         // A gateway may run on the same host as this node, and share the disk.
         others.retain(|node| !node.roles.gateway);

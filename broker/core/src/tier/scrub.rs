@@ -53,7 +53,9 @@ fn pause(config: &TierConfig, bytes: u64, total: u64) -> Duration {
 }
 
 pub(super) async fn run(core: Arc<Core>, tier: Arc<Tier>) {
-    let (env, config, round) = (&core.env, &core.config.tier, round(&core.config));
+    let env = &core.env;
+    let config = &core.config.tier;
+    let round = round(&core.config);
     if config.scrub_bytes_per_second == 0 {
         return;
     }
@@ -101,7 +103,8 @@ impl Scrub {
     /// Returns the position of the next segment: the current position, or else the start of the
     /// next partition.
     fn next_place(&self) -> Option<(PartitionId, Offset)> {
-        let (image, led) = (self.core.image(), self.led());
+        let image = self.core.image();
+        let led = self.led();
         let range = |id| image.partition(id)?.tiered_range();
         let Some((id, from)) = self.place else {
             let draw = |count: u64| self.core.env.random_u64().checked_rem(count);
@@ -171,8 +174,10 @@ impl Scrub {
     /// Reads the manifest of the newest image, and verifies the segment that holds `from`, or else
     /// the next segment.
     async fn check(&self, id: PartitionId, from: Offset) -> ScrubResult {
-        let (image, store) = (self.core.image(), &**self.tier.unchecked_store());
-        let (mut next, mut bytes) = (END, 0);
+        let image = self.core.image();
+        let store = &**self.tier.unchecked_store();
+        let mut next = END;
+        let mut bytes = 0;
         let read = async {
             let Some(record) = image.partition(id) else {
                 return Ok(());

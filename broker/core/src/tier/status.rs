@@ -72,7 +72,8 @@ fn pending_bytes(record: &PartitionRecord) -> u64 {
 /// partition, so the sum over all nodes is the cluster's value.
 pub(super) async fn refresh_gauges(core: Arc<Core>, tier: Arc<Tier>) {
     let interval = Duration::from_millis(core.config.tier.task_interval_ms).min(REFRESH_INTERVAL);
-    let (bytes, pending) = (&tier.metrics.bytes, &tier.metrics.pending_bytes);
+    let bytes = &tier.metrics.bytes;
+    let pending = &tier.metrics.pending_bytes;
     let is_led = |record: &PartitionRecord| {
         let active = record.active();
         active.is_some_and(|active| active.leader == core.node_id())

@@ -67,7 +67,8 @@ impl Core {
                 results.extend(batch.into_iter().filter_map(Result::err).map(Err));
                 continue;
             }
-            let (core, count) = (self.clone(), batch.len());
+            let core = self.clone();
+            let count = batch.len();
             let apply = async move { Ok(core.apply_batch(batch).await) };
             match self.to_the_end("change topics", apply).await {
                 Ok(applied) => results.extend(applied),
@@ -82,7 +83,8 @@ impl Core {
         F: Future<Output = Result<Committed, TopicError>>,
     {
         let _guard = self.topics_change.lock().await;
-        let (mut results, mut partitions) = (Vec::with_capacity(batch.len()), Vec::new());
+        let mut results = Vec::with_capacity(batch.len());
+        let mut partitions = Vec::new();
         // Without a metadata leader, each further proposal would wait for its own timeout.
         let mut unavailable: Option<TopicError> = None;
         for change in batch {

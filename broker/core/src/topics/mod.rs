@@ -356,7 +356,8 @@ impl Core {
                 quota.check()?;
                 let topic = self.check_deletion(topic.get())?;
                 quota.charge(topic.partitions.len());
-                let (core, id) = (self.clone(), topic.id);
+                let core = self.clone();
+                let id = topic.id;
                 Ok(async move { core.commit_deletion(id).await })
             }));
         }

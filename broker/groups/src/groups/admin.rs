@@ -48,9 +48,10 @@ fn label(group: &str) -> String {
     let hash = format!("#{:08x}", murmur2(group.as_bytes()));
     let mut label = String::new();
     for character in group.chars().take(LABEL_BYTES_MAX) {
-        match character.is_control() {
-            true => label.extend(character.escape_default()),
-            false => label.push(character),
+        if character.is_control() {
+            label.extend(character.escape_default())
+        } else {
+            label.push(character)
         }
     }
     label.truncate(label.floor_char_boundary(LABEL_BYTES_MAX - hash.len()));
@@ -195,7 +196,8 @@ impl Groups {
         remote_ends: &BTreeMap<PartitionId, Offset>,
     ) -> (String, BTreeMap<String, i64>) {
         let world = &self.coordinator.world;
-        let (catalog, mut topics) = (world.catalog(), BTreeMap::<String, i64>::new());
+        let catalog = world.catalog();
+        let mut topics = BTreeMap::<String, i64>::new();
         for offset in offsets {
             let id = offset.partition;
             let end = remote_ends.get(&id).copied();

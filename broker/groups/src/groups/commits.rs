@@ -65,7 +65,8 @@ impl Groups {
             };
             let request = Arc::new(request);
             let (sender, receiver) = oneshot::channel();
-            let (task, work) = (coordinator.clone(), request.clone());
+            let task = coordinator.clone();
+            let work = request.clone();
             // The commit runs in a separate task. Otherwise a client that disconnects could leave a
             // commit in the log but not in memory.
             let run = async move {
@@ -150,7 +151,8 @@ impl Groups {
         mut topics: Vec<DeleteOffsetsTopic>,
     ) -> BoxFuture<'a, Result<Vec<CommitTopicAnswer>, ErrorCode>> {
         Box::pin(async move {
-            let (rights, mut answers) = (self.rights(caller), Vec::new());
+            let rights = self.rights(caller);
+            let mut answers = Vec::new();
             let permit = rights.group(op::Delete, group)?;
             topics.retain(|topic| {
                 may_read(
@@ -225,7 +227,8 @@ impl Coordinator {
             if let Some(consumer) = data.live_consumer() {
                 return consumer.check_commit(&*self.world.catalog(), request, false);
             }
-            let (member, instance) = (&request.member_id, request.instance_id.as_deref());
+            let member = &request.member_id;
+            let instance = request.instance_id.as_deref();
             data.machine
                 .check_commit(now, request.generation, member, instance)
         });

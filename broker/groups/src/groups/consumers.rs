@@ -70,9 +70,10 @@ impl Groups {
         is_share: bool,
     ) -> Result<ConsumerHeartbeatAnswer, GroupError> {
         let coordinator = &self.coordinator;
-        let group = match request.is_join() {
-            true => coordinator.group_or_new(caller, permit)?,
-            false => coordinator.group(permit)?.ok_or_else(not_found)?,
+        let group = if request.is_join() {
+            coordinator.group_or_new(caller, permit)?
+        } else {
+            coordinator.group(permit)?.ok_or_else(not_found)?
         };
         if request.member_id.is_empty() {
             request.member_id = URL_SAFE_NO_PAD.encode(coordinator.world.env().random_uuid());
@@ -80,7 +81,8 @@ impl Groups {
         request.sort();
         truncate(&mut request.client_id);
         truncate(&mut request.client_host);
-        let (mut resetting, mut creates) = (None, false);
+        let mut resetting = None;
+        let mut creates = false;
         if is_share && request.is_join() && group.data.lock().is_vacant() {
             resetting = Some(group.resetting.lock().await);
             creates = Box::pin(coordinator.clear_for_creation(&group)).await?;
@@ -201,16 +203,18 @@ impl Coordinator {
     /// Returns the context for a consumer group or a share group. Only heartbeats and the start of
     /// sessions depend on the type.
     pub(super) fn context_of(&self, group: &str, now: Clocks, is_share: bool) -> Context {
-        let (config, catalog) = (&self.config, self.world.catalog());
-        let (keys, size_max) = match is_share {
-            true => (
+        let config = &self.config;
+        let catalog = self.world.catalog();
+        let (keys, size_max) = if is_share {
+            (
                 [share::SESSION_TIMEOUT, share::HEARTBEAT_INTERVAL],
                 config.share_size_max,
-            ),
-            false => (
+            )
+        } else {
+            (
                 [SESSION_TIMEOUT, HEARTBEAT_INTERVAL],
                 config.consumer_size_max,
-            ),
+            )
         };
         let [session_ms, interval_ms] =
             keys.map(|key| key.in_force(config, catalog.group_config(group, key.name)));
@@ -293,9 +297,10 @@ fn not_found() -> GroupError {
 
 /// The error for a group that is not of the type that the request is for.
 pub(super) fn other_type(wants_share: bool) -> GroupError {
-    let message = match wants_share {
-        true => "the id belongs to a group that is not a share group",
-        false => "the group does not use the consumer protocol",
+    let message = if wants_share {
+        "the id belongs to a group that is not a share group"
+    } else {
+        "the group does not use the consumer protocol"
     };
     GroupError::new(ErrorCode::GroupIdNotFound, message)
 }

@@ -95,10 +95,8 @@ impl Coordinator {
         };
         let mut group = Group::new(name, term.clone(), machine, offsets);
         if let Some(state) = consumer {
-            let (data, context) = (
-                group.data.get_mut(),
-                self.context_of(name, self.now(), state.is_share),
-            );
+            let data = group.data.get_mut();
+            let context = self.context_of(name, self.now(), state.is_share);
             data.journal = Journal::new(Some(state.clone()));
             data.consumer = Some(Box::new(ConsumerGroup::restore(&context, state)));
         }
@@ -355,7 +353,8 @@ impl Coordinator {
             && !is_producer_error(error)
         {
             self.metrics.store_failures.inc();
-            let (group, name) = (&group.name, error.name());
+            let group = &group.name;
+            let name = error.name();
             if error == ErrorCode::NotLeaderOrFollower {
                 tracing::debug!(%group, "group record not written: the coordinator has moved");
             } else {

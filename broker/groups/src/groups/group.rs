@@ -160,9 +160,10 @@ impl GroupData {
 
     /// Fails with GROUP_ID_NOT_FOUND for a share group, which has no committed offsets.
     pub(crate) fn check_has_commits(&self) -> Result<(), ErrorCode> {
-        match self.is_share() {
-            true => Err(ErrorCode::GroupIdNotFound),
-            false => Ok(()),
+        if self.is_share() {
+            Err(ErrorCode::GroupIdNotFound)
+        } else {
+            Ok(())
         }
     }
 

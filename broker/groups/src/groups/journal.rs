@@ -142,9 +142,10 @@ impl GroupData {
 
     /// Returns a ticket for the current state of the consumer group.
     pub(super) fn ticket(&mut self) -> Ticket {
-        let waiters = match self.has_changes() {
-            true => &mut self.journal.queued,
-            false => self.journal.in_flight.as_mut()?,
+        let waiters = if self.has_changes() {
+            &mut self.journal.queued
+        } else {
+            self.journal.in_flight.as_mut()?
         };
         let (sender, receiver) = oneshot::channel();
         waiters.push(sender);
@@ -153,7 +154,8 @@ impl GroupData {
 
     /// Takes the next write. `None` ends the writer task.
     fn begin_write(&mut self) -> Option<GroupWrite> {
-        let (has_work, has_changes) = (self.has_work(), self.has_changes());
+        let has_work = self.has_work();
+        let has_changes = self.has_changes();
         let after = self.consumer_state().cloned();
         let journal = &mut self.journal;
         let waiters = std::mem::take(&mut journal.queued);
@@ -187,9 +189,10 @@ impl Coordinator {
                 (data.begin_write(), data.is_dead())
             };
             let Some(write) = write else { break };
-            let result = match is_dead {
-                true => Err(ErrorCode::CoordinatorNotAvailable),
-                false => self.append_write(&group, &write).await,
+            let result = if is_dead {
+                Err(ErrorCode::CoordinatorNotAvailable)
+            } else {
+                self.append_write(&group, &write).await
             };
             self.act(&group, |data, now| {
                 for id in &write.stores {

@@ -132,7 +132,8 @@ impl Groups {
         id: &'a str,
     ) -> BoxFuture<'a, Result<BTreeMap<PartitionId, Option<ShareOffset>>, GroupError>> {
         Box::pin(async move {
-            let (coordinator, rights) = (&self.coordinator, self.rights(caller));
+            let coordinator = &self.coordinator;
+            let rights = self.rights(caller);
             self.check_share_groups()?;
             let permit = rights.group(op::Describe, id)?;
             coordinator.check_request(id)?;
@@ -164,11 +165,13 @@ impl Groups {
         mut topics: Vec<CommitTopic>,
     ) -> BoxFuture<'a, Result<Vec<CommitTopicAnswer>, GroupError>> {
         Box::pin(async move {
-            let (coordinator, rights) = (&self.coordinator, self.rights(caller));
+            let coordinator = &self.coordinator;
+            let rights = self.rights(caller);
             self.check_share_groups()?;
             let permit = rights.group(op::Read, id)?;
             coordinator.check_request(id)?;
-            let (mut answers, mut starts) = (take_denied(rights, &mut topics), BTreeMap::new());
+            let mut answers = take_denied(rights, &mut topics);
+            let mut starts = BTreeMap::new();
             for CommitTopic { name, partitions } in topics {
                 let view = coordinator.world.topic(&name);
                 let check = |CommitPartition { index, offset, .. }: CommitPartition| {
@@ -203,7 +206,8 @@ impl Groups {
         topics: &'a [String],
     ) -> BoxFuture<'a, Result<Vec<Result<(), GroupError>>, GroupError>> {
         Box::pin(async move {
-            let (coordinator, rights) = (&self.coordinator, self.rights(caller));
+            let coordinator = &self.coordinator;
+            let rights = self.rights(caller);
             self.check_share_groups()?;
             let permit = rights.group(op::Delete, id)?;
             coordinator.check_request(id)?;
@@ -260,7 +264,8 @@ impl Coordinator {
         group: Arc<Group>,
         reset: Reset,
     ) -> Result<Vec<TopicId>, GroupError> {
-        let ((sender, receiver), task) = (oneshot::channel(), self.clone());
+        let (sender, receiver) = oneshot::channel();
+        let task = self.clone();
         let run = async move {
             let _ = sender.send(task.reset_alone(&group, &reset).await);
         };
@@ -327,7 +332,8 @@ impl Coordinator {
         group: &Group,
         reset: &Reset,
     ) -> Result<Vec<TopicId>, ErrorCode> {
-        let (starts, id) = (self.starts()?, &*group.name);
+        let starts = self.starts()?;
+        let id = &*group.name;
         for _ in 0..RESET_ATTEMPTS_MAX {
             let mark = starts.mark_share_offsets(id).await?;
             self.confirm_term(group).await?;
@@ -373,9 +379,10 @@ impl Coordinator {
         });
         self.drop_if_vacant(group);
         durable(group, ticket).await?;
-        match is_empty? {
-            true => Ok(()),
-            false => Err(ErrorCode::NonEmptyGroup.into()),
+        if is_empty? {
+            Ok(())
+        } else {
+            Err(ErrorCode::NonEmptyGroup.into())
         }
     }
 }

@@ -82,7 +82,8 @@ impl OpenTransactions {
     /// Removes the producer's entry if there are no pending offsets, and no task holds or awaits
     /// the entry's lock.
     fn forget_if_idle(&self, term: &Term, producer: ProducerId) {
-        let (mut all, key) = (self.0.lock(), (term.index, producer));
+        let mut all = self.0.lock();
+        let key = (term.index, producer);
         let is_idle = |open: &OpenTransaction| {
             Arc::strong_count(&open.groups) == 1
                 && open.groups.try_lock().is_ok_and(|groups| groups.is_empty())
@@ -121,7 +122,8 @@ impl Transactions {
         transaction: TransactionRef<'_>,
         mut request: CommitRequest,
     ) -> Vec<CommitTopicAnswer> {
-        let (groups, group) = (self.groups(), request.group.clone());
+        let groups = self.groups();
+        let group = request.group.clone();
         let rights = groups.rights(caller);
         let may_write = rights.check(Operation::Write, Resource::TransactionalId(transaction.id));
         let permit = match may_write.and_then(|()| rights.group(op::Read, &group)) {
@@ -154,9 +156,12 @@ impl Transactions {
         if !guard.is_open() {
             let verified = self.verify(transaction, (id, guard)).await;
             // The client must retry without looking for another group coordinator.
-            verified.map_err(|code| match code.is_retriable() {
-                true => ErrorCode::CoordinatorLoadInProgress,
-                false => code,
+            verified.map_err(|code| {
+                if code.is_retriable() {
+                    ErrorCode::CoordinatorLoadInProgress
+                } else {
+                    code
+                }
             })?;
         }
         let guard = (!transaction.adds).then_some(guard);
@@ -184,7 +189,8 @@ impl Groups {
         };
         let request = Arc::new(request);
         let (sender, receiver) = oneshot::channel();
-        let (task, work) = (coordinator.clone(), request.clone());
+        let task = coordinator.clone();
+        let work = request.clone();
         // The commit runs in a separate task, so that an appended record is also applied.
         let run = async move {
             let answer = task.commit_in(&group, committer, &work).await;
@@ -207,7 +213,8 @@ impl Groups {
         index: PartitionIndex,
         marker: TransactionMarker,
     ) -> Result<BoxFuture<'static, Result<(), ErrorCode>>, ErrorCode> {
-        let (task, producer) = (self.coordinator.clone(), marker.producer.id);
+        let task = self.coordinator.clone();
+        let producer = marker.producer.id;
         task.runtime.check_open()?;
         let term = task.runtime.terms.serving(index)?;
         let mut names = task.open.lock(&term, producer).await?;
@@ -245,7 +252,8 @@ impl Coordinator {
         let _shared = group.order.read().await;
         self.act(group, |data, _| {
             data.check_has_commits()?;
-            let (member, instance) = (&request.member_id, request.instance_id.as_deref());
+            let member = &request.member_id;
+            let instance = request.instance_id.as_deref();
             match data.live_consumer() {
                 Some(consumer) => consumer.check_commit(&*self.world.catalog(), request, true)?,
                 None => (data.machine).check_transactional_commit(

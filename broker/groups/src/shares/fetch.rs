@@ -85,12 +85,13 @@ impl Sources {
         let all = self.all.iter();
         let mut all: Vec<_> = all.map(|entry| Box::pin(entry.1.wake.notified())).collect();
         poll_fn(|context| {
-            match all
+            if all
                 .iter_mut()
                 .any(|notified| notified.as_mut().poll(context).is_ready())
             {
-                true => Poll::Ready(()),
-                false => Poll::Pending,
+                Poll::Ready(())
+            } else {
+                Poll::Pending
             }
         })
         .await;
@@ -112,7 +113,8 @@ impl ShareExchange<'_> {
             all: Vec::new(),
             locks_max: self.settings.locks_max,
         };
-        let (mut is_last, mut deadline) = (limits.wait_ms <= 0, None);
+        let mut is_last = limits.wait_ms <= 0;
+        let mut deadline = None;
         let bytes_min = size(limits.bytes_min.min(limits.bytes_max));
         loop {
             // The lookup is repeated after each wait, because a right or the leadership may have
@@ -121,9 +123,10 @@ impl ShareExchange<'_> {
             self.look_up(&mut wanted, &mut sources);
             is_last |= wanted.is_empty() || (self.has_waited && wanted.len() < count);
             let is_short = !is_last && bytes_min > 1 && !sources.have(bytes_min);
-            let is_answered = match limits.records_max > 0 {
-                true => !is_short && self.acquire(&sources, limits).await,
-                false => sources.have(bytes_min),
+            let is_answered = if limits.records_max > 0 {
+                !is_short && self.acquire(&sources, limits).await
+            } else {
+                sources.have(bytes_min)
             };
             // A session may outlast the membership, so the offsets may have been reset meanwhile.
             let now = self.group.core.env.now();
@@ -248,7 +251,8 @@ impl ShareExchange<'_> {
     ) -> Result<(), ErrorCode> {
         let deleted = BEGINNING..source.log_start();
         partition.with_ledger(|ledger| ledger.skip_range(partition.id, &deleted));
-        let (mut from, locks_max) = (BEGINNING, self.settings.locks_max);
+        let mut from = BEGINNING;
+        let locks_max = self.settings.locks_max;
         for doublings in 0..READS_MAX {
             let Some(mut reading) = partition.begin_read(source, from, locks_max) else {
                 return Ok(());
@@ -294,7 +298,8 @@ impl ShareExchange<'_> {
         budget: &mut Budget,
     ) -> Result<Option<Chunk>, ErrorCode> {
         let bytes_left = size(budget.limits.bytes_max).saturating_sub(budget.bytes_taken);
-        let (mut bytes, is_first) = (bytes.min(bytes_left), budget.bytes_taken == 0);
+        let mut bytes = bytes.min(bytes_left);
+        let is_first = budget.bytes_taken == 0;
         if bytes == 0 || !(self.call.reserve)(budget.bytes_taken + bytes) {
             if !is_first {
                 budget.records_left = 0;

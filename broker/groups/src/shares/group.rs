@@ -195,9 +195,10 @@ impl Group {
 
     /// Releases the delivered records whose member and deadline `select` accepts.
     fn release(&self, interrupted: bool, select: impl Fn(MemberId, Duration) -> bool) -> Counts {
-        let settlement = match interrupted {
-            true => Settlement::Undelivered,
-            false => Settlement::Released(self.settings().delivery_count_max),
+        let settlement = if interrupted {
+            Settlement::Undelivered
+        } else {
+            Settlement::Released(self.settings().delivery_count_max)
         };
         // A lock without a deadline belongs to a fetch that is not answered yet.
         let select = |member: MemberId, deadline: Duration| {
@@ -205,7 +206,8 @@ impl Group {
         };
         let mut counts = Counts::default();
         for partition in self.partitions() {
-            let (mut released, mut exhausted) = (0, 0);
+            let mut released = 0;
+            let mut exhausted = 0;
             partition.with_ledger(|ledger| {
                 for offsets in ledger.locks(partition.id, &(BEGINNING..Offset(i64::MAX)), select) {
                     released += count(&offsets);
@@ -249,7 +251,8 @@ impl Group {
     /// Writes the queued partitions, one call at a time. Returns when the group has ended.
     async fn write_all(&self) {
         while let Some(queued) = self.take_writes() {
-            let (mut written, mut entries) = (Vec::new(), Vec::new());
+            let mut written = Vec::new();
+            let mut entries = Vec::new();
             for partition in &queued {
                 if let Some(entry) = partition.begin_write() {
                     written.push((partition, entry.version));
@@ -301,7 +304,8 @@ impl Group {
 
     /// Releases expired locks, and drops the partitions that this node no longer leads.
     async fn watch(&self) {
-        let (env, mut changes) = (&self.core.env, self.core.led_changes());
+        let env = &self.core.env;
+        let mut changes = self.core.led_changes();
         loop {
             let due = self.state.lock().due;
             let Some(wait) = due.checked_sub(env.now()).filter(|wait| !wait.is_zero()) else {
@@ -393,7 +397,8 @@ impl Group {
         let age_ms = i64::try_from(age.as_millis()).unwrap_or(i64::MAX);
         let time = TimestampMs(self.core.env.timeline().cutoff_ms(age_ms).max(0));
         let topic = UNCHECKED.topic(op::Describe, TopicRef::Id(id.topic))?;
-        let (level, query) = (Isolation::ReadUncommitted, OffsetQuery::Timestamp(time));
+        let level = Isolation::ReadUncommitted;
+        let query = OffsetQuery::Timestamp(time);
         let found = (self.core).list_offset((topic, id.index), LeaderEpoch::NONE, level, query);
         Ok(Some(Box::pin(found).await?.offset).filter(|offset| *offset >= Offset::ZERO))
     }

@@ -116,9 +116,10 @@ impl ShareRequest {
             || (self.is_renewal && self.fetch.is_some_and(fetches))
             || self.forgotten.len() > ShareSession::FORGOTTEN_MAX
             || self.partitions.len() > ShareSession::PARTITIONS_MAX;
-        match is_invalid {
-            true => Err(ErrorCode::InvalidRequest),
-            false => Ok(()),
+        if is_invalid {
+            Err(ErrorCode::InvalidRequest)
+        } else {
+            Ok(())
         }
     }
 }

@@ -139,7 +139,8 @@ impl Shares {
         caller: &Caller,
         request: &ShareRequest,
     ) -> Result<ShareSettings, ErrorCode> {
-        let (core, image) = (&self.0.core, self.0.core.image());
+        let core = &self.0.core;
+        let image = self.0.core.image();
         if !has_share_groups(&image) {
             return Err(ErrorCode::UnsupportedVersion);
         }
@@ -250,7 +251,8 @@ impl ShareService {
     fn enter(&self, table: &mut SessionTable, id: &Arc<str>) -> Arc<Group> {
         let known = table.groups.get(id).and_then(Weak::upgrade);
         known.filter(|group| group.enter()).unwrap_or_else(|| {
-            let (states, metrics) = (self.states.clone(), self.metrics.clone());
+            let states = self.states.clone();
+            let metrics = self.metrics.clone();
             let group = Group::start(id.clone(), &self.core, states, metrics);
             table.groups.retain(|_, group| group.strong_count() > 0);
             table.groups.insert(id.clone(), Arc::downgrade(&group));

@@ -218,9 +218,10 @@ impl SharePartition {
     /// The reason why `version` is not durable, or `None` if it is durable.
     pub(super) fn failure(&self, version: u64) -> Option<ErrorCode> {
         let stored = *self.stored.borrow();
-        (stored.version < version).then_some(match stored.is_lost {
-            true => ErrorCode::NotLeaderOrFollower,
-            false => ErrorCode::CoordinatorNotAvailable,
+        (stored.version < version).then_some(if stored.is_lost {
+            ErrorCode::NotLeaderOrFollower
+        } else {
+            ErrorCode::CoordinatorNotAvailable
         })
     }
 }

@@ -105,7 +105,8 @@ impl Selection {
         if (batches.all.first()).is_some_and(|first| first.offsets.start < self.batches_end) {
             return false;
         }
-        let (mut at, end) = (batches.covered.start, batches.covered.end);
+        let mut at = batches.covered.start;
+        let end = batches.covered.end;
         while let Some(available) = ledger.first_available(self.id, at)
             && available.offsets.start < end
         {
@@ -208,7 +209,8 @@ impl Selection {
         let new =
             &batches[batches.partition_point(|batch| batch.offsets.end <= self.batches_end)..];
         for adjacent in new.chunk_by(joins) {
-            let (first, last) = (&adjacent[0], &adjacent[adjacent.len() - 1]);
+            let first = &adjacent[0];
+            let last = &adjacent[adjacent.len() - 1];
             let mut slice = chunk.batches[first.run].slice(first.bytes.start..last.bytes.end);
             self.batches_end = last.offsets.end;
             // A batch that cannot be decoded is sent whole, and the client reports it as corrupt.

@@ -66,9 +66,10 @@ impl ShareExchange<'_> {
         let core = &self.group.core;
         let rights = core.rights(self.call.caller);
         let topic = rights.topic(op::Read, TopicRef::Id(id.topic))?;
-        let isolation = match self.settings.is_read_committed {
-            true => Isolation::ReadCommitted,
-            false => Isolation::ReadUncommitted,
+        let isolation = if self.settings.is_read_committed {
+            Isolation::ReadCommitted
+        } else {
+            Isolation::ReadUncommitted
         };
         if core.is_gateway() {
             return Err(ErrorCode::NotLeaderOrFollower);
@@ -79,9 +80,10 @@ impl ShareExchange<'_> {
     /// Applies the acknowledgements of a request, and requests a write of the state.
     pub(super) fn acknowledge(&mut self, request: &ShareRequest) {
         for (id, all) in &request.partitions {
-            let applied = match all.is_empty() {
-                true => Ok(()),
-                false => self.acknowledge_in(*id, all, request.is_renewal),
+            let applied = if all.is_empty() {
+                Ok(())
+            } else {
+                self.acknowledge_in(*id, all, request.is_renewal)
             };
             self.outcomes.entry(*id).or_default().acknowledge_error = applied.err();
         }

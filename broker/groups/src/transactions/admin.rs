@@ -107,9 +107,10 @@ impl Transactions {
             Some(described(entry.id.clone(), &state))
         });
         let listed = listed.collect();
-        match terms.iter().any(|term| term.is_over()) {
-            true => Err(ErrorCode::CoordinatorLoadInProgress),
-            false => Ok(listed),
+        if terms.iter().any(|term| term.is_over()) {
+            Err(ErrorCode::CoordinatorLoadInProgress)
+        } else {
+            Ok(listed)
         }
     }
 
@@ -175,9 +176,10 @@ impl Transactions {
         index: PartitionIndex,
     ) -> Result<PartitionId, ErrorCode> {
         let image = self.shared.core.image();
-        match image.topic(topic).is_some_and(|topic| topic.internal) {
-            true => Err(ErrorCode::TopicAuthorizationFailed),
-            false => self.partition(topic, index),
+        if image.topic(topic).is_some_and(|topic| topic.internal) {
+            Err(ErrorCode::TopicAuthorizationFailed)
+        } else {
+            self.partition(topic, index)
         }
     }
 

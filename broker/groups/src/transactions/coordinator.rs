@@ -147,9 +147,10 @@ impl Coordinator {
         }
         let barrier = Box::pin(self.core.metadata.barrier());
         let barrier = self.core.env.timeout(CONFIRM_WAIT, barrier).await;
-        match matches!(barrier, Ok(Ok(_))) && self.log.leads_since(term.index, term.since) {
-            true => Ok(()),
-            false => Err(ErrorCode::NotCoordinator),
+        if matches!(barrier, Ok(Ok(_))) && self.log.leads_since(term.index, term.since) {
+            Ok(())
+        } else {
+            Err(ErrorCode::NotCoordinator)
         }
     }
 
@@ -290,7 +291,8 @@ impl Coordinator {
         entry: &Entry,
         state: Option<&TransactionState>,
     ) -> Result<(), ErrorCode> {
-        let (key, value) = (store::key(&entry.id), state.map(store::value).transpose());
+        let key = store::key(&entry.id);
+        let value = state.map(store::value).transpose();
         let (Ok(key), Ok(value)) = (key, value) else {
             return Err(ErrorCode::InvalidRequest);
         };

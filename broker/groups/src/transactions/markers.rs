@@ -107,8 +107,10 @@ impl Markers {
         marker: TransactionMarker,
         mut partitions: Vec<PartitionId>,
     ) -> Option<Vec<(PartitionId, Span)>> {
-        let (env, mut spans) = (&self.core.env, Vec::new());
-        let (mut pause, mut warn_at) = (RETRY_PAUSE_MIN, env.now() + WARN_AFTER);
+        let env = &self.core.env;
+        let mut spans = Vec::new();
+        let mut pause = RETRY_PAUSE_MIN;
+        let mut warn_at = env.now() + WARN_AFTER;
         loop {
             // The generation is read first. If the term is not over afterwards, the next term has a
             // later generation.
@@ -173,12 +175,11 @@ impl Markers {
             };
             let call = self.clone().call(leader, call);
             // A single call runs inline, because another task would wake another thread.
-            let call: BoxFuture<'_, _> = match is_alone {
-                true => Box::pin(call),
-                false => {
-                    let task = self.core.env.start("transaction markers", call);
-                    Box::pin(async { task.await.ok().flatten() })
-                }
+            let call: BoxFuture<'_, _> = if is_alone {
+                Box::pin(call)
+            } else {
+                let task = self.core.env.start("transaction markers", call);
+                Box::pin(async { task.await.ok().flatten() })
             };
             calls.push((ids, call));
         }
@@ -201,9 +202,10 @@ impl Markers {
 
     /// Makes one call to a leader. Returns `None` if the outcome is unknown.
     async fn call(self: Arc<Self>, leader: BrokerId, call: MarkerCall) -> Option<Marked> {
-        let marked = match leader == self.core.node_id() {
-            true => Some(self.serve(&call).await),
-            false => rpc::send_markers(&self.core, leader, &call).await,
+        let marked = if leader == self.core.node_id() {
+            Some(self.serve(&call).await)
+        } else {
+            rpc::send_markers(&self.core, leader, &call).await
         };
         if (marked.as_ref()).is_none_or(|marked| marked.codes.contains(&ErrorCode::RequestTimedOut))
         {
@@ -214,7 +216,8 @@ impl Markers {
 
     /// Serves a coordinator's call.
     pub(super) async fn serve(&self, call: &MarkerCall) -> Marked {
-        let (producer, mut spans) = (call.marker.producer.id, Vec::new());
+        let producer = call.marker.producer.id;
+        let mut spans = Vec::new();
         let mut partitions = Vec::with_capacity(call.partitions.len());
         for &(id, epoch) in &call.partitions {
             let ready = match (self.shared.upgrade(), self.core.writable_partition(id)) {
@@ -238,9 +241,10 @@ impl Markers {
             let mut senders = self.senders.lock();
             let latest = senders.entry(call.sender.broker).or_default();
             *latest = mine.max(*latest);
-            match *latest == mine {
-                true => Ok(()),
-                false => Err(ErrorCode::TransactionCoordinatorFenced),
+            if *latest == mine {
+                Ok(())
+            } else {
+                Err(ErrorCode::TransactionCoordinatorFenced)
             }
         };
         let codes = self.write(call.marker, &partitions, check).await;
@@ -258,9 +262,10 @@ impl Markers {
         let producer = partition.producer(producer)?;
         let first = producer.transaction_start?;
         // Committed offsets have no sequences, so the producer state lacks their last offset.
-        let last = match producer.last_offset < first {
-            true => partition.ends().log_end.plus(-1).max(first),
-            false => producer.last_offset,
+        let last = if producer.last_offset < first {
+            partition.ends().log_end.plus(-1).max(first)
+        } else {
+            producer.last_offset
         };
         (self.core.image().feature_level >= FeatureLevel::V3).then_some(Span { first, last })
     }
@@ -302,9 +307,10 @@ impl Markers {
         let partition = self.core.writable_partition(id)?;
         let image = self.core.image();
         if let Some(topic) = image.topic_by_id(id.topic).filter(|topic| topic.internal) {
-            return match topic.name == OFFSETS_TOPIC {
-                true => self.groups.end_transaction(id.index, marker).await,
-                false => Err(ErrorCode::InvalidTopicException),
+            return if topic.name == OFFSETS_TOPIC {
+                self.groups.end_transaction(id.index, marker).await
+            } else {
+                Err(ErrorCode::InvalidTopicException)
             };
         }
         // Each retry would append another marker that cannot be committed.

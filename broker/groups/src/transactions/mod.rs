@@ -91,9 +91,10 @@ struct TransactionService {
 }
 
 fn check_id(id: &str) -> Result<(), ErrorCode> {
-    match id.is_empty() || id.len() > Transactions::ID_BYTES_MAX {
-        true => Err(ErrorCode::InvalidRequest),
-        false => Ok(()),
+    if id.is_empty() || id.len() > Transactions::ID_BYTES_MAX {
+        Err(ErrorCode::InvalidRequest)
+    } else {
+        Ok(())
     }
 }
 
@@ -139,7 +140,8 @@ impl Transactions {
         targets: &[(TopicRef<'_>, PartitionIndex)],
     ) -> Verified {
         let (mut verified, mut first) = self.core().begin_verification(transaction, targets).await;
-        let (mut has_ended, mut unsettled) = (false, Vec::new());
+        let mut has_ended = false;
+        let mut unsettled = Vec::new();
         for id in verified.partitions() {
             match self.settle(id, transaction.producer).await {
                 Ok(ended) => has_ended |= ended,
@@ -295,7 +297,8 @@ impl Transactions {
         transaction: TransactionRef<'_>,
         partitions: &[(PartitionId, VerificationGuard)],
     ) -> Vec<ErrorCode> {
-        let (shared, core) = (&self.shared, &self.shared.core);
+        let shared = &self.shared;
+        let core = &self.shared.core;
         let epochs = partitions
             .iter()
             .filter_map(|pair| pair.1.coordinator_epoch());
@@ -402,7 +405,8 @@ impl TransactionService {
     /// all partitions are added or none.
     async fn verify_here(&self, asked: &Verification<'_>) -> Vec<ErrorCode> {
         let TransactionRef { id, producer, adds } = asked.transaction;
-        let (partitions, epoch) = (&asked.partitions, asked.coordinator_epoch);
+        let partitions = &asked.partitions;
+        let epoch = asked.coordinator_epoch;
         let all = |code| vec![code; partitions.len()];
         let codes = async {
             if adds {

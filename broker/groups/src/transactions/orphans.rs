@@ -68,9 +68,10 @@ impl TransactionService {
         let producer = partition.producer(id)?;
         let first = producer.transaction_start?;
         // A batch after the gap was accepted only because the transaction was still open.
-        let since = match self.is_silent(&producer) {
-            true => first,
-            false => first.max(producer.last_offset),
+        let since = if self.is_silent(&producer) {
+            first
+        } else {
+            first.max(producer.last_offset)
         };
         let orphan = Orphan {
             partition: partition.id(),
@@ -96,7 +97,8 @@ impl TransactionService {
             None => return Ok(false),
         };
         let is_whole = |last: Offset| {
-            let (image, span) = (self.core.image(), orphan.first..last.next());
+            let image = self.core.image();
+            let span = orphan.first..last.next();
             image.count_offsets(orphan.partition, span) == last.next().0 - orphan.first.0
         };
         let (commit, doubt) = match fate {
@@ -130,7 +132,8 @@ impl TransactionService {
 
     fn report(&self, orphan: Orphan, name: &str, commit: bool, doubt: Option<&str>) {
         let partition = self.core.partition_name(orphan.partition).to_string();
-        let (producer_id, first_offset) = (orphan.producer.id.0, orphan.first.0);
+        let producer_id = orphan.producer.id.0;
+        let first_offset = orphan.first.0;
         let Some(reason) = doubt else {
             return tracing::warn!(
                 transactional_id = %name, %partition, producer_id, first_offset, commit,

@@ -116,7 +116,9 @@ fn decode_marked(answer: &[u8]) -> Option<Marked> {
     let spans = match reader.rest() {
         [] => Vec::new(),
         _ => reader.list(|reader| {
-            let (id, first, last) = (reader.partition()?, reader.offset()?, reader.offset()?);
+            let id = reader.partition()?;
+            let first = reader.offset()?;
+            let last = reader.offset()?;
             Some((id, Span { first, last }))
         })?,
     };

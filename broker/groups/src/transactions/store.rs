@@ -119,7 +119,8 @@ fn decode_ended(reader: &mut Reader<'_>) -> Result<Ended, FormatError> {
     let mut ended = BTreeMap::new();
     for _ in 0..reader.compact_count()? {
         let id = read_partition(reader)?;
-        let (first, last) = (Offset(reader.i64()?), Offset(reader.i64()?));
+        let first = Offset(reader.i64()?);
+        let last = Offset(reader.i64()?);
         let outcome = match reader.i8()? {
             1 => Outcome::Commit,
             _ => Outcome::Abort,
@@ -206,7 +207,8 @@ fn decode_state(value: &[u8]) -> Result<TransactionState, FormatError> {
         ended: Ended::default(),
         has_unknown_ends: false,
     };
-    let (mut previous_id, mut previous_epoch) = (None, None);
+    let mut previous_id = None;
+    let mut previous_epoch = None;
     reader.tags(|tag, field| {
         match tag {
             TAG_PREVIOUS_ID => previous_id = Some(ProducerId(field.i64()?)),

@@ -122,7 +122,8 @@ impl TransactionTable {
     fn replace(&self, slot: &mut Slot, state: Option<Arc<TransactionState>>) {
         let is_open =
             |state: Option<&TransactionState>| state.is_some_and(|state| state.status.is_open());
-        let (old, new) = (slot.state.as_deref(), state.as_deref());
+        let old = slot.state.as_deref();
+        let new = state.as_deref();
         let ids = i64::from(new.is_some()) - i64::from(old.is_some());
         let open = i64::from(is_open(new)) - i64::from(is_open(old));
         self.metrics.ids.add(ids);

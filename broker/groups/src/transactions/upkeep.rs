@@ -76,7 +76,8 @@ impl Coordinator {
 
     /// Aborts the entry's transaction, unless the transaction has ended meanwhile.
     async fn time_out(self: Arc<Self>, entry: Arc<Entry>) {
-        let (env, request) = (&self.core.env, Arc::new(Request::TimeOut));
+        let env = &self.core.env;
+        let request = Arc::new(Request::TimeOut);
         while let Some(turn) = self.until_stop(entry.turn.clone().lock_owned()).await {
             let is_due = entry.slot().deadline.is_some_and(|at| at <= env.now());
             if !is_due || entry.term.is_over() {

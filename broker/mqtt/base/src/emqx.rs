@@ -116,9 +116,10 @@ impl<'a> Delay<'a> {
     /// time is more than `seconds_max` ahead, or so long ago that an interval must have been meant.
     pub fn due_ms(&self, now_ms: i64, seconds_max: i64) -> Option<i64> {
         let ms = self.seconds.checked_mul(1000)?;
-        let delay_ms = match self.is_interval() {
-            true => ms,
-            false => ms.checked_sub(now_ms)?,
+        let delay_ms = if self.is_interval() {
+            ms
+        } else {
+            ms.checked_sub(now_ms)?
         };
         // Add 1 ms, because a part of the current millisecond has already passed.
         (-INTERVAL_S_MAX * 1000..=seconds_max * 1000)

@@ -107,7 +107,8 @@ impl Scanned<'_> {
         if !(1..=SMALL_PAYLOAD_BYTES).contains(&self.payload.len()) {
             return self.message(subscriber);
         }
-        let (source, payload) = (Source { batch: self.batch }, payloads.copy(self.payload));
+        let source = Source { batch: self.batch };
+        let payload = payloads.copy(self.payload);
         self.counted(
             self.view.message_with(self.topic, &source, payload),
             subscriber,

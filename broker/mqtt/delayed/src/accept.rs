@@ -107,7 +107,8 @@ impl AcceptedMessages {
 
 impl Delayed {
     fn reject(&self, client_id: &str, why: RejectReason) -> PublishError {
-        let (reason, cause) = (why.label(), why.cause());
+        let reason = why.label();
+        let cause = why.cause();
         self.metrics.rejected.with_label_values(&[reason]).inc();
         tracing::warn!(%client_id, reason, cause, "delayed publish rejected");
         PublishError::Rejected(match why {
@@ -204,7 +205,8 @@ impl Delayed {
 
     /// Counts a message of `bytes` against the limits, and returns the message's number.
     fn admit(&self, from: &Submitter<'_>, bytes: usize) -> Result<u64, PublishError> {
-        let (config, env) = (&self.core.config.mqtt, &self.core.env);
+        let config = &self.core.config.mqtt;
+        let env = &self.core.env;
         let exceeds = |messages: usize, total_bytes: usize| {
             if from.is_repeat {
                 None

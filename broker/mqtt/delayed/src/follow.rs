@@ -114,7 +114,8 @@ impl PartitionFollower<'_> {
         while !self.delayed.core.stop.is_cancelled() {
             let _ends = TermGuard(self.slot);
             let mut changes = self.delayed.core.metadata.changes();
-            let (leader, led) = (self.leader(), self.led());
+            let leader = self.leader();
+            let led = self.led();
             let changed = async {
                 while self.leader() == leader
                     && led.map_or_else(|| self.led().is_none(), |since| self.leads(since))
@@ -154,7 +155,8 @@ impl PartitionFollower<'_> {
     /// Loads a new table and keeps the table current. If `led` is set, a term begins once the table
     /// has all records of earlier leaders.
     async fn follow(&self, led: Option<LeaderEpoch>) {
-        let (core, slot) = (&self.delayed.core, self.slot);
+        let core = &self.delayed.core;
+        let slot = self.slot;
         let id = self.topic.partition_id(self.index);
         let end = loop {
             match core.leader_ends(id).await {
@@ -195,7 +197,8 @@ impl PartitionFollower<'_> {
             .apply(record.key, record.value, &time)
             .is_none()
         {
-            let (partition, offset) = (self.topic.partition_name(self.index), record.offset.0);
+            let partition = self.topic.partition_name(self.index);
+            let offset = record.offset.0;
             tracing::error!(%partition, offset, "skipped a corrupt record of a delayed message");
         }
         if let Some(id) = record.value.and_then(|_| Id::parse(record.key)) {
@@ -204,7 +207,8 @@ impl PartitionFollower<'_> {
     }
 
     fn show_totals(&self) {
-        let (metrics, (messages, bytes)) = (&self.delayed.metrics, self.delayed.totals());
+        let metrics = &self.delayed.metrics;
+        let (messages, bytes) = self.delayed.totals();
         metrics
             .messages
             .set(i64::try_from(messages).unwrap_or(i64::MAX));

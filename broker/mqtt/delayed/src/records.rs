@@ -194,7 +194,8 @@ impl Intent {
         let mut reader = Reader::versioned(value, VERSION)?;
         let since_ms = reader.i64()?;
         let partitions = reader.list(|reader| {
-            let (due_ms, number) = (reader.i64()?, reader.u64()?);
+            let due_ms = reader.i64()?;
+            let number = reader.u64()?;
             Some((Id { due_ms, number }, reader.partition()?))
         })?;
         Some(Self {

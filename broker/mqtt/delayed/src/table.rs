@@ -197,7 +197,8 @@ impl DelayedTable {
         let due = ids
             .take_while(|((due_ms, _), _)| *due_ms <= now_ms)
             .map(|(_, id)| id);
-        let (mut round, mut bytes) = (Vec::new(), 0);
+        let mut round = Vec::new();
+        let mut bytes = 0;
         for (id, value) in due.take(ROUND_MESSAGES_MAX).filter_map(with_value) {
             // A repeated round follows the order of the intent, which is sorted by id. A backward
             // clock step gives a later message a lower id, so the round ends there.

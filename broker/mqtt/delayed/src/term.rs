@@ -75,12 +75,14 @@ impl Term {
     pub(super) async fn run(&self, publisher: &dyn PublishDue) {
         let env = &self.delayed.core.env;
         let mut applied = self.slot().applied.subscribe();
-        let (mut rounds, mut busy) = (FuturesUnordered::new(), BTreeSet::new());
+        let mut rounds = FuturesUnordered::new();
+        let mut busy = BTreeSet::new();
         loop {
             applied.borrow_and_update();
             let time = env.timeline();
             self.table.lock().follow_steps(&time);
-            let (now_ms, deadlines) = (time.now_ms(), self.table.lock().deadlines());
+            let now_ms = time.now_ms();
+            let deadlines = self.table.lock().deadlines();
             let mut sleep_ms = None;
             for (lane, due_ms) in deadlines {
                 if due_ms > now_ms {
@@ -140,7 +142,8 @@ impl Term {
     pub async fn intend(&self, lane: Lane, intent: Intent) -> Result<BTreeSet<Id>, PublishError> {
         let _deciding = self.deciding.read().await;
         self.write(vec![intent.record(lane)]).await?;
-        let (table, ids) = (self.table.lock(), intent.partitions.into_keys());
+        let table = self.table.lock();
+        let ids = intent.partitions.into_keys();
         Ok(ids
             .filter(|id| table.is_intended(*id) == Some(true))
             .collect())
@@ -157,14 +160,18 @@ impl Term {
     /// Appends one batch, and waits until the table has applied the batch. After an error, the
     /// batch may still be stored.
     async fn write(&self, records: Vec<KeyValue>) -> Result<(), PublishError> {
-        let (id, count) = (self.topic.partition_id(self.index), records.len() as i64);
+        let id = self.topic.partition_id(self.index);
+        let count = records.len() as i64;
         let failed = |code: ErrorCode| {
             let name = self.delayed.core.partition_name(id);
             PublishError::Transient(format!("partition {name}: {code}"))
         };
-        let leads = || match StateLog::leads_since(&self.topic, self.index, self.since) {
-            true => Ok(()),
-            false => Err(failed(ErrorCode::NotLeaderOrFollower)),
+        let leads = || {
+            if StateLog::leads_since(&self.topic, self.index, self.since) {
+                Ok(())
+            } else {
+                Err(failed(ErrorCode::NotLeaderOrFollower))
+            }
         };
         leads()?;
         let enqueued = self.topic.enqueue(self.index, Batch::Plain(records)).await;
@@ -179,7 +186,8 @@ impl Term {
     /// Returns the number deleted and the number being published.
     async fn cancel(&self, ids: &[Id]) -> Result<(usize, usize), PublishError> {
         let _deciding = self.deciding.write().await;
-        let (mut tombstones, mut intended) = (Vec::new(), 0);
+        let mut tombstones = Vec::new();
+        let mut intended = 0;
         for id in ids {
             match self.table.lock().is_intended(*id) {
                 Some(false) => tombstones.push(id.tombstone()),

@@ -118,7 +118,8 @@ impl Retained {
             return Ok(None);
         }
         self.store.check(self.store.index_of(&publish.topic))?;
-        let (mut setting, mut clearing) = (None, None);
+        let mut setting = None;
+        let mut clearing = None;
         if publish.payload.is_empty() {
             clearing = Some(self.admitted.clearing.clone().read_owned().await);
         } else {
@@ -204,7 +205,8 @@ impl Retained {
 
     /// Whether there is room for `topics` even if this node is a little behind.
     fn surely_fit(&self, topics: &[&str], limit: usize) -> bool {
-        let (claims, index) = (self.admitted.claims.lock(), self.index.read());
+        let claims = self.admitted.claims.lock();
+        let index = self.index.read();
         let taken = self.usage(&index).0 + claims.by_topic.len();
         let is_known = |topic: &&str| index.contains(topic);
         claims.ended - claims.settled < RETAINED_UNAPPLIED_MAX

@@ -87,9 +87,10 @@ impl Retained {
             }
         };
         // Corruption that no other node can repair fails only this partition.
-        let loaded = match topic.can_load(index) {
-            true => topic.load(index, &mut each).await,
-            false => Some(Offset::ZERO),
+        let loaded = if topic.can_load(index) {
+            topic.load(index, &mut each).await
+        } else {
+            Some(Offset::ZERO)
         };
         let Some(from) = loaded else {
             return self.store.mark_failed(index);
@@ -102,7 +103,8 @@ impl Retained {
     fn apply(self: &Arc<Self>, record: &ReplayRecord<'_>) -> Option<()> {
         match (Key::decode(record.key)?, record.value) {
             (Key::Topic(topic), Some(value)) => {
-                let (entry, bytes) = (Entry::decode(value)?, record.key.len() + value.len());
+                let entry = Entry::decode(value)?;
+                let bytes = record.key.len() + value.len();
                 if !self
                     .index
                     .write()
@@ -152,12 +154,13 @@ impl Retained {
 
     /// The partitions of `__mqtt_retained` that may have entries for `filters`.
     pub(super) fn indexes_of(&self, filters: &[&str]) -> BTreeSet<PartitionIndex> {
-        match filters.iter().any(|filter| filter.contains(['+', '#'])) {
-            true => self.store.indexes().collect(),
-            false => filters
+        if filters.iter().any(|filter| filter.contains(['+', '#'])) {
+            self.store.indexes().collect()
+        } else {
+            filters
                 .iter()
                 .map(|filter| self.store.index_of(filter))
-                .collect(),
+                .collect()
         }
     }
 
@@ -173,9 +176,10 @@ impl Retained {
         if asked >= check.next || (needs_latest && check.is_fresh && asked >= check.began) {
             let began = env.now();
             let is_fresh = self.has_fresh_metadata().await;
-            let pause = match is_fresh {
-                true => METADATA_CHECK_INTERVAL,
-                false => METADATA_CHECK_BACKOFF,
+            let pause = if is_fresh {
+                METADATA_CHECK_INTERVAL
+            } else {
+                METADATA_CHECK_BACKOFF
             };
             *check = MetadataCheck {
                 began,
@@ -191,7 +195,8 @@ impl Retained {
     /// the metadata.
     pub(super) async fn find_deleted_topics(&self) -> BTreeSet<TopicId> {
         let (mut unknown, as_of): (BTreeSet<TopicId>, _) = {
-            let (image, index) = (self.core.image(), self.index.read());
+            let image = self.core.image();
+            let index = self.index.read();
             let as_of = Some((image.version, index.origins_version()));
             let known = self.deleted_topics.lock();
             if known.as_of == as_of {
@@ -292,9 +297,10 @@ impl Retained {
         let Ok(ends) = self.core.leader_ends(id).await else {
             return false;
         };
-        let seen = match self.reads_uncommitted(topic) {
-            true => ends.committed_end,
-            false => Offset::ZERO,
+        let seen = if self.reads_uncommitted(topic) {
+            ends.committed_end
+        } else {
+            Offset::ZERO
         };
         wait_while_moving(&self.core, progress, |progress| {
             progress.stable >= ends.stable_end && progress.seen >= seen

@@ -74,7 +74,8 @@ impl Cache {
                 self.bytes -= cost(&evicted.entry);
             }
         }
-        let (entry, is_used) = (entry.clone(), false);
+        let entry = entry.clone();
+        let is_used = false;
         self.cached.insert(location, Cached { entry, is_used });
         self.order.push_back(location);
     }

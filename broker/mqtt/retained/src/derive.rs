@@ -144,7 +144,8 @@ impl Retained {
 
     /// Wakes the tasks of the partitions whose leaders, replicas or configs change, and the sweep.
     pub(super) async fn watch_metadata(self: Arc<Self>) {
-        let (mut changes, mut routes_version) = (self.core.partition_changes(), 0);
+        let mut changes = self.core.partition_changes();
+        let mut routes_version = 0;
         while let Some(ids) = changes.wait().await {
             let image = self.core.image();
             let version = image.mqtt_routes.version();
@@ -203,7 +204,8 @@ impl Retained {
     ) -> Result<(), PublishError> {
         if !loaded_since.is_some_and(|since| has_led_since(&self.core, source.id, since)) {
             // Learn where the former leader stopped, and which entries that leader wrote.
-            let (store, epoch) = (&self.store, partition.epoch());
+            let store = &self.store;
+            let epoch = partition.epoch();
             store.reach_all(store.indexes()).await;
             store.reach(source.store_index).await?;
             *loaded_since = Some(epoch);
@@ -230,9 +232,10 @@ impl Retained {
         if let Some(at) = source.take_due_mark() {
             self.write_mark(source, at).await?;
         }
-        match has_worked {
-            true => tokio::task::yield_now().await,
-            false => source.wake.notified().await,
+        if has_worked {
+            tokio::task::yield_now().await
+        } else {
+            source.wake.notified().await
         }
         Ok(())
     }
@@ -244,7 +247,8 @@ impl Retained {
         partition: &Partition,
         topic: &Topic,
     ) -> Result<bool, PublishError> {
-        let (mut progress, ends) = (*source.progress().borrow(), partition.ends());
+        let mut progress = *source.progress().borrow();
+        let ends = partition.ends();
         if progress.stable < ends.stable_end {
             (progress.stable, _) = self.pass(partition, Pass::Stable, progress.stable).await?;
             progress.seen = progress.seen.max(progress.stable);
@@ -272,7 +276,8 @@ impl Retained {
         pass: Pass,
         from: Offset,
     ) -> Result<(Offset, Written), PublishError> {
-        let (id, isolation) = (partition.id(), pass.isolation());
+        let id = partition.id();
+        let isolation = pass.isolation();
         let read = Read {
             from,
             bytes_max: FOLLOW_READ_BYTES,
@@ -319,7 +324,9 @@ impl Retained {
         chunk: &Chunk,
         from: Offset,
     ) -> (Latest, Offset) {
-        let (mut latest, mut next, mut bytes) = (Latest::new(), chunk.next, 0);
+        let mut latest = Latest::new();
+        let mut next = chunk.next;
+        let mut bytes = 0;
         let image = self.core.image();
         let Some(topic) = image.topic_by_id(id.topic) else {
             return (latest, next);

@@ -96,7 +96,8 @@ impl Retained {
             partitions.difference(&unanswered).copied().collect()
         };
         let mut is_complete = left.len() == partitions.len();
-        let (env, mut ends) = (&self.core.env, Written::new());
+        let env = &self.core.env;
+        let mut ends = Written::new();
         let began = env.now();
         while !left.is_empty() {
             let answer = self.ask_leaders(left).await;
@@ -235,7 +236,9 @@ impl Retained {
     /// Answers a join as the leader, after waiting up to `limit` for the committed records to have
     /// entries.
     async fn answer(&self, partitions: Vec<PartitionId>, limit: Duration) -> JoinAnswer {
-        let (core, mut unfinished, mut waits) = (&*self.core, Vec::new(), Vec::new());
+        let core = &*self.core;
+        let mut unfinished = Vec::new();
+        let mut waits = Vec::new();
         for id in partitions {
             let Ok(partition) = core.led(id) else {
                 unfinished.push(id);

@@ -142,9 +142,10 @@ impl Place {
 
     /// Whether this record is later than `other`. Records of different partitions are compared by time.
     fn is_after(&self, other: &Self) -> bool {
-        match self.partition == other.partition {
-            true => self.offset > other.offset,
-            false => self.timestamp >= other.timestamp,
+        if self.partition == other.partition {
+            self.offset > other.offset
+        } else {
+            self.timestamp >= other.timestamp
         }
     }
 

@@ -66,7 +66,8 @@ fn up_to(key: &[u8]) -> (Bound<&[u8]>, Bound<&[u8]>) {
 
 /// Resizes `range` of a block to `len` bytes, and returns the resized range.
 fn resize_range(block: &mut Vec<u8>, range: Range<usize>, len: usize) -> &mut [u8] {
-    let (old_len, new_len) = (block.len(), block.len() - range.len() + len);
+    let old_len = block.len();
+    let new_len = block.len() - range.len() + len;
     let capacity = new_len.next_multiple_of(GROWTH_BYTES);
     if new_len > old_len {
         block.reserve_exact(capacity - old_len);
@@ -85,7 +86,8 @@ fn split(block: &mut Vec<u8>) -> Option<(Box<[u8]>, Vec<u8>)> {
     let first = entries(block)
         .skip(1)
         .find(|entry| entry.range.end > half)?;
-    let (key, at) = (first.key.into(), first.range.start);
+    let key = first.key.into();
+    let at = first.range.start;
     let upper = block.split_off(at);
     // Copy the block, because shrinking in place leaves holes that are too small for growing
     // blocks.

@@ -164,7 +164,8 @@ impl Retained {
     /// and messages of deleted Kafka topics. While presence is on, only the broker's own messages
     /// pass under `$presence`.
     pub(super) fn liveness(&self) -> impl Fn(&str, &IndexSlot) -> bool + use<> {
-        let (image, time) = (self.core.image(), self.core.env.timeline());
+        let image = self.core.image();
+        let time = self.core.env.timeline();
         let core = self.core.clone();
         move |name: &str, slot: &IndexSlot| {
             let stored_in = image.topic_by_id(slot.place.partition.topic);
@@ -200,7 +201,8 @@ impl Retained {
 
     /// Brings `wanted` up to date with the index as far as the cache allows.
     fn look_up(&self, wanted: &mut [PendingLoad]) -> Misses {
-        let (index, mut cache) = (self.index.read(), self.cache.lock());
+        let index = self.index.read();
+        let mut cache = self.cache.lock();
         let mut misses = Misses::new();
         for (at, wanted) in wanted.iter_mut().enumerate() {
             let slot = index.get(&wanted.topic).filter(|_| !wanted.is_corrupt);
@@ -226,7 +228,8 @@ impl Retained {
         mut misses: Misses,
         wanted: &mut [PendingLoad],
     ) -> Result<u64, PublishError> {
-        let (mut reads, mut absent) = (0, Vec::new());
+        let mut reads = 0;
+        let mut absent = Vec::new();
         while let Some((&(index, from), _)) = misses.first_key_value() {
             let (chunk, is_corrupt) = self.store.read(index, from, run_bytes(&misses)).await?;
             reads += 1;
@@ -239,17 +242,19 @@ impl Retained {
                     wanted[*at].entry = Some(entry);
                     covered.remove(&(index, location));
                 }
-                match covered.is_empty() {
-                    true => ControlFlow::Break(()),
-                    false => ControlFlow::Continue(()),
+                if covered.is_empty() {
+                    ControlFlow::Break(())
+                } else {
+                    ControlFlow::Continue(())
                 }
             });
             for (location, (at, _)) in covered {
                 let wanted = &mut wanted[at];
                 wanted.is_corrupt = is_corrupt;
-                match is_corrupt {
-                    true => self.report_corrupt(&wanted.topic),
-                    false => absent.push((wanted.topic.clone(), location)),
+                if is_corrupt {
+                    self.report_corrupt(&wanted.topic)
+                } else {
+                    absent.push((wanted.topic.clone(), location))
                 }
             }
         }

@@ -190,7 +190,8 @@ impl<'a> Entry<'a> {
 
     /// The message of the entry that is stored at `location`.
     pub(super) fn into_retained(self, topic: &str, location: Offset) -> RetainedEntry {
-        let (place, publisher) = (self.place, Arc::<str>::from(self.publisher));
+        let place = self.place;
+        let publisher = Arc::<str>::from(self.publisher);
         let mut message = Message::new(
             topic.to_owned(),
             // Copy the payload, because a cached message must not keep a whole read in memory.

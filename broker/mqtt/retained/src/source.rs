@@ -105,7 +105,8 @@ impl Pending {
     /// stops leading the partition. `offset` is negative for a repeated QoS 2 publish that was
     /// stored long ago.
     pub async fn stored_at(mut self, offset: Offset) -> Result<(), PublishError> {
-        let (core, source) = (&self.core, &self.source);
+        let core = &self.core;
+        let source = &self.source;
         let mut flagged = source.flagged.subscribe();
         source.request_scan(offset);
         while *flagged.borrow_and_update() <= offset {
@@ -136,7 +137,8 @@ impl Drop for Pending {
 
 impl Source {
     fn new(id: PartitionId, store_index: PartitionIndex, stop: CancellationToken) -> Self {
-        let (stable, seen) = (Offset::ZERO, Offset::ZERO);
+        let stable = Offset::ZERO;
+        let seen = Offset::ZERO;
         Self {
             id,
             store_index,
@@ -343,12 +345,11 @@ impl Retained {
             // A former leader may have written a mark that is not applied here yet.
             self.store.reach(source.store_index).await?;
         }
-        match source.has_mark() {
-            true => Ok(()),
-            false => {
-                self.write_mark(source, partition.ends().committed_end)
-                    .await
-            }
+        if source.has_mark() {
+            Ok(())
+        } else {
+            self.write_mark(source, partition.ends().committed_end)
+                .await
         }
     }
 

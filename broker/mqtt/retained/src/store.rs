@@ -262,7 +262,8 @@ impl RetainedStore {
     /// Waits until this node has applied every record that the partition's leader has acknowledged.
     pub(super) async fn reach(&self, index: PartitionIndex) -> Result<(), PublishError> {
         self.check(index)?;
-        let (core, id) = (self.core(), self.topic.partition_id(index));
+        let core = self.core();
+        let id = self.topic.partition_id(index);
         if core
             .led(id)
             .is_ok_and(|led| self.applied(index) >= led.ends().committed_end)
@@ -323,9 +324,10 @@ impl RetainedStore {
 
     /// Fails if a partition has failed to load. Such a partition accepts no records.
     pub(super) fn check(&self, index: PartitionIndex) -> Result<(), PublishError> {
-        match self.core().is_broken(self.topic.partition_id(index)) {
-            true => Err(self.unavailable(index, &"failed to load retained messages")),
-            false => Ok(()),
+        if self.core().is_broken(self.topic.partition_id(index)) {
+            Err(self.unavailable(index, &"failed to load retained messages"))
+        } else {
+            Ok(())
         }
     }
 

@@ -65,11 +65,13 @@ impl Retained {
             self.remove_obsolete(&deleted).await?;
         }
         self.forget_deleted_sources().await?;
-        let (image, index) = (self.core.image(), self.index.read());
+        let image = self.core.image();
+        let index = self.index.read();
         let mut others = index.kafka_topics().filter(|id| !deleted.contains(id));
-        match others.any(|id| image.topic_by_id(id).is_none()) {
-            true => Err(stale_metadata()),
-            false => Ok(()),
+        if others.any(|id| image.topic_by_id(id).is_none()) {
+            Err(stale_metadata())
+        } else {
+            Ok(())
         }
     }
 
@@ -169,7 +171,8 @@ impl Retained {
         deleted.retain(|source| self.core.image().partition(source.id).is_none());
         let mut writes = Writes::default();
         for source in deleted {
-            let (id, index) = (source.id, source.store_index);
+            let id = source.id;
+            let index = source.store_index;
             let has_progress = source.progress().borrow().seen > Offset::ZERO;
             let mark = source.has_mark().then_some(Key::Mark(id));
             let keys = mark

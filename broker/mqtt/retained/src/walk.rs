@@ -164,7 +164,8 @@ impl Retained {
         after: Option<&str>,
         limit: usize,
     ) -> Result<Page, PublishError> {
-        let (mut found, mut end) = (Vec::<(Arc<str>, IndexSlot)>::new(), None::<Arc<str>>);
+        let mut found = Vec::<(Arc<str>, IndexSlot)>::new();
+        let mut end = None::<Arc<str>>;
         for filter in filters {
             let limit = limit.div_ceil(filters.len());
             let selection = self.select(filter, after, limit, |_, _| true);
@@ -194,8 +195,10 @@ impl Retained {
     }
 
     fn cleared(&self, filter: &str, cut: &Cut, limit: usize) -> Stride {
-        let (index, ends) = (self.index.read(), cut.ends.clone());
-        let (mut entries, mut next) = (Vec::new(), None);
+        let index = self.index.read();
+        let ends = cut.ends.clone();
+        let mut entries = Vec::new();
+        let mut next = None;
         for (examined, (number, name, place)) in index.cleared(cut.deletions).enumerate() {
             if entries.len() >= limit || examined >= RETAINED_SCAN_STEP {
                 next = Some(number);
@@ -238,12 +241,14 @@ impl Retained {
         from: Offset,
         limit: usize,
     ) -> Result<(Vec<RetainedEntry>, WalkPhase), PublishError> {
-        let (ends, mut entries) = (ends.clone(), Vec::new());
+        let ends = ends.clone();
+        let mut entries = Vec::new();
         let Some(end) = end_of(&ends, index) else {
             return Ok((entries, WalkPhase::Recent { ends }));
         };
         if from >= end {
-            let (index, from) = (PartitionIndex(index.0 + 1), Offset::ZERO);
+            let index = PartitionIndex(index.0 + 1);
+            let from = Offset::ZERO;
             return Ok((entries, WalkPhase::Log { ends, index, from }));
         }
         let (chunk, is_corrupt) = self.store.read(index, from, SCAN_READ_BYTES).await?;
@@ -257,7 +262,8 @@ impl Retained {
         // A scan of more than the cache holds would only evict the messages that other
         // subscriptions use.
         let is_cached = self.cache.lock().could_hold(count, stored_bytes);
-        let (is_live, mut next) = (self.liveness(), chunk.next);
+        let is_live = self.liveness();
+        let mut next = chunk.next;
         self.each_entry(&chunk, from, |name, location, value| {
             if location >= end || entries.len() >= limit {
                 next = location;
@@ -268,9 +274,10 @@ impl Retained {
                 && topic::matches(filter, name)
                 && self.index.read().get(name).is_some_and(is_current);
             if is_wanted {
-                entries.extend(match is_cached {
-                    true => self.decode((index, location), name, value),
-                    false => Entry::decode(value).map(|entry| entry.into_retained(name, location)),
+                entries.extend(if is_cached {
+                    self.decode((index, location), name, value)
+                } else {
+                    Entry::decode(value).map(|entry| entry.into_retained(name, location))
                 });
             }
             ControlFlow::Continue(())

@@ -130,7 +130,8 @@ impl Routes {
         new: &'a NewRoute,
     ) -> BoxFuture<'a, Result<RouteInfo, AdminError>> {
         Box::pin(async move {
-            let (core, router) = (&self.router.core, &self.router);
+            let core = &self.router.core;
+            let router = &self.router;
             let pattern = validate::pattern(&new.filter, new.key.as_deref())?;
             let _turn = router.changing.lock().await;
             for attempt in 0..ATTEMPTS_MAX {
@@ -211,7 +212,8 @@ impl Routes {
     async fn present_image(&self) -> Result<Arc<Image>, AdminError> {
         self.router.core.metadata.barrier().await?;
         let image = self.router.core.image();
-        let (required, current) = (FeatureLevel::V2, image.feature_level);
+        let required = FeatureLevel::V2;
+        let current = image.feature_level;
         if current < required {
             let too_low = ApplyError::FeatureLevelTooLow { required, current };
             return Err(invalid(too_low.to_string()));

@@ -328,9 +328,10 @@ impl Router {
             return Ok(());
         };
         let topics = losers(&image, route);
-        let offsets = match image.feature_level >= FeatureLevel::V3 {
-            true => self.fence_topics(&topics, boundary, boundary).await?,
-            false => self.measure(&topics, BoundaryEnd::Written).await?,
+        let offsets = if image.feature_level >= FeatureLevel::V3 {
+            self.fence_topics(&topics, boundary, boundary).await?
+        } else {
+            self.measure(&topics, BoundaryEnd::Written).await?
         };
         let change = RouteChange::Settle { boundary, offsets };
         let command = Command::AlterMqttRoutes { change };

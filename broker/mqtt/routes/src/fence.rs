@@ -167,7 +167,8 @@ impl RouteFence {
     }
 
     fn floor(&self, partition: &Partition) -> Ref<'_, PartitionId, Floor> {
-        let (id, epoch) = (partition.id(), partition.epoch());
+        let id = partition.id();
+        let epoch = partition.epoch();
         let known = self.floors.get(&id);
         if let Some(known) = known.filter(|known| known.epoch == epoch) {
             return known;

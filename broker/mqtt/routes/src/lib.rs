@@ -456,7 +456,8 @@ impl Router {
         unrecorded.insert(level.to_owned());
         drop(unrecorded);
         if !is_running {
-            let (this, first) = (self.clone(), level.to_owned());
+            let this = self.clone();
+            let first = level.to_owned();
             self.core.spawn("mqtt routes", async move {
                 let recording = this.record_unrecorded(first);
                 this.core.stop.run_until_cancelled(recording).await;

@@ -17,9 +17,10 @@ pub(super) fn check_store(
     let is_denied = rights.is_some_and(|rights| {
         image.topic(stored_in).is_none() && !rights.may_create(mqtt_topic, stored_in)
     });
-    match is_denied {
-        true => Err(Rejection::NotAuthorized.into()),
-        false => Ok(()),
+    if is_denied {
+        Err(Rejection::NotAuthorized.into())
+    } else {
+        Ok(())
     }
 }
 
@@ -29,8 +30,9 @@ pub fn check_write(
     mqtt_topic: &str,
     stored_in: &str,
 ) -> Result<(), PublishError> {
-    match rights.is_none_or(|rights| rights.may_write(mqtt_topic, stored_in)) {
-        true => Ok(()),
-        false => Err(Rejection::NotAuthorized.into()),
+    if rights.is_none_or(|rights| rights.may_write(mqtt_topic, stored_in)) {
+        Ok(())
+    } else {
+        Err(Rejection::NotAuthorized.into())
     }
 }

@@ -120,7 +120,8 @@ impl StoredDataSearch<'_> {
         let core = &self.router.core;
         let ends = core.leader_ends(id).await;
         let ends = ends.map_err(|code| unavailable(core, id, code))?;
-        let (mut from, end) = (ends.log_start, ends.committed_end);
+        let mut from = ends.log_start;
+        let end = ends.committed_end;
         while from < end {
             if self.bytes_left == 0 {
                 let mebibytes = CHECKED_BYTES_MAX >> 20;

@@ -45,7 +45,8 @@ impl Router {
         if self.core.image().routes.contains_key(level) {
             return Ok(());
         }
-        let (this, level) = (self.clone(), level.to_owned());
+        let this = self.clone();
+        let level = level.to_owned();
         let (done, result) = oneshot::channel();
         self.core.spawn("mqtt routes", async move {
             let deciding = Box::pin(this.search_and_decide(&level));
@@ -129,7 +130,8 @@ impl Router {
     /// Searches one partition, reading only the records of `level`.
     async fn search(&self, how: &Scan<'_>, level: &str) -> Result<bool, ErrorCode> {
         let ends = self.core.leader_ends(how.partition).await?;
-        let (mut from, end) = (ends.log_start, ends.committed_end);
+        let mut from = ends.log_start;
+        let end = ends.committed_end;
         let filters = LabelFilters::new([format!("{level}/#").as_str()]);
         let mut is_found = false;
         while from < end && !is_found {
@@ -150,9 +152,10 @@ impl Router {
                 is_found = split_first_level(scanned.topic).0 == level
                     && scanned.view.publisher().is_some()
                     && how.image.mqtt_routes.find(scanned.topic).is_none();
-                match is_found {
-                    true => ControlFlow::Break(()),
-                    false => ControlFlow::Continue(()),
+                if is_found {
+                    ControlFlow::Break(())
+                } else {
+                    ControlFlow::Continue(())
                 }
             });
             from = chunk.next;

@@ -31,7 +31,8 @@ pub(super) fn place_in_list(
     image: &Image,
     new: &RoutePattern,
 ) -> Result<Option<usize>, AdminError> {
-    let (routes, mut before) = (&image.mqtt_routes, None);
+    let routes = &image.mqtt_routes;
+    let mut before = None;
     let all = routes.all().iter().enumerate();
     for (index, route) in all.filter(|(_, route)| route.is_active()) {
         let earlier = &route.pattern;
@@ -54,11 +55,12 @@ pub(super) fn place_in_list(
         )));
     }
     // The metadata checks this limit again, but only after the route's topic is created.
-    match routes.active().count() < MQTT_ROUTES_MAX {
-        true => Ok(before),
-        false => Err(invalid(format!(
+    if routes.active().count() < MQTT_ROUTES_MAX {
+        Ok(before)
+    } else {
+        Err(invalid(format!(
             "a cluster holds at most {MQTT_ROUTES_MAX} MQTT routes"
-        ))),
+        )))
     }
 }
 

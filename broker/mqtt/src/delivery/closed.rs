@@ -71,7 +71,8 @@ impl Deliverer {
         if levels.is_empty() {
             return;
         }
-        let (closed, now_ms) = (&self.closed, self.core.env.wall_ms());
+        let closed = &self.closed;
+        let now_ms = self.core.env.wall_ms();
         for of_partition in closed.starts.lock().values_mut() {
             of_partition.retain(|level, _| !levels.contains(level));
         }

@@ -151,7 +151,8 @@ impl Dispatcher {
 
     async fn follow(&mut self, reader: &Reader) -> FollowEnd {
         let deliverer = self.deliverer.clone();
-        let (core, id) = (&deliverer.core, self.tail.partition());
+        let core = &deliverer.core;
+        let id = self.tail.partition();
         // Subscribe before reading the ends, so that no change is missed.
         let _subscription = reader.subscribe(&self.notify);
         // Cache the isolation level by metadata version. Otherwise all partitions of a topic would
@@ -214,7 +215,8 @@ impl Dispatcher {
         reader: &Reader,
         found: Result<Chunk, ReadError>,
     ) -> ControlFlow<FollowEnd, bool> {
-        let (id, from) = (self.tail.partition(), self.tail.done());
+        let id = self.tail.partition();
+        let from = self.tail.done();
         match found {
             Ok(chunk) => {
                 let known = self.deliverer.core.image().version;
@@ -255,7 +257,8 @@ impl Dispatcher {
 
     /// Pushes a chunk to the subscribers, in rounds of a bounded size.
     async fn dispatch(&mut self, chunk: &Chunk) {
-        let (deliverer, tail) = (&*self.deliverer, &*self.tail);
+        let deliverer = &*self.deliverer;
+        let tail = &*self.tail;
         while tail.done() < chunk.next {
             // I-MQTT-1: the tail must announce the read before the subscriptions are matched.
             tail.begin(chunk.next);

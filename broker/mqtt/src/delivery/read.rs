@@ -94,10 +94,8 @@ impl Deliverer {
     /// Returns the offset below which `filters` match nothing in the range of `request`, as far as
     /// the node knows without reading.
     pub(crate) fn skip_unmatched(&self, request: &ReadRequest, filters: &ReadFilters) -> Offset {
-        let (id, range) = (
-            request.partition,
-            request.from..request.end.min(request.tail),
-        );
+        let id = request.partition;
+        let range = request.from..request.end.min(request.tail);
         let image = self.core.image();
         let labels = image
             .topic_by_id(id.topic)
@@ -124,7 +122,8 @@ impl Deliverer {
         filters: &ReadFilters,
         is_replay: bool,
     ) -> ReadTurn<'a> {
-        let (id, env) = (request.partition, &self.core.env);
+        let id = request.partition;
+        let env = &self.core.env;
         let kind = match self.labels_in(id, filters) {
             _ if is_replay => &self.turns.replays,
             Some(_) => &self.turns.indexed,
@@ -167,7 +166,8 @@ impl Deliverer {
         request: &ReadRequest,
         filters: &ReadFilters,
     ) -> Reading {
-        let (id, from) = (request.partition, request.from);
+        let id = request.partition;
+        let from = request.from;
         let reader = match self.reader(id).await {
             Ok(reader) => reader,
             Err(reading) => return reading,

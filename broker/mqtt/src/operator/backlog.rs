@@ -93,7 +93,8 @@ impl BacklogCount<'_> {
         topic: &Topic,
         request: &ReadRequest,
     ) -> Option<(Offset, bool)> {
-        let (deliverer, id) = (&self.admin.delivery, request.partition);
+        let deliverer = &self.admin.delivery;
+        let id = request.partition;
         let chunk = match deliverer.read_behind(request, &matcher.filters).await {
             Reading::Chunk(chunk) => chunk,
             Reading::Gap(next, _) if next > request.from => return Some((next, false)),
@@ -124,7 +125,9 @@ impl BacklogCount<'_> {
 
     /// Counts a record that matches a subscription whose maximum QoS is `qos`.
     fn add(&mut self, topic: &Topic, id: PartitionId, record: &Scanned<'_>, qos: QoS) {
-        let (core, name, batch) = (&self.admin.core, record.topic, &Bytes::new());
+        let core = &self.admin.core;
+        let name = record.topic;
+        let batch = &Bytes::new();
         let (message, _) = record.view.message(name, &Source { batch });
         let qos = qos.min(message.qos);
         let is_denied = self.rights.as_ref().is_some_and(|rights| {
@@ -166,7 +169,8 @@ impl SessionAdmin {
             let own = state.subscriptions.values().filter(|one| one.is_plain());
             (own.cloned().collect::<Vec<_>>(), state.inbox.positions())
         };
-        let (deliverer, image) = (&self.delivery, self.core.image());
+        let deliverer = &self.delivery;
+        let image = self.core.image();
         let mut found = Vec::new();
         let topics = deliverer.relevant_topics(&image, own.iter().map(|one| &*one.filter));
         for topic in topics

@@ -26,7 +26,8 @@ pub(crate) fn start(admin: &Arc<SessionAdmin>) -> Result<(), prometheus::Error> 
     let gauge = IntGaugeVec::new(options, &["state"])?;
     admin.core.registry.register(Box::new(gauge.clone()))?;
     let gauges = ["offline", "online"].map(|state| gauge.with_label_values(&[state]));
-    let (own, stop) = (admin.clone(), admin.core.stop.clone());
+    let own = admin.clone();
+    let stop = admin.core.stop.clone();
     let refresh = async move {
         loop {
             own.core.env.sleep(PASS_PAUSE).await;
@@ -45,9 +46,11 @@ pub(crate) fn start(admin: &Arc<SessionAdmin>) -> Result<(), prometheus::Error> 
 /// Returns the longest backlog among offline sessions and among online sessions, in that order. A
 /// partition without a leader does not count.
 async fn longest(admin: &SessionAdmin) -> [i64; 2] {
-    let (core, mut longest) = (&admin.core, [0; 2]);
+    let core = &admin.core;
+    let mut longest = [0; 2];
     let mut known = BTreeMap::<PartitionId, Option<Ends>>::new();
-    let (mut after, mut resumed) = (None::<Arc<str>>, core.env.now());
+    let mut after = None::<Arc<str>>;
+    let mut resumed = core.env.now();
     loop {
         let from = after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
         let ids = admin.client_ids(from, Scope::All);

@@ -79,10 +79,12 @@ impl MqttAdmin {
     ) -> BoxFuture<'a, Result<Page<Delayed>, Error>> {
         Box::pin(async move {
             filter.map_or(Ok(()), check_filter)?;
-            let (parts, range) = (&self.0, paging.range()?);
+            let parts = &self.0;
+            let range = paging.range()?;
             let mut after = range.after.as_deref().map(parse_id).transpose()?;
             let is_complete = parts.delayed.catch_up().await;
-            let (mut collector, sight) = (Collector::new(range.limit), self.sight(caller));
+            let mut collector = Collector::new(range.limit);
+            let sight = self.sight(caller);
             loop {
                 let found = parts.delayed.page(after, STEP);
                 after = found.last().map(|(id, _)| *id);
@@ -99,7 +101,8 @@ impl MqttAdmin {
                 }
                 tokio::task::yield_now().await;
             }
-            let (node, error) = (parts.core.node_id().0, INCOMPLETE.to_owned());
+            let node = parts.core.node_id().0;
+            let error = INCOMPLETE.to_owned();
             let answers = Answers {
                 answered: vec![(node, collector.finish())],
                 unreachable: Vec::from_iter((!is_complete).then_some(Unreachable { node, error })),
@@ -119,16 +122,18 @@ impl MqttAdmin {
         id: &'a str,
     ) -> BoxFuture<'a, Result<Cancelled, Error>> {
         Box::pin(async move {
-            let (parts, parsed) = (&self.0, parse_id(id)?);
+            let parts = &self.0;
+            let parsed = parse_id(id)?;
             let is_complete = parts.delayed.catch_up().await;
             let found = parts
                 .delayed
                 .get(parsed)
                 .map(|envelope| envelope.publish.topic);
             let Some(name) = found.filter(|name| self.sight(caller).shows(name)) else {
-                return Err(match is_complete {
-                    true => Error::NotFound("no delayed message with this id waits".to_owned()),
-                    false => Error::Unavailable(INCOMPLETE.to_owned()),
+                return Err(if is_complete {
+                    Error::NotFound("no delayed message with this id waits".to_owned())
+                } else {
+                    Error::Unavailable(INCOMPLETE.to_owned())
                 });
             };
             if let Some(rules) = &parts.rules
@@ -160,13 +165,16 @@ impl MqttAdmin {
     ) -> BoxFuture<'a, Result<Cancelled, Error>> {
         Box::pin(async move {
             check_filter(filter)?;
-            let (parts, env) = (&self.0, &self.0.core.env);
+            let parts = &self.0;
+            let env = &self.0.core.env;
             if !parts.delayed.catch_up().await {
                 return Err(Error::Unavailable(INCOMPLETE.to_owned()));
             }
             self.audit(caller, "cancel-delayed", "mqtt", filter);
             let rights = parts.rules.as_ref().map(|rules| rules.compile(caller));
-            let (mut done, mut after, until) = (Cancelled::default(), None, env.now() + CANCEL_FOR);
+            let mut done = Cancelled::default();
+            let mut after = None;
+            let until = env.now() + CANCEL_FOR;
             while !done.more {
                 let mut found = parts.delayed.page(after, STEP);
                 let Some((last, _)) = found.last() else { break };
@@ -187,7 +195,8 @@ impl MqttAdmin {
     }
 
     fn may_cancel(&self, rights: Option<&MqttRights>, name: &str) -> bool {
-        let (parts, image) = (&self.0, self.0.core.image());
+        let parts = &self.0;
+        let image = self.0.core.image();
         rights.is_none_or(|rights| rights.may_write(name, parts.router.planned_route(&image, name)))
     }
 

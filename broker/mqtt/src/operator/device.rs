@@ -65,7 +65,8 @@ impl MqttAdmin {
                 self.sight(caller).hide_will(session);
             }
             if let (Some(rules), Some(backlog)) = (&self.0.rules, &mut device.backlog) {
-                let (rights, oldest) = (rules.compile(caller), &mut backlog.oldest);
+                let rights = rules.compile(caller);
+                let oldest = &mut backlog.oldest;
                 oldest
                     .retain(|waiting| rights.may_read(&waiting.topic, Some(&waiting.kafka_topic)));
             }

@@ -53,7 +53,8 @@ impl Lens {
             let text = format!("{principal} is not allowed to subscribe to this filter");
             return Err(Error::Denied(text));
         }
-        let (parts, image) = (&self.parts, &self.image);
+        let parts = &self.parts;
+        let image = &self.image;
         let topics = image
             .topics
             .values()

@@ -54,10 +54,8 @@ pub(super) async fn sessions<T: Item>(
 ) -> Scan<T> {
     let after = range.after.as_deref().filter(|after| **after >= *of.prefix);
     let from = after.map_or(Bound::Included(of.prefix.as_str()), Bound::Excluded);
-    let (mut ids, mut collector) = (
-        ClientIds::new(sessions, from, scope),
-        Collector::new(range.limit),
-    );
+    let mut ids = ClientIds::new(sessions, from, scope);
+    let mut collector = Collector::new(range.limit);
     while let Some(id) = ids.next().await {
         let mut decoded = 0;
         let select = || {
@@ -86,10 +84,8 @@ pub(super) async fn subscriptions(
 ) -> Scan<Subscription> {
     let (last_id, last_filter) = split_subscription_key(range.after.as_deref().unwrap_or(""));
     let from = Bound::Included(last_id.max(client_id.unwrap_or("")));
-    let (mut ids, mut collector) = (
-        ClientIds::new(sessions, from, Scope::All),
-        Collector::new(range.limit),
-    );
+    let mut ids = ClientIds::new(sessions, from, Scope::All);
+    let mut collector = Collector::new(range.limit);
     while let Some(id) = ids.next().await {
         let after = if *id == *last_id { last_filter } else { "" };
         if client_id.is_some_and(|wanted| *wanted != *id)
@@ -110,7 +106,8 @@ async fn subscriptions_of(
     topic: Option<&str>,
     collector: &mut Collector<Subscription>,
 ) -> bool {
-    let (view, mut after) = (sessions.view(id, Scope::All), after.to_owned());
+    let view = sessions.view(id, Scope::All);
+    let mut after = after.to_owned();
     loop {
         let read = view.as_ref().map(|view| view.subscriptions(&after, STEP));
         let read = read.unwrap_or_default();

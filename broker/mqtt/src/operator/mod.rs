@@ -83,20 +83,22 @@ pub(crate) struct AdminParts {
 }
 
 fn check_client_id(client_id: &str) -> Result<(), Error> {
-    match client_id.is_empty() || client_id.len() > STRING_BYTES_MAX || client_id.contains('\0') {
-        true => Err(Error::Invalid(format!(
+    if client_id.is_empty() || client_id.len() > STRING_BYTES_MAX || client_id.contains('\0') {
+        Err(Error::Invalid(format!(
             "a client id has 1 to {STRING_BYTES_MAX} bytes, and no U+0000"
-        ))),
-        false => Ok(()),
+        )))
+    } else {
+        Ok(())
     }
 }
 
 fn check_topic(name: &str) -> Result<(), Error> {
-    match topic::is_legal_name(name) {
-        true => Ok(()),
-        false => Err(Error::Invalid(format!(
+    if topic::is_legal_name(name) {
+        Ok(())
+    } else {
+        Err(Error::Invalid(format!(
             "a topic name has 1 to {STRING_BYTES_MAX} bytes, and no +, # or U+0000"
-        ))),
+        )))
     }
 }
 
@@ -165,7 +167,8 @@ impl MqttAdmin {
     ) -> BoxFuture<'a, Result<Page<Session>, Error>> {
         Box::pin(async move {
             let range = paging.range()?;
-            let (limit, online) = (range.limit, of.online);
+            let limit = range.limit;
+            let online = of.online;
             let answers = self.ask_all(Request::Sessions(of, range)).await;
             let mut page = page::merge(answers.of(Answer::into_sessions), limit);
             // A node of release 0.2.0 does not select by state.
@@ -194,7 +197,8 @@ impl MqttAdmin {
         Box::pin(async move {
             client_id.as_deref().map_or(Ok(()), check_client_id)?;
             topic.as_deref().map_or(Ok(()), check_topic)?;
-            let (mut range, sight) = (paging.range()?, self.sight(caller));
+            let mut range = paging.range()?;
+            let sight = self.sight(caller);
             let limit = range.limit;
             if !sight.is_whole() {
                 range.limit = limit.max(SIFTED_MIN);
@@ -314,9 +318,12 @@ impl MqttAdmin {
             tracer,
             ..
         } = &*self.0;
-        let done = |is_found| match is_found {
-            true => Answer::Done,
-            false => Answer::Absent,
+        let done = |is_found| {
+            if is_found {
+                Answer::Done
+            } else {
+                Answer::Absent
+            }
         };
         Ok(match request {
             Request::Clients(of, range) => {
@@ -333,7 +340,8 @@ impl MqttAdmin {
                 topic,
                 range,
             } => {
-                let (client_id, topic) = (client_id.as_deref(), topic.as_deref());
+                let client_id = client_id.as_deref();
+                let topic = topic.as_deref();
                 Answer::Subscriptions(list::subscriptions(sessions, client_id, topic, &range).await)
             }
             Request::Session(client_id) => sessions

@@ -55,7 +55,8 @@ impl MqttAdmin {
         client_id: &str,
         name: &str,
     ) -> Result<Presence, Error> {
-        let (parts, mut pause) = (&self.0, PAUSE_MIN);
+        let parts = &self.0;
+        let mut pause = PAUSE_MIN;
         let end = parts.presence.events_end(client_id).await;
         let end = end.ok_or_else(|| Error::Unavailable(BEHIND.to_owned()))?;
         loop {

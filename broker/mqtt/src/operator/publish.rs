@@ -129,7 +129,8 @@ impl MqttAdmin {
     }
 
     async fn append(&self, caller: &Caller, publish: &Publish) -> Result<(), Error> {
-        let (parts, env) = (&self.0, &self.0.core.env);
+        let parts = &self.0;
+        let env = &self.0.core.env;
         let user = parts
             .rules
             .as_ref()

@@ -31,7 +31,8 @@ pub(super) fn unreadable(error: PublishError) -> Error {
 
 /// Reports this node as unreachable unless the node has loaded all retained messages.
 pub(super) fn incomplete(parts: &AdminParts, is_complete: bool) -> Vec<Unreachable> {
-    let (node, error) = (parts.core.node_id().0, INCOMPLETE.to_owned());
+    let node = parts.core.node_id().0;
+    let error = INCOMPLETE.to_owned();
     Vec::from_iter((!is_complete).then_some(Unreachable { node, error }))
 }
 
@@ -64,9 +65,11 @@ impl MqttAdmin {
     ) -> BoxFuture<'a, Result<Page<Retained>, Error>> {
         Box::pin(async move {
             check_filter(filter)?;
-            let (parts, range) = (&self.0, paging.range()?);
+            let parts = &self.0;
+            let range = paging.range()?;
             let is_complete = self.load_retained(filter).await;
-            let (mut collector, sight) = (Collector::new(range.limit), self.sight(caller));
+            let mut collector = Collector::new(range.limit);
+            let sight = self.sight(caller);
             let mut after: Option<Arc<str>> = range.after.map(Arc::from);
             let mut examined = 0;
             loop {
@@ -78,9 +81,10 @@ impl MqttAdmin {
                 let found = found.await.map_err(unreadable)?;
                 // A step that ends with a full selection has examined fewer topics than the
                 // maximum.
-                examined += match found.entries.len() > range.limit {
-                    true => found.entries.len(),
-                    false => RETAINED_SCAN_STEP,
+                examined += if found.entries.len() > range.limit {
+                    found.entries.len()
+                } else {
+                    RETAINED_SCAN_STEP
                 };
                 let mut entries = found.entries.iter();
                 let has_room = entries.all(|entry| {
@@ -187,12 +191,16 @@ impl MqttAdmin {
     }
 
     async fn retained_entry(&self, name: &str) -> Result<RetainedEntry, Error> {
-        let (parts, is_complete) = (&self.0, self.load_retained(name).await);
+        let parts = &self.0;
+        let is_complete = self.load_retained(name).await;
         let page = parts.retained.page(name, None, 1).await;
         let entry = page.map_err(unreadable)?.entries.pop();
-        entry.ok_or_else(|| match is_complete {
-            true => Error::NotFound("this topic has no retained message".to_owned()),
-            false => Error::Unavailable(INCOMPLETE.to_owned()),
+        entry.ok_or_else(|| {
+            if is_complete {
+                Error::NotFound("this topic has no retained message".to_owned())
+            } else {
+                Error::Unavailable(INCOMPLETE.to_owned())
+            }
         })
     }
 

@@ -61,7 +61,8 @@ pub(crate) struct SessionAdmin {
 
 impl View {
     pub(crate) fn session(&self) -> api::Session {
-        let (client_id, node) = (&self.entry.client_id, self.node);
+        let client_id = &self.entry.client_id;
+        let node = self.node;
         let state = self.entry.state.lock();
         let user = state.user.as_ref();
         let user = user.map(|user| user.principal.name().to_owned());
@@ -236,9 +237,12 @@ impl SessionAdmin {
             state.epoch
         };
         // The tombstones wait for the will, so a record says first that the session is over.
-        let over = |state: &mut SessionState| match state.is_stored() {
-            true => vec![encode::session(client_id, state)],
-            false => Vec::new(),
+        let over = |state: &mut SessionState| {
+            if state.is_stored() {
+                vec![encode::session(client_id, state)]
+            } else {
+                Vec::new()
+            }
         };
         let written = self.writer.write_durable(&entry, epoch, over).await;
         self.lifecycle.end_session(&entry).await;

@@ -81,7 +81,8 @@ impl MqttAdmin {
             let is_over = trace.remaining.is_zero();
             let answers = self.ask_all(Request::Trace(trace, cursor.clone())).await;
             let answers = answers.of(Answer::into_events);
-            let (mut events, mut dropped) = (Vec::new(), 0);
+            let mut events = Vec::new();
+            let mut dropped = 0;
             for (node, recorded) in answers.answered {
                 cursor.insert(node, recorded.next);
                 dropped += recorded.dropped;
@@ -117,15 +118,17 @@ impl MqttAdmin {
     fn withhold_content(&self, caller: &Caller, events: &mut [Event]) {
         let parts = &self.0;
         let Some(rules) = &parts.rules else { return };
-        let (rights, image) = (rules.compile(caller), parts.core.image());
+        let rights = rules.compile(caller);
+        let image = parts.core.image();
         for message in events.iter_mut().filter_map(|event| event.message.as_mut()) {
             let name = message.topic.as_str();
             let is_allowed = topic::is_legal_name(name) && {
                 let is_alias =
                     image.presence_topic().is_some() && topic::matches(presence::ALIASES, name);
-                let stored_in = match is_alias {
-                    true => Some(PRESENCE_TOPIC),
-                    false => parts.router.read_from(&image, name),
+                let stored_in = if is_alias {
+                    Some(PRESENCE_TOPIC)
+                } else {
+                    parts.router.read_from(&image, name)
                 };
                 let store = stored_in.and_then(|stored_in| image.topic(stored_in));
                 rights.may_read(name, stored_in)

@@ -203,7 +203,8 @@ impl Tracer {
 
     /// Starts recording a trace, unless the trace is already known.
     pub(super) fn start(self: &Arc<Self>, core: &Core, trace: &Definition) -> Result<(), Error> {
-        let (now, identity) = (self.env.now(), self.env.random_u64());
+        let now = self.env.now();
+        let identity = self.env.random_u64();
         let mut traces = self.traces.lock();
         if traces.contains_key(&trace.id) {
             return Ok(());
@@ -224,7 +225,9 @@ impl Tracer {
         traces.insert(trace.id.clone(), ring);
         self.mask.fetch_or(bit(&trace.client_id), Ordering::Relaxed);
         drop(traces);
-        let (tracer, id, stop) = (self.clone(), trace.id.clone(), core.stop.clone());
+        let tracer = self.clone();
+        let id = trace.id.clone();
+        let stop = core.stop.clone();
         core.spawn("mqtt trace", async move {
             stop.run_until_cancelled(tracer.expire(&id)).await;
         });

@@ -40,11 +40,14 @@ impl MqttAdmin {
             parent
                 .filter(|parent| !parent.is_empty())
                 .map_or(Ok(()), check_topic)?;
-            let (parts, range) = (&self.0, paging.range()?);
+            let parts = &self.0;
+            let range = paging.range()?;
             let is_complete = self.load_retained(&format!("{prefix}#")).await;
-            let (mut page, mut bytes) = (Page::of(Vec::new(), None), 0);
+            let mut page = Page::of(Vec::new(), None);
+            let mut bytes = 0;
             page.unreachable = incomplete(parts, is_complete);
-            let (mut after, sight) = (range.after, self.sight(caller));
+            let mut after = range.after;
+            let sight = self.sight(caller);
             for seeks in 0.. {
                 let (topic, stopped_at) =
                     parts

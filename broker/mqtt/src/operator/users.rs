@@ -93,19 +93,22 @@ impl MqttAdmin {
             principal: Principal::user(name),
             id: Some(id),
         };
-        let (parts, mut has_found) = (&self.0, false);
+        let parts = &self.0;
+        let mut has_found = false;
         let mut after: Option<Arc<str>> = None;
         loop {
             let step = parts.retained.published_by(&user, after.as_deref());
             let (mut entries, next) = step.await?;
             entries.retain(|entry| {
-                let is_kept = match topics.is_removed {
-                    true => !topics.withheld.contains(&entry.topic),
-                    false => how.keeps_retained && !parts.is_withheld(entry),
+                let is_kept = if topics.is_removed {
+                    !topics.withheld.contains(&entry.topic)
+                } else {
+                    how.keeps_retained && !parts.is_withheld(entry)
                 };
-                let set = match is_kept {
-                    true => &mut topics.kept,
-                    false => &mut topics.withheld,
+                let set = if is_kept {
+                    &mut topics.kept
+                } else {
+                    &mut topics.withheld
                 };
                 set.insert(entry.topic.clone());
                 is_kept

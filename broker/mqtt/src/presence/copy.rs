@@ -65,7 +65,8 @@ struct CopyTerm<'a> {
 /// Copies to a partition whenever this node leads the partition, until the partition is deleted.
 pub(super) async fn run(reporter: Arc<Reporter>, id: PartitionId) {
     let core = &reporter.core;
-    let (mut metadata, mut led) = (core.metadata.changes(), core.led_changes());
+    let mut metadata = core.metadata.changes();
+    let mut led = core.led_changes();
     while core.image().partition(id).is_some() {
         let target = core.writable_partition(id).ok();
         let Some(target) = target.filter(|_| !core.image().is_restoring()) else {
@@ -155,11 +156,13 @@ impl<'a> CopyTerm<'a> {
 
     /// Fails once another node may have appended.
     fn check(&self) -> Result<(), ErrorCode> {
-        let (image, me) = (self.core.image(), self.core.me());
+        let image = self.core.image();
+        let me = self.core.me();
         let record = image.partition(self.target.id());
-        match record.is_some_and(|record| leads_since(record, me, self.since)) {
-            true => Ok(()),
-            false => Err(ErrorCode::NotLeaderOrFollower),
+        if record.is_some_and(|record| leads_since(record, me, self.since)) {
+            Ok(())
+        } else {
+            Err(ErrorCode::NotLeaderOrFollower)
         }
     }
 
@@ -195,19 +198,22 @@ impl<'a> CopyTerm<'a> {
 
     /// Reads the target to the end, including the appends that an earlier term has left in flight.
     async fn load(&mut self) -> Result<(), ErrorCode> {
-        let (core, id) = (self.core, self.target.id());
+        let core = self.core;
+        let id = self.target.id();
         let flushed = self.target.flush().await;
         flushed.map_err(|_| ErrorCode::KafkaStorageError)?;
-        let (mut from, end) = (self.target.ends().log_start, self.target.ends().log_end);
+        let mut from = self.target.ends().log_start;
+        let end = self.target.ends().log_end;
         while from < end {
             let reader = core.reader_when_open(id).await?;
             let mut next = from;
             if from < reader.ends().committed_end {
                 next = read(core, &reader, id, from, |record| self.learn(record)).await;
             }
-            match next > std::mem::replace(&mut from, next) {
-                true => tokio::task::yield_now().await,
-                false => self.pause().await?,
+            if next > std::mem::replace(&mut from, next) {
+                tokio::task::yield_now().await
+            } else {
+                self.pause().await?
             }
         }
         self.ledger.next_seq = end.0;
@@ -254,7 +260,9 @@ impl<'a> CopyTerm<'a> {
 
     /// Copies the events of one read.
     async fn copy(&mut self, reader: &Reader) -> Result<(), Interrupted> {
-        let (core, source, from) = (self.core, self.source, self.next);
+        let core = self.core;
+        let source = self.source;
+        let from = self.next;
         let now_ms = core.env.wall_ms();
         let next = read(core, reader, source, from, |record| {
             self.take(record, now_ms)
@@ -266,9 +274,10 @@ impl<'a> CopyTerm<'a> {
         self.next = next;
         let is_at_end = next >= reader.ends().committed_end;
         self.append().await?;
-        match is_at_end {
-            true => core.env.sleep(LINGER).await,
-            false => tokio::task::yield_now().await,
+        if is_at_end {
+            core.env.sleep(LINGER).await
+        } else {
+            tokio::task::yield_now().await
         }
         Ok(())
     }
@@ -290,9 +299,10 @@ impl<'a> CopyTerm<'a> {
             self.ledger
                 .claimed(client, owner, record.timestamp.0, now_ms);
         }
-        match self.ledger.output_bytes() < BATCH_BYTES {
-            true => ControlFlow::Continue(()),
-            false => ControlFlow::Break(()),
+        if self.ledger.output_bytes() < BATCH_BYTES {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
         }
     }
 
@@ -302,7 +312,8 @@ impl<'a> CopyTerm<'a> {
         if outputs.is_empty() {
             return Ok(());
         }
-        let (source, next) = (self.source.topic, self.next);
+        let source = self.source.topic;
+        let next = self.next;
         let now = TimestampMs(self.core.env.wall_ms());
         let format = HeaderFormat::of(self.core);
         let encode = |PresenceOutput { client, id, value }: PresenceOutput| {
@@ -311,24 +322,28 @@ impl<'a> CopyTerm<'a> {
             let record = EncodedRecord::new(Some(client.as_bytes()), value.as_deref(), headers);
             (record, now)
         };
-        let (records, ack) = (outputs.into_iter().map(encode).collect(), Ack::Durable);
+        let records = outputs.into_iter().map(encode).collect();
+        let ack = Ack::Durable;
         self.check()?;
         let ticket = self.target.append(Append::Records { records, ack }).await?;
-        match ticket.await?.last_offset.next().0 == self.ledger.next_seq {
-            true => Ok(()),
-            false => Err(AppendError::NotLeader.into()),
+        if ticket.await?.last_offset.next().0 == self.ledger.next_seq {
+            Ok(())
+        } else {
+            Err(AppendError::NotLeader.into())
         }
     }
 
     async fn append_if_full(&mut self) -> Result<(), Interrupted> {
-        match self.ledger.output_bytes() < BATCH_BYTES {
-            true => Ok(()),
-            false => self.append().await,
+        if self.ledger.output_bytes() < BATCH_BYTES {
+            Ok(())
+        } else {
+            self.append().await
         }
     }
 
     async fn tick(&mut self, reader: &Reader) -> Result<(), Interrupted> {
-        let (core, target) = (self.core, self.target.id());
+        let core = self.core;
+        let target = self.target.id();
         self.end_lost(reader).await?;
         let partitions = self
             .reporter
@@ -362,10 +377,8 @@ impl<'a> CopyTerm<'a> {
         self.append().await?;
         if self.reporter.position(target) < self.worth_recording {
             // If this record is not stored, the next tick writes another.
-            let (store, record) = (
-                &self.reporter.sessions.store,
-                position(target.topic, self.next),
-            );
+            let store = &self.reporter.sessions.store;
+            let record = position(target.topic, self.next);
             drop(store.append_anywhere(target.index, vec![record]).await);
         }
         self.next_tick = core.env.now() + TICK;
@@ -376,7 +389,8 @@ impl<'a> CopyTerm<'a> {
     /// over, which may have had no claims, or to a fenced node whose sessions are stored as
     /// offline.
     async fn end_lost(&mut self, reader: &Reader) -> Result<(), Interrupted> {
-        let (core, image) = (self.core, self.core.image());
+        let core = self.core;
+        let image = self.core.image();
         if self
             .ledger
             .owners()

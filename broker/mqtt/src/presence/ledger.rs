@@ -101,9 +101,10 @@ impl Ledger {
         let last = last.map(|last| (last.id, last.open.is_some()));
         let is_known = |last: ConnectionId| last.owner == id.owner && last.number >= id.number;
         if !last.is_some_and(|(last, _)| is_known(last)) {
-            let reason = match last.is_some_and(|(last, _)| last.owner == id.owner) {
-                true => "taken_over",
-                false => NODE_LOST,
+            let reason = if last.is_some_and(|(last, _)| last.owner == id.owner) {
+                "taken_over"
+            } else {
+                NODE_LOST
             };
             self.close(&record.clientid, reason, record.connected_at, now_ms);
             self.push(id, record.beginning(), now_ms);
@@ -200,7 +201,8 @@ impl Ledger {
         if let Some(word) = reason.and_then(emqx_reason) {
             record.reason = Some(word.to_owned());
         }
-        let (client, value) = (record.clientid.clone(), record.to_json());
+        let client = record.clientid.clone();
+        let value = record.to_json();
         let open = (record.event == PresenceEvent::Connected).then(|| Box::new(record));
         self.set(&client, Some(LastRecord { id, at_ms, open }));
         self.output(client, id, Some(value));

@@ -144,7 +144,8 @@ impl Reporter {
     /// Returns the partition of a client's events, and the offset after all events that are stored
     /// there so far. Returns `None` if the partition is unavailable.
     pub(crate) async fn events_end(&self, client_id: &str) -> Option<(PartitionIndex, Offset)> {
-        let (store, owners) = (&self.sessions.store, &self.sessions.owners);
+        let store = &self.sessions.store;
+        let owners = &self.sessions.owners;
         let index = store.partition_of(client_id.as_bytes());
         let end = self.core.leader_end(store.partition_id(index)).await.ok()?;
         owners.wait_applied(index, end).await.ok()?;
@@ -172,7 +173,8 @@ impl Reporter {
     }
 
     async fn create_topic(&self) -> Result<(), TopicError> {
-        let (core, image) = (&self.core, self.core.image());
+        let core = &self.core;
+        let image = self.core.image();
         // A gateway's configuration must not decide this, and a restore brings its own topic.
         let may_create =
             image.feature_level >= FeatureLevel::V3 && !core.is_gateway() && !image.is_restoring();
@@ -194,13 +196,15 @@ impl Reporter {
     async fn follow(self: Arc<Self>, connections: Arc<ConnectionEvents>) {
         let core = &self.core;
         let mut changes = core.metadata.changes();
-        let (mut copied_to, mut reported_to) = (None, None);
+        let mut copied_to = None;
+        let mut reported_to = None;
         loop {
             changes.borrow_and_update();
             if let Err(error) = self.create_topic().await {
                 tracing::warn!(%error, "failed to create the presence topic; retrying");
             }
-            let (image, is_wanted) = (core.image(), core.wants_presence());
+            let image = core.image();
+            let is_wanted = core.wants_presence();
             if is_wanted && image.has_foreign_presence_topic() {
                 tracing::error!(error = %BrokerError::PresenceTopicTaken, "presence is off");
             }
@@ -229,10 +233,8 @@ impl Reporter {
         let topic = image.presence_topic();
         let lag = |target: PartitionId| {
             let source = self.sessions.store.partition_id(target.index);
-            let (from, end) = (
-                self.position(target),
-                self.progress(target.index).events_end?,
-            );
+            let from = self.position(target);
+            let end = self.progress(target.index).events_end?;
             (from < end && self.core.leads(source)).then(|| image.count_offsets(source, from..end))
         };
         let targets = topic.into_iter().flat_map(|topic| partitions_of(topic));

@@ -17,7 +17,8 @@ impl Publisher {
         name: &str,
         rights: Option<&MqttRights>,
     ) -> Result<Destination, PublishError> {
-        let (delayed, client_id) = (&self.delayed, &*caller.client_id);
+        let delayed = &self.delayed;
+        let client_id = &*caller.client_id;
         let (target, _) = delayed.schedule_for(client_id, name)?;
         self.check_topic(target)?;
         let routed = self.router.stamped_route(client_id, target, rights);
@@ -51,7 +52,8 @@ impl Publisher {
 
     /// Rejects a message now if the target topic would reject it as too large when due.
     fn check_fits(&self, envelope: &Envelope) -> Result<(), PublishError> {
-        let (publish, author) = (&envelope.publish, envelope.author());
+        let publish = &envelope.publish;
+        let author = envelope.author();
         let Some(destination) = self.known_destination(&publish.topic) else {
             return Ok(());
         };

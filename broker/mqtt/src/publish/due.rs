@@ -126,7 +126,8 @@ impl LaneRound<'_> {
         let time = self.publisher.core.env.timeline();
         let now_ms = time.now_ms();
         let (due, earlier) = self.term.next_round(self.lane, &time);
-        let (mut planned, mut finished) = (Vec::new(), Vec::new());
+        let mut planned = Vec::new();
+        let mut finished = Vec::new();
         for (id, value) in due {
             let Some(envelope) = Envelope::decode(&value) else {
                 continue;
@@ -162,7 +163,8 @@ impl LaneRound<'_> {
         earlier: Option<&Intent>,
     ) -> Result<Option<(Destination, Option<Doubt>)>, PublishError> {
         let publisher = self.publisher;
-        let (caller, topic) = (caller_of(envelope), envelope.publish.topic.as_str());
+        let caller = caller_of(envelope);
+        let topic = envelope.publish.topic.as_str();
         let rules = publisher.rules.as_ref();
         if rules.is_some_and(|rules| rules.is_revoked(&caller, envelope.user.as_ref())) {
             return Err(Rejection::NotAuthorized.into());
@@ -201,7 +203,8 @@ impl LaneRound<'_> {
         caller: &Caller,
         envelope: &Envelope,
     ) -> Result<Destination, PublishError> {
-        let (publisher, topic) = (self.publisher, envelope.publish.topic.as_str());
+        let publisher = self.publisher;
+        let topic = envelope.publish.topic.as_str();
         let Some(rules) = publisher.rules.as_ref().filter(|_| envelope.user.is_some()) else {
             return publisher.destination(caller, topic, None).await;
         };
@@ -233,7 +236,9 @@ impl LaneRound<'_> {
         since_ms: i64,
         is_moved: bool,
     ) -> Result<(BTreeSet<u64>, Offset), PublishError> {
-        let (publisher, core, mut found) = (self.publisher, &self.publisher.core, BTreeSet::new());
+        let publisher = self.publisher;
+        let core = &self.publisher.core;
+        let mut found = BTreeSet::new();
         if core.image().partition(partition).is_none() {
             return Ok((found, Offset::ZERO));
         }
@@ -251,7 +256,8 @@ impl LaneRound<'_> {
             core.evicted_qos2(partition, since).await
         };
         let offsets = offsets.ok_or_else(unavailable)?;
-        let (session, mut from) = (self.term.session(self.lane), offsets.start);
+        let session = self.term.session(self.lane);
+        let mut from = offsets.start;
         while from < offsets.end {
             let reading = self.reader.read_qos2(partition, from).await;
             let (identities, next) = reading.ok_or_else(unavailable)?;
@@ -285,7 +291,8 @@ impl LaneRound<'_> {
     /// Appends the messages in order, and stops after a transient failure. Returns the finished
     /// messages and the first such failure.
     async fn append_all(&self, planned: Vec<Planned>) -> (Vec<Finished>, Result<(), PublishError>) {
-        let (chain, mut tickets) = (AppendChain::default(), Vec::new());
+        let chain = AppendChain::default();
+        let mut tickets = Vec::new();
         for one in planned {
             let ticket = self.append(&one, &chain).await;
             let is_last = matches!(
@@ -297,7 +304,8 @@ impl LaneRound<'_> {
                 break;
             }
         }
-        let (mut finished, mut outcome) = (Vec::new(), Ok(()));
+        let mut finished = Vec::new();
+        let mut outcome = Ok(());
         for (Planned { id, envelope, .. }, ticket) in tickets {
             let stored = match ticket {
                 Ok(ticket) => ticket.stored().await,
@@ -319,8 +327,10 @@ impl LaneRound<'_> {
         planned: &Planned,
         chain: &AppendChain,
     ) -> Result<MessageTicket, PublishError> {
-        let (publisher, envelope) = (self.publisher, &planned.envelope);
-        let (destination, mut publish) = (&planned.destination, envelope.publish.clone());
+        let publisher = self.publisher;
+        let envelope = &planned.envelope;
+        let destination = &planned.destination;
+        let mut publish = envelope.publish.clone();
         let mut to = publisher.partition(destination, &publish.topic)?;
         to.access = to.access.in_chain(Some(chain.clone()));
         let admitted = publisher

@@ -130,9 +130,10 @@ fn batch_bytes_max(topic: &Topic, config: &TopicConfig) -> usize {
     static DEFAULT: LazyLock<TopicConfig> = LazyLock::new(TopicConfig::default);
     let is_chosen = topic.configs.contains_key("max.message.bytes")
         || config.max_message_bytes < DEFAULT.max_message_bytes;
-    match is_chosen {
-        true => usize::try_from(config.max_message_bytes).map_or(0, |max| max.min(BATCH_BYTES_MAX)),
-        false => BATCH_BYTES_MAX,
+    if is_chosen {
+        usize::try_from(config.max_message_bytes).map_or(0, |max| max.min(BATCH_BYTES_MAX))
+    } else {
+        BATCH_BYTES_MAX
     }
 }
 
@@ -276,7 +277,8 @@ impl Publisher {
         mut publish: Publish,
     ) -> BoxFuture<'a, Result<MessageTicket, PublishError>> {
         Box::pin(async move {
-            let (caller, client_id) = (sender.caller, &*sender.caller.client_id);
+            let caller = sender.caller;
+            let client_id = &*sender.caller.client_id;
             self.check_publish(&publish)?;
             if let Some(meter) = sender.meter {
                 let bytes = publish.topic.len() + publish.payload.len();
@@ -521,7 +523,8 @@ impl Publisher {
     ) -> Result<AccessTicket, AppendError> {
         match &to.access {
             PartitionAccess::Local(partition, chain) => {
-                let (fence, routed) = (&self.router.fence, to.routed.as_ref());
+                let fence = &self.router.fence;
+                let routed = to.routed.as_ref();
                 let ticket = fence.append(partition, chain.as_ref(), append, routed);
                 ticket.await.map(AccessTicket::Local)
             }

@@ -78,10 +78,13 @@ impl StoredIn {
             Self::Nowhere => None,
             Self::In(topic) | Self::Misrouted(topic) => Some(&topic.name),
             Self::Unknown if mapping::presence::is_name(&message.topic) => Some(PRESENCE_TOPIC),
-            Self::Unknown => match mapping::goes_to_overflow(&core.image(), &message.topic) {
-                true => Some(OVERFLOW_TOPIC),
-                false => Some(topic::split_first_level(&message.topic).0),
-            },
+            Self::Unknown => {
+                if mapping::goes_to_overflow(&core.image(), &message.topic) {
+                    Some(OVERFLOW_TOPIC)
+                } else {
+                    Some(topic::split_first_level(&message.topic).0)
+                }
+            }
         }
     }
 
@@ -220,7 +223,9 @@ pub(crate) fn withhold_retained(
     rules: Option<&Rules>,
     entries: &mut Vec<RetainedEntry>,
 ) {
-    let (before, mut last, mut open) = (entries.len(), None, None);
+    let before = entries.len();
+    let mut last = None;
+    let mut open = None;
     entries.retain(|entry| {
         let store = StoredIn::cached(&mut last, core, entry.partition.topic);
         if let StoredIn::In(topic) | StoredIn::Misrouted(topic) = store

@@ -74,14 +74,16 @@ impl Rules {
         if principal.is_anonymous() {
             return Ok(None);
         }
-        let id = match caller.is_of_service() {
-            true => Some(UserId::OF_SERVICE),
-            false => id.or_else(|| self.security.users().id_of(principal.name())),
+        let id = if caller.is_of_service() {
+            Some(UserId::OF_SERVICE)
+        } else {
+            id.or_else(|| self.security.users().id_of(principal.name()))
         };
         let user = User { principal, id };
-        match self.is_removed(&user) {
-            true => Err(ConnectError::NotAuthorized),
-            false => Ok(Some(Arc::new(user))),
+        if self.is_removed(&user) {
+            Err(ConnectError::NotAuthorized)
+        } else {
+            Ok(Some(Arc::new(user)))
         }
     }
 

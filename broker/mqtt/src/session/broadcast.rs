@@ -87,13 +87,12 @@ impl Broadcasts {
     fn enqueue(&self, entry: &SessionEntry, delivery: Delivery) {
         let message = delivery.message.clone();
         let is_queued = entry.state.lock().inbox.push_broadcast(delivery);
-        match is_queued {
-            true => entry.notify.notify_one(),
-            false => {
-                self.metrics
-                    .drops
-                    .record(Dropped::Behind, &entry.client_id, 1, &message.topic)
-            }
+        if is_queued {
+            entry.notify.notify_one()
+        } else {
+            self.metrics
+                .drops
+                .record(Dropped::Behind, &entry.client_id, 1, &message.topic)
         }
     }
 }

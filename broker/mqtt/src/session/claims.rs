@@ -217,7 +217,8 @@ impl Claims {
         self.sessions.entries.remove(entry);
         entry.notify.notify_one();
         entry.handover.notify_waiters();
-        let (claims, entry) = (self.clone(), entry.clone());
+        let claims = self.clone();
+        let entry = entry.clone();
         self.core.spawn("mqtt session lost", async move {
             let _control = entry.control.lock().await;
             if entry.state.lock().online {

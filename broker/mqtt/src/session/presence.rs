@@ -51,17 +51,16 @@ impl SessionState {
 
     /// Whether an event that may not be stored has to be appended (again).
     fn must_report(&self, event: &Event) -> bool {
-        match event.has_ended() {
+        if event.has_ended() {
             // The tombstone of the session's claim also ends the connection, and the claim may be
             // given out again.
-            true => !self.gone || self.claim.is_none() || self.is_persistent(),
-            false => {
-                !self.gone
-                    && self
-                        .presence
-                        .as_ref()
-                        .is_some_and(|open| open.id == event.id)
-            }
+            !self.gone || self.claim.is_none() || self.is_persistent()
+        } else {
+            !self.gone
+                && self
+                    .presence
+                    .as_ref()
+                    .is_some_and(|open| open.id == event.id)
         }
     }
 }
@@ -95,8 +94,10 @@ impl ConnectionEvents {
 
     fn beginning(&self, entry: &SessionEntry, state: &SessionState) -> Option<Event> {
         let link = state.link.as_ref()?;
-        let (arrival, principal) = (link.arrival?, &state.caller.principal);
-        let (owner, number) = (self.core.me(), self.sessions.next_number());
+        let arrival = link.arrival?;
+        let principal = &state.caller.principal;
+        let owner = self.core.me();
+        let number = self.sessions.next_number();
         let protocol_name = match arrival.protocol_level {
             3 => "MQIsdp",
             _ => "MQTT",
@@ -164,7 +165,8 @@ impl ConnectionEvents {
         event: Box<Event>,
         first: Option<Attempt>,
     ) {
-        let (events, entry) = (self.clone(), entry.clone());
+        let events = self.clone();
+        let entry = entry.clone();
         self.sessions.spawn_ending("mqtt presence", async move {
             let storing = events.store_event(&entry, &event, first);
             events.core.stop.run_until_cancelled(storing).await;

@@ -220,9 +220,10 @@ impl Assignor {
         let amount = Amount::of(&message);
         let Some(at) = self.choose(key, amount.bytes, declined_by) else {
             let has_declined = |member: &Consumer| declined_by.contains(&member.id);
-            return match !self.is_empty() && self.iter().all(has_declined) {
-                true => Assignment::Denied,
-                false => Assignment::Blocked,
+            return if !self.is_empty() && self.iter().all(has_declined) {
+                Assignment::Denied
+            } else {
+                Assignment::Blocked
             };
         };
         let member = &mut self.members[at];

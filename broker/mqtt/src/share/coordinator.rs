@@ -256,7 +256,10 @@ impl Coordinator {
     }
 
     fn measure(&self) {
-        let (mut groups, mut members, mut unacknowledged, mut lag) = (0, 0, 0, 0);
+        let mut groups = 0;
+        let mut members = 0;
+        let mut unacknowledged = 0;
+        let mut lag = 0;
         for group in self.all() {
             let state = group.state.lock();
             groups += i64::from(!state.members.is_empty());

@@ -107,7 +107,8 @@ impl Group {
 
     /// Follows the partitions of a topic, if the group wants the topic and does not follow it yet.
     pub(super) fn follow_topic(&self, image: &Image, topic: &Topic, start: StartAt) {
-        let (deliverer, filter) = (&self.deliverer, filter_of(&self.name));
+        let deliverer = &self.deliverer;
+        let filter = filter_of(&self.name);
         let is_wanted = !topic.internal
             && deliverer.router.is_relevant(image, filter, topic)
             && deliverer.is_readable(topic)
@@ -120,7 +121,8 @@ impl Group {
         if !state.is_following {
             return;
         }
-        let (follower, ledger) = (&mut state.follower, &mut state.ledger);
+        let follower = &mut state.follower;
+        let ledger = &mut state.ledger;
         for (id, _) in open.tails.partitions().filter(|_| !state.is_new) {
             if let Some(left) = ledger.fetch_offset(id) {
                 follower.park_at(id, left);
@@ -195,7 +197,8 @@ impl Group {
 
     async fn read(&self, request: &ReadRequest, filters: &ReadFilters) {
         let deliverer = &self.deliverer;
-        let (id, from) = (request.partition, request.from);
+        let id = request.partition;
+        let from = request.from;
         let _turn = deliverer.turn(None, request, filters, false).await;
         let skipped_to = deliverer.skip_unmatched(request, filters);
         let reading = if skipped_to > from {
@@ -278,7 +281,9 @@ impl Group {
             OfferSource::Tail(tail) => tail.partition(),
             OfferSource::Read(id, _) => *id,
         };
-        let (mut assigned, mut shed, mut expired) = (0, 0, 0);
+        let mut assigned = 0;
+        let mut shed = 0;
+        let mut expired = 0;
         let GroupState {
             follower,
             ledger,

@@ -27,7 +27,8 @@ pub(crate) fn renew_credit(inbox: &mut Inbox, free: usize) {
     if inbox.uncredited.is_empty() {
         return;
     }
-    let (room, free) = (inbox.room() as u64, inbox.left_for_groups(free) as u64);
+    let room = inbox.room() as u64;
+    let free = inbox.left_for_groups(free) as u64;
     inbox.uncredited.retain(|member| {
         let member = member.upgrade();
         member.is_some_and(|member| member.renew(room, free))
@@ -45,7 +46,8 @@ impl MemberSession for SessionEntry {
     ) {
         let mut session = self.state.lock();
         let mut state = member.state.lock();
-        let (options, is_member) = (state.options, session.online && !state.has_left);
+        let options = state.options;
+        let is_member = session.online && !state.has_left;
         let is_next =
             |route: &&mut MemberRoute| route.id == id && route.received.messages == sequence;
         let Some(route) = state.route.as_mut().filter(is_next) else {
@@ -53,10 +55,8 @@ impl MemberSession for SessionEntry {
         };
         let mut wakes = false;
         for record in records {
-            let (place, amount) = (
-                (record.partition, record.offset),
-                Amount::of(&record.message),
-            );
+            let place = (record.partition, record.offset);
+            let amount = Amount::of(&record.message);
             let token = Token {
                 origin: Origin::Shared(member.clone()),
                 partition: record.partition,
@@ -64,9 +64,10 @@ impl MemberSession for SessionEntry {
             };
             let delivery = Delivery::new(record.message, &options, token);
             let qos = delivery.qos;
-            let offer = match is_member {
-                true => rules.map_or(Offer::Allowed, |rules| rules.offer(&mut session, &delivery)),
-                false => Offer::NotMember,
+            let offer = if is_member {
+                rules.map_or(Offer::Allowed, |rules| rules.offer(&mut session, &delivery))
+            } else {
+                Offer::NotMember
             };
             // A session that has lost its right is woken later, when the subscriptions follow the
             // rules.

@@ -72,7 +72,8 @@ pub(super) async fn run(coordinator: Arc<Coordinator>, group: Arc<Group>) {
 
 impl Lifecycle<'_> {
     async fn run(mut self) {
-        let (env, group) = (&self.coordinator.core.env, self.group);
+        let env = &self.coordinator.core.env;
+        let group = self.group;
         loop {
             match Box::pin(self.step()).await {
                 Ok(ControlFlow::Break(())) => return,
@@ -81,7 +82,8 @@ impl Lifecycle<'_> {
                     let _ = env.timeout(limit, group.changed.notified()).await;
                 }
                 Err(code) => {
-                    let (group, reason) = (&group.name, code.name());
+                    let group = &group.name;
+                    let reason = code.name();
                     tracing::debug!(%group, reason, "failed to update share group; retrying");
                     env.sleep(RETRY_PAUSE).await;
                 }
@@ -92,7 +94,8 @@ impl Lifecycle<'_> {
     /// Does the work that is due. `Continue` carries the longest time that the loop may wait for a
     /// change.
     async fn step(&mut self) -> Result<ControlFlow<(), Option<Duration>>, ErrorCode> {
-        let (coordinator, group) = (self.coordinator, self.group);
+        let coordinator = self.coordinator;
+        let group = self.group;
         if !group.term.holds(coordinator) {
             return self.hand_over().await.map(ControlFlow::Break);
         }
@@ -133,7 +136,8 @@ impl Lifecycle<'_> {
     }
 
     async fn load(&mut self) -> Result<(), ErrorCode> {
-        let (registry, name) = (self.registry, &self.group.name);
+        let registry = self.registry;
+        let name = &self.group.name;
         let mut is_complete = false;
         if let CoordinatorTerm::Leader(index, _) = self.group.term {
             // Uncommitted records of earlier leaders will be committed, so they count.
@@ -227,7 +231,9 @@ impl Lifecycle<'_> {
     /// Answers all waiting takes with one write. The write also proves that no other node
     /// coordinates the group by now.
     async fn answer_takes(&mut self) -> Result<(), ErrorCode> {
-        let (group, registry, now) = (self.group, self.registry, self.coordinator.core.env.now());
+        let group = self.group;
+        let registry = self.registry;
+        let now = self.coordinator.core.env.now();
         if group.state.lock().takes.asked.is_empty() {
             return Ok(());
         }
@@ -257,10 +263,8 @@ impl Lifecycle<'_> {
     /// Stops waiting for nodes that have restarted or stayed away. Returns whether no expected node
     /// is left.
     fn forget_gone_nodes(&self) -> bool {
-        let (image, now) = (
-            self.coordinator.core.image(),
-            self.coordinator.core.env.now(),
-        );
+        let image = self.coordinator.core.image();
+        let now = self.coordinator.core.env.now();
         let state = &mut *self.group.state.lock();
         let before = state.expected.len();
         state.expected.retain(|node, deadline| {
@@ -275,7 +279,8 @@ impl Lifecycle<'_> {
     /// Forgets the position of a group that has neither connected nor persistent members. Returns
     /// `false` if that cannot be decided now.
     async fn remove_if_vacant(&self) -> bool {
-        let (registry, name) = (self.registry, &self.group.name);
+        let registry = self.registry;
+        let name = &self.group.name;
         let (may_be_vacant, has_joining) = {
             let state = self.group.state.lock();
             (
@@ -306,7 +311,8 @@ impl Lifecycle<'_> {
 
     /// Admits the members that are waiting. A group that does not exist begins at the present ends.
     async fn admit(&mut self, exists: bool) -> Result<(), ErrorCode> {
-        let (coordinator, group) = (self.coordinator, self.group);
+        let coordinator = self.coordinator;
+        let group = self.group;
         if exists {
             self.open_partitions().await;
         } else {
@@ -395,7 +401,8 @@ impl Lifecycle<'_> {
     /// Writes a checkpoint, which replaces the group's other records, and waits until the
     /// checkpoint is durable.
     async fn checkpoint(&mut self) -> Result<(), ErrorCode> {
-        let (coordinator, group) = (self.coordinator, self.group);
+        let coordinator = self.coordinator;
+        let group = self.group;
         let order = group.writing.lock().await;
         let checkpoint = group.snapshot();
         let Some(kind) = group.checkpoint_kind(coordinator) else {

@@ -54,9 +54,10 @@ struct MemberTable {
 /// The node that coordinates a group for this node's members, if one does.
 fn coordinator_of(sessions: &Sessions, name: &str) -> Option<BrokerId> {
     let store = &sessions.store;
-    match is_cluster_wide(&sessions.core) {
-        true => store.coordinator(store.partition_of(name.as_bytes())),
-        false => Some(sessions.core.node_id()),
+    if is_cluster_wide(&sessions.core) {
+        store.coordinator(store.partition_of(name.as_bytes()))
+    } else {
+        Some(sessions.core.node_id())
     }
 }
 
@@ -329,7 +330,8 @@ impl CoordinatorLink {
     /// Opens a link to another node. Requests wait in the outbox until the stream is open.
     fn open(members: &Arc<Members>, node: BrokerId) -> Arc<Self> {
         let link = Arc::new(Self::new(node));
-        let (owner, running) = (members.clone(), link.clone());
+        let owner = members.clone();
+        let running = link.clone();
         members.core.spawn("mqtt share link", async move {
             tokio::select! {
                 biased;
@@ -350,7 +352,8 @@ impl CoordinatorLink {
         client_id: &Arc<str>,
         held: Option<(JoinId, Vec<(PartitionId, Offset)>)>,
     ) -> Option<bool> {
-        let (id, (asker, answer)) = (JoinId(members.sessions.next_number()), oneshot::channel());
+        let id = JoinId(members.sessions.next_number());
+        let (asker, answer) = oneshot::channel();
         self.takes.lock().insert(id, asker);
         let request = Request::Take {
             take: take.clone(),

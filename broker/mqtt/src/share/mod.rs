@@ -83,7 +83,8 @@ impl Shares {
         transport::serve(&self.coordinator);
         let shares = self.clone();
         self.coordinator.core.spawn("mqtt shares", async move {
-            let (members, coordinator) = (&shares.members, &shares.coordinator);
+            let members = &shares.members;
+            let coordinator = &shares.coordinator;
             tokio::select! {
                 biased;
                 () = coordinator.core.stop.cancelled() => {}
@@ -104,7 +105,8 @@ impl Shares {
 
     /// Carries the messages between this node's members and its own groups.
     async fn run_local(&self) {
-        let (link, peer) = (&self.members.local, &self.coordinator.local);
+        let link = &self.members.local;
+        let peer = &self.coordinator.local;
         loop {
             tokio::select! {
                 biased;
@@ -124,7 +126,8 @@ impl Shares {
 
     /// Gives the waiting requests of this node's members to its own groups.
     fn flush_local(&self) {
-        let (members, coordinator) = (&self.members, &self.coordinator);
+        let members = &self.members;
+        let coordinator = &self.coordinator;
         // Two callers must not reorder the requests.
         let _order = members.local_order.lock();
         coordinator.handle(&coordinator.local, members.local.outbox.take());

@@ -284,7 +284,8 @@ impl Assigned {
     }
 
     fn read(reader: &mut Reader<'_>) -> Option<Self> {
-        let (partition, offset) = (reader.partition()?, reader.offset()?);
+        let partition = reader.partition()?;
+        let offset = reader.offset()?;
         let topic = reader.text()?.to_owned();
         // Copy the payload, so that a queued message does not keep the whole body in memory.
         let payload = Bytes::copy_from_slice(reader.bytes()?);

@@ -95,7 +95,8 @@ impl Takes {
     }
 
     fn decide_one(&mut self, ledger: &mut Ledger, question: &PendingTake, now: Duration) -> bool {
-        let (client_id, token) = (&question.client_id, question.token);
+        let client_id = &question.client_id;
+        let token = question.token;
         let last = self.granted.get(client_id);
         if last.is_some_and(|(last, _)| *last == token) {
             return true;

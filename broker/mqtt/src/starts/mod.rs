@@ -145,7 +145,9 @@ impl StartFinder {
     /// match, exposed or not. Partitions that the subscription does not depend on need starts too,
     /// because a Kafka producer may write a key to any partition.
     pub(crate) async fn find(&self, image: &Image, filter: &str) -> Result<Starts, PublishError> {
-        let (mut all, mut others, mut may_ask) = (Vec::new(), Vec::new(), true);
+        let mut all = Vec::new();
+        let mut others = Vec::new();
+        let mut may_ask = true;
         for topic in self.delivery.relevant_topics(image, [filter]) {
             let has_last_values = self.retained.retains_last_values(topic);
             all.reserve(topic.partitions.len());
@@ -154,9 +156,10 @@ impl StartFinder {
                     all.push(Start::at(id, end));
                     continue;
                 }
-                match self.core.leads(id) || self.depends_on(image, filter, id) {
-                    true => all.extend(self.start_in(topic, id, &mut may_ask).await?),
-                    false => others.push(self.start_soon(topic, id)),
+                if self.core.leads(id) || self.depends_on(image, filter, id) {
+                    all.extend(self.start_in(topic, id, &mut may_ask).await?)
+                } else {
+                    others.push(self.start_soon(topic, id))
                 }
             }
         }
@@ -276,9 +279,10 @@ impl StartFinder {
             let start = self.retained.start_of(topic, partition, end).await;
             return Ok(Some(Start::at(partition, start)));
         }
-        let found = match *may_ask || reader.local().is_some() {
-            true => Box::pin(reader.open_transactions(end)).await,
-            false => None,
+        let found = if *may_ask || reader.local().is_some() {
+            Box::pin(reader.open_transactions(end)).await
+        } else {
+            None
         };
         // Delivering earlier messages is better than delivering half a transaction.
         let Some(OpenAtEnd { end, transactions }) = found else {

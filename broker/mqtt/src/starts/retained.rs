@@ -54,7 +54,8 @@ impl StartFinder {
             topic.name == OVERFLOW_TOPIC && self.router.has_never_overflowed(image, filter)
         };
         let mut ruled_out = BTreeSet::new();
-        let (mut partitions, mut levels) = (BTreeSet::new(), BTreeSet::new());
+        let mut partitions = BTreeSet::new();
+        let mut levels = BTreeSet::new();
         for &filter in filters {
             let exact = Some(filter).filter(|filter| !filter.contains(['+', '#']));
             if exact.is_some_and(topic::is_reserved) {
@@ -74,9 +75,10 @@ impl StartFinder {
                         && may_hold(filter, topic)
                     {
                         let index = RecordKey::plain(key).partition(topic.partitions.len());
-                        let set = match is_ruled_out(filter, topic) {
-                            true => &mut ruled_out,
-                            false => &mut partitions,
+                        let set = if is_ruled_out(filter, topic) {
+                            &mut ruled_out
+                        } else {
+                            &mut partitions
                         };
                         let topic = topic.id;
                         set.insert(PartitionId { topic, index });

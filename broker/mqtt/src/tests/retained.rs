@@ -342,9 +342,10 @@ async fn interrupted_subscription_gets_each_retained_message_once_at_qos_2() {
         // It is handed out and not sent, and the last one is still queued.
         assert_eq!(texts(&one().await), ["t/b"]);
         store_exact("t/d", 4).await;
-        match crashes {
-            true => node.crash().await,
-            false => first.hand_over(),
+        if crashes {
+            node.crash().await
+        } else {
+            first.hand_over()
         }
 
         let second = node.connect("s", 3600).await.session;

@@ -153,14 +153,13 @@ fn push_ascii(text: &mut String, json: &str) {
 
 /// Formats a wall time in UTC, as `2026-01-31T12:00:00.000Z`.
 pub fn rfc3339(wall_ms: i64) -> String {
-    let (days, ms) = (
-        wall_ms.div_euclid(86_400_000),
-        wall_ms.rem_euclid(86_400_000),
-    );
+    let days = wall_ms.div_euclid(86_400_000);
+    let ms = wall_ms.rem_euclid(86_400_000);
     // The date is counted in eras of 400 years and in years that begin on 1 March, so leap days
     // come last.
     let days = days + 719_468;
-    let (era, day_of_era) = (days.div_euclid(146_097), days.rem_euclid(146_097));
+    let era = days.div_euclid(146_097);
+    let day_of_era = days.rem_euclid(146_097);
     let leap_days = day_of_era / 1460 - day_of_era / 36_524 + day_of_era / 146_096;
     let year = (day_of_era - leap_days) / 365;
     let day_of_year = day_of_era - (365 * year + year / 4 - year / 100);
@@ -168,7 +167,9 @@ pub fn rfc3339(wall_ms: i64) -> String {
     let day = day_of_year - (153 * month + 2) / 5 + 1;
     let month = (month + 2) % 12 + 1;
     let year = year + era * 400 + i64::from(month <= 2);
-    let (hour, minute, second) = (ms / 3_600_000, ms / 60_000 % 60, ms / 1000 % 60);
+    let hour = ms / 3_600_000;
+    let minute = ms / 60_000 % 60;
+    let second = ms / 1000 % 60;
     let ms = ms % 1000;
     format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{ms:03}Z")
 }

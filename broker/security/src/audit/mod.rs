@@ -107,7 +107,8 @@ impl Audit {
     pub fn denied(&self, caller: &Caller, operation: &'static str, resource: &dyn Display) {
         let labels = [caller.protocol.name(), operation];
         self.0.denied.with_label_values(&labels).inc();
-        let (resource, now_ms) = (resource.to_string(), self.0.env.wall_ms());
+        let resource = resource.to_string();
+        let now_ms = self.0.env.wall_ms();
         let recent = &self.0.recent;
         recent.lock().add(caller, operation, &resource, now_ms);
         self.record(Event::new(Kind::Denied, caller, operation, &resource));
@@ -143,7 +144,8 @@ impl Audit {
             });
             let is_last = gathered.await.is_none();
             let pending = std::mem::take(&mut *self.0.pending.lock());
-            let (env, config) = (core.env.clone(), core.config.clone());
+            let env = core.env.clone();
+            let config = core.config.clone();
             let write = move || write(&env, config.security.audit_file.as_deref(), pending);
             core.env.blocking("audit", write).await;
             if is_last {

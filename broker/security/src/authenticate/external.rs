@@ -72,7 +72,8 @@ impl Authenticator {
         name: &str,
         password: &[u8],
     ) -> Result<Login, LoginError> {
-        let (began, mut caller) = (self.now(), caller.clone());
+        let began = self.now();
+        let mut caller = caller.clone();
         super::claim(&mut caller, name);
         let attempt = Attempt {
             caller: &caller,
@@ -162,9 +163,10 @@ impl Authenticator {
         &self,
         rights: Option<Arc<LoginRights>>,
     ) -> Result<Option<Arc<LoginRights>>, Failure> {
-        match rights.is_some() && self.0.core.image().feature_level < FeatureLevel::V3 {
-            true => Err(Failure::FeatureLevel),
-            false => Ok(rights),
+        if rights.is_some() && self.0.core.image().feature_level < FeatureLevel::V3 {
+            Err(Failure::FeatureLevel)
+        } else {
+            Ok(rights)
         }
     }
 }

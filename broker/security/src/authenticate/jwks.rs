@@ -47,7 +47,8 @@ impl KeySet {
         let listed = set["keys"]
             .as_array()
             .ok_or("expected an object with an array `keys`")?;
-        let (mut keys, mut skipped) = (Vec::new(), None);
+        let mut keys = Vec::new();
+        let mut skipped = None;
         for (number, key) in (1_usize..).zip(listed) {
             match Key::parse(key) {
                 Ok(key) => keys.extend(key),
@@ -97,7 +98,8 @@ impl Key {
         let kind = key["kty"].as_str().ok_or("`kty` is missing")?;
         let public = match (kind, key["crv"].as_str()) {
             ("RSA", _) => {
-                let (n, e) = (integer(key, "n")?, integer(key, "e")?);
+                let n = integer(key, "n")?;
+                let e = integer(key, "e")?;
                 if !MODULUS_BYTES.contains(&n.len()) {
                     return Err("an RSA key must have 2048 to 8192 bits".to_owned());
                 }

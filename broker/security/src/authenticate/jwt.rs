@@ -101,10 +101,10 @@ impl<'a> Jwt<'a> {
         }
         let mut candidates = keys.candidates(id.transpose()?).peekable();
         candidates.peek().ok_or(Failure::UnknownKey)?;
-        match candidates.any(|key| key.verifies(algorithm, self.signed.as_bytes(), &self.signature))
-        {
-            true => Ok(()),
-            false => Err(Failure::BadSignature),
+        if candidates.any(|key| key.verifies(algorithm, self.signed.as_bytes(), &self.signature)) {
+            Ok(())
+        } else {
+            Err(Failure::BadSignature)
         }
     }
 

@@ -205,7 +205,8 @@ impl Authenticator {
         certificate: Option<CertificateNames<'a>>,
     ) -> BoxFuture<'a, Result<Login, LoginError>> {
         Box::pin(async move {
-            let (began, mut caller) = (self.now(), caller.clone());
+            let began = self.now();
+            let mut caller = caller.clone();
             let name = name.filter(|name| !name.is_empty());
             if let Some(name) = name {
                 claim(&mut caller, name);
@@ -238,7 +239,8 @@ impl Authenticator {
         token: &'a [u8],
     ) -> BoxFuture<'a, Result<Login, LoginError>> {
         Box::pin(async move {
-            let (began, mut caller) = (self.now(), caller.clone());
+            let began = self.now();
+            let mut caller = caller.clone();
             let login = self.check_token(&mut caller, None, token).await;
             self.finish(&caller, "token", login, began).await
         })
@@ -252,7 +254,8 @@ impl Authenticator {
         name: &'a str,
     ) -> BoxFuture<'a, Result<Login, LoginError>> {
         Box::pin(async move {
-            let (began, mut caller) = (self.now(), caller.clone());
+            let began = self.now();
+            let mut caller = caller.clone();
             if !name.is_empty() {
                 claim(&mut caller, name);
             }
@@ -307,7 +310,8 @@ impl Authenticator {
             rights::check_prefixes(&rights, &self.0.core.config).map(|()| rights)
         });
         let rights = rights.map_err(|error| {
-            let (client_id, reason) = (&*caller.client_id, "token_rights");
+            let client_id = &*caller.client_id;
+            let reason = "token_rights";
             tracing::warn!(client_id, reason, %error, "the rights of a token are not understood");
             Failure::BadRights
         })?;

@@ -53,7 +53,8 @@ impl Passwords {
         let mut key = Zeroizing::new([0; 32]);
         core.env.random.fill(&mut *key);
         let key = hmac::Key::new(hmac::HMAC_SHA256, key.as_slice());
-        let (image, name) = (core.image(), &core.config.security.bootstrap_user);
+        let image = core.image();
+        let name = &core.config.security.bootstrap_user;
         let derive = |mechanism| {
             let salt = stable_salt(image.cluster_id.as_bytes(), mechanism, name);
             ScramCredential::derive(mechanism, bootstrap_password, salt)
@@ -112,7 +113,9 @@ impl Authenticator {
         method: &'static str,
         attempt: Attempt<'_>,
     ) -> Result<Login, Failure> {
-        let (claimed, name, password) = (attempt.caller, attempt.name, attempt.password);
+        let claimed = attempt.caller;
+        let name = attempt.name;
+        let password = attempt.password;
         let abandoned = Abandoned {
             authenticator: self,
             claimed,
@@ -130,7 +133,8 @@ impl Authenticator {
         if password.is_empty() || password.len() > PASSWORD_BYTES_MAX {
             return Err(Failure::BadPassword);
         }
-        let (users, passwords) = (&self.0.users, &self.0.passwords);
+        let users = &self.0.users;
+        let passwords = &self.0.passwords;
         let tag = tag_of(&passwords.key, name, password);
         if self.is_bootstrap(name) {
             if are_equal(&tag, &passwords.bootstrap_tag) {
@@ -145,7 +149,8 @@ impl Authenticator {
                 self.hash(address, Credentials::default(), password).await?;
                 return Err(Failure::UnknownUser);
             };
-            let (credentials, login) = (&user.record.credentials, login_of(name, user.record.id));
+            let credentials = &user.record.credentials;
+            let login = login_of(name, user.record.id);
             let is_remembered = user.remembered.is_some_and(|known| are_equal(&known, &tag));
             if is_remembered || credentials.matches_fast(password) {
                 return Ok(login);
@@ -175,11 +180,10 @@ impl Authenticator {
         credentials: Credentials,
         password: &[u8],
     ) -> Result<Hashed, Failure> {
-        let (bytes, password) = (password.len(), Zeroizing::new(password.to_vec()));
-        let (random, upgrades) = (
-            self.0.core.env.random.clone(),
-            self.0.passwords.upgrades.clone(),
-        );
+        let bytes = password.len();
+        let password = Zeroizing::new(password.to_vec());
+        let random = self.0.core.env.random.clone();
+        let upgrades = self.0.passwords.upgrades.clone();
         let work = move || {
             if !credentials.matches(&password) {
                 return Hashed::Wrong;
@@ -205,7 +209,9 @@ impl Authenticator {
         credentials: Credentials,
         permit: OwnedSemaphorePermit,
     ) {
-        let (core, users, name) = (&self.0.core, self.0.users.clone(), name.to_owned());
+        let core = &self.0.core;
+        let users = self.0.users.clone();
+        let name = name.to_owned();
         let upgrading = core.tasks.track_future(async move {
             if let Err(error) = users.upgrade(&name, &verified, &credentials).await {
                 tracing::debug!(user = %name, %error, "did not replace the imported hash");

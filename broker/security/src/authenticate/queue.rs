@@ -193,10 +193,12 @@ impl HashJobs {
             let (number, job) = first.remove_entry();
             self.suspect.insert(number, job);
         }
-        let (ordinary, suspect) = (self.ordinary.keys().next(), self.suspect.keys().next());
-        let number = match (self.turns + 1).is_multiple_of(SUSPECT_TURN) {
-            true => *suspect.or(ordinary)?,
-            false => *ordinary.or(suspect)?,
+        let ordinary = self.ordinary.keys().next();
+        let suspect = self.suspect.keys().next();
+        let number = if (self.turns + 1).is_multiple_of(SUSPECT_TURN) {
+            *suspect.or(ordinary)?
+        } else {
+            *ordinary.or(suspect)?
         };
         self.turns += 1;
         self.remove(number)

@@ -89,9 +89,10 @@ fn texts(value: &Value) -> Option<Vec<&str>> {
 }
 
 fn check_count(count: usize) -> Result<(), String> {
-    match count <= RULES_MAX {
-        true => Ok(()),
-        false => Err(format!("`acl` has more than {RULES_MAX} rules")),
+    if count <= RULES_MAX {
+        Ok(())
+    } else {
+        Err(format!("`acl` has more than {RULES_MAX} rules"))
     }
 }
 

@@ -126,7 +126,8 @@ impl SaslExchange {
     async fn plain(&mut self, message: &[u8]) -> Result<SaslStep, Failure> {
         let plain = Plain::parse(message).ok_or(Failure::Malformed)?;
         self.claim(plain.name, plain.authzid)?;
-        let (authenticator, method) = (&self.authenticator, self.mechanism.name());
+        let authenticator = &self.authenticator;
+        let method = self.mechanism.name();
         let attempt = Attempt {
             caller: &self.caller,
             name: plain.name,
@@ -139,7 +140,8 @@ impl SaslExchange {
 
     async fn bearer(&mut self, message: &[u8]) -> Result<SaslStep, Failure> {
         let Bearer { authzid, token } = Bearer::parse(message).ok_or(Failure::Malformed)?;
-        let (name, token) = (authzid.as_deref(), token.as_bytes());
+        let name = authzid.as_deref();
+        let token = token.as_bytes();
         let login = self
             .authenticator
             .check_token(&mut self.caller, name, token)

@@ -114,7 +114,8 @@ pub(super) async fn jwt_secret(
 }
 
 pub(super) async fn read_file(env: &Env, path: &Path) -> Result<Zeroizing<Vec<u8>>, String> {
-    let (fs, path) = (env.fs.clone(), path.to_owned());
+    let fs = env.fs.clone();
+    let path = path.to_owned();
     let read = env.blocking("read secret", move || fs.read(&path, FILE_BYTES_MAX));
     let read = read.await.ok_or("the node is shutting down")?;
     read.map(Zeroizing::new).map_err(|error| error.to_string())

@@ -80,7 +80,8 @@ impl PublicKey {
     /// Creates a P-521 key. Fails for a point that is not on the curve.
     pub(super) fn p521(x: &[u8], y: &[u8]) -> Result<Self, ErrorStack> {
         let curve = EcGroup::from_curve_name(Nid::SECP521R1)?;
-        let (x, y) = (BigNum::from_slice(x)?, BigNum::from_slice(y)?);
+        let x = BigNum::from_slice(x)?;
+        let y = BigNum::from_slice(y)?;
         EcKey::from_public_key_affine_coordinates(&curve, &x, &y).map(Self::P521)
     }
 
@@ -115,7 +116,8 @@ fn verify_es512(key: &EcKey<Public>, message: &[u8], signature: &[u8]) -> Result
         return Ok(false);
     }
     let (r, s) = signature.split_at(P521_BYTES);
-    let (r, s) = (BigNum::from_slice(r)?, BigNum::from_slice(s)?);
+    let r = BigNum::from_slice(r)?;
+    let s = BigNum::from_slice(s)?;
     let hash = digest::digest(&digest::SHA512, message);
     let verified = EcdsaSig::from_private_components(r, s)?.verify(hash.as_ref(), key);
     // A bad signature can leave errors in this thread's queue, which a TLS connection would take

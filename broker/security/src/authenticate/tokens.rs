@@ -84,7 +84,8 @@ impl Tokens {
             url: url.clone(),
             https_get,
         };
-        let (keys, attempted) = (ArcSwapOption::empty(), CancellationToken::new());
+        let keys = ArcSwapOption::empty();
+        let attempted = CancellationToken::new();
         if source.is_file() {
             let document = source.read().await.map_err(unusable)?;
             let set = KeySet::parse(&document).map_err(unusable)?;
@@ -119,7 +120,8 @@ impl Tokens {
         if self.0.source.is_file() {
             period = period.min(FILE_PERIOD);
         }
-        let (tokens, stop) = (self.clone(), core.stop.clone());
+        let tokens = self.clone();
+        let stop = core.stop.clone();
         core.spawn("refresh jwks", async move {
             stop.run_until_cancelled(tokens.refresh(period)).await;
             tokens.0.attempted.cancel();
@@ -174,7 +176,8 @@ impl Tokens {
         }
         let ended = CancellationToken::new();
         *demanded = Some((env.now(), ended.clone()));
-        let (tokens, guard) = (self.clone(), ended.clone().drop_guard());
+        let tokens = self.clone();
+        let guard = ended.clone().drop_guard();
         // The reload runs in its own task, because the client that caused it may leave while other
         // clients wait.
         env.spawn("reload jwks", async move {
@@ -186,9 +189,10 @@ impl Tokens {
 
     async fn refresh(&self, period: Duration) {
         loop {
-            let pause = match self.reload().await {
-                true => period,
-                false => period.min(RELOAD_PAUSE),
+            let pause = if self.reload().await {
+                period
+            } else {
+                period.min(RELOAD_PAUSE)
             };
             self.0.attempted.cancel();
             self.0.source.env.sleep(pause).await;
@@ -205,7 +209,8 @@ impl Tokens {
         {
             outcome = Err(error);
         }
-        let (url, keys) = (self.0.source.shown(), self.0.keys.load_full());
+        let url = self.0.source.shown();
+        let keys = self.0.keys.load_full();
         if let Err(error) = &outcome
             && last.as_ref() != Some(&outcome)
         {
@@ -221,7 +226,8 @@ impl Tokens {
     fn replace_keys(&self, document: &[u8]) -> Result<(), String> {
         let set = Arc::new(KeySet::parse(document)?);
         self.0.keys.store(Some(set.clone()));
-        let (url, keys) = (self.0.source.shown(), set.count());
+        let url = self.0.source.shown();
+        let keys = set.count();
         match set.problem() {
             Some(problem) => tracing::warn!(%url, keys, problem, "loaded the JWKS, with a problem"),
             None => tracing::info!(%url, keys, "loaded the JWKS"),

@@ -168,9 +168,10 @@ pub(super) fn validate_topic_name(acl: &Acl) -> Result<(), AdminError> {
     if !is_topic_rule || is_on_all(acl) || is_dot_prefix || is_legal_topic_name(name) {
         return Ok(());
     }
-    let hint = match name.contains(['/', '+', '#']) {
-        true => "for an MQTT topic or filter use --mqtt FILTER (the name mqtt:FILTER)",
-        false => "for all topics with a prefix use --prefixed, without *",
+    let hint = if name.contains(['/', '+', '#']) {
+        "for an MQTT topic or filter use --mqtt FILTER (the name mqtt:FILTER)"
+    } else {
+        "for all topics with a prefix use --prefixed, without *"
     };
     Err(invalid(format!(
         "no Kafka topic can match {name:?}: a name has 1 to 249 of the characters \

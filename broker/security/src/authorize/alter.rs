@@ -109,7 +109,8 @@ impl Authorizer {
             // The filters must also match what was just created through another node.
             self.0.core.metadata.barrier().await?;
             let image = self.0.core.image();
-            let (mut examined, mut count) = (0, 0);
+            let mut examined = 0;
+            let mut count = 0;
             let mut matched = Vec::new();
             for filter in filters {
                 let candidates = filter.candidates(&image.security);
@@ -140,7 +141,8 @@ impl Authorizer {
         change: Change,
         acls: BTreeSet<Arc<Acl>>,
     ) -> Result<(), AdminError> {
-        let (this, caller) = (self.clone(), caller.clone());
+        let this = self.clone();
+        let caller = caller.clone();
         let (sender, receiver) = oneshot::channel();
         self.0.core.spawn("alter acls", async move {
             let proposing = this.propose(&caller, change, acls);

@@ -179,23 +179,25 @@ impl Entry {
 
     /// Whether the entry matches all of a topic or filter.
     fn covers(&self, asked: &str) -> bool {
-        self.filter
-            .as_deref()
-            .is_none_or(|own| match self.is_exact {
-                true => own == asked,
-                false => filter::covers(own, asked),
-            })
+        self.filter.as_deref().is_none_or(|own| {
+            if self.is_exact {
+                own == asked
+            } else {
+                filter::covers(own, asked)
+            }
+        })
     }
 
     /// Whether the entry matches some topic of `asked`. An exact rule with a wildcard matches only
     /// `asked` itself.
     fn touches(&self, asked: &str) -> bool {
-        self.filter
-            .as_deref()
-            .is_none_or(|own| match self.is_exact && own.contains(['+', '#']) {
-                true => own == asked,
-                false => filter::overlaps(own, asked),
-            })
+        self.filter.as_deref().is_none_or(|own| {
+            if self.is_exact && own.contains(['+', '#']) {
+                own == asked
+            } else {
+                filter::overlaps(own, asked)
+            }
+        })
     }
 }
 
@@ -205,7 +207,8 @@ impl List {
     pub(super) fn compile(rights: &LoginRights, user: &str, client: Option<&str>) -> Self {
         let is_usable =
             |value: &&str| value.len() <= USER_NAME_BYTES_MAX && filter::is_safe_value(value);
-        let (user, client) = (Some(user).filter(is_usable), client.filter(is_usable));
+        let user = Some(user).filter(is_usable);
+        let client = client.filter(is_usable);
         let first = rights.allows_all.then(|| Entry::everything(true));
         let rules = rights.rules.iter();
         let rules = rules.filter_map(|rule| Entry::of(rule, user, client));
@@ -236,9 +239,10 @@ impl List {
             if decided == 0 || !matches(entry) {
                 continue;
             }
-            match entry.is_allow {
-                true => outcome.allowed |= decided,
-                false => outcome.denied |= decided,
+            if entry.is_allow {
+                outcome.allowed |= decided;
+            } else {
+                outcome.denied |= decided;
             }
             outcome.open &= !decided;
             if outcome.open == 0 {
@@ -266,9 +270,12 @@ impl List {
 
     /// Decides on a filter as a whole: an allow must cover the filter before a deny overlaps it.
     pub(super) fn whole(&self, operation: Operation, asked: &str, kinds: u8) -> Outcome {
-        self.decide(operation, kinds, |entry| match entry.is_allow {
-            true => entry.covers(asked),
-            false => entry.touches(asked),
+        self.decide(operation, kinds, |entry| {
+            if entry.is_allow {
+                entry.covers(asked)
+            } else {
+                entry.touches(asked)
+            }
         })
     }
 
@@ -282,7 +289,8 @@ impl List {
     /// partial deny is left to [`Self::deliver`], and so is the whole decision if there are too
     /// many parts.
     pub(super) fn subscribe(&self, asked: &str, mut levels: u8) -> Granted {
-        let (mut filters, mut bytes) = (Vec::new(), 0);
+        let mut filters = Vec::new();
+        let mut bytes = 0;
         let finally = |filters| Granted {
             filters,
             is_final: true,

@@ -106,9 +106,10 @@ impl MqttRights {
     /// group.
     pub(super) fn listed_share(&self, group: &str, asked: &str, levels: u8) -> Option<Verdict<'_>> {
         let outcome = self.list.as_ref()?.whole(Read, asked, levels);
-        Some(match outcome.for_any()? {
-            true => self.join(group),
-            false => Verdict::Login(false),
+        Some(if outcome.for_any()? {
+            self.join(group)
+        } else {
+            Verdict::Login(false)
         })
     }
 }

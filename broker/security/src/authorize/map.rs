@@ -36,7 +36,9 @@ impl<V: Container> Map<V> {
     }
 
     pub(super) fn get(&self, key: &str) -> Option<&Arc<V>> {
-        let (mut map, mut depth, mut hashed) = (self, 0, None);
+        let mut map = self;
+        let mut depth = 0;
+        let mut hashed = None;
         loop {
             match map {
                 Self::List(entries) => {

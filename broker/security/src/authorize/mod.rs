@@ -238,15 +238,18 @@ impl Authorizer {
     }
 
     fn rights(&self, state: &CompiledAcls, subject: Subject) -> Rights {
-        let (principal, id) = (subject.principal.clone(), subject.user_id);
-        let (users, name) = (&self.0.users, principal.name());
+        let principal = subject.principal.clone();
+        let id = subject.user_id;
+        let users = &self.0.users;
+        let name = principal.name();
         let roles = || users.roles_of(name, id);
         let rights = Rights::new(&state.rules, subject, self.is_super_user(&principal), roles);
         // The removal is checked after the roles are read, because a removed user loses the roles
         // and their Denies.
-        match id.is_some_and(|id| users.is_removed(name, id)) {
-            true => rights.of_removed_user(),
-            false => rights,
+        if id.is_some_and(|id| users.is_removed(name, id)) {
+            rights.of_removed_user()
+        } else {
+            rights
         }
     }
 

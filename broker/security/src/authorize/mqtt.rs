@@ -142,9 +142,10 @@ impl MqttRights {
             Some(_) if self.deny_covering(filter).is_some() => Vec::new(),
             Some(list) => Self::listed_filters(list, filter, levels, stored),
         };
-        match granted.is_empty() && self.grants_any_filter {
-            true => vec![filter.to_owned()],
-            false => granted,
+        if granted.is_empty() && self.grants_any_filter {
+            vec![filter.to_owned()]
+        } else {
+            granted
         }
     }
 
@@ -154,9 +155,10 @@ impl MqttRights {
     }
 
     pub(super) fn may_share_at(&self, group: &str, filter: &str, levels: u8) -> bool {
-        let verdict = match self.grants_any_filter {
-            true => self.join(group),
-            false => self.share(group, filter, levels),
+        let verdict = if self.grants_any_filter {
+            self.join(group)
+        } else {
+            self.share(group, filter, levels)
         };
         verdict.is_allowed()
     }
@@ -425,9 +427,10 @@ impl MqttRights {
         if self.routing.is_presence(asked) {
             return self.topic_rule(Deny, PRESENCE_TOPIC);
         }
-        let mut deny = match self.routing.is_only_routed(asked) {
-            true => None,
-            false => Some(self.topic_deny_covering(split_first_level(asked).0)?),
+        let mut deny = if self.routing.is_only_routed(asked) {
+            None
+        } else {
+            Some(self.topic_deny_covering(split_first_level(asked).0)?)
         };
         for route in self.routing.routes_of(asked) {
             deny = Some(self.topic_rule(Deny, &route.topic)?);

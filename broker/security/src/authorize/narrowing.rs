@@ -52,9 +52,10 @@ impl<'a> Narrowing<'a> {
     }
 
     pub(super) fn finish(self) -> (Option<Rule>, Vec<String>) {
-        let filters = match self.granted_by.is_some() && self.is_whole {
-            true => vec![self.asked.to_owned()],
-            false => filter::without_covered(self.filters),
+        let filters = if self.granted_by.is_some() && self.is_whole {
+            vec![self.asked.to_owned()]
+        } else {
+            filter::without_covered(self.filters)
         };
         (self.granted_by, filters)
     }

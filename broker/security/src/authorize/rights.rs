@@ -89,9 +89,10 @@ impl Rights {
             is_removed: false,
             is_user_safe: !subject.principal.is_anonymous() && filter::is_safe_value(name),
             is_client_safe: (subject.client_id.as_deref()).is_some_and(filter::is_safe_value),
-            parts: match is_super_user {
-                true => Box::default(),
-                false => rules.of(name, roles),
+            parts: if is_super_user {
+                Box::default()
+            } else {
+                rules.of(name, roles)
             },
             subject,
         }
@@ -204,9 +205,10 @@ impl Rights {
             Permission::Deny => (Value::Any, Value::Nothing),
         };
         Values {
-            user: match self.is_user_safe {
-                true => Value::Level(self.subject.principal.name()),
-                false => if_unsafe,
+            user: if self.is_user_safe {
+                Value::Level(self.subject.principal.name())
+            } else {
+                if_unsafe
             },
             client: match &self.subject.client_id {
                 Some(id) if self.is_client_safe => Value::Level(id),

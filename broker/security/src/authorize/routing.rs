@@ -87,9 +87,10 @@ impl Routing {
         let is_full = mark.is_some() || image.routes.len() >= ROUTES_MAX;
         // Every placement depends on `is_full` and the mark.
         let is_alike = is_full == self.is_full && mark == before.routes.get(OVERFLOW_TOPIC);
-        let (mut next, changed) = match is_alike {
-            true => (self.clone(), changed_levels(before, image)),
-            false => (Self::default(), changed_levels(&Image::default(), image)),
+        let (mut next, changed) = if is_alike {
+            (self.clone(), changed_levels(before, image))
+        } else {
+            (Self::default(), changed_levels(&Image::default(), image))
         };
         next.is_full = is_full;
         next.has_presence = image.presence_topic().is_some();
@@ -100,9 +101,10 @@ impl Routing {
             let Some(placement) = next.decide(image, &level, &access) else {
                 continue;
             };
-            let usual = match is_full || !mapping::may_have_own_topic(&level) {
-                true => Placement::Overflow,
-                false => Placement::Own,
+            let usual = if is_full || !mapping::may_have_own_topic(&level) {
+                Placement::Overflow
+            } else {
+                Placement::Own
             };
             if placement != usual {
                 next.exceptions.insert(level.clone(), placement);

@@ -65,9 +65,10 @@ impl RuleSet {
         user: &str,
         roles: impl FnOnce() -> Vec<String>,
     ) -> Box<[Arc<PrincipalRules>]> {
-        let roles = match self.roles.is_empty() {
-            true => Vec::new(),
-            false => roles(),
+        let roles = if self.roles.is_empty() {
+            Vec::new()
+        } else {
+            roles()
         };
         let of_roles = roles.iter().filter_map(|role| self.roles.get(role));
         let own = self.users.get(user).into_iter();

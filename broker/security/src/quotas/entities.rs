@@ -167,7 +167,8 @@ pub(super) mod tests {
             (["u", "?", "-"], ["u", "c", "-"]),
             (["u", "c", "-"], ["u", "c", "-"]),
         ];
-        let (mut state, caller) = (SecurityState::default(), caller(Protocol::Kafka, "u", "c"));
+        let mut state = SecurityState::default();
+        let caller = caller(Protocol::Kafka, "u", "c");
         for (limit, (stored, owner)) in (1..).map(f64::from).zip(last_first) {
             state.quotas.insert(entity(stored), [(key, limit)].into());
             assert_eq!(
@@ -197,7 +198,8 @@ pub(super) mod tests {
             (["u", "-", "-"], MqttMessageRate, f64::INFINITY, false),
         ];
         for (parts, key, value, is_valid) in cases {
-            let (entity, value) = (entity(parts), Some(value));
+            let entity = entity(parts);
+            let value = Some(value);
             let change = QuotaChange { entity, key, value };
             assert_eq!(validate(&change).is_ok(), is_valid, "{change:?}");
         }

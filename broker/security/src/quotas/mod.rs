@@ -170,9 +170,10 @@ impl Quotas {
         // A default or an address's limit must not lock the bootstrap user out.
         let is_exempt = caller.principal.name() == self.0.core.config.security.bootstrap_user;
         Ok(Meter {
-            number: match is_exempt {
-                true => state.slots.add(&state.stored, caller),
-                false => state.slots.take(&state.stored, caller)?,
+            number: if is_exempt {
+                state.slots.add(&state.stored, caller)
+            } else {
+                state.slots.take(&state.stored, caller)?
             },
             shared: self.0.clone(),
             version: AtomicU64::new(0),
@@ -246,9 +247,10 @@ impl QuotasShared {
     /// Creates a bucket that holds as many seconds of the rate as Kafka's quota windows span.
     fn new_bucket(&self, key: QuotaKey) -> Arc<Mutex<Bucket>> {
         let kafka = &self.core.config.kafka;
-        let (windows, window_s) = match key == QuotaKey::ControllerMutationRate {
-            true => (kafka.mutation_windows, kafka.mutation_window_s),
-            false => (kafka.quota_windows, kafka.quota_window_s),
+        let (windows, window_s) = if key == QuotaKey::ControllerMutationRate {
+            (kafka.mutation_windows, kafka.mutation_window_s)
+        } else {
+            (kafka.quota_windows, kafka.quota_window_s)
         };
         let burst_s = f64::from(windows) * f64::from(window_s);
         Arc::new(Mutex::new(Bucket::new(burst_s)))
@@ -290,7 +292,8 @@ impl QuotasShared {
     fn refresh(&self) {
         let state = &mut *self.state.lock();
         let image = self.core.image();
-        let (old, new) = (&state.stored.quotas, &image.security.quotas);
+        let old = &state.stored.quotas;
+        let new = &image.security.quotas;
         if old.ptr_eq(new) || (old.is_empty() && new.is_empty()) {
             return;
         }

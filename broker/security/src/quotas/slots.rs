@@ -38,9 +38,10 @@ enum Client {
 
 impl Client {
     fn of(number: usize, caller: &Caller) -> Self {
-        match caller.protocol == Protocol::Mqtt && !caller.client_id.is_empty() {
-            true => Self::Session(caller.principal.clone(), caller.client_id.clone()),
-            false => Self::Connection(number),
+        if caller.protocol == Protocol::Mqtt && !caller.client_id.is_empty() {
+            Self::Session(caller.principal.clone(), caller.client_id.clone())
+        } else {
+            Self::Connection(number)
         }
     }
 }

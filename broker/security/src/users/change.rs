@@ -92,7 +92,8 @@ impl Users {
             self.check_right(caller, name)?;
             let roles = roles.map(validate::roles).transpose()?;
             let (credentials, generated) = self.credentials_of(password).await?;
-            let (resource, missing) = (describe(name, roles.as_ref()), not_found(name));
+            let resource = describe(name, roles.as_ref());
+            let missing = not_found(name);
             let decide = move |present: Option<Record>| {
                 let present = present.ok_or_else(|| missing.clone())?;
                 let is_revoked = credentials.is_empty() && !present.credentials.is_empty();
@@ -123,7 +124,8 @@ impl Users {
             check_name(name).map_err(invalid)?;
             self.check_right(caller, name)?;
             let roles = validate::roles(roles)?;
-            let (resource, missing) = (describe(name, Some(&roles)), not_found(name));
+            let resource = describe(name, Some(&roles));
+            let missing = not_found(name);
             let decide = move |present: Option<Record>| {
                 let present = present.ok_or_else(|| missing.clone())?;
                 let roles = roles.clone();
@@ -226,9 +228,11 @@ impl Users {
         Box::pin(async move {
             let permit = self.0.core.rights(caller).cluster(op::Alter)?;
             self.store()?;
-            let (this, caller) = (self.clone(), caller.clone());
+            let this = self.clone();
+            let caller = caller.clone();
             let importing = async move {
-                let (checker, importer) = (this.clone(), caller.clone());
+                let checker = this.clone();
+                let importer = caller.clone();
                 let check = move || checker.check_import(&importer, users);
                 let checked = this.0.core.env.blocking("check users", check).await;
                 this.store_import(permit, &caller, &checked.ok_or_else(stopping)??)
@@ -269,7 +273,9 @@ impl Users {
         name: &str,
         decide: impl Fn(Option<Record>) -> Decision + Send + Sync + 'static,
     ) -> Result<(), AdminError> {
-        let (this, caller, edits) = (self.clone(), caller.clone(), [(name.to_owned(), ())]);
+        let this = self.clone();
+        let caller = caller.clone();
+        let edits = [(name.to_owned(), ())];
         let changing = async move {
             this.store()?
                 .update(&edits, |(), present| decide(present))
@@ -335,7 +341,8 @@ impl Users {
                 ..user
             }))
         };
-        let (audit, mut stored) = (&self.0.audit, 0);
+        let audit = &self.0.audit;
+        let mut stored = 0;
         for batch in users.chunks(IMPORT_BATCH_USERS) {
             self.store()?.update(batch, decide).await.map_err(|error| {
                 let message = format!("after {stored} of {} users: {}", users.len(), error.message);

@@ -189,7 +189,8 @@ impl ImportedHash {
                 hash.is_ok_and(|hash| are_equal(&hash, &self.hash))
             }
             Function::Pbkdf2With { digest, iterations } => {
-                let (mut hash, count) = (vec![0; self.hash.len()], *iterations as usize);
+                let mut hash = vec![0; self.hash.len()];
+                let count = *iterations as usize;
                 let hashed =
                     openssl::pkcs5::pbkdf2_hmac(password, &self.salt, count, *digest, &mut hash);
                 hashed.is_ok() && are_equal(&hash, &self.hash)

@@ -148,7 +148,9 @@ impl Writer {
 impl WriterTask {
     async fn run(mut self, mut receiver: mpsc::Receiver<(Request, Reply)>) {
         while let Some(first) = receiver.recv().await {
-            let (mut requests, mut replies, mut bytes) = (Vec::new(), Vec::new(), 0);
+            let mut requests = Vec::new();
+            let mut replies = Vec::new();
+            let mut bytes = 0;
             let mut next = Some(first);
             while let Some((request, reply)) = next {
                 // A request that has timed out is skipped, so that it is not written long
@@ -215,14 +217,16 @@ impl WriterTask {
     /// Returns the records to append, and for each write of each request whether the write is then
     /// stored.
     fn decide(&self, requests: &[Request]) -> (Vec<KeyValue>, Vec<Vec<bool>>) {
-        let (mut records, mut outcomes) = (Vec::new(), Vec::new());
+        let mut records = Vec::new();
+        let mut outcomes = Vec::new();
         let mut written = HashSet::new();
         for request in requests {
             let mut stored = Vec::with_capacity(request.writes.len());
             for (name, value) in &request.writes {
-                let precondition = match written.contains(name) {
-                    true => Precondition::Fails,
-                    false => self.local.table.check(name, request.seen, value.as_deref()),
+                let precondition = if written.contains(name) {
+                    Precondition::Fails
+                } else {
+                    self.local.table.check(name, request.seen, value.as_deref())
                 };
                 if precondition == Precondition::Holds {
                     written.insert(name);

@@ -94,7 +94,8 @@ impl LocalCopy {
         core.set_loading_users(true);
         let id = topic.partition_id(PARTITION);
         self.start_following(core, topic);
-        let (local, node) = (self.clone(), core.clone());
+        let local = self.clone();
+        let node = core.clone();
         let loading = core.tasks.track_future(async move {
             let caught_up = node.stop.run_until_cancelled(local.catch_up(&node, id));
             node.set_loading_users(caught_up.await.is_none());

@@ -119,9 +119,10 @@ impl Users {
     /// Returns once the users are loaded, or the load has stalled ([`Self::is_loaded`]).
     pub(crate) async fn start(core: &Arc<Core>, audit: &Audit) -> Result<Self, BrokerError> {
         let local = Arc::new(LocalCopy::new(core.config.security.http_url.is_some()));
-        let store = match core.config.cluster.roles.serves_clients() {
-            true => Some(Store::open(core, &local).await?),
-            false => None,
+        let store = if core.config.cluster.roles.serves_clients() {
+            Some(Store::open(core, &local).await?)
+        } else {
+            None
         };
         Ok(Self(Arc::new(UsersShared {
             core: core.clone(),

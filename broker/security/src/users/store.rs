@@ -122,7 +122,8 @@ impl Store {
                 seen: self.local.reached(),
                 writes: Vec::new(),
             };
-            let (mut sent, mut bytes) = (Vec::new(), 0);
+            let mut sent = Vec::new();
+            let mut bytes = 0;
             while bytes < BATCH_BYTES
                 && let Some(next @ (name, edit)) = waiting.pop_front()
             {

@@ -202,7 +202,8 @@ impl Entry {
     /// Builds an entry. Returns `None` for a name far beyond the limit.
     fn new(name: &str, offset: Offset, value: &[u8]) -> Option<Self> {
         let length = u16::try_from(name.len()).ok()?.to_be_bytes();
-        let (offset, tag) = (offset.0.to_be_bytes(), Tag::default());
+        let offset = offset.0.to_be_bytes();
+        let tag = Tag::default();
         let parts: [&[u8]; 5] = [&offset, &tag, &length, name.as_bytes(), value];
         Some(Self(parts.concat().into()))
     }

@@ -43,9 +43,10 @@ impl Edit {
         }
         let mut values: BTreeMap<_, _> = unset.into_iter().map(|name| (name, None)).collect();
         values.extend(Operator::plain_configs(set)?);
-        match values.is_empty() {
-            true => Err(Error::Invalid("no config to set or unset".to_owned())),
-            false => Ok(Self { values, dry_run }),
+        if values.is_empty() {
+            Err(Error::Invalid("no config to set or unset".to_owned()))
+        } else {
+            Ok(Self { values, dry_run })
         }
     }
 
@@ -92,9 +93,10 @@ fn loss(name: &str, old: &str, new: &str) -> Option<String> {
         }
         _ => return None,
     };
-    Some(match name.starts_with("log.") {
-        true => format!("this {name} deletes {lost}, in every topic that inherits it"),
-        false => format!("this {name} deletes {lost}"),
+    Some(if name.starts_with("log.") {
+        format!("this {name} deletes {lost}, in every topic that inherits it")
+    } else {
+        format!("this {name} deletes {lost}")
     })
 }
 

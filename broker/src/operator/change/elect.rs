@@ -31,15 +31,17 @@ impl Operator {
                 ids.extend(partitions_of(topic, None)?);
             }
         }
-        let (election, operation) = match elect.unclean {
-            true => (Election::Unclean, "elect-unclean-leaders"),
-            false => (Election::Preferred, "elect-leaders"),
+        let (election, operation) = if elect.unclean {
+            (Election::Unclean, "elect-unclean-leaders")
+        } else {
+            (Election::Preferred, "elect-leaders")
         };
         // The audit event comes first, because an interrupted election may still take effect.
         self.audit(caller, operation, Resource::Cluster);
         let give_up = core.env.sleep(ELECTION_WAIT);
         let outcomes = Box::pin(core.elect_leaders(election, &ids, give_up)).await?;
-        let (mut elected, mut failures) = (0, Vec::new());
+        let mut elected = 0;
+        let mut failures = Vec::new();
         for (id, outcome) in outcomes {
             match outcome {
                 Ok(()) => elected += 1,
@@ -48,9 +50,10 @@ impl Operator {
                     let is_visible = image.topic_by_id(id.topic).is_some_and(|topic| {
                         self.allows(caller, Operation::Describe, Resource::Topic(&topic.name))
                     });
-                    failures.push(match is_visible {
-                        true => format!("{}: {}", core.partition_name(id), error.message),
-                        false => format!("(hidden): {}", error.code.text()),
+                    failures.push(if is_visible {
+                        format!("{}: {}", core.partition_name(id), error.message)
+                    } else {
+                        format!("(hidden): {}", error.code.text())
                     });
                 }
             }

@@ -69,7 +69,8 @@ impl Operator {
         caller: &Caller,
         delete: DeleteOffsets,
     ) -> Result<OffsetsDeleted, Error> {
-        let (id, topic) = (delete.id, delete.topic);
+        let id = delete.id;
+        let topic = delete.topic;
         self.authorize(caller, Operation::Delete, Resource::Group(&id))?;
         self.authorize(caller, Operation::Read, Resource::Topic(&topic))?;
         let snapshot = self.find_group(caller, &id).await?;
@@ -86,7 +87,8 @@ impl Operator {
         if (snapshot.members.iter()).any(|member| member.assignment.contains_key(&topic)) {
             return Err(rejection(ErrorCode::GroupSubscribedToTopic));
         }
-        let (mut commits, only) = (snapshot.commits, delete.partition);
+        let mut commits = snapshot.commits;
+        let only = delete.partition;
         commits.retain(|commit| {
             commit.topic == topic && only.is_none_or(|index| index == commit.partition)
         });

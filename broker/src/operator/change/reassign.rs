@@ -30,7 +30,8 @@ fn numbers(brokers: &[BrokerId]) -> Vec<i32> {
 /// Chooses `factor` replicas. Current replicas come first, which minimises copying. Ties are broken
 /// in this order: an available broker, an unused rack, the preferred leader, and the least load.
 fn choose(candidates: &mut [Candidate<'_>], present: &[BrokerId], factor: usize) -> Vec<BrokerId> {
-    let (mut chosen, mut racks) = (Vec::<BrokerId>::new(), BTreeSet::<&str>::new());
+    let mut chosen = Vec::<BrokerId>::new();
+    let mut racks = BTreeSet::<&str>::new();
     for _ in 0..factor {
         let free = candidates
             .iter_mut()
@@ -119,9 +120,10 @@ fn plan(image: &Image, topic: &Topic, reassign: &Reassign) -> Result<Vec<Move>, 
             replicas,
         });
     }
-    match moves.is_empty() {
-        true => Err(Error::Conflict("no reassignment is in progress".to_owned())),
-        false => Ok(moves),
+    if moves.is_empty() {
+        Err(Error::Conflict("no reassignment is in progress".to_owned()))
+    } else {
+        Ok(moves)
     }
 }
 
@@ -140,7 +142,8 @@ impl Operator {
         if !reassign.dry_run {
             let is_cancelled = matches!(reassign.to, Destination::Previous);
             let target = |one: &Move| {
-                let (topic, index) = (topic.id, PartitionIndex(one.partition));
+                let topic = topic.id;
+                let index = PartitionIndex(one.partition);
                 let replicas: Vec<_> = one.replicas.iter().copied().map(BrokerId).collect();
                 (
                     PartitionId { topic, index },

@@ -85,7 +85,8 @@ impl Operator {
     }
 
     async fn plan_trims(&self, topic: &Topic, delete: &DeleteRecords) -> Result<Vec<Trim>, Error> {
-        let (name, config) = (&topic.name, self.core().topic_config(topic));
+        let name = &topic.name;
+        let config = self.core().topic_config(topic);
         if topic.internal {
             let text = format!("cannot delete records of internal topic '{name}'");
             return Err(Error::Invalid(text));
@@ -97,7 +98,8 @@ impl Operator {
         }
         let ids = partitions_of(topic, delete.partition)?;
         let ends = self.ends(ids.clone()).await;
-        let (image, mut trims) = (self.core().image(), Vec::with_capacity(ids.len()));
+        let image = self.core().image();
+        let mut trims = Vec::with_capacity(ids.len());
         for id in ids {
             let index = id.index.0;
             let text = "is not available; no record was deleted";

@@ -114,7 +114,8 @@ impl Operator {
         search: String,
         range: Range,
     ) -> Result<Scan<Snapshot>, Error> {
-        let (groups, asker) = (unchecked(self.0.broker.groups()), caller.clone());
+        let groups = unchecked(self.0.broker.groups());
+        let asker = caller.clone();
         let list = move || {
             let mut listed = groups.list(&asker, &[], &[])?;
             listed.retain(|entry| {
@@ -151,9 +152,10 @@ impl Operator {
         id: &str,
     ) -> Result<Snapshot, Error> {
         let (group, members) = self.membership(caller, id).await.map_err(error_of)?;
-        let commits = match group.group_type == SHARE {
-            true => self.start_offsets(caller, id).await,
-            false => self.commits(caller, id).await,
+        let commits = if group.group_type == SHARE {
+            self.start_offsets(caller, id).await
+        } else {
+            self.commits(caller, id).await
         };
         let commits = commits.map_err(error_of)?;
         Ok(Snapshot {
@@ -221,7 +223,8 @@ impl Operator {
             return Err(classic.error);
         }
         if classic.exists {
-            let (protocol_type, count) = (&classic.protocol_type, classic.members.len());
+            let protocol_type = &classic.protocol_type;
+            let count = classic.members.len();
             let members = classic.members.iter().map(|member| Member {
                 member_id: member.member_id.clone(),
                 instance_id: member.instance_id.clone(),
@@ -234,9 +237,10 @@ impl Operator {
         }
         let is_supported = groups.check_consumer_protocol();
         is_supported.map_err(|_| ErrorCode::GroupIdNotFound)?;
-        let (kind, described) = match groups.is_share_group(id) {
-            true => (SHARE, groups.describe_share_group(caller, id).await),
-            false => ("consumer", groups.describe_consumer_group(caller, id).await),
+        let (kind, described) = if groups.is_share_group(id) {
+            (SHARE, groups.describe_share_group(caller, id).await)
+        } else {
+            ("consumer", groups.describe_consumer_group(caller, id).await)
         };
         let described = described.map_err(|error| error.code)?;
         let group = group(described.state, kind, kind, described.members.len());
@@ -282,12 +286,11 @@ impl Operator {
             topics: topics.collect(),
         };
         let groups = unchecked(self.0.broker.groups());
-        let answers = match groups.is_share_group(&request.group) {
-            true => {
-                let altering = groups.alter_share_offsets(caller, &request.group, request.topics);
-                altering.await.map_err(|error| error_of(error.code))?
-            }
-            false => groups.commit(caller, request).await,
+        let answers = if groups.is_share_group(&request.group) {
+            let altering = groups.alter_share_offsets(caller, &request.group, request.topics);
+            altering.await.map_err(|error| error_of(error.code))?
+        } else {
+            groups.commit(caller, request).await
         };
         let mut codes = answers.iter().flat_map(|topic| &topic.partitions);
         let failed = codes.find(|(_, code)| *code != ErrorCode::None);

@@ -131,10 +131,8 @@ impl Operator {
                 }
             }
         }
-        let (page, image) = (
-            paging.page(rows, |(key, _)| key.clone())?,
-            self.core().image(),
-        );
+        let page = paging.page(rows, |(key, _)| key.clone())?;
+        let image = self.core().image();
         let keys = page.items.iter().map(|(key, _)| key);
         let ids = keys.filter_map(|(topic, partition)| id_of(&image, topic, *partition));
         let ids = ids.collect();

@@ -91,7 +91,8 @@ fn merge(scans: &mut [Scan], direction: Direction, limit: usize, floor_ms: i64) 
     let heads = scans.iter().enumerate();
     let heads = heads.filter_map(|(place, scan)| Some(Reverse((key(scan)?, place))));
     let mut heads: BinaryHeap<_> = heads.collect();
-    let (mut records, mut bytes) = (Vec::new(), 0);
+    let mut records = Vec::new();
+    let mut bytes = 0;
     while records.len() < limit
         && bytes < PAGE_BYTES_MAX
         && let Some(Reverse((_, place))) = heads.pop()
@@ -218,9 +219,10 @@ impl Operator {
         }
 
         let leaderless = ids.iter().filter(|id| !ends.contains_key(id));
-        let reason = match self.core().image().feature_level < FeatureLevel::V2 {
-            true => "until the whole cluster is upgraded, only its leader reads it",
-            false => "it has no leader that answers",
+        let reason = if self.core().image().feature_level < FeatureLevel::V2 {
+            "until the whole cluster is upgraded, only its leader reads it"
+        } else {
+            "it has no leader that answers"
         };
         let mut failures: Failures = leaderless.map(|id| (*id, reason.to_owned())).collect();
         let scanned = self.scan(&viewers, &mut cursor, &ends, read.limit, &mut failures);
@@ -333,12 +335,13 @@ impl Operator {
         due.sort_by_key(|(viewer, _)| Reverse(cursor.newest_ms(viewer.id)));
         due.truncate(SCANS_MAX);
         let shares = due.len().max(1);
-        let records = match viewers
+        let records = if viewers
             .first()
             .is_some_and(|viewer| viewer.probe.grouping.is_some())
         {
-            true => SUMMARIES_MAX / shares,
-            false => (4 * limit / shares).max(SCAN_RECORDS_MIN).min(limit),
+            SUMMARIES_MAX / shares
+        } else {
+            (4 * limit / shares).max(SCAN_RECORDS_MIN).min(limit)
         };
         let budget = Budget {
             records,
@@ -348,7 +351,8 @@ impl Operator {
         let deadline = self.core().env.now() + SCAN_WAIT;
         let mut work = Vec::with_capacity(due.len());
         for (viewer, bounds) in due {
-            let (operator, id) = (self.clone(), viewer.id);
+            let operator = self.clone();
+            let id = viewer.id;
             let direction = cursor.direction;
             let origin = cursor.origin;
             let position = cursor.position(id);
@@ -371,7 +375,8 @@ impl Operator {
             });
         }
         let mut results = stream::iter(work).buffer_unordered(CONCURRENCY);
-        let (mut scans, mut bytes) = (Vec::new(), 0);
+        let mut scans = Vec::new();
+        let mut bytes = 0;
         // Each scan keeps at least one record, however large.
         while bytes < 2 * SCANNED_BYTES
             && let Some(scanned) = results.next().await

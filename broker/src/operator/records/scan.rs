@@ -113,14 +113,16 @@ impl Scan {
         if self.is_finished() {
             return Ok(self);
         }
-        let (Bounds { start, stable, .. }, from) = (self.bounds, self.position);
+        let Bounds { start, stable, .. } = self.bounds;
+        let from = self.position;
         let is_forward = self.direction == Direction::Forward;
         let reader = open(core, &self, if is_forward { stable } else { from }).await?;
         let bytes_max = self.budget.bytes.min(READ_BYTES_MAX);
         let is_costly = self.viewer.probe.is_costly();
-        let mut width = match is_costly {
-            true => SEARCH_WIDTH,
-            false => i64::try_from(self.budget.records).unwrap_or(1),
+        let mut width = if is_costly {
+            SEARCH_WIDTH
+        } else {
+            i64::try_from(self.budget.records).unwrap_or(1)
         };
         let filter = self.viewer.filter.as_deref();
         let filters = LabelFilters::new([filter.unwrap_or("#")]);
@@ -131,9 +133,10 @@ impl Scan {
                 Box::pin(self.note_time_reached(&reader)).await;
                 break;
             }
-            let mut window = match is_forward {
-                true => self.position..stable,
-                false => Offset(self.position.0.saturating_sub(width)).max(start)..self.position,
+            let mut window = if is_forward {
+                self.position..stable
+            } else {
+                Offset(self.position.0.saturating_sub(width)).max(start)..self.position
             };
             let read = Read {
                 from: window.start,
@@ -173,7 +176,8 @@ impl Scan {
             let chunk = Arc::new(chunk);
             while window.start < window.end && !self.is_spent() {
                 let permit = turns.take(&self.viewer.probe).await;
-                let (chunk, rest) = (chunk.clone(), window.clone());
+                let chunk = chunk.clone();
+                let rest = window.clone();
                 let examine = move || {
                     // The closure holds the permit, because the work continues even if the request
                     // is cancelled.
@@ -182,9 +186,10 @@ impl Scan {
                 };
                 let examined = core.env.blocking("read records", examine).await;
                 self = examined.ok_or(ScanError::Open(ErrorCode::LeaderNotAvailable))??;
-                match is_forward {
-                    true => window.start = self.position,
-                    false => window.end = self.position,
+                if is_forward {
+                    window.start = self.position;
+                } else {
+                    window.end = self.position;
                 }
             }
         }
@@ -270,7 +275,8 @@ impl Scan {
         decompressed_bytes_max: usize,
     ) -> Result<Option<usize>, BatchError> {
         let opened = records(bytes, decompressed_bytes_max)?;
-        let (is_mqtt, mut name) = (header.attributes.is_mqtt(), String::new());
+        let is_mqtt = header.attributes.is_mqtt();
+        let mut name = String::new();
         let mut selected = VecDeque::new();
         for record in opened.iter() {
             let record = record?;

@@ -101,7 +101,8 @@ impl Group {
             self.last_ms = record.timestamp.0;
         }
         if let Some(number) = number {
-            let (share, old) = (1.0 / self.count as f64, self.numbers);
+            let share = 1.0 / self.count as f64;
+            let old = self.numbers;
             let min = old.map_or(number, |old| old.min.min(number));
             let max = old.map_or(number, |old| old.max.max(number));
             // The mean is updated incrementally, because a sum could overflow and JSON has no

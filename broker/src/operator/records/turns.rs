@@ -22,9 +22,10 @@ pub(super) struct InspectionPermit {
 }
 
 async fn enter(queue: &Arc<Semaphore>, is_needed: bool) -> Option<OwnedSemaphorePermit> {
-    match is_needed {
-        true => queue.clone().acquire_owned().await.ok(),
-        false => None,
+    if is_needed {
+        queue.clone().acquire_owned().await.ok()
+    } else {
+        None
     }
 }
 

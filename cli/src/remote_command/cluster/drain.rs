@@ -72,13 +72,15 @@ fn start(client: &Client, node: i32) -> Result<DrainStatus, CommandError> {
 
 /// Polls until the drain ends. Fails if the drain is cancelled.
 fn wait(client: &Client, mut status: DrainStatus) -> Result<DrainStatus, CommandError> {
-    let (node, mut lines) = (status.node, ProgressLines::new());
+    let node = status.node;
+    let mut lines = ProgressLines::new();
     while status.state == DrainState::Draining {
         lines.show(|| {
             let offline = status.offline.iter().copied();
             let offline = offline.chain(status.fenced.then_some(node));
             let offline: Vec<String> = offline.map(|id| id.to_string()).collect();
-            let (progress, offline) = (progress(&status), output::list(&offline));
+            let progress = progress(&status);
+            let offline = output::list(&offline);
             format!("draining node {node}: {progress} offline_brokers={offline}")
         });
         std::thread::sleep(POLL_PAUSE);
@@ -95,7 +97,9 @@ fn wait(client: &Client, mut status: DrainStatus) -> Result<DrainStatus, Command
 
 impl DrainArguments {
     pub(super) fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
-        let (client, node, cancel) = (Client::new(options)?, self.node, self.cancel);
+        let client = Client::new(options)?;
+        let node = self.node;
+        let cancel = self.cancel;
         let status = match (cancel, self.no_wait) {
             (true, _) => client.post("/cluster/drain", &Drain { node, cancel })?,
             (false, true) => start(&client, node)?,

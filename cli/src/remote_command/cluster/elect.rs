@@ -47,9 +47,10 @@ impl ElectArguments {
                 output::counted(done.elected, "leader")
             )]
         })?;
-        Ok(match done.failures.is_empty() {
-            true => code,
-            false => ExitCode::FAILURE,
+        Ok(if done.failures.is_empty() {
+            code
+        } else {
+            ExitCode::FAILURE
         })
     }
 }

@@ -93,9 +93,12 @@ impl Action for ClusterAction {
         };
         let answer: Value = Client::new(options)?.waiting(RESPONSE_WAIT_MAX).get(path)?;
         output::show(options, &answer, |answer| {
-            let line = |line: &str| match answer.is_array() && output::has_tables() {
-                true => table::leading_with("node", line),
-                false => line.to_owned(),
+            let line = |line: &str| {
+                if answer.is_array() && output::has_tables() {
+                    table::leading_with("node", line)
+                } else {
+                    line.to_owned()
+                }
             };
             shown(answer).lines().map(line).collect()
         })

@@ -63,7 +63,8 @@ struct Loss {
 
 impl Report {
     fn of(recovery: &Recovery, plan: &RecoveryPlan) -> Self {
-        let (image, (last_term, last_index)) = (recovery.image(), recovery.last_entry());
+        let image = recovery.image();
+        let (last_term, last_index) = recovery.last_entry();
         let losses = plan.losses.iter().flat_map(|loss| {
             let sealed = loss.sealed.iter().map(|(from, to)| (from.0, Some(to.0)));
             let ranges = sealed.chain(loss.open_from.map(|from| (from.0, None)));
@@ -103,7 +104,8 @@ impl Report {
             let to = loss
                 .to
                 .map_or("the end".to_owned(), |to| (to - 1).to_string());
-            let (partition, from) = (escape::value(&loss.partition), loss.from);
+            let partition = escape::value(&loss.partition);
+            let from = loss.from;
             format!("may be lost: partition {partition}, offsets {from} to {to}")
         }));
         lines.push(format!(

@@ -40,7 +40,8 @@ fn usage_line(usage: &NodeUsage) -> String {
 }
 
 fn sample_line(sample: &NodeSample) -> String {
-    let (kafka, mqtt) = (&sample.traffic.kafka, &sample.traffic.mqtt);
+    let kafka = &sample.traffic.kafka;
+    let mqtt = &sample.traffic.mqtt;
     format!(
         "node={} time={} connections={} records_in={} records_out={} cpu_seconds={:.2} {}",
         sample.traffic.node,
@@ -67,9 +68,10 @@ fn show<T: Serialize + DeserializeOwned>(
 
 impl UsageArguments {
     pub(super) fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
-        match self.history {
-            true => show(options, "/api/v1/cluster/history", sample_line),
-            false => show(options, "/api/v1/cluster/usage", usage_line),
+        if self.history {
+            show(options, "/api/v1/cluster/history", sample_line)
+        } else {
+            show(options, "/api/v1/cluster/usage", usage_line)
         }
     }
 }

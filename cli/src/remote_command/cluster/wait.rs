@@ -56,13 +56,15 @@ fn warn_of_only_replicas(client: &Client, node: i32) -> Result<(), CommandError>
     let deadline = env.now() + RESPONSE_WAIT_MAX;
     let query = json!({ "internal": "true" });
     let topics: Vec<Topic> = listing::all(client, "/api/v1/topics", &query, &mut Vec::new())?;
-    let (mut names, mut is_partial) = (Vec::new(), false);
+    let mut names = Vec::new();
+    let mut is_partial = false;
     for topic in topics.iter().filter(|topic| topic.replication_factor == 1) {
         if names.len() > NAMED_MAX || env.now() >= deadline {
             is_partial = true;
             break;
         }
-        let (path, query) = ("/api/v1/topics/partitions", json!({ "name": topic.name }));
+        let path = "/api/v1/topics/partitions";
+        let query = json!({ "name": topic.name });
         let Ok(all) = listing::all::<Partition>(client, path, &query, &mut Vec::new()) else {
             is_partial = true;
             continue;
@@ -141,7 +143,8 @@ impl WaitArguments {
     /// Waits until the node can stop, and returns the node's id.
     fn wait(&self, options: &ConnectionOptions) -> Result<i32, CommandError> {
         let connect = || Client::new(options).map(|client| client.waiting(RESPONSE_WAIT_MAX));
-        let (env, mut client) = (Env::real(), connect()?);
+        let env = Env::real();
+        let mut client = connect()?;
         let mut answered = env.now();
         let deadline = answered + Duration::from_secs(self.timeout.into());
         let mut shown = String::new();

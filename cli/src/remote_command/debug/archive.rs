@@ -32,8 +32,10 @@ impl<W: Write> Archive<W> {
                 "{name} does not fit in a tar header"
             )));
         }
-        let (size, time) = (content.len(), self.time_s);
-        let (size, time) = (format!("{size:011o}"), format!("{time:011o}"));
+        let size = content.len();
+        let time = self.time_s;
+        let size = format!("{size:011o}");
+        let time = format!("{time:011o}");
         let fields = [
             (0, name),
             // The next three fields are the mode, the owner and the group.

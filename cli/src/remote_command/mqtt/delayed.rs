@@ -110,7 +110,8 @@ impl DelayedArguments {
         match action {
             DelayedAction::List(selection) => selection.list(options),
             DelayedAction::Cancel { id, filter } => {
-                let (id, filter) = (id.clone(), filter.clone());
+                let id = id.clone();
+                let filter = filter.clone();
                 cancel(&CancelDelayed { id, filter }, options)
             }
         }

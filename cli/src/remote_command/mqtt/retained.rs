@@ -149,7 +149,8 @@ impl RetainedArguments {
             RetainedAction::List(selection) => selection.list(options),
             RetainedAction::Show { topic, raw } => show(topic, *raw, options),
             RetainedAction::Delete { topic } => {
-                let (client, topic) = (Client::new(options)?, topic.clone());
+                let client = Client::new(options)?;
+                let topic = topic.clone();
                 let deleted: OfTopic = client.post("/mqtt/retained/delete", &OfTopic { topic })?;
                 output::show(options, &deleted, |deleted| {
                     let topic = escape::value(&deleted.topic);

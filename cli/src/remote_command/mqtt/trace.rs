@@ -44,7 +44,9 @@ fn line(event: &Event) -> String {
     let pair = |(name, value): &(String, String)| {
         format!("{}={}", escape::line(name), escape::value(value))
     };
-    let (at, node, address) = (time(Some(event.time_ms)), event.node, event.address);
+    let at = time(Some(event.time_ms));
+    let node = event.node;
+    let address = event.address;
     let mut words = vec![format!("{at} node={node} address={address} {kind}")];
     words.extend(event.packet.as_deref().map(escape::line));
     words.extend(event.fields.iter().map(pair));
@@ -79,9 +81,10 @@ fn follow(
             output::warn(&format!("dropped {events}: the buffer was full"));
         }
         for event in &page.items {
-            let text = match is_json {
-                true => listing::json(event)?,
-                false => line(event),
+            let text = if is_json {
+                listing::json(event)?
+            } else {
+                line(event)
             };
             writeln!(out, "{text}").map_err(CommandError::Output)?;
         }

@@ -18,7 +18,8 @@ fn cell(text: &str) -> String {
     if text.trim() == text && text.parse::<serde_json::Number>().is_ok() {
         return text.to_owned();
     }
-    let (mut cell, mut is_start) = (String::from('"'), true);
+    let mut cell = String::from('"');
+    let mut is_start = true;
     for c in text.chars() {
         match c {
             '=' | '+' | '-' | '@' if is_start => cell.push('\''),

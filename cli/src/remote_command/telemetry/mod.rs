@@ -81,7 +81,8 @@ impl Reading {
         query["text"] = json!(self.text);
         query["where"] = json!(self.condition);
         query["decode"] = json!(self.decode);
-        let (mut scanned, mut progress) = (0_u64, ProgressLines::new());
+        let mut scanned = 0_u64;
+        let mut progress = ProgressLines::new();
         loop {
             let page: RecordPage<T> = client.look_up(path, &query)?;
             if each(page.items, &mut query)?.is_break() {

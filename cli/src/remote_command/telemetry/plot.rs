@@ -82,7 +82,8 @@ impl PlotArguments {
             let text = "--json cannot be used with --csv";
             return Err(CommandError::Usage(text.to_owned()));
         }
-        let (client, mut query) = (Client::new(options)?, self.source.query());
+        let client = Client::new(options)?;
+        let mut query = self.source.query();
         query["field"] = json!(self.field);
         query["merged"] = json!("true");
         query["step_ms"] = json!("1");
@@ -100,7 +101,9 @@ impl PlotArguments {
                 } in summaries
                 {
                     if let Some(numbers) = numbers {
-                        let (min, mean, max) = (numbers.min, numbers.mean, numbers.max);
+                        let min = numbers.min;
+                        let mean = numbers.mean;
+                        let max = numbers.max;
                         series.add(Point {
                             time_ms,
                             count,
@@ -119,19 +122,18 @@ impl PlotArguments {
         if points.is_empty() && read.is_ok() {
             eprintln!("mainstem: no record has a number there; check --field and --from");
         }
-        let code = match options.json {
-            true => output::show_lines(options, &points, |_| String::new()),
-            false => output::show(options, &points, |points| self.lines(points)),
+        let code = if options.json {
+            output::show_lines(options, &points, |_| String::new())
+        } else {
+            output::show(options, &points, |points| self.lines(points))
         };
         read.and(code)
     }
 
     fn lines(&self, points: &[Point]) -> Vec<String> {
         let means = || points.iter().map(|point| point.mean);
-        let (low, high) = (
-            means().fold(f64::MAX, f64::min),
-            means().fold(f64::MIN, f64::max),
-        );
+        let low = means().fold(f64::MAX, f64::min);
+        let high = means().fold(f64::MIN, f64::max);
         let line = |point: &Point| {
             let Point {
                 count,

@@ -62,7 +62,8 @@ impl SearchArguments {
             let text = "--json cannot be used with --csv";
             return Err(CommandError::Usage(text.to_owned()));
         }
-        let (client, mut query) = (Client::new(options)?, self.source.query());
+        let client = Client::new(options)?;
+        let mut query = self.source.query();
         let count = self.count.unwrap_or(u64::MAX);
         query["limit"] = json!(count.min(RECORDS_PAGE_MAX as u64).to_string());
         query["fields"] = json!((!self.fields.is_empty()).then(|| self.fields.join(",")));
@@ -83,7 +84,8 @@ impl SearchArguments {
             })
         };
         listing::print(|out| {
-            let (mut printed, mut header) = (0_u64, self.csv.then(|| csv::row(&names)));
+            let mut printed = 0_u64;
+            let mut header = self.csv.then(|| csv::row(&names));
             let each =
                 |records: Vec<Record>, _: &mut Value| -> Result<ControlFlow<()>, CommandError> {
                     if let Some(header) = header.take() {
@@ -102,9 +104,10 @@ impl SearchArguments {
                         writeln!(out, "{text}").map_err(CommandError::Output)?;
                     }
                     out.flush().map_err(CommandError::Output)?;
-                    Ok(match printed == count {
-                        true => ControlFlow::Break(()),
-                        false => ControlFlow::Continue(()),
+                    Ok(if printed == count {
+                        ControlFlow::Break(())
+                    } else {
+                        ControlFlow::Continue(())
                     })
                 };
             self.reading

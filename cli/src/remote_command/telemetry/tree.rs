@@ -34,7 +34,8 @@ fn line(summary: &Summary) -> String {
         None => "value=null".to_owned(),
     };
     let time = listing::time(Some(summary.last_ms).filter(|ms| *ms >= 0));
-    let (topic, count) = (escape::value(&summary.name), summary.count);
+    let topic = escape::value(&summary.name);
+    let count = summary.count;
     format!("topic={topic} count={count} last={time} {value}")
 }
 
@@ -43,8 +44,10 @@ impl TreeArguments {
         &self,
         options: &ConnectionOptions,
     ) -> Result<ExitCode, CommandError> {
-        let (client, query) = (Client::new(options)?, json!({ "filter": self.filter }));
-        let (mut topics, mut bytes) = (BTreeMap::<String, Summary>::new(), 0);
+        let client = Client::new(options)?;
+        let query = json!({ "filter": self.filter });
+        let mut topics = BTreeMap::<String, Summary>::new();
+        let mut bytes = 0;
         let each =
             |summaries: Vec<Summary>, _: &mut Value| -> Result<ControlFlow<()>, CommandError> {
                 for mut summary in summaries {

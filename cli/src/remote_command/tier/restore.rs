@@ -50,7 +50,8 @@ impl RestoreArguments {
             force: self.force,
         };
         let mut status: RestoreStatus = client.post("/tier/restore", &body)?;
-        let (id, mut progress) = (status.id.clone(), ProgressLines::new());
+        let id = status.id.clone();
+        let mut progress = ProgressLines::new();
         while let Some(step) = &status.step {
             progress.show(|| match status.total {
                 0 => step.clone(),

@@ -76,11 +76,13 @@ fn text(line: &Line<'_>) -> String {
 }
 
 async fn verify(config: &Config) -> Result<Report, String> {
-    let (env, mut lines) = (Env::real(), ProgressLines::new());
+    let env = Env::real();
+    let mut lines = ProgressLines::new();
     let store = open_store(&env, config).map_err(|error| error.to_string())?;
     let show = |done: Progress| {
         lines.show(|| {
-            let (read, total) = (done.bytes >> 20, done.bytes_total >> 20);
+            let read = done.bytes >> 20;
+            let total = done.bytes_total >> 20;
             let partitions = format!("{} of {}", done.partitions, done.partitions_total);
             format!("verified {read} of {total} MiB, {partitions} partitions")
         });
@@ -125,9 +127,10 @@ impl VerifyArguments {
                  a late write has left the rest; if no topic has the id in the key, delete that prefix"
             );
         }
-        Ok(match report.damage.is_empty() {
-            true => code,
-            false => ExitCode::from(log_command::DAMAGED),
+        Ok(if report.damage.is_empty() {
+            code
+        } else {
+            ExitCode::from(log_command::DAMAGED)
         })
     }
 }

@@ -89,9 +89,10 @@ fn trim_lines(deleted: &RecordsDeleted) -> Vec<String> {
     let records: i64 = deleted.partitions.iter().map(|one| one.records).sum();
     let records = output::counted(usize::try_from(records).unwrap_or(0), "record");
     let topic = escape::value(&deleted.topic);
-    let summary = match deleted.dry_run {
-        true => format!("dry run: would delete {records} of topic {topic}"),
-        false => format!("deleted {records} of topic {topic}"),
+    let summary = if deleted.dry_run {
+        format!("dry run: would delete {records} of topic {topic}")
+    } else {
+        format!("deleted {records} of topic {topic}")
     };
     let partitions = deleted.partitions.iter().map(|one| {
         format!(
@@ -105,7 +106,8 @@ fn trim_lines(deleted: &RecordsDeleted) -> Vec<String> {
 fn move_lines(summary: String, moves: &[Move]) -> Vec<String> {
     let nodes = |ids: &[i32]| output::list(&ids.iter().map(i32::to_string).collect::<Vec<_>>());
     let moves = moves.iter().map(|one| {
-        let (previous, replicas) = (nodes(&one.previous), nodes(&one.replicas));
+        let previous = nodes(&one.previous);
+        let replicas = nodes(&one.replicas);
         let partition = one.partition;
         format!("  partition={partition} previous={previous} replicas={replicas}")
     });
@@ -140,9 +142,10 @@ impl AlterArguments {
 impl ProtectArguments {
     pub(super) fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
         let key = PROTECTION.to_owned();
-        let (set, unset) = match self.off {
-            true => (BTreeMap::new(), vec![key]),
-            false => (BTreeMap::from([(key, "true".to_owned())]), Vec::new()),
+        let (set, unset) = if self.off {
+            (BTreeMap::new(), vec![key])
+        } else {
+            (BTreeMap::from([(key, "true".to_owned())]), Vec::new())
         };
         let body = AlterTopic {
             name: self.topic.clone(),
@@ -196,7 +199,8 @@ impl ReassignArguments {
     }
 
     fn list(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
-        let (client, query) = (Client::new(options)?, json!({ "name": self.topic }));
+        let client = Client::new(options)?;
+        let query = json!({ "name": self.topic });
         let path = "/api/v1/topics/reassignments";
         let mut moves: Vec<Move> = listing::all(&client, path, &query, &mut Vec::new())?;
         moves.retain(|one| self.partition.is_none_or(|index| index == one.partition));

@@ -70,9 +70,10 @@ pub(super) fn describe(unavailable: &[Unavailable]) -> Option<String> {
     let names: Vec<_> = named
         .map(|one| format!("{}-{}", one.topic, one.partition))
         .collect();
-    let more = match unavailable.len() > names.len() {
-        true => " and more",
-        false => "",
+    let more = if unavailable.len() > names.len() {
+        " and more"
+    } else {
+        ""
     };
     Some(format!("cannot read {}{more}: {error}", names.join(", ")))
 }
@@ -89,7 +90,8 @@ fn parameters_of(origin: Origin) -> Value {
 
 impl ConsumeArguments {
     pub(super) fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
-        let (is_terminal, is_mqtt) = (io::stdout().is_terminal(), self.filter.is_some());
+        let is_terminal = io::stdout().is_terminal();
+        let is_mqtt = self.filter.is_some();
         let format = self.format.format(options.json, is_terminal, is_mqtt)?;
         let client = Client::new(options)?;
         listing::print(|out| self.read(&client, &format, out))
@@ -103,12 +105,16 @@ impl ConsumeArguments {
         out: &mut dyn Write,
     ) -> Result<(), CommandError> {
         let is_following = self.follow || self.from == Begin::At(Origin::Latest);
-        let (env, count) = (Env::real(), self.count.unwrap_or(u64::MAX));
+        let env = Env::real();
+        let count = self.count.unwrap_or(u64::MAX);
         let (mut printed, mut start) = self.begin(client, format, out)?;
         if printed == count {
             return Ok(());
         }
-        let (mut end, mut reported, mut stalled_since, mut is_waiting) = (None, None, None, false);
+        let mut end = None;
+        let mut reported = None;
+        let mut stalled_since = None;
+        let mut is_waiting = false;
         loop {
             let limit = (count - printed).min(RECORDS_PAGE_MAX as u64);
             let page = self.fetch(client, start, limit, format)?;
@@ -142,14 +148,13 @@ impl ConsumeArguments {
                 eprintln!("mainstem: waiting for new records; end with Ctrl-C");
                 is_waiting = true;
             }
-            start = match is_following {
-                true => {
-                    let wait_ms = is_waiting.then(|| FOLLOW_WAIT_MS.to_string());
-                    json!({ "cursor": page.next, "wait_ms": wait_ms })
-                }
+            start = if is_following {
+                let wait_ms = is_waiting.then(|| FOLLOW_WAIT_MS.to_string());
+                json!({ "cursor": page.next, "wait_ms": wait_ms })
+            } else {
                 // Reading stops at the end that the first page reported, or a busy topic would
                 // never finish.
-                false => json!({ "cursor": page.next, "until": end.get_or_insert(page.tail) }),
+                json!({ "cursor": page.next, "until": end.get_or_insert(page.tail) })
             };
         }
         if printed == 0 {
@@ -171,7 +176,8 @@ impl ConsumeArguments {
             Begin::Last(wanted) => wanted,
         };
         let fetch = |start, limit| self.fetch(client, start, limit, format);
-        let (records, mut printed) = (last::read(wanted, format, fetch)?, 0);
+        let records = last::read(wanted, format, fetch)?;
+        let mut printed = 0;
         for record in &records.printed {
             if self.count == Some(printed) {
                 break;

@@ -57,9 +57,10 @@ pub(crate) fn rename_topic_configs(mut arguments: Vec<OsString>) -> Vec<OsString
         let Some(rest) = rest.and_then(|word| word.strip_prefix("--config")) else {
             continue;
         };
-        let value = match rest.is_empty() {
-            true => next,
-            false => rest.strip_prefix('='),
+        let value = if rest.is_empty() {
+            next
+        } else {
+            rest.strip_prefix('=')
         };
         if value.is_some_and(is_setting) {
             arguments[index] = format!("--topic-config{rest}").into();

@@ -61,7 +61,8 @@ fn nodes(ids: impl Iterator<Item = i32>) -> String {
 }
 
 fn config_line(config: &Config) -> String {
-    let (name, source) = (escape::value(&config.name), escape::value(&config.source));
+    let name = escape::value(&config.name);
+    let source = escape::value(&config.source);
     // Scripts get the plain number.
     let display = config.display.as_deref().filter(|_| output::has_tables());
     let value = optional(display.or(config.value.as_deref()));
@@ -117,7 +118,8 @@ fn lines(description: &Description) -> Vec<String> {
         disk_share_percent,
     } = &description.topic;
     let id = escape::value(&topic.id);
-    let (line, share) = (super::line(topic), number(*disk_share_percent));
+    let line = super::line(topic);
+    let share = number(*disk_share_percent);
     let size = output::size("size", topic.size_bytes);
     let first = format!("{line} id={id} {size} disk_share_percent={share}");
     let mut lines = vec![first];
@@ -138,7 +140,8 @@ fn lines(description: &Description) -> Vec<String> {
 impl DescribeArguments {
     pub(super) fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
         let client = Client::new(options)?;
-        let (name, mut unreachable) = (&self.topic, Vec::new());
+        let name = &self.topic;
+        let mut unreachable = Vec::new();
         let query = json!({ "name": name });
         let mut topic: TopicDetails = client.look_up("/api/v1/topics/show", &query)?;
         match &mut topic.configs {

@@ -55,26 +55,26 @@ fn pair(name: &str, excerpt: Option<&Excerpt>) -> String {
         return format!("{name}=null");
     };
     let pair = listing::binary(name, &excerpt.content);
-    match excerpt.truncated {
-        true => format!("{pair}... {name}_bytes={}", excerpt.bytes),
-        false => pair,
+    if excerpt.truncated {
+        format!("{pair}... {name}_bytes={}", excerpt.bytes)
+    } else {
+        pair
     }
 }
 
 fn details(record: &Record, is_cut: bool) -> String {
     let time = listing::time(Some(record.timestamp_ms).filter(|ms| *ms >= 0));
-    let (topic, partition, offset) = (
-        escape::value(&record.topic),
-        record.partition,
-        record.offset,
-    );
+    let topic = escape::value(&record.topic);
+    let partition = record.partition;
+    let offset = record.offset;
     let mut words = vec![format!(
         "{time} topic={topic} partition={partition} offset={offset}"
     )];
     if let Some(mqtt) = &record.mqtt {
-        let name = match is_cut {
-            true => &mqtt.topic[..mqtt.topic.floor_char_boundary(TERMINAL_BYTES_MAX)],
-            false => &mqtt.topic,
+        let name = if is_cut {
+            &mqtt.topic[..mqtt.topic.floor_char_boundary(TERMINAL_BYTES_MAX)]
+        } else {
+            &mqtt.topic
         };
         let rest = if name == mqtt.topic { "" } else { "..." };
         words.push(format!("mqtt_topic={}{rest}", escape::value(name)));

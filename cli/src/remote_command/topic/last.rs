@@ -53,9 +53,12 @@ pub(super) fn read(
     format: &Format<'_>,
     fetch: impl Fn(Value, u64) -> Result<RecordPage, CommandError>,
 ) -> Result<LastRecords, CommandError> {
-    let (env, mut stalled_since) = (Env::real(), None::<Duration>);
+    let env = Env::real();
+    let mut stalled_since = None::<Duration>;
     let mut start = json!({ "direction": "backward" });
-    let (mut printed, mut bytes, mut tail) = (Vec::new(), 0, None);
+    let mut printed = Vec::new();
+    let mut bytes = 0;
+    let mut tail = None;
     loop {
         let limit = (count - printed.len()).min(RECORDS_PAGE_MAX);
         let page = fetch(start.clone(), limit as u64)?;

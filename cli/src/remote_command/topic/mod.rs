@@ -103,9 +103,10 @@ fn line(topic: &Topic) -> String {
 /// Formats a topic for `topic list`. Only a terminal gets the size, because scripts rely on the
 /// pairs in piped output.
 fn listed_line(topic: &Topic) -> String {
-    match output::has_tables() {
-        true => format!("{} {}", line(topic), output::size("size", topic.size_bytes)),
-        false => line(topic),
+    if output::has_tables() {
+        format!("{} {}", line(topic), output::size("size", topic.size_bytes))
+    } else {
+        line(topic)
     }
 }
 
@@ -147,7 +148,8 @@ impl Action for TopicAction {
                 internal,
                 page,
             } => {
-                let (client, internal) = (Client::new(options)?, internal.then_some("true"));
+                let client = Client::new(options)?;
+                let internal = internal.then_some("true");
                 let fetch = |(limit, cursor)| {
                     let query = json!({
                         "search": search, "internal": internal, "limit": limit, "cursor": cursor,

@@ -99,11 +99,12 @@ fn read_line(source: &mut BufReader<impl Read>, line: &mut Vec<u8>) -> io::Resul
     let mut bounded = source.take(LINE_BYTES_MAX as u64 + 1);
     let bytes = bounded.read_until(b'\n', line)?;
     line.pop_if(|last| *last == b'\n');
-    match line.len() <= LINE_BYTES_MAX {
-        true => Ok(bytes > 0),
-        false => Err(io::Error::other(format!(
+    if line.len() <= LINE_BYTES_MAX {
+        Ok(bytes > 0)
+    } else {
+        Err(io::Error::other(format!(
             "longer than {LINE_BYTES_MAX} bytes"
-        ))),
+        )))
     }
 }
 
@@ -183,7 +184,8 @@ impl Producer<'_> {
             eprintln!("mainstem: each line is a record; end with Ctrl-D");
         }
         let mut source = BufReader::with_capacity(BATCH_BYTES_MAX, io::stdin().lock());
-        let (arguments, mut line) = (self.arguments, Vec::new());
+        let arguments = self.arguments;
+        let mut line = Vec::new();
         loop {
             // Pending records are sent before a read that may block.
             if !source.buffer().contains(&b'\n') {

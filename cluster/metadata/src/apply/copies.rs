@@ -56,9 +56,10 @@ fn check_not_late(
     let broker = copy.member.broker;
     let chain = partition.segments.iter();
     let mut known = chain.take_while(|segment| segment.epoch <= observed.epoch);
-    match known.any(|segment| segment.replicas.contains(&broker)) {
-        true => Ok(()),
-        false => Err(ApplyError::NotReplica { broker }),
+    if known.any(|segment| segment.replicas.contains(&broker)) {
+        Ok(())
+    } else {
+        Err(ApplyError::NotReplica { broker })
     }
 }
 

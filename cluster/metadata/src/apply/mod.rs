@@ -292,9 +292,10 @@ fn allocate_producer_ids(image: &mut Image, count: i32) -> Result<Applied, Apply
 
 /// Returns whether the image has room for one more route decision.
 pub fn has_room_for_route(image: &Image) -> bool {
-    let limit = match image.feature_level >= crate::FeatureLevel::V3 {
-        true => ROUTES_WITH_TOPICS_MAX,
-        false => ROUTES_MAX,
+    let limit = if image.feature_level >= crate::FeatureLevel::V3 {
+        ROUTES_WITH_TOPICS_MAX
+    } else {
+        ROUTES_MAX
     };
     image.routes.len() < limit
 }

@@ -124,7 +124,8 @@ fn sealed_before(
     active: &SegmentRecord,
     restored: &RestoredPartition,
 ) -> Option<Vec<SegmentRecord>> {
-    let (mut sealed, mut next) = (Vec::new(), (active.base, active.epoch));
+    let mut sealed = Vec::new();
+    let mut next = (active.base, active.epoch);
     for segment in restored.sealed.iter().rev() {
         let is_in_order = (Offset::ZERO..segment.end).contains(&segment.base)
             && segment.end <= next.0

@@ -40,7 +40,8 @@ pub(super) fn seal_and_open(image: &mut Image, seal: &SealAndOpen) -> Result<Ope
     if Rule::R29.holds() {
         check_state(segment, SegmentState::Active)?;
     }
-    let (have, need) = (segment.isr.len(), segment.min_insync_count());
+    let have = segment.isr.len();
+    let need = segment.min_insync_count();
     if have < need && Rule::R28Min.holds() {
         return Err(ApplyError::TooFewMembers { have, need });
     }
@@ -191,7 +192,8 @@ fn check_complete(
         }
         complete.push(current_incarnation(image, *member, Rule::R26b)?);
     }
-    let (have, need) = (complete.len(), segment.min_insync_count());
+    let have = complete.len();
+    let need = segment.min_insync_count();
     if have < need && Rule::R26d.holds() {
         return Err(ApplyError::TooFewMembers { have, need });
     }
@@ -299,7 +301,8 @@ fn next_segment(
         min_insync: topic.min_insync(&image.broker_configs),
         ..opened(next, open.epoch.next())
     };
-    let (have, need) = (next.isr.len(), record.min_insync_count());
+    let have = next.isr.len();
+    let need = record.min_insync_count();
     if have < need && Rule::R26eMin.holds() {
         return Err(ApplyError::TooFewMembers { have, need });
     }

@@ -142,9 +142,10 @@ fn check_tiering(
     if image.feature_level < FeatureLevel::V3 || new.clean_end > new.base {
         return Err(ApplyError::TieredAndCompacted);
     }
-    match new.base < find_partition(image, id)?.tier_end() {
-        true => Err(ApplyError::InvalidRange),
-        false => Ok(()),
+    if new.base < find_partition(image, id)?.tier_end() {
+        Err(ApplyError::InvalidRange)
+    } else {
+        Ok(())
     }
 }
 
@@ -164,7 +165,8 @@ fn merged_copies<'a>(
     if named.is_empty() && members.len() > 1 {
         return Err(ApplyError::InvalidMembers);
     }
-    let (have, need) = (members.len(), last.min_insync_count());
+    let have = members.len();
+    let need = last.min_insync_count();
     if have < need && Rule::R35.holds() {
         return Err(ApplyError::TooFewMembers { have, need });
     }

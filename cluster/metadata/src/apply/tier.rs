@@ -50,9 +50,10 @@ pub(super) fn commit(image: &mut Image, commit: &CommitTier) -> Result<Applied, 
         TierChange::Append(segments) => check_append(partition, segments)?,
         TierChange::Rewind(end) => check_rewind(partition, *end)?,
     };
-    let holes = match image.feature_level >= FeatureLevel::V3 {
-        true => holes_after_commit(partition),
-        false => partition.tiered_holes().copied().collect(),
+    let holes = if image.feature_level >= FeatureLevel::V3 {
+        holes_after_commit(partition)
+    } else {
+        partition.tiered_holes().copied().collect()
     };
     let partition = partition_mut(image, commit.partition)?;
     partition.tier = Some(TierRecord {

@@ -131,9 +131,10 @@ pub(super) fn create_partitions(
         .and_then(|first| Some((first.segments.last()?.leader, first.first_epoch)))
         .ok_or(ApplyError::UnknownPartition)?;
     // R45: a lost majority, or the source of a restore, may have had these partitions.
-    let first_epoch = match image.feature_level >= FeatureLevel::V3 {
-        true => first_epoch.max(image.epoch_floors.shared()),
-        false => first_epoch,
+    let first_epoch = if image.feature_level >= FeatureLevel::V3 {
+        first_epoch.max(image.epoch_floors.shared())
+    } else {
+        first_epoch
     };
     let added = first_chains(image, topic, add, leader, first_epoch)?;
     let is_internal = topic.internal;
@@ -212,9 +213,10 @@ pub(super) fn alter_per_broker_configs(
     }
     let present = image.per_broker_configs.get(&broker).cloned();
     let configs = altered(&present.unwrap_or_default(), set, delete)?;
-    match configs.is_empty() {
-        true => image.per_broker_configs.remove(&broker),
-        false => image.per_broker_configs.insert(broker, configs),
+    if configs.is_empty() {
+        image.per_broker_configs.remove(&broker)
+    } else {
+        image.per_broker_configs.insert(broker, configs)
     };
     Ok(Applied::ConfigsAltered)
 }

@@ -13,7 +13,8 @@ const PAUSE: Duration = Duration::from_millis(250);
 
 /// Maintains the membership until the log is closed or the node leaves the quorum.
 pub(crate) async fn care(hub: Arc<Hub>, log: Arc<RaftLog>) {
-    let (mut absences, mut patience) = (GatewayAbsences::default(), ObstacleTimer::default());
+    let mut absences = GatewayAbsences::default();
+    let mut patience = ObstacleTimer::default();
     while !log.is_stopped() && !hub.leaving.initialized() {
         log.promote().await;
         log.expire_gateways(&mut absences, hub.gateway_timeout)

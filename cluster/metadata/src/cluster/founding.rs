@@ -125,7 +125,9 @@ fn contradiction(
     hello: &Hello,
     founders: &BTreeMap<NodeId, (String, QuorumNode)>,
 ) -> Option<String> {
-    let (id, theirs, ours) = (hello.node, &hello.seeds, &own.seeds);
+    let id = hello.node;
+    let theirs = &hello.seeds;
+    let ours = &own.seeds;
     if theirs != ours && hello.standing == Standing::Blank {
         return Some(format!(
             "seed list mismatch: node {id} at seed {seed} has ({}), this node has ({})",
@@ -189,9 +191,12 @@ mod tests {
     }
 
     fn all_blank(own: NodeId) -> [SeedAnswer; 3] {
-        [1, 2, 3].map(|id| match id == own {
-            true => Err(SeedError::Myself),
-            false => Ok(node(id)),
+        [1, 2, 3].map(|id| {
+            if id == own {
+                Err(SeedError::Myself)
+            } else {
+                Ok(node(id))
+            }
         })
     }
 

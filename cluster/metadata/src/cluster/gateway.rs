@@ -88,9 +88,10 @@ impl ObstacleTimer {
         let same = self.obstacle.take().filter(|(before, _)| *before == why);
         let since = same.map_or(now, |(_, since)| since);
         self.obstacle = Some((why.clone(), since));
-        match now.saturating_sub(since) < PATIENCE {
-            true => BootstrapStep::Wait(why),
-            false => BootstrapStep::Reject(why),
+        if now.saturating_sub(since) < PATIENCE {
+            BootstrapStep::Wait(why)
+        } else {
+            BootstrapStep::Reject(why)
         }
     }
 }

@@ -141,9 +141,10 @@ impl Hub {
                 return Ok(promise);
             }
             let said = self.ask_seeds().await;
-            let step = match self.me.gateway {
-                true => patience.next(self.node, &said, self.env.now()),
-                false => next(&self.hello(), &said),
+            let step = if self.me.gateway {
+                patience.next(self.node, &said, self.env.now())
+            } else {
+                next(&self.hello(), &said)
             };
             let waits_for = match step {
                 BootstrapStep::Wait(why) => why,

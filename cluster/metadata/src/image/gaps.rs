@@ -23,7 +23,8 @@ impl Gaps {
     /// Returns the number of offsets in `range` that lie outside all gaps.
     pub fn count(&self, range: Range<Offset>) -> i64 {
         let length = |from: i64, to: i64| to.saturating_sub(from).max(0);
-        let (from, to) = (range.start.0.max(0), range.end.0);
+        let from = range.start.0.max(0);
+        let to = range.end.0;
         let deleted =
             Some(length(from, to.min(self.log_start))).filter(|count| *count < DELETED_MAX);
         let from = from.max(self.log_start);
@@ -37,7 +38,8 @@ impl Gaps {
 impl PartitionRecord {
     /// Returns the partition's gaps from the offset `from` on.
     pub fn gaps(&self, from: Offset) -> Gaps {
-        let (mut ranges, mut next_base) = (Vec::new(), None);
+        let mut ranges = Vec::new();
+        let mut next_base = None;
         // The search runs backwards, because most readers are near the end.
         for segment in self.segments.iter().rev() {
             if let (Some(end), Some(next)) = (segment.end, next_base) {

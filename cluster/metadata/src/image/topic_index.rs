@@ -93,7 +93,8 @@ impl Image {
     /// comparison skips the structure that both images share. The images share nothing if a
     /// snapshot was read in between.
     pub fn changed_topics(&self, before: &Self) -> Vec<TopicId> {
-        let (old, new) = (&before.topic_index.stamps, &self.topic_index.stamps);
+        let old = &before.topic_index.stamps;
+        let new = &self.topic_index.stamps;
         let ids = old.diff(new).map(|item| match item {
             DiffItem::Add(id, _)
             | DiffItem::Update { new: (id, _), .. }
@@ -123,7 +124,8 @@ impl Image {
             && before.per_broker_configs == self.per_broker_configs;
         let mut ids = Vec::new();
         for topic in self.affected_topics(before) {
-            let (old, new) = (before.topic_by_id(topic), self.topic_by_id(topic));
+            let old = before.topic_by_id(topic);
+            let new = self.topic_by_id(topic);
             let comparable = old
                 .zip(new)
                 .filter(|(old, new)| has_same_defaults && old.configs == new.configs);

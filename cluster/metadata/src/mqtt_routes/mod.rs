@@ -176,17 +176,19 @@ impl RouteTable {
 
     /// The closures if `route` is one, and else [`Self::all`].
     pub fn of_same_kind(&self, route: &MqttRoute) -> &[Arc<MqttRoute>] {
-        match route.topic == CLOSURE_TOPIC {
-            true => self.closures(),
-            false => self.all(),
+        if route.topic == CLOSURE_TOPIC {
+            self.closures()
+        } else {
+            self.all()
         }
     }
 
     /// The routes into a Kafka topic or, for the overflow topic, the closures.
     pub fn reaching(&self, kafka_topic: &str) -> &[Arc<MqttRoute>] {
-        match kafka_topic == CLOSURE_TOPIC {
-            true => self.closures(),
-            false => self.to_topic(kafka_topic),
+        if kafka_topic == CLOSURE_TOPIC {
+            self.closures()
+        } else {
+            self.to_topic(kafka_topic)
         }
     }
 
@@ -239,9 +241,10 @@ impl RouteTable {
                 table.unsettled.push(route.clone());
             }
             table.version = table.version.max(route.last_change().version);
-            match route.topic == CLOSURE_TOPIC {
-                true => table.closures.push(route),
-                false => table.routes.push(route),
+            if route.topic == CLOSURE_TOPIC {
+                table.closures.push(route)
+            } else {
+                table.routes.push(route)
             }
         }
         // Sorting makes the result independent of the order in which routes and closures were

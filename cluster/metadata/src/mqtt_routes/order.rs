@@ -15,7 +15,8 @@ pub fn covers(outer: &str, inner: &str) -> bool {
         "/#" => "/+/#",
         _ => inner,
     };
-    let (mut outer, mut inner) = (outer.split('/'), inner.split('/'));
+    let mut outer = outer.split('/');
+    let mut inner = inner.split('/');
     loop {
         match (outer.next(), inner.next()) {
             (None, None) | (Some("#"), _) => return true,
@@ -74,7 +75,8 @@ pub fn restore_place(image: &Image, source: &[MqttRoute], at: usize) -> Option<u
     if image.feature_level < FeatureLevel::V3 || route.topic == CLOSURE_TOPIC {
         return None;
     }
-    let (own, table) = (route.pattern.plain(), image.mqtt_routes.all());
+    let own = route.pattern.plain();
+    let table = image.mqtt_routes.all();
     table.iter().enumerate().position(|(index, known)| {
         let is_same =
             |other: &MqttRoute| other.pattern == known.pattern && other.topic == known.topic;

@@ -236,9 +236,10 @@ fn check_text(what: &'static str, text: &str) -> Result<(), PatternError> {
     if !(1..=PATTERN_BYTES_MAX).contains(&text.len()) {
         return Err(PatternError::Length(what));
     }
-    match text.contains(char::is_control) {
-        true => Err(PatternError::ControlCharacter(what)),
-        false => Ok(()),
+    if text.contains(char::is_control) {
+        Err(PatternError::ControlCharacter(what))
+    } else {
+        Ok(())
     }
 }
 
@@ -257,15 +258,17 @@ fn parse_level(level: &str) -> Result<(&str, Option<&str>), PatternError> {
         None => ("+", inner),
     };
     let is_legal = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-');
-    match !name.is_empty() && name.bytes().all(is_legal) {
-        true => Ok((wildcard, Some(name))),
-        false => Err(invalid()),
+    if !name.is_empty() && name.bytes().all(is_legal) {
+        Ok((wildcard, Some(name)))
+    } else {
+        Err(invalid())
     }
 }
 
 fn parse_key(template: &str, names: &[(&str, KeyPart)]) -> Result<Vec<KeyPart>, PatternError> {
     check_text("key", template)?;
-    let (mut parts, mut left) = (Vec::new(), template);
+    let mut parts = Vec::new();
+    let mut left = template;
     while !left.is_empty() {
         let Some(opened) = left.strip_prefix('{') else {
             let (text, after) = left.split_at(left.find('{').unwrap_or(left.len()));

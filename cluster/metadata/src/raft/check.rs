@@ -49,10 +49,8 @@ pub(crate) fn check(store: &dyn Store) -> Result<bool, StoreError> {
         });
     }
     // Every term begins with a vote; only the entry that makes the quorum has term 0 and none.
-    let (term, voted) = (
-        reached.map_or(0, |id| id.leader_id.term),
-        vote.map(|v| v.leader_id.term),
-    );
+    let term = reached.map_or(0, |id| id.leader_id.term);
+    let voted = vote.map(|v| v.leader_id.term);
     if term > voted.unwrap_or(0) {
         return Err(StoreError::Missing { what: "vote" });
     }

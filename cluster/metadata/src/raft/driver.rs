@@ -179,7 +179,8 @@ impl RaftLog {
         others.remove(&self.node);
         let (answered, mut answers) = mpsc::channel(others.len().max(1));
         for id in others {
-            let (links, election) = (self.links.clone(), Arc::clone(&self.election));
+            let links = self.links.clone();
+            let election = Arc::clone(&self.election);
             let answered = answered.clone();
             self.env.spawn("metadata-pre-vote", async move {
                 let question = PreVote { last };

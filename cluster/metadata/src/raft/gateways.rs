@@ -41,14 +41,15 @@ pub(crate) struct GatewayAbsences(BTreeMap<NodeId, (GatewayActivity, Duration)>)
 
 /// Returns the message that rejects a node whose id is in use with another role.
 pub(super) fn role_conflict(node: NodeId, is_of_gateway: bool) -> String {
-    match is_of_gateway {
-        true => format!(
+    if is_of_gateway {
+        format!(
             "node id {node} belongs to a gateway; set a different node.id, or stop the gateway and \
              wait until it is removed"
-        ),
-        false => format!(
+        )
+    } else {
+        format!(
             "node id {node} belongs to a broker or controller; give the gateway a different node.id"
-        ),
+        )
     }
 }
 
@@ -142,7 +143,9 @@ impl RaftLog {
             *absences = GatewayAbsences::default();
             return;
         }
-        let (mut learners, image, now) = (self.members(), self.published.image(), self.env.now());
+        let mut learners = self.members();
+        let image = self.published.image();
+        let now = self.env.now();
         let registered = image.gateways();
         let registered =
             registered.filter_map(|gateway| Some((NodeId::try_from(gateway.id.0).ok()?, gateway)));

@@ -109,11 +109,14 @@ impl RaftLog {
         };
         let others: Vec<(NodeId, bool)> = others.map(|id| (id, is_caught_up(id))).collect();
         let contacts = Arc::clone(&self.contacts);
-        let (env, links, vote) = (self.env.clone(), self.links.clone(), metrics.vote);
+        let env = self.env.clone();
+        let links = self.links.clone();
+        let vote = metrics.vote;
         move || {
             for (other, is_caught_up) in others {
                 let sent = send(links.clone(), other, vote);
-                let (clock, contacts) = (env.clone(), Arc::clone(&contacts));
+                let clock = env.clone();
+                let contacts = Arc::clone(&contacts);
                 env.spawn("metadata-heartbeat", async move {
                     if sent.await {
                         let now = Some(clock.wall_ms());

@@ -202,7 +202,8 @@ impl RaftLog {
         nodes: &BTreeMap<NodeId, QuorumNode>,
         request: &JoinRequest,
     ) -> Option<JoinAnswer> {
-        let (image, node) = (self.published.image(), broker(request.node));
+        let image = self.published.image();
+        let node = broker(request.node);
         let known = image.brokers.get(&node)?;
         let is_removed = known.removed && known.directory_id == request.me.directory_id;
         (is_removed && !nodes.contains_key(&request.node))
@@ -211,7 +212,8 @@ impl RaftLog {
 
     /// Rejects a node that could not read what the cluster writes.
     fn feature_level_objection(&self, request: &JoinRequest) -> Option<JoinAnswer> {
-        let (level, supported) = (self.published.image().feature_level, request.feature_level);
+        let level = self.published.image().feature_level;
+        let supported = request.feature_level;
         (supported < level).then(|| {
             JoinAnswer::Refused(format!(
                 "the cluster is at feature level {level}, but node {} supports only level \

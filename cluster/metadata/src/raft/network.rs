@@ -177,9 +177,10 @@ impl RaftNetworkFactory<Types> for QuorumConnections {
             links: self.clone(),
             target,
             backoff: BACKOFF,
-            backoff_max: match node.gateway {
-                true => GATEWAY_BACKOFF_MAX,
-                false => BACKOFF,
+            backoff_max: if node.gateway {
+                GATEWAY_BACKOFF_MAX
+            } else {
+                BACKOFF
             },
         }
     }
@@ -229,7 +230,8 @@ impl RaftNetwork<Types> for RaftClient {
             offset: request.offset,
             done: request.done,
         };
-        let (target, limit) = (self.target, option.hard_ttl());
+        let target = self.target;
+        let limit = option.hard_ttl();
         let sent = self
             .links
             .call_with(target, Kind::Snapshot, &head, &request.data, limit);

@@ -105,7 +105,8 @@ impl RaftLog {
 
     /// Checks that the sender's vote is for the sender itself, and has a plausible term.
     fn check_vote(&self, from: BrokerId, vote: &Vote) -> Result<(), ServeError> {
-        let (candidate, term) = (vote.leader_id.node_id, vote.leader_id.term);
+        let candidate = vote.leader_id.node_id;
+        let term = vote.leader_id.term;
         let ours = self.raft().metrics().borrow().vote.leader_id.term;
         if broker(candidate) == from && is_credible(vote, ours) {
             return Ok(());

@@ -212,7 +212,8 @@ impl RaftStateMachine<Types> for StateMachine {
         snapshot: Box<Cursor<Vec<u8>>>,
     ) -> StorageResult<()> {
         let stored = Arc::clone(&self.stored);
-        let (described, data) = (meta.clone(), snapshot.into_inner());
+        let described = meta.clone();
+        let data = snapshot.into_inner();
         let bytes = data.len();
         let image = on_store(&self.env, &self.store, move |store| {
             let image = snapshot::decode(&data)?;
@@ -256,7 +257,8 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
     async fn build_snapshot(&mut self) -> StorageResult<Snapshot<Types>> {
         let meta = self.state.snapshot_meta();
         let stored = Arc::clone(&self.stored);
-        let (described, image) = (meta.clone(), self.state.image.clone());
+        let described = meta.clone();
+        let image = self.state.image.clone();
         let data = on_store(&self.env, &self.store, move |store| {
             let data = snapshot::encode(&image)?;
             stored.replace(store, &described, &data)?;

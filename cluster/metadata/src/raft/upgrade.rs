@@ -45,7 +45,8 @@ impl RaftLog {
     }
 
     fn warn_of_limit(&self) {
-        let (level, max) = (self.published.image().feature_level, self.feature_level_max);
+        let level = self.published.image().feature_level;
+        let max = self.feature_level_max;
         if level > max {
             tracing::warn!(
                 %level, %max,

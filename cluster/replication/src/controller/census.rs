@@ -132,7 +132,8 @@ impl Census {
         let mut olds = old.into_iter().flat_map(|topic| topic.partitions.iter());
         let mut news = new.into_iter().flat_map(|topic| topic.partitions.iter());
         for index in (0..).map(PartitionIndex).take(count(old).max(count(new))) {
-            let (before, after) = (olds.next(), news.next());
+            let before = olds.next();
+            let after = news.next();
             if let (Some(before), Some(after)) = (before, after)
                 && Arc::ptr_eq(before, after)
                 && old.map(|topic| topic.replication_factor)

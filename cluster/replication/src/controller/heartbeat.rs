@@ -33,9 +33,10 @@ impl Handler for LivenessService {
         let answer = Heartbeat::decode(body).map_err(|error| rejection(&error));
         let answer = answer.map(|heartbeat| {
             // A node may send heartbeats only for its own broker.
-            match heartbeat.member.broker == from.node {
-                true => self.0.take_heartbeat(&heartbeat),
-                false => self.0.empty_answer(Session::Unknown),
+            if heartbeat.member.broker == from.node {
+                self.0.take_heartbeat(&heartbeat)
+            } else {
+                self.0.empty_answer(Session::Unknown)
             }
         });
         Box::pin(std::future::ready(answer.map(|answer| answer.encode())))
@@ -103,7 +104,8 @@ impl ControllerInner {
         let inner = Arc::clone(self);
         let number = self.heartbeats.fetch_add(1, Ordering::Relaxed) + 1;
         let sent = async move {
-            let (leader, asked) = (inner.metadata.leader(), inner.env.now());
+            let leader = inner.metadata.leader();
+            let asked = inner.env.now();
             let answer = match leader {
                 Some(leader) => inner.send_to(leader).await,
                 None => None,

@@ -332,9 +332,10 @@ impl ControllerInner {
             };
             let effects = term.tick(&mut known, now);
             self.show(term, shown, now);
-            let pause = match term.seals().is_empty() {
-                true => term.pause(IDLE_PAUSE.min(self.timers.session_timeout / 4), now),
-                false => BUSY_PAUSE,
+            let pause = if term.seals().is_empty() {
+                term.pause(IDLE_PAUSE.min(self.timers.session_timeout / 4), now)
+            } else {
+                BUSY_PAUSE
             };
             (effects, pause)
         });

@@ -142,9 +142,10 @@ impl Moves {
             let Some(open) = record.active().filter(can_roll) else {
                 continue;
             };
-            let fit = match has_enough_sound(brokers.healthy, open.min_insync_count()) {
-                true => &among_sound,
-                false => &among_all,
+            let fit = if has_enough_sound(brokers.healthy, open.min_insync_count()) {
+                &among_sound
+            } else {
+                &among_all
             };
             if !fit.is_misplaced(topic, record, open) {
                 continue;
@@ -342,7 +343,8 @@ struct PlacementTarget<'a> {
 impl PlacementTarget<'_> {
     /// Whether a roll would give the partition better replicas.
     fn is_misplaced(&self, topic: &Topic, record: &PartitionRecord, open: &SegmentRecord) -> bool {
-        let (replicas, wanted) = (&open.replicas, record.replication_factor(topic));
+        let replicas = &open.replicas;
+        let wanted = record.replication_factor(topic);
         if open.state != SegmentState::Active {
             return false;
         }

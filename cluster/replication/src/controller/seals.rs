@@ -441,9 +441,10 @@ impl UnplannedSeal {
                 flush,
             },
         };
-        match decided.lossy {
-            true => work.recoveries.push(commit),
-            false => work.commits.push(commit),
+        if decided.lossy {
+            work.recoveries.push(commit)
+        } else {
+            work.commits.push(commit)
         }
         // The machine decides again if the proposal has no effect.
         self.decided = None;
@@ -471,9 +472,10 @@ impl UnplannedSeal {
 
     fn note_stuck(&mut self, image: &Image, live: &BTreeSet<Member>, now: Duration) {
         let is_stuck = !self.absent(image, live).is_empty();
-        self.stuck_since = match is_stuck {
-            true => self.stuck_since.or(Some(now)),
-            false => None,
+        self.stuck_since = if is_stuck {
+            self.stuck_since.or(Some(now))
+        } else {
+            None
         };
     }
 }

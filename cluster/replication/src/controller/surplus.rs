@@ -48,7 +48,8 @@ impl Surplus {
             self.pending = image.partitions().map(|(id, ..)| id).collect();
         }
         self.seen = Arc::clone(image);
-        let (mut copies, mut changes) = (Vec::new(), Vec::new());
+        let mut copies = Vec::new();
+        let mut changes = Vec::new();
         // A partition stays pending until a check finds nothing to do, because a proposal may be
         // lost.
         self.pending.retain(|&partition| {
@@ -93,7 +94,8 @@ impl ControllerInner {
         let inner = Arc::clone(self);
         self.spawn("controller-releases", async move {
             // A corrupt pack can be replaced only while brokers have all later segments too.
-            let (_turn, mut waiting) = (turn, BTreeSet::new());
+            let _turn = turn;
+            let mut waiting = BTreeSet::new();
             for some in copies.chunks(RELEASED_MAX) {
                 if inner
                     .term

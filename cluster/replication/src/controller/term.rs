@@ -186,9 +186,10 @@ impl Term {
             broker.filter(|broker| broker.incarnation == member.incarnation && !broker.lost);
         // The heartbeat counts even for an unknown incarnation, which may be newer than the image.
         self.liveness.heartbeat(member, now);
-        match heartbeat.ready {
-            true => self.ready.insert(member),
-            false => self.ready.remove(&member),
+        if heartbeat.ready {
+            self.ready.insert(member)
+        } else {
+            self.ready.remove(&member)
         };
         self.reports.remove(&member);
         for suspect in &heartbeat.refused {

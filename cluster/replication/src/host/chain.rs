@@ -80,7 +80,9 @@ impl Host {
         if record.segments.iter().all(|s| s.compaction.is_none()) {
             return;
         }
-        let (id, log, me) = (hosted.id(), hosted.log(), self.me());
+        let id = hosted.id();
+        let log = hosted.log();
+        let me = self.me();
         let chain = log.segments();
         for new in record.segments.iter().filter(|s| s.compaction.is_some()) {
             let is_newest = |new| {

@@ -79,7 +79,8 @@ impl Host {
         gauges: IntGaugeVec,
         state: watch::Sender<Disk>,
     ) {
-        let (env, log) = (&self.inner.env, self.log());
+        let env = &self.inner.env;
+        let log = self.log();
         let stall = Duration::from_millis(config.storage.disk_stall_ms);
         let mut monitor = DiskMonitor::new(config.storage.low_space_bytes, stall);
         loop {
@@ -129,7 +130,8 @@ impl Host {
     async fn report_disk(self, mut state: watch::Receiver<Disk>) {
         while state.changed().await.is_ok() {
             let disk = state.borrow_and_update().state;
-            let (image, member) = (self.image(), self.me());
+            let image = self.image();
+            let member = self.me();
             let recorded = image.brokers.get(&member.broker);
             // A failed store would never show the change. Such a node sends no heartbeats, and is
             // fenced.

@@ -57,7 +57,8 @@ impl Host {
 
     /// Whether this broker is part of a cluster in which another one can take over.
     fn has_successors(&self) -> bool {
-        let (image, me) = (self.image(), self.me());
+        let image = self.image();
+        let me = self.me();
         let mut others = image
             .brokers
             .values()
@@ -67,7 +68,8 @@ impl Host {
 
     /// Rolls the partitions that can be handed over, and returns whether there were any.
     async fn hand_over(&self) -> bool {
-        let (image, me) = (self.image(), self.me());
+        let image = self.image();
+        let me = self.me();
         let healthy = self.inner.placer.healthy();
         let mut led: Vec<(PartitionId, SegmentId)> = Vec::new();
         for (id, _, record) in image.partitions() {
@@ -84,7 +86,8 @@ impl Host {
                 led.push((id, open.id));
             }
         }
-        let (host, found) = (self.clone(), !led.is_empty());
+        let host = self.clone();
+        let found = !led.is_empty();
         let rolls = led.into_iter().map(move |(id, segment)| {
             let host = host.clone();
             async move {

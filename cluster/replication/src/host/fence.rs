@@ -35,7 +35,8 @@ impl Host {
         // R22: the broker must load the `Sealing` image first.
         self.await_image(image).await;
         let fences = orders.iter().map(|order| {
-            let (host, order) = (self.clone(), *order);
+            let host = self.clone();
+            let order = *order;
             (order.segment, async move { host.fence_one(order).await })
         });
         let fenced = self.run_until_deadline("fence", fences.collect()).await;
@@ -142,7 +143,8 @@ impl Host {
     /// available in time is omitted.
     pub(crate) async fn digests(&self, questions: &[DigestQuestion]) -> Vec<DigestOf> {
         let digests = questions.iter().map(|question| {
-            let (host, question) = (self.clone(), *question);
+            let host = self.clone();
+            let question = *question;
             let digest = async move { host.digest(question).await };
             (question.segment, digest)
         });

@@ -175,9 +175,10 @@ impl Hosted {
             let replica = replica.filter(|replica| replica.segment().id == segment)?;
             // A detached machine's segment has its final end, and the log's ends belong to a later
             // segment.
-            let mut effects = match attached {
-                true => replica.wrote(self.ends(), now),
-                false => Vec::new(),
+            let mut effects = if attached {
+                replica.wrote(self.ends(), now)
+            } else {
+                Vec::new()
             };
             let (output, more) = input(replica, now);
             effects.extend(more);

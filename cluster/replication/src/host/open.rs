@@ -50,7 +50,8 @@ impl Host {
                 Ok(Some(hosted))
             }
             Err(error) => {
-                let (topic, reason) = (&topic.name, error.to_string());
+                let topic = &topic.name;
+                let reason = error.to_string();
                 if self.failure(id).as_ref() != Some(&reason) {
                     tracing::error!(
                         %topic, partition = %image.partition_name(id), %error,

@@ -52,7 +52,8 @@ impl Party for LocalParty {
     fn roll(&self, order: RollOrder) {
         let host = self.host.clone();
         self.host.spawn("roll", async move {
-            let (partition, segment) = (order.partition, order.segment);
+            let partition = order.partition;
+            let segment = order.segment;
             let succession = Succession {
                 replicas: order.replicas,
                 leader: order.leader,

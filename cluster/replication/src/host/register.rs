@@ -152,7 +152,8 @@ impl Host {
     /// Records this node's attributes in the metadata, unless they are already recorded. Returns
     /// false if the caller should retry: below feature level 2, or without a metadata leader.
     pub(crate) async fn report(&self, attributes: &BrokerAttributes) -> bool {
-        let (image, member) = (self.image(), self.me());
+        let image = self.image();
+        let member = self.me();
         let known = image.brokers.get(&member.broker);
         if known.is_none_or(|broker| {
             broker.attributes == *attributes || broker.roles.gateway || broker.lost

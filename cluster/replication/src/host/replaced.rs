@@ -34,9 +34,10 @@ pub(super) fn replaced(
     if old.is_empty() || old.contains(&new) {
         return Replaced::Nothing;
     }
-    match is_newest(new) {
-        true => Replaced::Segments(old),
-        false => Replaced::Outdated,
+    if is_newest(new) {
+        Replaced::Segments(old)
+    } else {
+        Replaced::Outdated
     }
 }
 

@@ -179,10 +179,12 @@ impl Host {
     /// Hands each partition that this node leads to the given broker, by a roll. The image shows
     /// which partitions have moved, and the others may be retried.
     pub(crate) async fn transfer_leadership(&self, moves: Vec<(PartitionId, BrokerId)>) {
-        let (host, image) = (self.clone(), self.image());
+        let host = self.clone();
+        let image = self.image();
         let rolls = moves.into_iter().filter_map(move |(id, to)| {
             let open = image.partition(id)?.active()?;
-            let (host, segment) = (host.clone(), open.id);
+            let host = host.clone();
+            let segment = open.id;
             let succession = Succession {
                 leader: Some(to),
                 ..Succession::default()
@@ -282,9 +284,10 @@ impl Host {
         let ask = Ask {
             replicas: record.replication_factor(topic),
             min_insync: open.min_insync_count(),
-            assigned: match succession.replicas.is_empty() {
-                true => record.assigned(),
-                false => &succession.replicas,
+            assigned: if succession.replicas.is_empty() {
+                record.assigned()
+            } else {
+                &succession.replicas
             },
             prefer: &prefer,
             leader: Some(self.me().broker),
@@ -431,9 +434,10 @@ fn first_isr(open: &SegmentRecord, replicas: &[Member]) -> Vec<Member> {
         .copied()
         .filter(|member| !lags(member))
         .collect();
-    match in_sync.len() >= open.min_insync_count() {
-        true => in_sync,
-        false => replicas.to_vec(),
+    if in_sync.len() >= open.min_insync_count() {
+        in_sync
+    } else {
+        replicas.to_vec()
     }
 }
 

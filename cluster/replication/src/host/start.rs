@@ -59,7 +59,8 @@ impl Host {
     }
 
     async fn open_all(&self, image: &Arc<Image>) -> Result<(), ReplicationError> {
-        let (mut known, mut tiered) = (Vec::new(), Vec::new());
+        let mut known = Vec::new();
+        let mut tiered = Vec::new();
         let mut active = BTreeSet::new();
         for topic in image.topics_by_id.values() {
             for (index, record) in (0..).zip(&topic.partitions) {
@@ -95,7 +96,8 @@ impl Host {
         });
         let openers: Vec<_> = (0..OPENERS.min(total))
             .map(|_| {
-                let (host, work) = (self.clone(), work.clone());
+                let host = self.clone();
+                let work = work.clone();
                 let open = async move { host.open_some(&work).await };
                 self.inner.env.start("open partitions", open)
             })

@@ -47,7 +47,8 @@ impl Shares {
         short: &BTreeSet<BrokerId>,
     ) -> Option<(BrokerId, BrokerId)> {
         let gains = moves.map(|(from, to)| {
-            let (more, fewer) = (self.of(topic, from), self.of(topic, to));
+            let more = self.of(topic, from);
+            let fewer = self.of(topic, to);
             let gain = (short.contains(&from), more.0 - fewer.0, more.1 - fewer.1);
             (gain, from, to)
         });

@@ -111,9 +111,10 @@ impl DiskMonitor {
             return self.fault;
         };
         if self.fault.is_none() {
-            self.quiet_needed = match self.quiet < self.quiet_needed + RELAPSE_SAMPLES {
-                true => (self.quiet_needed * 2).min(QUIET_SAMPLES_MAX),
-                false => QUIET_SAMPLES_MIN,
+            self.quiet_needed = if self.quiet < self.quiet_needed + RELAPSE_SAMPLES {
+                (self.quiet_needed * 2).min(QUIET_SAMPLES_MAX)
+            } else {
+                QUIET_SAMPLES_MIN
             };
         }
         self.quiet = 0;
@@ -130,7 +131,8 @@ impl DiskMonitor {
         self.shards
             .resize(sample.shards.len(), ShardHistory::default());
         self.metadata.take(sample.metadata);
-        let (mut is_failing, mut is_stalled) = (sample.has_failed, self.is_metadata_stalled());
+        let mut is_failing = sample.has_failed;
+        let mut is_stalled = self.is_metadata_stalled();
         is_failing |= self.file_errors.take(sample.file_errors);
         for (history, now) in self.shards.iter_mut().zip(&sample.shards) {
             is_failing |= history.take(now);

@@ -103,7 +103,8 @@ impl PartitionView<'_> {
     }
 
     fn step(&self, segment: &SegmentRecord, held: bool) -> Option<RepairStep> {
-        let (image, me) = (self.image, self.me);
+        let image = self.image;
+        let me = self.me;
         let complete = segment.complete.iter().map(|copy| copy.member());
         let complete: Vec<Member> = complete
             .filter(|member| image.is_current(*member))
@@ -169,7 +170,9 @@ impl PartitionView<'_> {
     /// of the open segment make up for missing copies. As many brokers copy as copies are missing,
     /// and brokers in other racks go first.
     fn is_to_replace(&self, segment: &SegmentRecord) -> bool {
-        let (image, record, me) = (self.image, self.record, self.me.broker);
+        let image = self.image;
+        let record = self.record;
+        let me = self.me.broker;
         if !record.is_open_on(me) || !image.keeps(record, me) {
             return false;
         }
@@ -203,7 +206,8 @@ impl PartitionView<'_> {
     /// offline or lack the segment's end. A broker with a full disk is waiting to release the
     /// segment, and does not count.
     fn has_holders(&self, segment: &SegmentRecord) -> bool {
-        let (image, record) = (self.image, self.record);
+        let image = self.image;
+        let record = self.record;
         let wanted = record.replication_factor(self.topic);
         let has_room = |broker: &&BrokerId| image.disk_fault(**broker) != Some(DiskFault::Full);
         let holders = segment.replicas.iter().filter(has_room);

@@ -104,7 +104,8 @@ async fn keep_asking_brokers<H: RepairHost>(
     place: (PartitionId, SegmentId),
 ) {
     let (id, segment) = place;
-    let (mut has_warned, mut rejected_rounds) = (false, 0_u32);
+    let mut has_warned = false;
+    let mut rejected_rounds = 0_u32;
     loop {
         inner.env.sleep(PAUSE).await;
         if missing_producer_state(inner, id) != Some(segment) {

@@ -88,7 +88,8 @@ impl<H: RepairHost> RepairInner<H> {
     /// yet. A rebuild may recover a batch that no single copy can serve, so a reader must not skip
     /// the batch before the rebuild.
     pub(super) fn awaits_rebuild(&self, id: PartitionId, segment: SegmentId) -> bool {
-        let (image, me) = (self.host.image(), self.host.me());
+        let image = self.host.image();
+        let me = self.host.me();
         let Some((topic, record)) = image.topic_by_id(id.topic).zip(image.partition(id)) else {
             return false;
         };
@@ -161,14 +162,16 @@ impl<H: RepairHost> Rebuild<'_, H> {
 
     /// Begins the copy with the first sound facts that a source provides.
     async fn begin(&self, sources: &[Source<'_>]) -> Result<SegmentCopy, NotCopied> {
-        let (segment, digest) = (self.wanted.segment, self.wanted.digest());
+        let segment = self.wanted.segment;
+        let digest = self.wanted.digest();
         for source in sources {
             let Some(facts) = self.facts(source).await else {
                 continue;
             };
-            let begun = match self.wanted.is_corrupt {
-                true => self.log.begin_rebuild(segment, digest, facts).await,
-                false => self.log.begin_copy(segment, digest, facts).await,
+            let begun = if self.wanted.is_corrupt {
+                self.log.begin_rebuild(segment, digest, facts).await
+            } else {
+                self.log.begin_copy(segment, digest, facts).await
             };
             if let Some(copy) = unless_corrupt(begun)? {
                 return Ok(copy);
@@ -197,7 +200,8 @@ impl<H: RepairHost> Rebuild<'_, H> {
         number: u32,
         sources: &mut Vec<Source<'_>>,
     ) -> Result<(), NotCopied> {
-        let (mut corrupt, mut next) = (Vec::<Bytes>::new(), 0);
+        let mut corrupt = Vec::<Bytes>::new();
+        let mut next = 0;
         while let Some(source) = sources.get(next) {
             let Ok(found) = self.chunk(source, number).await else {
                 sources.remove(next);

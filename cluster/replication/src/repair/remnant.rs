@@ -48,7 +48,8 @@ impl<H: RepairHost> RepairInner<H> {
     /// Keeps the local remnant of a segment for reading, after this node has found no complete
     /// copy. Does nothing if the metadata lists one.
     pub(super) async fn keep_remnant(&self, place: (PartitionId, SegmentId)) {
-        let (image, me) = (self.host.image(), self.host.me().broker);
+        let image = self.host.image();
+        let me = self.host.me().broker;
         let sealed = without_copy(&image, place)
             .filter(|segment| segment.replicas.contains(&me) && segment.end > Some(segment.base));
         let (Some(sealed), Some(log)) = (sealed, self.host.log(place.0)) else {

@@ -106,7 +106,8 @@ impl<H: RepairHost> Repair<H> {
             .iter()
             .find(|segment| is_it(record, segment));
         if let (None, Some(end)) = (found, dropped_end(record, from)) {
-            let (segment, end) = (SegmentId(Uuid::nil()), Some(end));
+            let segment = SegmentId(Uuid::nil());
+            let end = Some(end);
             return Err(ReadError::NotHeld { segment, end });
         }
         let sealed = found.filter(|segment| segment.state == SegmentState::Sealed);
@@ -127,7 +128,8 @@ impl<H: RepairHost> Repair<H> {
         take: impl Fn(CopyAnswer) -> Option<T>,
     ) -> Result<T, ReadError> {
         let inner = &self.inner;
-        let (image, me) = (inner.host.image(), inner.host.me());
+        let image = inner.host.image();
+        let me = inner.host.me();
         let complete = segment.complete.iter().map(|copy| copy.member());
         let others: Vec<BrokerId> = complete
             .filter(|member| image.is_current(*member) && member.broker != me.broker)

@@ -148,7 +148,8 @@ impl<H: RepairHost> CopyService<H> {
         at: Offset,
         bytes_max: u32,
     ) -> Result<Bytes, Rejection> {
-        let (partition, segment) = (question.partition, question.segment);
+        let partition = question.partition;
+        let segment = question.segment;
         if from != self.host.me() {
             return Err(not_here());
         }

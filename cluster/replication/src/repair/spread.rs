@@ -51,7 +51,8 @@ impl<H: RepairHost> Repair<H> {
     /// replicas hold all of these segments.
     pub(crate) fn compactable(&self, id: PartitionId) -> usize {
         let host = &self.inner.host;
-        let (image, me) = (host.image(), host.me());
+        let image = host.image();
+        let me = host.me();
         let (Some(record), Some(log)) = (image.partition(id), host.log(id)) else {
             return 0;
         };
@@ -74,7 +75,8 @@ impl<H: RepairHost> Repair<H> {
     /// which may be about to report its copy.
     pub(crate) fn replaceable(&self, id: PartitionId) -> BTreeSet<SegmentId> {
         let host = &self.inner.host;
-        let (image, me) = (host.image(), host.me());
+        let image = host.image();
+        let me = host.me();
         let (Some(record), Some(log)) = (image.partition(id), host.log(id)) else {
             return BTreeSet::new();
         };
@@ -110,7 +112,8 @@ impl<H: RepairHost> Repair<H> {
         new: &Replacement,
     ) -> Result<Vec<Member>, TooFewCopies> {
         let inner = &self.inner;
-        let (image, me) = (inner.host.image(), inner.host.me());
+        let image = inner.host.image();
+        let me = inner.host.me();
         let none = TooFewCopies { have: 0, need: 1 };
         let record = image.partition(id).ok_or(none)?;
         let mut old = record.segments.iter().filter(|s| new.old.contains(&s.id));
@@ -137,7 +140,9 @@ impl<H: RepairHost> Repair<H> {
         };
         let (tell, mut told) = mpsc::channel(others.len().max(1));
         for member in others {
-            let (inner, old, tell) = (inner.clone(), new.old.clone(), tell.clone());
+            let inner = inner.clone();
+            let old = new.old.clone();
+            let tell = tell.clone();
             self.spawn("spread segment", async move {
                 tokio::select! {
                     biased;
@@ -156,9 +161,10 @@ impl<H: RepairHost> Repair<H> {
         let mut have = vec![me];
         loop {
             let next = told.recv();
-            let there = match have.len() < need {
-                true => next.await,
-                false => inner.env.timeout(SLOWER, next).await.ok().flatten(),
+            let there = if have.len() < need {
+                next.await
+            } else {
+                inner.env.timeout(SLOWER, next).await.ok().flatten()
             };
             match there {
                 Some(there) => have.push(there),
@@ -175,7 +181,8 @@ impl<H: RepairHost> Repair<H> {
     /// finds out later.
     pub(crate) fn take_back(&self, partition: PartitionId, segment: SegmentId) {
         let host = &self.inner.host;
-        let (image, me) = (host.image(), host.me());
+        let image = host.image();
+        let me = host.me();
         let question = CopyQuestion {
             partition,
             segment,
@@ -215,7 +222,9 @@ async fn ask_until_there<H: RepairHost>(
     question: CopyQuestion,
 ) -> Option<Member> {
     let began = inner.env.now();
-    let (mut heard, mut rejections, mut pause) = (began, 0, PAUSE_MIN);
+    let mut heard = began;
+    let mut rejections = 0;
+    let mut pause = PAUSE_MIN;
     loop {
         let answer = inner.asker.ask_within(member.broker, question, ANSWER_WAIT);
         let why = match answer.await {

@@ -59,7 +59,8 @@ impl<H: RepairHost> Repair<H> {
         segment: SegmentId,
         order: Compacted,
     ) -> Result<Option<Member>, String> {
-        let (image, me) = (self.inner.host.image(), self.inner.host.me());
+        let image = self.inner.host.image();
+        let me = self.inner.host.me();
         let mut staged = self.inner.staged.lock();
         match staged.get(&segment).map(|known| &known.state) {
             Some(StageState::Whole) => return Ok(Some(me)),
@@ -243,7 +244,8 @@ fn replaced_by<'a>(
         is_sealed && sealed.base >= order.base && sealed.end.is_some_and(|end| end <= order.end)
     };
     let old: Vec<_> = record.segments.iter().filter(within).collect();
-    let (first, last) = (old.first()?, old.last()?);
+    let first = old.first()?;
+    let last = old.last()?;
     let begins = (first.base, first.first_epoch()) == (order.base, order.first_epoch);
     let ends = (last.end, last.epoch) == (Some(order.end), order.epoch);
     (begins && ends).then_some(old)

@@ -19,7 +19,8 @@ impl<H: RepairHost> Repair<H> {
     /// broker that finds its own copy corrupt repairs that copy, and can still use `copy` as a
     /// source.
     pub(crate) async fn is_dispensable(&self, copy: &SurplusCopy) -> bool {
-        let (image, id) = (self.inner.host.image(), copy.partition);
+        let image = self.inner.host.image();
+        let id = copy.partition;
         let Some((topic, record)) = image.topic_by_id(id.topic).zip(image.partition(id)) else {
             return false;
         };

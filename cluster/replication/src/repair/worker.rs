@@ -127,9 +127,10 @@ impl<H: RepairHost> Worker<H> {
     fn look_at_brokers(&mut self) -> Vec<PartitionId> {
         let image = self.repair.inner.host.image();
         let before = std::mem::replace(&mut self.brokers_of, image.clone());
-        match image.has_same_brokers(&before) && image.restore == before.restore {
-            true => Vec::new(),
-            false => image.partitions().map(|(id, ..)| id).collect(),
+        if image.has_same_brokers(&before) && image.restore == before.restore {
+            Vec::new()
+        } else {
+            image.partitions().map(|(id, ..)| id).collect()
         }
     }
 
@@ -169,7 +170,8 @@ impl<H: RepairHost> Worker<H> {
         }
         self.look_for_unlisted(id, record);
         self.report_synced(&image, &log);
-        let (segments, sound) = (log.segments(), BTreeMap::new());
+        let segments = log.segments();
+        let sound = BTreeMap::new();
         let view = PartitionView {
             image: &image,
             me: host.me(),
@@ -290,11 +292,14 @@ impl<H: RepairHost> Worker<H> {
 
     /// Reports the complete local copies that the metadata does not yet list as durable (R32, R34).
     fn report_synced(&mut self, image: &Image, log: &Partition) {
-        let (host, id) = (&self.repair.inner.host, log.id());
+        let host = &self.repair.inner.host;
+        let id = log.id();
         let Some(synced) = self.synced.get_mut(&id) else {
             return;
         };
-        let (me, record, here) = (host.me(), image.partition(id), log.segments());
+        let me = host.me();
+        let record = image.partition(id);
+        let here = log.segments();
         synced.retain(|segment| {
             let sealed = record.and_then(|record| {
                 let mut segments = record.segments.iter();
@@ -353,7 +358,8 @@ impl<H: RepairHost> Worker<H> {
             self.running.insert(wanted.segment);
             let times = self.failed.get(&wanted.segment).map_or(0, |f| f.times);
             let looks = !self.looked_at.contains(&wanted.segment);
-            let (inner, done) = (self.repair.inner.clone(), self.done.0.clone());
+            let inner = self.repair.inner.clone();
+            let done = self.done.0.clone();
             self.repair.spawn("copy segment", async move {
                 let fetch_guard = FetchGuard::take(&inner, wanted.segment);
                 let (result, looked) = match &fetch_guard {
@@ -444,7 +450,8 @@ async fn obtain<H: RepairHost>(
         }
         return (Box::pin(inner.rebuild(wanted)).await, false);
     }
-    let (mut result, mut looked) = (inner.copy_segment(wanted, times as usize).await, false);
+    let mut result = inner.copy_segment(wanted, times as usize).await;
+    let mut looked = false;
     if looks && let Err(NotCopied::NoSource | NotCopied::Ask { .. }) = &result {
         match inner.verify_own(wanted).await {
             Ok(true) => result = Ok(()),

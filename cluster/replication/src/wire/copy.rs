@@ -212,7 +212,8 @@ impl CopyQuestion {
     /// [`WireError`].
     pub fn decode(body: Bytes) -> Result<Self, WireError> {
         let (mut fields, kind) = Fields::of(body)?;
-        let (partition, segment) = (fields.partition()?, fields.segment()?);
+        let partition = fields.partition()?;
+        let segment = fields.segment()?;
         let asked = match kind {
             TAIL => Asked::Tail {
                 from: fields.member()?,
@@ -311,9 +312,10 @@ impl CopyAnswer {
 
     /// Encodes the answer to a reader.
     pub fn encode_chunk(chunk: &Chunk) -> Bytes {
-        match chunk.aborted.is_empty() {
-            true => Self::encode_batches(chunk.next, &chunk.batches),
-            false => Self::encode_transactional(chunk.next, &chunk.aborted, &chunk.batches),
+        if chunk.aborted.is_empty() {
+            Self::encode_batches(chunk.next, &chunk.batches)
+        } else {
+            Self::encode_transactional(chunk.next, &chunk.aborted, &chunk.batches)
         }
     }
 
@@ -384,16 +386,18 @@ impl CopyAnswer {
             }),
             CHUNK => Ok(Self::Chunk(fields.rest())),
             AT_TIME => {
-                let found = match fields.bool()? {
-                    true => Some((fields.offset()?, fields.timestamp()?)),
-                    false => None,
+                let found = if fields.bool()? {
+                    Some((fields.offset()?, fields.timestamp()?))
+                } else {
+                    None
                 };
                 fields.end(Self::Found(found))
             }
             STAGE => {
-                let by = match fields.bool()? {
-                    true => Some(fields.member()?),
-                    false => None,
+                let by = if fields.bool()? {
+                    Some(fields.member()?)
+                } else {
+                    None
                 };
                 fields.end(Self::Staged(by))
             }

@@ -343,7 +343,8 @@ impl LeaderSays {
             APPEND => {
                 let heads = fields.list(APPEND_BYTES, |fields| {
                     let segment = fields.segment()?;
-                    let (at, high_watermark) = (fields.offset()?, fields.offset()?);
+                    let at = fields.offset()?;
+                    let high_watermark = fields.offset()?;
                     Ok((segment, at, high_watermark, fields.u32()? as usize))
                 })?;
                 let appends = heads
@@ -371,7 +372,8 @@ impl LeaderSays {
                 })
             })?),
             PRODUCER_STATE => {
-                let (segment, is_last) = (fields.segment()?, fields.bool()?);
+                let segment = fields.segment()?;
+                let is_last = fields.bool()?;
                 let bytes = fields.rest();
                 return Ok(Self::ProducerState(ProducerStateOf {
                     segment,
@@ -398,7 +400,8 @@ fn encode_rejection(body: &mut Body, why: FollowRejection) {
 }
 
 fn decode_rejection(fields: &mut Fields) -> Result<FollowRejection, WireError> {
-    let (code, value) = (fields.u8()?, fields.u64()?);
+    let code = fields.u8()?;
+    let value = fields.u64()?;
     let senseless = WireError::Value("rejection reason");
     match (code, value) {
         (1, 0) => Ok(FollowRejection::NotLeading),

@@ -151,7 +151,8 @@ impl Connection {
                     stream.finish(&StreamEnd::Rejected(rejection));
                     return Ok(());
                 }
-                let (code, text) = (rejection.code, rejection.text);
+                let code = rejection.code;
+                let text = rejection.text;
                 self.answer(id, Err(CallError::Rejected { code, text }))
             }
             Kind::Fail => {

@@ -142,7 +142,8 @@ impl Connection {
         let serving = self
             .begin_serving(server, body.len())
             .ok_or(Failure::Busy)?;
-        let (connection, id) = (Arc::clone(self), header.id);
+        let connection = Arc::clone(self);
+        let id = header.id;
         server.spawn("peer-call", async move {
             // The permits are freed only when the answer is queued, so a peer that does not read
             // answers gets no more.

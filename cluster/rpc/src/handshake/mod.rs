@@ -138,9 +138,10 @@ impl Local {
     fn check_peer(&self, theirs: &Identity) -> Result<(), HandshakeError> {
         let ours = &self.identity;
         if theirs.node == ours.node {
-            return Err(match theirs.directory_id == ours.directory_id {
-                true => HandshakeError::Itself,
-                false => HandshakeError::OwnNodeId { node: ours.node },
+            return Err(if theirs.directory_id == ours.directory_id {
+                HandshakeError::Itself
+            } else {
+                HandshakeError::OwnNodeId { node: ours.node }
             });
         }
         let is_other = theirs.cluster_id != ours.cluster_id;

@@ -56,9 +56,10 @@ impl Net for MemNet {
             .get(&address)
             .is_some_and(|listener| listener.send((Box::new(far), address)).is_ok());
         Box::pin(async move {
-            match is_there {
-                true => Ok(Box::new(near) as Box<dyn Stream>),
-                false => Err(io::ErrorKind::ConnectionRefused.into()),
+            if is_there {
+                Ok(Box::new(near) as Box<dyn Stream>)
+            } else {
+                Err(io::ErrorKind::ConnectionRefused.into())
             }
         })
     }

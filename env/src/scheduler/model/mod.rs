@@ -102,7 +102,8 @@ fn a_backlog_runs_and_leaves_a_worker_in_the_driver() {
 /// shards.
 fn stall(scheduler: &Scheduler, shards: usize, warns: bool) {
     let start_shard = |number| {
-        let (inner, (release, released)) = (scheduler.clone(), mpsc::channel());
+        let inner = scheduler.clone();
+        let (release, released) = mpsc::channel();
         let (sender, woken) = mpsc::channel();
         let shard = async move {
             inner.spawn("woken", Box::pin(async move { sender.send(()).unwrap() }));

@@ -230,7 +230,8 @@ impl Handle {
 
 impl Parker {
     fn block_on<F: Future>(self: &Arc<Self>, future: F) -> F::Output {
-        let (mut future, waker) = (pin!(future), Waker::from(self.clone()));
+        let mut future = pin!(future);
+        let waker = Waker::from(self.clone());
         loop {
             if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
                 return output;

@@ -181,9 +181,10 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             self.end -= self.start;
             self.start = 0;
             let begun = self.end > 0;
-            let (limit, late) = match begun {
-                true => (self.stall(), FrameError::Stalled),
-                false => (self.limits.idle, FrameError::Idle),
+            let (limit, late) = if begun {
+                (self.stall(), FrameError::Stalled)
+            } else {
+                (self.limits.idle, FrameError::Idle)
             };
             let read = self.stream.read(&mut self.ahead[self.end..]);
             match self.timer.timeout(&self.env, limit, read).await {

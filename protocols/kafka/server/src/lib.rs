@@ -110,7 +110,8 @@ impl KafkaServer {
         let context = self.context.clone();
         let listener: Arc<str> = Arc::from(listener);
         Arc::new(move |connection| {
-            let (context, listener) = (context.clone(), listener.clone());
+            let context = context.clone();
+            let listener = listener.clone();
             Box::pin(async move { connection::serve(context, listener, connection).await })
         })
     }

@@ -87,9 +87,10 @@ async fn topics_and_offsets_answer_in_every_version() {
         let partition = FetchPartition::default().with_partition_max_bytes(1 << 20);
         let topic = FetchTopic::default()
             .with_partitions(vec![partition.clone(), partition.with_partition(8)]);
-        let topic = match version >= 13 {
-            true => topic.with_topic_id(id),
-            false => topic.with_topic(topic_name("t")),
+        let topic = if version >= 13 {
+            topic.with_topic_id(id)
+        } else {
+            topic.with_topic(topic_name("t"))
         };
         m::FetchRequest::default()
             .with_max_bytes(1 << 20)
@@ -223,15 +224,16 @@ async fn deleting_topics_answers_in_every_version() {
         use m::delete_topics_request::DeleteTopicState;
         let name = topic_name(&format!("made-{}", version));
         let request = m::DeleteTopicsRequest::default();
-        match version >= 6 {
-            true => request.with_topics(vec![
+        if version >= 6 {
+            request.with_topics(vec![
                 DeleteTopicState::default().with_name(Some(name)),
                 DeleteTopicState::default()
                     .with_name(None)
                     .with_topic_id(Uuid::from_u128(3)),
                 DeleteTopicState::default().with_name(None),
-            ]),
-            false => request.with_topic_names(vec![name, topic_name("none")]),
+            ])
+        } else {
+            request.with_topic_names(vec![name, topic_name("none")])
         }
     })
     .await;
@@ -244,9 +246,10 @@ async fn coordinators_and_commits_answer_in_every_version() {
     let group = || GroupId(text("g"));
     each(&mut client, |version| {
         let request = m::FindCoordinatorRequest::default();
-        match version >= 4 {
-            true => request.with_coordinator_keys(vec![text("g"), text("h")]),
-            false => request.with_key(text("g")),
+        if version >= 4 {
+            request.with_coordinator_keys(vec![text("g"), text("h")])
+        } else {
+            request.with_key(text("g"))
         }
     })
     .await;
@@ -322,9 +325,10 @@ async fn memberships_answer_in_every_version() {
     each(&mut client, |version| {
         let request = m::LeaveGroupRequest::default().with_group_id(group());
         let member = m::leave_group_request::MemberIdentity::default();
-        match version >= 3 {
-            true => request.with_members(vec![member.with_member_id(text("nobody"))]),
-            false => request.with_member_id(text("nobody")),
+        if version >= 3 {
+            request.with_members(vec![member.with_member_id(text("nobody"))])
+        } else {
+            request.with_member_id(text("nobody"))
         }
     })
     .await;

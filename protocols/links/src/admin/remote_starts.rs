@@ -83,7 +83,8 @@ impl Links {
         old: Option<&Link>,
         tries: bool,
     ) -> Result<BTreeMap<String, RemoteStart>, Error> {
-        let (all, new) = (topics(spec), added(spec, old));
+        let all = topics(spec);
+        let new = added(spec, old);
         let mut starts = old.map(|it| it.remote_starts.clone()).unwrap_or_default();
         starts.retain(|topic, _| all.contains(topic));
         let is_moved = old.is_some_and(|old| old.spec.url != spec.url) && !starts.is_empty();

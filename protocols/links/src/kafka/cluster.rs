@@ -287,7 +287,8 @@ pub(super) fn topics_of(
     metadata: &MetadataResponse,
     request: &MetadataRequest,
 ) -> Result<BTreeMap<String, Topic>, Failure> {
-    let (mut topics, mut partitions) = (BTreeMap::new(), 0);
+    let mut topics = BTreeMap::new();
+    let mut partitions = 0;
     for asked in request.topics.iter().flatten() {
         let name = asked.name.as_ref().map_or("", |name| name.0.as_str());
         let what = format!("remote topic {name}");
@@ -341,10 +342,12 @@ pub(super) fn leader_addresses(
         let broker = metadata.brokers.iter().find(|it| it.node_id.0 == id);
         let broker = broker.filter(|broker| is_host(&broker.host));
         let broker = broker.ok_or_else(|| Failure::retry(format!("broker {id} has no address")))?;
-        let (host, port) = (broker.host.trim_matches(['[', ']']), broker.port);
-        match host.contains(':') {
-            true => Ok((id, format!("[{host}]:{port}"))),
-            false => Ok((id, format!("{host}:{port}"))),
+        let host = broker.host.trim_matches(['[', ']']);
+        let port = broker.port;
+        if host.contains(':') {
+            Ok((id, format!("[{host}]:{port}")))
+        } else {
+            Ok((id, format!("{host}:{port}")))
         }
     };
     ids.into_iter().map(address).collect()

@@ -59,14 +59,16 @@ impl Iterator for Committed {
         while let Some((_, producer)) = self.aborted.pop_if(|(first, _)| *first <= last) {
             self.aborting.insert(producer);
         }
-        let (attributes, producer) = (header.attributes, header.producer_id.0);
+        let attributes = header.attributes;
+        let producer = header.producer_id.0;
         if Marker::of(&header, &batch).is_some_and(|marker| !marker.commit) {
             self.aborting.remove(&producer);
         }
         let is_aborted = attributes.is_transactional() && self.aborting.contains(&producer);
-        Some(Ok(match attributes.is_control() || is_aborted {
-            true => Fetched::Hidden(header),
-            false => Fetched::Records(header, batch),
+        Some(Ok(if attributes.is_control() || is_aborted {
+            Fetched::Hidden(header)
+        } else {
+            Fetched::Records(header, batch)
         }))
     }
 }

@@ -162,9 +162,10 @@ impl Connection {
         &mut self,
         context: &mut Context<'_>,
     ) -> Poll<Result<R::Response, Failure>> {
-        let bytes_max = match R::KEY == ApiKey::Fetch as i16 {
-            true => FETCH_BYTES_MAX,
-            false => RESPONSE_BYTES_MAX,
+        let bytes_max = if R::KEY == ApiKey::Fetch as i16 {
+            FETCH_BYTES_MAX
+        } else {
+            RESPONSE_BYTES_MAX
         };
         let response = ready!(self.poll_frame(context, bytes_max)).and_then(|frame| {
             let awaited = self.awaited.pop_front();

@@ -25,7 +25,8 @@ pub(super) async fn begin(
     remote: Source,
     fresh: (ProducerId, ProducerEpoch),
 ) -> Result<(ProducerId, ProducerEpoch), Failure> {
-    let (image, me) = (link.broker.image(), link.broker.core().me());
+    let image = link.broker.image();
+    let me = link.broker.core().me();
     if image.feature_level < FeatureLevel::V4 {
         link.ownership.confirm().await?;
         return Ok(fresh);
@@ -56,10 +57,8 @@ pub(super) async fn begin(
     });
     shared.owners.retain(may_run);
     shared.owners.push(me);
-    let (id, first) = (
-        ProducerId(shared.id),
-        ProducerEpoch(shared.unused_epoch.cast_signed()),
-    );
+    let id = ProducerId(shared.id);
+    let first = ProducerEpoch(shared.unused_epoch.cast_signed());
     *link.producer.lock() = Some(shared);
     reserve(link, id, first).await?;
     Ok((id, first))

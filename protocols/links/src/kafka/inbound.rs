@@ -78,7 +78,8 @@ pub(super) async fn run(
     link: &Running,
     opened: impl FnOnce(Option<&str>),
 ) -> Result<Infallible, Failure> {
-    let (mut patience, mut known) = (Patience::new(&link.remote.env), Vec::new());
+    let mut patience = Patience::new(&link.remote.env);
+    let mut known = Vec::new();
     let mut opened = Some(opened);
     loop {
         let Err(failure) = match Consumer::open(link, &mut known).await {
@@ -135,8 +136,10 @@ impl<'a> Consumer<'a> {
     /// Gives the partitions without a position one. Only a topic that the link has never read begins at
     /// its noted ends or `--from`: all records of an added partition, or of a recreated topic, are new.
     async fn place(&mut self, name: &str) -> Result<bool, Failure> {
-        let (link, topic) = (self.link, &self.cluster.topics[name]);
-        let (topic_id, source) = (topic.id, self.cluster.source);
+        let link = self.link;
+        let topic = &self.cluster.topics[name];
+        let topic_id = topic.id;
+        let source = self.cluster.source;
         // A remote gains or loses its topic ids with a change of its version.
         let is_same = |known: &RemotePosition| match (known.topic_id, topic_id) {
             (0, _) | (_, 0) => known.source.cluster() == source.cluster(),
@@ -167,9 +170,10 @@ impl<'a> Consumer<'a> {
         }
         let is_new = link.remote_position(name, 0).is_none();
         let noted = link.link.remote_starts.get(name);
-        let start = match is_new && noted.is_none() {
-            true => link.start(),
-            false => Start::Earliest,
+        let start = if is_new && noted.is_none() {
+            link.start()
+        } else {
+            Start::Earliest
         };
         let mut offsets = BTreeMap::new();
         for (leader, partitions) in unplaced {
@@ -241,9 +245,10 @@ impl<'a> Consumer<'a> {
     /// Compares the positions with the ends in `response`.
     fn report_lag(&mut self, leader: i32, response: &FetchResponse) {
         let mut partitions = response.responses.iter().flat_map(|it| &it.partitions);
-        match response.error_code == 0 && partitions.all(|it| it.error_code == 0) {
-            true => self.measured.insert(leader),
-            false => self.measured.remove(&leader),
+        if response.error_code == 0 && partitions.all(|it| it.error_code == 0) {
+            self.measured.insert(leader)
+        } else {
+            self.measured.remove(&leader)
         };
         for topic in &response.responses {
             let name = &self.cluster.name_of(topic);
@@ -292,7 +297,8 @@ impl<'a> Consumer<'a> {
             let topic = named.with_partitions(partitions.collect());
             topics.extend((!topic.partitions.is_empty()).then_some(topic));
         }
-        let (turn, count) = (self.turns.entry(leader).or_default(), topics.len().max(1));
+        let turn = self.turns.entry(leader).or_default();
+        let count = topics.len().max(1);
         *turn += 1;
         topics.rotate_left(*turn % count);
         for FetchTopic { partitions, .. } in &mut topics {
@@ -338,11 +344,14 @@ impl<'a> Consumer<'a> {
         data: &PartitionData,
         position: RemotePosition,
     ) -> Result<RemotePosition, Failure> {
-        let (link, partition) = (self.link, data.partition_index);
+        let link = self.link;
+        let partition = data.partition_index;
         let what = || format!("remote partition {topic}-{partition}");
         let moved = |offset: i64, epoch: i32| {
             if offset < position.offset {
-                let (link, partition, from) = (&link.name, what(), position.offset);
+                let link = &link.name;
+                let partition = what();
+                let from = position.offset;
                 tracing::warn!(
                     link,
                     partition,

@@ -121,7 +121,8 @@ impl Lane {
             ..BatchOptions::default()
         };
         let mut builder = BatchBuilder::with_capacity(options, self.waiting_bytes.min(bytes_max));
-        let (mut records, mut bytes) = (Vec::new(), 0);
+        let mut records = Vec::new();
+        let mut bytes = 0;
         while let Some(outgoing) = self.waiting.pop_front() {
             let size = size_bytes(&outgoing);
             if bytes > 0 && bytes + size > bytes_max {

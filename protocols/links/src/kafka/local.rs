@@ -61,7 +61,8 @@ impl<'a> LocalTopic<'a> {
         if topic.is_brokers_own() {
             return Err(blocked("it is internal"));
         }
-        let (config, now) = (core.topic_config(&topic), link.remote.env.wall_ms());
+        let config = core.topic_config(&topic);
+        let now = link.remote.env.wall_ms();
         Ok(Self {
             link,
             topic,
@@ -80,10 +81,8 @@ impl<'a> LocalTopic<'a> {
     }
 
     pub(super) fn mark(&self, record: &RecordView<'_>) -> Mark {
-        let (key, value) = (
-            record.key.unwrap_or_default(),
-            record.value.unwrap_or_default(),
-        );
+        let key = record.key.unwrap_or_default();
+        let value = record.value.unwrap_or_default();
         self.link.marker.mark(Way::In, &self.topic.name, key, value)
     }
 
@@ -109,9 +108,10 @@ impl<'a> LocalTopic<'a> {
         let mark = (MARK_HEADER, Some(mark.as_str().as_bytes()));
         let headers = record.headers.iter().chain([mark]);
         let encoded = EncodedRecord::new(record.key, record.value, headers);
-        match encoded.size_bytes() + RECORD_OVERHEAD_BYTES > self.batch_bytes_max {
-            true => Err(Unfit::Never(Skip::TooLarge)),
-            false => Ok(encoded),
+        if encoded.size_bytes() + RECORD_OVERHEAD_BYTES > self.batch_bytes_max {
+            Err(Unfit::Never(Skip::TooLarge))
+        } else {
+            Ok(encoded)
         }
     }
 
@@ -135,7 +135,8 @@ impl<'a> LocalTopic<'a> {
 
     /// Returns when everything that was pushed is durable.
     pub(super) async fn flush(&mut self) -> Result<(), Failure> {
-        let (link, topic) = (self.link, &self.topic);
+        let link = self.link;
+        let topic = &self.topic;
         let failed = |index: PartitionIndex, why: String| {
             Failure::retry(format!("local partition {}-{index}: {why}", topic.name))
         };
@@ -143,7 +144,8 @@ impl<'a> LocalTopic<'a> {
         self.pending_bytes = 0;
         let mut tickets = Vec::new();
         for (index, records) in std::mem::take(&mut self.pending) {
-            let (count, ack) = (records.len() as u64, Ack::Durable);
+            let count = records.len() as u64;
+            let ack = Ack::Durable;
             let id = PartitionId {
                 topic: topic.id,
                 index,

@@ -148,9 +148,10 @@ fn accepted(what: &dyn Display, code: i16, message: Option<&StrBytes>) -> Result
         OutOfOrderSequenceNumber | UnknownProducerId | InvalidProducerEpoch
     );
     let passes = error.is_retriable() || matches!(error, BrokerNotAvailable | UnknownServerError);
-    Err(match passes || is_of_producer {
-        true => Failure::retry(reason),
-        false => Failure::blocked(reason),
+    Err(if passes || is_of_producer {
+        Failure::retry(reason)
+    } else {
+        Failure::blocked(reason)
     })
 }
 
@@ -182,9 +183,10 @@ impl Patience {
             return Err(failure);
         }
         tracing::debug!(reason = failure.reason, "link reconnects to kafka");
-        self.pause = match now > self.failed_at + PATIENCE {
-            true => PAUSE_MIN,
-            false => PAUSE_MAX.min(self.pause * 2),
+        self.pause = if now > self.failed_at + PATIENCE {
+            PAUSE_MIN
+        } else {
+            PAUSE_MAX.min(self.pause * 2)
         };
         self.failed_at = now;
         self.env.sleep(self.pause).await;

@@ -91,14 +91,16 @@ pub(super) async fn run(
     link: &Running,
     opened: impl FnOnce(Option<&str>),
 ) -> Result<Infallible, Failure> {
-    let (remote, mut known) = (&link.remote, Vec::new());
+    let remote = &link.remote;
+    let mut known = Vec::new();
     let names = remote_names(&remote.spec, &remote.spec.out);
     let mut cluster = Cluster::open(remote, names.clone(), Missing::Create, &mut known).await?;
     let fresh = producer_id(&mut cluster).await?;
     let id = Box::pin(epochs::begin(link, cluster.source, fresh)).await?;
     let mut producer = Producer::new(link, id, &cluster);
     opened(Some(&cluster.control.address));
-    let (mut patience, mut next) = (Patience::new(&remote.env), Ok(cluster));
+    let mut patience = Patience::new(&remote.env);
+    let mut next = Ok(cluster);
     loop {
         let Err(failure) = match next {
             Ok(cluster) => producer.serve(cluster, &mut patience).await,
@@ -132,10 +134,12 @@ pub(super) async fn producer_id(
         response = cluster.control.call(&request).await?;
     }
     accepted(&"failed to get a producer id", response.error_code, None)?;
-    let (id, epoch) = (response.producer_id.0, response.producer_epoch);
-    match id >= 0 && epoch >= 0 {
-        true => Ok((ProducerId(id), ProducerEpoch(epoch))),
-        false => Err(Failure::retry("the remote gave an invalid producer id")),
+    let id = response.producer_id.0;
+    let epoch = response.producer_epoch;
+    if id >= 0 && epoch >= 0 {
+        Ok((ProducerId(id), ProducerEpoch(epoch)))
+    } else {
+        Err(Failure::retry("the remote gave an invalid producer id"))
     }
 }
 
@@ -252,7 +256,8 @@ impl<'a> Producer<'a> {
     /// Enqueues a request to each leader that has room. Returns the bytes that it has encoded.
     fn send(&mut self, session: &mut Session) -> Result<usize, Failure> {
         let env = &self.link.remote.env;
-        let (mut sent_bytes, mut has_sent_part) = (0, false);
+        let mut sent_bytes = 0;
+        let mut has_sent_part = false;
         for (leader, (mut keys, bytes)) in self.ready(session)? {
             let is_full = bytes >= session.request_bytes;
             if is_full || session.linger.is_none() {
@@ -270,7 +275,8 @@ impl<'a> Producer<'a> {
 
     /// What may be sent to each leader that has room in its window.
     fn ready(&self, session: &Session) -> Result<BTreeMap<i32, Ready>, Failure> {
-        let (mut ready, now) = (BTreeMap::<i32, Ready>::new(), self.link.remote.env.now());
+        let mut ready = BTreeMap::<i32, Ready>::new();
+        let now = self.link.remote.env.now();
         for (&(place, partition), lane) in &self.lanes {
             let Some((sequence, bytes)) = lane.ready(now) else {
                 continue;
@@ -293,7 +299,9 @@ impl<'a> Producer<'a> {
         leader: i32,
         keys: &[(u64, Key)],
     ) -> Result<usize, Failure> {
-        let (mut topics, mut batches, mut bytes) = (BTreeMap::<_, Vec<_>>::new(), Vec::new(), 0);
+        let mut topics = BTreeMap::<_, Vec<_>>::new();
+        let mut batches = Vec::new();
+        let mut bytes = 0;
         for (_, key) in keys {
             let Some(lane) = self.lanes.get_mut(key) else {
                 continue;
@@ -373,13 +381,15 @@ impl<'a> Producer<'a> {
             UnsupportedForMessageFormat,
         };
         let error = ResponseError::try_from_code(result.error_code);
-        let (link, message) = (self.link, result.error_message.as_ref());
+        let link = self.link;
+        let message = result.error_message.as_ref();
         let name = error.map(|_| self.name(key)).unwrap_or_default();
         // A batch of an earlier epoch was behind a rejected one, and its records wait again.
         let Some(lane) = self.lanes.get_mut(&key).filter(|it| it.epoch == epoch) else {
             return Ok(());
         };
-        let (outbox, sets_aside) = (&link.outbox, sets_aside(&link.remote.spec));
+        let outbox = &link.outbox;
+        let sets_aside = sets_aside(&link.remote.spec);
         let why = || format!("{name}: {}", described(result.error_code, message));
         let codec = lane.oldest().map_or(Codec::None, |batch| batch.codec);
         let mut rejected = Vec::new();

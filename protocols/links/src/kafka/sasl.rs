@@ -65,12 +65,13 @@ pub(super) async fn log_in(remote: &Remote, connection: &mut Connection) -> Resu
     let proof = remote.env.blocking("link login", prove).await;
     let proof = proof.ok_or_else(|| Failure::retry("the node is stopping"))?;
     let last = authenticate(connection, proof.message.into()).await?;
-    match last.split(|byte| *byte == b',').next() == Some(proof.signature.as_bytes()) {
-        true => Ok(()),
-        false => Err(failed(
+    if last.split(|byte| *byte == b',').next() == Some(proof.signature.as_bytes()) {
+        Ok(())
+    } else {
+        Err(failed(
             &connection.address,
             "the broker does not know the password",
-        )),
+        ))
     }
 }
 
@@ -165,7 +166,8 @@ impl Scram {
         let digest = self.hmac.digest_algorithm();
         let sign = |key: &[u8], bytes: &[u8]| hmac::sign(&hmac::Key::new(self.hmac, key), bytes);
         let mut salted = vec![0; digest.output_len()];
-        let (iterations, salt) = (challenge.iterations, &challenge.salt);
+        let iterations = challenge.iterations;
+        let salt = &challenge.salt;
         pbkdf2::derive(self.pbkdf2, iterations, salt, password, &mut salted);
         let unproven = format!("c=biws,r={}", challenge.nonce);
         let signed = format!("{},{},{unproven}", self.first_bare, challenge.message);

@@ -71,9 +71,10 @@ pub(super) async fn list_offsets(
         let missing = || Failure::retry(format!("{what} has no offset"));
         let found = found.get(index).ok_or_else(missing)?;
         accepted(&what, found.error_code, None)?;
-        match found.offset < 0 && timestamp < 0 {
-            true => Err(missing()),
-            false => Ok(found.offset),
+        if found.offset < 0 && timestamp < 0 {
+            Err(missing())
+        } else {
+            Ok(found.offset)
         }
     };
     partitions.iter().map(offset).collect()

@@ -134,7 +134,8 @@ impl<'a> Connection<'a> {
         receipts: mpsc::Receiver<Receipt>,
     ) -> Self {
         let (reader, writer) = tokio::io::split(session.stream);
-        let (remote, terms) = (&link.remote, session.terms);
+        let remote = &link.remote;
+        let terms = session.terms;
         let mut answers = BytesMut::new();
         memory.echoes.note_connection(remote.env.now());
         Self {
@@ -164,14 +165,18 @@ impl<'a> Connection<'a> {
 
     /// Runs until the connection fails.
     pub(super) async fn run(&mut self) -> Result<std::convert::Infallible, Failure> {
-        let (link, half) = (self.link, self.terms.keep_alive / 2);
+        let link = self.link;
+        let half = self.terms.keep_alive / 2;
         if self.terms.qos.bits() == 0 && link.remote.spec.qos != Some(0) {
             tracing::warn!(link = %link.name, "the remote takes only QoS 0, which can lose messages");
         }
         self.publish_state()?;
         self.subscriptions.begin(&self.terms, &mut self.answers)?;
-        let (mut tick, mut alarm) = (link.remote.env.sleep(half), Alarm::default());
-        let (mut turns, mut may_read, mut was_busy) = (0, true, false);
+        let mut tick = link.remote.env.sleep(half);
+        let mut alarm = Alarm::default();
+        let mut turns = 0;
+        let mut may_read = true;
+        let mut was_busy = false;
         loop {
             let now = link.remote.env.now();
             if !may_read {
@@ -441,7 +446,8 @@ impl<'a> Connection<'a> {
     }
 
     fn handle(&mut self, packet: ServerPacket) -> Result<(), Failure> {
-        let (outbound, answers) = (&mut self.outbound, &mut self.answers);
+        let outbound = &mut self.outbound;
+        let answers = &mut self.answers;
         match packet {
             ServerPacket::PubAck(ack) if ack.packet_id.get() == FIRST_SETUP_ID => {
                 self.state_acknowledged(&ack);

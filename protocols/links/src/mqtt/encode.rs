@@ -65,7 +65,8 @@ impl<'a> Encoder<'a> {
         time: &Timeline,
         out: &mut BytesMut,
     ) -> Result<Option<Definition>, Skip> {
-        let (remote, terms) = (&self.link.remote, self.terms);
+        let remote = &self.link.remote;
+        let terms = self.terms;
         if message.has_expired(time) {
             return Err(Skip::Expired);
         }

@@ -118,7 +118,8 @@ impl Frames {
 /// If the pieces give other packets than the whole, or too much is held.
 pub fn fuzz(input: &[u8]) -> String {
     let decode = |version, piece: usize| {
-        let (mut frames, mut packets) = (Frames::new(version, 64), Vec::new());
+        let mut frames = Frames::new(version, 64);
+        let mut packets = Vec::new();
         for piece in input.chunks(piece) {
             frames.buffer.extend_from_slice(piece);
             loop {

@@ -238,7 +238,9 @@ async fn append(
         meter: None,
         must_keep_retain: true,
     };
-    let (mut order, mut tickets, mut failed) = (AppendOrder::default(), Vec::new(), None);
+    let mut order = AppendOrder::default();
+    let mut tickets = Vec::new();
+    let mut failed = None;
     for (index, arrival) in batch.iter().enumerate() {
         let Content::Message(publish) = &arrival.content else {
             continue;

@@ -132,7 +132,8 @@ impl<'a> Login<'a> {
 
     /// Logs in at the host in this place of the URL.
     pub(super) async fn at(&self, place: usize) -> Result<Session, Failure> {
-        let (spec, address) = (&self.remote.spec, &self.remote.hosts[place]);
+        let spec = &self.remote.spec;
+        let address = &self.remote.hosts[place];
         let is_v3_inbound = !version(spec).is_v5() && !spec.inbound.is_empty();
         // In 3.1.1 only the bridge bit keeps the remote from sending the link's own messages back.
         let mut is_bridge = is_v3_inbound && !spec.no_bridge_bit;
@@ -317,7 +318,8 @@ pub(crate) async fn probe(
     if !session.terms.session_present {
         on_new_session();
     }
-    let (stream, mut bytes) = (&mut session.stream, BytesMut::new());
+    let stream = &mut session.stream;
+    let mut bytes = BytesMut::new();
     let is_new = |filter: &String| !(session.terms.session_present && known.contains(filter));
     let filters = wanted(&remote.spec).into_keys().filter(is_new);
     let filters: Vec<_> = filters.map(|it| (it, RetainHandling::DoNotSend)).collect();

@@ -155,7 +155,8 @@ impl<'a> Outbound<'a> {
 
     /// Appends the PUBLISH of the messages that are due to `out`, and calls `on_sent` with each.
     pub(super) fn publish(&mut self, out: &mut BytesMut, mut on_sent: impl FnMut(&Message)) {
-        let (now, time) = (self.now(), self.link.remote.env.timeline());
+        let now = self.now();
+        let time = self.link.remote.env.timeline();
         while out.len() < WRITE_BYTES
             && self.publish_at().is_some_and(|at| at <= now)
             && let Some(id) = self.flights.free_id()
@@ -282,7 +283,8 @@ impl<'a> Outbound<'a> {
         ack: &Ack,
         out: &mut BytesMut,
     ) -> Result<(), Failure> {
-        let (id, now) = (ack.packet_id.get(), self.now());
+        let id = ack.packet_id.get();
+        let now = self.now();
         let Some(flight) = self.flights.answer(id, kind, now) else {
             if self.is_releasing() {
                 self.releasing -= usize::from(kind == AckKind::PubComp);
@@ -328,7 +330,8 @@ impl<'a> Outbound<'a> {
 
     /// MQTT cannot recall what is in flight behind a rejected message.
     fn count_overtaking(&mut self, rejected: &Outgoing) {
-        let (mut count, counted) = (0, self.counted_attempts);
+        let mut count = 0;
+        let counted = self.counted_attempts;
         for Flight { attempt, .. } in self.flights.iter() {
             let record = self.window.record_of(*attempt);
             let is_behind = record.is_some_and(|record| {
@@ -430,7 +433,8 @@ fn message_of(record: &Outgoing) -> Option<&Message> {
 }
 
 fn rejected(record: &Outgoing, how: &str) -> Failure {
-    let (topic, source) = (record.order_key(), &record.source);
+    let topic = record.order_key();
+    let source = &record.source;
     let reason = format!("the message to {topic} ({source}) is blocked; the remote {how}");
     Failure::blocked_at(source, reason).naming(&topic)
 }

@@ -70,7 +70,8 @@ impl Requests {
         filters: &[Filter],
         out: &mut BytesMut,
     ) -> Result<Self, Failure> {
-        let (is_v5, mut requests) = (version(spec).is_v5(), Self::default());
+        let is_v5 = version(spec).is_v5();
+        let mut requests = Self::default();
         for (packet_id, part) in packet_ids().zip(filters.chunks(FILTERS_MAX)) {
             let subscriptions = part.iter().map(|(filter, retained)| {
                 let options = SubscribeOptions {
@@ -141,8 +142,10 @@ impl<'a> Subscriptions<'a> {
 
     /// Appends to `out` what a new connection has to change in the session.
     pub(super) fn begin(&mut self, terms: &Terms, out: &mut BytesMut) -> Result<(), Failure> {
-        let (link, version) = (self.link, terms.peer.version);
-        let (wanted, mut known) = (wanted(&link.remote.spec), link.subscribed());
+        let link = self.link;
+        let version = terms.peer.version;
+        let wanted = wanted(&link.remote.spec);
+        let mut known = link.subscribed();
         let had_session = known.values().any(|qos| *qos != QOS_UNKNOWN);
         if !terms.session_present && had_session && !wanted.is_empty() {
             tracing::warn!(

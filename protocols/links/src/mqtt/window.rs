@@ -123,7 +123,8 @@ impl Window {
     }
 
     fn pass(&mut self, ended: &Outgoing) -> Vec<Arc<Outgoing>> {
-        let (topic, mut confirmed) = (ended.order_key(), Vec::new());
+        let topic = ended.order_key();
+        let mut confirmed = Vec::new();
         let Some(lane) = self.lanes.get_mut(&*topic) else {
             return confirmed;
         };
@@ -165,7 +166,8 @@ impl Window {
         failed.failures += 1;
         failed.own_failures += u32::from(failed.accepted_then < self.accepted);
         failed.accepted_then = self.accepted;
-        let (failures, own_failures) = (failed.failures, failed.own_failures);
+        let failures = failed.failures;
+        let own_failures = failed.own_failures;
         lane.blocker = (failures > 1).then_some(record.sequence);
         if lane.blocker.is_some() {
             let rest = REST_MIN.saturating_mul(2u32.saturating_pow(failures - 2));

@@ -128,12 +128,12 @@ impl Outbox {
                 }
                 return Ok(taken);
             }
-            match is_paced {
-                true => env
-                    .timeout(ready_at.saturating_sub(now), self.filled.notified())
+            if is_paced {
+                env.timeout(ready_at.saturating_sub(now), self.filled.notified())
                     .await
-                    .unwrap_or(()),
-                false => self.filled.notified().await,
+                    .unwrap_or(())
+            } else {
+                self.filled.notified().await
             }
         }
     }
@@ -144,7 +144,8 @@ impl Outbox {
         max: usize,
         now: Duration,
     ) -> Result<Vec<Arc<Outgoing>>, Failure> {
-        let (mut taken, mut bytes) = (Vec::new(), 0);
+        let mut taken = Vec::new();
+        let mut bytes = 0;
         if queue.untaken_bytes > 0 {
             self.selection.check()?;
         }
@@ -282,7 +283,8 @@ impl Outbox {
 
     /// The first parked records with their reasons, up to about [`TAKE_BYTES`].
     pub(crate) fn parked(&self) -> Vec<(Arc<Outgoing>, Arc<str>)> {
-        let (queue, mut bytes) = (self.queue.lock(), 0);
+        let queue = self.queue.lock();
+        let mut bytes = 0;
         let parked = queue.parked.iter().map_while(|sequence| {
             let Outcome::Parked(record, reason) = queue.outcome_at(*sequence)? else {
                 return None;
@@ -314,7 +316,8 @@ impl Outbox {
     /// Lets the records of `keys` go to the remote again, of which none is set aside any more. Returns the keys
     /// that stay held, because one of their records is parked.
     pub(crate) fn release(&self, keys: BTreeSet<String>) -> BTreeSet<String> {
-        let (mut queue, mut kept) = (self.queue.lock(), BTreeSet::new());
+        let mut queue = self.queue.lock();
+        let mut kept = BTreeSet::new();
         let parked = queue.parked.iter();
         for record in parked.filter_map(|sequence| queue.outcome_at(*sequence)?.open()) {
             kept.extend(keys.get(&*record.order_key()).cloned());

@@ -168,7 +168,8 @@ impl Queue {
 
     /// Gives an open record its next outcome.
     pub(super) fn replace(&mut self, record: &Outgoing, outcome: Outcome) {
-        let (sequence, bytes) = (record.sequence, record.body.queued_bytes());
+        let sequence = record.sequence;
+        let bytes = record.body.queued_bytes();
         if !self.parked.remove(&sequence) && sequence >= self.next {
             self.untaken_bytes -= bytes;
         }
@@ -225,7 +226,8 @@ impl Queue {
     /// Parks rejected records, which are sorted, and the later ones of their order keys that the transport has
     /// taken. The others follow when it takes them.
     pub(super) fn reject(&mut self, sequences: &[u64], reason: &str) {
-        let (reason, mut keys) = (Arc::<str>::from(reason), BTreeSet::new());
+        let reason = Arc::<str>::from(reason);
+        let mut keys = BTreeSet::new();
         for sequence in sequences {
             if let Some(rejected) = self.pending_at(*sequence).cloned() {
                 keys.insert(rejected.order_key().into_owned());

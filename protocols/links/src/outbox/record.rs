@@ -47,7 +47,8 @@ pub(crate) struct Outgoing {
 
 impl fmt::Display for Source {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (index, offset) = (self.partition.index.0, self.offset.0);
+        let index = self.partition.index.0;
+        let offset = self.offset.0;
         write!(f, "{}-{index} offset {offset}", self.topic)
     }
 }

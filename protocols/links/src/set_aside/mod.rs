@@ -173,7 +173,8 @@ impl SetAside {
             };
             Some((record.order_key().into_owned(), reason.to_owned(), stored))
         });
-        let (mut index, mut obsolete) = (Index::default(), Vec::new());
+        let mut index = Index::default();
+        let mut obsolete = Vec::new();
         for (key, message) in found.await? {
             match message {
                 _ if key.link_id != self.link.id => obsolete.push(key),
@@ -220,7 +221,8 @@ impl SetAside {
     async fn delete_ended(&self, retries: &mut Retries) -> Result<(), Failure> {
         for (record, retry) in self.outbox.take_retries() {
             retries.in_outbox -= usize::from(record.set_aside_as.is_some());
-            let (key, number) = (record.order_key(), record.set_aside_as.unwrap_or(0));
+            let key = record.order_key();
+            let number = record.set_aside_as.unwrap_or(0);
             match retry {
                 Retry::Ended => retries.ended.push((key.into_owned(), number)),
                 Retry::Rejected(reason) => self.index.lock().reject(&key, &reason),
@@ -247,7 +249,8 @@ impl SetAside {
             let index = self.index.lock();
             (index.bytes, index.last_number)
         };
-        let (mut batch, mut obstacle) = (Vec::new(), None);
+        let mut batch = Vec::new();
+        let mut obstacle = None;
         for (number, (record, reason)) in (last_number + 1..).zip(self.outbox.parked()) {
             let value = records::encode(&record, &reason);
             bytes += value.len() + OVERHEAD_BYTES;

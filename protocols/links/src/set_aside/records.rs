@@ -46,7 +46,8 @@ impl Key {
 }
 
 pub(super) fn encode(record: &Outgoing, reason: &str) -> Bytes {
-    let (mut writer, source) = (Writer::new(FORMAT), &record.source);
+    let mut writer = Writer::new(FORMAT);
+    let source = &record.source;
     writer.text(reason).text(&source.topic);
     writer.partition(source.partition).offset(source.offset);
     writer.i64(record.timestamp_ms);

@@ -102,7 +102,8 @@ impl Store {
         &self,
         mut describe: impl FnMut(Key, Offset, &[u8]) -> T + Send,
     ) -> Result<BTreeMap<Key, T>, Failure> {
-        let (mut all, mut next) = (BTreeMap::new(), Some(Offset::ZERO));
+        let mut all = BTreeMap::new();
+        let mut next = Some(Offset::ZERO);
         while let Some(from) = next {
             let mut visit = |key, offset, value: Option<&[u8]>| match value {
                 Some(value) => drop(all.insert(key, describe(key, offset, value))),

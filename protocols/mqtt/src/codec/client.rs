@@ -15,7 +15,6 @@ use super::{
 
 /// A packet from a server.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[allow(missing_docs, reason = "each variant is the packet of its name")]
 pub enum ServerPacket {
     ConnAck(ConnAck),
     Publish(Publish),
@@ -116,9 +115,10 @@ fn decode_connack(body: Bytes, version: Version) -> Result<ConnAck, DecodeError>
     if flags > 1 {
         return Err(DecodeError::malformed("reserved flags of CONNACK are set"));
     }
-    let is_known = match version.is_v5() {
-        true => reason.is_error(),
-        false => reason.0 <= 5,
+    let is_known = if version.is_v5() {
+        reason.is_error()
+    } else {
+        reason.0 <= 5
     };
     if reason != ReasonCode::SUCCESS && (!is_known || flags == 1) {
         return Err(DecodeError::protocol(

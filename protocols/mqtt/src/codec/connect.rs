@@ -98,7 +98,8 @@ impl Connect {
     /// (0x86), malformed (0x81), protocol error (0x82), a limit of ours (0x90, 0x97).
     pub fn decode(body: Bytes, limits: &Limits) -> Result<Connect, DecodeError> {
         let mut reader = Reader::new(body);
-        let (name, level) = (reader.binary()?, reader.u8()?);
+        let name = reader.binary()?;
+        let level = reader.u8()?;
         let version = version(&name, level).ok_or(DecodeError::new(
             ReasonCode::UNSUPPORTED_PROTOCOL_VERSION,
             "unsupported protocol name or level",

@@ -8,10 +8,6 @@ use super::{
 /// The fifteen packet types (table 2-1).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u8)]
-#[allow(
-    missing_docs,
-    reason = "the names are those of the standard's table 2-1"
-)]
 pub enum PacketType {
     Connect = 1,
     ConnAck = 2,

@@ -194,7 +194,8 @@ impl PublishOut<'_> {
 
     fn remaining(&self, peer: &Peer) -> Result<usize, EncodeError> {
         if self.topic.len() > text::TEXT_BYTES_MAX {
-            let (bytes, max) = (self.topic.len(), text::TEXT_BYTES_MAX);
+            let bytes = self.topic.len();
+            let max = text::TEXT_BYTES_MAX;
             return Err(EncodeError::TooLarge { bytes, max });
         }
         let properties = if peer.version.is_v5() {

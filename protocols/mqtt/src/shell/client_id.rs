@@ -24,7 +24,8 @@ impl ClientIdPattern {
     pub(crate) fn new(pattern: &str) -> Self {
         let mut separators = Vec::new();
         for (at, _) in pattern.match_indices(USER) {
-            let (before, after) = (&pattern[..at], &pattern[at + USER.len()..]);
+            let before = &pattern[..at];
+            let after = &pattern[at + USER.len()..];
             separators.extend(before.chars().next_back().filter(|_| before.contains('*')));
             separators.extend(after.chars().next().filter(|_| after.contains('*')));
         }

@@ -364,9 +364,10 @@ async fn report(
 }
 
 fn window(context: &Context, connect: &Connect) -> u16 {
-    let taken = match connect.is_bridge {
-        true => BRIDGE_WINDOW,
-        false => connect.receive_maximum(),
+    let taken = if connect.is_bridge {
+        BRIDGE_WINDOW
+    } else {
+        connect.receive_maximum()
     };
     taken.min(context.config.mqtt.outgoing_inflight_max)
 }
@@ -375,7 +376,8 @@ fn window(context: &Context, connect: &Connect) -> u16 {
 /// older client cannot learn of a limit, and so keeps the requested value.
 fn grant(context: &Context, connect: &Connect) -> Granted {
     let mqtt = &context.config.mqtt;
-    let (asked, max) = (connect.keep_alive_secs, mqtt.keep_alive_s_max);
+    let asked = connect.keep_alive_secs;
+    let max = mqtt.keep_alive_s_max;
     let capped = connect.version.is_v5() && (asked == 0 || asked > max);
     let v3_persistent = !connect.version.is_v5() && !connect.clean_start;
     Granted {
@@ -447,7 +449,9 @@ fn connack_properties(
     if connect.version != Version::V5 {
         return Properties::EMPTY;
     }
-    let (mqtt, connected, granted) = (&context.config.mqtt, &entered.connected, &entered.granted);
+    let mqtt = &context.config.mqtt;
+    let connected = &entered.connected;
+    let granted = &entered.granted;
     let mut block = PropertyWriter::new();
     if connected.session_expiry_s != connect.session_expiry_secs() {
         block.u32(

@@ -308,7 +308,8 @@ impl<'s> Shell<'s> {
     /// progress.
     fn poll_answers(&mut self, task: &mut TaskContext<'_>) -> bool {
         let mut progress = false;
-        let (session, env) = (self.session, &self.context.env);
+        let session = self.session;
+        let env = &self.context.env;
         // Once a publish has finally failed and ended the connection, no later publish may be
         // stored.
         while self.end.is_none()
@@ -354,7 +355,8 @@ impl<'s> Shell<'s> {
             self.carry_out();
             self.outbound.start_round(self.session);
         }
-        let (mut bytes, now) = (Tally::new(Rate::ConsumedBytes), self.deadlines.now);
+        let mut bytes = Tally::new(Rate::ConsumedBytes);
+        let now = self.deadlines.now;
         while self.may_feed() && self.end.is_none() {
             let Some(message) = self.outbound.pop_ready() else {
                 break;

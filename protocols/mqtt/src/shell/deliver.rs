@@ -63,9 +63,10 @@ pub(crate) fn write(
         packet_id: send.packet_id,
         expiry_secs,
         subscription_ids: send.delivery.subscription_ids.as_slice(),
-        properties: match peer.version.is_v5() {
-            true => message.encoded_properties(encode),
-            false => &[],
+        properties: if peer.version.is_v5() {
+            message.encoded_properties(encode)
+        } else {
+            &[]
         },
         payload: &message.payload,
     };

@@ -108,7 +108,8 @@ impl EndedConnection {
     /// Warns of a forced disconnect, unless its cause is logged already: a rejected PUBLISH, or the
     /// node's shutdown.
     pub(crate) fn log(&self, client_id: &str, connection: u64) {
-        let (end, peer) = (&self.end, self.address);
+        let end = &self.end;
+        let peer = self.address;
         let is_quiet = match end {
             End::Client { .. } | End::Lost | End::Shutdown | End::Moved => true,
             End::Protocol(error) => error.what == PUBLISH_REJECTED,

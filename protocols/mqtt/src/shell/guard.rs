@@ -126,7 +126,8 @@ impl Reauthentication {
     /// See [`AuthFlow::packet`].
     pub(crate) fn packet(&mut self, auth: &Auth, now: Duration) -> Result<(), DecodeError> {
         self.flow.packet(auth)?;
-        let (security, caller) = (self.security.clone(), self.caller.clone());
+        let security = self.security.clone();
+        let caller = self.caller.clone();
         let begin = || security.authenticator().sasl(&caller, self.mechanism);
         let exchange = self.exchange.take().unwrap_or_else(begin);
         let data = auth.data().unwrap_or_default();

@@ -120,7 +120,8 @@ impl Input {
             frame_bytes,
         }) = frame::check(&self.buffer[at..], packet_bytes_max)
         {
-            let (first, end) = (self.buffer[at], at + frame_bytes);
+            let first = self.buffer[at];
+            let end = at + frame_bytes;
             if PacketType::from_bits(first >> 4).is_some_and(is_wanted) {
                 let body = Bytes::copy_from_slice(&self.buffer[at + header_bytes..end]);
                 frames.push(Frame { first, body });

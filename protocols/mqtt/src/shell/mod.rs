@@ -215,7 +215,8 @@ impl MqttProtocol {
 
     /// Returns the connection handler for `listener`, with that listener's login rules.
     pub fn handler_of(&self, listener: &MqttListener) -> Handler {
-        let (transport, user_from) = (listener.transport.into(), listener.tls.mqtt_user_from);
+        let transport = listener.transport.into();
+        let user_from = listener.tls.mqtt_user_from;
         self.handler_with(transport, listener.allow_anonymous, user_from)
     }
 
@@ -256,7 +257,8 @@ async fn serve(
     transport: Transport,
     allow_anonymous: bool,
 ) {
-    let (id, drain) = (connection.id, connection.drain.clone());
+    let id = connection.id;
+    let drain = connection.drain.clone();
     // The opening and closing futures are boxed, so that an idle connection keeps only the memory
     // of the loop.
     let opening = Box::pin(connect::open(

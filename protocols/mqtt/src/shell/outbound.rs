@@ -178,9 +178,10 @@ impl<'s> Outbound<'s> {
 
 /// Appends `more` to `messages`, without a copy if `messages` is empty.
 fn append(messages: &mut Messages, more: &mut Messages) {
-    match messages.is_empty() {
-        true => std::mem::swap(messages, more),
-        false => messages.append(more),
+    if messages.is_empty() {
+        std::mem::swap(messages, more)
+    } else {
+        messages.append(more)
     }
 }
 

@@ -152,9 +152,10 @@ impl Output {
         stream: &mut S,
         task: &mut TaskContext<'_>,
     ) -> Poll<io::Result<()>> {
-        match self.poll_write(stream, task)?.all {
-            true => Poll::Ready(Ok(())),
-            false => Poll::Pending,
+        if self.poll_write(stream, task)?.all {
+            Poll::Ready(Ok(()))
+        } else {
+            Poll::Pending
         }
     }
 

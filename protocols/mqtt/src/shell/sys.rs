@@ -99,8 +99,10 @@ impl Sample {
 
     /// The integers, by their topics below `$SYS/broker/`.
     fn counts(&self) -> impl Iterator<Item = (&'static str, u64)> {
-        let (stats, broker) = (self.stats, self.broker);
-        let (packets, traffic) = (self.packets, self.traffic);
+        let stats = self.stats;
+        let broker = self.broker;
+        let packets = self.packets;
+        let traffic = self.traffic;
         [
             ("clients/total", self.clients() as u64),
             ("clients/connected", stats.sessions_online as u64),

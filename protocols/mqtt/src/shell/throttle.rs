@@ -146,7 +146,8 @@ impl Throttle {
                 break;
             }
             pauses.timer = None;
-            let (meter, now) = (&self.meter, env.now());
+            let meter = &self.meter;
+            let now = env.now();
             has_resumed |= review(&mut pauses.reading_until, debt(meter, READ_RATES), now);
             has_resumed |= review(&mut pauses.feeding_until, debt(meter, FEED_RATES), now);
         }

@@ -286,7 +286,8 @@ impl Describe for Outgoing {
 
 impl Describe for SendPublish<Delivery> {
     fn describe(&self) -> Traced {
-        let (delivery, message) = (&self.delivery, &self.delivery.message);
+        let delivery = &self.delivery;
+        let message = &self.delivery.message;
         let mut traced = publish_head(self.packet_id, self.qos, delivery.retain, self.dup);
         for id in delivery.subscription_ids.as_slice() {
             traced.field("subscription_identifier", id);

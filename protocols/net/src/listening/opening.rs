@@ -22,8 +22,11 @@ impl Acceptor {
         connection: Connection,
         eviction: Option<Eviction>,
     ) -> BoxFuture<'static, ()> {
-        let (env, shared, handler) = (self.env.clone(), self.shared.clone(), self.handler.clone());
-        let (mut peer, connection) = (connection.peer, Box::new(connection));
+        let env = self.env.clone();
+        let shared = self.shared.clone();
+        let handler = self.handler.clone();
+        let mut peer = connection.peer;
+        let connection = Box::new(connection);
         Box::pin(async move {
             let evicted = async {
                 match eviction {
@@ -81,7 +84,8 @@ impl ListenerShared {
         proxy: &ProxyProtocol,
         connection: &mut Connection,
     ) -> Option<()> {
-        let (began, peer) = (env.now(), connection.peer);
+        let began = env.now();
+        let peer = connection.peer;
         let header = env.timeout(proxy.timeout, read_header(&mut *connection.stream));
         match connection.drain.run_until_cancelled(header).await? {
             Ok(Ok(source)) => {
@@ -106,7 +110,8 @@ impl ListenerShared {
         tls: &TlsAcceptor,
         mut connection: Connection,
     ) -> Option<Connection> {
-        let (began, peer) = (env.now(), connection.peer);
+        let began = env.now();
+        let peer = connection.peer;
         let tls = tls.after(connection.pending.elapsed);
         let handshake = tls.accept(connection.stream);
         match connection.drain.run_until_cancelled(handshake).await? {

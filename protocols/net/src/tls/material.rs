@@ -259,9 +259,10 @@ impl Material {
         };
         Ok(Servers::Rustls {
             without_client_certificate: self.server_config(key, Arc::new(NoClientAuth))?,
-            with_client_certificate: match self.trust.roots.is_empty() {
-                true => None,
-                false => Some([verifying(false)?, verifying(true)?]),
+            with_client_certificate: if self.trust.roots.is_empty() {
+                None
+            } else {
+                Some([verifying(false)?, verifying(true)?])
             },
         })
     }
@@ -328,9 +329,10 @@ impl Configs {
                 outcome.is_ok()
             }
         };
-        match holds {
-            true => Ok(()),
-            false => Err(CertificateError::Expired.into()),
+        if holds {
+            Ok(())
+        } else {
+            Err(CertificateError::Expired.into())
         }
     }
 
@@ -457,7 +459,8 @@ impl Snapshot {
     }
 
     fn trust(&self) -> Result<Trust, TlsError> {
-        let (mut certificates, mut roots) = (Vec::new(), RootCertStore::empty());
+        let mut certificates = Vec::new();
+        let mut roots = RootCertStore::empty();
         if let Some(file) = &self.truststore {
             let password = &self.files.truststore_password;
             certificates =
@@ -465,13 +468,14 @@ impl Snapshot {
             for (number, certificate) in (1..).zip(&certificates) {
                 // A certificate that the provider cannot read would fail every later reload, even
                 // that of a CRL.
-                let added = match self.files.openssl.is_some() {
-                    true => X509::from_der(certificate)
+                let added = if self.files.openssl.is_some() {
+                    X509::from_der(certificate)
                         .map(drop)
-                        .map_err(|error| error.to_string()),
-                    false => roots
+                        .map_err(|error| error.to_string())
+                } else {
+                    roots
                         .add(certificate.clone())
-                        .map_err(|error| error.to_string()),
+                        .map_err(|error| error.to_string())
                 };
                 added.map_err(|error| file.error(format!("certificate {number}: {error}")))?;
             }

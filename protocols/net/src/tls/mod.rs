@@ -347,7 +347,8 @@ impl TlsAcceptor {
 
     /// The advice to append to the log line of a failed handshake, if any.
     pub(crate) fn advice(&self, error: &io::Error) -> Option<String> {
-        let (key, cause) = (self.provider_key.as_ref()?, rejection::legacy_cause(error)?);
+        let key = self.provider_key.as_ref()?;
+        let cause = rejection::legacy_cause(error)?;
         Some(format!("; for a device with {cause}, set {key} to openssl"))
     }
 

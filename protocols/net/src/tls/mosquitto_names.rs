@@ -32,11 +32,13 @@ pub(super) fn whole_subject(name: &X509Name<'_>) -> Option<String> {
 }
 
 fn attribute(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
-    let (oid, value) = (attribute.attr_type().to_id_string(), attribute.attr_value());
+    let oid = attribute.attr_type().to_id_string();
+    let value = attribute.attr_value();
     let nid = Asn1Object::from_str(&oid).ok()?.nid();
-    let keyword = match nid == Nid::UNDEF {
-        true => None,
-        false => Some(nid.short_name().ok()?),
+    let keyword = if nid == Nid::UNDEF {
+        None
+    } else {
+        Some(nid.short_name().ok()?)
     };
     if let Some((keyword, text)) = keyword.zip(text(value)) {
         return Some(format!("{keyword}={}", escape(&text)?));
@@ -69,7 +71,8 @@ fn text(value: &Any<'_>) -> Option<String> {
 fn escape(text: &str) -> Option<String> {
     let mut escaped = String::new();
     for (at, byte) in text.bytes().enumerate() {
-        let (c, is_last) = (char::from(byte), at + 1 == text.len());
+        let c = char::from(byte);
+        let is_last = at + 1 == text.len();
         match c {
             ',' | '+' | '"' | '\\' | '<' | '>' | ';' => escaped.extend(['\\', c]),
             ' ' if at == 0 || is_last => escaped.extend(['\\', c]),

@@ -99,9 +99,10 @@ impl Rule {
             Self::parse_rewrite(rest)?
         };
         *rest = rest.trim_start();
-        match rest.is_empty() || rest.starts_with(',') {
-            true => Ok(rule),
-            false => Err(SYNTAX.to_owned()),
+        if rest.is_empty() || rest.starts_with(',') {
+            Ok(rule)
+        } else {
+            Err(SYNTAX.to_owned())
         }
     }
 

@@ -188,7 +188,8 @@ fn check_signature(
         return Ok(());
     }
     let algorithms = super::provider().signature_verification_algorithms;
-    let (message, signature) = (list.tbs_cert_list.as_ref(), &list.signature_value.data);
+    let message = list.tbs_cert_list.as_ref();
+    let signature = &list.signature_value.data;
     let is_signed = issuers.any(|ca| {
         let key = &ca.public_key().subject_public_key.data;
         algorithms
@@ -197,11 +198,12 @@ fn check_signature(
             .any(|algorithm| algorithm.verify_signature(key, message, signature).is_ok())
             || is_signed_by_openssl(der, ca).unwrap_or(false)
     });
-    match is_signed {
-        true => Ok(()),
-        false => Err(format!(
+    if is_signed {
+        Ok(())
+    } else {
+        Err(format!(
             "the list of '{issuer}' is not signed by that CA of the truststore"
-        )),
+        ))
     }
 }
 
@@ -235,9 +237,10 @@ impl Revocations {
     }
 
     pub(super) fn check(&self, chain: &[CertificateId]) -> Result<(), Error> {
-        match chain.iter().any(|id| self.contains(id)) {
-            true => Err(CertificateError::Revoked.into()),
-            false => Ok(()),
+        if chain.iter().any(|id| self.contains(id)) {
+            Err(CertificateError::Revoked.into())
+        } else {
+            Ok(())
         }
     }
 }

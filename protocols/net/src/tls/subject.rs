@@ -53,7 +53,8 @@ fn format(name: &X509Name<'_>) -> Option<String> {
 }
 
 fn attribute(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
-    let (oid, value) = (attribute.attr_type().to_id_string(), attribute.attr_value());
+    let oid = attribute.attr_type().to_id_string();
+    let value = attribute.attr_value();
     let keyword = KEYWORDS
         .iter()
         .find(|(known, _)| *known == oid)

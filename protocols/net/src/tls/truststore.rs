@@ -11,9 +11,10 @@ use mainstem_env::Env;
 /// Concatenates all files that `location` stands for. If no such path exists, `location` is read as
 /// a colon-separated list.
 pub(super) fn read(env: &Env, location: &Path, bytes_max: usize) -> io::Result<Vec<u8>> {
-    let places: Vec<PathBuf> = match env.fs.exists(location)? {
-        true => vec![location.to_owned()],
-        false => std::env::split_paths(location).collect(),
+    let places: Vec<PathBuf> = if env.fs.exists(location)? {
+        vec![location.to_owned()]
+    } else {
+        std::env::split_paths(location).collect()
     };
     let mut bytes = Vec::new();
     for file in places.into_iter().flat_map(|place| files_of(env, place)) {

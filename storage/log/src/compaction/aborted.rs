@@ -70,7 +70,8 @@ impl Aborted {
         if !is_transactional_data(header) {
             return false;
         }
-        let (id, offset) = (header.producer_id, header.base_offset);
+        let id = header.producer_id;
+        let offset = header.base_offset;
         let next = self.0.range((id, offset)..).next();
         next.is_some_and(|((producer, _), first)| *producer == id && *first <= offset)
     }

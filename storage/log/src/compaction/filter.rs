@@ -208,7 +208,8 @@ impl Filter {
     ) -> Result<(usize, bool), BatchError> {
         let mut stays = std::mem::take(&mut self.stays);
         stays.clear();
-        let (mut kept, mut tombstones) = (0, false);
+        let mut kept = 0;
+        let mut tombstones = false;
         for record in opened.iter() {
             let record = record?;
             let is_control = header.attributes.is_control();

@@ -205,16 +205,18 @@ impl Compaction {
         let (map, aborted, clean_end) = survey.finish();
         // Use the producer state of the sealed segments, since later batches may still be lost.
         let sealed = state_after(&shared, &tools, sources.last()).await?;
-        let (keys, newest) = (map.len(), NewestBatches::of(sealed.as_ref()));
+        let keys = map.len();
+        let newest = NewestBatches::of(sealed.as_ref());
         let filter_options = FilterOptions {
             time: tools.env.deletion_timeline(),
             delete_retention_ms: options.delete_retention_ms,
             decompressed_bytes_max: unpack,
         };
         let filter = Filter::new(map, aborted, clean_end, newest, filter_options);
-        let groups = match clean_end > from {
-            true => groups(&sources, clean_end, options.segment_bytes_max),
-            false => VecDeque::new(),
+        let groups = if clean_end > from {
+            groups(&sources, clean_end, options.segment_bytes_max)
+        } else {
+            VecDeque::new()
         };
         Ok(Self {
             shared,
@@ -279,11 +281,13 @@ impl Compaction {
             compacted_from: Some(first.first_epoch()),
             held: true,
         };
-        let (fs, dir) = (self.tools.env.fs.clone(), self.shared.dir.clone());
+        let fs = self.tools.env.fs.clone();
+        let dir = self.shared.dir.clone();
         let interval = self.tools.options.index_interval_bytes;
         let keeps_parity = self.shared.keeps_parity();
         let created = group.iter().map(|s| s.created_wall_ms).max().unwrap_or(0);
-        let (walk, end) = (Walk::new(fs.clone(), group.clone()), last.end);
+        let walk = Walk::new(fs.clone(), group.clone());
+        let end = last.end;
         let mut rewrite = run(&self.shared, &self.tools, move || {
             let output = Output::create(fs, &dir, spec, interval, keeps_parity, created)?;
             Ok(Rewrite {
@@ -313,7 +317,8 @@ impl Compaction {
             self.filter = Some(filter);
             return Ok(None);
         }
-        let (state, clean_end) = (self.state_before.clone(), self.clean_end.min(end));
+        let state = self.state_before.clone();
+        let clean_end = self.clean_end.min(end);
         self.filter = Some(rewrite.filter);
         let finished = finish(&self.shared, &self.tools, &group, rewrite.output, state);
         let replacement = finished.await?;
@@ -339,7 +344,8 @@ async fn finish(
         let written = group.iter().map(|source| source.written_wall_ms);
         output.created_wall_ms = written.max().unwrap_or(output.created_wall_ms);
     }
-    let (max_timestamp, created_wall_ms) = (output.index.max_timestamp(), output.created_wall_ms);
+    let max_timestamp = output.index.max_timestamp();
+    let created_wall_ms = output.created_wall_ms;
     let writing = tools.clone();
     let finished = run(shared, tools, move || {
         output.finish(&writing, dedupe).map_err(|error| {
@@ -393,8 +399,10 @@ impl Rewrite {
     fn try_step(&mut self) -> Result<u64, CompactError> {
         let mut budget = STEP_BYTES;
         let mut written = 0;
-        let (filter, output) = (&mut self.filter, &mut self.output);
-        let (end, is_changed) = (self.end, &mut self.is_changed);
+        let filter = &mut self.filter;
+        let output = &mut self.output;
+        let end = self.end;
+        let is_changed = &mut self.is_changed;
         let step = self.walk.step(&mut budget, |header, batch| {
             match filter.filter(header, batch, header.next_offset() == end)? {
                 FilteredBatch::Nothing => *is_changed = true,
@@ -454,7 +462,8 @@ async fn state_after(
     tools: &Tools,
     source: Option<&SourceSegment>,
 ) -> Result<Option<ProducerState>, CompactError> {
-    let (source, reading) = (source.cloned(), tools.clone());
+    let source = source.cloned();
+    let reading = tools.clone();
     run(shared, tools, move || {
         Ok(source.and_then(|source| dedupe_after(&reading, &source)))
     })

@@ -51,7 +51,8 @@ pub(crate) async fn repack(
         compacted_from: Some(source.first_epoch()),
         ..source.spec
     };
-    let (fs, dir) = (tools.env.fs.clone(), shared.dir.clone());
+    let fs = tools.env.fs.clone();
+    let dir = shared.dir.clone();
     let interval = tools.options.index_interval_bytes;
     let keeps_parity = shared.keeps_parity();
     let created = source.created_wall_ms;
@@ -73,7 +74,8 @@ pub(crate) async fn repack(
         read: 0,
         written: 0,
     };
-    let (mut throttle, mut step) = (Throttle::new(io_bytes_per_second), Step::More);
+    let mut throttle = Throttle::new(io_bytes_per_second);
+    let mut step = Step::More;
     while step == Step::More {
         let before = repack.read + repack.written;
         let Some(stepped) = run(shared, tools, move || repack.step()).await? else {

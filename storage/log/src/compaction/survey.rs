@@ -48,8 +48,11 @@ impl Survey {
 
     /// Reads about `budget` more bytes. Returns true when the survey is finished.
     pub(super) fn step(&mut self, budget: &mut u64) -> Result<bool, CompactError> {
-        let (from, unpack) = (self.from, self.decompressed_bytes_max);
-        let (map, limit, aborted) = (&mut self.map, &mut self.limit, &self.aborted);
+        let from = self.from;
+        let unpack = self.decompressed_bytes_max;
+        let map = &mut self.map;
+        let limit = &mut self.limit;
+        let aborted = &self.aborted;
         let step = self.walk.step(budget, |header, batch| {
             if header.base_offset >= *limit {
                 return Ok(Visit::Stop);

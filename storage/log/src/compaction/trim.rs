@@ -37,7 +37,8 @@ pub(crate) async fn trim(
         compacted_from: Some(source.first_epoch()),
         ..source.spec
     };
-    let (fs, dir) = (tools.env.fs.clone(), shared.dir.clone());
+    let fs = tools.env.fs.clone();
+    let dir = shared.dir.clone();
     let interval = tools.options.index_interval_bytes;
     let keeps_parity = shared.keeps_parity();
     let created = source.created_wall_ms;
@@ -81,7 +82,9 @@ async fn skip(
     mut walk: Walk,
     bytes_max: u64,
 ) -> Result<Option<(Walk, Offset)>, CompactError> {
-    let (mut left, mut end, mut step) = (bytes_max, None, Step::More);
+    let mut left = bytes_max;
+    let mut end = None;
+    let mut step = Step::More;
     while step == Step::More {
         let work = move || {
             let mut budget = STEP_BYTES;

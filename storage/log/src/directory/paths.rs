@@ -108,7 +108,8 @@ pub(crate) fn parse_segment(name: &str) -> Result<(Offset, SegmentId, &str), Unk
     let said = || {
         let (stem, extension) = name.split_once('.')?;
         let (base, id) = stem.split_once('-')?;
-        let (base, id) = (base.parse().ok()?, Uuid::parse_str(id).ok()?);
+        let base = base.parse().ok()?;
+        let id = Uuid::parse_str(id).ok()?;
         Some((Offset(base), SegmentId(id), extension))
     };
     as_written(name, said(), |(base, id, extension)| {

@@ -94,7 +94,8 @@ impl SpaceGuard {
 
     /// Ends the turn: counts the bytes written, and releases the rest of the reservation.
     pub(crate) fn end(&mut self) {
-        let (reserved, taken) = (&mut self.reserved, &mut self.taken);
+        let reserved = &mut self.reserved;
+        let taken = &mut self.taken;
         if *reserved > 0 || *taken > 0 {
             self.alarm
                 .settle(std::mem::take(reserved), std::mem::take(taken));
@@ -184,7 +185,8 @@ impl SpaceAlarm {
 
     fn report_space(&self, state: &mut AlarmState, free_bytes: Option<u64>, now: Duration) {
         self.gauge.set(i64::from(state.low));
-        let (limit_bytes, dir) = (self.low_bytes, self.dir.display());
+        let limit_bytes = self.low_bytes;
+        let dir = self.dir.display();
         let long_ago = |at| now.saturating_sub(at) >= WARNING_INTERVAL;
         if state.low && !state.warned && state.warned_at.is_none_or(long_ago) {
             state.warned = true;

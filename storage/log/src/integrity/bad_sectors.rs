@@ -106,7 +106,8 @@ impl BadSectorFile {
         if !is_lost_sector(&error) || !self.is_permanent_failure() {
             return Err(error);
         }
-        let (mut filled, mut lost) = (0, 0);
+        let mut filled = 0;
+        let mut lost = 0;
         while filled < buffer.len() {
             let at = offset + filled as u64;
             let page = (PAGE_BYTES - at % PAGE_BYTES) as usize;

@@ -114,9 +114,10 @@ impl Digest {
             return None;
         }
         let is_whole = bytes.is_multiple_of(CHUNK_BYTES);
-        let last = match is_whole {
-            true => LastChunk::None,
-            false => LastChunk::Known(chunks.pop()?),
+        let last = if is_whole {
+            LastChunk::None
+        } else {
+            LastChunk::Known(chunks.pop()?)
         };
         Some(Self {
             chunks,

@@ -34,8 +34,10 @@ pub(crate) struct RingFile {
 /// `StorageFull`, with nothing written, if the ring would take space that appends or the metadata
 /// may need.
 pub(crate) fn open(env: &Env, options: &LogOptions, shard: usize) -> io::Result<RingFile> {
-    let (fs, dir) = (&*env.fs, &*options.dir);
-    let (journal, path) = (paths::journal(dir), paths::ring(dir, shard));
+    let fs = &*env.fs;
+    let dir = &*options.dir;
+    let journal = paths::journal(dir);
+    let path = paths::ring(dir, shard);
     let id = u128::from_le_bytes(env.random_uuid());
     let bytes = options.ring_bytes();
     let ring = match take_over(fs, &path, id, bytes)? {

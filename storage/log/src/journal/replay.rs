@@ -86,9 +86,13 @@ pub(crate) async fn replay(
     options: &LogOptions,
     checkpoint: &Arc<Checkpoint>,
 ) -> Result<(), LogError> {
-    let (dir, shards, ring_bytes) = (&*options.dir, options.shards, options.ring_bytes());
-    let (fs, root) = (env.fs.clone(), dir.to_owned());
-    let (in_use, points) = (checkpoint.take_rings(), checkpoint.clone());
+    let dir = &*options.dir;
+    let shards = options.shards;
+    let ring_bytes = options.ring_bytes();
+    let fs = env.fs.clone();
+    let root = dir.to_owned();
+    let in_use = checkpoint.take_rings();
+    let points = checkpoint.clone();
     let proof_file = options.proof_file.clone();
     let plan = env.blocking("log-replay", move || {
         for shard in in_use {
@@ -114,9 +118,11 @@ pub(crate) async fn replay(
     for (id, (point, base)) in plan.points {
         checkpoint.replay(id, point, base);
     }
-    let (fs, root) = (env.fs.clone(), dir.to_owned());
+    let fs = env.fs.clone();
+    let root = dir.to_owned();
     let checkpoint = checkpoint.clone();
-    let (rings, wall_ms) = (plan.rings, env.wall_ms());
+    let rings = plan.rings;
+    let wall_ms = env.wall_ms();
     let finish = env.blocking("log-replay", move || {
         checkpoint
             .write(&*fs)
@@ -297,7 +303,8 @@ async fn apply(
     while pieces.peek().is_some() {
         let part: Vec<_> = pieces.by_ref().take(per_thread).collect();
         let (sender, receiver) = oneshot::channel();
-        let (fs, dir) = (env.fs.clone(), dir.to_owned());
+        let fs = env.fs.clone();
+        let dir = dir.to_owned();
         let work = move || {
             let mut unapplied = RingSet::default();
             let mut part = part.into_iter();

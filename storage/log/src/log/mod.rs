@@ -158,7 +158,8 @@ impl Log {
             metrics,
             readers: Arc::new(Semaphore::new(READERS_MAX)),
         };
-        let (env, options) = (&tools.env, &tools.options);
+        let env = &tools.env;
+        let options = &tools.options;
         let run_id = u128::from_be_bytes(env.random_uuid());
         let (events, receiver) = mpsc::channel(EVENTS_MAX);
         let scrub = ScrubState::load(&*env.fs, paths::scrub(&options.dir));
@@ -290,15 +291,18 @@ impl Log {
         if inner.closed.load(Ordering::Acquire) {
             return Err(LogError::Closed);
         }
-        let (id, name) = (spec.id, spec.name.clone());
+        let id = spec.id;
+        let name = spec.name.clone();
         let Some(mut reservation) = inner.reserve(id) else {
             return Err(LogError::AlreadyOpen(name));
         };
-        let (settings, role) = (spec.settings, spec.role);
+        let settings = spec.settings;
+        let role = spec.role;
         let dir = paths::partition(&inner.tools.options.dir, id);
         let inbox = inner.shard_of(id).ok_or(LogError::Closed)?;
         let recover_options = inner.recover_options(&spec, open, inbox);
-        let (recover_dir, checkpoint) = (dir.clone(), inner.checkpoint.clone());
+        let recover_dir = dir.clone();
+        let checkpoint = inner.checkpoint.clone();
         let recovered = inner
             .tools
             .env
@@ -426,8 +430,10 @@ impl Log {
                 result = result.and(closed);
             }
             result?;
-            let (fs, dir) = (inner.tools.env.fs.clone(), inner.tools.options.dir.clone());
-            let (checkpoint, run_id) = (inner.checkpoint.clone(), inner.run_id);
+            let fs = inner.tools.env.fs.clone();
+            let dir = inner.tools.options.dir.clone();
+            let checkpoint = inner.checkpoint.clone();
+            let run_id = inner.run_id;
             let error_path = dir.clone();
             inner
                 .tools

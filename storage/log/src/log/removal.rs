@@ -79,9 +79,10 @@ impl Log {
             for segment in &segments {
                 tools.files.evict(segment);
             }
-            let removed = match deletes {
-                true => remove_dir(&*tools.env.fs, &dir),
-                false => Ok(()),
+            let removed = if deletes {
+                remove_dir(&*tools.env.fs, &dir)
+            } else {
+                Ok(())
             };
             // The last close of a deleted file blocks until the file system has freed the space.
             // That must not happen on a shard, which may hold the partition while caching the
@@ -124,7 +125,8 @@ impl Log {
     /// [`LogError::Io`], after which some directories may remain.
     pub async fn remove_unknown(&self, known: &HashSet<PartitionId>) -> Result<usize, LogError> {
         let error_path = paths::partitions(&self.inner.tools.options.dir);
-        let (inner, known) = (self.inner.clone(), known.clone());
+        let inner = self.inner.clone();
+        let known = known.clone();
         self.inner
             .tools
             .env
@@ -159,7 +161,9 @@ impl Log {
     /// [`LogError::Io`], after which some entries may remain.
     pub async fn empty_trash(&self) -> Result<usize, LogError> {
         let Tools { env, options, .. } = &self.inner.tools;
-        let (fs, dir, now) = (env.fs.clone(), options.dir.clone(), env.now());
+        let fs = env.fs.clone();
+        let dir = options.dir.clone();
+        let now = env.now();
         let seen = self.inner.trash.clone();
         env.blocking("log-remove", move || trash::empty(&*fs, &dir, &seen, now))
             .await
@@ -187,9 +191,10 @@ impl LogInner {
                 Ok((base, _, kind)) => base < end || entry.len == 0 || kind == paths::SNAPSHOT,
                 Err(_) => entry.name.starts_with(paths::PRODUCER_STATE),
             });
-        match is_all_tiered {
-            true => remove_dir(fs, &dir),
-            false => Ok(()),
+        if is_all_tiered {
+            remove_dir(fs, &dir)
+        } else {
+            Ok(())
         }
     }
 

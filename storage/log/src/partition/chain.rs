@@ -106,7 +106,8 @@ pub(super) async fn seal_commit(
         next: step.next,
     };
     // Appends wait for both jobs, so the jobs run concurrently.
-    let (fs, sealed) = (inner.tools.env.fs.clone(), shared.clone());
+    let fs = inner.tools.env.fs.clone();
+    let sealed = shared.clone();
     let index = blocking(inner, move || match frozen {
         Some(frozen) => write_index(&*fs, &frozen, &sealed),
         None => Ok(()),
@@ -123,7 +124,8 @@ pub(super) async fn seal_commit(
         .await??;
     if frozen_id.is_some() && !step.next.held {
         // No later file will show that the sealed segment may be deleted.
-        let (fs, checkpoint) = (inner.tools.env.fs.clone(), inner.tools.checkpoint.clone());
+        let fs = inner.tools.env.fs.clone();
+        let checkpoint = inner.tools.checkpoint.clone();
         let write = move || checkpoint.write_if_left(&*fs);
         inner.tools.env.blocking("log-checkpoint", write).await;
     }
@@ -344,7 +346,8 @@ pub(super) async fn delete_files(
         return blocking(inner, delete).await;
     }
     let tools = inner.tools.clone();
-    let (partition, dir) = (inner.shared.name.clone(), inner.shared.dir.clone());
+    let partition = inner.shared.name.clone();
+    let dir = inner.shared.dir.clone();
     inner.tools.env.spawn("log-delete", async move {
         tools.env.sleep(delay).await;
         // A failure is logged, and the remaining files are removed when the partition is opened.
@@ -360,7 +363,8 @@ pub(super) fn deletion(
     inner: &PartitionInner,
     gone: Vec<Arc<Segment>>,
 ) -> impl FnOnce() -> io::Result<()> + Send + 'static {
-    let (files, shared) = (inner.tools.files.clone(), inner.shared.clone());
+    let files = inner.tools.files.clone();
+    let shared = inner.shared.clone();
     let checkpoint = inner.tools.checkpoint.clone();
     move || {
         let _deleting = shared.deleting.lock();

@@ -46,7 +46,8 @@ impl Partition {
     pub async fn copy_facts(&self, id: SegmentId) -> Result<Bytes, ReadError> {
         let segment = held(&self.inner.shared, id)?;
         let tools = &self.inner.tools;
-        let (fs, interval) = (tools.env.fs.clone(), tools.options.index_interval_bytes);
+        let fs = tools.env.fs.clone();
+        let interval = tools.options.index_interval_bytes;
         reader::blocking(tools, move || {
             let path = segment.path.with_extension(paths::INDEX);
             let bytes = match fs.read(&path, INDEX_FILE_BYTES_MAX) {
@@ -68,7 +69,8 @@ impl Partition {
     /// [`ReadError::NotHeld`] if the segment is not stored here. [`ReadError::Damaged`] if the file
     /// ends before the chunk does.
     pub async fn read_chunk(&self, id: SegmentId, number: u32) -> Result<Bytes, ReadError> {
-        let (shared, tools) = (&self.inner.shared, &self.inner.tools);
+        let shared = &self.inner.shared;
+        let tools = &self.inner.tools;
         let segment = held(shared, id)?;
         let repairs = shared.repairs();
         let read = read_chunk(tools, segment.clone(), number).await;
@@ -87,7 +89,8 @@ impl Partition {
     /// [`ReadError::NotHeld`] if the segment is not stored here; [`ReadError::Damaged`];
     /// [`ReadError::Io`].
     pub async fn verify_copy(&self, id: SegmentId) -> Result<(), ReadError> {
-        let (shared, tools) = (&self.inner.shared, &self.inner.tools);
+        let shared = &self.inner.shared;
+        let tools = &self.inner.tools;
         let segment = held(shared, id)?;
         let end = segment.end().unwrap_or(segment.base);
         let mut read = Read {
@@ -104,7 +107,8 @@ impl Partition {
             read.from = chunk.next;
         }
         // An open file stays readable after deletion, so check that the file still exists.
-        let (fs, path) = (tools.env.fs.clone(), segment.path.clone());
+        let fs = tools.env.fs.clone();
+        let path = segment.path.clone();
         let exists = move || {
             fs.exists(&path)
                 .map_err(|error| ReadError::Io(error.kind()))
@@ -136,7 +140,8 @@ impl Partition {
         (bytes, digest): (u64, Option<u128>),
     ) -> Result<Option<SegmentCopy>, PartitionError> {
         let segment = lacking(&self.inner.shared, id)?;
-        let (tools, shared) = (self.inner.tools.clone(), self.inner.shared.clone());
+        let tools = self.inner.tools.clone();
+        let shared = self.inner.shared.clone();
         let options = recover_options(&self.inner);
         chain::blocking(&self.inner, move || {
             SegmentCopy::of_own_file(&tools, &options, &shared, segment, bytes, digest)
@@ -305,7 +310,8 @@ pub(super) async fn begin(
         // The lock keeps a concurrent drop of the segment from leaving a file behind.
         let _admin = inner.admin.lock().await;
         let segment = find(&inner.shared)?;
-        let (tools, id) = (inner.tools.clone(), segment.id);
+        let tools = inner.tools.clone();
+        let id = segment.id;
         chain::blocking(inner, move || {
             SegmentCopy::open(&tools, segment, digest, &facts, reserve_bytes)
         })
@@ -324,7 +330,8 @@ pub(super) async fn add(
     place: impl FnOnce(&SharedPartition, Arc<Segment>),
 ) -> Result<(), PartitionError> {
     let options = recover_options(inner);
-    let (id, shared) = (copy.id(), inner.shared.clone());
+    let id = copy.id();
+    let shared = inner.shared.clone();
     let check = move || copy.check(&options, &shared);
     let checked = chain::blocking(inner, check).await?;
     let checked = checked.ok_or(PartitionError::BadCopy(id))?;
@@ -354,7 +361,8 @@ pub(super) fn held(shared: &SharedPartition, id: SegmentId) -> Result<Arc<Segmen
     }
     let chain = shared.chain.read();
     let found = chain.iter().find(|segment| segment.id == id);
-    let (end, held) = (found.and_then(|s| s.end()), found.filter(|s| s.held));
+    let end = found.and_then(|s| s.end());
+    let held = found.filter(|s| s.held);
     let sealed = held.filter(|_| end.is_some()).cloned();
     sealed.ok_or(ReadError::NotHeld { segment: id, end })
 }

@@ -122,11 +122,9 @@ impl SegmentCopy {
         if syncs {
             self.unsynced = 0;
         }
-        let (file, fs, path) = (
-            self.file.clone(),
-            self.tools.env.fs.clone(),
-            self.named.clone(),
-        );
+        let file = self.file.clone();
+        let fs = self.tools.env.fs.clone();
+        let path = self.named.clone();
         let write = move || {
             if XxHash3_128::oneshot(&bytes) != digest && !planted(Bug::UncheckedCopy) {
                 return Ok(false);
@@ -177,7 +175,8 @@ impl SegmentCopy {
         let Some(contents) = decode_facts(tools, &spec, digest, facts) else {
             return Ok(None);
         };
-        let (fs, path) = (tools.env.fs.clone(), segment.path.clone());
+        let fs = tools.env.fs.clone();
+        let path = segment.path.clone();
         let copy = copy_path(&path);
         // The file of a held segment is still being read.
         if !segment.held && !fs.exists(&copy)? && fs.exists(&path)? {
@@ -241,7 +240,8 @@ impl SegmentCopy {
         bytes: u64,
         digest: Option<u128>,
     ) -> io::Result<Option<Self>> {
-        let (fs, path) = (tools.env.fs.clone(), segment.path.clone());
+        let fs = tools.env.fs.clone();
+        let path = segment.path.clone();
         let copy = copy_path(&path);
         let named = if fs.exists(&copy)? {
             copy

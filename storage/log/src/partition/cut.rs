@@ -62,7 +62,8 @@ pub(super) async fn cut(inner: &PartitionInner, end: Offset) -> Result<(), Parti
         let _ = inner.inbox.ask(shared, Control::Thaw).await;
         return Err(error);
     }
-    let (file, path) = (frozen.file.clone(), frozen.segment.path.clone());
+    let file = frozen.file.clone();
+    let path = frozen.segment.path.clone();
     let position = cut.position;
     let done = inner.tools.env.blocking("log-chain", move || {
         file.set_len(position).and_then(|()| file.sync_all())
@@ -88,13 +89,16 @@ async fn prepare(
     frozen: &Frozen,
     end: Offset,
 ) -> Result<Rebuilt, PartitionError> {
-    let (shared, tools) = (inner.shared.clone(), inner.tools.clone());
+    let shared = inner.shared.clone();
+    let tools = inner.tools.clone();
     let options = recover_options(inner);
     let chain: Vec<SegmentSpec> = {
         let chain = shared.chain.read();
         chain.iter().map(|segment| segment.spec()).collect()
     };
-    let (file, bytes, segment) = (frozen.file.clone(), frozen.bytes, frozen.segment.id);
+    let file = frozen.file.clone();
+    let bytes = frozen.bytes;
+    let segment = frozen.segment.id;
     blocking(inner, move || {
         let found = rebuild(&options, &shared.dir, &chain, &*file, bytes, end);
         let Some(rebuilt) = found.map_err(io_of)? else {

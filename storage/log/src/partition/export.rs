@@ -47,7 +47,9 @@ impl Partition {
         let spanning: Arc<[_]> = self.spanning_aborted(&segment)?.into();
         let read = || {
             let tools = &self.inner.tools;
-            let (fs, segment, spanning) = (tools.env.fs.clone(), segment.clone(), spanning.clone());
+            let fs = tools.env.fs.clone();
+            let segment = segment.clone();
+            let spanning = spanning.clone();
             reader::blocking(tools, move || read_index(&*fs, &segment, &spanning))
         };
         let (index, index_bytes, dictionary) = match read().await {
@@ -67,7 +69,8 @@ impl Partition {
 
     /// Returns the aborted transactions that overlap a segment and extend beyond the segment.
     fn spanning_aborted(&self, segment: &Segment) -> Result<Vec<AbortedTransaction>, ReadError> {
-        let (base, end) = (segment.base, segment.end().unwrap_or(segment.base));
+        let base = segment.base;
+        let end = segment.end().unwrap_or(segment.base);
         let is_stable = end <= self.ends().stable_end && !self.needs_producer_state();
         let clean_end = self.clean_end();
         let state = self.inner.shared.dedupe.lock();
@@ -109,10 +112,14 @@ impl Export {
     pub async fn chunk(&self, number: u32) -> Result<Bytes, ReadError> {
         let checked = async {
             let bytes = self.partition.read_chunk(self.segment.id, number).await?;
-            let (index, segment) = (self.index.clone(), self.segment.clone());
-            let check = move || match index.is_chunk(number as usize, &bytes) {
-                true => Ok(bytes),
-                false => Err(damaged(&segment)),
+            let index = self.index.clone();
+            let segment = self.segment.clone();
+            let check = move || {
+                if index.is_chunk(number as usize, &bytes) {
+                    Ok(bytes)
+                } else {
+                    Err(damaged(&segment))
+                }
             };
             reader::blocking(&self.partition.inner.tools, check).await
         };

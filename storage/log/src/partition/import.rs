@@ -28,7 +28,8 @@ impl Partition {
         digest: Option<u128>,
         batches: Bytes,
     ) -> Result<(), PartitionError> {
-        let (tools, rejected) = (&self.inner.tools, PartitionError::CannotCopy(id));
+        let tools = &self.inner.tools;
+        let rejected = PartitionError::CannotCopy(id);
         let spec = self.inner.shared.segment(id).ok_or(rejected)?.spec();
         let hashed = batches.clone();
         let hash = move || -> Vec<u128> {

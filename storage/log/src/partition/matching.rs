@@ -154,7 +154,8 @@ pub(super) async fn read_hits(
         // records.
         return Err(not_held(&hits.segment));
     }
-    let (files, hits) = (tools.files.clone(), hits.clone());
+    let files = tools.files.clone();
+    let hits = hits.clone();
     let result = blocking(tools, move || hits.read(&files, from, bytes_max)).await;
     match result {
         Ok(chunk) => {
@@ -285,13 +286,14 @@ impl Walk<'_> {
             // gap after.
             if self.gapless.is_some() {
                 let after = position + header.size_bytes() as u64;
-                let next = match after == self.at.limit {
-                    true => Some(end),
-                    false => reader
+                let next = if after == self.at.limit {
+                    Some(end)
+                } else {
+                    reader
                         .header(after)
                         .map_err(io)?
                         .ok()
-                        .map(|following| following.base_offset),
+                        .map(|following| following.base_offset)
                 };
                 if next != Some(header.next_offset()) {
                     return Err(damaged(&self.at));

@@ -241,7 +241,8 @@ impl Partition {
         bytes_max: usize,
     ) -> BoxFuture<'a, Result<Chunk, ReadError>> {
         Box::pin(async move {
-            let (shared, tools) = (&self.inner.shared, &self.inner.tools);
+            let shared = &self.inner.shared;
+            let tools = &self.inner.tools;
             matching::read_hits(shared, tools, hits, from, bytes_max).await
         })
     }
@@ -359,7 +360,8 @@ impl Partition {
         segments: &[SegmentId],
         log_start: Offset,
     ) -> Result<(), PartitionError> {
-        let (inner, segments) = (self.inner.clone(), segments.to_vec());
+        let inner = self.inner.clone();
+        let segments = segments.to_vec();
         let work = async move { chain::drop_segments(&inner, &segments, log_start).await };
         run_to_completion(&self.inner.tools.env, "log-drop", work)
             .await
@@ -376,7 +378,8 @@ impl Partition {
         options: CompactOptions,
     ) -> BoxFuture<'_, Result<Compaction, CompactError>> {
         Box::pin(async move {
-            let (shared, tools) = (self.inner.shared.clone(), self.inner.tools.clone());
+            let shared = self.inner.shared.clone();
+            let tools = self.inner.tools.clone();
             let ends = shared.ends();
             // A marker in the active segment decides what is removed, so the marker must be durable
             // first.
@@ -403,7 +406,8 @@ impl Partition {
         (old, new): (SegmentId, SegmentId),
         bytes_max: u64,
     ) -> BoxFuture<'_, Result<Option<(Offset, crate::Replacement)>, CompactError>> {
-        let (shared, tools) = (&self.inner.shared, &self.inner.tools);
+        let shared = &self.inner.shared;
+        let tools = &self.inner.tools;
         Box::pin(crate::compaction::trim(shared, tools, old, new, bytes_max))
     }
 

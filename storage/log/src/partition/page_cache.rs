@@ -92,7 +92,8 @@ fn seek(segment: &Segment, located: &Located, from: Offset) -> Option<(u64, Batc
     if !located.file.read_cached_at(window, located.start) {
         return None;
     }
-    let (mut skipped, mut next) = (0, located.next);
+    let mut skipped = 0;
+    let mut next = located.next;
     loop {
         let header = BatchHeader::parse(window.get(skipped..)?).ok()?;
         segment.rule.check(&header, next).ok()?;

@@ -63,7 +63,8 @@ pub(super) async fn producer_state(
     }
     let options = inner.tools.options.clone();
     let made = (options.index_interval_bytes, segment.created_wall_ms);
-    let (fs, dir) = (inner.tools.env.fs.clone(), inner.shared.dir.clone());
+    let fs = inner.tools.env.fs.clone();
+    let dir = inner.shared.dir.clone();
     blocking(inner, move || {
         let dedupe = match (led, before.filter(|before| before.held)) {
             (Some(led), _) => Some(led),
@@ -118,11 +119,9 @@ pub(super) async fn install(
         return Err(PartitionError::BadProducerState);
     }
     let options = inner.tools.options.clone();
-    let (fs, dir, spec) = (
-        inner.tools.env.fs.clone(),
-        shared.dir.clone(),
-        active.spec(),
-    );
+    let fs = inner.tools.env.fs.clone();
+    let dir = shared.dir.clone();
+    let spec = active.spec();
     let is_tiered = shared.is_tiered.load(Ordering::Acquire);
     let decoded = blocking(inner, move || {
         let Ok(contents) = index_file::decode(&producer_state, 1, expiry_ms(&options)) else {

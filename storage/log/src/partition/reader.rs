@@ -143,7 +143,8 @@ pub(super) async fn read_file(
             charge_work(chunk.bytes).await;
             return Ok(chunk);
         }
-        let (files, of) = (tools.files.clone(), segment.clone());
+        let files = tools.files.clone();
+        let of = segment.clone();
         let result = blocking(tools, move || read_segment(&files, &of, &read, bound)).await;
         match result {
             Ok((chunk, next_segment)) => {
@@ -415,7 +416,8 @@ fn seek(
 ) -> io::Result<Result<(u64, BatchHeader), CorruptBatch>> {
     let corrupt = |position, end| Ok(Err(CorruptBatch { position, end }));
     let mut reader = BatchReader::new(&*located.file, located.limit, SEEK_WINDOW_BYTES);
-    let (mut position, mut next) = (located.start, located.next);
+    let mut position = located.start;
+    let mut next = located.next;
     let mut passed = None;
     loop {
         let header = match reader.header(position)? {

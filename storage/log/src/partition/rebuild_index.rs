@@ -14,7 +14,8 @@ impl Partition {
     /// file is intact, or if the batches are corrupt too.
     pub(crate) async fn rebuild_index(&self, segment: &Arc<Segment>) -> bool {
         let tools = &self.inner.tools;
-        let (options, files) = (recover_options(&self.inner), tools.files.clone());
+        let options = recover_options(&self.inner);
+        let files = tools.files.clone();
         let before = {
             let chain = self.inner.shared.chain.read();
             let before = chain.iter().take_while(|other| other.id != segment.id);

@@ -49,9 +49,11 @@ impl Partition {
     /// # Errors
     /// As [`Partition::check_copy`].
     pub async fn remnant(&self, id: SegmentId) -> Result<Remnant, PartitionError> {
-        let (shared, tools) = (&self.inner.shared, &self.inner.tools);
+        let shared = &self.inner.shared;
+        let tools = &self.inner.tools;
         let segment = lacking(shared, id)?;
-        let (with, of) = (tools.clone(), segment.clone());
+        let with = tools.clone();
+        let of = segment.clone();
         let longest = chain::blocking(&self.inner, move || {
             let own = Prefix::scan(&with, &of, &of.path)?;
             let copied = Prefix::scan(&with, &of, &copy_path(&of.path))?;
@@ -137,8 +139,10 @@ impl Prefix {
         };
         let rule = BatchRule::of(&segment.spec());
         let mut index = Index::new(segment.base, tools.options.index_interval_bytes);
-        let (mut bytes, mut end) = (0, segment.base);
-        let (mut open, mut aborted) = (OpenTransactions::default(), Vec::new());
+        let mut bytes = 0;
+        let mut end = segment.base;
+        let mut open = OpenTransactions::default();
+        let mut aborted = Vec::new();
         let mut batches = BatchReader::new(&*file, file.len()?, WINDOW_BYTES);
         while let Ok(header) = batches.header(bytes)?
             && rule.check(&header, end).is_ok()

@@ -40,7 +40,8 @@ impl Partition {
         options: RepackOptions,
         io_bytes_per_second: Option<u64>,
     ) -> BoxFuture<'_, Result<Option<Replacement>, CompactError>> {
-        let (shared, tools) = (&self.inner.shared, &self.inner.tools);
+        let shared = &self.inner.shared;
+        let tools = &self.inner.tools;
         Box::pin(repack(
             shared,
             tools,
@@ -67,7 +68,8 @@ impl Partition {
         old: &[SegmentId],
         new: SegmentSpec,
     ) -> Result<bool, PartitionError> {
-        let (inner, old) = (self.inner.clone(), old.to_vec());
+        let inner = self.inner.clone();
+        let old = old.to_vec();
         let work = async move { replace_segments(&inner, &old, new).await };
         run_to_completion(&self.inner.tools.env, "log-replace", work)
             .await

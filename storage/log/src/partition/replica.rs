@@ -49,7 +49,8 @@ impl Partition {
     /// [`AppendError::NotFollower`], [`AppendError::NotAtEnd`], [`AppendError::WrongSegment`] and
     /// [`AppendError::NoProducerState`]. In all these cases nothing was appended.
     pub async fn append_replica(&self, append: ReplicaAppend) -> Result<AppendTicket, AppendError> {
-        let (inbox, shared) = (&self.inner.inbox, &self.inner.shared);
+        let inbox = &self.inner.inbox;
+        let shared = &self.inner.shared;
         inbox.append_replica(shared, append, false).await
     }
 
@@ -60,7 +61,8 @@ impl Partition {
     /// # Errors
     /// As [`Partition::append_replica`].
     pub async fn append_copied(&self, append: ReplicaAppend) -> Result<AppendTicket, AppendError> {
-        let (inbox, shared) = (&self.inner.inbox, &self.inner.shared);
+        let inbox = &self.inner.inbox;
+        let shared = &self.inner.shared;
         inbox.append_replica(shared, append, true).await
     }
 
@@ -88,7 +90,8 @@ impl Partition {
     /// # Errors
     /// As [`Partition::read`].
     pub async fn read_tail(&self, from: Offset, bytes_max: usize) -> Result<Chunk, ReadError> {
-        let (shared, tools) = (&self.inner.shared, &self.inner.tools);
+        let shared = &self.inner.shared;
+        let tools = &self.inner.tools;
         reader::read_tail(shared, tools, from, bytes_max).await
     }
 
@@ -101,7 +104,8 @@ impl Partition {
         bytes_max: usize,
         at_least_one_batch: bool,
     ) -> Option<Chunk> {
-        let (shared, tools) = (&self.inner.shared, &self.inner.tools);
+        let shared = &self.inner.shared;
+        let tools = &self.inner.tools;
         reader::cached_tail(shared, tools, from, bytes_max, at_least_one_batch)
     }
 

@@ -27,7 +27,8 @@ impl Partition {
         id: SegmentId,
         (end, bytes): (Offset, u64),
     ) -> Result<Option<PathBuf>, PartitionError> {
-        let (shared, tools) = (self.inner.shared.clone(), self.inner.tools.clone());
+        let shared = self.inner.shared.clone();
+        let tools = self.inner.tools.clone();
         let Some(segment) = shared.segment(id) else {
             return Ok(None);
         };

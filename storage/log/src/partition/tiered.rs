@@ -110,6 +110,7 @@ async fn save_base_state(inner: &PartitionInner, active: SegmentId) {
     let Ok(point) = producer_snapshot::producer_state(inner, active).await else {
         return;
     };
-    let (fs, dir) = (inner.tools.env.fs.clone(), inner.shared.dir.clone());
+    let fs = inner.tools.env.fs.clone();
+    let dir = inner.shared.dir.clone();
     let _ = chain::blocking(inner, move || base_state::save(&*fs, &dir, &point)).await;
 }

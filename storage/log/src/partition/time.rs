@@ -258,7 +258,8 @@ fn walk(
         .locate_timestamp(files, at_least, start)
         .map_err(io)?;
     let mut reader = BatchReader::new(&*located.file, located.limit, WINDOW_BYTES);
-    let (mut position, mut next) = (located.start, located.next);
+    let mut position = located.start;
+    let mut next = located.next;
     while position < located.limit {
         let damaged = |next: Offset| ReadError::Damaged {
             segment: segment.id,

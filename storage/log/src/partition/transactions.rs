@@ -152,7 +152,8 @@ impl Partition {
         from: Offset,
         end: Offset,
     ) -> Result<Vec<AbortedTransaction>, ReadError> {
-        let (shared, tools) = (&self.inner.shared, &self.inner.tools);
+        let shared = &self.inner.shared;
+        let tools = &self.inner.tools;
         let segments: Vec<Arc<Segment>> = {
             let chain = shared.chain.read();
             let first = chain.partition_point(|segment| segment.base <= from);

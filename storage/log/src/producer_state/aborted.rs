@@ -138,7 +138,8 @@ impl AbortedList {
 
     /// Decodes a list. Returns `None` if the bytes are malformed or out of order.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
-        let (mut all, mut fields) = (Self::default(), Fields(bytes));
+        let mut all = Self::default();
+        let mut fields = Fields(bytes);
         while !fields.0.is_empty() {
             let aborted = AbortedTransaction {
                 producer_id: ProducerId(fields.i64()?),

@@ -71,7 +71,8 @@ impl Change {
 impl OpenTransactions {
     /// Applies the next batch. `marker` is the batch's [`Marker::of`].
     pub(crate) fn observe(&mut self, header: &BatchHeader, marker: Option<Marker>) -> Change {
-        let (id, offset) = (header.producer_id, header.base_offset);
+        let id = header.producer_id;
+        let offset = header.base_offset;
         if let Some(Marker { commit, .. }) = marker {
             let ended = |first| Change::Ended {
                 first,

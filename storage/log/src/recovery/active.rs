@@ -117,10 +117,11 @@ pub(super) fn open(
         Some(start) => start,
         None => Start {
             scan: Scan::new(spec.base, options.index_interval),
-            dedupe: match is_new {
-                true => opening.save_base_producer_state(before()?)?,
+            dedupe: if is_new {
+                opening.save_base_producer_state(before()?)?
+            } else {
                 // A recovery point that does not match is evidence of corruption, and is kept.
-                false => before()?,
+                before()?
             },
             created_wall_ms: options.wall_ms,
         },
@@ -214,7 +215,8 @@ impl Opening<'_> {
         if !self.producer_state_known {
             return Ok(dedupe);
         }
-        let (fs, options) = (&*self.options.fs, self.options);
+        let fs = &*self.options.fs;
+        let options = self.options;
         let made = (options.index_interval, options.wall_ms);
         put_base_point(fs, self.dir, self.spec, made, &dedupe).map_err(LogError::io(&self.path))?;
         if !dedupe.is_empty() {
@@ -224,7 +226,8 @@ impl Opening<'_> {
     }
 
     fn missing(self, dedupe: ProducerState) -> Result<RecoveredActive, LogError> {
-        let (options, spec) = (self.options, self.spec);
+        let options = self.options;
+        let spec = self.spec;
         if self.synced_bytes() == 0 || self.salvages() {
             let interval = options.index_interval;
             let active = create_active(
@@ -361,7 +364,8 @@ impl Opening<'_> {
             wall_ms: self.options.wall_ms,
             decompressed_bytes_max: self.options.decompressed_bytes_max,
         };
-        let (mut dedupe, saved_position) = (start.dedupe, start.scan.position);
+        let mut dedupe = start.dedupe;
+        let saved_position = start.scan.position;
         let mut scan = scan(&*file, &scan_options, start.scan, &mut dedupe)
             .map_err(LogError::io(&self.path))?;
         let is_corrupt = self.salvages() && self.synced_bytes() <= len;
@@ -508,7 +512,8 @@ impl Opening<'_> {
             partition = %self.options.partition, %failure, reason,
             "the partition has failed and is read-only"
         );
-        let (spec, options) = (self.spec, self.options);
+        let spec = self.spec;
+        let options = self.options;
         let index = index_headers(
             &*file,
             spec.base,

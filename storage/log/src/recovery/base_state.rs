@@ -74,7 +74,8 @@ pub(super) fn recover(
     let Some(active) = active.filter(|_| spec.has_tiered() && !follows_held) else {
         return Ok(None);
     };
-    let (fs, expiry_ms) = (&*options.fs, options.expiry_ms);
+    let fs = &*options.fs;
+    let expiry_ms = options.expiry_ms;
     if let Some(state) = load(fs, dir, active.base, expiry_ms).map_err(LogError::io(dir))? {
         return Ok(Some(state));
     }

@@ -285,9 +285,10 @@ impl Checkpoint {
 
     fn write_unless_closed(&self, fs: &dyn Fs) -> io::Result<()> {
         let is_closed = self.is_closed.lock();
-        match *is_closed {
-            true => Ok(()),
-            false => self.replace_file(fs),
+        if *is_closed {
+            Ok(())
+        } else {
+            self.replace_file(fs)
         }
     }
 

@@ -136,7 +136,8 @@ pub(crate) fn recover(
     let first = spec.segments.first().map_or(spec.log_start, |s| s.base);
     let last_end = spec.segments.iter().rev().find_map(|segment| segment.end);
     let mut end = last_end.unwrap_or(first);
-    let (mut active, mut failure) = (None, None);
+    let mut active = None;
+    let mut failure = None;
     let mut needs_producer_state = saved.is_none() && !is_producer_state_known(spec, &sealed, end);
     // If the last sealed segment is short and has no index file, the producer state must come from
     // another copy.
@@ -317,7 +318,8 @@ fn tidy(
 ) -> Result<Vec<String>, LogError> {
     let fs = &*options.fs;
     let mut replaced = Vec::new();
-    let (mut rubbish, mut gone) = (Vec::new(), BTreeSet::new());
+    let mut rubbish = Vec::new();
+    let mut gone = BTreeSet::new();
     let first = spec.segments.first().map(|segment| segment.base);
     let mut entries = fs.read_dir(dir).map_err(LogError::io(dir))?;
     // Segment files come last, since an index file or recovery point without one would look like a

@@ -166,9 +166,10 @@ impl RecoveryPoints {
         if self.current.is_some() || self.written < self.not_before {
             return None;
         }
-        let enough = match self.total > self.total_bytes_max {
-            true => self.growth_bytes.div_ceil(GROWTH_PART),
-            false => self.growth_bytes,
+        let enough = if self.total > self.total_bytes_max {
+            self.growth_bytes.div_ceil(GROWTH_PART)
+        } else {
+            self.growth_bytes
         };
         let slots = self.slots.iter().enumerate();
         let most = slots
@@ -270,7 +271,8 @@ impl RecoveryPoints {
             Err(oneshot::error::TryRecvError::Empty) => return,
             Err(oneshot::error::TryRecvError::Closed) => false,
         };
-        let (slot, bytes) = (*slot, *bytes);
+        let slot = *slot;
+        let bytes = *bytes;
         self.current = None;
         self.over(slot, bytes, saved);
     }

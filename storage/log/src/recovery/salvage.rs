@@ -117,7 +117,8 @@ pub(super) fn sound_end(
 ) -> io::Result<Option<SyncedPoint>> {
     let mut reader = BatchReader::new(file, options.limit, WINDOW_BYTES);
     let offsets = 1..=SEGMENT_OFFSETS_MAX;
-    let (mut position, mut end) = (scanned.position + 1, None);
+    let mut position = scanned.position + 1;
+    let mut end = None;
     while position < options.limit {
         if let Ok(header) = reader.header(position)?
             && offsets.contains(&header.base_offset.0.saturating_sub(scanned.next.0))

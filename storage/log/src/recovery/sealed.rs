@@ -71,7 +71,8 @@ pub(crate) fn rebuild_index(
     segment: &Segment,
     before: &[SegmentSpec],
 ) -> Result<bool, LogError> {
-    let (spec, dir) = (segment.spec(), segment.path.parent());
+    let spec = segment.spec();
+    let dir = segment.path.parent();
     let dir = dir.unwrap_or(&segment.path);
     if decoded(options, dir, &spec)?.is_some() {
         return Ok(false);

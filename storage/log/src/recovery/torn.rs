@@ -37,7 +37,8 @@ fn has_corrupt_length(header: &BatchHeader, bytes: &[u8]) -> bool {
         let rest = bytes.get(*end..).unwrap_or_default();
         rest.iter().zip(&next).all(|(found, due)| found == due)
     };
-    let (mut crc, mut start) = (0, CHECKSUMMED_FROM);
+    let mut crc = 0;
+    let mut start = CHECKSUMMED_FROM;
     for end in (BATCH_HEADER_BYTES..=bytes.len()).filter(may_end_at) {
         crc = crc32c::crc32c_append(crc, bytes.get(start..end).unwrap_or_default());
         if crc == header.crc {

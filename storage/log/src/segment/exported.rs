@@ -39,7 +39,8 @@ impl SegmentIndex {
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         // The interval matters only to an index that grows.
         let contents = index_file::decode(bytes, 1, i64::MAX).ok()?;
-        let (header, index) = (contents.header, contents.index);
+        let header = contents.header;
+        let index = contents.index;
         let is_inside = index.entries().last().is_none_or(|last| {
             u64::from(last.position) < header.bytes
                 && header.base.plus(i64::from(last.offset)) < header.end

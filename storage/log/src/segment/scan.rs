@@ -111,7 +111,8 @@ impl BatchRule {
 
     /// Fails unless a batch with this header may follow when `next` is the first unused offset.
     pub(crate) fn check(&self, header: &BatchHeader, next: Offset) -> Result<(), Bad> {
-        let (offset, epoch) = (header.base_offset, header.leader_epoch);
+        let offset = header.base_offset;
+        let epoch = header.leader_epoch;
         let offset_fits = match self.compacted_from {
             None => offset == next,
             Some(_) => offset >= next,
@@ -298,7 +299,8 @@ pub(crate) fn index_headers(
 ) -> io::Result<Index> {
     let mut index = Index::new(base, interval);
     let mut reader = BatchReader::new(file, limit, WINDOW_BYTES);
-    let (mut position, mut next) = (0, base);
+    let mut position = 0;
+    let mut next = base;
     let mut open = OpenTransactions::default();
     while let Ok(header) = reader.header(position)? {
         if rule.check(&header, next).is_err() {
@@ -329,7 +331,8 @@ pub(crate) fn read_range(file: &dyn File, start: u64, end: u64) -> io::Result<By
     let len = usize::try_from(end.saturating_sub(start)).unwrap_or(usize::MAX);
     let mut buffer = Vec::with_capacity(len);
     while buffer.len() < len {
-        let (filled, rest) = (buffer.len(), len - buffer.len());
+        let filled = buffer.len();
+        let rest = len - buffer.len();
         match file.read_append_at(&mut buffer, rest, start + filled as u64) {
             Ok(0) => break,
             Ok(_) => {}

@@ -109,9 +109,10 @@ impl RunBuilder {
         if header.next_offset() <= self.next {
             return true;
         }
-        let is_readable = match header.attributes.is_control() {
-            true => Some(true),
-            false => self.add_records(indexer, header, batch),
+        let is_readable = if header.attributes.is_control() {
+            Some(true)
+        } else {
+            self.add_records(indexer, header, batch)
         };
         match is_readable {
             Some(true) => {}

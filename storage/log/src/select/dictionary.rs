@@ -95,7 +95,8 @@ impl DictionaryWriter {
             places.extend_from_slice(&crc32c::crc32c(block).to_le_bytes());
             count += 1;
         }
-        let (out, coverage) = (&mut self.runs, &run.coverage);
+        let out = &mut self.runs;
+        let coverage = &run.coverage;
         out.extend_from_slice(&coverage.offsets.start.0.to_le_bytes());
         out.extend_from_slice(&coverage.offsets.end.0.to_le_bytes());
         out.extend_from_slice(&coverage.records.to_le_bytes());

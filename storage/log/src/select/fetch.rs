@@ -151,7 +151,8 @@ impl<'a> Fetch<'a> {
         let selector = self.selector;
         let mut _flight = None;
         if offset >= self.buffer.next || self.buffer.batches.is_empty() {
-            let (scope, load) = (self.view.scope(0), Load::Read(offset.0 / FLIGHT_OFFSETS));
+            let scope = self.view.scope(0);
+            let load = Load::Read(offset.0 / FLIGHT_OFFSETS);
             _flight = selector.flights.enter(&selector.env, scope, load).await;
             if let Some(batch) = self.cached(offset) {
                 return Ok(Located::Batch(batch));
@@ -188,7 +189,8 @@ impl<'a> Fetch<'a> {
         header: BatchHeader,
         bytes: Bytes,
     ) -> Result<Arc<DecodedBatch>, ReadError> {
-        let (selector, scope) = (self.selector, self.view.scope(0));
+        let selector = self.selector;
+        let scope = self.view.scope(0);
         let is_decided = self.source.hides_aborted() || !header.attributes.is_transactional();
         let is_aborted = is_decided.then(|| self.buffer.is_aborted(&header));
         let is_light = is_light(&header);

@@ -151,9 +151,10 @@ impl Pattern<'_> {
                 return skip_children(parent, target);
             }
         }
-        match self.is_prefix || rest.is_empty() {
-            true => Step::Match,
-            false => skip_children(parent, target),
+        if self.is_prefix || rest.is_empty() {
+            Step::Match
+        } else {
+            skip_children(parent, target)
         }
     }
 }

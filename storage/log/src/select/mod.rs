@@ -116,7 +116,8 @@ enum Part {
 
 impl Selector {
     pub(crate) fn new(env: Env, options: &LogOptions, metrics: LabelMetrics) -> Self {
-        let (sixteenth, now) = (options.label_cache_bytes / 16, env.now());
+        let sixteenth = options.label_cache_bytes / 16;
+        let now = env.now();
         let gauge = |name: &str| metrics.cache_bytes.with_label_values(&[name]);
         Self {
             runs: RangeCache::new(8 * sixteenth, INDEX_IDLE_MAX, gauge("index"), now),

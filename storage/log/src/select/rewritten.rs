@@ -43,9 +43,10 @@ pub(super) fn read(files: &Files, segment: &Segment, offsets: &[Offset]) -> Opti
         if let Some(rule) = segment.rule.without_gaps()
             && let Some(found) = walk(&mut unchecked, rule, &located, offset)?
         {
-            let following = match found.after == limit {
-                true => segment.end(),
-                false => (unchecked.header(found.after)?.ok()).map(|next| next.base_offset),
+            let following = if found.after == limit {
+                segment.end()
+            } else {
+                (unchecked.header(found.after)?.ok()).map(|next| next.base_offset)
             };
             if following == Some(found.header.next_offset()) {
                 return Ok(Some(found));
@@ -80,7 +81,8 @@ fn walk(
     located: &Located,
     offset: Offset,
 ) -> io::Result<Option<FoundBatch>> {
-    let (mut position, mut next) = (located.start, located.next);
+    let mut position = located.start;
+    let mut next = located.next;
     loop {
         let header = reader.header(position)?.ok();
         let Some(header) = header.filter(|header| rule.check(header, next).is_ok()) else {

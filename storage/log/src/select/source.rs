@@ -177,7 +177,8 @@ impl SegmentView {
         };
         segment.rule.compacted_from?;
         let tools = partition.tools();
-        let (files, segment) = (tools.files.clone(), segment.clone());
+        let files = tools.files.clone();
+        let segment = segment.clone();
         let offsets = offsets[..offsets.len().min(rewritten::BATCHES_MAX)].to_vec();
         let read = move || Ok(rewritten::read(&files, &segment, &offsets));
         let chunk = blocking(tools, read).await.ok()??;

@@ -84,7 +84,8 @@ impl Selector {
         }
         let mut table = None;
         if let Some(bytes) = view.read_dictionary(block.range.clone()).await? {
-            let (block, is_light) = (block.clone(), bytes.len() <= LIGHT_BYTES);
+            let block = block.clone();
+            let is_light = bytes.len() <= LIGHT_BYTES;
             table = self.work(is_light, move || block.decode(&bytes)).await?;
         }
         let Some(table) = table.map(Arc::new) else {

@@ -160,9 +160,10 @@ impl Table {
     fn bisect(&self, mut rows: Range<usize>, target: &[u8]) -> usize {
         while rows.start < rows.end {
             let middle = rows.start.midpoint(rows.end);
-            match self.label(middle).is_some_and(|label| label < target) {
-                true => rows.start = middle + 1,
-                false => rows.end = middle,
+            if self.label(middle).is_some_and(|label| label < target) {
+                rows.start = middle + 1;
+            } else {
+                rows.end = middle;
             }
         }
         rows.start
@@ -179,7 +180,8 @@ impl Table {
             self.labels.len() + later.labels.len(),
             self.postings.len() + later.postings.len(),
         );
-        let (mut left, mut right) = (0, 0);
+        let mut left = 0;
+        let mut right = 0;
         loop {
             let (label, order) = match (self.label(left), later.label(right)) {
                 (Some(one), Some(other)) => match one.cmp(other) {

@@ -139,7 +139,8 @@ impl ShardCore {
         let cache = ShardCache::new(options.tail_cache_bytes / options.shards);
         let points = RecoveryPoints::new(&options);
         let linger = Linger::new(options.journal_linger);
-        let (now, wall_ms) = (env.now(), env.wall_ms());
+        let now = env.now();
+        let wall_ms = env.wall_ms();
         Self {
             env,
             options,
@@ -192,7 +193,8 @@ impl ShardCore {
     }
 
     async fn save_points(&self, drafts: Vec<PointDraft>) {
-        let (fs, interval) = (self.env.fs.clone(), self.options.index_interval_bytes);
+        let fs = self.env.fs.clone();
+        let interval = self.options.index_interval_bytes;
         let work = move || {
             for draft in drafts {
                 draft.save(&*fs, interval, false);

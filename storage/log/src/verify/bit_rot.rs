@@ -155,7 +155,8 @@ impl File for Restored<'_> {
         let start = offset.max(self.at);
         if start < end {
             let part = |from: u64| (start - from) as usize..(end - from) as usize;
-            let (into, was) = (buffer.get_mut(part(offset)), self.bytes.get(part(self.at)));
+            let into = buffer.get_mut(part(offset));
+            let was = self.bytes.get(part(self.at));
             if let (Some(into), Some(was)) = (into, was) {
                 into.copy_from_slice(was);
             }

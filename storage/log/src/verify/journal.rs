@@ -181,7 +181,8 @@ impl File for Overlay {
         }
         // Later pieces win where pieces overlap.
         for piece in &self.pieces {
-            let (start, end) = (piece.entry.position, piece.end());
+            let start = piece.entry.position;
+            let end = piece.end();
             let from = start.max(offset);
             let to = end.min(offset + buffer.len() as u64);
             if from < to {

@@ -156,7 +156,8 @@ impl<'a> Checker<'a> {
         points.extend(maybe_left);
         again.journal(dir, &mut points);
         for (id, path, point) in std::mem::take(&mut self.missing) {
-            let (segment, end) = (point.segment, point.offset);
+            let segment = point.segment;
+            let end = point.offset;
             if !is_known {
                 self.found(Finding::new(path, Problem::MaybeDeleted { segment }));
             } else if points.get(&id).is_some_and(|now| now.segment == segment) {

@@ -357,7 +357,8 @@ impl Checker<'_> {
     ) -> io::Result<Option<Vec<u8>>> {
         let header = &contents.header;
         let chunks = contents.digest.chunks().unwrap_or_default();
-        let (mut parity, mut is_whole) = (Parity::default(), true);
+        let mut parity = Parity::default();
+        let mut is_whole = true;
         for (number, digest) in (0..).zip(chunks) {
             let Range { start, end } = chunk_range(number, header.bytes);
             let chunk = read_range(file, start, end)?;

@@ -29,9 +29,10 @@ impl Transactions {
         header: &BatchHeader,
         position: u64,
     ) -> io::Result<()> {
-        let marker = match header.attributes.is_control() {
-            true => Marker::of(header, walk.bytes(position, header)?),
-            false => None,
+        let marker = if header.attributes.is_control() {
+            Marker::of(header, walk.bytes(position, header)?)
+        } else {
+            None
         };
         let change = self.open.observe(header, marker);
         let may_span = marker.is_some() && self.marked.insert(header.producer_id);

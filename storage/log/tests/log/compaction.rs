@@ -450,9 +450,10 @@ impl World {
                 None => open.entry(producer).or_default().push(sent.base),
                 Some(abort) => {
                     for base in open.remove(&producer).unwrap_or_default() {
-                        let outcome = match abort {
-                            true => Outcome::Aborted(sent.base),
-                            false => Outcome::Committed(sent.base),
+                        let outcome = if abort {
+                            Outcome::Aborted(sent.base)
+                        } else {
+                            Outcome::Committed(sent.base)
                         };
                         outcomes.insert(base, outcome);
                     }

@@ -353,9 +353,10 @@ async fn hit_beside_a_rotten_offset(needle: i64) -> Result<Offset, mainstem_log:
     let hits = partition.matching(Offset(0), |label| label == b"needle");
     let hits = hits.await.unwrap().hits().expect("few");
     let chunk = partition.read_hits(&hits, Offset(0), 1 << 20).await?;
-    let chunk = match chunk.batches.is_empty() {
-        true => partition.read_hits(&hits, chunk.next, 1 << 20).await?,
-        false => chunk,
+    let chunk = if chunk.batches.is_empty() {
+        partition.read_hits(&hits, chunk.next, 1 << 20).await?
+    } else {
+        chunk
     };
     Ok(BatchHeader::parse(&chunk.batches[0]).unwrap().base_offset)
 }

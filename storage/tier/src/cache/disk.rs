@@ -134,9 +134,10 @@ impl Disk {
     /// Returns the capacity in bytes, or 0 while the cache accepts no writes.
     pub(super) fn capacity(&self) -> u64 {
         let state = self.state.lock();
-        match state.accepts_writes(self.env.now()) {
-            true => state.files.capacity(),
-            false => 0,
+        if state.accepts_writes(self.env.now()) {
+            state.files.capacity()
+        } else {
+            0
         }
     }
 
@@ -193,7 +194,8 @@ impl Disk {
         if let Some(content) = file.pending {
             return Some(content.slice(usize::try_from(offset).ok()?..).slice(..len));
         }
-        let (fs, path) = (self.env.fs.clone(), self.path(file.number));
+        let fs = self.env.fs.clone();
+        let path = self.path(file.number);
         let reading = async {
             let permit = self.reads.clone().acquire_owned().await;
             let read = move || {
@@ -201,7 +203,8 @@ impl Disk {
                 let file = fs.open(&path, OpenMode::Read).ok()?;
                 let mut buffer = Vec::with_capacity(len);
                 while buffer.len() < len {
-                    let (left, at) = (len - buffer.len(), offset + buffer.len() as u64);
+                    let left = len - buffer.len();
+                    let at = offset + buffer.len() as u64;
                     let read = file.read_append_at(&mut buffer, left, at);
                     read.ok().filter(|read| *read > 0)?;
                 }

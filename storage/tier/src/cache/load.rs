@@ -34,7 +34,8 @@ pub(super) struct VerifiedRange {
 
 impl Load {
     pub(super) fn chunks(of: &Chunked, numbers: Range<usize>) -> Self {
-        let (digests, first) = (of.digests.clone(), numbers.start);
+        let digests = of.digests.clone();
+        let first = numbers.start;
         let check = move |bytes: Bytes| {
             let chunks = (first..).zip(bytes.chunks(CHUNK_BYTES as usize));
             let right = chunks.take_while(|(number, chunk)| digests.is_chunk(*number, chunk));

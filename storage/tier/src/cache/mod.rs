@@ -276,9 +276,10 @@ impl Cache {
     /// Plans the load of a chunk that is neither in memory nor in flight. The load overlaps no
     /// cached or loading chunk.
     fn plan(&self, state: &CacheState, of: &Chunked, number: usize, window: usize) -> Load {
-        let limit = match self.disk.contains(of.place(number)) {
-            true => number + 1,
-            false => of.count().min(number + window.clamp(1, REQUEST_CHUNKS_MAX)),
+        let limit = if self.disk.contains(of.place(number)) {
+            number + 1
+        } else {
+            of.count().min(number + window.clamp(1, REQUEST_CHUNKS_MAX))
         };
         let known = (number + 1..limit).find(|later| self.is_known(state, of.place(*later)));
         Load::chunks(of, number..known.unwrap_or(limit))

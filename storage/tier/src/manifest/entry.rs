@@ -90,9 +90,10 @@ impl Entry {
     /// Hashes the bytes of [`Entry::index_range`], and checks the result against the index's
     /// digest.
     pub fn check_index(&self, bytes: &[u8]) -> Result<(), Flaw> {
-        match Part::of(bytes) == self.index {
-            true => Ok(()),
-            false => Err(self.corrupt("index")),
+        if Part::of(bytes) == self.index {
+            Ok(())
+        } else {
+            Err(self.corrupt("index"))
         }
     }
 

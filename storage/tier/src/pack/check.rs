@@ -35,7 +35,8 @@ impl PackCheck {
     /// Creates a check that expects the bytes from the first entry's position on.
     pub fn new(entries: &[Entry]) -> Self {
         let parts = entries.iter().flat_map(|entry| {
-            let (bytes, digest) = (entry.bytes, entry.digest);
+            let bytes = entry.bytes;
+            let digest = entry.digest;
             [
                 ("header", Part::of(&entry.header())),
                 ("batches", Part { bytes, digest }),
@@ -62,16 +63,18 @@ impl PackCheck {
             let (piece, rest) = bytes.split_at(lacking.min(bytes.len()));
             bytes = rest;
             expected.part.bytes -= piece.len() as u64;
-            match expected.is_batches {
-                true => self.batches.update(piece),
-                false => self.other.write(piece),
+            if expected.is_batches {
+                self.batches.update(piece)
+            } else {
+                self.other.write(piece)
             }
             if expected.part.bytes > 0 {
                 break;
             }
-            let digest = match expected.is_batches {
-                true => std::mem::take(&mut self.batches).finish(),
-                false => std::mem::take(&mut self.other).finish_128(),
+            let digest = if expected.is_batches {
+                std::mem::take(&mut self.batches).finish()
+            } else {
+                std::mem::take(&mut self.other).finish_128()
             };
             if digest != expected.part.digest {
                 return Err(expected.flaw);
@@ -107,8 +110,10 @@ async fn verify_run(env: &Env, store: &dyn Store, run: &[Entry]) -> Result<(), O
     let (Some(first), Some(last)) = (run.first(), run.last()) else {
         return Ok(());
     };
-    let (key, end) = (first.pack, last.pack_range().end);
-    let (mut check, mut position) = (PackCheck::new(run), first.position);
+    let key = first.pack;
+    let end = last.pack_range().end;
+    let mut check = PackCheck::new(run);
+    let mut position = first.position;
     while position < end {
         let until = end.min(position + READ_BYTES);
         let bytes = format::get(store, key, position..until).await?;

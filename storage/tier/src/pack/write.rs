@@ -89,7 +89,8 @@ impl<T: FnMut(u64) -> F, F: Future<Output = ()>> PackWriter<T> {
         {
             return Err(PackError::Digest(segment.id));
         }
-        let (key, position) = (self.key, self.position);
+        let key = self.key;
+        let position = self.position;
         let hash = move || (entry(&export, key, position), export);
         let hashed = env.blocking("tier-pack", hash).await;
         let (entry, export) = hashed.ok_or(ReadError::Io(std::io::ErrorKind::Interrupted))?;
@@ -112,7 +113,8 @@ impl<T: FnMut(u64) -> F, F: Future<Output = ()>> PackWriter<T> {
 }
 
 fn entry(export: &Export, pack: Key, position: u64) -> Entry {
-    let (index, info) = (export.index(), &export.info);
+    let index = export.index();
+    let info = &export.info;
     Entry {
         id: index.id(),
         base: index.offsets().start,

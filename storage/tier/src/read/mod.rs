@@ -269,9 +269,12 @@ impl Reader {
         };
         let loaded = self.cache.parsed(key, 0..MANIFEST_BYTES_MAX, parse).await;
         // Trimmed records must not be mistaken for a gap.
-        let covering = loaded.and_then(|manifest| match manifest.log_start() <= from {
-            true => Ok(manifest),
-            false => Err(Fault::Unavailable("the log start has moved".to_owned())),
+        let covering = loaded.and_then(|manifest| {
+            if manifest.log_start() <= from {
+                Ok(manifest)
+            } else {
+                Err(Fault::Unavailable("the log start has moved".to_owned()))
+            }
         });
         covering.map_err(|fault| Failure { key, fault, end })
     }
@@ -304,7 +307,8 @@ impl PageSource for Reader {
             let size = size_of_val(&*entries);
             Some((entries, size))
         };
-        let (key, end) = (summary.key, summary.end);
+        let key = summary.key;
+        let end = summary.end;
         match self.cache.parsed(key, 0..summary.object.bytes, parse).await {
             Ok(entries) => Ok(Arc::clone(&*entries)),
             Err(fault) => Err(Failure { key, fault, end }),

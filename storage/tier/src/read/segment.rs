@@ -204,9 +204,10 @@ impl<'a> Cursor<'a> {
     /// Returns the header at `position`. Returns `None` at the end of the segment, or if the header
     /// would need a download.
     async fn header_at_hand(&mut self, position: u64) -> Option<BatchHeader> {
-        match position < self.segment.index.bytes() && self.has(position, BATCH_HEADER_BYTES) {
-            true => self.header(position).await.ok(),
-            false => None,
+        if position < self.segment.index.bytes() && self.has(position, BATCH_HEADER_BYTES) {
+            self.header(position).await.ok()
+        } else {
+            None
         }
     }
 
@@ -247,7 +248,8 @@ impl<'a> Cursor<'a> {
     /// `end`.
     async fn rest(&mut self, position: u64, end: u64) -> Result<Bytes, Failure> {
         if !self.buffered().contains(&position) {
-            let (chunked, number) = (&self.segment.chunked, chunk_of(position));
+            let chunked = &self.segment.chunked;
+            let number = chunk_of(position);
             let needed = chunk_of(end - 1) + 1 - number;
             let Pace { window, ahead } = self.pace;
             let window = window.max(needed);
@@ -266,7 +268,8 @@ impl<'a> Cursor<'a> {
 /// Returns the size of the whole batches at the start of `bytes` that fit into `bytes_max` and
 /// begin below `bound`, and the offset after those batches.
 fn whole_batches(bytes: &[u8], bytes_max: usize, bound: Offset) -> (usize, Offset) {
-    let (mut len, mut next) = (0, bound);
+    let mut len = 0;
+    let mut next = bound;
     while let Some(Ok(header)) = bytes.get(len..).map(BatchHeader::parse)
         && header.base_offset < bound
         && len + header.size_bytes() <= bytes_max.min(bytes.len())
@@ -280,8 +283,9 @@ fn whole_batches(bytes: &[u8], bytes_max: usize, bound: Offset) -> (usize, Offse
 fn push(chunk: &mut Chunk, run: Bytes, next: Offset) {
     (chunk.next, chunk.from_cache) = (next, false);
     chunk.bytes += run.len();
-    chunk.batches.push(match run.len() < SHARED_BYTES_MIN {
-        true => Bytes::copy_from_slice(&run),
-        false => run,
+    chunk.batches.push(if run.len() < SHARED_BYTES_MIN {
+        Bytes::copy_from_slice(&run)
+    } else {
+        run
     });
 }

@@ -87,7 +87,8 @@ impl LastRead {
     /// Returns the bytes that the reader has read sequentially when continuing at `from`.
     pub(super) fn run_at(&self, from: Offset) -> u64 {
         let Range { start, end } = self.offsets;
-        let (used, all) = (from.0.abs_diff(start.0), end.0.abs_diff(start.0).max(1));
+        let used = from.0.abs_diff(start.0);
+        let all = end.0.abs_diff(start.0).max(1);
         let bytes = u128::from(self.bytes) * u128::from(used.min(all)) / u128::from(all);
         self.run + bytes as u64
     }

@@ -64,21 +64,24 @@ impl Reader {
         search: &TimeSearch,
     ) -> Result<TimeFound, Failure> {
         let segment = self.segment(entry).await?;
-        let (index, from) = (&segment.index, search.offsets.start);
+        let index = &segment.index;
+        let from = search.offsets.start;
         let mut at_least = match sought {
             Sought::AtLeast(at_least) => at_least,
             Sought::Highest => TimestampMs(i64::MIN),
         };
         let start = index.by_timestamp(at_least).0.max(index.by_offset(from).0);
         let mut cursor = Cursor::new(&self.cache, &segment, Pace::SINGLE);
-        let (mut position, mut best) = (start, None);
+        let mut position = start;
+        let mut best = None;
         let readers = self.streams.lock().len() + 1;
         let room = self.cache.room() / readers;
         while position < index.bytes() {
             let header = cursor.header(position).await?;
             if header.last_offset() >= from && header.max_timestamp >= at_least {
                 let batch = cursor.batch(position, &header).await?;
-                let (offsets, limit) = (from..entry.end, search.decompressed_bytes_max);
+                let offsets = from..entry.end;
+                let limit = search.decompressed_bytes_max;
                 let look = move || find_in_batch(&batch, sought, offsets, limit);
                 let found = self.env.blocking("tier-time", look).await;
                 let found = found.ok_or_else(|| failure(entry, Fault::stopping()))?;

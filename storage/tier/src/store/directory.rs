@@ -76,7 +76,8 @@ impl DirectoryStore {
         work: impl FnOnce(Tree<'_>) -> io::Result<T> + Send + 'static,
     ) -> Result<T, StoreError> {
         let permit = self.calls.clone().acquire_owned().await;
-        let (fs, root) = (self.env.fs.clone(), self.root.clone());
+        let fs = self.env.fs.clone();
+        let root = self.root.clone();
         let done = self.env.blocking("tier directory", move || {
             let _permit = permit;
             work(Tree {
@@ -90,16 +91,18 @@ impl DirectoryStore {
 
     /// Returns the path of `key`. Rejects a key that could lead out of the root.
     fn path(&self, key: &str) -> Result<PathBuf, StoreError> {
-        match key.split('/').any(|part| matches!(part, "" | "." | "..")) {
-            true => Err(StoreError::invalid_key(key)),
-            false => Ok(self.root.join(key)),
+        if key.split('/').any(|part| matches!(part, "" | "." | "..")) {
+            Err(StoreError::invalid_key(key))
+        } else {
+            Ok(self.root.join(key))
         }
     }
 
     async fn begin(&self, key: &str) -> Result<DirectoryUpload, StoreError> {
         let path = self.path(key)?;
         let temporary = self.path(&temporary_name(key, self.env.random_u64()))?;
-        let (created, is_private) = (temporary.clone(), self.is_private);
+        let created = temporary.clone();
+        let is_private = self.is_private;
         let file = self
             .run(move |tree| tree.create(&created, is_private))
             .await?;
@@ -188,9 +191,10 @@ impl Store for DirectoryStore {
 
 impl Tree<'_> {
     fn check_root(&self) -> io::Result<()> {
-        match self.fs.exists(self.root)? {
-            true => Ok(()),
-            false => Err(io::Error::other("the directory does not exist")),
+        if self.fs.exists(self.root)? {
+            Ok(())
+        } else {
+            Err(io::Error::other("the directory does not exist"))
         }
     }
 
@@ -289,7 +293,8 @@ impl DirectoryUpload {
     /// Returns a future that removes the temporary file, if there is one. A file that cannot be
     /// removed is left to the sweep.
     fn removal(&mut self) -> Option<impl Future<Output = ()> + use<>> {
-        let (store, temporary) = (self.store.clone(), self.temporary.take()?);
+        let store = self.store.clone();
+        let temporary = self.temporary.take()?;
         Some(async move {
             let _ = store.run(move |tree| tree.fs.remove_file(&temporary)).await;
         })
@@ -298,7 +303,8 @@ impl DirectoryUpload {
 
 impl Upload for DirectoryUpload {
     fn write(&mut self, bytes: Bytes) -> BoxFuture<'_, Result<(), StoreError>> {
-        let (file, offset) = (self.file.clone(), self.written);
+        let file = self.file.clone();
+        let offset = self.written;
         self.written += bytes.len() as u64;
         // Each part is synced so that the last sync is short, whatever the size of the object.
         let ends_part = self.written / PART_BYTES > offset / PART_BYTES;
@@ -310,7 +316,9 @@ impl Upload for DirectoryUpload {
 
     fn finish(mut self: Box<Self>) -> BoxFuture<'static, Result<(), StoreError>> {
         Box::pin(async move {
-            let (file, path, written) = (self.file.clone(), self.path.clone(), self.written);
+            let file = self.file.clone();
+            let path = self.path.clone();
+            let written = self.written;
             let temporary = self.temporary.clone().unwrap_or_default();
             let publish = self.store.run(move |tree| {
                 file.sync_all()?;

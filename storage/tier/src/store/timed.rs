@@ -153,10 +153,12 @@ impl Store for TimedStore {
 impl Upload for TimedUpload {
     fn write(&mut self, bytes: Bytes) -> BoxFuture<'_, Result<(), StoreError>> {
         Box::pin(async move {
-            let (before, len) = (self.written, bytes.len() as u64);
+            let before = self.written;
+            let len = bytes.len() as u64;
             self.written += len;
             let parts = self.written / PART_BYTES - before / PART_BYTES;
-            let (timer, write) = (&self.timer, self.inner.write(bytes));
+            let timer = &self.timer;
+            let write = self.inner.write(bytes);
             match parts {
                 0 => timer.step(Op::PutPart, write).await?,
                 _ => {
@@ -172,12 +174,15 @@ impl Upload for TimedUpload {
 
     fn finish(self: Box<Self>) -> BoxFuture<'static, Result<(), StoreError>> {
         // The finish sends the last part, and a server may take long to join many parts.
-        let (bytes, timer, finish) = (self.written, self.timer, self.inner.finish());
+        let bytes = self.written;
+        let timer = self.timer;
+        let finish = self.inner.finish();
         Box::pin(async move { timer.request(Op::Put, bytes, finish).await })
     }
 
     fn abort(self: Box<Self>) -> BoxFuture<'static, ()> {
-        let (timer, abort) = (self.timer, self.inner.abort());
+        let timer = self.timer;
+        let abort = self.inner.abort();
         Box::pin(async move { timer.limited(REQUEST_LIMIT, abort).await.unwrap_or(()) })
     }
 }
@@ -214,9 +219,10 @@ impl RequestTimer {
     async fn limited<T>(&self, limit: Duration, call: BoxFuture<'_, T>) -> Result<T, StoreError> {
         let mut is_closed = self.is_closed.subscribe();
         let limited = async {
-            match self.is_limiting {
-                true => self.env.timeout(limit, call).await,
-                false => Ok(call.await),
+            if self.is_limiting {
+                self.env.timeout(limit, call).await
+            } else {
+                Ok(call.await)
             }
         };
         tokio::select! {

@@ -18,10 +18,11 @@ const LOST: String = String::new();
 fn scripted(dialect: S3Dialect<'_>, script: Vec<String>) -> (S3Store, mpsc::Receiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let port = listener.local_addr().expect("an address").port();
-    let (bucket, host) = match dialect.is_virtual_hosted {
+    let (bucket, host) = if dialect.is_virtual_hosted {
         // Together they are the listener's address, so no name is resolved.
-        true => ("127", "0.0.1"),
-        false => ("bucket", "127.0.0.1"),
+        ("127", "0.0.1")
+    } else {
+        ("bucket", "127.0.0.1")
     };
     let endpoint = format!("http://{host}:{port}");
     let (sender, heads) = mpsc::channel();

@@ -40,7 +40,6 @@ pub enum Fault {
 
 /// The kinds of [`Fault`], for those who want only some.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-#[expect(missing_docs, reason = "they are those of `Fault`")]
 pub enum FaultClass {
     Cut,
     Partition,

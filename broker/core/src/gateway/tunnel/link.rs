@@ -147,7 +147,8 @@ impl TunnelLink {
                 Some(())
             }
             Message::Open(caller, origin) => {
-                let (accept, mut state) = (accept?, self.state.lock());
+                let accept = accept?;
+                let mut state = self.state.lock();
                 state.last_id = Some(id).filter(|id| *id > state.last_id)?;
                 let has_room = state.channels.len() < CHANNELS_MAX;
                 let mut channel = self.add(&mut state, id);

@@ -145,7 +145,8 @@ impl Tunnels {
                 return None;
             }
         };
-        let (link, stop) = (TunnelLink::new(&core.stop), core.stop.clone());
+        let link = TunnelLink::new(&core.stop);
+        let stop = core.stop.clone();
         let running = link.clone();
         core.spawn("tunnel", async move {
             stop.run_until_cancelled(running.run(stream, None)).await;

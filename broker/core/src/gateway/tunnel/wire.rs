@@ -97,7 +97,8 @@ pub(super) fn close(channel: u64) -> Bytes {
 /// Decodes a message and the message's channel id. Returns `None` if the input is malformed.
 pub(super) fn decode(bytes: &Bytes) -> Option<(u64, Message)> {
     let mut reader = Reader::new(bytes);
-    let (kind, channel) = (reader.u8()?, reader.u64()?);
+    let kind = reader.u8()?;
+    let channel = reader.u64()?;
     let message = match kind {
         OPEN => {
             let mut caller = Caller {

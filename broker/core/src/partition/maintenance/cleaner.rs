@@ -30,7 +30,8 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// Waits for `log.cleaner.backoff.ms`, which may change meanwhile. Returns early if an upload waits
 /// for a repack, or the disk share waits for a trim. Returns false if the node stops.
 async fn back_off(core: &Core, repacker: &Repacker, share: &DiskShare) -> bool {
-    let (began, configured) = (core.env.now(), core.config.storage.cleaner_backoff_ms);
+    let began = core.env.now();
+    let configured = core.config.storage.cleaner_backoff_ms;
     loop {
         let backoff = Duration::from_millis(core.in_force("log.cleaner.backoff.ms", configured));
         let left = backoff.saturating_sub(core.env.now().saturating_sub(began));
@@ -300,7 +301,8 @@ impl Cleaner {
             io_bytes_per_second: self.core.cleaner_rate(),
         };
         let mut compaction: Compaction = partition.compact(options).await?;
-        let (mut bytes_in, mut bytes_out) = (0, 0);
+        let mut bytes_in = 0;
+        let mut bytes_out = 0;
         loop {
             let before = self.core.image();
             let Some(replacement) = compaction.next(self.core.new_segment_id()).await? else {
@@ -350,7 +352,8 @@ fn dirty(
     time: &Timeline,
 ) -> Option<DirtyRange> {
     let first = first_dirty(record)?;
-    let (mut clean_bytes, mut dirty_bytes) = (0, 0);
+    let mut clean_bytes = 0;
+    let mut dirty_bytes = 0;
     let mut end = None;
     let mut oldest_ms = i64::MAX;
     for (segment, segment_end) in segments.iter().map_while(|s| Some((s, s.end?))) {
@@ -403,7 +406,8 @@ impl Core {
         done: &Replacement,
         before: &Image,
     ) -> bool {
-        let (id, new) = (partition.id(), done.new);
+        let id = partition.id();
+        let new = done.new;
         let committed = async {
             let observed = self.observed(before, id, done)?;
             let complete = self.replication.spread(id, done).await;
@@ -454,11 +458,10 @@ impl Core {
                 .iter()
                 .any(|copy| copy.member() == self.me())
         });
-        match held.len() == done.old.len() {
-            true => Ok(Some(ReplacementSegment::versions_of(held.into_iter()))),
-            false => {
-                Err("this node is not a complete replica of the compacted segments".to_owned())
-            }
+        if held.len() == done.old.len() {
+            Ok(Some(ReplacementSegment::versions_of(held.into_iter())))
+        } else {
+            Err("this node is not a complete replica of the compacted segments".to_owned())
         }
     }
 

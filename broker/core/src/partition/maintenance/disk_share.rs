@@ -73,7 +73,8 @@ fn whole_spans(chain: &[Span], kept: u64) -> (usize, u64) {
 /// Returns the percentage of the disk that `topic` shares with other topics, or `None` if the topic
 /// is exempt.
 pub fn percent_of(core: &Core, topic: &Topic) -> Option<u8> {
-    let (mqtt, config) = (&core.config.mqtt, core.topic_config(topic));
+    let mqtt = &core.config.mqtt;
+    let config = core.topic_config(topic);
     let applies = topic.origin == TopicOrigin::Mqtt
         && config.cleanup.delete
         && !topic.configs.contains_key(RETENTION_BYTES)

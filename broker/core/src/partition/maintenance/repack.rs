@@ -143,9 +143,11 @@ impl Repacker {
     /// Enqueues the partitions that have candidates, and drops the state of partitions that this
     /// node no longer leads.
     fn survey(&mut self) {
-        let (image, led) = (self.core.image(), self.core.led_partitions());
+        let image = self.core.image();
+        let led = self.core.led_partitions();
         let queued: BTreeSet<PartitionId> = self.queue.iter().copied().collect();
-        let (mut passed, mut retries) = (BTreeSet::new(), BTreeMap::new());
+        let mut passed = BTreeSet::new();
+        let mut retries = BTreeMap::new();
         let mut known = self.shared.passed.lock();
         for id in led.iter().map(Partition::id) {
             let Some((topic, record)) = image.topic_by_id(id.topic).zip(image.partition(id)) else {
@@ -160,9 +162,10 @@ impl Repacker {
                 .iter()
                 .filter(|segment| is_candidate(record, segment))
             {
-                match known.contains(&segment.id) {
-                    true => passed.extend([segment.id]),
-                    false => is_due = true,
+                if known.contains(&segment.id) {
+                    passed.extend([segment.id])
+                } else {
+                    is_due = true;
                 }
             }
             retries.extend(self.retries.remove_entry(&id));
@@ -176,7 +179,8 @@ impl Repacker {
     /// Returns the newest segment that can be repacked now. An older segment is closer to deletion,
     /// and to an upload that stops waiting.
     fn due(&self, id: PartitionId) -> Option<(Partition, SegmentId, RepackOptions)> {
-        let (core, image) = (&self.core, self.core.image());
+        let core = &self.core;
+        let image = self.core.image();
         let retry = self.retries.get(&id);
         if !core.leads(id) || retry.is_some_and(|(_, until)| core.env.now() < *until) {
             return None;
@@ -187,7 +191,8 @@ impl Repacker {
             batch_bytes_max: BATCH_BYTES_MAX.min(config.batch_bytes_max()),
             decompressed_bytes_max: core.config.storage.decompressed_batch_bytes_max,
         };
-        let (record, partition) = (image.partition(id)?, core.partition(id).ok()?);
+        let record = image.partition(id)?;
+        let partition = core.partition(id).ok()?;
         let space = core.env.fs.space(&core.config.data_dir).ok()?;
         let room = space
             .available
@@ -210,7 +215,8 @@ impl Repacker {
         segment: SegmentId,
         options: RepackOptions,
     ) -> Result<bool, CompactError> {
-        let (core, before) = (&self.core, self.core.image());
+        let core = &self.core;
+        let before = self.core.image();
         let ids = (segment, core.new_segment_id());
         let Some(new) = partition.repack(ids, options, core.cleaner_rate()).await? else {
             self.shared.passed.lock().insert(segment);

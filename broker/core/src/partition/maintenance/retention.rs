@@ -47,7 +47,8 @@ impl Core {
     /// can trim the segment. A tiered topic's oversized segment is instead removed from the disk
     /// after the upload.
     async fn shrink_if_oversized(&self, partition: &Partition) {
-        let (image, id) = (self.image(), partition.id());
+        let image = self.image();
+        let id = partition.id();
         let Some((topic, record)) = image.topic_by_id(id.topic).zip(image.partition(id)) else {
             return;
         };
@@ -82,8 +83,10 @@ impl Core {
         // The segments are read before the image, because a segment leaves the log only after
         // leaving the metadata.
         let segments = partition.segments();
-        let (image, id) = (self.image(), partition.id());
-        let (topic, record) = (image.topic_by_id(id.topic)?, image.partition(id)?);
+        let image = self.image();
+        let id = partition.id();
+        let topic = image.topic_by_id(id.topic)?;
+        let record = image.partition(id)?;
         let spans = match record.tier {
             None => spans::of_all_replicas(record, segments),
             Some(_) => {

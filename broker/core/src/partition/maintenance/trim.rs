@@ -32,8 +32,10 @@ impl Core {
     /// Returns the trim that a partition needs now: for `share` if that is set, and otherwise for
     /// `retention.bytes`. Whole segments are left to retention.
     pub(super) fn due_trim(&self, partition: &Partition, share: Option<ShareTrim>) -> Option<Trim> {
-        let (image, id) = (self.image(), partition.id());
-        let (topic, record) = (image.topic_by_id(id.topic)?, image.partition(id)?);
+        let image = self.image();
+        let id = partition.id();
+        let topic = image.topic_by_id(id.topic)?;
+        let record = image.partition(id)?;
         let limits = Limits::total(&self.topic_config(topic), Offset::ZERO);
         if (limits.bytes < 0 && share.is_none()) || topic.is_tiered() {
             return None;
@@ -109,7 +111,8 @@ impl Core {
         if self.room_for_trim()? < trim.kept {
             return Err(CompactError::Io(std::io::ErrorKind::StorageFull));
         }
-        let (id, before) = (partition.id(), self.image());
+        let id = partition.id();
+        let before = self.image();
         let ids = (trim.segment, self.new_segment_id());
         let Some((start, new)) = partition.trim(ids, trim.excess).await? else {
             return Ok(None);

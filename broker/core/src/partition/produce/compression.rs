@@ -9,9 +9,10 @@ use crate::{core::Core, error_code::ErrorCode};
 
 /// Rejects a batch that is larger than the topic allows.
 pub(super) fn check_size(batch: &[u8], config: &TopicConfig) -> Result<(), ProduceError> {
-    match batch.len() > config.batch_bytes_max() {
-        true => Err(too_large(&format!("of {} bytes", batch.len()), config)),
-        false => Ok(()),
+    if batch.len() > config.batch_bytes_max() {
+        Err(too_large(&format!("of {} bytes", batch.len()), config))
+    } else {
+        Ok(())
     }
 }
 
@@ -46,10 +47,11 @@ impl Core {
             return Ok(batch);
         }
         let is_uncompressed = target.codec == Codec::None;
-        let limit = match is_uncompressed {
+        let limit = if is_uncompressed {
             // Decompression stops before allocating a batch that would be rejected.
-            true => config.batch_bytes_max(),
-            false => self.config.storage.decompressed_batch_bytes_max,
+            config.batch_bytes_max()
+        } else {
+            self.config.storage.decompressed_batch_bytes_max
         };
         // A high level takes milliseconds even for a small batch.
         let work = move || recompress(&batch, target, limit);

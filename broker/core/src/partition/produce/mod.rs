@@ -159,9 +159,10 @@ impl ProduceTicket {
     /// become durable, so a producer that retries must be idempotent or accept duplicates.
     pub fn timed_out(&self) -> ErrorCode {
         let (in_sync, needed) = self.core.in_sync(self.partition);
-        match self.replicated && in_sync < needed {
-            true => ErrorCode::NotEnoughReplicasAfterAppend,
-            false => ErrorCode::RequestTimedOut,
+        if self.replicated && in_sync < needed {
+            ErrorCode::NotEnoughReplicasAfterAppend
+        } else {
+            ErrorCode::RequestTimedOut
         }
     }
 }
@@ -201,7 +202,9 @@ impl Future for ProduceTicket {
                 if error.code.is_retriable() || self.core.replica_count(self.partition) <= 1 {
                     return Poll::Ready(Err(error));
                 }
-                let (core, id, epoch) = (self.core.clone(), self.partition, self.epoch);
+                let core = self.core.clone();
+                let id = self.partition;
+                let epoch = self.epoch;
                 let mut rejection: BoxFuture<'_, _> =
                     Box::pin(async move { core.confirmed(error, id, epoch).await });
                 let polled = rejection.as_mut().poll(context).map(Err);
@@ -297,13 +300,12 @@ impl Core {
             Acks::All => Ack::Durable,
         };
         let header = BatchHeader::parse(&batch)?;
-        let append = match header.attributes.is_transactional() {
-            true => {
-                let verified = verified.ok_or(ErrorCode::TransactionalIdAuthorizationFailed)?;
-                let guard = verified.guard(id, &header)?;
-                Append::TransactionalBatch { batch, guard, ack }
-            }
-            false => Append::Batch { batch, ack },
+        let append = if header.attributes.is_transactional() {
+            let verified = verified.ok_or(ErrorCode::TransactionalIdAuthorizationFailed)?;
+            let guard = verified.guard(id, &header)?;
+            Append::TransactionalBatch { batch, guard, ack }
+        } else {
+            Append::Batch { batch, ack }
         };
         let appended = partition.append(append).await;
         let ticket = appended
@@ -332,18 +334,20 @@ impl Core {
         let is_known = self.metadata.barrier().await.is_ok();
         let image = self.image();
         let record = image.partition(id).filter(|_| is_known);
-        match record.is_some_and(|record| leads_since(record, self.me(), epoch)) {
-            true => error,
-            false => ErrorCode::NotLeaderOrFollower.into(),
+        if record.is_some_and(|record| leads_since(record, self.me(), epoch)) {
+            error
+        } else {
+            ErrorCode::NotLeaderOrFollower.into()
         }
     }
 
     /// Rejects a batch before the append if too few replicas are in sync to acknowledge the batch.
     fn check_in_sync(&self, id: PartitionId, config: &TopicConfig) -> Result<(), ErrorCode> {
         let (in_sync, needed) = self.in_sync(id);
-        match in_sync < needed || self.lacks_brokers(id, needed, config) {
-            true => Err(ErrorCode::NotEnoughReplicas),
-            false => Ok(()),
+        if in_sync < needed || self.lacks_brokers(id, needed, config) {
+            Err(ErrorCode::NotEnoughReplicas)
+        } else {
+            Ok(())
         }
     }
 

@@ -87,9 +87,10 @@ impl RecordRules {
         if record.timestamp == TimestampMs::NONE || self.timestamps.contains(&record.timestamp.0) {
             return None;
         }
-        let why = match record.timestamp.0 < *self.timestamps.start() {
-            true => "timestamp is older than message.timestamp.before.max.ms allows",
-            false => "timestamp is further ahead than message.timestamp.after.max.ms allows",
+        let why = if record.timestamp.0 < *self.timestamps.start() {
+            "timestamp is older than message.timestamp.before.max.ms allows"
+        } else {
+            "timestamp is further ahead than message.timestamp.after.max.ms allows"
         };
         Some((ErrorCode::InvalidTimestamp, why))
     }

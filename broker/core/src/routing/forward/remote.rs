@@ -113,7 +113,8 @@ impl ForwardWorker {
         if self.pipeline.calls.len() >= CALLS_MAX as usize {
             return WorkerStep::Wait(None);
         }
-        let (leader, due) = (last.leader, last.sent_at + self.pipeline.spacing());
+        let leader = last.leader;
+        let due = last.sent_at + self.pipeline.spacing();
         let early = due.saturating_sub(core.env.now());
         if !early.is_zero() {
             return WorkerStep::Wait(Some(early));

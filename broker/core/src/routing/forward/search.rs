@@ -69,7 +69,8 @@ impl ForwardWorker {
     /// Returns `None` if the search cannot be completed now. No batch may be in flight to another
     /// node.
     pub(super) async fn answer_stored(&mut self) -> Option<()> {
-        let (core, id) = (self.core.clone(), self.forwarder.id);
+        let core = self.core.clone();
+        let id = self.forwarder.id;
         let doubts = self.queue.iter().filter_map(QueuedAppend::in_doubt);
         let oldest_ms = doubts.map(|(_, doubt)| doubt.since.0).min();
         let Some(oldest_ms) = oldest_ms else {

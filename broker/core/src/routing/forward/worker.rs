@@ -80,7 +80,8 @@ impl ForwardWorker {
     }
 
     pub(super) async fn run(mut self) {
-        let (core, forwarder) = (self.core.clone(), self.forwarder.clone());
+        let core = self.core.clone();
+        let forwarder = self.forwarder.clone();
         let mut stopped = pin!(core.stop.cancelled());
         let mut check = core.env.sleep(CHECK_INTERVAL);
         let mut next = WorkerStep::Go;
@@ -94,8 +95,8 @@ impl ForwardWorker {
                             None => pending().await,
                         }
                     };
-                    let (has_calls, has_queue) =
-                        (!self.pipeline.is_empty(), !self.queue.is_empty());
+                    let has_calls = !self.pipeline.is_empty();
+                    let has_queue = !self.queue.is_empty();
                     tokio::select! {
                         biased;
                         () = &mut stopped, if !has_calls => WorkerStep::End,
@@ -148,9 +149,10 @@ impl ForwardWorker {
         if inbox.waiting.is_empty() {
             return;
         }
-        match self.queue.is_empty() {
-            true => std::mem::swap(&mut self.queue, &mut inbox.waiting),
-            false => self.queue.append(&mut inbox.waiting),
+        if self.queue.is_empty() {
+            std::mem::swap(&mut self.queue, &mut inbox.waiting)
+        } else {
+            self.queue.append(&mut inbox.waiting)
         }
         drop(inbox);
         if was_empty {

@@ -199,7 +199,9 @@ impl Core {
         isolation: Isolation,
     ) -> Result<Option<Sealed>, ReadError> {
         let record = image.partition(id).ok_or(ReadError::Removed)?;
-        let (from, log_start, log_end) = (read.from, record.log_start, read.end);
+        let from = read.from;
+        let log_start = record.log_start;
+        let log_end = read.end;
         if from < log_start {
             return Err(ReadError::OutOfRange { log_start, log_end });
         }
@@ -281,9 +283,10 @@ impl Core {
         let mut may_come = false;
         let mut corrupt_ends = Vec::new();
         for node in nodes {
-            let answer = match is_reachable(image, node) {
-                true => self.try_ask(node, question).await,
-                false => Err(NoAnswer::Other),
+            let answer = if is_reachable(image, node) {
+                self.try_ask(node, question).await
+            } else {
+                Err(NoAnswer::Other)
             };
             if let Err(NoAnswer::Corrupt(end)) = answer {
                 corrupt_ends.push(end.unwrap_or(read.from));
@@ -445,7 +448,8 @@ fn within(chunk: Chunk, read: &Read) -> Chunk {
     if chunk.next <= read.end {
         return chunk;
     }
-    let (mut kept, mut next) = (Vec::new(), read.from);
+    let mut kept = Vec::new();
+    let mut next = read.from;
     let batches = chunk.batches.into_iter().flat_map(Batches::new).flatten();
     for (header, bytes) in batches {
         if header.base_offset >= read.end {

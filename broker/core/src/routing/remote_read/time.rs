@@ -24,7 +24,8 @@ impl Core {
         here: &Partition,
         at_least: TimestampMs,
     ) -> Result<TimeFound, ReadError> {
-        let (id, sought) = (here.id(), Sought::AtLeast(at_least));
+        let id = here.id();
+        let sought = Sought::AtLeast(at_least);
         let mut from = here.ends().log_start;
         loop {
             let record = self.record_of(id)?;
@@ -74,7 +75,8 @@ impl Core {
     /// The same as for [`Core::read_replica`].
     pub(crate) async fn max_timestamp(&self, here: &Partition) -> Result<TimeFound, ReadError> {
         let known = here.max_timestamp().await?;
-        let (id, from) = (here.id(), here.ends().log_start);
+        let id = here.id();
+        let from = here.ends().log_start;
         // The record is loaded after the look-up, so a segment that the log no longer had is below
         // the record's local start.
         let record = self.record_of(id)?;
@@ -136,7 +138,8 @@ impl Core {
         offsets: Range<Offset>,
         sought: Sought,
     ) -> Result<TimeFound, ReadError> {
-        let (from, record) = (offsets.start, self.record_of(id)?);
+        let from = offsets.start;
+        let record = self.record_of(id)?;
         if record
             .segments
             .iter()

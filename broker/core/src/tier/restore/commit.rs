@@ -64,7 +64,8 @@ fn check_versions(
     image: &Image,
     is_partial: bool,
 ) -> Result<(), TopicError> {
-    let (table, wanted) = (&image.mqtt_routes, routes_of(topics.iter().copied()));
+    let table = &image.mqtt_routes;
+    let wanted = routes_of(topics.iter().copied());
     let existing = |at: usize| routes::existing(&wanted, at, table.of_same_kind(wanted.get(at)?));
     let topics = topics.iter().map(|topic| SourceTopic {
         name: &topic.description.name,
@@ -105,7 +106,8 @@ impl Restore {
     /// Fails if a route would take MQTT topics from a Kafka topic of this cluster, or if the order
     /// of route changes would be lost.
     pub(super) fn check_routes(&self, plan: &RestorePlan) -> Result<(), TopicError> {
-        let (image, mut wanted) = (self.core.image(), routes_of(&plan.topics));
+        let image = self.core.image();
+        let mut wanted = routes_of(&plan.topics);
         if image.feature_level >= FeatureLevel::V3 {
             check_order(plan, &wanted, &image)?;
         }
@@ -136,7 +138,8 @@ impl Restore {
         // The routes come before the topics, because a record's MQTT topic and each new manifest
         // depend on the routes.
         self.restore_routes(&plan).await?;
-        let (image, mut ids) = (self.core.image(), plan.present);
+        let image = self.core.image();
+        let mut ids = plan.present;
         let present = ids.iter().filter_map(|id| image.topic_by_id(*id));
         self.update(|status| status.topics = present.map(|topic| outcome(topic, false)).collect());
         for topic in plan.topics {
@@ -213,7 +216,8 @@ impl Restore {
         base: Offset,
         epoch: LeaderEpoch,
     ) -> Result<(), TopicError> {
-        let (image, mut description) = (self.core.image(), topic.description);
+        let image = self.core.image();
+        let mut description = topic.description;
         self.keep_retention(&mut description, topic.details.retention);
         let origin = Origin {
             next_producer_id: first_producer_id.max(image.next_producer_id),
@@ -226,7 +230,8 @@ impl Restore {
         });
         let writes = stream::iter(writes.collect::<Vec<_>>()).buffered(PARTITIONS_AT_ONCE);
         let histories: Vec<History> = writes.try_collect().await?;
-        let (name, wanted) = (description.name, description.replication_factor);
+        let name = description.name;
+        let wanted = description.replication_factor;
         let brokers = i16::try_from(data_brokers(&image).count()).unwrap_or(i16::MAX);
         if brokers < wanted {
             self.warn(format!(

@@ -33,7 +33,8 @@ fn loser<'i>(
 }
 
 fn add_command(route: &MqttRoute) -> String {
-    let (filter, topic) = (route.pattern.filter(), &route.topic);
+    let filter = route.pattern.filter();
+    let topic = &route.topic;
     let key = route.pattern.key_template();
     let key = key.map_or_else(String::new, |key| format!(" --key '{key}'"));
     format!("`mainstem mqtt route add --filter '{filter}' --topic {topic}{key} --from-now`")
@@ -65,7 +66,9 @@ pub fn check_restorable(
     let Some(loser) = loser(image, route, loses_topics, counts) else {
         return Ok(());
     };
-    let (filter, topic, add) = (route.pattern.filter(), &route.topic, add_command(route));
+    let filter = route.pattern.filter();
+    let topic = &route.topic;
+    let add = add_command(route);
     Err(rejected(format!(
         "route {filter} may take MQTT topics from the topic {loser}; stop the route's publishers, \
          run {add}, delete the topic {topic} if that has created it, and repeat the restore"

@@ -90,7 +90,8 @@ fn crossing<'s>(
 ) -> Option<&'s MqttRoute> {
     let mut awaited = vec![Offset::ZERO; topic.ends.len()];
     for &(_, route, step) in steps {
-        let (is_addition, is_own) = (step == RestoreStep::Route, route.topic == topic.name);
+        let is_addition = step == RestoreStep::Route;
+        let is_own = route.topic == topic.name;
         let boundary = match step {
             RestoreStep::Route => &route.added,
             RestoreStep::Removal => route.last_change(),
@@ -148,17 +149,17 @@ fn leading_back(wanted: &[MqttRoute]) -> Option<&MqttRoute> {
 /// Whether a change at one of `versions` may have taken MQTT topics from the Kafka topic `name`.
 fn has_lost(wanted: &[MqttRoute], name: &str, versions: Range<u64>) -> bool {
     wanted.iter().any(|route| {
-        let (plain, added) = (route.pattern.plain(), route.added.version);
+        let plain = route.pattern.plain();
+        let added = route.added.version;
         let level = plain.split_once('/').map_or(plain, |(level, _)| level);
         let is_taken = |other: &MqttRoute| {
             other.topic == name && other.added.version < added && overlap(other, route)
         };
-        match route.topic == name {
-            true => !route.is_active() && versions.contains(&route.last_change().version),
-            false => {
-                versions.contains(&added)
-                    && (["+", "#", name].contains(&level) || wanted.iter().any(is_taken))
-            }
+        if route.topic == name {
+            !route.is_active() && versions.contains(&route.last_change().version)
+        } else {
+            versions.contains(&added)
+                && (["+", "#", name].contains(&level) || wanted.iter().any(is_taken))
         }
     })
 }

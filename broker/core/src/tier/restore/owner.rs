@@ -50,7 +50,8 @@ pub(in crate::tier) async fn answer_probes(core: Arc<Core>, tier: Arc<Tier>) {
 }
 
 async fn answer(core: &Core, tier: &Tier) -> Result<(), StoreError> {
-    let (image, store) = (core.image(), &**tier.unchecked_store());
+    let image = core.image();
+    let store = &**tier.unchecked_store();
     let me = image.brokers.get(&core.node_id());
     // A store that has lost the marker still belongs to this cluster.
     let is_unmarked = matches!(

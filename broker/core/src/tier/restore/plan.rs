@@ -62,9 +62,10 @@ pub(super) struct StoredTopic {
 
 /// Whether `one` was written after `other`. Clocks decide only between clusters.
 fn is_newer(one: &Origin, other: &Origin) -> bool {
-    match one.cluster_id == other.cluster_id {
-        true => one.metadata_version > other.metadata_version,
-        false => one.wall_ms > other.wall_ms,
+    if one.cluster_id == other.cluster_id {
+        one.metadata_version > other.metadata_version
+    } else {
+        one.wall_ms > other.wall_ms
     }
 }
 
@@ -268,7 +269,8 @@ impl Restore {
         present: &BTreeMap<String, TopicId>,
     ) -> Vec<StoredTopic> {
         let skip = |older: &StoredTopic| {
-            let (prefix, name) = (Key::topic_prefix(older.id), &older.description.name);
+            let prefix = Key::topic_prefix(older.id);
+            let name = &older.description.name;
             self.warn(format!("skipped {prefix}: an older topic named {name}"));
         };
         let mut by_name: BTreeMap<String, StoredTopic> = BTreeMap::new();
@@ -327,13 +329,15 @@ impl StoredTopic {
         let manifests = found.iter().map(|partition| &partition.manifest);
         let newest = manifests
             .filter(|manifest| !manifest.topic.name.is_empty())
-            .reduce(
-                |newest, other| match is_newer(&other.origin, &newest.origin) {
-                    true => other,
-                    false => newest,
-                },
-            )?;
-        let (mut description, origin) = (newest.topic.clone(), newest.origin.clone());
+            .reduce(|newest, other| {
+                if is_newer(&other.origin, &newest.origin) {
+                    other
+                } else {
+                    newest
+                }
+            })?;
+        let mut description = newest.topic.clone();
+        let origin = newest.origin.clone();
         let details = serde_json::from_str(&description.details).ok()?;
         let listed = found.last()?.manifest.partition.index.0 + 1;
         description.partitions = description
@@ -341,7 +345,8 @@ impl StoredTopic {
             .clamp(listed, PARTITIONS_PER_TOPIC_MAX);
         let mut found = found.into_iter().peekable();
         let partitions = (0..description.partitions).map(|index| {
-            let (topic, index) = (id, PartitionIndex(index));
+            let topic = id;
+            let index = PartitionIndex(index);
             let partition = PartitionId { topic, index };
             let stored = found.next_if(|next| next.manifest.partition == partition);
             stored.unwrap_or_else(|| Manifest::new(partition, TopicDescription::default()).into())

@@ -56,10 +56,10 @@ pub(super) fn merged(topics: &[TopicRoutes<'_>]) -> Vec<MqttRoute> {
 pub(super) fn existing(wanted: &[MqttRoute], at: usize, table: &[Arc<MqttRoute>]) -> Option<u64> {
     let is_active = wanted.get(at)?.is_active();
     let mut table = table.iter().map(|route| &**route);
-    let found = match is_active {
-        true => table
-            .find(|route| route.is_active() && wanted.get(at).is_some_and(|w| is_same(route, w))),
-        false => counterpart(wanted, at, table.filter(|route| !route.is_active())),
+    let found = if is_active {
+        table.find(|route| route.is_active() && wanted.get(at).is_some_and(|w| is_same(route, w)))
+    } else {
+        counterpart(wanted, at, table.filter(|route| !route.is_active()))
     };
     found.map(|route| route.added.version)
 }

@@ -72,9 +72,10 @@ impl UploadWorker {
         let log_end = Some(view.partition.ends().log_end);
         let has_grown = std::mem::replace(&mut self.local.log_end, log_end) != log_end;
         let is_bounded = view.config.local_retention().bytes >= 0;
-        let idle = match has_grown && is_bounded && view.record.segments.len() > 1 {
-            true => NextRun::After(GROWTH_CHECK_INTERVAL),
-            false => NextRun::Round,
+        let idle = if has_grown && is_bounded && view.record.segments.len() > 1 {
+            NextRun::After(GROWTH_CHECK_INTERVAL)
+        } else {
+            NextRun::Round
         };
         let now = self.core.env.now();
         self.local.verified.retain(|_, at| now < *at + VERIFIED_FOR);
@@ -183,7 +184,8 @@ impl UploadWorker {
         let (Some(first), Some(last)) = (segments.first(), segments.last()) else {
             return Ok(());
         };
-        let (env, store) = (&self.core.env, &*self.store);
+        let env = &self.core.env;
+        let store = &*self.store;
         let offsets = first.base..last.base.next();
         let mut entries = catalog.entries_in(offsets, store).await?;
         entries.retain(|entry| {
@@ -220,7 +222,8 @@ impl UploadWorker {
         catalog: &Catalog,
         segments: &[&SegmentRecord],
     ) -> Result<(), DutyError> {
-        let (record, store) = (&*view.record, &*self.store);
+        let record = &*view.record;
+        let store = &*self.store;
         let is_readable = |segment: &SegmentRecord| segment.end > Some(record.log_start);
         let mut tiered = segments.to_vec();
         tiered.retain(|segment| record.is_tiered(segment) && is_readable(segment));

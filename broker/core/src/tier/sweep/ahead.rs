@@ -97,7 +97,9 @@ impl UploadWorker {
             if self.sweep.explained.contains(&key) {
                 continue;
             }
-            let (mut entries, mut is_lost, mut change) = (Vec::new(), false, None);
+            let mut entries = Vec::new();
+            let mut is_lost = false;
+            let mut change = None;
             let read = match key.kind {
                 Kind::Pack => read_entries(&*self.store, key, bytes, &mut entries).await,
                 Kind::Page => Ok(()),

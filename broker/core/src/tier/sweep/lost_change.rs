@@ -26,7 +26,8 @@ pub(super) fn lost_change(
         return Some(format!("{} partitions", next.partitions));
     }
     // The replication factor may grow step by step while brokers join.
-    let (factor, current) = (next.replication_factor, now.replication_factor);
+    let factor = next.replication_factor;
+    let current = now.replication_factor;
     let former = committed.map_or(0, |committed| committed.replication_factor);
     if factor > former.max(current) || factor < former.min(current) {
         return Some(format!("the replication factor {factor}"));
@@ -45,7 +46,8 @@ fn lost_detail(now: &Details, committed: Option<&Details>, next: &Details) -> Op
         && next.retention != now.retention
         && next.retention != committed.and_then(|committed| committed.retention)
     {
-        let (ms, bytes) = (retention.ms, retention.bytes);
+        let ms = retention.ms;
+        let bytes = retention.bytes;
         return Some(format!("retention.ms={ms} and retention.bytes={bytes}"));
     }
     let former = committed
@@ -64,7 +66,8 @@ fn lost_detail(now: &Details, committed: Option<&Details>, next: &Details) -> Op
     let mut routes = next.routes.iter();
     let route = routes.find(|route| is_route_lost(&now.routes, &former, route))?;
     let verb = if route.is_active() { "add" } else { "remove" };
-    let (filter, topic) = (route.pattern.filter(), &route.topic);
+    let filter = route.pattern.filter();
+    let topic = &route.topic;
     Some(format!("mqtt route {verb} of {filter} to {topic}"))
 }
 

@@ -172,13 +172,15 @@ impl UploadWorker {
         }
         // A new leader does not know how long the previous leader has already delayed a deletion.
         let is_first = self.sweep.is_store_unknown() && !self.sweep.is_turned_off;
-        let delay = match is_first {
-            true => self.delete_delay().min(self.sweep_interval()),
-            false => Duration::ZERO,
+        let delay = if is_first {
+            self.delete_delay().min(self.sweep_interval())
+        } else {
+            Duration::ZERO
         };
-        let pause = match survey.is_complete() {
-            true => self.sweep_interval(),
-            false => round(&self.core.config).min(self.sweep_interval()),
+        let pause = if survey.is_complete() {
+            self.sweep_interval()
+        } else {
+            round(&self.core.config).min(self.sweep_interval())
         };
         let leftovers = survey.leftovers();
         let mut orphans = survey.into_orphans();

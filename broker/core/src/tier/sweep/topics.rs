@@ -34,7 +34,8 @@ struct DeletionProgress {
 
 /// Empties the prefixes of deleted topics while this node is the controller.
 pub(in crate::tier) async fn empty_deleted_topics(core: Arc<Core>, tier: Arc<Tier>) {
-    let (mut changes, mut leadership) = (core.metadata.changes(), core.metadata.leadership());
+    let mut changes = core.metadata.changes();
+    let mut leadership = core.metadata.leadership();
     let mut topics = BTreeMap::<TopicId, DeletionProgress>::new();
     loop {
         tier.wait_up().await;

@@ -47,7 +47,8 @@ fn spans(manifest: &Manifest, first_page: &[Entry]) -> Arc<[Span]> {
         bytes: page.bytes,
         newest_ms: Some(page.newest_ms),
     });
-    let (first, last) = (first_page.iter(), manifest.entries().iter());
+    let first = first_page.iter();
+    let last = manifest.entries().iter();
     let all = first.map(of_entry).chain(pages).chain(last.map(of_entry));
     all.collect()
 }

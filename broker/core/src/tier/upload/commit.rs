@@ -109,7 +109,8 @@ impl UploadWorker {
         if view.record.tier_seq() != base.seq {
             return Err(DutyError::Stale);
         }
-        let (seq, log_start) = (base.seq + 1, view.record.log_start);
+        let seq = base.seq + 1;
+        let log_start = view.record.log_start;
         let (mut manifest, mut released) = base.trimmed(log_start, store).await?;
         released.extend(base.object.map(|(key, _)| key));
         manifest.topic = describe(&view.image, &view.topic, &view.config);

@@ -122,7 +122,8 @@ pub(crate) fn start(core: &Arc<Core>) -> Result<(), prometheus::Error> {
     };
     let metrics = CommitMetrics::register(&core.registry)?;
     notices::serve(core);
-    let (core, tier) = (|| core.clone(), || tier.clone());
+    let core = || core.clone();
+    let tier = || tier.clone();
     spawn(
         &core(),
         "tier uploads",
@@ -160,7 +161,8 @@ impl Uploads {
     }
 
     pub(super) fn new(env: &Env, config: &Config, metadata: Metadata) -> Self {
-        let (node, configured) = (BrokerId(config.node_id), config.tier.copy_bytes_per_second);
+        let node = BrokerId(config.node_id);
+        let configured = config.tier.copy_bytes_per_second;
         let rate = move || {
             let name = "remote.log.manager.copy.max.bytes.per.second";
             crate::topics::configs::run_time::in_force(&metadata.image(), node, name, configured)

@@ -75,7 +75,8 @@ pub(super) async fn forward(core: Arc<Core>, tier: Arc<Tier>) {
     let outbox = &tier.uploads.outbox;
     loop {
         outbox.wake.notified().await;
-        let (image, notices) = (core.image(), std::mem::take(&mut *outbox.notices.lock()));
+        let image = core.image();
+        let notices = std::mem::take(&mut *outbox.notices.lock());
         let mut by_leader = BTreeMap::<BrokerId, Vec<_>>::new();
         for (id, notice) in notices {
             if let Some(leader) = image

@@ -49,7 +49,8 @@ impl UploadWorker {
         self.check_room(&packs.concat())?;
         let (entries, failure) = self.put_packs(&view, catalog.seq + 1, &packs).await;
         if let Some(last) = entries.last().copied() {
-            let (segments, epoch) = (entries.len(), last.epoch);
+            let segments = entries.len();
+            let epoch = last.epoch;
             self.local.note_verified(&entries, self.core.env.now());
             self.commit(&catalog, ManifestChange::Append { entries, epoch })
                 .await?;
@@ -71,7 +72,8 @@ impl UploadWorker {
         seq: u64,
         packs: &[Pack<'_>],
     ) -> (Vec<Entry>, Option<DutyError>) {
-        let (mut keys, mut puts) = (Vec::new(), Vec::new());
+        let mut keys = Vec::new();
+        let mut puts = Vec::new();
         for pack in packs {
             let key = Key::random(&self.core.env, self.id, seq, Kind::Pack);
             keys.push(key);
@@ -122,7 +124,8 @@ impl UploadWorker {
     }
 
     fn waiting(&self, view: &PartitionView, untiered: &[&SegmentRecord]) -> Vec<UntieredSegment> {
-        let (local, stable_end) = (view.partition.segments(), view.partition.ends().stable_end);
+        let local = view.partition.segments();
+        let stable_end = view.partition.ends().stable_end;
         let mut damages = self.core.log.damages();
         damages.retain(|damage| damage.partition == self.id);
         let unwanted = self.last_unwanted(view).map(|span| span.base);
@@ -181,7 +184,9 @@ impl UploadWorker {
         key: Key,
         segments: &[&SegmentRecord],
     ) -> Result<Vec<Entry>, DutyError> {
-        let (env, store, partition) = (&self.core.env, &*self.store, &view.partition);
+        let env = &self.core.env;
+        let store = &*self.store;
+        let partition = &view.partition;
         let mut parts = Vec::with_capacity(segments.len());
         for segment in segments {
             self.core.log.settle_dictionary(partition, segment.id).await;
@@ -192,7 +197,8 @@ impl UploadWorker {
         }
         let tier = self.tier.clone();
         let pace = move |bytes: u64| {
-            let (tier, bytes) = (tier.clone(), usize::try_from(bytes).unwrap_or(usize::MAX));
+            let tier = tier.clone();
+            let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
             async move { tier.uploads.throttle.take(bytes).await }
         };
         let written = write_pack(env, store, key, partition, &parts, pace).await;

@@ -59,7 +59,8 @@ impl UploadWorker {
         catalog: &Catalog,
         key: Key,
     ) -> Result<Option<ManifestChange>, DutyError> {
-        let (record, store) = (&*view.record, &*self.store);
+        let record = &*view.record;
+        let store = &*self.store;
         let from = match key.kind {
             Kind::Manifest => {
                 let Some((key, digest)) = catalog.object.filter(|(named, _)| *named == key) else {

@@ -66,9 +66,10 @@ fn stop_former(workers: &mut BTreeMap<PartitionId, Arc<UploadHandle>>, image: &I
 fn changed(before: &Image, image: &Image, me: Member) -> Vec<PartitionId> {
     let has_same_routes = Arc::ptr_eq(&before.mqtt_routes, &image.mqtt_routes);
     let mut changed = Vec::new();
-    let ids = match has_same_routes {
-        true => image.changed_topics(before),
-        false => image.topics_by_id.keys().copied().collect(),
+    let ids = if has_same_routes {
+        image.changed_topics(before)
+    } else {
+        image.topics_by_id.keys().copied().collect()
     };
     for topic in ids.into_iter().filter_map(|id| image.topic_by_id(id)) {
         let old = before.topic_by_id(topic.id).filter(|_| has_same_routes);

@@ -208,7 +208,8 @@ impl UploadWorker {
     /// Gives each duty one turn, and returns the pause until the next pass.
     async fn pass(&mut self, poll: &mut Backoff) -> Duration {
         let round = round(&self.core.config);
-        let (mut pause, mut is_polling) = (round, false);
+        let mut pause = round;
+        let mut is_polling = false;
         for duty in DUTIES {
             let next = self.attempt(duty).await;
             match next {

@@ -52,9 +52,10 @@ impl Core {
         ];
         entries.extend(IN_HOURS.into_iter().filter_map(|(name, in_ms)| {
             let ms = self.config.value_of(in_ms)?.parse::<i64>().ok()?;
-            let source = match self.config.configured_value_of(in_ms).is_some() {
-                true => ConfigSource::StaticBroker,
-                false => ConfigSource::Default,
+            let source = if self.config.configured_value_of(in_ms).is_some() {
+                ConfigSource::StaticBroker
+            } else {
+                ConfigSource::Default
             };
             let doc = "The node's configured value in hours, rounded up. The key in milliseconds \
                        has the value in force.";
@@ -68,7 +69,8 @@ impl Core {
         let own = image.brokers.get(&self.node_id());
         let listeners = own.into_iter().flat_map(|broker| &broker.listeners);
         let listeners = listeners.map(|(name, at)| {
-            let (host, port) = (at.host.clone(), at.port);
+            let host = at.host.clone();
+            let port = at.port;
             listener(name, &mainstem_config::HostPort { host, port })
         });
         listeners.collect::<Vec<_>>().join(",")

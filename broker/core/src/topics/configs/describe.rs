@@ -251,9 +251,10 @@ fn java_double(text: String) -> String {
     match text.parse::<f64>() {
         Ok(number) if number.is_normal() && !(1e-3..1e7).contains(&number) => {
             let scientific = format!("{number:E}");
-            match scientific.contains('.') {
-                true => scientific,
-                false => scientific.replace('E', ".0E"),
+            if scientific.contains('.') {
+                scientific
+            } else {
+                scientific.replace('E', ".0E")
             }
         }
         _ => text,

@@ -79,7 +79,8 @@ impl Core {
         check_name(group)?;
         let invalid = |message: String| Err(TopicError::new(ErrorCode::InvalidConfig, message));
         let config = &self.config.group;
-        let (mut set, mut delete) = (std::collections::BTreeMap::new(), Vec::new());
+        let mut set = std::collections::BTreeMap::new();
+        let mut delete = Vec::new();
         for (name, op, value) in ops {
             let value = value.filter(|_| op == AlterOp::Set).unwrap_or_default();
             match (op, normalize(config, &name, value.trim())) {
@@ -111,7 +112,8 @@ impl Core {
             (share::SESSION_TIMEOUT, share::HEARTBEAT_INTERVAL),
         ] {
             if after(&session) <= after(&interval) {
-                let (session, interval) = (session.name, interval.name);
+                let session = session.name;
+                let interval = interval.name;
                 return invalid(format!("{session} must be greater than {interval}"));
             }
         }

@@ -45,9 +45,10 @@ impl Core {
         let was_tiered = before.is_some_and(Topic::is_tiered);
         let config = self.resolve_topic_config(configs, is_internal);
         if !config.remote_storage_enable {
-            return match was_tiered && !config.remote_log_delete_on_disable {
-                true => invalid(ApplyError::TierDeletionNotAllowed.to_string()),
-                false => Ok(()),
+            return if was_tiered && !config.remote_log_delete_on_disable {
+                invalid(ApplyError::TierDeletionNotAllowed.to_string())
+            } else {
+                Ok(())
             };
         }
         // The retention of an already tiered topic can still be changed.
@@ -106,10 +107,11 @@ pub(super) fn check_default_cleanup(image: &Image, policy: &str) -> Result<(), T
         return Ok(());
     }
     // The message does not name the topic, because the caller may have no right to see that name.
-    match tiered_topics(image).any(|topic| !topic.configs.contains_key("cleanup.policy")) {
-        true => invalid(
+    if tiered_topics(image).any(|topic| !topic.configs.contains_key("cleanup.policy")) {
+        invalid(
             "log.cleanup.policy would compact tiered topics: set cleanup.policy=delete on them first",
-        ),
-        false => Ok(()),
+        )
+    } else {
+        Ok(())
     }
 }

@@ -210,7 +210,8 @@ impl Balance {
         let mut has_moved = false;
         while let Some((_, Reverse(from))) = givers.pop() {
             let Holder { load, held, .. } = &self.members[from];
-            let (load, pools) = (*load, held.keys());
+            let load = *load;
+            let pools = held.keys();
             let best = pools.filter_map(|pool| Some((self.least_loaded(*pool)?, *pool)));
             if let Some(((least, to), pool)) = best.min()
                 && least + 1 < load

@@ -34,15 +34,17 @@ impl ConsumerGroup {
         new_member_id: String,
     ) -> Result<JoinAnswer, ErrorCode> {
         let subscription = self.check_protocols(request)?;
-        let (is_new, instance_id) = (request.member_id.is_empty(), request.instance_id.as_deref());
+        let is_new = request.member_id.is_empty();
+        let instance_id = request.instance_id.as_deref();
         if is_new && instance_id.is_none() && request.require_member_id {
             self.check_room(context).map_err(|error| error.code)?;
             let error = ErrorCode::MemberIdRequired;
             return Ok(JoinAnswer::rejected(error, new_member_id));
         }
-        let id = match is_new {
-            true => new_member_id,
-            false => request.member_id.clone(),
+        let id = if is_new {
+            new_member_id
+        } else {
+            request.member_id.clone()
         };
         if !is_new && instance_id.is_some() {
             self.state.identify(&id, instance_id)?;
@@ -115,7 +117,8 @@ impl ConsumerGroup {
         context: &Context,
         request: &SyncRequest,
     ) -> Result<SyncAnswer, ErrorCode> {
-        let (id, instance_id) = (&*request.member_id, request.instance_id.as_deref());
+        let id = &*request.member_id;
+        let instance_id = request.instance_id.as_deref();
         let (member, classic) = self.classic_member(id, instance_id, request.generation)?;
         let first = classic.protocols.first();
         let (protocol, metadata) = first.ok_or(ErrorCode::InconsistentGroupProtocol)?;
@@ -209,9 +212,10 @@ impl ConsumerGroup {
         let member = self.state.identify(id, instance_id)?;
         let classic = member.profile.classic.as_ref();
         let classic = classic.ok_or(ErrorCode::UnknownMemberId)?;
-        match member.current.epoch == generation {
-            true => Ok((member, classic)),
-            false => Err(ErrorCode::IllegalGeneration),
+        if member.current.epoch == generation {
+            Ok((member, classic))
+        } else {
+            Err(ErrorCode::IllegalGeneration)
         }
     }
 }

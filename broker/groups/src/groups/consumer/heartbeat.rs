@@ -179,7 +179,8 @@ impl ConsumerGroup {
         context: &Context,
         request: &ConsumerHeartbeat,
     ) -> Result<ConsumerHeartbeatAnswer, GroupError> {
-        let (id, instance_id) = (&*request.member_id, request.instance_id.as_deref());
+        let id = &*request.member_id;
+        let instance_id = request.instance_id.as_deref();
         if request.epoch < JOIN_EPOCH {
             return self.leave(context, request);
         }
@@ -284,7 +285,8 @@ impl ConsumerGroup {
                     let message = "the member id belongs to a member with another instance id";
                     return Err(GroupError::new(ErrorCode::InvalidRequest, message));
                 }
-                let (holder, mut member) = (holder.clone(), member.clone());
+                let holder = holder.clone();
+                let mut member = member.clone();
                 self.remove(&holder);
                 let current = Arc::make_mut(&mut member.current);
                 (current.epoch, current.previous_epoch) = (JOIN_EPOCH, JOIN_EPOCH);

@@ -60,7 +60,8 @@ impl ConsumerGroup {
         let mut protocols = first.protocols.iter().map(|(name, _)| name);
         let protocol = protocols.find(|name| self.all_support(name))?;
         let stored = members.iter().map(|(id, member)| {
-            let (profile, classic) = (&member.profile, member.profile.classic.as_ref()?);
+            let profile = &member.profile;
+            let classic = member.profile.classic.as_ref()?;
             let metadata = classic.metadata(protocol)?;
             let topics = by_topic(&member.current.assigned_partitions(), &*context.catalog);
             Some(SnapshotMember {
@@ -94,9 +95,10 @@ fn upgraded_member(
 ) -> Result<Member, &'static str> {
     let malformed = "the subscription or assignment of a member is malformed";
     let subscription = subscription::parse(&stored.subscription).ok_or(malformed)?;
-    let (assigned, user_data) = match stored.assignment.is_empty() {
-        true => Default::default(),
-        false => subscription::parse_assignment(&stored.assignment).ok_or(malformed)?,
+    let (assigned, user_data) = if stored.assignment.is_empty() {
+        Default::default()
+    } else {
+        subscription::parse_assignment(&stored.assignment).ok_or(malformed)?
     };
     if !user_data.is_empty() {
         return Err("it uses a custom assignor that sends data to the members");

@@ -246,9 +246,10 @@ impl ConsumerGroup {
             state: self.state_name(),
             epoch: self.state.epoch,
             assignment_epoch: self.state.assignment_epoch,
-            assignor: match self.is_share() {
-                true => simple::NAME,
-                false => self.assignor(context).name(),
+            assignor: if self.is_share() {
+                simple::NAME
+            } else {
+                self.assignor(context).name()
             },
             members: members.collect(),
         }

@@ -95,9 +95,10 @@ impl ConsumerGroup {
                 previous: &member.target,
             });
         }
-        let targets = match state.is_share {
-            true => simple::assign(&input),
-            false => assignor::assign(self.assignor(context), &input),
+        let targets = if state.is_share {
+            simple::assign(&input)
+        } else {
+            assignor::assign(self.assignor(context), &input)
         };
         let state = self.edit();
         state.assignment_epoch = state.epoch;
@@ -133,15 +134,16 @@ impl ConsumerGroup {
                     |(id, _): &&(PartitionId, i32)| member.target.binary_search(id).is_ok();
                 let (assigned, revoking): (OwnedPartitions, OwnedPartitions) =
                     current.assigned.iter().partition(is_kept);
-                match owns_any(&revoking) {
-                    true => MemberAssignment {
+                if owns_any(&revoking) {
+                    MemberAssignment {
                         epoch: current.epoch,
                         previous_epoch: current.epoch,
                         progress: Progress::Unrevoked,
                         assigned,
                         revoking,
-                    },
-                    false => self.advanced(id, member, assigned),
+                    }
+                } else {
+                    self.advanced(id, member, assigned)
                 }
             }
         };
@@ -174,13 +176,15 @@ impl ConsumerGroup {
         assigned.extend(free.into_iter().map(|partition| (partition, epoch)));
         MemberAssignment {
             epoch,
-            previous_epoch: match member.current.epoch == epoch {
-                true => member.current.previous_epoch,
-                false => member.current.epoch,
+            previous_epoch: if member.current.epoch == epoch {
+                member.current.previous_epoch
+            } else {
+                member.current.epoch
             },
-            progress: match is_complete {
-                true => Progress::Stable,
-                false => Progress::Unreleased,
+            progress: if is_complete {
+                Progress::Stable
+            } else {
+                Progress::Unreleased
             },
             assigned: sorted(assigned),
             revoking: Vec::new(),

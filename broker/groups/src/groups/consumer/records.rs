@@ -103,7 +103,8 @@ pub(crate) fn changes(
     after: Option<&ConsumerGroupState>,
 ) -> Result<Vec<KeyValue>, FormatError> {
     let is_share = after.or(before).is_some_and(|state| state.is_share);
-    let (mut before, after) = (values(before), values(after));
+    let mut before = values(before);
+    let after = values(after);
     let mut records = Vec::new();
     for (key, value) in after {
         if before.remove(&key).as_ref() != Some(&value) {
@@ -126,7 +127,8 @@ fn values(state: Option<&ConsumerGroupState>) -> BTreeMap<(i16, &str), Value> {
     let Some(state) = state else {
         return BTreeMap::new();
     };
-    let (epoch, topics_hash) = (state.epoch, state.topics_hash);
+    let epoch = state.epoch;
+    let topics_hash = state.topics_hash;
     let assignment_epoch = Value::AssignmentEpoch(state.assignment_epoch);
     let group = [
         ((GROUP, ""), Value::Group { epoch, topics_hash }),
@@ -160,14 +162,16 @@ fn encode_key(
 }
 
 fn encode_value(value: &Value, is_share: bool) -> Result<Bytes, FormatError> {
-    let (mut writer, mut tags) = (Writer::default(), Tags::new());
+    let mut writer = Writer::default();
+    let mut tags = Tags::new();
     writer.i16(VALUE_VERSION);
     match value {
         Value::Group { epoch, topics_hash } => {
             writer.i32(*epoch);
-            match is_share {
-                true => writer.i64(*topics_hash),
-                false => tags.push((0, topics_hash.to_be_bytes().to_vec())),
+            if is_share {
+                writer.i64(*topics_hash)
+            } else {
+                tags.push((0, topics_hash.to_be_bytes().to_vec()))
             }
         }
         Value::AssignmentEpoch(epoch) => writer.i32(*epoch),
@@ -369,9 +373,10 @@ fn read_current(reader: &mut Reader<'_>, is_share: bool) -> Result<MemberAssignm
             _ => Progress::Unrevoked,
         },
         assigned: read_partitions(reader, epoch)?,
-        revoking: match is_share {
-            true => Vec::new(),
-            false => read_partitions(reader, epoch)?,
+        revoking: if is_share {
+            Vec::new()
+        } else {
+            read_partitions(reader, epoch)?
         },
     })
 }

@@ -57,8 +57,10 @@ fn spread(
     previous: &Holders,
 ) -> Holders {
     let sharing = loads.len().div_ceil(partitions.len().max(1));
-    let (places, members) = (sharing * partitions.len(), loads.len().max(1));
-    let (share, mut spare) = (places / members, places % members);
+    let places = sharing * partitions.len();
+    let members = loads.len().max(1);
+    let share = places / members;
+    let mut spare = places % members;
     let mut assigned = Holders::new();
     for partition in partitions {
         let holders = assigned.entry(*partition).or_default();

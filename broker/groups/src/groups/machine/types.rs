@@ -111,9 +111,10 @@ pub(crate) struct Expired {
 
 impl Settings {
     pub(crate) fn check_session_timeout(&self, timeout_ms: i32) -> Result<(), ErrorCode> {
-        match (self.session_timeout_ms_min..=self.session_timeout_ms_max).contains(&timeout_ms) {
-            true => Ok(()),
-            false => Err(ErrorCode::InvalidSessionTimeout),
+        if (self.session_timeout_ms_min..=self.session_timeout_ms_max).contains(&timeout_ms) {
+            Ok(())
+        } else {
+            Err(ErrorCode::InvalidSessionTimeout)
         }
     }
 }

@@ -368,9 +368,10 @@ impl StateLog for TestWorld {
             Batch::Plain(records) => (records, BatchKind::Plain),
             Batch::Transactional(records, by, _) => (records, BatchKind::Transactional(by.id)),
             Batch::Marker(marker) => {
-                let control = match marker.commit {
-                    true => ControlType::Commit,
-                    false => ControlType::Abort,
+                let control = if marker.commit {
+                    ControlType::Commit
+                } else {
+                    ControlType::Abort
                 };
                 let (key, value) = (Bytes::new(), None);
                 (

@@ -116,7 +116,8 @@ impl Coordinator {
     ) {
         let core = &self.log.core;
         let mut sweep = core.env.sleep(SWEEP_INTERVAL);
-        let (mut jobs, mut answers) = (Vec::new(), Vec::new());
+        let mut jobs = Vec::new();
+        let mut answers = Vec::new();
         loop {
             tokio::select! {
                 biased;
@@ -164,7 +165,9 @@ impl Coordinator {
     async fn store(&self, term: &Term, table: &mut ShareStateTable) -> Result<(), ErrorCode> {
         let mut staged = std::mem::take(&mut table.staged).into_iter().peekable();
         while staged.peek().is_some() {
-            let (mut changes, mut records, mut bytes) = (Vec::new(), Vec::new(), 0);
+            let mut changes = Vec::new();
+            let mut records = Vec::new();
+            let mut bytes = 0;
             while let Some((key, entry)) = staged.next_if(|_| bytes < BATCH_BYTES) {
                 let record = store::encode(&key, entry.as_ref());
                 bytes += record.key.len() + record.value.as_ref().map_or(0, |value| value.len());
@@ -200,7 +203,8 @@ impl Coordinated for Coordinator {
 
     fn load(self: &Arc<Self>, term: &Arc<Term>, replayed: Replayed) {
         if replayed.unreadable > 0 {
-            let (records, partition) = (replayed.unreadable, self.runtime.partition_name(term));
+            let records = replayed.unreadable;
+            let partition = self.runtime.partition_name(term);
             tracing::error!(records, %partition, "skipped records with an unknown format");
         }
         let mut queues = self.queues.lock();
@@ -208,7 +212,8 @@ impl Coordinated for Coordinator {
         if term.is_over() {
             return;
         }
-        let ((jobs, queue), term) = (mpsc::channel(QUEUE_MAX), term.clone());
+        let (jobs, queue) = mpsc::channel(QUEUE_MAX);
+        let term = term.clone();
         let run = self.clone().run(term.clone(), replayed.table, queue);
         queues.insert(term.index, Queue { term, jobs });
         self.log.core.spawn("share group state", run);

@@ -180,7 +180,8 @@ impl ShareStates {
         F: Future<Output = Result<T, ErrorCode>>,
     {
         let core = &self.0.core;
-        let (began, mut pause) = (core.env.now(), PAUSE_MIN);
+        let began = core.env.now();
+        let mut pause = PAUSE_MIN;
         loop {
             match attempt().await {
                 Err(code) if code.is_retriable() => {}

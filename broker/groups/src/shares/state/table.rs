@@ -124,7 +124,8 @@ impl ShareStateTable {
                 self.staged.extend(keys);
                 // Only an append proves that no successor has a state that this table lacks.
                 if states.is_empty() && !self.is_only_replica {
-                    let (topic, index) = (TopicId(Uuid::nil()), PartitionIndex(0));
+                    let topic = TopicId(Uuid::nil());
+                    let index = PartitionIndex(0);
                     self.staged
                         .insert((group.clone(), PartitionId { topic, index }), None);
                 }
@@ -171,9 +172,10 @@ impl ShareStateTable {
             }
         };
         let is_stored = known.snapshot == newest.snapshot && !self.staged.contains_key(&key);
-        match is_stored && self.is_only_replica {
-            true => self.commit(key, Some(newest)),
-            false => drop(self.staged.insert(key, Some(newest))),
+        if is_stored && self.is_only_replica {
+            self.commit(key, Some(newest))
+        } else {
+            drop(self.staged.insert(key, Some(newest)))
         }
         true
     }
@@ -201,7 +203,8 @@ impl ShareStateTable {
         last: Uuid,
     ) -> impl Iterator<Item = (PartitionId, &Entry)> + use<'_> {
         let key = |topic, index| {
-            let (topic, index) = (TopicId(topic), PartitionIndex(index));
+            let topic = TopicId(topic);
+            let index = PartitionIndex(index);
             (group.clone(), PartitionId { topic, index })
         };
         let all = key(first, 0)..=key(last, i32::MAX);
@@ -211,9 +214,10 @@ impl ShareStateTable {
     }
 
     fn check_room(&self, new: usize) -> Result<(), ErrorCode> {
-        match new > 0 && self.stored.len() + self.staged.len() + new > STATES_MAX {
-            true => Err(ErrorCode::PolicyViolation),
-            false => Ok(()),
+        if new > 0 && self.stored.len() + self.staged.len() + new > STATES_MAX {
+            Err(ErrorCode::PolicyViolation)
+        } else {
+            Ok(())
         }
     }
 }

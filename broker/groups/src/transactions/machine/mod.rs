@@ -362,9 +362,10 @@ impl TransactionState {
         partition: PartitionId,
     ) -> Result<(), ErrorCode> {
         self.check_writer(producer)?;
-        match self.partitions.contains(partition) {
-            true => Ok(()),
-            false => Err(ErrorCode::TransactionAbortable),
+        if self.partitions.contains(partition) {
+            Ok(())
+        } else {
+            Err(ErrorCode::TransactionAbortable)
         }
     }
 
@@ -379,10 +380,11 @@ impl TransactionState {
             Status::Prepare(decided) | Status::Complete(decided) => Some(decided),
             Status::Empty | Status::Ongoing => None,
         };
-        let is_retry = match self.previous == Some(producer) {
+        let is_retry = if self.previous == Some(producer) {
             // An application may resume a commit of version 2 with an older version of EndTxn.
-            true => bumps || (decided == Some(Outcome::Commit) && outcome == Outcome::Commit),
-            false => !bumps && producer == self.producer,
+            bumps || (decided == Some(Outcome::Commit) && outcome == Outcome::Commit)
+        } else {
+            !bumps && producer == self.producer
         };
         match decided {
             Some(decided) if is_retry && decided == outcome => return Ok(Step::Done),
@@ -420,9 +422,10 @@ impl TransactionState {
         inputs: Inputs,
     ) -> Option<Self> {
         let producer = self.producer.bumped();
-        let next_id = match producer.is_exhausted() {
-            true => Some(inputs.new_id?),
-            false => None,
+        let next_id = if producer.is_exhausted() {
+            Some(inputs.new_id?)
+        } else {
+            None
         };
         Some(Self {
             producer,

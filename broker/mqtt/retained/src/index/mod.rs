@@ -182,7 +182,8 @@ impl Index {
         location: Offset,
         bytes: usize,
     ) -> bool {
-        let (place, former) = (entry.place, self.get(topic));
+        let place = entry.place;
+        let former = self.get(topic);
         if !place.is_removal() {
             let passed = self.passed.entry(place.partition).or_insert(Offset::ZERO);
             *passed = place.offset.next().max(*passed);
@@ -278,7 +279,8 @@ impl Index {
             .skip_while(|(key, _)| Some(*key) == after.map(str::as_bytes))
             .take_while(|(key, _)| key.starts_with(prefix.as_bytes()))
             .filter_map(|(key, value)| Some((str::from_utf8(key).ok()?, self.unpack(value)?)));
-        let (mut found, mut bytes) = (Vec::new(), 0);
+        let mut found = Vec::new();
+        let mut bytes = 0;
         for (examined, (topic, slot)) in (1..).zip(topics) {
             if is_wanted(topic, &slot) {
                 bytes += slot.bytes;

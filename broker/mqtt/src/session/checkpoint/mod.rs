@@ -200,7 +200,8 @@ impl Checkpoints {
 
     /// Notes the positions of the tails. Returns the dispatchers if the progress is worth a record.
     fn due_dispatchers(&mut self) -> Option<Vec<Arc<RunningDispatcher>>> {
-        let (core, now) = (&self.core, self.core.env.now());
+        let core = &self.core;
+        let now = self.core.env.now();
         if now < self.next_look {
             return None;
         }
@@ -354,7 +355,8 @@ impl Checkpoints {
         passed: Vec<(PartitionId, Offset)>,
         failed: &BTreeSet<PartitionIndex>,
     ) {
-        let (core, store) = (&self.core, &self.sessions.store);
+        let core = &self.core;
+        let store = &self.sessions.store;
         let mut indexes = BTreeSet::new();
         for referrer in self.referrers.values() {
             if !failed.contains(&referrer.index) {

@@ -52,9 +52,10 @@ impl Connections {
             );
         }
         let caller = Caller {
-            client_id: match *caller.client_id == *request.client_id {
-                true => caller.client_id.clone(),
-                false => Arc::from(request.client_id.as_str()),
+            client_id: if *caller.client_id == *request.client_id {
+                caller.client_id.clone()
+            } else {
+                Arc::from(request.client_id.as_str())
             },
             ..caller.clone()
         };
@@ -166,9 +167,10 @@ impl Connections {
             self.subscriptions.grant_stored(&mut state);
             state.will = request.will.clone().map(Box::new);
             state.is_released = false;
-            state.handover = match request.hands_over {
-                true => Handover::NotAsked,
-                false => Handover::Ready,
+            state.handover = if request.hands_over {
+                Handover::NotAsked
+            } else {
+                Handover::Ready
             };
             state.is_offline_stored = false;
             state.online = true;
@@ -231,9 +233,10 @@ impl Connections {
     async fn start_anew(&self, entry: &SessionEntry, is_persistent: bool) -> bool {
         let (keys, claim, must_wait) = {
             let mut state = entry.state.lock();
-            let keys = match state.durable {
-                true => encode::all_keys(&entry.client_id, &state),
-                false => Vec::new(),
+            let keys = if state.durable {
+                encode::all_keys(&entry.client_id, &state)
+            } else {
+                Vec::new()
             };
             if state.was_persistent {
                 state.undeleted.clone_from(&keys);

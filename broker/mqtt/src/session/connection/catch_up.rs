@@ -70,7 +70,9 @@ impl CatchUp<'_> {
         let Some(job) = self.skip_all(job) else {
             return;
         };
-        let (deliverer, entry, epoch) = (self.deliverer.clone(), self.entry.clone(), self.epoch);
+        let deliverer = self.deliverer.clone();
+        let entry = self.entry.clone();
+        let epoch = self.epoch;
         self.deliverer.core.spawn("mqtt catch-up", async move {
             let catch_up = CatchUp {
                 deliverer: &deliverer,
@@ -87,7 +89,8 @@ impl CatchUp<'_> {
         let mut next = Some(job);
         let mut turn = None;
         while let Some(job) = next {
-            let (request, filters) = (job.purpose.request(), &job.matcher.filters);
+            let request = job.purpose.request();
+            let filters = &job.matcher.filters;
             let is_replay = job.stream.is_some();
             turn = Some(
                 self.deliverer
@@ -167,7 +170,8 @@ impl CatchUp<'_> {
     /// above the start of `request`. This only saves reading, because each record's timestamp is
     /// checked anyway.
     async fn seek(&self, matcher: &mut Matcher, request: &ReadRequest) -> Option<Offset> {
-        let (id, from) = (request.partition, request.from);
+        let id = request.partition;
+        let from = request.from;
         let subscription = matcher.replay.as_ref()?;
         let from_ms = subscription.replay.as_ref()?.from_ms;
         if from_ms == i64::MIN || matcher.sought.contains(&id) {
@@ -193,7 +197,8 @@ impl CatchUp<'_> {
 
     /// Reads the messages of a non-empty prefix of `records`, up to about the size of one read.
     async fn reload(&self, records: &[(PartitionId, Offset)]) -> Option<ReadOutcome> {
-        let (deliverer, entry) = (self.deliverer, self.entry);
+        let deliverer = self.deliverer;
+        let entry = self.entry;
         let mut known = BTreeMap::new();
         let mut reloaded = Vec::new();
         let mut bytes = 0;
@@ -274,7 +279,8 @@ impl CatchUp<'_> {
         lost: Option<Lost>,
     ) -> Vec<DroppedRecords> {
         let core = &self.deliverer.core;
-        let (id, from) = (read.partition, read.range.start);
+        let id = read.partition;
+        let from = read.range.start;
         let image = core.image();
         let time = core.env.timeline();
         let Some(counts) = state.inbox.push_read(&image, job.stream, read, &time) else {

@@ -114,9 +114,10 @@ impl Session {
     }
 
     pub(crate) fn check_owner(&self) -> Result<(), PublishError> {
-        match self.entry.state.lock().epoch == self.epoch {
-            true => Ok(()),
-            false => Err(PublishError::Fenced),
+        if self.entry.state.lock().epoch == self.epoch {
+            Ok(())
+        } else {
+            Err(PublishError::Fenced)
         }
     }
 
@@ -261,28 +262,26 @@ impl Session {
                 .iter()
                 .any(|(_, delivery)| delivery.qos == QoS::ExactlyOnce);
             let core = &self.connections.core;
-            let takes = match has_pinned && core.image().feature_level >= FeatureLevel::V3 {
-                true => {
-                    let packet_ids = sent.iter().map(|(packet_id, _)| *packet_id);
-                    state
-                        .inbox
-                        .begin_takes(packet_ids, || core.env.random_u64())
-                }
-                false => Vec::new(),
+            let takes = if has_pinned && core.image().feature_level >= FeatureLevel::V3 {
+                let packet_ids = sent.iter().map(|(packet_id, _)| *packet_id);
+                state
+                    .inbox
+                    .begin_takes(packet_ids, || core.env.random_u64())
+            } else {
+                Vec::new()
             };
             (is_exact && state.is_persistent(), takes)
         };
         if !takes.is_empty() {
             return Box::pin(self.take_from_groups(takes, is_exact)).await;
         }
-        match is_exact {
-            true => {
-                self.connections
-                    .writer
-                    .write_outbound(&self.entry, self.epoch)
-                    .await?
-            }
-            false => self.connections.sessions.mark_dirty(&self.entry),
+        if is_exact {
+            self.connections
+                .writer
+                .write_outbound(&self.entry, self.epoch)
+                .await?
+        } else {
+            self.connections.sessions.mark_dirty(&self.entry)
         }
         if has_pinned {
             let mut state = self.entry.state.lock();
@@ -313,14 +312,13 @@ impl Session {
             }
             state.is_persistent()
         };
-        match is_persistent {
-            true => {
-                self.connections
-                    .writer
-                    .write_outbound(&self.entry, self.epoch)
-                    .await
-            }
-            false => Ok(()),
+        if is_persistent {
+            self.connections
+                .writer
+                .write_outbound(&self.entry, self.epoch)
+                .await
+        } else {
+            Ok(())
         }
     }
 
@@ -365,8 +363,9 @@ impl Drop for Session {
         if self.is_ended {
             return;
         }
-        let (connections, entry, epoch) =
-            (self.connections.clone(), self.entry.clone(), self.epoch);
+        let connections = self.connections.clone();
+        let entry = self.entry.clone();
+        let epoch = self.epoch;
         self.connections
             .core
             .spawn("mqtt connection lost", async move {

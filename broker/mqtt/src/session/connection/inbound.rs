@@ -224,9 +224,10 @@ impl Session {
         if destination.is_delayed() {
             return Ok((self.delayed_append(publish, begun)?, None));
         }
-        let candidate = match publish.retain {
-            true => Box::pin(self.admit_retained(publish, begun)).await?,
-            false => None,
+        let candidate = if publish.retain {
+            Box::pin(self.admit_retained(publish, begun)).await?
+        } else {
+            None
         };
         let identity = begun.map(|turn| self.identity(turn.sequence));
         // A retained record must be committed before its entry is derived.
@@ -234,9 +235,10 @@ impl Session {
             QoS::AtMostOnce if !publish.retain => Ack::None,
             _ => Ack::Durable,
         };
-        let note = match self.has_login_rights && publish.retain {
-            true => self.retained_note(publish),
-            false => None,
+        let note = if self.has_login_rights && publish.retain {
+            self.retained_note(publish)
+        } else {
+            None
         };
         let publisher = &self.connections.publisher;
         let author = (self.client_id(), self.user.as_deref(), note.as_ref());
@@ -337,7 +339,8 @@ impl Session {
         publish: &Publish,
         destination: &Destination,
     ) -> Result<Qos2Action, PublishError> {
-        let (packet_id, partition) = (publish.packet_id, destination.partition_id(&publish.topic));
+        let packet_id = publish.packet_id;
+        let partition = destination.partition_id(&publish.topic);
         let config = &self.connections.core.config.mqtt;
         let limit = config.awaiting_rel_max.max(config.receive_maximum);
         let limit = usize::from(limit.min(self.connections.sessions.unreleased_max()));
@@ -353,13 +356,14 @@ impl Session {
             if former.is_some_and(|former| former != partition) {
                 (known.is_intended, known.searched_to) = (false, Offset::ZERO);
             }
-            return Ok(match known.is_stored {
-                true => Qos2Action::Stored,
-                false => Qos2Action::Append(Qos2Attempt {
+            return Ok(if known.is_stored {
+                Qos2Action::Stored
+            } else {
+                Qos2Action::Append(Qos2Attempt {
                     sequence: known.sequence,
                     needs_intent: is_persistent && !known.is_intended,
                     is_first: false,
-                }),
+                })
             });
         }
         if state.inbound.len() >= limit {
@@ -406,9 +410,10 @@ impl Session {
         retained: Option<Candidate>,
         order: order::AppendTurn,
     ) -> Result<Ticket, PublishError> {
-        let append = match turn.is_first {
-            true => append,
-            false => append.with_doubt(self.doubt(stored.packet_id)),
+        let append = if turn.is_first {
+            append
+        } else {
+            append.with_doubt(self.doubt(stored.packet_id))
         };
         if !self.entry.state.lock().is_persistent() {
             let enqueued = self
@@ -418,9 +423,10 @@ impl Session {
                 .await?;
             return Ok(enqueued.into_ticket(Some(stored)));
         }
-        let intent = match turn.needs_intent {
-            true => self.write_intent(&stored).await?,
-            false => None,
+        let intent = if turn.needs_intent {
+            self.write_intent(&stored).await?
+        } else {
+            None
         };
         let (reply, receiver) = oneshot::channel();
         let item = QueuedQos2 {

@@ -50,7 +50,8 @@ impl Session {
         listener_port: Option<u16>,
         arrival: Arrival,
     ) -> Result<(), ConnectError> {
-        let (connections, entry) = (&self.connections, &self.entry);
+        let connections = &self.connections;
+        let entry = &self.entry;
         let event = {
             let mut state = entry.state.lock();
             let is_own = state.epoch == self.epoch;

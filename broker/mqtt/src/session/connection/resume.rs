@@ -54,10 +54,8 @@ impl Connections {
                 self.delivery
                     .record_drops(why, &entry.client_id, 1, flight.partition);
             }
-            let (qos, is_shared) = (
-                flight.qos,
-                matches!(flight.source, InflightSource::Shared(_)),
-            );
+            let qos = flight.qos;
+            let is_shared = matches!(flight.source, InflightSource::Shared(_));
             let delivery = message.map(|message| redelivery(flight, message));
             let phase = match delivery.filter(|again| self.may_resend(entry, again, is_shared)) {
                 Some(delivery) => OutboundPhase::Published(delivery),
@@ -114,7 +112,8 @@ impl Connections {
                 Box::pin(message).await.map_err(drop)
             }
             InflightSource::OwnFollower | InflightSource::Shared(_) => {
-                let (delivery, id) = (&self.delivery, flight.partition);
+                let delivery = &self.delivery;
+                let id = flight.partition;
                 let offsets = [flight.offset];
                 let found = delivery.read_messages(client_id, id, &offsets).await;
                 let message = found.ok_or(())?.pop().and_then(Result::ok);

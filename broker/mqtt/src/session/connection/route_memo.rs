@@ -70,9 +70,10 @@ impl Session {
         let stored_in = known.destination.kafka_topic();
         let rights = known.rights.as_deref();
         Ok(
-            match rights.is_none_or(|rights| rights.may_publish(mqtt_topic, stored_in, kind)) {
-                true => Ok(known.destination.clone()),
-                false => Err(Rejection::NotAuthorized.into()),
+            if rights.is_none_or(|rights| rights.may_publish(mqtt_topic, stored_in, kind)) {
+                Ok(known.destination.clone())
+            } else {
+                Err(Rejection::NotAuthorized.into())
             },
         )
     }
@@ -96,7 +97,8 @@ impl Session {
         self.connections.delivery.until_granted().await;
         let (caller, rights) = self.caller_and_rights()?;
         let destination = {
-            let (publisher, rights) = (&self.connections.publisher, rights.as_deref());
+            let publisher = &self.connections.publisher;
+            let rights = rights.as_deref();
             let rights = rights.map(|rights| rights.for_publish(kind));
             publisher
                 .destination(&caller, mqtt_topic, rights.as_deref())

@@ -59,9 +59,10 @@ impl Session {
             let reason = "failed to search for a resent QoS 2 publish";
             self.connections.publisher.unavailable(id, &reason)
         };
-        let evicted = match id == present {
-            true => self.evicted(id, since_ms).await,
-            false => self.written_since(id, since_ms).await,
+        let evicted = if id == present {
+            self.evicted(id, since_ms).await
+        } else {
+            self.written_since(id, since_ms).await
         };
         let evicted = evicted.ok_or_else(unavailable)?;
         self.note_stored(id, since_ms, &[], evicted.start);

@@ -243,7 +243,8 @@ impl Session {
     fn count_sent(&self, deliveries: &[Delivery]) {
         let topic_of = |delivery: &Delivery| delivery.token.partition.topic;
         for run in deliveries.chunk_by(|one, next| topic_of(one) == topic_of(next)) {
-            let (count, mut bytes) = (run.len() as u64, 0);
+            let count = run.len() as u64;
+            let mut bytes = 0;
             for delivery in run {
                 self.connections.metrics.sent[delivery.qos as usize].inc();
                 bytes += delivery.message.payload.len() as u64;

@@ -20,7 +20,8 @@ impl Session {
         takes: Vec<(Arc<Member>, Arc<Take>)>,
         is_persistent: bool,
     ) -> Result<Vec<u16>, PublishError> {
-        let (connections, entry) = (&self.connections, &self.entry);
+        let connections = &self.connections;
+        let entry = &self.entry;
         let mut withdrawn = Vec::new();
         for (member, take) in takes {
             // This write also stores the answer to the previous take, whose token this take may

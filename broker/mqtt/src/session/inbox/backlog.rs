@@ -158,7 +158,8 @@ impl Backlog {
             .iter()
             .filter_map(|(partition, queued)| self.first(*partition, queued))
             .collect();
-        let (mut skipped, mut removed) = (0, Vec::new());
+        let mut skipped = 0;
+        let mut removed = Vec::new();
         while size.exceeds(self.limits)
             && let Some(Reverse((_, partition))) = oldest.pop()
             && let Some(queued) = waiting.get_mut(&partition)

@@ -72,18 +72,20 @@ impl Flow {
 
     /// The bytes that the session may add to its queues.
     pub(super) fn spare(&self) -> usize {
-        match self.is_stalled {
-            true => self.free(),
-            false => usize::MAX,
+        if self.is_stalled {
+            self.free()
+        } else {
+            usize::MAX
         }
     }
 
     /// Returns the maximum bytes to hand out at once. The bytes that the socket does not accept
     /// stay in memory.
     pub(super) fn batch_bytes_max(&self) -> usize {
-        match self.budget.is_none() || self.has_acknowledged {
-            true => usize::MAX,
-            false => FIRST_BATCH_BYTES.max(self.taken_bytes / BATCH_PART),
+        if self.budget.is_none() || self.has_acknowledged {
+            usize::MAX
+        } else {
+            FIRST_BATCH_BYTES.max(self.taken_bytes / BATCH_PART)
         }
     }
 

@@ -166,7 +166,8 @@ impl Inbox {
             {
                 let known = takes.iter().find(|(other, _)| Arc::ptr_eq(other, member));
                 let take = known.map(|(_, take)| take.clone()).unwrap_or_else(|| {
-                    let (group, token) = (member.group_name().clone(), token());
+                    let group = member.group_name().clone();
+                    let token = token();
                     let take = Arc::new(Take { group, token });
                     takes.push((member.clone(), take.clone()));
                     take

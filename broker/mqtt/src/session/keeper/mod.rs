@@ -57,7 +57,8 @@ impl Keeper {
     ) {
         let mut loads = Vec::new();
         for at in 0..self.sessions.owners.parts().len() {
-            let (keeper, loaded) = (self.clone(), CancellationToken::new());
+            let keeper = self.clone();
+            let loaded = CancellationToken::new();
             let loading = loaded.clone().drop_guard();
             let observer = observer.clone();
             self.core.spawn("mqtt sessions", async move {
@@ -112,10 +113,12 @@ impl Keeper {
 
     async fn attend_all(self: &Arc<Self>) {
         let mut changes = self.core.metadata.changes();
-        let (mut seen, mut swept) = (None, Duration::ZERO);
+        let mut seen = None;
+        let mut swept = Duration::ZERO;
         loop {
             changes.borrow_and_update();
-            let (cluster_view, now) = (Some(self.sessions.cluster_view()), self.core.env.now());
+            let cluster_view = Some(self.sessions.cluster_view());
+            let now = self.core.env.now();
             let has_changed = cluster_view != seen;
             // An owner's last records may arrive after the owner was found to be gone, so sweep
             // periodically.
@@ -265,7 +268,8 @@ impl Keeper {
         for item in items {
             // The semaphore is never closed.
             let turn = turns.clone().acquire_owned().await;
-            let (task, failed) = (Box::pin(start(item)), failed.clone());
+            let task = Box::pin(start(item));
+            let failed = failed.clone();
             self.core.spawn("mqtt session care", async move {
                 if !task.await {
                     failed.cancel();

@@ -109,7 +109,8 @@ impl SessionLifecycle {
         caller: Option<&Caller>,
         user: Option<Arc<User>>,
     ) -> Result<Arc<SessionEntry>, ErrorCode> {
-        let (part, owner) = (self.sessions.owners.part_of(client), self.core.me());
+        let part = self.sessions.owners.part_of(client);
+        let owner = self.core.me();
         let mut claim = self
             .sessions
             .owners
@@ -174,7 +175,8 @@ impl SessionLifecycle {
     ) -> Arc<SessionEntry> {
         let mut state = self.sessions.rebuild(client, session);
         self.sessions.revoke(&mut state);
-        let (epoch, expiry_s) = (state.epoch, state.expiry_s);
+        let epoch = state.epoch;
+        let expiry_s = state.expiry_s;
         let delay_s = state.will.as_ref().map(|will| will.delay_s);
         let elapsed_ms = self
             .core

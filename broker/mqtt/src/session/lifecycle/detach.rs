@@ -144,7 +144,8 @@ impl SessionLifecycle {
         let Some(pending) = self.wills.wind_up(entry, Some(will)) else {
             return;
         };
-        let (lifecycle, entry) = (self.clone(), entry.clone());
+        let lifecycle = self.clone();
+        let entry = entry.clone();
         self.sessions.spawn_ending("mqtt will", async move {
             pending.wait().await;
             // If this write is fenced, a new connection has already replaced the will.
@@ -171,7 +172,8 @@ impl SessionLifecycle {
         if pending.is_none() && !is_claimed {
             return self.remove_session(entry, epoch).await;
         }
-        let (lifecycle, entry) = (self.clone(), entry.clone());
+        let lifecycle = self.clone();
+        let entry = entry.clone();
         self.sessions.spawn_ending("mqtt session end", async move {
             if let Some(pending) = pending {
                 pending.wait().await;
@@ -196,9 +198,10 @@ impl SessionLifecycle {
             let claim = state.claim;
             let keys = state.is_stored().then(|| {
                 let client = &entry.client_id;
-                let mut keys = match state.durable {
-                    true => encode::all_keys(client, &state),
-                    false => Vec::new(),
+                let mut keys = if state.durable {
+                    encode::all_keys(client, &state)
+                } else {
+                    Vec::new()
                 };
                 keys.extend(claim.map(|_| Key::Claim { client }.encode()));
                 keys
@@ -239,7 +242,9 @@ impl SessionLifecycle {
     /// Treats an unclaimed session as ended until its tombstones are applied, so that no CONNECT
     /// waits for them. Records that survive a crash meanwhile are deleted at the next start.
     fn forget_when_applied(self: &Arc<Self>, entry: &SessionEntry, tombstones: AccessTicket) {
-        let (lifecycle, client, number) = (self.clone(), entry.client_id.clone(), entry.number);
+        let lifecycle = self.clone();
+        let client = entry.client_id.clone();
+        let number = entry.number;
         self.core.spawn("mqtt session end", async move {
             let Ok(last) = tombstones.await else { return };
             let part = lifecycle.sessions.owners.part_of(&client);

@@ -83,7 +83,8 @@ impl SessionLifecycle {
         if let Some(user) = user {
             user.write(&mut body);
         }
-        let (owner, service) = (claim.owner.broker, Service::MQTT_SESSIONS);
+        let owner = claim.owner.broker;
+        let service = Service::MQTT_SESSIONS;
         let call = access
             .peers()
             .call(owner, service, body.finish(), RELEASE_TIMEOUT);

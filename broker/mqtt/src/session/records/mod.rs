@@ -230,7 +230,8 @@ pub(super) fn is_of_client(kind: u8) -> bool {
 impl SessionHead {
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let mut reader = open(bytes)?;
-        let (_id, _epoch) = (reader.id()?, reader.u32()?);
+        let _id = reader.id()?;
+        let _epoch = reader.u32()?;
         Some(Self {
             expiry_s: reader.u32()?,
             offline_since_ms: reader.optional(Reader::i64)?,
@@ -272,7 +273,8 @@ impl SessionRecord {
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
-        let (mut reader, mut will_intent) = (open(bytes)?, None);
+        let mut reader = open(bytes)?;
+        let mut will_intent = None;
         Some(Self {
             id: reader.id()?,
             epoch: reader.u32()?,

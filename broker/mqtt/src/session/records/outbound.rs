@@ -153,17 +153,20 @@ impl OutboundRecord {
         Some(Self {
             feeds: read_positions(&mut reader)?,
             inflight: reader.list(read_flight)?,
-            replays: match reader.rest().is_empty() {
-                true => Vec::new(),
-                false => reader.list(read_replay)?,
+            replays: if reader.rest().is_empty() {
+                Vec::new()
+            } else {
+                reader.list(read_replay)?
             },
-            retained: match reader.rest().is_empty() {
-                true => Vec::new(),
-                false => reader.list(|r| r.text().map(str::to_owned))?,
+            retained: if reader.rest().is_empty() {
+                Vec::new()
+            } else {
+                reader.list(|r| r.text().map(str::to_owned))?
             },
-            walks: match reader.rest().is_empty() {
-                true => Vec::new(),
-                false => read_walks(&mut reader)?,
+            walks: if reader.rest().is_empty() {
+                Vec::new()
+            } else {
+                read_walks(&mut reader)?
             },
             progress: match reader.rest() {
                 [] => None,

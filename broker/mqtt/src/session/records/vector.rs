@@ -98,8 +98,12 @@ pub(super) fn places<'a>(
 }
 
 pub(super) fn difference(vector: &[Position], positions: &[Position]) -> Difference {
-    let (mut extra, mut absent, mut changes) = (Vec::new(), Vec::new(), Vec::new());
-    let (mut next, mut kept, mut unchanged) = (0, 0, 0);
+    let mut extra = Vec::new();
+    let mut absent = Vec::new();
+    let mut changes = Vec::new();
+    let mut next = 0;
+    let mut kept = 0;
+    let mut unchanged = 0;
     for (position, place) in positions.iter().zip(places(vector, positions)) {
         let Some(place) = place else {
             extra.push(*position);
@@ -151,7 +155,8 @@ fn write_changes(writer: &mut Writer, changes: &[(u64, i64)]) {
 pub(super) fn apply(vector: &[Position], exceptions: &[u8]) -> Option<Vec<Position>> {
     let mut reader = Reader::new(exceptions);
     let length = |reader: &mut Reader<'_>| usize::try_from(reader.varint()?).ok();
-    let (mut positions, mut rest) = (Vec::with_capacity(vector.len()), vector);
+    let mut positions = Vec::with_capacity(vector.len());
+    let mut rest = vector;
     for _ in 0..reader.count()? {
         positions.extend_from_slice(rest.split_off(..length(&mut reader)?)?);
         rest.split_off(..length(&mut reader)?)?;

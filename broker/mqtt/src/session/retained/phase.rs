@@ -185,7 +185,8 @@ impl Phase {
     /// offset has to decide wherever live messages were not noted throughout: after a timeout, and
     /// on a later connection.
     fn is_live(&self, entry: &RetainedEntry) -> bool {
-        let (partition, offset) = (entry.partition, entry.offset);
+        let partition = entry.partition;
+        let offset = entry.offset;
         if !self.subscription.covers(partition, offset) {
             return false;
         }
@@ -222,18 +223,22 @@ impl Phase {
         replacements: &Replacements,
         index: &Retained,
     ) -> Verdict {
-        let (partition, offset) = (delivery.token.partition, delivery.token.offset);
+        let partition = delivery.token.partition;
+        let offset = delivery.token.offset;
         let is_covered = self.subscription.covers(partition, offset);
         let is_ahead = is_covered && follower.will_deliver(partition, delivery);
         if !self.is_new && is_ahead && self.log_waits < LOG_WAITS_MAX {
             return Verdict::Wait;
         }
         let latest = replacements.latest(&delivery.message.topic, |id| index.is_last_value(id));
-        let is_replaced = latest.is_some_and(|(id, at)| match id == partition {
-            true => at > offset,
-            // A backlog may be older than the entry, but a record after the start of a new
-            // subscription is not.
-            false => self.is_new && self.subscription.covers(id, at),
+        let is_replaced = latest.is_some_and(|(id, at)| {
+            if id == partition {
+                at > offset
+            } else {
+                // A backlog may be older than the entry, but a record after the start of a new
+                // subscription is not.
+                self.is_new && self.subscription.covers(id, at)
+            }
         });
         // A repeated subscription gets the retained copy as well.
         let is_live = self.is_new
@@ -241,9 +246,10 @@ impl Phase {
             && (is_ahead
                 || latest == Some((partition, offset))
                 || (self.next.is_revisiting() && delivery.qos > QoS::AtMostOnce));
-        match is_replaced || is_live {
-            true => Verdict::Skip,
-            false => Verdict::Queue,
+        if is_replaced || is_live {
+            Verdict::Skip
+        } else {
+            Verdict::Queue
         }
     }
 }

@@ -33,7 +33,8 @@ struct Latest {
 
 impl Replacements {
     pub(super) fn note(&mut self, delivery: &Delivery) {
-        let (message, token) = (&delivery.message, &delivery.token);
+        let message = &delivery.message;
+        let token = &delivery.token;
         if matches!(token.origin, Origin::OwnFollower) {
             let latest = self.topics.entry(topic_hash(&message.topic)).or_default();
             latest.any = Some((token.partition, token.offset));

@@ -36,9 +36,10 @@ pub(crate) fn retained_record(inbox: &Inbox) -> (Vec<String>, Vec<WalkRecord>) {
     let phases = pending.phases.iter();
     let plain = phases.filter(|(_, phase)| matches!(phase.stored, StoredPhase::Filter));
     let bytes: usize = plain.clone().map(|(filter, _)| filter.len()).sum();
-    let filters = match bytes > FILTER_BYTES_MAX {
-        true => vec![ALL_FILTERS.to_owned()],
-        false => plain.map(|(filter, _)| filter.to_string()).collect(),
+    let filters = if bytes > FILTER_BYTES_MAX {
+        vec![ALL_FILTERS.to_owned()]
+    } else {
+        plain.map(|(filter, _)| filter.to_string()).collect()
     };
     (filters, pending.cursors().cloned().collect())
 }
@@ -107,7 +108,8 @@ impl PendingRetained {
 
     /// The bytes of filters that may still get a walk.
     pub(super) fn room_for_walks(&self) -> usize {
-        let (mut bytes, mut last) = (0, None);
+        let mut bytes = 0;
+        let mut last = None;
         for cursor in self.cursors() {
             bytes += cursor.filter.len() + cursor.after.as_deref().map_or(0, str::len);
             if let Some(live_from) = cursor.live_from.as_deref()

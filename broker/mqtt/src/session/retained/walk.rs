@@ -34,13 +34,15 @@ pub(crate) struct Walker<'a> {
 impl Walker<'_> {
     /// Queues the next messages of the phase that `phase` is a copy of.
     pub(crate) async fn advance(&self, phase: &Phase) {
-        let (index, client_id) = (self.index, &*self.entry.client_id);
+        let index = self.index;
+        let client_id = &*self.entry.client_id;
         let filters = phase.subscription.filters();
         let room = self.entry.state.lock().inbox.room().max(1);
         let is_in_order = phase.walk_id().is_some();
-        let stride = match is_in_order {
-            true => index.stride_in_order(filters, &phase.next, room).await,
-            false => index.stride(&filters[phase.part], &phase.next, room).await,
+        let stride = if is_in_order {
+            index.stride_in_order(filters, &phase.next, room).await
+        } else {
+            index.stride(&filters[phase.part], &phase.next, room).await
         };
         let mut stride = match stride {
             Ok(stride) => stride,
@@ -119,7 +121,8 @@ impl Walker<'_> {
         if let Stage::Walking(turn) = phase.stage {
             phase.stage = Stage::Paused(turn);
         }
-        let (entry, pause) = (self.entry.clone(), self.core.env.sleep(pause));
+        let entry = self.entry.clone();
+        let pause = self.core.env.sleep(pause);
         self.core.spawn("mqtt retained", async move {
             pause.await;
             let mut state = entry.state.lock();

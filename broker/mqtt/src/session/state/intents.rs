@@ -61,9 +61,10 @@ impl Inbound {
             searched_to: Offset::ZERO,
             is_intended: true,
             is_stored: intent.is_stored,
-            mark: match intent.is_stored {
-                true => Mark::Written,
-                false => Mark::Unwritten,
+            mark: if intent.is_stored {
+                Mark::Written
+            } else {
+                Mark::Unwritten
             },
         }
     }

@@ -19,14 +19,15 @@ fn offer(rules: &Rules, rights: &mut SessionRights, delivery: &Delivery) -> Offe
     {
         return Offer::NotMember;
     }
-    match rights.may_deliver(
+    if rights.may_deliver(
         rules,
         &delivery.message,
         token.partition.topic,
         delivery.qos,
     ) {
-        true => Offer::Allowed,
-        false => Offer::Denied,
+        Offer::Allowed
+    } else {
+        Offer::Denied
     }
 }
 

@@ -114,7 +114,8 @@ impl Subscription {
     /// Merges this subscription into a delivery for which another subscription of the same session
     /// matched first. The client gets one copy, with the higher QoS (MQTT 5.0 section 3.3.4).
     pub(crate) fn merge_into(&self, delivery: &mut Delivery) {
-        let (options, message) = (&self.options, &delivery.message);
+        let options = &self.options;
+        let message = &delivery.message;
         delivery.qos = delivery.qos.max(options.qos.min(message.qos));
         delivery.retain |= options.retain_as_published && message.retain;
         // Several granted filters of one subscription may match.

@@ -127,7 +127,8 @@ impl<'a> Fence<'a> {
     /// [`AppendError::InvalidProducerEpoch`] if the claim is superseded, and
     /// [`AppendError::NotLeader`] if this node cannot tell yet.
     pub(crate) async fn check(&mut self, guard: &Guard) -> Result<(), AppendError> {
-        let (sessions, partition) = (self.sessions, self.partition);
+        let sessions = self.sessions;
+        let partition = self.partition;
         let mut gate = match self.gate.take() {
             Some(gate) => gate,
             None => sessions.gate(partition.id()).lock_owned().await,
@@ -161,9 +162,10 @@ impl<'a> Fence<'a> {
                     return Err(AppendError::InvalidProducerEpoch);
                 }
                 // If the partition's only copy is unreadable, there is nothing to wait for.
-                return match sessions.store.serves(guard.client.as_bytes()) {
-                    true => Err(AppendError::NotLeader),
-                    false => Ok(()),
+                return if sessions.store.serves(guard.client.as_bytes()) {
+                    Err(AppendError::NotLeader)
+                } else {
+                    Ok(())
                 };
             }
             gate.behind.retain(|index| *index != part.index);
@@ -172,9 +174,10 @@ impl<'a> Fence<'a> {
             }
             self.complete.extend(with_metadata.then_some(part.index));
         }
-        match is_present(guard.claim, present()) {
-            true => Ok(()),
-            false => Err(AppendError::InvalidProducerEpoch),
+        if is_present(guard.claim, present()) {
+            Ok(())
+        } else {
+            Err(AppendError::InvalidProducerEpoch)
         }
     }
 }
@@ -280,7 +283,8 @@ impl Sessions {
     /// Keeps new claims above `term` for as long as appends under that term may be in flight.
     pub(crate) fn remember_lost(self: &Arc<Self>, client: &Arc<str>, term: u32) {
         self.fences.lost.lock().insert(client.clone(), term);
-        let (sessions, client) = (self.clone(), client.clone());
+        let sessions = self.clone();
+        let client = client.clone();
         self.core.spawn("mqtt lost claim", async move {
             let kept = sessions.core.env.sleep(LOST_CLAIM_KEPT_FOR);
             sessions.core.stop.run_until_cancelled(kept).await;

@@ -211,9 +211,10 @@ impl Sessions {
     /// Returns the maximum number of unreleased QoS 2 publishes of a session that can be stored
     /// exactly once.
     pub(crate) fn unreleased_max(&self) -> u16 {
-        match self.has_intent_marks() {
-            true => u16::MAX,
-            false => UNMARKED_QOS2_MAX,
+        if self.has_intent_marks() {
+            u16::MAX
+        } else {
+            UNMARKED_QOS2_MAX
         }
     }
 }

@@ -53,8 +53,10 @@ impl SessionState {
     /// Returns the records of the subscriptions that have changed.
     fn retire_starts(&mut self, client: &str) -> Vec<KeyValue> {
         settle_retained(&mut self.inbox);
-        let (positions, inbox) = (self.inbox.positions(), &self.inbox);
-        let (mut records, mut bytes) = (Vec::new(), 0);
+        let positions = self.inbox.positions();
+        let inbox = &self.inbox;
+        let mut records = Vec::new();
+        let mut bytes = 0;
         let plain = self.subscriptions.values_mut().filter(|one| {
             let has_starts = !one.starts.is_empty() || one.in_progress.size_bytes() > 0;
             let has_walk = inbox
@@ -122,7 +124,9 @@ impl SessionWriter {
         let Some(ticket) = self.write(entry, epoch, build).await? else {
             return Ok(None);
         };
-        let (writer, entry, stored) = (self.clone(), entry.clone(), CancellationToken::new());
+        let writer = self.clone();
+        let entry = entry.clone();
+        let stored = CancellationToken::new();
         let storing = stored.clone().drop_guard();
         self.core.spawn("mqtt session park", async move {
             let parking = async {

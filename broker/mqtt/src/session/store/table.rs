@@ -184,7 +184,8 @@ impl SessionTable {
     pub(crate) fn read(&self, client: &str, mut each: impl FnMut(&[u8], &[u8]) -> bool) -> usize {
         let mut damaged = 0;
         for record in self.get(client).into_iter().flat_map(StoredSession::iter) {
-            let (own_key, value) = (record.key(), record.value());
+            let own_key = record.key();
+            let value = record.value();
             let mut key = Writer::new(own_key[0]);
             key.text(client).raw(&own_key[1..]);
             let key = key.finish();

@@ -104,7 +104,9 @@ impl SessionWriter {
         claim: Option<Claim>,
         is_last: bool,
     ) -> Option<AccessTicket> {
-        let (mut records, mut bytes, mut ticket) = (Vec::new(), 0, None);
+        let mut records = Vec::new();
+        let mut bytes = 0;
+        let mut ticket = None;
         let mut keys = keys.into_iter().peekable();
         while let Some(key) = keys.next() {
             bytes += key.len();
@@ -116,9 +118,10 @@ impl SessionWriter {
             let guard = Guard {
                 client: entry.client_id.clone(),
                 claim,
-                kind: match is_last && keys.peek().is_none() {
-                    true => GuardKind::Last,
-                    false => GuardKind::Present,
+                kind: if is_last && keys.peek().is_none() {
+                    GuardKind::Last
+                } else {
+                    GuardKind::Present
                 },
             };
             let batch = std::mem::take(&mut records);

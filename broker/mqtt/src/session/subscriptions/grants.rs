@@ -264,7 +264,8 @@ impl Subscriptions {
             !own.iter().any(|sub| self.wants(&image, sub, topic))
                 && self.delivery.is_readable(topic)
         };
-        let (mut topics, mut ends) = (HashSet::new(), Vec::new());
+        let mut topics = HashSet::new();
+        let mut ends = Vec::new();
         let asked = self
             .delivery
             .relevant_topics(&image, own.iter().map(|sub| &*sub.filter));

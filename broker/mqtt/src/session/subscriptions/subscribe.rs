@@ -136,7 +136,8 @@ impl Subscriptions {
             else {
                 continue;
             };
-            let (client_id, new) = (&entry.client_id, Arc::new(new));
+            let client_id = &entry.client_id;
+            let new = Arc::new(new);
             let mut bytes = total_cost(client_id, &mut state) + cost(client_id, &new);
             if let Some(former) = state.set_subscription(&full, Some(new.clone())) {
                 bytes -= cost(client_id, &former).min(bytes);
@@ -251,7 +252,8 @@ impl Subscriptions {
         let mut is_done = false;
         while !is_done {
             let build = |state: &mut SessionState| {
-                let (mut batch, mut bytes) = (Vec::new(), 0);
+                let mut batch = Vec::new();
+                let mut bytes = 0;
                 while state.was_persistent
                     && bytes < SUBSCRIPTION_BATCH_BYTES
                     && let Some(record) = records.next()
@@ -349,7 +351,8 @@ impl Subscriptions {
         bytes: usize,
         slot: Option<ReplaySlot>,
     ) -> Arc<Subscription> {
-        let (full, is_new_replay) = (subscription.full.clone(), slot.is_some());
+        let full = subscription.full.clone();
+        let is_new_replay = slot.is_some();
         let mut state = entry.state.lock();
         if subscription.is_plain() && !state.subscriptions.contains_key(&full) {
             // The follower pauses until it follows the new topics too, so that it passes no change

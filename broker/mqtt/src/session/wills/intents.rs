@@ -76,11 +76,10 @@ impl Wills {
         due: &DueWill,
         identity: Qos2Id,
     ) -> Result<Option<Destination>, PublishError> {
-        let (publisher, topic) = (&self.publisher, due.will.topic.as_str());
-        let (rules, kind) = (
-            self.rules.as_ref(),
-            PublishKind::new(due.will.qos, due.will.retain),
-        );
+        let publisher = &self.publisher;
+        let topic = due.will.topic.as_str();
+        let rules = self.rules.as_ref();
+        let kind = PublishKind::new(due.will.qos, due.will.retain);
         let rights = rules.map(|rules| rules.compile_for(&due.caller, kind));
         let present = publisher.destination(&due.caller, topic, rights.as_ref());
         let mut destination = present.await?;
@@ -118,7 +117,8 @@ impl Wills {
     /// repeat. `is_moved` is true if that append goes to another partition. Returns `None` if the
     /// leader does not answer.
     async fn offsets_of_will(&self, intent: WillIntent, is_moved: bool) -> Option<Range<Offset>> {
-        let (core, id) = (&self.core, intent.partition);
+        let core = &self.core;
+        let id = intent.partition;
         let image = core.image();
         if image.feature_level < FeatureLevel::V3 || image.partition(id).is_none() {
             return Some(Offset::ZERO..Offset::ZERO);
@@ -214,7 +214,8 @@ impl Wills {
                 state => state.epoch,
             };
             let build = |state: &mut SessionState| {
-                let (key, value) = (due.key(&entry.client_id), None);
+                let key = due.key(&entry.client_id);
+                let value = None;
                 let mut records = vec![KeyValue { key, value }];
                 // Use one batch, or the session's record could keep the will without the intent. If
                 // a later connection has ended, it has replaced the session's record, which may

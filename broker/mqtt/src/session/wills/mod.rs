@@ -62,7 +62,9 @@ impl Wills {
         due: &DueWill,
         due_at: Duration,
     ) -> bool {
-        let (caller, user, will) = (&due.caller, due.user.as_deref(), &due.will);
+        let caller = &due.caller;
+        let user = due.user.as_deref();
+        let will = &due.will;
         let publish = Publish {
             topic: will.topic.clone(),
             payload: will.payload.clone(),
@@ -87,7 +89,8 @@ impl Wills {
             meter: None,
             must_keep_retain: false,
         };
-        let (mut turns, mut pause) = (&self.will_turns, RETRY_PAUSE);
+        let mut turns = &self.will_turns;
+        let mut pause = RETRY_PAUSE;
         let error = loop {
             // The semaphore is never closed.
             let turn = turns.acquire().await;
@@ -168,7 +171,8 @@ impl Wills {
     }
 
     fn may_leave_will(&self, caller: &Caller, will: &Will) -> bool {
-        let (name, kind) = (will.topic.as_str(), PublishKind::new(will.qos, will.retain));
+        let name = will.topic.as_str();
+        let kind = PublishKind::new(will.qos, will.retain);
         let name = self.publisher.delayed.topics.target(name);
         !topic::is_reserved(name)
             && !is_reserved_for_presence(&self.core, name)

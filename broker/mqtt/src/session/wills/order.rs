@@ -53,7 +53,8 @@ impl Wills {
         let unpublished =
             (will.as_ref()).map(|_| self.unpublished.begin(due_at + WILL_HOLDS_CONNECTS));
         let done = pending.done.clone().drop_guard();
-        let (wills, entry) = (self.clone(), entry.clone());
+        let wills = self.clone();
+        let entry = entry.clone();
         self.sessions.spawn_ending("mqtt will", async move {
             let _done = done;
             if let Some(earlier) = earlier {

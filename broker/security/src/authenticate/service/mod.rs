@@ -173,7 +173,8 @@ impl Service {
     /// Creates the client. No call is made before the first login, so the node can start while the
     /// service is down.
     pub(super) fn start(core: &Arc<Core>, post: HttpsPost) -> Result<Self, BrokerError> {
-        let (config, mut key) = (&core.config.security, Zeroizing::new([0; 32]));
+        let config = &core.config.security;
+        let mut key = Zeroizing::new([0; 32]);
         core.env.random.fill(&mut *key);
         Ok(Self(Arc::new(LoginServiceShared {
             core: core.clone(),
@@ -244,7 +245,8 @@ impl Service {
     /// Calls the service. Returns the answer, and the number of bytes to charge to the cache.
     async fn call(&self, request: Bytes) -> Result<(Answer, usize), String> {
         let LoginServiceShared { core, metrics, .. } = &*self.0;
-        let (config, began) = (&core.config.security, core.env.now());
+        let config = &core.config.security;
+        let began = core.env.now();
         let timeout = Duration::from_millis(config.http_timeout_ms);
         let response = core.env.timeout(timeout, (self.0.post)(request)).await;
         let failure = if response.is_ok() { "error" } else { "timeout" };
@@ -296,13 +298,12 @@ impl Service {
     fn remember(&self, key: Key, answer: &Answer, bytes: usize) {
         let env = &self.0.core.env;
         let is_denial = *answer == Answer::Deny || answer.is_expired(env.host_wall_ms());
-        let cache = match is_denial {
-            true => {
-                // An overlapping call may have been allowed.
-                self.0.allowed.lock().remove(&key);
-                &self.0.denied
-            }
-            false => &self.0.allowed,
+        let cache = if is_denial {
+            // An overlapping call may have been allowed.
+            self.0.allowed.lock().remove(&key);
+            &self.0.denied
+        } else {
+            &self.0.allowed
         };
         cache.lock().insert(key, answer.clone(), bytes, env.now());
     }

@@ -62,9 +62,12 @@ impl Fixture {
         let mut image = Image::clone(&self.0.image);
         image.version += 1;
         edit(&mut image);
-        let access = |topic: &Topic| match topic.configs.contains_key("closed") {
-            true => MqttAccess::None,
-            false => MqttAccess::Both,
+        let access = |topic: &Topic| {
+            if topic.configs.contains_key("closed") {
+                MqttAccess::None
+            } else {
+                MqttAccess::Both
+            }
         };
         let afresh = super::routing::Routing::default().advance(&Image::default(), &image, access);
         self.0 = self.0.advance(Arc::new(image), access);

@@ -107,9 +107,10 @@ static RECORDS: LazyLock<[Vec<Record>; 2]> = LazyLock::new(|| {
             ("$SYS", None, Published),
         ];
         places.extend(["c", "d", "_p", "", "$x"].map(|level| (level, overflow, Published)));
-        places.extend(match is_full {
-            true => vec![("b", overflow, Published), ("e", overflow, Stored)],
-            false => vec![("b", Some("b"), Published), ("b", overflow, Future)],
+        places.extend(if is_full {
+            vec![("b", overflow, Published), ("e", overflow, Stored)]
+        } else {
+            vec![("b", Some("b"), Published), ("b", overflow, Future)]
         });
         let tails = tails(&["a", "b", "z"], 3);
         let records = places.into_iter().flat_map(|(level, stored_in, origin)| {

@@ -54,7 +54,8 @@ fn content(input: &mut PayloadReader<'_>, major: u8, length: Option<u64>) -> Opt
 }
 
 fn half(bits: u16) -> Value {
-    let (exponent, fraction) = (i32::from((bits >> 10) & 0x1f), f64::from(bits & 0x3ff));
+    let exponent = i32::from((bits >> 10) & 0x1f);
+    let fraction = f64::from(bits & 0x3ff);
     let size = match exponent {
         0 => fraction * 2_f64.powi(-24),
         31 => return Value::Null,
@@ -76,14 +77,16 @@ pub(super) fn item(input: &mut PayloadReader<'_>, depth: usize) -> Option<Value>
         (2, _) => binary(&content(input, major, argument)?),
         (3, _) => string(&content(input, major, argument)?)?,
         (4, _) => {
-            let (depth, mut items) = (depth.checked_sub(1)?, Vec::new());
+            let depth = depth.checked_sub(1)?;
+            let mut items = Vec::new();
             while has_next(input, &mut argument) {
                 items.push(item(input, depth)?);
             }
             Value::Array(items)
         }
         (5, _) => {
-            let (depth, mut map) = (depth.checked_sub(1)?, Map::new());
+            let depth = depth.checked_sub(1)?;
+            let mut map = Map::new();
             while has_next(input, &mut argument) {
                 map.insert(key(&item(input, depth)?)?, item(input, depth)?);
             }

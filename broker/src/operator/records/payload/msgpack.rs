@@ -5,7 +5,8 @@ use serde_json::{Map, Value, json};
 use super::{PayloadReader, binary, key, single, string};
 
 fn array(input: &mut PayloadReader<'_>, count: u64, depth: usize) -> Option<Value> {
-    let (depth, mut items) = (depth.checked_sub(1)?, Vec::new());
+    let depth = depth.checked_sub(1)?;
+    let mut items = Vec::new();
     for _ in 0..count {
         items.push(item(input, depth)?);
     }
@@ -13,7 +14,8 @@ fn array(input: &mut PayloadReader<'_>, count: u64, depth: usize) -> Option<Valu
 }
 
 fn object(input: &mut PayloadReader<'_>, count: u64, depth: usize) -> Option<Value> {
-    let (depth, mut map) = (depth.checked_sub(1)?, Map::new());
+    let depth = depth.checked_sub(1)?;
+    let mut map = Map::new();
     for _ in 0..count {
         map.insert(key(&item(input, depth)?)?, item(input, depth)?);
     }

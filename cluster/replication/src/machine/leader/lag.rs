@@ -28,9 +28,10 @@ impl Leader {
                 Behind {
                     follower: broker,
                     from,
-                    time: match has_all {
-                        true => Duration::ZERO,
-                        false => now.saturating_sub(caught_up),
+                    time: if has_all {
+                        Duration::ZERO
+                    } else {
+                        now.saturating_sub(caught_up)
                     },
                 }
             })

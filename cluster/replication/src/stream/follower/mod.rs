@@ -90,7 +90,8 @@ impl<R: Replicas> Followers<R> {
     }
 
     fn begin(&self, leader: Member) -> SessionHandle {
-        let (changed, stop) = (Arc::new(Moved::default()), CancellationToken::new());
+        let changed = Arc::new(Moved::default());
+        let stop = CancellationToken::new();
         let session = Session {
             env: self.env.clone(),
             peers: self.peers.clone(),

@@ -84,7 +84,8 @@ impl<R: Replicas> Leaders<R> {
             Err(rejection) => return stream.reject(rejection),
         };
         let follower = hello.follower;
-        let (changed, replaced) = (Arc::new(Moved::default()), CancellationToken::new());
+        let changed = Arc::new(Moved::default());
+        let replaced = CancellationToken::new();
         let _registered = self.register(follower, changed.clone(), replaced.clone());
         tracing::debug!(%follower, "follower opened replication stream");
         let inbox = Inbox::new(&hello);

@@ -222,9 +222,10 @@ impl Node {
     pub(super) async fn open(&self, index: i32, chain: &[Segment], flush: Flush) -> Partition {
         let last = chain.last().unwrap();
         let leads = last.leader == self.double.me();
-        let role = match leads {
-            true => Role::Leader(Commit::External),
-            false => Role::Follower,
+        let role = if leads {
+            Role::Leader(Commit::External)
+        } else {
+            Role::Follower
         };
         let held = |segment: &Segment| SegmentSpec {
             held: segment.replicas.contains(&BrokerId(self.id)),
@@ -265,9 +266,10 @@ impl Node {
             ..spec(sealed)
         };
         log.advance(sealed, spec(next)).await.unwrap();
-        let role = match next.leader == self.double.me() {
-            true => Role::Leader(Commit::External),
-            false => Role::Follower,
+        let role = if next.leader == self.double.me() {
+            Role::Leader(Commit::External)
+        } else {
+            Role::Follower
         };
         log.set_role(role).await.unwrap();
         self.double.set(index, next);

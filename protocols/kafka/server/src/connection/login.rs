@@ -98,7 +98,8 @@ impl<R: AsyncRead + Unpin> RequestReader<'_, R> {
         certificate_user: Option<&str>,
     ) -> Result<Session, End> {
         let began = self.shared.context.env.now();
-        let (authenticator, caller) = (security.authenticator(), &self.client.caller);
+        let authenticator = security.authenticator();
+        let caller = &self.client.caller;
         let login = match certificate_user {
             Some(name) => authenticator.certificate(caller, name).await?,
             None => Login::anonymous(),
@@ -217,7 +218,8 @@ impl<R: AsyncRead + Unpin> RequestReader<'_, R> {
         let names = enabled.map(|one| StrBytes::from_static_str(one.name()));
         let mut response = SaslHandshakeResponse::default().with_mechanisms(names.collect());
         if asked.is_none() {
-            let (authenticator, caller) = (security.authenticator(), &self.client.caller);
+            let authenticator = security.authenticator();
+            let caller = &self.client.caller;
             let rejected = authenticator.reject(caller, "unknown_mechanism", handshake.began);
             rejected.await;
             response.error_code = self.code(handshake, ErrorCode::UnsupportedSaslMechanism);
@@ -274,7 +276,8 @@ impl<R: AsyncRead + Unpin> RequestReader<'_, R> {
     }
 
     async fn out_of_order(&mut self, security: &Security, request: Request) -> End {
-        let (authenticator, caller) = (security.authenticator(), &self.client.caller);
+        let authenticator = security.authenticator();
+        let caller = &self.client.caller;
         let rejected = authenticator.reject(caller, "no_login", request.began);
         rejected.await;
         End::NoLogin(request.api().name)

@@ -355,13 +355,16 @@ impl<R: AsyncRead + Unpin> RequestReader<'_, R> {
         let served = if let Some(fallback) = request.unsupported(context)? {
             fallback
         } else {
-            let (api, version, client) = (request.api().name, call.version, &call.caller.client_id);
+            let api = request.api().name;
+            let version = call.version;
+            let client = &call.caller.client_id;
             tracing::debug!(api, version, %client, "kafka request");
             let frame_bytes = bytes.len();
             let (body, cost) = request.body(bytes)?;
             memory.grow(cost).await;
             call.may_park = is_fetch(key) && memory.try_park();
-            let (correlation, began) = (request.correlation, request.began);
+            let correlation = request.correlation;
+            let began = request.began;
             if let Some(upstreams) = &self.client.upstreams {
                 let job = Job {
                     context,
@@ -489,7 +492,8 @@ impl Request {
     /// Returns `None` if the request's version is served. Otherwise ApiVersions gets a fallback
     /// response, and any other API ends the connection.
     fn unsupported(self, context: &Context) -> Result<Option<Served>, End> {
-        let (api, version) = (self.api(), self.version);
+        let api = self.api();
+        let version = self.version;
         if api.serves(version) {
             return Ok(None);
         }

@@ -155,9 +155,10 @@ impl<'a> Writer<'a> {
             }
             self.no_tags();
         }
-        match self.version >= LEADERS_FROM && !response.nodes.is_empty() {
-            true => self.nodes(&response.nodes),
-            false => self.no_tags(),
+        if self.version >= LEADERS_FROM && !response.nodes.is_empty() {
+            self.nodes(&response.nodes)
+        } else {
+            self.no_tags()
         }
     }
 
@@ -237,18 +238,20 @@ impl<'a> Writer<'a> {
         // A name is a topic name, or comes from a request, where it has at most 32,767 bytes in
         // these versions. So no name is truncated here, and a wrong length would be worse.
         let length = name.len().min(i16::MAX as usize);
-        match self.flexible() {
-            true => put_varint(&mut self.fields, length as u32 + 1),
-            false => self.fields.put_i16(length as i16),
+        if self.flexible() {
+            put_varint(&mut self.fields, length as u32 + 1)
+        } else {
+            self.fields.put_i16(length as i16)
         }
         self.fields.put_slice(&name.as_bytes()[..length]);
     }
 
     /// Writes the length of an array or of records.
     fn count(&mut self, count: usize) {
-        match self.flexible() {
-            true => put_varint(&mut self.fields, count as u32 + 1),
-            false => self.fields.put_i32(count as i32),
+        if self.flexible() {
+            put_varint(&mut self.fields, count as u32 + 1)
+        } else {
+            self.fields.put_i32(count as i32)
         }
     }
 
@@ -420,9 +423,10 @@ mod tests {
         let topics = response.topics.iter().map(|topic| {
             let partitions = topic.partitions.iter().map(partition).collect();
             let out = f::FetchableTopicResponse::default().with_partitions(partitions);
-            match version >= 13 {
-                true => out.with_topic_id(topic.id),
-                false => out.with_topic(TopicName(topic.name.clone())),
+            if version >= 13 {
+                out.with_topic_id(topic.id)
+            } else {
+                out.with_topic(TopicName(topic.name.clone()))
             }
         });
         let mut out = m::FetchResponse::default()
@@ -437,11 +441,11 @@ mod tests {
             });
             out.node_endpoints = nodes.collect();
         }
-        match version >= 7 {
-            true => out
-                .with_error_code(response.error)
-                .with_session_id(response.session_id),
-            false => out,
+        if version >= 7 {
+            out.with_error_code(response.error)
+                .with_session_id(response.session_id)
+        } else {
+            out
         }
     }
 

@@ -253,10 +253,10 @@ impl FetchSessions {
                 if self.is_owner(&request) {
                     self.remove(request.id);
                 }
-                let (session, listed) = match request.epoch == EPOCH_FINAL && are_distinct(&wanted)
-                {
-                    true => (Session::default(), wanted),
-                    false => (Session::new(request.by_id, wanted), Vec::new()),
+                let (session, listed) = if request.epoch == EPOCH_FINAL && are_distinct(&wanted) {
+                    (Session::default(), wanted)
+                } else {
+                    (Session::new(request.by_id, wanted), Vec::new())
                 };
                 let id = match request.epoch {
                     EPOCH_INITIAL => self.allot(request.principal, session.entries.len()),

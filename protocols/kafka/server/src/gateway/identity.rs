@@ -24,7 +24,8 @@ const PROBE: [u8; 14] = [0, 0, 0, 10, 0, 18, 0, 0, 0, 0, 0, 0, 0, 0];
 
 /// The stored users, or `None` if the caller's rights cannot depend on a stored user.
 fn users_for<'a>(context: &'a Context, caller: &Caller) -> Option<&'a Users> {
-    let (security, principal) = (context.broker.security()?, &caller.principal);
+    let security = context.broker.security()?;
+    let principal = &caller.principal;
     let is_exempt = principal.is_anonymous() || security.authorizer().is_super_user(principal);
     (!is_exempt).then(|| security.users())
 }

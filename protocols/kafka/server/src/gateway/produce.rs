@@ -78,7 +78,8 @@ pub(super) async fn serve(job: &Job<'_>, body: Bytes) -> Result<Served, End> {
 }
 
 async fn begin(job: &Job<'_>, body: Bytes) -> Result<RelayedProduce, End> {
-    let (call, order) = (job.call, &job.upstreams.order);
+    let call = job.call;
+    let order = &job.upstreams.order;
     let mut request: ProduceRequest = handlers::decode(call.version, body.clone())?;
     let is_acknowledged = request.acks != 0;
     if !is_acknowledged {
@@ -86,7 +87,8 @@ async fn begin(job: &Job<'_>, body: Bytes) -> Result<RelayedProduce, End> {
         // connection.
         request.acks = 1;
     }
-    let (mut ranks, mut routed) = (Ranks::default(), Vec::new());
+    let mut ranks = Ranks::default();
+    let mut routed = Vec::new();
     for topic in &request.topic_data {
         let indexes = topic.partition_data.iter().map(|data| data.index);
         ranks.add(&name_of(&topic.name, topic.topic_id), indexes);
@@ -134,9 +136,10 @@ async fn begin(job: &Job<'_>, body: Bytes) -> Result<RelayedProduce, End> {
 
 /// Identifies a topic by name or by id. Each version has only one of the two.
 fn name_of(name: &TopicName, id: Uuid) -> Name {
-    match id.is_nil() {
-        true => Name::from(&name.0),
-        false => Name::Id(id),
+    if id.is_nil() {
+        Name::from(&name.0)
+    } else {
+        Name::Id(id)
     }
 }
 
@@ -149,9 +152,10 @@ async fn split(call: &Call<'_>, topics: Vec<TopicProduceData>) -> BTreeMap<Optio
     let mut has_waited = false;
     for mut topic in topics {
         let partitions = std::mem::take(&mut topic.partition_data);
-        let name = match call.version >= TOPIC_IDS_FROM {
-            true => TopicRef::Id(TopicId(topic.topic_id)),
-            false => TopicRef::Name(&topic.name),
+        let name = if call.version >= TOPIC_IDS_FROM {
+            TopicRef::Id(TopicId(topic.topic_id))
+        } else {
+            TopicRef::Name(&topic.name)
         };
         for data in partitions {
             let index = PartitionIndex(data.index);
@@ -232,9 +236,8 @@ impl RelayedProduce {
         if !self.is_acknowledged {
             return first_error(&topics).map_or(Ok(Outcome::Silent), Err);
         }
-        let (ranks, name) = (&self.ranks, |topic: &TopicProduceResponse| {
-            name_of(&topic.name, topic.topic_id)
-        });
+        let ranks = &self.ranks;
+        let name = |topic: &TopicProduceResponse| name_of(&topic.name, topic.topic_id);
         ranks.sort(&mut topics, name);
         for topic in &mut topics {
             ranks.sort_partitions(&name(topic), &mut topic.partition_responses, |partition| {
@@ -286,9 +289,10 @@ fn first_error(topics: &[TopicProduceResponse]) -> Option<End> {
     topics.iter().find_map(|topic| {
         let mut partitions = topic.partition_responses.iter();
         let failed = partitions.find(|partition| partition.error_code != 0)?;
-        let partition = match topic.name.is_empty() {
-            true => format!("{}-{}", topic.topic_id, failed.index),
-            false => format!("{}-{}", topic.name.as_str(), failed.index),
+        let partition = if topic.name.is_empty() {
+            format!("{}-{}", topic.topic_id, failed.index)
+        } else {
+            format!("{}-{}", topic.name.as_str(), failed.index)
         };
         let text = ErrorCode::from_code(failed.error_code).map_or("", ErrorCode::text);
         let cause = failed.error_message.as_deref().unwrap_or(text).to_owned();

@@ -91,7 +91,8 @@ type Parts = Vec<(BrokerId, ShareRequest)>;
 
 pub(crate) fn serve<'a>(job: &'a Job<'a>, body: Bytes) -> BoxFuture<'a, Result<Served, End>> {
     Box::pin(async move {
-        let (call, request) = (job.call, read(job.call, &body)?);
+        let call = job.call;
+        let request = read(job.call, &body)?;
         let mut memory = RecordMemory::default();
         let result = {
             let work = pin!(relay(job, &request, &mut memory));
@@ -145,7 +146,8 @@ async fn ask(
     part: ShareRequest,
     wanted: &BTreeSet<PartitionId>,
 ) -> Reply {
-    let (call, lost) = (job.call, ErrorCode::NotLeaderOrFollower);
+    let call = job.call;
+    let lost = ErrorCode::NotLeaderOrFollower;
     let named: Vec<_> = part
         .partitions
         .iter()
@@ -204,7 +206,8 @@ async fn ask(
 
 impl Relay<'_> {
     async fn run(&mut self, session: &mut Session) -> Result<(), ErrorCode> {
-        let (call, env) = (self.job.call, &self.job.context.env);
+        let call = self.job.call;
+        let env = &self.job.context.env;
         let limits = self.request.limits().unwrap_or_default();
         let wait = Duration::from_millis(u64::try_from(limits.wait_ms).unwrap_or(0));
         let deadline = env.now() + wait;
@@ -243,7 +246,8 @@ impl Relay<'_> {
 
     /// The broker that leads a partition which the caller may read.
     fn leader_of(&self, id: PartitionId) -> Result<BrokerId, ErrorCode> {
-        let (broker, topic) = (self.job.call.broker(), TopicRef::Id(id.topic));
+        let broker = self.job.call.broker();
+        let topic = TopicRef::Id(id.topic);
         self.job.call.rights().topic(op::Read, topic)?;
         broker.core().find_topic(&broker.image(), &topic)?;
         let placement = broker.placement(&topic, id.index);
@@ -254,7 +258,8 @@ impl Relay<'_> {
     /// Splits the wanted partitions by leader, and with `is_first` the acknowledgements too. The
     /// leaders take turns to go first, as the partitions do.
     fn split(&mut self, session: &Session, is_first: bool) -> Parts {
-        let (request, mut parts) = (self.request, Parts::new());
+        let request = self.request;
+        let mut parts = Parts::new();
         let part = || ShareRequest {
             group: request.group.clone(),
             member: request.member.clone(),
@@ -297,9 +302,10 @@ impl Relay<'_> {
 
     fn fail(&mut self, id: PartitionId, is_acknowledged: bool, code: ErrorCode) {
         let outcome = self.response.partitions.entry(id).or_default();
-        match is_acknowledged {
-            true => outcome.acknowledge_error = Some(code),
-            false => outcome.error = Some(code),
+        if is_acknowledged {
+            outcome.acknowledge_error = Some(code);
+        } else {
+            outcome.error = Some(code);
         }
     }
 
@@ -366,9 +372,10 @@ impl Relay<'_> {
         self.drop_failed();
         // If other leaders remain, the client's session continues, because it may hold records of
         // those leaders.
-        match is_full && session.leaders.is_empty() {
-            true => Err(ErrorCode::ShareSessionLimitReached),
-            false => Ok(false),
+        if is_full && session.leaders.is_empty() {
+            Err(ErrorCode::ShareSessionLimitReached)
+        } else {
+            Ok(false)
         }
     }
 

@@ -20,7 +20,8 @@ use crate::{
 pub(crate) const SHARE_OFFSETS: Route = Route::Relay(|job, body| Box::pin(serve(job, body)));
 
 async fn serve(job: &Job<'_>, body: Bytes) -> Result<Served, End> {
-    let (call, groups) = (job.call, share_offsets::decode(body)?);
+    let call = job.call;
+    let groups = share_offsets::decode(body)?;
     let work = pin!(gather(job, &groups));
     let described = call.throttle.timed(&job.context.env, work).await?;
     let frame = described.into_frame(job.correlation, call.throttle.time_ms());
@@ -32,9 +33,11 @@ async fn gather(
     job: &Job<'_>,
     groups: &[DescribeShareGroupOffsetsRequestGroup],
 ) -> Result<Described, End> {
-    let (call, mut all) = (job.call, Described::default());
+    let call = job.call;
+    let mut all = Described::default();
     for group in groups {
-        let (asked, mut frame) = (std::slice::from_ref(group), None);
+        let asked = std::slice::from_ref(group);
+        let mut frame = None;
         let broker = call.broker().groups().coordinator_of(&group.group_id).ok();
         if let Some(channel) = job.upstreams.channel(call, broker, Traffic::Control).await {
             let part = DescribeShareGroupOffsetsRequest::default().with_groups(asked.to_vec());

@@ -66,7 +66,8 @@ fn transaction(call: &Call<'_>, id: &str) -> Option<BrokerId> {
 }
 
 fn leader(call: &Call<'_>, topic: &str, index: i32) -> Option<BrokerId> {
-    let (topic, index) = (TopicRef::Name(topic), PartitionIndex(index));
+    let topic = TopicRef::Name(topic);
+    let index = PartitionIndex(index);
     call.broker().placement(&topic, index)?.leader
 }
 

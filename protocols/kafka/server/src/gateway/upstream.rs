@@ -89,7 +89,8 @@ impl Upstreams {
 /// Sends a request with the call's API, version and client id. Waits while the broker does not
 /// read. A failure closes the channel, so [`receive`] reports the failure.
 pub(super) async fn send(call: &Call<'_>, mut channel: &Channel, body: Bytes) {
-    let (api, client_id) = (call.api(), call.caller.client_id.as_bytes());
+    let api = call.api();
+    let client_id = call.caller.client_id.as_bytes();
     let mut header = vec![0; LENGTH_BYTES];
     header.put_i16(api.key as i16);
     header.put_i16(call.version);
@@ -105,7 +106,8 @@ pub(super) async fn send(call: &Call<'_>, mut channel: &Channel, body: Bytes) {
     header[..LENGTH_BYTES].copy_from_slice(&length.to_be_bytes());
     let mut chain = Chain::from(Bytes::from(header));
     chain.push(body);
-    let (env, mut timer) = (&call.context.env, Timer::default());
+    let env = &call.context.env;
+    let mut timer = Timer::default();
     if chain.write(env, &mut timer, &mut channel).await.is_err() {
         channel.close();
     }

@@ -71,7 +71,8 @@ async fn find(call: &Call<'_>, key_type: i8, key: &str) -> Found {
         host: String::new(),
         port: -1,
     };
-    let (groups, transactions) = (call.broker().groups(), call.broker().transactions());
+    let groups = call.broker().groups();
+    let transactions = call.broker().transactions();
     let coordinator = match key_type {
         KEY_TYPE_GROUP => {
             let authorized = call.authorize(Resource::Group(key));

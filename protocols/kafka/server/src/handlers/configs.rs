@@ -45,7 +45,8 @@ pub(crate) async fn describe(
     call: &Call<'_>,
     request: DescribeConfigsRequest,
 ) -> DescribeConfigsResponse {
-    let (synonyms, documentation) = (request.include_synonyms, request.include_documentation);
+    let synonyms = request.include_synonyms;
+    let documentation = request.include_documentation;
     let results = request.resources.into_iter().map(|asked| {
         let entries = described(call, &asked);
         let response = DescribeConfigsResult::default()
@@ -117,9 +118,10 @@ pub(crate) async fn alter_incrementally(
     let resources = request.resources.iter();
     let twice = repeated(resources.map(|asked| (asked.resource_type, asked.resource_name.clone())));
     for asked in request.resources {
-        let result = match twice.contains(&(asked.resource_type, asked.resource_name.clone())) {
-            true => Err(duplicate_resource()),
-            false => alter_one(call, &asked, request.validate_only).await,
+        let result = if twice.contains(&(asked.resource_type, asked.resource_name.clone())) {
+            Err(duplicate_resource())
+        } else {
+            alter_one(call, &asked, request.validate_only).await
         };
         let (code, message) = error_fields(call, result.as_ref().err());
         responses.push(
@@ -169,9 +171,10 @@ pub(crate) async fn alter(call: &Call<'_>, request: AlterConfigsRequest) -> Alte
     let resources = request.resources.iter();
     let twice = repeated(resources.map(|asked| (asked.resource_type, asked.resource_name.clone())));
     for asked in request.resources {
-        let result = match twice.contains(&(asked.resource_type, asked.resource_name.clone())) {
-            true => Err(duplicate_resource()),
-            false => replace(call, &asked, request.validate_only).await,
+        let result = if twice.contains(&(asked.resource_type, asked.resource_name.clone())) {
+            Err(duplicate_resource())
+        } else {
+            replace(call, &asked, request.validate_only).await
         };
         let (code, message) = error_fields(call, result.as_ref().err());
         responses.push(

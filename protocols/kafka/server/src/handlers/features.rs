@@ -116,10 +116,12 @@ pub(crate) async fn update(
 }
 
 fn check(update: &FeatureUpdateKey, cluster: FeatureLevel) -> Result<(), TopicError> {
-    let (name, asked) = (update.feature.as_str(), update.max_version_level);
+    let name = update.feature.as_str();
+    let asked = update.max_version_level;
     let feature = FEATURES.iter().find(|feature| feature.name == name);
     let level_at = |cluster| feature.map_or(0, |feature| feature.level_at(cluster));
-    let (level, highest) = (level_at(cluster), level_at(FeatureLevel::LATEST));
+    let level = level_at(cluster);
+    let highest = level_at(FeatureLevel::LATEST);
     let why = if !UPGRADE_TYPES.contains(&update.upgrade_type) {
         format!("unknown upgrade type {}", update.upgrade_type)
     } else if feature.is_none() {

@@ -126,7 +126,8 @@ async fn look_up_all(
     may_create: bool,
 ) -> Vec<MetadataResponseTopic> {
     let mut topics = Vec::with_capacity(named.len());
-    let (mut positions, mut missing) = (Vec::new(), Vec::new());
+    let mut positions = Vec::new();
+    let mut missing = Vec::new();
     for asked in named {
         match look_up(call, asked, may_create) {
             Lookup::Answer(topic) => topics.push(topic),

@@ -37,7 +37,8 @@ pub(crate) async fn list(call: &Call<'_>, request: ListOffsetsRequest) -> ListOf
                 .or_default() += 1;
         }
     }
-    let (mut topics, mut lookups) = (Vec::with_capacity(request.topics.len()), Vec::new());
+    let mut topics = Vec::with_capacity(request.topics.len());
+    let mut lookups = Vec::new();
     for (at, topic) in request.topics.iter().enumerate() {
         let authorized = call
             .rights()
@@ -99,9 +100,10 @@ fn listed(
             let response = response
                 .with_timestamp(found.timestamp.0)
                 .with_offset(found.offset.0);
-            match call.version >= LIST_EPOCH_FROM {
-                true => response.with_leader_epoch(found.epoch.0),
-                false => response,
+            if call.version >= LIST_EPOCH_FROM {
+                response.with_leader_epoch(found.epoch.0)
+            } else {
+                response
             }
         }
         Err(code) => response
@@ -131,7 +133,8 @@ pub(crate) async fn for_leader_epoch(
     call: &Call<'_>,
     request: OffsetForLeaderEpochRequest,
 ) -> OffsetForLeaderEpochResponse {
-    let (core, rights) = (call.broker().core(), call.rights());
+    let core = call.broker().core();
+    let rights = call.rights();
     let topics = request.topics.into_iter().map(|topic| {
         let permit = rights.topic(op::DescribeEpochs, TopicRef::Name(&topic.topic));
         let partitions = topic.partitions.iter().map(|asked| {

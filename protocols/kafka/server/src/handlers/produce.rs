@@ -138,9 +138,10 @@ pub(crate) async fn begin(
         correlation,
         // An invalid `acks` gets a response, so that the client sees the error.
         acks: acks.unwrap_or(Acks::Leader),
-        timeout: match is_replicated(&topics) {
-            true => timeout,
-            false => timeout.max(TIMEOUT_MIN),
+        timeout: if is_replicated(&topics) {
+            timeout
+        } else {
+            timeout.max(TIMEOUT_MIN)
         },
         began,
         topics,
@@ -173,9 +174,10 @@ fn is_unknown_id(topic: &TopicData) -> bool {
 }
 
 fn authorize<'a>(call: &Call<'_>, topic: &'a TopicData) -> Checked<op::Write, TopicRef<'a>> {
-    match is_unknown_id(topic) {
-        true => Err(ErrorCode::UnknownTopicId),
-        false => call.rights().topic(op::Write, topic_ref(topic)),
+    if is_unknown_id(topic) {
+        Err(ErrorCode::UnknownTopicId)
+    } else {
+        call.rights().topic(op::Write, topic_ref(topic))
     }
 }
 
@@ -252,7 +254,8 @@ async fn append(
         (Err(code), _) => Err(code.into()),
         (_, Err(error)) => Err(error),
         (Ok((topic, acks)), Ok(header)) => {
-            let (core, index) = (call.broker().core(), PartitionIndex(index));
+            let core = call.broker().core();
+            let index = PartitionIndex(index);
             // An idempotent producer needs no fence, because sequence numbers keep the order.
             match call.origin.filter(|_| !header.has_producer()) {
                 Some(origin) => {
@@ -280,7 +283,8 @@ async fn produce_fenced(
     batch: Bytes,
     acks: Acks,
 ) -> Result<ProduceTicket, ProduceError> {
-    let (core, fence) = (call.broker().core(), &call.context.fence);
+    let core = call.broker().core();
+    let fence = &call.context.fence;
     let producer = (origin, call.caller);
     let admitted = fence.admit(core, producer, (topic.get(), index)).await?;
     let ticket = core.produce(None, topic, index, batch, acks).await?;
@@ -368,7 +372,8 @@ impl PendingProduce {
     }
 
     async fn finish(mut self) -> Outcome {
-        let (context, drain) = (self.context.clone(), self.drain.take());
+        let context = self.context.clone();
+        let drain = self.drain.take();
         let mut late = std::pin::pin!(give_up(&context, self.began, self.timeout, drain));
         let mut given_up = None;
         let mut responses = Vec::with_capacity(self.topics.len());
@@ -468,14 +473,15 @@ impl PendingProduce {
                         .with_batch_index(index)
                         .with_batch_index_error_message(Some(super::message(message)))
                 });
-                let leader = match self.version >= HINTS_FROM {
-                    true => self.hints.leader(
+                let leader = if self.version >= HINTS_FROM {
+                    self.hints.leader(
                         &self.context.broker,
                         &topic_ref(topic),
                         index,
                         error.code.code(),
-                    ),
-                    false => None,
+                    )
+                } else {
+                    None
                 };
                 let leader = leader.map(|leader| {
                     LeaderIdAndEpoch::default()

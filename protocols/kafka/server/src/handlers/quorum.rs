@@ -34,9 +34,10 @@ pub(crate) async fn describe(
         [topic] if topic.topic_name.as_str() == METADATA_TOPIC
             && matches!(&topic.partitions[..], [only] if only.partition_index == 0)
     );
-    let quorum = match is_metadata_log {
-        true => call.broker().quorum().await,
-        false => Err(ErrorCode::UnknownTopicOrPartition.into()),
+    let quorum = if is_metadata_log {
+        call.broker().quorum().await
+    } else {
+        Err(ErrorCode::UnknownTopicOrPartition.into())
     };
     let mut response = DescribeQuorumResponse::default().with_error_message(None);
     let partition = match quorum {

@@ -51,7 +51,8 @@ async fn altered(
     )?;
     let image = call.broker().newest_image().await?;
     let may_resize = request.allow_replication_factor_change;
-    let (mut checked, mut targets) = (Vec::new(), Vec::new());
+    let mut checked = Vec::new();
+    let mut targets = Vec::new();
     for topic in &request.topics {
         for partition in &topic.partitions {
             let target = target(&image, topic.name.as_str(), partition, may_resize);
@@ -79,11 +80,12 @@ async fn altered(
 }
 
 fn check_count(named: usize) -> Result<(), TopicError> {
-    match named <= NAMED_PARTITIONS_MAX {
-        true => Ok(()),
-        false => Err(invalid(format!(
+    if named <= NAMED_PARTITIONS_MAX {
+        Ok(())
+    } else {
+        Err(invalid(format!(
             "a request may name at most {NAMED_PARTITIONS_MAX} partitions"
-        ))),
+        )))
     }
 }
 
@@ -102,7 +104,8 @@ fn target(
     let Some(replicas) = &partition.replicas else {
         return Ok((id, None));
     };
-    let (asked, present) = (replicas.len(), replication_factor_of(image, id));
+    let asked = replicas.len();
+    let present = replication_factor_of(image, id);
     if !(1..=REPLICAS_MAX).contains(&asked) {
         let message = format!("a partition has 1 to {REPLICAS_MAX} replicas, not {asked}");
         return Err(TopicError::new(

@@ -75,7 +75,8 @@ pub(crate) fn read(call: &Call<'_>, body: &Bytes) -> Result<ShareRequest, End> {
 fn count(call: &Call<'_>, response: &ShareResponse) {
     let all = response.partitions.iter();
     for (id, outcome) in all.filter(|entry| !entry.1.batches.is_empty()) {
-        let (records, bytes) = (outcome.records() as u64, outcome.bytes() as u64);
+        let records = outcome.records() as u64;
+        let bytes = outcome.bytes() as u64;
         call.context.metrics.fetched_records.inc_by(records);
         call.context.metrics.fetched_bytes.inc_by(bytes);
         call.broker().core().traffic.sent(id.topic, records, bytes);
@@ -116,7 +117,8 @@ pub(crate) async fn respond(
             || request.epoch == ShareSession::OPEN
             || *outcome != ShareOutcome::default()
     });
-    let (mut hints, mut bytes) = (Hints::new(call.listener.clone()), 0);
+    let mut hints = Hints::new(call.listener.clone());
+    let mut bytes = 0;
     for (id, outcome) in &envelope.response.partitions {
         bytes += outcome.bytes();
         for code in outcome.error.into_iter().chain(outcome.acknowledge_error) {

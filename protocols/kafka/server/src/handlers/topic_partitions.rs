@@ -51,7 +51,8 @@ pub(crate) async fn describe(
         let visible = names.filter(|name| call.allows(Operation::Describe, Resource::Topic(name)));
         return page(call, &image, visible, first, index, limit);
     }
-    let (mut allowed, mut denied) = (Vec::new(), Vec::new());
+    let mut allowed = Vec::new();
+    let mut denied = Vec::new();
     for name in named.range(first..) {
         match call.authorize(Resource::Topic(name)) {
             Ok(()) => allowed.push(*name),
@@ -85,9 +86,10 @@ fn page<'a>(
         }
         let operations = call.authorized_operations(Resource::Topic(name));
         let Some(topic) = image.topic(name) else {
-            let code = match is_legal_topic_name(name) {
-                true => ErrorCode::UnknownTopicOrPartition,
-                false => ErrorCode::InvalidTopicException,
+            let code = if is_legal_topic_name(name) {
+                ErrorCode::UnknownTopicOrPartition
+            } else {
+                ErrorCode::InvalidTopicException
             };
             let absent = failed(call, name, code).with_topic_authorized_operations(operations);
             response.topics.push(absent);
@@ -129,10 +131,8 @@ fn partition(
         .map(|member| BrokerId(member.broker.0));
     let lost = open.lost.iter().map(|member| BrokerId(member.broker.0));
     let names_brokers = call.view().is_none();
-    let (eligible, lost) = (
-        eligible.filter(|_| names_brokers),
-        lost.filter(|_| names_brokers),
-    );
+    let eligible = eligible.filter(|_| names_brokers);
+    let lost = lost.filter(|_| names_brokers);
     let partition = ResponsePartition::default()
         .with_partition_index(i32::try_from(index).ok()?)
         .with_leader_id(BrokerId(facts.leader.map_or(-1, |leader| leader.0)))

@@ -46,7 +46,8 @@ pub(crate) async fn create(call: &Call<'_>, request: CreateTopicsRequest) -> Cre
     let mut topics: Vec<CreatableTopicResult> = twice
         .map(|name| created(call, name, Err(duplicate())))
         .collect();
-    let (mut names, mut requests) = (Vec::new(), Vec::new());
+    let mut names = Vec::new();
+    let mut requests = Vec::new();
     for topic in unique {
         match call.rights().topic(op::CreateTopic, topic.name.as_str()) {
             Ok(_) => {
@@ -107,9 +108,10 @@ fn created(
                     .with_read_only(entry.read_only)
                     .with_config_source(entry.source as i8)
                     .with_is_sensitive(entry.sensitive);
-                match entry.sensitive {
-                    true => config.with_value(None),
-                    false => config.with_value(entry.value.map(text)),
+                if entry.sensitive {
+                    config.with_value(None)
+                } else {
+                    config.with_value(entry.value.map(text))
                 }
             });
             response
@@ -129,16 +131,15 @@ fn created(
 
 /// Deletes topics by name or, from version 6 on, by id.
 pub(crate) async fn delete(call: &Call<'_>, request: DeleteTopicsRequest) -> DeleteTopicsResponse {
-    let asked: Vec<Named> = match call.version >= DELETE_BY_ID_FROM {
-        true => request
+    let asked: Vec<Named> = if call.version >= DELETE_BY_ID_FROM {
+        request
             .topics
             .into_iter()
             .map(|topic| (topic.name, topic.topic_id))
-            .collect(),
-        false => {
-            let names = request.topic_names.into_iter();
-            names.map(|name| (Some(name), Uuid::nil())).collect()
-        }
+            .collect()
+    } else {
+        let names = request.topic_names.into_iter();
+        names.map(|name| (Some(name), Uuid::nil())).collect()
     };
     let (mut twice, mut unique) = split_repeated(asked, Clone::clone);
     twice.extend(take_named_both_ways(call, &mut unique));
@@ -209,7 +210,8 @@ pub(crate) async fn create_partitions(
     let (twice, unique) = split_repeated(request.topics, |topic| topic.name.clone());
     let twice = twice.into_iter().map(|name| (name, Err(duplicate())));
     let mut results: Vec<_> = twice.collect();
-    let (mut names, mut requests) = (Vec::new(), Vec::new());
+    let mut names = Vec::new();
+    let mut requests = Vec::new();
     for topic in unique {
         match call.authorize(Resource::Topic(&topic.name)) {
             Ok(()) => {
@@ -269,9 +271,10 @@ impl<'a> Mutations<'a> {
 
 impl MutationQuota for Mutations<'_> {
     fn check(&self) -> Result<(), TopicError> {
-        match self.is_strict && self.call.throttle.is_exceeded(Rate::Mutations) {
-            true => Err(ErrorCode::ThrottlingQuotaExceeded.into()),
-            false => Ok(()),
+        if self.is_strict && self.call.throttle.is_exceeded(Rate::Mutations) {
+            Err(ErrorCode::ThrottlingQuotaExceeded.into())
+        } else {
+            Ok(())
         }
     }
 

@@ -18,9 +18,12 @@ pub(crate) fn decode_request(
     body: &Bytes,
 ) -> Result<ShareRequest, DecodeError> {
     let reader = &mut Reader::new(body);
-    let flag = |reader: &mut Reader<'_>| match version >= RENEWALS_FROM {
-        true => fixed(reader).map(u8::from_be_bytes),
-        false => Ok(0),
+    let flag = |reader: &mut Reader<'_>| {
+        if version >= RENEWALS_FROM {
+            fixed(reader).map(u8::from_be_bytes)
+        } else {
+            Ok(0)
+        }
     };
     let mut request = ShareRequest {
         group: text(reader)?.into(),
@@ -68,7 +71,8 @@ pub(crate) fn decode_request(
 
 /// Encodes the body of a ShareFetch of version 2.
 pub(crate) fn encode_fetch(request: &ShareRequest) -> Bytes {
-    let (mut out, limits) = (BytesMut::new(), request.fetch.unwrap_or_default());
+    let mut out = BytesMut::new();
+    let limits = request.fetch.unwrap_or_default();
     put_text(&mut out, &request.group);
     put_text(&mut out, &request.member);
     out.put_i32(request.epoch);

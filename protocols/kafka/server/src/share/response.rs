@@ -58,7 +58,8 @@ pub(crate) fn decode_response(
     if let Some(code) = read_error(reader)? {
         return Ok(Err(code));
     }
-    let (lock_ms, mut partitions) = (reader.i32()?, BTreeMap::new());
+    let lock_ms = reader.i32()?;
+    let mut partitions = BTreeMap::new();
     read_topics(reader, |reader, id| {
         let mut outcome = ShareOutcome {
             error: read_error(reader)?,
@@ -145,7 +146,9 @@ fn interleave(mut fields: BytesMut, inserts: &[(usize, &ShareOutcome)]) -> Chain
     let records: usize = inserts.iter().map(|insert| insert.1.bytes()).sum();
     let length = u32::try_from(fields.len() - LENGTH_BYTES + records).unwrap_or(u32::MAX);
     fields[..LENGTH_BYTES].copy_from_slice(&length.to_be_bytes());
-    let (fields, mut chain, mut from) = (fields.freeze(), Chain::default(), 0);
+    let fields = fields.freeze();
+    let mut chain = Chain::default();
+    let mut from = 0;
     for (at, outcome) in inserts {
         chain.push(fields.slice(from..*at));
         for batch in &outcome.batches {

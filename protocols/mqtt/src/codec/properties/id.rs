@@ -4,10 +4,6 @@
 /// A property identifier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u8)]
-#[allow(
-    missing_docs,
-    reason = "the names are those of the standard's table 2-4"
-)]
 pub enum PropertyId {
     PayloadFormatIndicator = 0x01,
     MessageExpiryInterval = 0x02,

@@ -159,7 +159,8 @@ impl Attempt<'_> {
     /// The setting never applies with tokens or a login service, whose users need not be stored.
     /// Nor does it apply until the users are loaded, because any name might exist.
     fn is_ignored(&self, context: &Context, name: Option<&str>) -> bool {
-        let (config, users) = (&context.config.security, self.security.users());
+        let config = &context.config.security;
+        let users = self.security.users();
         config.mqtt_allow_unknown_user
             && !config.has_tokens()
             && config.http_url.is_none()
@@ -225,7 +226,8 @@ impl Attempt<'_> {
     /// Returns the client's id, or assigns one, under `mqtt.client.id.pattern`. Returns `None` if
     /// the pattern forbids the id.
     fn client_id(&self, context: &Context) -> Option<Arc<str>> {
-        let (pattern, chosen) = (&context.client_id_pattern, &self.caller.client_id);
+        let pattern = &context.client_id_pattern;
+        let chosen = &self.caller.client_id;
         if pattern.allows_all() {
             return Some(chosen.clone());
         }

@@ -77,9 +77,10 @@ impl Rejected {
     }
 
     pub(super) fn of_stream(error: &io::Error) -> Self {
-        match websocket::is_violation(error) {
-            true => Self::Silently("websocket", error.to_string()),
-            false => Self::Ended("connection_lost"),
+        if websocket::is_violation(error) {
+            Self::Silently("websocket", error.to_string())
+        } else {
+            Self::Ended("connection_lost")
         }
     }
 
@@ -103,7 +104,8 @@ impl Rejected {
 
     /// Sends a CONNACK if there is one for this rejection, and closes the connection.
     pub(super) async fn answer(self, handshake: Handshake<'_>, transport: crate::shell::Transport) {
-        let (context, mut stream) = (handshake.context, handshake.stream);
+        let context = handshake.context;
+        let mut stream = handshake.stream;
         drop(handshake.input);
         let tap = Tap::new(context, &handshake.client_id, handshake.address);
         let (peer, error) = match self {

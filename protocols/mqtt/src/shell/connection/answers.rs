@@ -33,7 +33,8 @@ impl Shell<'_> {
     /// Handles the publishes at the front of the burst, which the broker has enqueued under
     /// `ticket`.
     fn enqueued(&mut self, ticket: PublishTicket) {
-        let (count, is_appended) = (ticket.count(), ticket.is_appended());
+        let count = ticket.count();
+        let is_appended = ticket.is_appended();
         let mut ticket = Some(ticket);
         let mut now = None;
         for _ in 0..count {

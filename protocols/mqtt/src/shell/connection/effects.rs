@@ -85,9 +85,12 @@ impl Shell<'_> {
     }
 
     pub(super) fn unsuback(&mut self, packet_id: PacketId, existed: &[bool]) {
-        let reason = |existed: &bool| match existed {
-            true => ReasonCode::SUCCESS,
-            false => ReasonCode::NO_SUBSCRIPTION_EXISTED,
+        let reason = |existed: &bool| {
+            if *existed {
+                ReasonCode::SUCCESS
+            } else {
+                ReasonCode::NO_SUBSCRIPTION_EXISTED
+            }
         };
         let unsuback = UnsubAck {
             packet_id,

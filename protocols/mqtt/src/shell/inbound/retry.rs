@@ -104,11 +104,10 @@ impl<'s> Inbound<'s> {
                     if let Status::Done(Err(PublishError::Transient(why))) = &oldest.status {
                         let why = why.clone();
                         let publish = oldest.publish.clone();
-                        oldest.status = Status::Retrying(match is_overtaken {
-                            true => Box::pin(hold_back(env.clone(), why)),
-                            false => {
-                                Box::pin(retry_publish(session, env.clone(), publish, is_first))
-                            }
+                        oldest.status = Status::Retrying(if is_overtaken {
+                            Box::pin(hold_back(env.clone(), why))
+                        } else {
+                            Box::pin(retry_publish(session, env.clone(), publish, is_first))
                         });
                     }
                     let result = oldest.status.poll(task)?;

@@ -111,7 +111,8 @@ impl Decoder {
     /// Decodes the frames in `bytes`, moves their payload to the front, and returns the payload's
     /// length.
     pub(super) fn decode(&mut self, bytes: &mut [u8]) -> Result<usize, FrameError> {
-        let (mut from, mut to) = (0, 0);
+        let mut from = 0;
+        let mut to = 0;
         while from < bytes.len() && !self.closed {
             if self.left == 0 {
                 let rest = bytes.get(from..).unwrap_or_default();

@@ -89,7 +89,8 @@ impl OpensslClient {
         socket: Box<dyn Stream>,
     ) -> io::Result<Box<dyn Stream>> {
         let configure = || -> Result<_, ErrorStack> { self.0.configure()?.into_ssl(host) };
-        let (mut ssl, host) = (configure()?, host.to_owned());
+        let mut ssl = configure()?;
+        let host = host.to_owned();
         ssl.set_verify_callback(SslVerifyMode::PEER, move |is_valid, store| {
             if !is_valid && has_address_in_common_name(store, &host) {
                 store.set_error(X509VerifyResult::OK);

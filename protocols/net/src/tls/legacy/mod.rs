@@ -113,7 +113,8 @@ pub(super) fn builder(
     // The cipher list is set before the certificate, because the list may set the security level.
     let ciphers = options.ciphers.as_deref().unwrap_or(MOSQUITTO_CIPHERS);
     builder.set_cipher_list(&format!("{ciphers}:{NEVER}"))?;
-    let (prime, generator) = (BigNum::get_rfc3526_prime_2048()?, BigNum::from_u32(2)?);
+    let prime = BigNum::get_rfc3526_prime_2048()?;
+    let generator = BigNum::from_u32(2)?;
     let group = Dh::from_pqg(prime, None, generator)?;
     builder.set_tmp_dh(&group)?;
     builder.set_session_id_context(b"mainstem")?;
@@ -181,7 +182,8 @@ impl Contexts {
                 store.add_cert(authority.clone())?;
             }
             builder.set_cert_store(store.build());
-            let (issuers, revocations) = (issuers.clone(), revocations.clone());
+            let issuers = issuers.clone();
+            let revocations = revocations.clone();
             // The client's own certificate, at depth 0, is verified last.
             builder.set_verify_callback(mode, move |is_valid, store| {
                 is_valid
@@ -228,11 +230,13 @@ impl Contexts {
         own: &CertificateDer<'_>,
         others: &[CertificateDer<'_>],
     ) -> Result<bool, ErrorStack> {
-        let (own, mut untrusted) = (X509::from_der(own)?, Stack::<X509>::new()?);
+        let own = X509::from_der(own)?;
+        let mut untrusted = Stack::<X509>::new()?;
         for der in others {
             untrusted.push(X509::from_der(der)?)?;
         }
-        let (store, mut context) = (self.by_rule[0].cert_store(), X509StoreContext::new()?);
+        let store = self.by_rule[0].cert_store();
+        let mut context = X509StoreContext::new()?;
         context.init(store, &own, &untrusted, X509StoreContextRef::verify_cert)
     }
 

@@ -164,7 +164,9 @@ async fn store(
 ) -> bool {
     let env = &partition.tools().env;
     let write = || {
-        let (fs, segment, section) = (env.fs.clone(), segment.clone(), section.clone());
+        let fs = env.fs.clone();
+        let segment = segment.clone();
+        let section = section.clone();
         env.blocking("log-labels", move || {
             let change = |file: &[u8]| index_file::with_labels(file, labelled, section.as_deref());
             segment.replace_index(&*fs, change)?;

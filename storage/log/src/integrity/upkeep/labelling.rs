@@ -67,9 +67,10 @@ pub(super) enum Progress {
 impl Format {
     /// The newest format that may be written, or `None` if the partition has no labels.
     pub(super) fn of(labels: &dyn Labels, partition: PartitionId) -> Option<Self> {
-        match labels.allows_seekable() {
-            true => labels.indexer(partition).map(Self::Seekable),
-            false => labels.labeller(partition).map(Self::First),
+        if labels.allows_seekable() {
+            labels.indexer(partition).map(Self::Seekable)
+        } else {
+            labels.labeller(partition).map(Self::First)
         }
     }
 }
@@ -157,9 +158,10 @@ impl Labelling {
             self.position += header.size_bytes() as u64;
             self.next = header.next_offset();
         }
-        Ok(match self.position < limit {
-            true => Progress::More(self),
-            false => self.output.finish(true),
+        Ok(if self.position < limit {
+            Progress::More(self)
+        } else {
+            self.output.finish(true)
         })
     }
 }

@@ -38,7 +38,8 @@ impl Log {
     /// Reports a segment whose file is missing, and returns true, unless the loss is known or
     /// expected.
     fn note_missing(&self, partition: &Partition, segment: &Arc<Segment>) -> bool {
-        let (id, tools) = (partition.id(), self.tools());
+        let id = partition.id();
+        let tools = self.tools();
         // The segment may have been dropped, replaced or removed with the partition during the
         // check.
         if segment.is_dropped() || !partition.shared().has_segment(segment.id) {

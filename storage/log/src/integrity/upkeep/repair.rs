@@ -99,7 +99,8 @@ impl Log {
 /// Creates a segment's parity. Returns false if the parity exists or the segment is already
 /// corrupt.
 async fn make(tools: &Tools, segment: &Arc<Segment>) -> io::Result<bool> {
-    let (fs, of) = (tools.env.fs.clone(), segment.clone());
+    let fs = tools.env.fs.clone();
+    let of = segment.clone();
     let Some(mut making) = blocking(tools, move || ParityBuilder::open(&*fs, of)).await? else {
         return Ok(false);
     };
@@ -145,7 +146,8 @@ pub(crate) async fn repair_segment(
     if segment.redundancy() == Redundancy::Unrepairable || repairs >= REPAIRS_MAX {
         return false;
     }
-    let (fs, of) = (tools.env.fs.clone(), segment.clone());
+    let fs = tools.env.fs.clone();
+    let of = segment.clone();
     match blocking(tools, move || repair_file(&*fs, &of)).await {
         Ok(RepairOutcome::Done) => {
             shared.note_repair();
@@ -192,9 +194,10 @@ fn repair_file(fs: &dyn Fs, segment: &Segment) -> io::Result<RepairOutcome> {
         // The lock ensures that the index file and the batches belong to this segment, and not to a
         // replacement.
         let _names = segment.names.lock();
-        match segment.is_dropped() {
-            true => None,
-            false => SealedFile::open(fs, segment, OpenMode::ReadWrite)?,
+        if segment.is_dropped() {
+            None
+        } else {
+            SealedFile::open(fs, segment, OpenMode::ReadWrite)?
         }
     };
     let Some(SealedFile {

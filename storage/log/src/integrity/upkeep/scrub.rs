@@ -147,11 +147,13 @@ impl Log {
     /// corrupt range fail with [`crate::ReadError::Damaged`], and the rest is still served. The log
     /// also scrubs by itself (see [`crate::LogOptions::scrub_interval`]).
     pub async fn scrub(&self) -> usize {
-        let (tools, state) = (self.tools(), self.scrub_state());
+        let tools = self.tools();
+        let state = self.scrub_state();
         if !self.is_open() {
             return 0;
         }
-        let (mut damaged, mut unsaved) = (self.find_missing_files().await, 0);
+        let mut damaged = self.find_missing_files().await;
+        let mut unsaved = 0;
         let mut partitions = self.partitions();
         partitions.sort_unstable_by_key(|partition| partition.id());
         for partition in partitions {
@@ -190,7 +192,8 @@ impl Log {
     }
 
     async fn save_scrub(&self) {
-        let (fs, state) = (self.tools().env.fs.clone(), self.scrub_state().clone());
+        let fs = self.tools().env.fs.clone();
+        let state = self.scrub_state().clone();
         let env = &self.tools().env;
         // `None` means that the process is ending. The pass then resumes from an earlier point.
         let _ = env.blocking("log-scrub", move || state.save(&*fs)).await;
@@ -198,10 +201,12 @@ impl Log {
 
     /// Scrubs one segment. Returns the number of corrupt chunks, or `None` if the log is closing.
     async fn scrub_segment(&self, partition: &Partition, segment: &Arc<Segment>) -> Option<usize> {
-        let (tools, shared) = (self.tools(), partition.shared());
+        let tools = self.tools();
+        let shared = partition.shared();
         let id = shared.id;
         let open = || {
-            let (fs, segment) = (tools.env.fs.clone(), segment.clone());
+            let fs = tools.env.fs.clone();
+            let segment = segment.clone();
             let interval = tools.options.index_interval_bytes;
             let open = move || SegmentScrub::open(&*fs, segment, interval);
             tools.env.blocking("log-scrub", open)
@@ -222,7 +227,8 @@ impl Log {
                 return Some(0);
             }
         };
-        let (mut damaged, mut is_whole) = (0, true);
+        let mut damaged = 0;
+        let mut is_whole = true;
         for number in 0..check.chunks.len() {
             if !self.is_open() {
                 return None;

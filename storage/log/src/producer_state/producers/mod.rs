@@ -248,7 +248,8 @@ impl Producers {
         let expected = if header.producer_epoch > producer.epoch {
             Sequence(0)
         } else {
-            let (first, last) = (header.base_sequence, header.last_sequence());
+            let first = header.base_sequence;
+            let last = header.last_sequence();
             let same = |mark: &&BatchMark| mark.first == first && mark.last == last;
             if let Some(mark) = producer.marks().iter().rev().find(same) {
                 return Ok(Verdict::Duplicate(*mark));

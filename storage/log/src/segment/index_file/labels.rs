@@ -190,15 +190,17 @@ impl Dictionary {
     /// The batches with a record whose label `matches`; `None` if the dictionary is malformed.
     pub(crate) fn find(&self, mut matches: impl FnMut(&[u8]) -> bool) -> Option<LabelMatches> {
         let mut fields = self.body()?;
-        let (batches, count) = (fields.u32()?, fields.u32()?);
+        let batches = fields.u32()?;
+        let count = fields.u32()?;
         let mut positions = Vec::new();
         read_postings(&mut fields, &mut positions)?;
         let mut label: Vec<u8> = Vec::new();
         for number in 0..count {
             read_label(&mut fields, number == 0, &mut label)?;
-            match matches(&label) {
-                true => read_postings(&mut fields, &mut positions)?,
-                false => skip_postings(&mut fields)?,
+            if matches(&label) {
+                read_postings(&mut fields, &mut positions)?
+            } else {
+                skip_postings(&mut fields)?
             }
         }
         positions.sort_unstable();

@@ -398,9 +398,12 @@ pub(crate) fn decode(
 ) -> Result<Contents, IndexFileError> {
     let mut fields = checked(file)?;
     let mut found_header = None;
-    let (mut offsets, mut times, mut chunks) = (&[][..], &[][..], &[][..]);
+    let mut offsets = &[][..];
+    let mut times = &[][..];
+    let mut chunks = &[][..];
     let mut dedupe = ProducerState::new(expiry_ms);
-    let (mut transactions, mut aborted) = (None, AbortedList::default());
+    let mut transactions = None;
+    let mut aborted = AbortedList::default();
     while !fields.0.is_empty() {
         let (tag, payload) = next_section(&mut fields)?;
         let bad = IndexFileError::Section(tag);

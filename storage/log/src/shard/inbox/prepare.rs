@@ -90,9 +90,10 @@ pub(super) fn prepare(append: Append) -> Result<(Work, Ack), AppendError> {
             let mut options = transactional(producer);
             options.attributes = options.attributes.with_control(true);
             let record = EncodedRecord::new(Some(&marker.key()), Some(&marker.value()), []);
-            let fencing = match bumps_epoch {
-                true => Fencing::EpochBump,
-                false => Fencing::None,
+            let fencing = if bumps_epoch {
+                Fencing::EpochBump
+            } else {
+                Fencing::None
             };
             Ok((of_broker(options, &[(record, timestamp)], fencing)?, ack))
         }

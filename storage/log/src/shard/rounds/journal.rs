@@ -34,7 +34,9 @@ impl Shard {
             return;
         }
         let (sender, receiver) = oneshot::channel();
-        let (env, options, shard) = (core.env.clone(), core.options.clone(), core.health.shard);
+        let env = core.env.clone();
+        let options = core.options.clone();
+        let shard = core.health.shard;
         let checkpoint = core.checkpoint.clone();
         let work = move || {
             let made = journal::open(&env, &options, shard).and_then(|ring| {
@@ -112,7 +114,8 @@ impl Shard {
                     core.syncs.journal.push_front(slot);
                 }
             }
-            let (jobs, notes) = (Vec::new(), Vec::new());
+            let jobs = Vec::new();
+            let notes = Vec::new();
             round = Some(Round {
                 jobs,
                 notes,
@@ -190,7 +193,8 @@ impl Shard {
     fn pick(&mut self) -> (Vec<usize>, usize) {
         let core = &mut self.core;
         let bytes_max = core.journal.as_ref().map_or(0, Journal::payload_bytes_max);
-        let (mut picked, mut payload) = (Vec::new(), 0);
+        let mut picked = Vec::new();
+        let mut payload = 0;
         while let Some(slot) = core.syncs.journal.pop_front() {
             let Some(Some(writer)) = self.writers.get_mut(slot) else {
                 continue;

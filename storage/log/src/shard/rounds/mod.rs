@@ -154,7 +154,8 @@ impl Shard {
         if self.rounds.in_place.is_some() || self.core.syncs.in_place.is_empty() {
             return;
         }
-        let (writers, core) = (&mut self.writers, &mut self.core);
+        let writers = &mut self.writers;
+        let core = &mut self.core;
         let wanted = std::mem::take(&mut core.syncs.in_place);
         let jobs: Vec<_> = wanted
             .into_iter()

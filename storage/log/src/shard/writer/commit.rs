@@ -254,9 +254,10 @@ impl Writer {
                 since: core.now,
                 what: WaiterKind::Append(ticket, appended, permit),
             };
-            match external {
-                true => self.committing.push_back(waiter),
-                false => self.waiters.push_back(waiter),
+            if external {
+                self.committing.push_back(waiter)
+            } else {
+                self.waiters.push_back(waiter)
             }
         }
         self.staged.return_buffers(&mut core.spare_buffers);

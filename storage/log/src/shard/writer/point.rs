@@ -44,7 +44,8 @@ impl Writer {
     pub(crate) fn report_synced_to_points(&self, core: &mut ShardCore) {
         if let Some(active) = &self.active {
             let interval = core.options.index_interval_bytes;
-            let (segment, position) = (active.segment.id, active.synced_position);
+            let segment = active.segment.id;
+            let position = active.synced_position;
             let kept = self.kept_end();
             core.points
                 .synced(&core.env, segment, position, kept, interval);

@@ -82,9 +82,10 @@ impl Writer {
     /// authority has changed.
     fn requeue_waiters(&mut self, core: &mut ShardCore) {
         let external = self.role == Role::Leader(Commit::External);
-        let (from, to) = match external {
-            true => (&mut self.waiters, &mut self.committing),
-            false => (&mut self.committing, &mut self.waiters),
+        let (from, to) = if external {
+            (&mut self.waiters, &mut self.committing)
+        } else {
+            (&mut self.committing, &mut self.waiters)
         };
         let (appends, others) = std::mem::take(from)
             .into_iter()

@@ -84,10 +84,8 @@ impl SequenceGapGuard {
         if !is_armed && self.asked.is_empty() {
             return verdict;
         }
-        let (who, sequence) = (
-            (header.producer_id, header.producer_epoch),
-            header.base_sequence,
-        );
+        let who = (header.producer_id, header.producer_epoch);
+        let sequence = header.base_sequence;
         let skips = matches!(verdict, Err(AppendError::OutOfOrderSequence { .. })) || is_unknown();
         if skips && self.asks_again(who, sequence, is_armed) {
             return Err(AppendError::EarlierMissing);

@@ -262,7 +262,8 @@ impl Writer {
             builder: BatchBuilder::with_capacity(options, bytes),
             base: offset,
         });
-        let (attributes, timestamp) = (work.attributes, work.timestamp);
+        let attributes = work.attributes;
+        let timestamp = work.timestamp;
         match &work.records {
             MqttRecords::One(record, _) => builder.push(attributes, timestamp, record),
             MqttRecords::Burst(records) => builder.push_all(attributes, timestamp, records),

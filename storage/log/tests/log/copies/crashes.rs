@@ -60,9 +60,10 @@ impl Target {
     }
 
     async fn crash(&mut self, source: &Source) {
-        let fs = match self.dice.one_in(2) {
-            true => self.fs.power_cut(self.dice.next_u64()),
-            false => self.fs.process_death(),
+        let fs = if self.dice.one_in(2) {
+            self.fs.power_cut(self.dice.next_u64())
+        } else {
+            self.fs.process_death()
         };
         self.restart(source, fs).await;
     }

@@ -77,9 +77,10 @@ impl Cluster {
             },
             _ => Flush::Always,
         };
-        let journal_bytes = match dice.one_in(4) {
-            true => 0,
-            false => options().journal_bytes,
+        let journal_bytes = if dice.one_in(4) {
+            0
+        } else {
+            options().journal_bytes
         };
         let options = LogOptions {
             tail_cache_bytes: [0, 4000, 1 << 20][dice.index(3)],
@@ -113,9 +114,10 @@ impl Cluster {
     }
 
     pub(super) fn role_of(&self, at: usize) -> Role {
-        match at == self.leader {
-            true => Role::Leader(Commit::External),
-            false => Role::Follower,
+        if at == self.leader {
+            Role::Leader(Commit::External)
+        } else {
+            Role::Follower
         }
     }
 
@@ -174,9 +176,10 @@ impl Cluster {
     /// What is left when it ends now.
     pub(super) fn left_of(&mut self, at: usize) -> SimFs {
         let fs = &self.replicas[at].fs;
-        match self.dice.one_in(2) {
-            true => fs.power_cut(self.dice.next_u64()),
-            false => fs.process_death(),
+        if self.dice.one_in(2) {
+            fs.power_cut(self.dice.next_u64())
+        } else {
+            fs.process_death()
         }
     }
 

@@ -99,9 +99,10 @@ impl Indexer for ByKey {
 
 impl BatchSource for Plain<'_> {
     fn read(&self, read: Read) -> BoxFuture<'_, Result<Chunk, ReadError>> {
-        match self.hides_aborted {
-            true => Box::pin(self.partition.read_committed(read)),
-            false => Box::pin(self.partition.read(read)),
+        if self.hides_aborted {
+            Box::pin(self.partition.read_committed(read))
+        } else {
+            Box::pin(self.partition.read(read))
         }
     }
 

@@ -91,9 +91,10 @@ impl Request {
 
     /// Returns the timeout of one attempt.
     fn limit(self, is_link_fast: bool) -> Duration {
-        let rate = match is_link_fast {
-            true => FAST_BYTES_PER_SECOND_MIN,
-            false => SLOW_BYTES_PER_SECOND_MIN,
+        let rate = if is_link_fast {
+            FAST_BYTES_PER_SECOND_MIN
+        } else {
+            SLOW_BYTES_PER_SECOND_MIN
         };
         match self {
             Self::Get(_) => ATTEMPT_LIMIT,
@@ -152,7 +153,9 @@ impl Client {
         F: Future<Output = Result<T, S3Failure>> + Send + 'static,
     {
         let began = self.env.now();
-        let (mut attempts, mut timeouts, mut backoff) = (0, 0, PAUSE_MIN);
+        let mut attempts = 0;
+        let mut timeouts = 0;
+        let mut backoff = PAUSE_MIN;
         loop {
             let attempt = begin(self.s3.clone());
             let failure = match self.attempt(request, attempt).await {

@@ -82,9 +82,10 @@ impl From<object_store::Error> for S3Failure {
             is_transport |= source.is::<HttpError>();
             cause = source;
         }
-        match is_transport {
-            true => Self::Transport(cause.to_string()),
-            false => Self::Other(cause.to_string()),
+        if is_transport {
+            Self::Transport(cause.to_string())
+        } else {
+            Self::Other(cause.to_string())
         }
     }
 }

@@ -109,7 +109,8 @@ impl Store for S3Store {
             // HTTP has no empty range, and servers parse signed numbers.
             let start = range.start.min(i64::MAX as u64 - 1);
             let end = range.end.clamp(start + 1, i64::MAX as u64);
-            let (env, path) = (&self.client.env, self.path(key)?);
+            let env = &self.client.env;
+            let path = self.path(key)?;
             let get = |s3: AmazonS3| download(env.clone(), s3, path.clone(), start..end);
             let read = self.client.send(Request::Get(end - start), get).await;
             match read {

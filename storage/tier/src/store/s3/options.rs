@@ -136,7 +136,8 @@ impl S3Options<'_> {
                 }
             }
             S3Keys::Environment => {
-                let (builder, sts) = (AmazonS3Builder::from_env(), AmazonS3ConfigKey::StsEndpoint);
+                let builder = AmazonS3Builder::from_env();
+                let sts = AmazonS3ConfigKey::StsEndpoint;
                 match builder.get_config_value(&sts) {
                     Some(_) => builder,
                     None => builder.with_config(sts, self.aws_url("sts")),
@@ -149,16 +150,18 @@ impl S3Options<'_> {
     fn url(&self) -> String {
         let aws = self.aws_url("s3");
         let server = self.endpoint.unwrap_or(&aws).trim_end_matches('/');
-        match self.dialect.is_virtual_hosted {
-            true => server.replacen("://", &format!("://{}.", self.bucket), 1),
-            false => server.to_owned(),
+        if self.dialect.is_virtual_hosted {
+            server.replacen("://", &format!("://{}.", self.bucket), 1)
+        } else {
+            server.to_owned()
         }
     }
 
     fn aws_url(&self, service: &str) -> String {
-        let domain = match self.region.starts_with("cn-") {
-            true => "amazonaws.com.cn",
-            false => "amazonaws.com",
+        let domain = if self.region.starts_with("cn-") {
+            "amazonaws.com.cn"
+        } else {
+            "amazonaws.com"
         };
         format!("https://{service}.{}.{domain}", self.region)
     }

@@ -42,7 +42,9 @@ pub(super) async fn put(
 ) -> Result<(), S3Failure> {
     let request = Request::Put(payload.content_length() as u64);
     let put = |s3: AmazonS3| {
-        let (path, payload, mode) = (path.clone(), payload.clone(), mode.clone());
+        let path = path.clone();
+        let payload = payload.clone();
+        let mode = mode.clone();
         async move {
             s3.put_opts(&path, payload, mode.into())
                 .await
@@ -87,11 +89,14 @@ impl S3Upload {
     }
 
     async fn send_part(&mut self) -> Result<(), S3Failure> {
-        let (bytes, number) = (self.buffered_bytes, self.parts.len());
+        let bytes = self.buffered_bytes;
+        let number = self.parts.len();
         let payload = self.take_buffered();
         let id = self.begin().await?;
         let put = |s3: AmazonS3| {
-            let (path, id, payload) = (self.path.clone(), id.clone(), payload.clone());
+            let path = self.path.clone();
+            let id = id.clone();
+            let payload = payload.clone();
             async move {
                 s3.put_part(&path, &id, number, payload)
                     .await
@@ -115,7 +120,9 @@ impl S3Upload {
         let mut attempts = 0_u32;
         let complete = |s3: AmazonS3| {
             attempts += 1;
-            let (path, id, parts) = (self.path.clone(), id.clone(), self.parts.clone());
+            let path = self.path.clone();
+            let id = id.clone();
+            let parts = self.parts.clone();
             async move {
                 s3.complete_multipart(&path, &id, parts)
                     .await
@@ -145,10 +152,12 @@ impl S3Upload {
 
     fn removal(&mut self) -> Option<BoxFuture<'static, ()>> {
         let id = self.id.take()?;
-        let (client, path) = (self.client.clone(), self.path.clone());
+        let client = self.client.clone();
+        let path = self.path.clone();
         Some(Box::pin(async move {
             let abort = |s3: AmazonS3| {
-                let (path, id) = (path.clone(), id.clone());
+                let path = path.clone();
+                let id = id.clone();
                 async move {
                     s3.abort_multipart(&path, &id)
                         .await

@@ -139,9 +139,10 @@ fn repair(frame: &mut [u8]) {
 
 /// An input that begins with a SaslHandshake goes to the listener that demands a login.
 fn port(input: &[u8]) -> u16 {
-    match input.get(4..6) == Some(&(ApiKey::SaslHandshake as i16).to_be_bytes()[..]) {
-        true => KAFKA_SASL,
-        false => KAFKA,
+    if input.get(4..6) == Some(&(ApiKey::SaslHandshake as i16).to_be_bytes()[..]) {
+        KAFKA_SASL
+    } else {
+        KAFKA
     }
 }
 

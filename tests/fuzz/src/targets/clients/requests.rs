@@ -215,9 +215,10 @@ impl Encoder<'_> {
 
     /// A length of `width` bytes, or a compact one.
     fn length(&mut self, length: i64, width: usize) {
-        match self.is_flexible {
-            true => self.out.extend(super::mqtt::varint((length + 1) as usize)),
-            false => self.integer(length, width),
+        if self.is_flexible {
+            self.out.extend(super::mqtt::varint((length + 1) as usize))
+        } else {
+            self.integer(length, width)
         }
     }
 
@@ -233,9 +234,10 @@ impl Encoder<'_> {
 
     /// The versions of Produce take turns with the codecs, so that zstd falls to those that allow it.
     fn batch(&self, is_transactional: bool) -> Vec<u8> {
-        let (id, first) = match is_transactional {
-            true => (self.ids.producer, 0),
-            false => (-1, -1),
+        let (id, first) = if is_transactional {
+            (self.ids.producer, 0)
+        } else {
+            (-1, -1)
         };
         let mut builder = BatchBuilder::new(BatchOptions {
             codec: Codec::ALL[(self.version as usize + 2) % Codec::ALL.len()],

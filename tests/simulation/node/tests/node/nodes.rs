@@ -169,9 +169,10 @@ impl Nodes {
     /// A snapshot of a node that runs, with or without what is only in the page cache.
     pub(crate) fn snapshot(&mut self, host: HostId) -> Option<Snapshot> {
         let disk = self.disk(host)?;
-        let fs = match self.dice.one_in(2) {
-            true => disk.copy(),
-            false => disk.power_cut(self.dice.next_u64()),
+        let fs = if self.dice.one_in(2) {
+            disk.copy()
+        } else {
+            disk.power_cut(self.dice.next_u64())
         };
         let metadata = self.member(host).metadata.copy();
         Some(Snapshot { fs, metadata })

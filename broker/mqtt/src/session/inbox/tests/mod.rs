@@ -195,13 +195,12 @@ impl World {
         for flight in &outbound.inflight {
             self.inbox
                 .restore_flight(flight.packet_id, InflightMessage::from_record(flight));
-            match flight.released {
+            if flight.released {
                 // PUBREL again, and PUBCOMP.
-                true => {
-                    self.client.remove(&flight.packet_id);
-                    self.inbox.completed(flight.packet_id);
-                }
-                false => self.deliver(flight.packet_id, flight.offset.0),
+                self.client.remove(&flight.packet_id);
+                self.inbox.completed(flight.packet_id);
+            } else {
+                self.deliver(flight.packet_id, flight.offset.0)
             }
         }
         let at = outbound

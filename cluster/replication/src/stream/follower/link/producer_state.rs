@@ -18,7 +18,8 @@ impl<R: Replicas> FollowerStream<'_, R> {
         }
         while let Some(id) = self.without_producer_state.pop_front() {
             if let Some(followed) = self.followed.get(&id) {
-                let (segment, epoch) = (followed.segment, followed.epoch);
+                let segment = followed.segment;
+                let epoch = followed.epoch;
                 self.incoming = Some(IncomingProducerState {
                     id,
                     segment,

@@ -149,9 +149,10 @@ impl<R: Replicas> FollowerStream<'_, R> {
         // A leader rejects a request for producer state instead of waiting until it leads, so that
         // request is retried soon.
         let incoming = self.incoming.as_ref();
-        let pause = match incoming.is_some_and(|incoming| incoming.id == id) {
-            true => ROLE_RETRY,
-            false => REJECTED_RETRY,
+        let pause = if incoming.is_some_and(|incoming| incoming.id == id) {
+            ROLE_RETRY
+        } else {
+            REJECTED_RETRY
         };
         self.forget(id);
         self.stall(id, pause);

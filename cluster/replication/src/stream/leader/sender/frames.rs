@@ -73,9 +73,10 @@ impl<R: Replicas> Sender<'_, R> {
                 continue;
             };
             let room = FRAME_BYTES - bytes - AROUND_BYTES;
-            let room = match self.ready.is_empty() {
-                true => room,
-                false => room.min(SHARE_BYTES),
+            let room = if self.ready.is_empty() {
+                room
+            } else {
+                room.min(SHARE_BYTES)
             };
             match sent.tail(room, parts.is_empty()) {
                 TailRead::Some(chunk) => {

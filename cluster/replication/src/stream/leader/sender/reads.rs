@@ -19,7 +19,9 @@ impl<R: Replicas> Sender<'_, R> {
             let Some(sent) = sent.filter(|sent| sent.place == SendQueue::Behind) else {
                 continue;
             };
-            let (log, from, turn) = (sent.log.clone(), sent.next, sent.turn);
+            let log = sent.log.clone();
+            let from = sent.next;
+            let turn = sent.turn;
             let throttle = self.leaders.throttle.clone();
             let replicas = &self.leaders.replicas;
             // An in-sync follower holds back the high watermark, so its reads must not be
@@ -42,7 +44,8 @@ impl<R: Replicas> Sender<'_, R> {
             && self.producer_state.is_empty()
             && let Some(want) = self.wanted.pop_front()
         {
-            let (id, segment) = (want.partition, want.segment);
+            let id = want.partition;
+            let segment = want.segment;
             let log = self.leaders.replicas.log(id);
             let Some(log) = log.filter(|_| self.leaders.replicas.leads(id, segment)) else {
                 self.reject(segment, FollowRejection::NotLeading);

@@ -45,8 +45,11 @@ pub(super) async fn wait(
         return None;
     };
     charge_work(count / PARTITIONS_PER_CHARGE * CHARGE_BYTES).await;
-    let (env, metrics) = (&call.context.env, &call.context.metrics);
-    let (began, notify, parked) = (env.now(), kept.notify(), metrics.park());
+    let env = &call.context.env;
+    let metrics = &call.context.metrics;
+    let began = env.now();
+    let notify = kept.notify();
+    let parked = metrics.park();
     let is_woken = tokio::select! {
         biased;
         () = call.drain.cancelled() => false,
@@ -97,7 +100,8 @@ fn look(kept: &Sources, checkout: &Checkout, check: &mut ReadCheck<'_>) -> Optio
             return None;
         }
         check.topic(&wanted.topic).ok()?;
-        let (from, last_epoch) = (Offset(wanted.offset), LeaderEpoch(wanted.last_epoch));
+        let from = Offset(wanted.offset);
+        let last_epoch = LeaderEpoch(wanted.last_epoch);
         let ends = source.partition.ends_if_caught_up(from, last_epoch)?;
         marks.push(Marks {
             high_watermark: ends.committed_end,

@@ -116,10 +116,13 @@ fn limits(call: &Call<'_>, request: &FetchRequest) -> Limits {
 
 /// Returns the partitions that a request wants, and the partitions that it forgets.
 fn named(request: FetchRequest, by_id: bool) -> (Vec<Wanted>, Vec<(TopicKey, i32)>) {
-    let key = |name: &TopicName, id: Uuid| match by_id {
-        true => TopicKey::Id(id),
-        // The name is copied, because the session outlives the frame.
-        false => TopicKey::Name(Arc::from(name.as_str())),
+    let key = |name: &TopicName, id: Uuid| {
+        if by_id {
+            TopicKey::Id(id)
+        } else {
+            // The name is copied, because the session outlives the frame.
+            TopicKey::Name(Arc::from(name.as_str()))
+        }
     };
     let mut wanted = Vec::new();
     for topic in request.topics {
@@ -153,7 +156,8 @@ fn response(
 ) -> FetchResponse {
     let metrics = &call.context.metrics;
     let mut topics: Vec<TopicResponse> = Vec::new();
-    let (mut last, mut bytes) = (None, 0);
+    let mut last = None;
+    let mut bytes = 0;
     let runs = partitions.chunk_by(|one, next| one.1 == next.1);
     let mut run_lengths = Vec::from_iter(runs.map(<[_]>::len)).into_iter();
     let mut hints = Hints::new(call.listener.clone());

@@ -192,7 +192,8 @@ impl<'a> Poll<'a> {
     /// are split evenly, so at least one partition reaches its share by the time that all bytes are
     /// there.
     fn shares(&self) -> Vec<u64> {
-        let (mut missing, mut have_room) = (self.limits.bytes_min, Vec::new());
+        let mut missing = self.limits.bytes_min;
+        let mut have_room = Vec::new();
         for reading in &self.readings {
             let written = reading.written();
             missing = missing.saturating_sub(written);
@@ -221,7 +222,8 @@ impl<'a> Poll<'a> {
 
     /// Estimates whether a read would end the wait.
     fn is_worth_reading(&mut self) -> bool {
-        let (call, isolation) = (self.call, self.limits.isolation);
+        let call = self.call;
+        let isolation = self.limits.isolation;
         if self.readings.iter().any(Reading::moved) {
             let available = self.readings.iter().map(Reading::available);
             if available.fold(0, usize::saturating_add) >= self.limits.bytes_min
@@ -268,9 +270,10 @@ impl<'a> Poll<'a> {
         }
         // A read that was limited for lack of memory does not show that a partition's limit is
         // reached.
-        let count = match self.is_short_of_memory {
-            true => Reading::available,
-            false => Reading::counted,
+        let count = if self.is_short_of_memory {
+            Reading::available
+        } else {
+            Reading::counted
         };
         let counted = readings().map(count).fold(0, usize::saturating_add);
         readings().any(|reading| reading.response.bytes() > 0)
@@ -300,8 +303,10 @@ impl<'a> Poll<'a> {
     async fn read_here(&mut self, bytes_max: usize, keeps_room: bool) {
         let call = self.call;
         let aborted_list = self.limits.isolation == Isolation::ReadCommitted;
-        let (mut remaining, mut first) = (bytes_max, true);
-        let (mut concurrent, mut reserved) = (Vec::new(), 0);
+        let mut remaining = bytes_max;
+        let mut first = true;
+        let mut concurrent = Vec::new();
+        let mut reserved = 0;
         for (done, reading) in self.readings.iter_mut().enumerate() {
             if done > 0 && done.is_multiple_of(PARTITIONS_PER_CHARGE) {
                 charge_work(CHARGE_BYTES).await;
@@ -336,7 +341,8 @@ impl<'a> Poll<'a> {
     /// broker does not delay the others. Returns whether any read failed or was late.
     async fn read_remote(&mut self, bytes_max: usize) -> bool {
         let env = &self.call.context.env;
-        let (mut asked, mut room) = (VecDeque::new(), bytes_max);
+        let mut asked = VecDeque::new();
+        let mut room = bytes_max;
         for reading in &self.readings {
             let (RemoteRead::Wanted { bytes_max, .. }, Ok(source)) =
                 (reading.remote, &reading.source)
@@ -348,7 +354,8 @@ impl<'a> Poll<'a> {
                 break;
             }
             room = room.saturating_sub(bytes_max.max(REMOTE_READ_BYTES_MIN));
-            let (source, from) = (source.clone(), Offset(reading.wanted.offset));
+            let source = source.clone();
+            let from = Offset(reading.wanted.offset);
             let read = async move { source.read_remote(from, bytes_max).await };
             asked.push_back(env.start("remote read", read));
         }

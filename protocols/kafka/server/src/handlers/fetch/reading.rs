@@ -144,9 +144,10 @@ impl Reading {
     /// limit. A read of whole batches stops short of that limit, however many more bytes there are.
     pub(super) fn counted(&self) -> usize {
         let bytes = self.response.bytes();
-        match self.response.error == 0 && self.next < self.readable_end {
-            true => bytes.max(self.partition_bytes_max()),
-            false => bytes,
+        if self.response.error == 0 && self.next < self.readable_end {
+            bytes.max(self.partition_bytes_max())
+        } else {
+            bytes
         }
     }
 
@@ -185,7 +186,8 @@ impl Reading {
     /// Builds the response for a consumer that is caught up, with one look at the partition. That
     /// is the case for most partitions of most fetches.
     pub(super) fn answer_if_caught_up(&mut self, aborted_list: bool) {
-        let (from, last_epoch) = (Offset(self.wanted.offset), self.wanted.last_epoch);
+        let from = Offset(self.wanted.offset);
+        let last_epoch = self.wanted.last_epoch;
         let is_plain = self.remote == RemoteRead::No && self.rack.is_none();
         let source = self.source.as_ref().ok().filter(|_| is_plain);
         let ends =

@@ -52,9 +52,10 @@ pub(crate) async fn describe(
         }
         let described = call.broker().groups().describe(call.caller, &group);
         let unknown = described.error.is_ok() && !described.exists;
-        let code = match unknown && call.version >= NOT_FOUND_FROM {
-            true => ErrorCode::GroupIdNotFound,
-            false => described.error,
+        let code = if unknown && call.version >= NOT_FOUND_FROM {
+            ErrorCode::GroupIdNotFound
+        } else {
+            described.error
         };
         if !code.is_ok() && call.version >= NOT_FOUND_FROM {
             response.error_message = Some(text(code.text()));

@@ -120,7 +120,8 @@ pub(crate) async fn fetch_offsets(
         return OffsetFetchResponse::default().with_groups(groups);
     }
     let asked = asked(request.topics);
-    let (group, require_stable) = (&request.group_id, request.require_stable);
+    let group = &request.group_id;
+    let require_stable = request.require_stable;
     let groups = call.broker().groups();
     let result = groups
         .fetch_offsets(call.caller, group, None, asked.clone(), require_stable)

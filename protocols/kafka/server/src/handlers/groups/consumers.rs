@@ -141,7 +141,8 @@ async fn resolve(call: &Call<'_>, regex: String) -> Result<ResolvedRegex, GroupE
         let message = format!("the regular expression is invalid: {why}");
         GroupError::new(ErrorCode::InvalidRegularExpression, message)
     })?;
-    let (pattern, image) = (Arc::new(pattern), call.broker().image());
+    let pattern = Arc::new(pattern);
+    let image = call.broker().image();
     let names: Vec<&String> = image.topics.keys().collect();
     let mut topics = Vec::new();
     for names in names.chunks(NAMES_PER_TURN) {
@@ -183,7 +184,8 @@ pub(crate) async fn describe(
     call: &Call<'_>,
     request: ConsumerGroupDescribeRequest,
 ) -> ConsumerGroupDescribeResponse {
-    let (mut groups, mut seen) = (Vec::new(), BTreeSet::new());
+    let mut groups = Vec::new();
+    let mut seen = BTreeSet::new();
     for id in request.group_ids {
         if !seen.insert(id.clone()) {
             continue;

@@ -65,7 +65,8 @@ pub(crate) fn decode(
     body: Bytes,
 ) -> Result<Vec<DescribeShareGroupOffsetsRequestGroup>, DecodeError> {
     let request: DescribeShareGroupOffsetsRequest = handlers::decode(REQUEST_VERSION, body)?;
-    let (mut groups, mut seen) = (request.groups, BTreeSet::new());
+    let mut groups = request.groups;
+    let mut seen = BTreeSet::new();
     groups.retain(|group| seen.insert(group.group_id.clone()));
     let topics = groups
         .iter()
@@ -113,7 +114,8 @@ async fn put_topics(
     group: &DescribeShareGroupOffsetsRequestGroup,
     offsets: &BTreeMap<PartitionId, Option<ShareOffset>>,
 ) {
-    let (image, mut topics) = (call.broker().image(), Vec::new());
+    let image = call.broker().image();
+    let mut topics = Vec::new();
     for asked in group.topics.iter().flatten() {
         let name = asked.topic_name.as_str();
         let denial = call.authorize(Resource::Topic(name)).err();
@@ -137,7 +139,8 @@ async fn put_topics(
         }));
     }
     let stored = |topic: Option<TopicId>, index: i32| {
-        let (topic, index) = (topic?, PartitionIndex(index));
+        let topic = topic?;
+        let index = PartitionIndex(index);
         *offsets.get(&PartitionId { topic, index })?
     };
     let mut lagging = BTreeMap::new();
@@ -172,7 +175,9 @@ async fn put_topics(
 
 /// Returns the lag of the partitions whose leaders respond in time.
 async fn lags(call: &Call<'_>, offsets: Vec<ShareOffset>) -> BTreeMap<PartitionId, i64> {
-    let (core, mut lags, mut asked) = (call.broker().core(), BTreeMap::new(), Vec::new());
+    let core = call.broker().core();
+    let mut lags = BTreeMap::new();
+    let mut asked = Vec::new();
     for offset in offsets {
         asked.push(async move { (offset, core.leader_end(offset.partition).await) }.boxed());
     }

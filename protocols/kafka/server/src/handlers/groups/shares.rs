@@ -36,10 +36,8 @@ pub(crate) async fn heartbeat(
         client_id: call.caller.client_id.to_string(),
         client_host: format!("/{}", call.caller.address.ip()),
     };
-    let (groups, response) = (
-        call.broker().groups(),
-        m::ShareGroupHeartbeatResponse::default(),
-    );
+    let groups = call.broker().groups();
+    let response = m::ShareGroupHeartbeatResponse::default();
     let answer = match groups.share_heartbeat(call.caller, heartbeat).await {
         Ok(answer) => answer,
         Err(error) => {
@@ -69,7 +67,8 @@ pub(crate) async fn describe(
     call: &Call<'_>,
     request: m::ShareGroupDescribeRequest,
 ) -> m::ShareGroupDescribeResponse {
-    let (mut groups, mut seen) = (Vec::new(), BTreeSet::new());
+    let mut groups = Vec::new();
+    let mut seen = BTreeSet::new();
     for id in request.group_ids {
         if !seen.insert(id.clone()) {
             continue;
@@ -137,11 +136,10 @@ pub(crate) async fn alter_offsets(
             })
             .collect(),
     });
-    let (id, topics) = (&request.group_id, topics.collect());
-    let (groups, response) = (
-        call.broker().groups(),
-        m::AlterShareGroupOffsetsResponse::default(),
-    );
+    let id = &request.group_id;
+    let topics = topics.collect();
+    let groups = call.broker().groups();
+    let response = m::AlterShareGroupOffsetsResponse::default();
     let answers = match groups.alter_share_offsets(call.caller, id, topics).await {
         Ok(answers) => answers,
         Err(error) => {
@@ -182,10 +180,8 @@ pub(crate) async fn delete_offsets(
         .iter()
         .map(|topic| owned(&topic.topic_name))
         .collect();
-    let (groups, response) = (
-        call.broker().groups(),
-        m::DeleteShareGroupOffsetsResponse::default(),
-    );
+    let groups = call.broker().groups();
+    let response = m::DeleteShareGroupOffsetsResponse::default();
     let results = match groups.delete_share_offsets(call.caller, id, &names).await {
         Ok(results) => results,
         Err(error) => {

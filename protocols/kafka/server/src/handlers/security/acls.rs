@@ -94,7 +94,8 @@ pub(crate) async fn create(call: &Call<'_>, request: CreateAclsRequest) -> Creat
 }
 
 fn acl(creation: &AclCreation) -> Result<Acl, TopicError> {
-    let (kind, pattern) = (creation.resource_type, creation.resource_pattern_type);
+    let kind = creation.resource_type;
+    let pattern = creation.resource_pattern_type;
     let acl = Acl {
         principal: owned(&creation.principal),
         resource: known("resource type", kind, ResourceType::from_code)?,
@@ -156,7 +157,8 @@ fn matching(acl: &Acl) -> DeleteAclsMatchingAcl {
 }
 
 fn filter(asked: &DeleteAclsFilter) -> Result<AclFilter, TopicError> {
-    let (kind, permission) = (asked.resource_type_filter, asked.permission_type);
+    let kind = asked.resource_type_filter;
+    let permission = asked.permission_type;
     Ok(AclFilter {
         principal: asked.principal_filter.as_ref().map(owned),
         resource: known_or_any("resource type", kind, ResourceType::from_code)?,

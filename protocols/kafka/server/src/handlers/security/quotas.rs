@@ -57,9 +57,10 @@ fn filter(components: &[ComponentData]) -> Result<Filter<'_>, TopicError> {
         let kind = component.entity_type.as_str();
         if ![USER, CLIENT_ID, IP].contains(&kind) {
             // Kafka assumes that a later version has this type.
-            let code = match kind.is_empty() {
-                true => ErrorCode::InvalidRequest,
-                false => ErrorCode::UnsupportedVersion,
+            let code = if kind.is_empty() {
+                ErrorCode::InvalidRequest
+            } else {
+                ErrorCode::UnsupportedVersion
             };
             return Err(TopicError {
                 code,
@@ -128,9 +129,10 @@ pub(crate) async fn alter(
         let checked = authorized.clone().and_then(|()| changes(entry, &twice));
         errors.push(checked.map(|changes| valid.extend(changes)).err());
     }
-    let failure = match request.validate_only || valid.is_empty() {
-        true => None,
-        false => call.broker().quotas().alter(call.caller, valid).await.err(),
+    let failure = if request.validate_only || valid.is_empty() {
+        None
+    } else {
+        call.broker().quotas().alter(call.caller, valid).await.err()
     };
     let entries = request.entries.into_iter().zip(errors);
     let entries = entries.map(|(entry, error)| {

@@ -132,7 +132,8 @@ pub(crate) async fn alter(
             results.push(altered(call, oldest).await);
         }
         let users = security.clone().map(|on| on.users().clone());
-        let (caller, user) = (call.caller.clone(), owned(&name));
+        let caller = call.caller.clone();
+        let user = owned(&name);
         let change = async move {
             let users = users?;
             let changes = changes.into_iter().collect::<Result<_, _>>()?;

@@ -177,9 +177,10 @@ pub(crate) async fn write_markers(
     let authorized = call.rights().cluster(op::WriteMarkers).map(drop);
     let mut results = Vec::with_capacity(request.markers.len());
     for marker in request.markers {
-        let admitted = match marker.transaction_result {
-            true => authorized.and(Err(ErrorCode::InvalidRequest)),
-            false => authorized,
+        let admitted = if marker.transaction_result {
+            authorized.and(Err(ErrorCode::InvalidRequest))
+        } else {
+            authorized
         };
         results.push(abort(call, marker, admitted).await);
     }

@@ -115,7 +115,8 @@ async fn init(
         let (id, epoch) = call.broker().init_producer_id().await?;
         return Ok(Producer { id, epoch });
     };
-    let (transactions, timeout_ms) = (call.broker().transactions(), request.transaction_timeout_ms);
+    let transactions = call.broker().transactions();
+    let timeout_ms = request.transaction_timeout_ms;
     transactions.init_producer(id, timeout_ms, current).await
 }
 
@@ -176,10 +177,8 @@ async fn add_for_broker(
     call: &Call<'_>,
     asked: &AddPartitionsToTxnTransaction,
 ) -> Vec<AddPartitionsToTxnTopicResult> {
-    let (id, transactions) = (
-        asked.transactional_id.as_str(),
-        call.broker().transactions(),
-    );
+    let id = asked.transactional_id.as_str();
+    let transactions = call.broker().transactions();
     let producer = producer(asked.producer_id, asked.producer_epoch);
     let mut found = Vec::new();
     for topic in &asked.topics {
@@ -243,10 +242,8 @@ pub(crate) async fn add_offsets(
 /// Commits or aborts the transaction. The response is sent when the outcome is durable, and the
 /// markers follow.
 pub(crate) async fn end(call: &Call<'_>, request: EndTxnRequest) -> EndTxnResponse {
-    let (id, bump) = (
-        request.transactional_id.as_str(),
-        call.version >= END_BUMPS_FROM,
-    );
+    let id = request.transactional_id.as_str();
+    let bump = call.version >= END_BUMPS_FROM;
     let end = async {
         call.authorize(Resource::TransactionalId(id))?;
         let producer = producer(request.producer_id, request.producer_epoch);
@@ -270,7 +267,8 @@ pub(crate) async fn commit_offsets(
     call: &Call<'_>,
     request: TxnOffsetCommitRequest,
 ) -> TxnOffsetCommitResponse {
-    let (id, group) = (request.transactional_id.as_str(), request.group_id.as_str());
+    let id = request.transactional_id.as_str();
+    let group = request.group_id.as_str();
     let transaction = TransactionRef {
         id,
         producer: producer(request.producer_id, request.producer_epoch),

@@ -362,9 +362,10 @@ fn run(seed: u64, scenario: Scenario) -> (Report, String, (u64, u64)) {
             world.trace().keep();
         }
         let (always, faults) = (is_always(seed), scenario.faults);
-        let run = match scenario.is_operated {
-            true => Run::operated(&world, seed),
-            false => Run::new(&world, seed),
+        let run = if scenario.is_operated {
+            Run::operated(&world, seed)
+        } else {
+            Run::new(&world, seed)
         };
         run.begin().await;
         let env = world.process_on(CLIENTS, &SimFs::new(), 1 << 30).env;

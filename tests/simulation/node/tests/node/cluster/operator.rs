@@ -210,9 +210,10 @@ impl<'a> Operator<'a> {
         if !self.assign(*id, Some(replicas)).await {
             return;
         }
-        self.count(match count == record.replication_factor(topic) {
-            true => "reassignment",
-            false => "reassignment to another replication factor",
+        self.count(if count == record.replication_factor(topic) {
+            "reassignment"
+        } else {
+            "reassignment to another replication factor"
         });
         if self.dice.one_in(3) {
             let delay = Duration::from_millis(self.dice.below(PAUSE_MS_MAX / 3));

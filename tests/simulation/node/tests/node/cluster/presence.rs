@@ -97,12 +97,13 @@ impl Device {
         let accepted = numbers.filter(|number| self.accepted.contains(number));
         let is_ordered = accepted.eq(self.accepted.iter().copied())
             && records.is_sorted_by(|one, next| one.seq < next.seq);
-        match alternates && is_ordered {
-            true => Ok(()),
-            false => Err(format!(
+        if alternates && is_ordered {
+            Ok(())
+        } else {
+            Err(format!(
                 "{} is out of order, with {:?} accepted: {records:#?}",
                 self.id, self.accepted
-            )),
+            ))
         }
     }
 }

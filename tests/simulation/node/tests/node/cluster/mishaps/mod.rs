@@ -125,9 +125,10 @@ pub(super) fn run(seed: u64) -> Report {
             door: &door,
             roamer: &roamer,
             dice: world.dice(9002),
-            victim: match always {
-                true => hosts[world.dice(9003).index(hosts.len())],
-                false => victim(&steps),
+            victim: if always {
+                hosts[world.dice(9003).index(hosts.len())]
+            } else {
+                victim(&steps)
             },
             deadline: Duration::ZERO,
         };

@@ -200,9 +200,10 @@ impl<'a> Audit<'a> {
             }
             poll_fn(|context| {
                 let mut waits = waits.iter_mut();
-                match waits.any(|wait| wait.as_mut().poll(context).is_ready()) {
-                    true => Poll::Ready(()),
-                    false => Poll::Pending,
+                if waits.any(|wait| wait.as_mut().poll(context).is_ready()) {
+                    Poll::Ready(())
+                } else {
+                    Poll::Pending
                 }
             })
             .await;
