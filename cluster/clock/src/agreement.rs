@@ -1,4 +1,5 @@
-//! The time that several clocks agree on. Pure.
+//! Nodes whose clocks differ must settle on one time. These pure functions choose that time from
+//! the readings of the clocks.
 //!
 //! A clock is represented by its *origin*: the wall time that it would have shown when this node's
 //! monotonic clock showed 0. Origins stay the same while time passes, so readings of different moments
@@ -22,7 +23,7 @@ pub(crate) fn agree(one_ms: i64, other_ms: i64) -> bool {
     one_ms.abs_diff(other_ms) <= TOLERANCE_MS
 }
 
-/// The first of `origins` that more than half of them agree with.
+/// Returns the first origin that more than half of `origins` agree with.
 fn majority(origins: &[i64]) -> Option<i64> {
     origins.iter().copied().find(|candidate| {
         let agreeing = origins.iter().filter(|other| agree(*candidate, **other));
@@ -36,24 +37,26 @@ pub(crate) fn of_hosts(own_ms: i64, others: &[Reading]) -> Option<i64> {
     majority(&Vec::from_iter(std::iter::once(own_ms).chain(others)))
 }
 
-/// The origins of the cluster's time at those of `others` that run, and have taken `steps` steps.
+/// Returns the origin of the cluster's time at each other node that runs and has taken `steps`
+/// steps.
 fn running(others: &[Reading], steps: u64) -> Vec<i64> {
     let current = others.iter().filter(|reading| reading.steps == steps);
     current.filter_map(|reading| reading.cluster_ms).collect()
 }
 
-/// Whether the other nodes' time is at `origin_ms` without a further step. Then only this node has fallen
-/// out of line, as one does whose machine was suspended.
+/// Whether the other nodes' time is at `origin_ms` without a further step. If so, only this node's
+/// time is wrong, as after a suspend of its machine.
 pub(crate) fn others_are_at(origin_ms: i64, others: &[Reading], steps: u64) -> bool {
     majority(&running(others, steps)).is_some_and(|theirs| agree(theirs, origin_ms))
 }
 
-/// What the metadata says of the time, as origins.
+/// The times that the metadata has recorded, as origins.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Recorded {
+pub(crate) struct RecordedTimes {
     /// The last recorded time.
     pub(crate) seen_ms: Option<i64>,
-    /// The time that the clock has left by its last step, if it is still far behind that.
+    /// The time before the last step, if that step went back and the clock is still far behind that
+    /// time.
     pub(crate) left_ms: Option<i64>,
 }
 
@@ -61,7 +64,12 @@ pub(crate) struct Recorded {
 ///
 /// Where clocks disagree, the earliest that is not in the past counts: it deletes nothing, and its correction
 /// is a recorded step.
-pub(crate) fn at_start(own_ms: i64, others: &[Reading], steps: u64, recorded: Recorded) -> i64 {
+pub(crate) fn at_start(
+    own_ms: i64,
+    others: &[Reading],
+    steps: u64,
+    recorded: RecordedTimes,
+) -> i64 {
     let running = running(others, steps);
     if let Some(origin_ms) = majority(&running).or_else(|| running.iter().copied().min()) {
         return origin_ms;
@@ -105,7 +113,7 @@ mod tests {
 
     #[test]
     fn a_starting_node_prefers_running_nodes_then_most_hosts_then_the_earliest() {
-        let seen = |seen_ms| Recorded {
+        let seen = |seen_ms| RecordedTimes {
             seen_ms,
             left_ms: None,
         };
@@ -120,7 +128,7 @@ mod tests {
             WRONG,
             "was switched off"
         );
-        let behind = Recorded {
+        let behind = RecordedTimes {
             seen_ms: Some(5),
             left_ms: Some(WRONG),
         };

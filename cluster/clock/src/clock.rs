@@ -24,15 +24,15 @@ pub struct ClusterClock {
     origin_ms: AtomicI64,
     /// The host's wall time when it last agreed. It saves most readers a look at the monotonic clock.
     agreed_at_ms: AtomicI64,
-    /// Saves readers the lock of `steps` while there is none.
+    /// True if `steps` is not empty. The flag saves readers the lock while there is no step.
     has_steps: AtomicBool,
     steps: RwLock<ClockSteps>,
     fault: Mutex<Option<String>>,
     /// The number of recorded steps that the origin includes; `None` until the time is known. The lock is
     /// held while the origin changes, so other nodes are told a matching pair.
     steps_taken: Mutex<Option<u64>>,
-    /// The steps by which data is deleted while a jump at the start is unconfirmed. They end with that jump. This
-    /// lock is taken before that of `steps`.
+    /// The steps by which data is deleted while a jump at the start is unconfirmed. The jump is the
+    /// last of the steps. This lock is taken before the lock of `steps`.
     unconfirmed_steps: Mutex<Option<ClockSteps>>,
 }
 
@@ -72,7 +72,8 @@ impl ClusterClock {
         steps_taken.map(|count| (self.wall_ms(), count))
     }
 
-    /// As [`Self::set_origin`], together with the `steps` that have led there: no reader sees one without the other.
+    /// Sets the origin together with the `steps` that have led there, so that no reader sees one
+    /// without the other.
     pub(crate) fn step(&self, origin_ms: i64, steps_taken: u64, steps: ClockSteps) {
         // A clock that has been set needs no further confirmation.
         let mut unconfirmed = self.unconfirmed_steps.lock();
@@ -110,7 +111,7 @@ impl ClusterClock {
         *taken = Some(steps_taken);
     }
 
-    /// Returns the fault that it replaces.
+    /// Sets the fault that operators are shown, and returns the previous fault.
     pub(crate) fn replace_fault(&self, fault: Option<String>) -> Option<String> {
         std::mem::replace(&mut self.fault.lock(), fault)
     }
@@ -145,7 +146,7 @@ impl Clock for ClusterClock {
     }
 
     fn timeline(&self) -> Timeline {
-        // In this order: the flag is set before the time of the first step.
+        // The time is read first, because a step sets the flag before it changes the time.
         let now_ms = self.wall_ms();
         if !self.has_steps.load(Ordering::Acquire) {
             return Timeline::at(now_ms);

@@ -20,7 +20,7 @@ const VERSION: u8 = 1;
 /// The most nodes that one node asks. Voters come first.
 const ASKED_MAX: usize = 7;
 const ANSWER_WAIT: Duration = Duration::from_secs(10);
-/// How long the other nodes are waited for once a majority of the voters has answered.
+/// The wait for the remaining nodes once a majority of the voters has answered.
 const STRAGGLER_WAIT: Duration = Duration::from_millis(250);
 
 /// Answers the calls of other nodes.

@@ -11,22 +11,24 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     ClusterClock,
-    agreement::{self, Reading, Recorded, agree},
+    agreement::{self, Reading, RecordedTimes, agree},
     exchange::{ClockService, read_clocks},
 };
 
-/// How often the host's wall clock is looked at, and how often clocks are compared while it disagrees.
+/// The interval between checks of the host's wall clock, and between comparisons while that clock
+/// disagrees.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
-/// How often clocks are compared while the host's agrees.
+/// The interval between comparisons while the host's clock agrees with the cluster's time.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(10);
-/// How often a cluster records the time, by which it notices a start in the past. It must stay below the time
-/// by which a [`mainstem_env::Timeline`] lets a timestamp follow its period.
+/// The interval at which a cluster records the time, so that a start in the past is noticed. The
+/// interval must stay below the time by which a [`mainstem_env::Timeline`] lets a timestamp follow
+/// its period.
 const RECORD_INTERVAL_MS: i64 = 600_000;
 /// A start this long after the last recorded time may come from a clock that is ahead.
 const SUSPECT_JUMP_MS_MIN: i64 = 3_600_000;
 /// The pause of a starting node between two attempts to reach a majority.
 const START_PAUSE: Duration = Duration::from_millis(100);
-/// How long a node that stops may take to record a step that has just happened.
+/// The longest time that a stopping node spends on recording a step that has just happened.
 const STOP_WAIT: Duration = Duration::from_secs(2);
 
 /// The handle of the task that sets a node's clock.
@@ -40,8 +42,8 @@ pub struct Timekeeper {
     stopped: parking_lot::Mutex<Option<oneshot::Receiver<()>>>,
 }
 
-/// The state of that task.
-struct Keeping {
+/// The state of the task that sets a node's clock.
+struct TimekeeperTask {
     host: Env,
     clock: Arc<ClusterClock>,
     peers: Option<Peers>,
@@ -96,7 +98,7 @@ impl Timekeeper {
         )?;
         registry.register(Box::new(skew_seconds.clone()))?;
         registry.register(Box::new(steps_total.clone()))?;
-        let mut keeping = Keeping {
+        let mut keeping = TimekeeperTask {
             host: self.host.clone(),
             clock: self.clock.clone(),
             peers: self.peers.clone(),
@@ -132,9 +134,9 @@ impl Drop for Timekeeper {
     }
 }
 
-// === impl Keeping ===
+// === impl TimekeeperTask ===
 
-impl Keeping {
+impl TimekeeperTask {
     async fn read_others(&self) -> Option<Vec<Reading>> {
         let Some(peers) = &self.peers else {
             return Some(Vec::new());
@@ -165,7 +167,7 @@ impl Keeping {
                     seen_ms
                         .is_some_and(|seen_ms| left_ms.saturating_sub(seen_ms) > RECORD_INTERVAL_MS)
                 };
-                let recorded = Recorded {
+                let recorded = RecordedTimes {
                     seen_ms: seen_ms.map(|ms| ms.saturating_sub(monotonic_ms)),
                     left_ms: left_ms
                         .filter(is_far_ahead)
@@ -181,7 +183,8 @@ impl Keeping {
         }
     }
 
-    /// Suspends deletions by a long jump since the last recorded time, so that a time service can correct the clock.
+    /// Keeps a long jump since the last recorded time from deleting data for `wait`, so that a time
+    /// service can correct the clock.
     fn distrust_long_jump(&mut self, others: &[Reading], wait: Duration) {
         let to_ms = self.clock.wall_ms();
         let is_long_ago = |seen_ms: &i64| to_ms.saturating_sub(*seen_ms) >= SUSPECT_JUMP_MS_MIN;
@@ -201,7 +204,8 @@ impl Keeping {
         }
     }
 
-    /// Ends that suspension when its wait is over here, or at a node that has recorded the time since.
+    /// Lets the jump at the start count once the wait is over, at this node or at a node that has
+    /// recorded the time since.
     fn confirm_jump_if_due(&self) {
         let Some(jump) = self.clock.unconfirmed_jump() else {
             return;
@@ -225,7 +229,7 @@ impl Keeping {
         }
     }
 
-    /// Returns when the metadata has stopped.
+    /// Compares the clocks and takes steps until the metadata stops.
     async fn keep(&mut self) {
         let mut changes = self.metadata.changes();
         let mut next_comparison = self.host.now() + COMPARE_INTERVAL;
@@ -358,7 +362,8 @@ impl Keeping {
         );
     }
 
-    /// How far the host's wall clock is ahead of the cluster's time, if they disagree.
+    /// Returns the lead of the host's wall clock over the cluster's time, or `None` if the two
+    /// agree.
     fn skew_ms(&self) -> Option<i64> {
         let host_ms = self.clock.host_origin_ms();
         let cluster_ms = self.clock.origin_ms();

@@ -5,9 +5,9 @@
 //! host's wall clock jumps, and follows only once a majority of the nodes' clocks agree. That *step* is
 //! committed to the metadata before any node takes it, and [`mainstem_env::Timeline`] leaves it out of all ages.
 //!
-//! A node that starts takes the time of the running nodes. If none runs, it takes that of the hosts, so
-//! the time for which a cluster was switched off does count. A long such time deletes data only after
-//! a wait, in which a time service can correct a clock that is ahead.
+//! A node that starts takes the time of the running nodes. If none runs, the node takes the time of
+//! the hosts, so the time for which a cluster was switched off does count. A long time without
+//! power deletes data only after a wait, in which a time service can correct a clock that is ahead.
 //!
 //! ```text
 //!   clock.rs      the clock that the node's parts read
