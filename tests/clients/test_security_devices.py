@@ -8,6 +8,7 @@ import subprocess
 
 import pytest
 
+from harness.api import Api
 from harness.broker import free_ports
 from harness.packet_client import PacketClient, connect_packet
 from harness.secured import SecuredNode
@@ -110,6 +111,17 @@ def device(node, listener, certificate=None, **options):
 def advised(node, listener):
     advice = f"set mqtt.listeners.{listener}.provider to openssl"
     until(lambda: advice in node.log_path.read_text(), advice)
+
+
+def test_a_named_listener_counts_as_mqtt_traffic(node):
+    def connections():
+        (traffic,) = Api(node).get("/traffic")["items"]
+        return traffic["mqtt"]["connections"]
+
+    with socket.create_connection((node.host, node.ports["open"]), LIMIT_S) as connection:
+        connection.sendall(connect_packet("counted"))
+        assert connection.recv(4) == ACCEPTED
+        assert connections() >= 1
 
 
 def test_a_default_listener_names_the_provider_that_a_device_needs(node):

@@ -76,6 +76,21 @@ async fn check(meta: &Meta, nodes: &[Node]) {
 }
 
 #[test]
+fn a_rejected_fetch_does_not_release_the_fetch_in_flight() {
+    run(1, |world| async move {
+        let meta = Meta::default();
+        let nodes = three(&world, &meta).await;
+        let segment = mainstem_record::SegmentId(uuid::Uuid::max());
+        let take = || super::tail::FetchGuard::take(&nodes[0].repair.inner, segment);
+        let in_flight = take().expect("the first fetch");
+        assert!(take().is_none());
+        assert!(take().is_none());
+        drop(in_flight);
+        assert!(take().is_some());
+    });
+}
+
+#[test]
 fn replicas_that_lack_a_sealed_segment_copy_it_and_become_complete() {
     run(1, |world| async move {
         let meta = Meta::default();
