@@ -40,6 +40,9 @@ mod admission;
 mod connection;
 mod error;
 pub mod frame;
+#[cfg(any(test, debug_assertions))]
+#[doc(hidden)]
+pub mod golden;
 mod greet;
 pub mod handshake;
 mod identity;

@@ -146,6 +146,8 @@ async fn reply(core: Weak<Core>, call: Incoming) -> Reply {
 
 #[cfg(test)]
 mod tests {
+    use mainstem_peers::golden::{Golden, PARTITION};
+
     use super::*;
 
     #[test]
@@ -170,5 +172,70 @@ mod tests {
         let read = |body: &[u8]| read_quorum(&mut open(body)?);
         assert_eq!(read(&body), Some(quorum));
         assert!((0..body.len()).all(|end| read(&body[..end]).is_none()));
+    }
+
+    #[test]
+    fn golden_admin() {
+        let mut golden = Golden::default();
+        let encode = |call: &(u8, Vec<(PartitionId, BrokerId)>)| {
+            let mut out = Writer::new(VERSION);
+            out.u8(call.0);
+            if call.0 == KIND_TRANSFER {
+                out.varint(call.1.len() as u64);
+                for (id, to) in &call.1 {
+                    out.partition(*id).u32(to.0.cast_unsigned());
+                }
+            }
+            out.finish()
+        };
+        let decode = |body: &Bytes| {
+            let mut reader = open(body)?;
+            match reader.u8()? {
+                kind @ (KIND_QUORUM | KIND_CLIENTS) => Some((kind, Vec::new())),
+                KIND_TRANSFER => Some((
+                    KIND_TRANSFER,
+                    reader.list(|reader| Some((reader.partition()?, read_broker(reader)?)))?,
+                )),
+                _ => None,
+            }
+        };
+        for call in [
+            (KIND_QUORUM, vec![]),
+            (KIND_TRANSFER, vec![(PARTITION, BrokerId(4))]),
+            (KIND_CLIENTS, vec![]),
+        ] {
+            golden.pin("call", &call, encode, decode);
+        }
+        let replica = QuorumReplica {
+            id: BrokerId(4),
+            is_voter: true,
+            address: "node:9093".to_owned(),
+            log_end: Some(5),
+            answered_ms: Some(6),
+            caught_up_ms: None,
+        };
+        let quorum = Quorum {
+            leader: BrokerId(1),
+            term: 2,
+            high_watermark: 3,
+            replicas: vec![replica],
+        };
+        let encode = |quorum: &Option<Quorum>| {
+            let mut out = Writer::new(VERSION);
+            out.optional(quorum.as_ref(), write_quorum);
+            out.finish()
+        };
+        for quorum in [None, Some(quorum)] {
+            golden.pin("quorum", &quorum, encode, |body| {
+                open(body)?.optional(read_quorum)
+            });
+        }
+        let encode = |count: &u64| {
+            let mut out = Writer::new(VERSION);
+            out.u64(*count);
+            out.finish()
+        };
+        golden.pin("clients", &7, encode, |body| open(body)?.u64());
+        golden.check(env!("CARGO_MANIFEST_DIR"), "admin");
     }
 }

@@ -78,3 +78,24 @@ impl Core {
         Some(Answer::empty(ends, from))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use mainstem_peers::golden::{Golden, PARTITION};
+
+    use super::*;
+
+    #[test]
+    fn golden_evicted_qos2() {
+        let encode = |question: &(PartitionId, TimestampMs)| {
+            let mut body = Writer::new(VERSION);
+            body.u8(QUESTION).partition(question.0).i64(question.1.0);
+            body.finish()
+        };
+        let mut golden = Golden::default();
+        golden.pin("question", &(PARTITION, TimestampMs(1)), encode, |body| {
+            decode(body)
+        });
+        golden.check(env!("CARGO_MANIFEST_DIR"), "evicted_qos2");
+    }
+}

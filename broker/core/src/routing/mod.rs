@@ -15,6 +15,8 @@
 
 mod evicted_qos2;
 mod forward;
+#[cfg(test)]
+mod golden;
 mod matching;
 mod open_transactions;
 mod read_wire;

@@ -52,3 +52,21 @@ impl Reader {
         decode(&call.await.ok()?)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use mainstem_peers::golden::Golden;
+
+    use super::*;
+
+    #[test]
+    fn golden_open_transactions() {
+        let mut golden = Golden::default();
+        let found = OpenAtEnd {
+            end: Offset(300),
+            transactions: vec![(ProducerId(2), Offset(3))],
+        };
+        golden.pin("answer", &found, encode, |body| decode(body));
+        golden.check(env!("CARGO_MANIFEST_DIR"), "open_transactions");
+    }
+}

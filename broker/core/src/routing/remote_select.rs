@@ -170,3 +170,34 @@ fn candidates(image: &Image, id: PartitionId, from: Offset) -> Option<Vec<Broker
     let followers = followers.filter(|node| *node != segment.leader);
     Some(std::iter::once(segment.leader).chain(followers).collect())
 }
+
+#[cfg(test)]
+mod tests {
+    use mainstem_peers::golden::{Golden, PARTITION};
+
+    use super::*;
+
+    #[test]
+    fn golden_select() {
+        let mut golden = Golden::default();
+        for isolation in [Isolation::ReadUncommitted, Isolation::ReadCommitted] {
+            let question = SelectRequest {
+                partition: PARTITION,
+                read: Read {
+                    from: Offset(1),
+                    end: Offset(2),
+                    bytes_max: 3,
+                    at_least_one_batch: true,
+                },
+                isolation,
+                fingerprint: 4,
+                filters: LabelFilters::new(["a/b", "c/d"]),
+            };
+            let encode = |question: &SelectRequest| question.encode().unwrap_or_default();
+            golden.pin("question", &question, encode, |body| {
+                SelectRequest::decode(body)
+            });
+        }
+        golden.check(env!("CARGO_MANIFEST_DIR"), "select");
+    }
+}

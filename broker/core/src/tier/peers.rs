@@ -114,3 +114,31 @@ fn decode(body: &[u8]) -> Option<(u64, Option<Key>)> {
         key => Some((version, Some(Key::parse(key)?))),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use mainstem_peers::golden::{Golden, PARTITION};
+
+    use super::*;
+
+    #[test]
+    fn golden_tier_check() {
+        let encode = |call: &(u64, Option<Key>)| {
+            let mut body = Writer::new(VERSION);
+            body.u64(call.0);
+            body.text(&call.1.map(|key| key.to_string()).unwrap_or_default());
+            body.finish()
+        };
+        let key = Key {
+            partition: PARTITION,
+            seq: 7,
+            id: uuid::Uuid::from_u128(8),
+            kind: mainstem_tier::Kind::Pack,
+        };
+        let mut golden = Golden::default();
+        for key in [None, Some(key)] {
+            golden.pin("call", &(2, key), encode, |body| decode(body));
+        }
+        golden.check(env!("CARGO_MANIFEST_DIR"), "tier_check");
+    }
+}

@@ -268,6 +268,7 @@ async fn reply(shared: Weak<TransactionService>, call: Incoming) -> Reply {
 
 #[cfg(test)]
 mod tests {
+    use mainstem_peers::golden::{Golden, PARTITION};
     use mainstem_record::{Offset, PartitionId, PartitionIndex, TopicId};
 
     use super::*;
@@ -334,6 +335,82 @@ mod tests {
         ] {
             assert_eq!(decode(&body), Some(call));
             assert!((0..body.len()).all(|end| decode(&body[..end]).is_none()));
+        }
+    }
+
+    #[test]
+    fn golden_transactions() {
+        let producer = Producer {
+            id: ProducerId(7),
+            epoch: ProducerEpoch(8),
+        };
+        let verify = Verification {
+            transaction: TransactionRef {
+                id: "orders",
+                producer,
+                adds: true,
+            },
+            partitions: vec![PARTITION],
+            coordinator_epoch: -1,
+        };
+        let markers = MarkerCall {
+            sender: Member::new(BrokerId(2), Incarnation(3)),
+            generation: 4,
+            marker: TransactionMarker {
+                producer,
+                commit: true,
+                coordinator_epoch: 5,
+                bumps_epoch: false,
+            },
+            partitions: vec![(PARTITION, LeaderEpoch(6))],
+        };
+        let orphan = Orphan {
+            partition: PARTITION,
+            producer,
+            first: Offset(9),
+        };
+        let mut golden = Golden::default();
+        for call in [
+            Call::Verify(verify),
+            Call::Markers(markers),
+            Call::Fate(orphan),
+        ] {
+            golden.pin_body("call", &encode_call(&call), |body| {
+                decode(body)
+                    .as_ref()
+                    .map(encode_call)
+                    .ok_or_else(String::new)
+            });
+        }
+        let span = Span {
+            first: Offset(4),
+            last: Offset(9),
+        };
+        for spans in [vec![], vec![(PARTITION, span)]] {
+            let codes = vec![ErrorCode::None, ErrorCode::NotCoordinator];
+            golden.pin("marked", &Marked { codes, spans }, encode_marked, |body| {
+                decode_marked(body)
+            });
+        }
+        let fates = [
+            Fate::Open,
+            Fate::Committed(Offset(9)),
+            Fate::Aborted,
+            Fate::Forgotten,
+        ];
+        let mut answers = vec![Ok(None), Err(ErrorCode::NotCoordinator)];
+        answers.extend(fates.map(|fate| Ok(Some((Arc::from("orders"), fate)))));
+        for found in answers {
+            golden.pin("found", &found, encode_found, |body| decode_found(body));
+        }
+        golden.check(env!("CARGO_MANIFEST_DIR"), "transactions");
+    }
+
+    fn encode_call(call: &Call<'_>) -> Bytes {
+        match call {
+            Call::Verify(call) => encode_verify(call),
+            Call::Markers(call) => encode_markers(call),
+            Call::Fate(orphan) => encode_orphan(*orphan),
         }
     }
 }

@@ -313,6 +313,7 @@ pub(super) fn is_cluster_wide(core: &Core) -> bool {
 #[cfg(test)]
 mod tests {
     use mainstem_broker_mapping::{MessageProperties, QoS};
+    use mainstem_peers::golden::Golden;
     use mainstem_record::{PartitionIndex, TopicId};
     use uuid::Uuid;
 
@@ -377,5 +378,76 @@ mod tests {
         let received = decode::<Event>(&body).expect("decodes");
         assert_eq!(format!("{received:?}"), format!("{sent:?}"));
         assert!((2..body.len()).all(|cut| decode::<Event>(&body[..cut]).is_none()));
+    }
+
+    fn pin<T: Wire>(golden: &mut Golden, name: &str, message: T) {
+        let encode = |messages: &Vec<(JoinId, T)>| encode(&mut messages.iter(), usize::MAX);
+        golden.pin(name, &vec![(JoinId(200), message)], encode, |body| {
+            decode(body)
+        });
+    }
+
+    #[test]
+    fn golden_shares() {
+        let received = Amount {
+            messages: 300,
+            bytes: 70_000,
+        };
+        let room = Amount {
+            messages: 2,
+            bytes: 3,
+        };
+        let records = || vec![(PARTITION, Offset(4))];
+        let take = |held| Request::Take {
+            take: Take {
+                group: "group".into(),
+                token: 9,
+            },
+            client_id: "c".into(),
+            held,
+        };
+        let mut golden = Golden::default();
+        for request in [
+            Request::Join {
+                group: "group".into(),
+                client_id: "c".into(),
+                room,
+            },
+            Request::Credit { received, room },
+            Request::Rewind { received },
+            Request::Settle(Outcome::Acknowledged, records()),
+            Request::Settle(Outcome::Released, records()),
+            Request::Settle(Outcome::Declined, records()),
+            Request::Leave,
+            Request::Close,
+            take(None),
+            take(Some((JoinId(201), records()))),
+        ] {
+            pin(&mut golden, "request", request);
+        }
+        let properties = MessageProperties {
+            expiry_s: Some(10),
+            user: vec![("k".to_owned(), "v".to_owned())],
+            ..MessageProperties::default()
+        };
+        let flags = (QoS::ExactlyOnce, true);
+        let message = Message::new("a/b".to_owned(), "x".into(), flags, properties, 5000);
+        let records = vec![Assigned {
+            partition: PARTITION,
+            offset: Offset(9),
+            message: Arc::new(message),
+        }];
+        for event in [
+            Event::Joined,
+            Event::Ended,
+            Event::Taken(true),
+            Event::Deliver {
+                sequence: 300,
+                records,
+            },
+        ] {
+            pin(&mut golden, "event", event);
+        }
+        golden.check(env!("CARGO_MANIFEST_DIR"), "shares");
     }
 }

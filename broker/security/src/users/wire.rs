@@ -84,6 +84,8 @@ impl Response {
 
 #[cfg(test)]
 mod tests {
+    use mainstem_peers::golden::Golden;
+
     use super::*;
 
     #[test]
@@ -101,5 +103,26 @@ mod tests {
             stored: vec![true, false],
         };
         assert_eq!(Response::decode(&response.encode()), Some(response));
+    }
+
+    #[test]
+    fn golden_users() {
+        let request = Request {
+            seen: Offset(300),
+            writes: vec![
+                ("a".to_owned(), Some("value".into())),
+                ("b".to_owned(), None),
+            ],
+        };
+        let response = Response {
+            end: Offset(302),
+            stored: vec![true, false],
+        };
+        let mut golden = Golden::default();
+        golden.pin("request", &request, Request::encode, Request::decode);
+        golden.pin("response", &response, Response::encode, |body| {
+            Response::decode(body)
+        });
+        golden.check(env!("CARGO_MANIFEST_DIR"), "users");
     }
 }

@@ -14,6 +14,8 @@
 
 mod copy;
 mod fields;
+#[cfg(test)]
+mod golden;
 mod liveness;
 mod seal;
 mod stream;

@@ -1,6 +1,7 @@
 use std::io::IoSlice;
 
 use bytes::Bytes;
+use mainstem_peers::golden::Golden;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     sync::mpsc,
@@ -137,4 +138,40 @@ fn a_broker_without_security_rejects_a_gateway_with_it() {
     assert_eq!(code(true, &secured).or(code(true, &open)), None);
     assert_eq!(code(false, &open), None);
     assert_eq!(code(true, &[9, 1]), Some(Code::Malformed.number()));
+}
+
+#[test]
+fn golden_tunnel() {
+    let mut golden = Golden::default();
+    for has_security in [false, true] {
+        golden.pin("hello", &Hello { has_security }, Hello::encode, |body| {
+            Hello::decode(body)
+        });
+    }
+    let encode = |sample: &(u64, wire::Message)| match &sample.1 {
+        wire::Message::Open(caller, origin) => wire::open(sample.0, caller, origin.as_ref()),
+        wire::Message::Data(data) => wire::data(sample.0, &[IoSlice::new(data)], data.len()),
+        wire::Message::Credit(bytes) => wire::credit(sample.0, *bytes),
+        wire::Message::Close => wire::close(sample.0),
+    };
+    let rights = crate::LoginRights {
+        allows_all: true,
+        ..Default::default()
+    };
+    let with_rights = Caller {
+        login_rights: Some(Arc::new(rights)),
+        user_id: None,
+        ..caller()
+    };
+    for message in [
+        wire::Message::Open(caller(), None),
+        wire::Message::Open(caller(), Some(origin())),
+        wire::Message::Open(with_rights, Some(origin())),
+        wire::Message::Data("data".into()),
+        wire::Message::Credit(300),
+        wire::Message::Close,
+    ] {
+        golden.pin("message", &(9, message), encode, wire::decode);
+    }
+    golden.check(env!("CARGO_MANIFEST_DIR"), "tunnel");
 }

@@ -166,6 +166,7 @@ impl Core {
 #[cfg(test)]
 mod tests {
     use mainstem_env::Env;
+    use mainstem_peers::golden::{Golden, PARTITION};
     use mainstem_record::{PartitionIndex, TopicId};
     use mainstem_tier::Kind;
     use uuid::Uuid;
@@ -183,5 +184,27 @@ mod tests {
         for length in 0..body.len() {
             assert_eq!(decode(&body[..length]), None);
         }
+    }
+
+    #[test]
+    fn golden_notices() {
+        let key = Key {
+            partition: PARTITION,
+            seq: 7,
+            id: Uuid::from_u128(8),
+            kind: Kind::Pack,
+        };
+        let notices = vec![
+            (PARTITION, Notice::Damaged(key)),
+            (PARTITION, Notice::Release(Offset(9))),
+        ];
+        let mut golden = Golden::default();
+        golden.pin(
+            "notices",
+            &notices,
+            |notices| encode(notices),
+            |body| decode(body),
+        );
+        golden.check(env!("CARGO_MANIFEST_DIR"), "tier_upload");
     }
 }

@@ -143,3 +143,58 @@ pub(super) fn decode_answer(body: &[u8]) -> Option<Answer> {
     let states = reader.list(|item| Some((item.partition()?, read_snapshot(item)?)))?;
     Some(if code.is_ok() { Ok(states) } else { Err(code) })
 }
+
+#[cfg(test)]
+mod tests {
+    use mainstem_broker_core::share::Pending;
+    use mainstem_peers::golden::{Golden, PARTITION};
+
+    use super::*;
+
+    #[test]
+    fn golden_share_state() {
+        let pending = Pending {
+            offsets: Offset(3)..Offset(5),
+            deliveries: 4,
+        };
+        let snapshot = Snapshot {
+            next: Offset(11),
+            pending: vec![pending],
+        };
+        let entry = Entry {
+            owner: 7,
+            version: 8,
+            snapshot: snapshot.clone(),
+            partitions: 9,
+        };
+        let open = |start| Request::Open {
+            leader: BrokerId(2),
+            partition: PARTITION,
+            owner: 3,
+            start,
+        };
+        let mut golden = Golden::default();
+        for request in [
+            open(None),
+            open(Some(Offset(4))),
+            Request::Write(vec![(PARTITION, entry)]),
+            Request::Read,
+            Request::Alter(2, vec![(PARTITION, Offset(3))]),
+            Request::Delete(2, None),
+            Request::Delete(2, Some(vec![PARTITION.topic])),
+            Request::Mark(2),
+        ] {
+            let encode = |call: &(Arc<str>, Request)| encode_call(&call.0, &call.1);
+            golden.pin("call", &("group".into(), request), encode, |body| {
+                decode_call(body)
+            });
+        }
+        for answer in [
+            Ok(vec![(PARTITION, snapshot)]),
+            Err(ErrorCode::NotCoordinator),
+        ] {
+            golden.pin("answer", &answer, encode_answer, |body| decode_answer(body));
+        }
+        golden.check(env!("CARGO_MANIFEST_DIR"), "share_state");
+    }
+}
