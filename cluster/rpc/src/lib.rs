@@ -10,6 +10,8 @@
 //!   the version of its bodies, and belongs to a **lane**. A pair of nodes has one control
 //!   connection and one data connection in each direction that is needed, so that a heartbeat never
 //!   waits behind a segment.
+//! - The **codec** ([`codec`]) derives the encoder and the decoder of a body from a list of fields.
+//!   The services use the codec, and the transport does not.
 //! - A connection begins with a **handshake** ([`handshake`]). Both sides prove that they know the
 //!   cluster's secret before anything else is read, and then agree that they are two different
 //!   nodes of one cluster. After the handshake, a connection carries only **frames** ([`frame`]).
@@ -37,6 +39,7 @@
 //! must not know about metadata, Raft, segments or placement.
 
 mod admission;
+pub mod codec;
 mod connection;
 mod error;
 pub mod frame;

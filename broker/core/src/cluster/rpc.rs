@@ -19,20 +19,33 @@ use mainstem_record::{BrokerId, PartitionId};
 use super::quorum::{self, Quorum, QuorumReplica};
 use crate::{
     calls::{Endpoint, Incoming, Reply, malformed, stopping},
-    codec::{Reader, Writer},
+    codec::{self, Reader, Writer, layout},
     core::Core,
 };
 
 /// The version of all bodies.
 const VERSION: u8 = 1;
-const KIND_QUORUM: u8 = 1;
-const KIND_TRANSFER: u8 = 2;
-const KIND_CLIENTS: u8 = 3;
 
 /// The timeout for a node to describe the quorum, or to count MQTT clients.
 const QUORUM_LIMIT: Duration = Duration::from_secs(1);
 /// The timeout for the leadership transfers of one call.
 const TRANSFER_LIMIT: Duration = Duration::from_secs(5);
+
+enum Call {
+    Quorum,
+    Transfer(Vec<(PartitionId, BrokerId)>),
+    Clients,
+}
+
+layout! {
+    enum Call {
+        1 => Quorum,
+        2 => Transfer(moves),
+        3 => Clients,
+    }
+    struct Quorum { leader, term, high_watermark, replicas }
+    struct QuorumReplica { id, is_voter, address, log_end, answered_ms, caught_up_ms }
+}
 
 /// Serves [`Service::ADMIN`], whatever the roles of this node.
 pub(crate) fn serve(core: &Arc<Core>, peers: &Peers) {
@@ -42,30 +55,23 @@ pub(crate) fn serve(core: &Arc<Core>, peers: &Peers) {
 /// Asks `leader` for the state of the quorum. Returns `None` if that node does not answer, or does
 /// not lead the quorum.
 pub(super) async fn describe_quorum(core: &Core, leader: BrokerId) -> Option<Quorum> {
-    let mut out = Writer::new(VERSION);
-    out.u8(KIND_QUORUM);
-    let answer = call(core, leader, out.finish(), QUORUM_LIMIT).await?;
-    open(&answer)?.optional(read_quorum)?
+    let answer = call(core, leader, Call::Quorum, QUORUM_LIMIT).await?;
+    codec::decode(VERSION, &answer)?
 }
 
 /// Asks a leader to hand over partitions. The caller reads the outcome from the metadata.
 pub(super) async fn transfer(core: &Core, leader: BrokerId, moves: &[(PartitionId, BrokerId)]) {
-    let mut out = Writer::new(VERSION);
-    out.u8(KIND_TRANSFER).varint(moves.len() as u64);
-    for (id, to) in moves {
-        out.partition(*id).u32(to.0.cast_unsigned());
-    }
-    call(core, leader, out.finish(), TRANSFER_LIMIT).await;
+    call(core, leader, Call::Transfer(moves.to_vec()), TRANSFER_LIMIT).await;
 }
 
 /// Asks `node` for the number of MQTT connections. Returns `None` if the node does not answer.
 pub(super) async fn mqtt_clients(core: &Core, node: BrokerId) -> Option<u64> {
-    let mut out = Writer::new(VERSION);
-    out.u8(KIND_CLIENTS);
-    open(&call(core, node, out.finish(), QUORUM_LIMIT).await?)?.u64()
+    let answer = call(core, node, Call::Clients, QUORUM_LIMIT).await?;
+    codec::decode(VERSION, &answer)
 }
 
-async fn call(core: &Core, to: BrokerId, body: Bytes, limit: Duration) -> Option<Bytes> {
+async fn call(core: &Core, to: BrokerId, call: Call, limit: Duration) -> Option<Bytes> {
+    let body = codec::encode(VERSION, &call);
     let peers = core.access()?.peers();
     let answer = peers.call_when_free(to, Service::ADMIN, body, limit).await;
     answer
@@ -73,69 +79,19 @@ async fn call(core: &Core, to: BrokerId, body: Bytes, limit: Duration) -> Option
         .ok()
 }
 
-/// Returns a reader positioned after the body's version, or `None` for another version.
-fn open(body: &[u8]) -> Option<Reader<'_>> {
-    Reader::versioned(body, VERSION)
-}
-
-fn read_broker(reader: &mut Reader<'_>) -> Option<BrokerId> {
-    Some(BrokerId(reader.u32()?.cast_signed()))
-}
-
-fn write_quorum(out: &mut Writer, quorum: &Quorum) {
-    out.u32(quorum.leader.0.cast_unsigned());
-    out.u64(quorum.term).u64(quorum.high_watermark);
-    out.varint(quorum.replicas.len() as u64);
-    for replica in &quorum.replicas {
-        out.u32(replica.id.0.cast_unsigned());
-        out.u8(replica.is_voter.into()).text(&replica.address);
-        out.optional(replica.log_end, |out, end| {
-            out.u64(end);
-        });
-        for time in [replica.answered_ms, replica.caught_up_ms] {
-            out.optional(time, |out, time| {
-                out.i64(time);
-            });
-        }
-    }
-}
-
-fn read_quorum(reader: &mut Reader<'_>) -> Option<Quorum> {
-    Some(Quorum {
-        leader: read_broker(reader)?,
-        term: reader.u64()?,
-        high_watermark: reader.u64()?,
-        replicas: reader.list(|reader| {
-            Some(QuorumReplica {
-                id: read_broker(reader)?,
-                is_voter: reader.bool()?,
-                address: reader.text()?.to_owned(),
-                log_end: reader.optional(Reader::u64)?,
-                answered_ms: reader.optional(Reader::i64)?,
-                caught_up_ms: reader.optional(Reader::i64)?,
-            })
-        })?,
-    })
-}
-
 /// Executes a request and returns the response, or `None` if the body is malformed.
 async fn answer(core: &Core, body: &[u8]) -> Option<Bytes> {
-    let mut reader = open(body)?;
-    let mut out = Writer::new(VERSION);
-    match reader.u8()? {
-        KIND_QUORUM => {
-            out.optional(quorum::describe_here(core).as_ref(), write_quorum);
-        }
-        KIND_TRANSFER => {
-            let moves = reader.list(|reader| Some((reader.partition()?, read_broker(reader)?)))?;
+    Some(match codec::decode(VERSION, body)? {
+        Call::Quorum => codec::encode(VERSION, &quorum::describe_here(core)),
+        Call::Transfer(moves) => {
             core.replication.transfer_leadership(moves).await;
+            codec::encode(VERSION, &())
         }
-        KIND_CLIENTS => {
-            out.u64(core.mqtt_clients.load(std::sync::atomic::Ordering::Relaxed));
-        }
-        _ => return None,
-    }
-    Some(out.finish())
+        Call::Clients => codec::encode(
+            VERSION,
+            &core.mqtt_clients.load(std::sync::atomic::Ordering::Relaxed),
+        ),
+    })
 }
 
 async fn reply(core: Weak<Core>, call: Incoming) -> Reply {
@@ -166,46 +122,31 @@ mod tests {
             high_watermark: 42,
             replicas: vec![replica(1, Some(43)), replica(2, None)],
         };
-        let mut out = Writer::new(VERSION);
-        write_quorum(&mut out, &quorum);
-        let body = out.finish();
-        let read = |body: &[u8]| read_quorum(&mut open(body)?);
+        let body = codec::encode(VERSION, &quorum);
+        let read = |body: &[u8]| codec::decode::<Quorum>(VERSION, body);
         assert_eq!(read(&body), Some(quorum));
         assert!((0..body.len()).all(|end| read(&body[..end]).is_none()));
+    }
+
+    fn pin<T: codec::Encode<Writer> + for<'a> codec::Decode<Reader<'a>>>(
+        golden: &mut Golden,
+        name: &str,
+        message: T,
+    ) {
+        let encode = |message: &T| codec::encode(VERSION, message);
+        golden.pin(name, &message, encode, |body| codec::decode(VERSION, body));
     }
 
     #[test]
     fn golden_admin() {
         let mut golden = Golden::default();
-        let encode = |call: &(u8, Vec<(PartitionId, BrokerId)>)| {
-            let mut out = Writer::new(VERSION);
-            out.u8(call.0);
-            if call.0 == KIND_TRANSFER {
-                out.varint(call.1.len() as u64);
-                for (id, to) in &call.1 {
-                    out.partition(*id).u32(to.0.cast_unsigned());
-                }
-            }
-            out.finish()
-        };
-        let decode = |body: &Bytes| {
-            let mut reader = open(body)?;
-            match reader.u8()? {
-                kind @ (KIND_QUORUM | KIND_CLIENTS) => Some((kind, Vec::new())),
-                KIND_TRANSFER => Some((
-                    KIND_TRANSFER,
-                    reader.list(|reader| Some((reader.partition()?, read_broker(reader)?)))?,
-                )),
-                _ => None,
-            }
-        };
-        for call in [
-            (KIND_QUORUM, vec![]),
-            (KIND_TRANSFER, vec![(PARTITION, BrokerId(4))]),
-            (KIND_CLIENTS, vec![]),
-        ] {
-            golden.pin("call", &call, encode, decode);
-        }
+        pin(&mut golden, "call", Call::Quorum);
+        pin(
+            &mut golden,
+            "call",
+            Call::Transfer(vec![(PARTITION, BrokerId(4))]),
+        );
+        pin(&mut golden, "call", Call::Clients);
         let replica = QuorumReplica {
             id: BrokerId(4),
             is_voter: true,
@@ -220,22 +161,9 @@ mod tests {
             high_watermark: 3,
             replicas: vec![replica],
         };
-        let encode = |quorum: &Option<Quorum>| {
-            let mut out = Writer::new(VERSION);
-            out.optional(quorum.as_ref(), write_quorum);
-            out.finish()
-        };
-        for quorum in [None, Some(quorum)] {
-            golden.pin("quorum", &quorum, encode, |body| {
-                open(body)?.optional(read_quorum)
-            });
-        }
-        let encode = |count: &u64| {
-            let mut out = Writer::new(VERSION);
-            out.u64(*count);
-            out.finish()
-        };
-        golden.pin("clients", &7, encode, |body| open(body)?.u64());
+        pin(&mut golden, "quorum", None::<Quorum>);
+        pin(&mut golden, "quorum", Some(quorum));
+        pin(&mut golden, "clients", 7_u64);
         golden.check(env!("CARGO_MANIFEST_DIR"), "admin");
     }
 }

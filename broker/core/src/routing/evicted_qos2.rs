@@ -10,24 +10,24 @@
 
 use std::ops::Range;
 
+use bytes::Bytes;
 use mainstem_env::BoxFuture;
 use mainstem_peers::Service;
 use mainstem_record::{Offset, PartitionId, TimestampMs};
 
-use super::{
-    CALL_TIMEOUT, Leader,
-    read_wire::Answer,
-    wire::{VERSION, open},
-};
-use crate::{codec::Writer, core::Core};
+use super::{CALL_TIMEOUT, Leader, read_wire::Answer, wire::VERSION};
+use crate::{codec, core::Core};
 
 const QUESTION: u8 = 5;
 
+fn encode(id: PartitionId, since: TimestampMs) -> Bytes {
+    codec::encode(VERSION, &(QUESTION, (id, since)))
+}
+
 /// Decodes the partition and the time. Returns `None` if the FETCH call asks a different question.
 pub(super) fn decode(body: &[u8]) -> Option<(PartitionId, TimestampMs)> {
-    let mut reader = open(body)?;
-    reader.u8().filter(|question| *question == QUESTION)?;
-    Some((reader.partition()?, TimestampMs(reader.i64()?)))
+    let (kind, question): (u8, _) = codec::decode(VERSION, body)?;
+    (kind == QUESTION).then_some(question)
 }
 
 impl Core {
@@ -41,11 +41,9 @@ impl Core {
     ) -> BoxFuture<'_, Option<Range<Offset>>> {
         Box::pin(async move {
             let answer = if let Leader::At(leader) = self.leader(id) {
-                let mut body = Writer::new(VERSION);
-                body.u8(QUESTION).partition(id).i64(since.0);
                 let peers = self.access()?.peers();
                 let call =
-                    peers.call_when_free(leader, Service::FETCH, body.finish(), CALL_TIMEOUT);
+                    peers.call_when_free(leader, Service::FETCH, encode(id, since), CALL_TIMEOUT);
                 Answer::decode(&call.await.ok()?)?
             } else {
                 self.evicted_qos2_here(id, since).await?
@@ -87,11 +85,7 @@ mod tests {
 
     #[test]
     fn golden_evicted_qos2() {
-        let encode = |question: &(PartitionId, TimestampMs)| {
-            let mut body = Writer::new(VERSION);
-            body.u8(QUESTION).partition(question.0).i64(question.1.0);
-            body.finish()
-        };
+        let encode = |question: &(PartitionId, TimestampMs)| encode(question.0, question.1);
         let mut golden = Golden::default();
         golden.pin("question", &(PARTITION, TimestampMs(1)), encode, |body| {
             decode(body)

@@ -4,31 +4,18 @@ use bytes::Bytes;
 use mainstem_log::{OpenAtEnd, Partition};
 use mainstem_metadata::FeatureLevel;
 use mainstem_peers::Service;
-use mainstem_record::{Offset, ProducerId};
+use mainstem_record::Offset;
 
-use super::{
-    CALL_TIMEOUT, Leader, Reader,
-    read_wire::ReadRequest,
-    wire::{VERSION, open},
-};
-use crate::codec::Writer;
+use super::{CALL_TIMEOUT, Leader, Reader, read_wire::ReadRequest, wire::VERSION};
+use crate::codec;
 
 pub(super) fn encode(found: &OpenAtEnd) -> Bytes {
-    let mut writer = Writer::new(VERSION);
-    writer.offset(found.end);
-    writer.varint(found.transactions.len() as u64);
-    for (producer, first) in &found.transactions {
-        writer.i64(producer.0).offset(*first);
-    }
-    writer.finish()
+    codec::encode(VERSION, &(found.end, &found.transactions))
 }
 
 fn decode(body: &[u8]) -> Option<OpenAtEnd> {
-    let mut reader = open(body)?;
-    Some(OpenAtEnd {
-        end: reader.offset()?,
-        transactions: reader.list(|r| Some((ProducerId(r.i64()?), r.offset()?)))?,
-    })
+    let (end, transactions) = codec::decode(VERSION, body)?;
+    Some(OpenAtEnd { end, transactions })
 }
 
 impl Reader {
@@ -56,6 +43,7 @@ impl Reader {
 #[cfg(test)]
 mod tests {
     use mainstem_peers::golden::Golden;
+    use mainstem_record::ProducerId;
 
     use super::*;
 

@@ -21,12 +21,12 @@
 
 use bytes::{Bytes, BytesMut};
 use mainstem_log::{AbortedTransaction, Chunk, Ends};
-use mainstem_record::{Batches, Offset, PartitionId, ProducerId, TimestampMs};
+use mainstem_record::{Batches, Offset, PartitionId, TimestampMs};
 
-use super::wire::{VERSION, open};
+use super::wire::VERSION;
 use crate::{
     Isolation,
-    codec::{Reader, Writer},
+    codec::{self, Input, Output, Reader, Writer, layout},
 };
 
 /// The version of an answer with transactions.
@@ -68,6 +68,19 @@ pub(crate) struct TailResponse {
     pub(crate) answer: Option<Answer>,
 }
 
+layout! {
+    enum ReadRequest {
+        0 => Ends(partition),
+        1 => Read { partition, from, bytes_max, isolation: Isolation::ReadUncommitted }
+            as [partition, from, bytes_max],
+        2 => Read { partition, from, bytes_max, isolation: Isolation::ReadCommitted }
+            as [partition, from, bytes_max],
+        3 => OffsetAt(partition, at_least),
+        4 => OpenTransactions(partition),
+    }
+    struct AbortedTransaction { producer_id, first_offset, last_offset }
+}
+
 // === impl ReadRequest ===
 
 impl ReadRequest {
@@ -82,67 +95,21 @@ impl ReadRequest {
     }
 
     pub(crate) fn encode(self) -> Bytes {
-        let mut writer = Writer::new(VERSION);
-        match self {
-            Self::Ends(partition) => {
-                writer.u8(0).partition(partition);
-            }
-            Self::OffsetAt(partition, at_least) => {
-                writer.u8(3).partition(partition).i64(at_least.0);
-            }
-            Self::OpenTransactions(partition) => {
-                writer.u8(4).partition(partition);
-            }
-            Self::Read {
-                partition,
-                from,
-                bytes_max,
-                isolation,
-            } => {
-                let kind = match isolation {
-                    Isolation::ReadUncommitted => 1,
-                    Isolation::ReadCommitted => 2,
-                };
-                writer.u8(kind).partition(partition);
-                writer.offset(from).u32(bytes_max);
-            }
-        }
-        writer.finish()
+        codec::encode(VERSION, &self)
     }
 
     pub(crate) fn decode(body: &[u8]) -> Option<Self> {
-        let mut reader = open(body)?;
-        match reader.u8()? {
-            0 => Some(Self::Ends(reader.partition()?)),
-            3 => Some(Self::OffsetAt(
-                reader.partition()?,
-                TimestampMs(reader.i64()?),
-            )),
-            4 => Some(Self::OpenTransactions(reader.partition()?)),
-            kind @ (1 | 2) => Some(Self::Read {
-                partition: reader.partition()?,
-                from: reader.offset()?,
-                bytes_max: reader.u32()?,
-                isolation: match kind {
-                    1 => Isolation::ReadUncommitted,
-                    _ => Isolation::ReadCommitted,
-                },
-            }),
-            _ => None,
-        }
+        codec::decode(VERSION, body)
     }
 }
 
 /// Encodes a tail request, which asks for a partition's committed records from an offset on.
 pub(crate) fn encode_tail_request(partition: PartitionId, from: Offset) -> Bytes {
-    let mut writer = Writer::new(VERSION);
-    writer.partition(partition).offset(from);
-    writer.finish()
+    codec::encode(VERSION, &(partition, from))
 }
 
 pub(crate) fn decode_tail_request(body: &[u8]) -> Option<(PartitionId, Offset)> {
-    let mut reader = open(body)?;
-    Some((reader.partition()?, reader.offset()?))
+    codec::decode(VERSION, body)
 }
 
 // === impl Answer ===
@@ -208,13 +175,7 @@ impl Answer {
             writer.offset(offset);
         }
         if self.version() == TRANSACTIONS_VERSION {
-            writer.offset(stable_end).varint(self.aborted.len() as u64);
-            for aborted in &self.aborted {
-                writer.i64(aborted.producer_id.0);
-                writer
-                    .offset(aborted.first_offset)
-                    .offset(aborted.last_offset);
-            }
+            writer.put(&stable_end).put(&self.aborted);
         }
         writer.raw(&self.batches);
     }
@@ -232,13 +193,7 @@ impl Answer {
         ends.stable_end = ends.committed_end;
         if version == TRANSACTIONS_VERSION {
             ends.stable_end = reader.offset()?;
-            aborted = reader.list(|r| {
-                Some(AbortedTransaction {
-                    producer_id: ProducerId(r.i64()?),
-                    first_offset: r.offset()?,
-                    last_offset: r.offset()?,
-                })
-            })?;
+            aborted = reader.get()?;
         }
         let batches = body.slice_ref(reader.rest());
         // Readers expect whole batches.
@@ -295,6 +250,8 @@ fn open_answer(body: &[u8]) -> Option<(Reader<'_>, u8)> {
 
 #[cfg(test)]
 mod tests {
+    use mainstem_record::ProducerId;
+
     use super::*;
 
     #[test]

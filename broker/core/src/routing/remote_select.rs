@@ -23,12 +23,12 @@ use super::{
     read_wire::Answer,
     serve_reads::READ_BYTES_MAX,
     stored::{holders, segment_at},
-    wire::{VERSION, open},
+    wire::VERSION,
 };
 use crate::{
     Isolation,
     calls::{Code, Reply},
-    codec::Writer,
+    codec::{self, Input, Output, Writer},
     core::Core,
 };
 
@@ -58,17 +58,14 @@ impl SelectRequest {
         writer.u8(QUESTION).partition(self.partition);
         writer.offset(self.read.from).offset(self.read.end);
         writer.u32(bytes_max);
-        writer.u8(u8::from(self.isolation == Isolation::ReadCommitted));
-        writer.u64(self.fingerprint).varint(filters.len() as u64);
-        for filter in filters {
-            writer.text(filter);
-        }
+        writer.put(&(self.isolation == Isolation::ReadCommitted));
+        writer.put(&self.fingerprint).put(filters);
         Some(writer.finish())
     }
 
     /// Decodes the question. Returns `None` if the FETCH call asks a different question.
     pub(super) fn decode(body: &[u8]) -> Option<Self> {
-        let mut reader = open(body)?;
+        let mut reader = codec::Reader::versioned(body, VERSION)?;
         reader.u8().filter(|question| *question == QUESTION)?;
         Some(Self {
             partition: reader.partition()?,
@@ -84,7 +81,7 @@ impl SelectRequest {
                 Isolation::ReadUncommitted
             },
             fingerprint: reader.u64()?,
-            filters: LabelFilters::new(reader.list(|reader| reader.text())?),
+            filters: LabelFilters::new(reader.get::<Vec<&str>>()?),
         })
     }
 

@@ -14,7 +14,7 @@ use mainstem_record::{
 };
 
 use super::sequence::BatchPosition;
-use crate::codec::{Reader, Writer};
+use crate::codec::{self, Decode, Encode, Input, Output, Reader, Varint, Writer, layout};
 
 /// The version of all bodies.
 pub(super) const VERSION: u8 = 1;
@@ -219,8 +219,27 @@ impl Item {
         let records = records + level.map_or(0, |level| level.len());
         FRAME_BYTES + records + self.guard.as_ref().map_or(0, |guard| guard.client.len())
     }
+}
 
-    fn write(&self, writer: &mut Writer) {
+layout! {
+    struct Routed { version with Varint, undecided_level }
+    struct Doubt { since, searched_to }
+    struct Guard { client, kind, claim }
+    enum GuardKind {
+        0 => Present,
+        1 => New,
+        2 => Last,
+    }
+    enum Payload {
+        0 => Record { attributes, timestamp, qos2, record },
+        1 => Records(records) as [records with TimestampFirst],
+        2 => Burst { attributes, timestamp, records },
+    }
+    struct Qos2Id { session, epoch, sequence }
+}
+
+impl Encode<Writer> for Item {
+    fn encode_to(&self, writer: &mut Writer) {
         let ack: u8 = match self.ack {
             Ack::None => 0,
             Ack::Written => 1,
@@ -229,128 +248,73 @@ impl Item {
             Ack::Durable | Ack::Unhurried | Ack::Deferrable => 2,
         };
         let first = ack | self.doubt.map_or(0, |_| IS_IN_DOUBT);
-        if let Some(routed) = &self.routed {
-            writer.u8(first | IS_ROUTED).varint(routed.version);
-            writer.optional(routed.undecided_level.as_deref(), |w, level| {
-                w.text(level);
-            });
-        } else {
-            writer.u8(first);
+        match &self.routed {
+            Some(routed) => writer.u8(first | IS_ROUTED).put(routed),
+            None => writer.u8(first),
+        };
+        if let Some(doubt) = &self.doubt {
+            writer.put(doubt);
         }
-        if let Some(doubt) = self.doubt {
-            writer.i64(doubt.since.0).offset(doubt.searched_to);
-        }
-        writer.optional(self.guard.as_ref(), |w, guard| {
-            w.text(&guard.client).u8(guard.kind as u8);
-            w.optional(guard.claim, |w, claim| {
-                write_claim(w, claim);
-            });
-        });
-        match &self.payload {
-            Payload::Record {
-                record,
-                attributes,
-                timestamp,
-                qos2,
-            } => {
-                writer.u8(0).u8(*attributes).i64(timestamp.0);
-                writer.optional(*qos2, |w, id| {
-                    w.raw(&id.session).u32(id.epoch).u64(id.sequence);
-                });
-                writer.bytes(record.bytes());
-            }
-            Payload::Burst {
-                records,
-                attributes,
-                timestamp,
-            } => {
-                writer.u8(2).u8(*attributes).i64(timestamp.0);
-                writer.varint(records.len() as u64);
-                for record in records.iter() {
-                    writer.bytes(record);
-                }
-            }
-            Payload::Records(records) => {
-                writer.u8(1).varint(records.len() as u64);
-                for (record, timestamp) in records {
-                    writer.i64(timestamp.0).bytes(record.bytes());
-                }
-            }
-        }
+        writer.put(&self.guard).put(&self.payload);
     }
+}
 
-    fn read(reader: &mut Reader<'_>, body: &Bytes) -> Option<Self> {
+impl Decode<Reader<'_>> for Item {
+    fn decode_from(reader: &mut Reader<'_>) -> Option<Self> {
         let first = reader.u8()?;
-        let routed = match first & IS_ROUTED {
-            0 => None,
-            _ => Some(Routed {
-                version: reader.varint()?,
-                undecided_level: reader.optional(|r| r.text().map(Arc::<str>::from))?,
-            }),
-        };
-        let doubt = match first & IS_IN_DOUBT {
-            0 => None,
-            _ => Some(Doubt {
-                since: TimestampMs(reader.i64()?),
-                searched_to: reader.offset()?,
-            }),
-        };
-        let ack = match first & !(IS_ROUTED | IS_IN_DOUBT) {
-            0 => Ack::None,
-            1 => Ack::Written,
-            2 => Ack::Durable,
-            3 => Ack::Deferrable,
-            _ => return None,
-        };
-        let guard = reader.optional(|r| {
-            Some(Guard {
-                client: Arc::from(r.text()?),
-                kind: match r.u8()? {
-                    0 => GuardKind::Present,
-                    1 => GuardKind::New,
-                    2 => GuardKind::Last,
-                    _ => return None,
-                },
-                claim: r.optional(read_claim)?,
-            })
-        })?;
-        let payload = match reader.u8()? {
-            0 => Payload::Record {
-                attributes: reader.u8()?,
-                timestamp: TimestampMs(reader.i64()?),
-                qos2: reader.optional(|r| {
-                    Some(Qos2Id {
-                        session: r.id()?,
-                        epoch: r.u32()?,
-                        sequence: r.u64()?,
-                    })
-                })?,
-                record: read_record(reader, body)?,
-            },
-            1 => Payload::Records(reader.list(|r| {
-                let timestamp = TimestampMs(r.i64()?);
-                Some((read_record(r, body)?, timestamp))
-            })?),
-            2 => Payload::Burst {
-                attributes: reader.u8()?,
-                timestamp: TimestampMs(reader.i64()?),
-                records: read_burst(reader)?,
-            },
-            _ => return None,
-        };
         Some(Self {
-            payload,
-            ack,
-            guard,
-            routed,
-            doubt,
+            ack: match first & !(IS_ROUTED | IS_IN_DOUBT) {
+                0 => Ack::None,
+                1 => Ack::Written,
+                2 => Ack::Durable,
+                3 => Ack::Deferrable,
+                _ => return None,
+            },
+            routed: match first & IS_ROUTED {
+                0 => None,
+                _ => Some(reader.get()?),
+            },
+            doubt: match first & IS_IN_DOUBT {
+                0 => None,
+                _ => Some(reader.get()?),
+            },
+            guard: reader.get()?,
+            payload: reader.get()?,
         })
     }
 }
 
-/// Reads a record as a slice of `body`. `reader` must be reading `body`.
-fn read_record(reader: &mut Reader<'_>, body: &Bytes) -> Option<EncodedRecord> {
-    EncodedRecord::from_bytes(body.slice_ref(reader.bytes()?))
+codec::values! {
+    value, writer, reader;
+    Claim => write_claim(writer, *value), read_claim(reader);
+    EncodedRecord => writer.bytes(value.bytes()), Self::from_bytes(reader.get()?);
+    EncodedRecords => write_burst(value, writer), read_burst(reader);
+}
+
+/// The encoding of a list of records, each after its timestamp.
+struct TimestampFirst;
+
+impl TimestampFirst {
+    fn write(records: &[(EncodedRecord, TimestampMs)], writer: &mut Writer) {
+        writer.begin_list(records);
+        for (record, timestamp) in records {
+            writer.put(timestamp).put(record);
+        }
+    }
+
+    fn read(reader: &mut Reader<'_>) -> Option<Vec<(EncodedRecord, TimestampMs)>> {
+        reader.list(|reader| {
+            let timestamp = reader.get()?;
+            Some((reader.get()?, timestamp))
+        })
+    }
+}
+
+fn write_burst(records: &EncodedRecords, writer: &mut Writer) {
+    writer.varint(records.len() as u64);
+    for record in records.iter() {
+        writer.bytes(record);
+    }
 }
 
 fn read_burst(reader: &mut Reader<'_>) -> Option<EncodedRecords> {
@@ -395,7 +359,7 @@ pub(super) fn encode_batch<'a>(
     writer.partition(partition).u64(position.incarnation.0);
     writer.u64(position.number).varint(items.len() as u64);
     for item in items {
-        item.write(&mut writer);
+        writer.put(item);
     }
     if let Some(predecessor) = position.predecessor {
         writer.u64(predecessor);
@@ -407,11 +371,11 @@ pub(super) fn encode_batch<'a>(
 
 impl ForwardedBatch {
     pub(crate) fn decode(body: &Bytes) -> Option<Self> {
-        let mut reader = open(body)?;
-        let partition = reader.partition()?;
-        let incarnation = Incarnation(reader.u64()?);
-        let number = reader.u64()?;
-        let items = reader.list(|reader| Item::read(reader, body))?;
+        let mut reader = Reader::shared(body, VERSION)?;
+        let partition = reader.get()?;
+        let incarnation = reader.get()?;
+        let number = reader.get()?;
+        let items: Vec<Item> = reader.get()?;
         let predecessor = match reader.rest() {
             [] => None,
             _ => Some(reader.u64()?),
@@ -436,41 +400,44 @@ pub(crate) fn encode_outcomes(outcomes: &[Result<Appended, AppendError>]) -> Byt
     const OUTCOME_BYTES: usize = 35;
     let mut writer = Writer::new(VERSION);
     writer.reserve((outcomes.len() + 1) * OUTCOME_BYTES);
-    writer.varint(outcomes.len() as u64);
-    for outcome in outcomes {
-        match outcome {
-            Ok(appended) => {
-                writer.u8(0).i64(appended.base_offset.0);
-                writer
-                    .i64(appended.last_offset.0)
-                    .offset(appended.log_start);
-                writer.optional(appended.log_append_time, |w, time| {
-                    w.i64(time.0);
-                });
-                writer.u8(appended.duplicate.into());
-            }
-            Err(error) => {
-                writer.u8(error_code(error));
-            }
-        }
-    }
+    writer.put(outcomes);
     writer.finish()
 }
 
 pub(crate) fn decode_outcomes(body: &[u8]) -> Option<Vec<Result<Appended, AppendError>>> {
-    open(body)?.list(|reader| {
-        let code = reader.u8()?;
-        if code != 0 {
-            return Some(Err(error_of(code)));
-        }
-        Some(Ok(Appended {
-            base_offset: Offset(reader.i64()?),
-            last_offset: Offset(reader.i64()?),
-            log_start: reader.offset()?,
-            log_append_time: reader.optional(|r| r.i64().map(TimestampMs))?,
-            duplicate: reader.bool()?,
-        }))
-    })
+    codec::decode(VERSION, body)
+}
+
+layout! {
+    struct Appended {
+        base_offset with Signed, last_offset with Signed, log_start, log_append_time, duplicate,
+    }
+}
+
+/// The encoding of an offset as an `i64`, which may be negative.
+struct Signed;
+
+impl Signed {
+    fn write(offset: &Offset, writer: &mut Writer) {
+        writer.i64(offset.0);
+    }
+
+    fn read(reader: &mut Reader<'_>) -> Option<Offset> {
+        reader.i64().map(Offset)
+    }
+}
+
+codec::values! {
+    outcome, writer, reader;
+    Result<Appended, AppendError> =>
+        match outcome {
+            Ok(appended) => writer.u8(0).put(appended),
+            Err(error) => writer.u8(error_code(error)),
+        },
+        match reader.u8()? {
+            0 => reader.get().map(Ok),
+            code => Some(Err(error_of(code))),
+        };
 }
 
 fn error_code(error: &AppendError) -> u8 {
@@ -503,11 +470,6 @@ fn error_of(code: u8) -> AppendError {
         11 => AppendError::Rerouted,
         _ => AppendError::NotLeader,
     }
-}
-
-pub(super) fn open(body: &[u8]) -> Option<Reader<'_>> {
-    let mut reader = Reader::new(body);
-    (reader.u8()? == VERSION).then_some(reader)
 }
 
 #[cfg(test)]

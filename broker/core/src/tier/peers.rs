@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use mainstem_metadata::{Broker, Image};
 use mainstem_peers::Service;
 use mainstem_record::BrokerId;
@@ -19,7 +20,7 @@ use mainstem_tier::Key;
 use super::Tier;
 use crate::{
     calls::{Code, Endpoint, Incoming, Reply, malformed},
-    codec::{Reader, Writer},
+    codec,
     core::Core,
 };
 
@@ -52,10 +53,12 @@ pub(super) async fn ask(
     key: Option<Key>,
 ) -> Result<(), String> {
     let peers = core.access().ok_or("this node has no peers")?.peers();
-    let mut body = Writer::new(VERSION);
-    body.u64(version);
-    body.text(&key.map(|key| key.to_string()).unwrap_or_default());
-    let call = peers.call(node, Service::TIER_CHECK, body.finish(), 2 * NODE_TIMEOUT);
+    let call = peers.call(
+        node,
+        Service::TIER_CHECK,
+        encode(version, key),
+        2 * NODE_TIMEOUT,
+    );
     call.await.map(drop).map_err(|error| error.to_string())
 }
 
@@ -103,15 +106,18 @@ async fn reply(core: Weak<Core>, call: Incoming) -> Reply {
         let found = tier.unchecked_store().get(&key.to_string(), 0..1).await;
         found.map_err(|error| Code::NotReady.with(&format!("{key}: {error}")))?;
     }
-    Ok(Writer::new(VERSION).finish())
+    Ok(codec::encode(VERSION, &()))
+}
+
+fn encode(version: u64, key: Option<Key>) -> Bytes {
+    let key = key.map(|key| key.to_string()).unwrap_or_default();
+    codec::encode(VERSION, &(version, key))
 }
 
 fn decode(body: &[u8]) -> Option<(u64, Option<Key>)> {
-    let mut reader = Reader::versioned(body, VERSION)?;
-    let version = reader.u64()?;
-    match reader.text()? {
-        "" => Some((version, None)),
-        key => Some((version, Some(Key::parse(key)?))),
+    match codec::decode::<(u64, &str)>(VERSION, body)? {
+        (version, "") => Some((version, None)),
+        (version, key) => Some((version, Some(Key::parse(key)?))),
     }
 }
 
@@ -123,12 +129,7 @@ mod tests {
 
     #[test]
     fn golden_tier_check() {
-        let encode = |call: &(u64, Option<Key>)| {
-            let mut body = Writer::new(VERSION);
-            body.u64(call.0);
-            body.text(&call.1.map(|key| key.to_string()).unwrap_or_default());
-            body.finish()
-        };
+        let encode = |call: &(u64, Option<Key>)| encode(call.0, call.1);
         let key = Key {
             partition: PARTITION,
             seq: 7,

@@ -17,13 +17,12 @@ use std::{
 
 use bytes::Bytes;
 use mainstem_broker_core::{
-    Core, ErrorCode, Producer, TransactionRef,
+    Core, ErrorCode,
     calls::{Endpoint, Incoming, Reply, malformed, stopping},
-    codec::{Reader, Writer},
-    transaction::TransactionMarker,
+    codec::{self, Input, Reader, Writer, layout},
 };
 use mainstem_peers::Service;
-use mainstem_record::{BrokerId, Incarnation, LeaderEpoch, Member, ProducerEpoch, ProducerId};
+use mainstem_record::BrokerId;
 
 use super::{
     TransactionService, Verification,
@@ -47,6 +46,24 @@ enum Call<'a> {
     Verify(Verification<'a>),
     Markers(MarkerCall),
     Fate(Orphan),
+}
+
+layout! {
+    enum Call<'a> {
+        KIND_VERIFY => Verify(verification),
+        KIND_MARKERS => Markers(markers),
+        KIND_FATE => Fate(orphan),
+    }
+    struct Verification<'a> { transaction, coordinator_epoch, partitions }
+    struct MarkerCall { sender, generation, marker, partitions }
+    struct Orphan { partition, producer, first }
+    struct Span { first, last }
+    enum Fate {
+        0 => Open,
+        1 => Committed(last),
+        2 => Aborted,
+        3 => Forgotten,
+    }
 }
 
 /// Asks a coordinator to verify or add partitions. Returns a code for each partition, or `None` if
@@ -91,161 +108,50 @@ async fn call(core: &Core, to: BrokerId, body: Bytes) -> Option<Bytes> {
     answer.ok()
 }
 
-fn read_code(reader: &mut Reader<'_>) -> Option<ErrorCode> {
-    ErrorCode::from_code(reader.u16()?.cast_signed())
+fn encode_verify(verification: &Verification<'_>) -> Bytes {
+    codec::encode(VERSION, &(KIND_VERIFY, verification))
+}
+
+fn encode_markers(markers: &MarkerCall) -> Bytes {
+    codec::encode(VERSION, &(KIND_MARKERS, markers))
+}
+
+fn encode_orphan(orphan: Orphan) -> Bytes {
+    codec::encode(VERSION, &Call::Fate(orphan))
+}
+
+fn decode(body: &[u8]) -> Option<Call<'_>> {
+    codec::decode(VERSION, body)
 }
 
 fn encode_marked(marked: &Marked) -> Bytes {
-    let mut out = Writer::new(VERSION);
-    out.varint(marked.codes.len() as u64);
-    for code in &marked.codes {
-        out.u16(code.code().cast_unsigned());
+    if marked.spans.is_empty() {
+        codec::encode(VERSION, &marked.codes)
+    } else {
+        codec::encode(VERSION, &(&marked.codes, &marked.spans))
     }
-    if !marked.spans.is_empty() {
-        out.varint(marked.spans.len() as u64);
-        for (id, span) in &marked.spans {
-            out.partition(*id).offset(span.first).offset(span.last);
-        }
-    }
-    out.finish()
 }
 
 fn decode_marked(answer: &[u8]) -> Option<Marked> {
     let mut reader = Reader::versioned(answer, VERSION)?;
-    let codes = reader.list(read_code)?;
+    let codes = reader.get()?;
     let spans = match reader.rest() {
         [] => Vec::new(),
-        _ => reader.list(|reader| {
-            let id = reader.partition()?;
-            let first = reader.offset()?;
-            let last = reader.offset()?;
-            Some((id, Span { first, last }))
-        })?,
+        _ => reader.get()?,
     };
     Some(Marked { codes, spans })
 }
 
-fn encode_orphan(orphan: Orphan) -> Bytes {
-    let mut out = Writer::new(VERSION);
-    out.u8(KIND_FATE).partition(orphan.partition);
-    write_producer(&mut out, orphan.producer);
-    out.offset(orphan.first);
-    out.finish()
-}
-
 fn encode_found(found: &Result<Option<Found>, ErrorCode>) -> Bytes {
-    let mut out = Writer::new(VERSION);
-    let code = found.as_ref().err().copied().unwrap_or(ErrorCode::None);
-    out.u16(code.code().cast_unsigned());
-    let found = found.as_ref().ok().and_then(Option::as_ref);
-    out.optional(found, |out, (id, fate)| {
-        out.text(id);
-        match *fate {
-            Fate::Open => out.u8(0),
-            Fate::Committed(last) => out.u8(1).offset(last),
-            Fate::Aborted => out.u8(2),
-            Fate::Forgotten => out.u8(3),
-        };
-    });
-    out.finish()
+    match found {
+        Ok(found) => codec::encode(VERSION, &(ErrorCode::None, found)),
+        Err(code) => codec::encode(VERSION, &(code, None::<Found>)),
+    }
 }
 
 fn decode_found(answer: &[u8]) -> Option<Result<Option<Found>, ErrorCode>> {
-    let mut reader = Reader::versioned(answer, VERSION)?;
-    let code = read_code(&mut reader)?;
-    let found = reader.optional(|reader| {
-        let id: Arc<str> = reader.text()?.into();
-        let fate = match reader.u8()? {
-            0 => Fate::Open,
-            1 => Fate::Committed(reader.offset()?),
-            2 => Fate::Aborted,
-            3 => Fate::Forgotten,
-            _ => return None,
-        };
-        Some((id, fate))
-    })?;
+    let (code, found): (ErrorCode, _) = codec::decode(VERSION, answer)?;
     Some(if code.is_ok() { Ok(found) } else { Err(code) })
-}
-
-fn write_producer(out: &mut Writer, producer: Producer) {
-    out.i64(producer.id.0).u16(producer.epoch.0.cast_unsigned());
-}
-
-fn read_producer(reader: &mut Reader<'_>) -> Option<Producer> {
-    Some(Producer {
-        id: ProducerId(reader.i64()?),
-        epoch: ProducerEpoch(reader.u16()?.cast_signed()),
-    })
-}
-
-fn encode_verify(call: &Verification<'_>) -> Bytes {
-    let transaction = call.transaction;
-    let mut out = Writer::new(VERSION);
-    out.u8(KIND_VERIFY).text(transaction.id);
-    write_producer(&mut out, transaction.producer);
-    out.u8(transaction.adds.into());
-    out.u32(call.coordinator_epoch.cast_unsigned());
-    out.varint(call.partitions.len() as u64);
-    for id in &call.partitions {
-        out.partition(*id);
-    }
-    out.finish()
-}
-
-fn encode_markers(call: &MarkerCall) -> Bytes {
-    let mut out = Writer::new(VERSION);
-    out.u8(KIND_MARKERS);
-    out.u32(call.sender.broker.0.cast_unsigned());
-    out.u64(call.sender.incarnation.0).u64(call.generation);
-    write_producer(&mut out, call.marker.producer);
-    out.u8(call.marker.commit.into());
-    out.u32(call.marker.coordinator_epoch.cast_unsigned());
-    out.u8(call.marker.bumps_epoch.into());
-    out.varint(call.partitions.len() as u64);
-    for (id, epoch) in &call.partitions {
-        out.partition(*id).u32(epoch.0.cast_unsigned());
-    }
-    out.finish()
-}
-
-fn decode(body: &[u8]) -> Option<Call<'_>> {
-    let mut reader = Reader::versioned(body, VERSION)?;
-    match reader.u8()? {
-        KIND_VERIFY => Some(Call::Verify(Verification {
-            transaction: TransactionRef {
-                id: reader.text()?,
-                producer: read_producer(&mut reader)?,
-                adds: reader.bool()?,
-            },
-            coordinator_epoch: reader.u32()?.cast_signed(),
-            partitions: reader.list(Reader::partition)?,
-        })),
-        KIND_MARKERS => Some(Call::Markers(MarkerCall {
-            sender: Member::new(
-                BrokerId(reader.u32()?.cast_signed()),
-                Incarnation(reader.u64()?),
-            ),
-            generation: reader.u64()?,
-            marker: TransactionMarker {
-                producer: read_producer(&mut reader)?,
-                commit: reader.bool()?,
-                coordinator_epoch: reader.u32()?.cast_signed(),
-                bumps_epoch: reader.bool()?,
-            },
-            partitions: reader.list(|reader| {
-                Some((
-                    reader.partition()?,
-                    LeaderEpoch(reader.u32()?.cast_signed()),
-                ))
-            })?,
-        })),
-        KIND_FATE => Some(Call::Fate(Orphan {
-            partition: reader.partition()?,
-            producer: read_producer(&mut reader)?,
-            first: reader.offset()?,
-        })),
-        _ => None,
-    }
 }
 
 /// Serves [`Service::TRANSACTIONS`].
@@ -268,8 +174,12 @@ async fn reply(shared: Weak<TransactionService>, call: Incoming) -> Reply {
 
 #[cfg(test)]
 mod tests {
+    use mainstem_broker_core::{Producer, TransactionRef, transaction::TransactionMarker};
     use mainstem_peers::golden::{Golden, PARTITION};
-    use mainstem_record::{Offset, PartitionId, PartitionIndex, TopicId};
+    use mainstem_record::{
+        Incarnation, LeaderEpoch, Member, Offset, PartitionId, PartitionIndex, ProducerEpoch,
+        ProducerId, TopicId,
+    };
 
     use super::*;
 

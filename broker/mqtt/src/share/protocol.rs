@@ -14,7 +14,7 @@ use std::{ops::AddAssign, sync::Arc};
 use bytes::Bytes;
 use mainstem_broker_core::{
     Core,
-    codec::{Reader, Writer},
+    codec::{Decode, Encode, Input, Output, Reader, Varint, Writer, layout},
     share::Outcome,
 };
 use mainstem_broker_mapping::{Message, MessageProperties, QoS};
@@ -92,9 +92,34 @@ pub(super) struct Assigned {
 }
 
 /// A message that can be sent over a stream.
-pub(super) trait Wire: Sized + Send {
-    fn write(&self, writer: &mut Writer);
-    fn read(reader: &mut Reader<'_>) -> Option<Self>;
+pub(super) trait Wire: Encode<Writer> + for<'a> Decode<Reader<'a>> + Send {}
+
+impl Wire for Request {}
+impl Wire for Event {}
+
+/// The encoding of the message in an [`Assigned`].
+struct Delivered;
+
+layout! {
+    enum Request {
+        0 => Join { group, client_id, room },
+        1 => Credit { received, room },
+        2 => Rewind { received },
+        3 => Settle(Outcome::Acknowledged, records) as [records],
+        4 => Settle(Outcome::Released, records) as [records],
+        5 => Settle(Outcome::Declined, records) as [records],
+        6 => Leave,
+        7 => Close,
+        8 => Take { client_id, take, held } as [client_id, take with Take, held],
+    }
+    enum Event {
+        0 => Joined,
+        1 => Ended,
+        2 => Deliver { sequence, records } as [sequence with Varint, records],
+        3 => Taken(is_taken),
+    }
+    struct Amount { messages with Varint, bytes with Varint }
+    struct Assigned { partition, offset, message with Delivered }
 }
 
 /// Decodes the messages of a body, or returns `None` if the body is malformed.
@@ -102,7 +127,7 @@ pub(super) fn decode<T: Wire>(body: &[u8]) -> Option<Vec<(JoinId, T)>> {
     let mut reader = Reader::versioned(body, VERSION)?;
     let mut messages = Vec::new();
     while !reader.rest().is_empty() {
-        messages.push((JoinId(reader.varint()?), T::read(&mut reader)?));
+        messages.push(reader.get()?);
     }
     Some(messages)
 }
@@ -117,7 +142,7 @@ pub(super) fn encode<'a, T: Wire + 'a>(
     while writer.len() < bytes
         && let Some((id, message)) = messages.next()
     {
-        message.write(writer.varint(id.0));
+        writer.put(id).put(message);
     }
     writer.finish()
 }
@@ -131,17 +156,6 @@ impl Amount {
             bytes: message.queued_bytes() as u64,
         }
     }
-
-    fn write(self, writer: &mut Writer) {
-        writer.varint(self.messages).varint(self.bytes);
-    }
-
-    fn read(reader: &mut Reader<'_>) -> Option<Self> {
-        Some(Self {
-            messages: reader.varint()?,
-            bytes: reader.varint()?,
-        })
-    }
 }
 
 impl AddAssign for Amount {
@@ -151,79 +165,17 @@ impl AddAssign for Amount {
     }
 }
 
-// === impl Request ===
+// === impl JoinId ===
 
-impl Wire for Request {
-    fn write(&self, writer: &mut Writer) {
-        match self {
-            Self::Join {
-                group,
-                client_id,
-                room,
-            } => room.write(writer.u8(0).text(group).text(client_id)),
-            Self::Credit { received, room } => {
-                received.write(writer.u8(1));
-                room.write(writer);
-            }
-            Self::Rewind { received } => received.write(writer.u8(2)),
-            Self::Settle(outcome, records) => {
-                writer.u8(match outcome {
-                    Outcome::Acknowledged => 3,
-                    Outcome::Released => 4,
-                    Outcome::Declined => 5,
-                });
-                write_records(writer, records);
-            }
-            Self::Leave => _ = writer.u8(6),
-            Self::Close => _ = writer.u8(7),
-            Self::Take {
-                take,
-                client_id,
-                held,
-            } => {
-                take.write(writer.u8(8).text(client_id));
-                writer.optional(held.as_ref(), |writer, (id, records)| {
-                    write_records(writer.varint(id.0), records);
-                });
-            }
-        }
-    }
-
-    fn read(reader: &mut Reader<'_>) -> Option<Self> {
-        let records =
-            |reader: &mut Reader<'_>| reader.list(|r| Some((r.partition()?, r.offset()?)));
-        Some(match reader.u8()? {
-            0 => Self::Join {
-                group: Arc::from(reader.text()?),
-                client_id: Arc::from(reader.text()?),
-                room: Amount::read(reader)?,
-            },
-            1 => Self::Credit {
-                received: Amount::read(reader)?,
-                room: Amount::read(reader)?,
-            },
-            2 => Self::Rewind {
-                received: Amount::read(reader)?,
-            },
-            3 => Self::Settle(Outcome::Acknowledged, records(reader)?),
-            4 => Self::Settle(Outcome::Released, records(reader)?),
-            5 => Self::Settle(Outcome::Declined, records(reader)?),
-            6 => Self::Leave,
-            7 => Self::Close,
-            8 => Self::Take {
-                client_id: Arc::from(reader.text()?),
-                take: Take::read(reader)?,
-                held: reader.optional(|r| Some((JoinId(r.varint()?), records(r)?)))?,
-            },
-            _ => return None,
-        })
+impl Encode<Writer> for JoinId {
+    fn encode_to(&self, writer: &mut Writer) {
+        writer.varint(self.0);
     }
 }
 
-fn write_records(writer: &mut Writer, records: &[(PartitionId, Offset)]) {
-    writer.varint(records.len() as u64);
-    for (partition, offset) in records {
-        writer.partition(*partition).offset(*offset);
+impl Decode<Reader<'_>> for JoinId {
+    fn decode_from(reader: &mut Reader<'_>) -> Option<Self> {
+        reader.varint().map(Self)
     }
 }
 
@@ -242,50 +194,17 @@ impl Event {
     }
 }
 
-impl Wire for Event {
-    fn write(&self, writer: &mut Writer) {
-        match self {
-            Self::Joined => _ = writer.u8(0),
-            Self::Ended => _ = writer.u8(1),
-            Self::Taken(is_taken) => _ = writer.u8(3).u8((*is_taken).into()),
-            Self::Deliver { sequence, records } => {
-                writer.u8(2).varint(*sequence).varint(records.len() as u64);
-                for record in records {
-                    record.write(writer);
-                }
-            }
-        }
-    }
+// === impl Delivered ===
 
-    fn read(reader: &mut Reader<'_>) -> Option<Self> {
-        Some(match reader.u8()? {
-            0 => Self::Joined,
-            1 => Self::Ended,
-            2 => Self::Deliver {
-                sequence: reader.varint()?,
-                records: reader.list(Assigned::read)?,
-            },
-            3 => Self::Taken(reader.bool()?),
-            _ => return None,
-        })
-    }
-}
-
-// === impl Assigned ===
-
-impl Assigned {
-    fn write(&self, writer: &mut Writer) {
-        let message = &self.message;
-        writer.partition(self.partition).offset(self.offset);
+impl Delivered {
+    fn write(message: &Message, writer: &mut Writer) {
         writer.text(&message.topic).bytes(&message.payload);
         writer.u8(message.qos as u8).u8(message.retain.into());
         message.properties.write(writer);
         writer.i64(message.timestamp_ms);
     }
 
-    fn read(reader: &mut Reader<'_>) -> Option<Self> {
-        let partition = reader.partition()?;
-        let offset = reader.offset()?;
+    fn read(reader: &mut Reader<'_>) -> Option<Arc<Message>> {
         let topic = reader.text()?.to_owned();
         // Copy the payload, so that a queued message does not keep the whole body in memory.
         let payload = Bytes::copy_from_slice(reader.bytes()?);
@@ -297,11 +216,7 @@ impl Assigned {
             MessageProperties::read(reader)?,
             reader.i64()?,
         );
-        Some(Self {
-            partition,
-            offset,
-            message: Arc::new(message),
-        })
+        Some(Arc::new(message))
     }
 }
 

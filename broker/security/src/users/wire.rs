@@ -6,7 +6,7 @@
 //! ```
 
 use bytes::Bytes;
-use mainstem_broker_core::codec::{Reader, Writer};
+use mainstem_broker_core::codec::{self, Reader, Writer, layout};
 use mainstem_record::Offset;
 
 const VERSION: u8 = 1;
@@ -28,36 +28,20 @@ pub(super) struct Response {
     pub(super) stored: Vec<bool>,
 }
 
-fn reader(body: &[u8]) -> Option<Reader<'_>> {
-    let mut reader = Reader::new(body);
-    (reader.u8()? == VERSION).then_some(reader)
+layout! {
+    struct Request { seen, writes }
+    struct Response { end, stored }
 }
 
 // === impl Request ===
 
 impl Request {
     pub(super) fn encode(&self) -> Bytes {
-        let mut writer = Writer::new(VERSION);
-        writer.offset(self.seen).varint(self.writes.len() as u64);
-        for (name, value) in &self.writes {
-            writer
-                .text(name)
-                .optional(value.as_deref(), |writer, value| {
-                    writer.bytes(value);
-                });
-        }
-        writer.finish()
+        codec::encode(VERSION, self)
     }
 
     pub(super) fn decode(body: &Bytes) -> Option<Self> {
-        let mut reader = reader(body)?;
-        let seen = reader.offset()?;
-        let writes = reader.list(|reader| {
-            let name = reader.text()?.to_owned();
-            let value = reader.optional(Reader::bytes)?;
-            Some((name, value.map(|value| body.slice_ref(value))))
-        })?;
-        Some(Self { seen, writes })
+        codec::decode_shared(VERSION, body)
     }
 }
 
@@ -65,20 +49,11 @@ impl Request {
 
 impl Response {
     pub(super) fn encode(&self) -> Bytes {
-        let mut writer = Writer::new(VERSION);
-        writer.offset(self.end).varint(self.stored.len() as u64);
-        for is_stored in &self.stored {
-            writer.u8(u8::from(*is_stored));
-        }
-        writer.finish()
+        codec::encode(VERSION, self)
     }
 
     pub(super) fn decode(body: &[u8]) -> Option<Self> {
-        let mut reader = reader(body)?;
-        Some(Self {
-            end: reader.offset()?,
-            stored: reader.list(Reader::bool)?,
-        })
+        codec::decode(VERSION, body)
     }
 }
 

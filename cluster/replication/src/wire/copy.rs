@@ -7,25 +7,16 @@
 
 use bytes::Bytes;
 use mainstem_log::{AbortedTransaction, Chunk, Sought, TimeFound};
-use mainstem_record::{LeaderEpoch, Member, Offset, PartitionId, ProducerId, SegmentId};
+use mainstem_peers::{
+    codec::{Decode, DecodeVariant, Encode, EncodeVariant, Input, Output},
+    layout,
+};
+use mainstem_record::{LeaderEpoch, Member, Offset, PartitionId, SegmentId};
 
 use super::{
     WireError,
-    fields::{Body, Fields},
+    fields::{Reader, Rest, Writer, messages},
 };
-
-const TAIL: u8 = 1;
-const PRODUCER_STATE: u8 = 2;
-const FACTS: u8 = 3;
-const CHUNK: u8 = 4;
-const BATCHES: u8 = 5;
-const AT_TIME: u8 = 6;
-const HIGHEST: u8 = 7;
-const STAGE: u8 = 8;
-const FORGET: u8 = 9;
-const TRANSACTIONAL_BATCHES: u8 = 10;
-const CORRUPT: u8 = 11;
-const VERIFY: u8 = 12;
 
 /// A request about one segment that another broker holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -148,116 +139,72 @@ pub enum CopyAnswer {
     Staged(Option<Member>),
 }
 
-// === impl CopyQuestion ===
+/// The encoding of a list of aborted transactions, to which [`super::SEGMENTS_MAX`] does not apply.
+struct Unlimited;
 
-impl CopyQuestion {
-    /// Encodes the request.
-    pub fn encode(&self) -> Bytes {
-        let kind = match self.asked {
-            Asked::Tail { .. } => TAIL,
-            Asked::ProducerState { .. } => PRODUCER_STATE,
-            Asked::Facts { .. } => FACTS,
-            Asked::Chunk { .. } => CHUNK,
-            Asked::Batches { .. } => BATCHES,
-            Asked::Time { sought, .. } => match sought {
-                Sought::AtLeast(_) => AT_TIME,
-                Sought::Highest => HIGHEST,
-            },
-            Asked::Stage(_) => STAGE,
-            Asked::Forget => FORGET,
-            Asked::Verify => VERIFY,
-        };
-        let mut body = Body::new(kind, 96);
-        body.partition(self.partition);
-        body.segment(self.segment);
-        match self.asked {
-            Asked::Tail {
-                from,
-                at,
-                bytes_max,
-            } => {
-                body.member(from);
-                body.offset(at);
-                body.u32(bytes_max);
-            }
-            Asked::ProducerState { position } | Asked::Facts { position } => body.u64(position),
-            Asked::Chunk { number } => body.u32(number),
-            Asked::Batches { from, bytes_max } => {
-                body.offset(from);
-                body.u32(bytes_max);
-            }
-            Asked::Time { from, sought } => {
-                body.offset(from);
-                if let Sought::AtLeast(at_least) = sought {
-                    body.timestamp(at_least);
-                }
-            }
-            Asked::Stage(compacted) => {
-                body.member(compacted.by);
-                body.u64(compacted.image);
-                body.offset(compacted.base);
-                body.offset(compacted.end);
-                body.epoch(compacted.first_epoch);
-                body.epoch(compacted.epoch);
-                body.u128(compacted.digest);
-            }
-            Asked::Forget | Asked::Verify => {}
+messages!(CopyQuestion, CopyAnswer);
+
+layout! {
+    enum Asked {
+        1 => Tail { from, at, bytes_max },
+        2 => ProducerState { position },
+        3 => Facts { position },
+        4 => Chunk { number },
+        5 => Batches { from, bytes_max },
+        6 => Time { from, sought: Sought::AtLeast(timestamp) } as [from, timestamp],
+        7 => Time { from, sought: Sought::Highest } as [from],
+        8 => Stage(compacted),
+        9 => Forget,
+        12 => Verify,
+    } else kind => WireError::Kind(kind);
+    struct Compacted { by, image, base, end, first_epoch, epoch, digest }
+    enum CopyAnswer {
+        3 => Part { total, bytes } as [total, bytes with Rest],
+        4 => Chunk(bytes) as [bytes with Rest],
+        5 => Batches { end, batches } as [end, batches with Rest],
+        6 => Found(found),
+        8 => Staged(by),
+        10 => TransactionalBatches { end, aborted, batches }
+            as [end, aborted with Unlimited, batches with Rest],
+        11 => Corrupt { end },
+    } else kind => WireError::Kind(kind);
+    struct AbortedTransaction { producer_id, first_offset, last_offset }
+}
+
+impl Unlimited {
+    fn write(aborted: &[AbortedTransaction], writer: &mut Writer) {
+        writer.length(aborted.len());
+        for transaction in aborted {
+            writer.put(transaction);
         }
-        body.done()
     }
 
-    /// Decodes a request.
-    ///
-    /// # Errors
-    /// [`WireError`].
-    pub fn decode(body: Bytes) -> Result<Self, WireError> {
-        let (mut fields, kind) = Fields::of(body)?;
-        let partition = fields.partition()?;
-        let segment = fields.segment()?;
-        let asked = match kind {
-            TAIL => Asked::Tail {
-                from: fields.member()?,
-                at: fields.offset()?,
-                bytes_max: fields.u32()?,
-            },
-            PRODUCER_STATE => Asked::ProducerState {
-                position: fields.u64()?,
-            },
-            FACTS => Asked::Facts {
-                position: fields.u64()?,
-            },
-            CHUNK => Asked::Chunk {
-                number: fields.u32()?,
-            },
-            BATCHES => Asked::Batches {
-                from: fields.offset()?,
-                bytes_max: fields.u32()?,
-            },
-            AT_TIME => Asked::Time {
-                from: fields.offset()?,
-                sought: Sought::AtLeast(fields.timestamp()?),
-            },
-            HIGHEST => Asked::Time {
-                from: fields.offset()?,
-                sought: Sought::Highest,
-            },
-            STAGE => Asked::Stage(Compacted {
-                by: fields.member()?,
-                image: fields.u64()?,
-                base: fields.offset()?,
-                end: fields.offset()?,
-                first_epoch: fields.epoch()?,
-                epoch: fields.epoch()?,
-                digest: fields.u128()?,
-            }),
-            FORGET => Asked::Forget,
-            VERIFY => Asked::Verify,
-            unknown => return Err(WireError::Kind(unknown)),
-        };
-        fields.end(Self {
-            partition,
-            segment,
-            asked,
+    /// The list grows with the bytes that are present, and is not allocated from the untrusted count.
+    fn read(reader: &mut Reader<'_>) -> Option<Vec<AbortedTransaction>> {
+        let mut aborted = Vec::new();
+        for _ in 0..reader.get::<u32>()? {
+            aborted.push(reader.get()?);
+        }
+        Some(aborted)
+    }
+}
+
+// === impl CopyQuestion ===
+
+impl Encode<Writer> for CopyQuestion {
+    fn encode_to(&self, writer: &mut Writer) {
+        self.asked
+            .encode_variant(&(self.partition, self.segment), writer);
+    }
+}
+
+impl Decode<Reader<'_>> for CopyQuestion {
+    fn decode_from(reader: &mut Reader<'_>) -> Option<Self> {
+        let kind = reader.get()?;
+        Some(Self {
+            partition: reader.get()?,
+            segment: reader.get()?,
+            asked: Asked::decode_variant(kind, reader)?,
         })
     }
 }
@@ -265,143 +212,33 @@ impl CopyQuestion {
 // === impl CopyAnswer ===
 
 impl CopyAnswer {
-    /// Encodes the answer, whose payload must be at most [`super::BATCHES_BYTES_MAX`].
-    pub fn encode(&self) -> Bytes {
-        match self {
-            Self::Batches { end, batches } => Self::encode_batches(*end, &[batches]),
-            Self::TransactionalBatches {
-                end,
-                aborted,
-                batches,
-            } => Self::encode_transactional(*end, aborted, std::slice::from_ref(batches)),
-            Self::Corrupt { end } => {
-                let mut body = Body::new(CORRUPT, 8);
-                body.offset(*end);
-                body.done()
-            }
-            Self::Part { total, bytes } => {
-                let mut body = Body::new(FACTS, 8 + bytes.len());
-                body.u64(*total);
-                body.slice(bytes);
-                body.done()
-            }
-            Self::Chunk(bytes) => {
-                let mut body = Body::new(CHUNK, bytes.len());
-                body.slice(bytes);
-                body.done()
-            }
-            Self::Found(found) => {
-                let mut body = Body::new(AT_TIME, 17);
-                body.bool(found.is_some());
-                if let Some((offset, timestamp)) = found {
-                    body.offset(*offset);
-                    body.timestamp(*timestamp);
-                }
-                body.done()
-            }
-            Self::Staged(by) => {
-                let mut body = Body::new(STAGE, 13);
-                body.bool(by.is_some());
-                if let Some(by) = by {
-                    body.member(*by);
-                }
-                body.done()
-            }
-        }
-    }
-
     /// Encodes the answer to a reader.
     pub fn encode_chunk(chunk: &Chunk) -> Bytes {
         if chunk.aborted.is_empty() {
-            Self::encode_batches(chunk.next, &chunk.batches)
-        } else {
-            Self::encode_transactional(chunk.next, &chunk.aborted, &chunk.batches)
+            return Self::encode_batches(chunk.next, &chunk.batches);
         }
-    }
-
-    fn encode_transactional(end: Offset, aborted: &[AbortedTransaction], runs: &[Bytes]) -> Bytes {
-        let bytes: usize = runs.iter().map(Bytes::len).sum();
-        let mut body = Body::new(TRANSACTIONAL_BATCHES, 12 + size_of_val(aborted) + bytes);
-        body.offset(end);
-        body.length(aborted.len());
-        for transaction in aborted {
-            body.slice(&transaction.producer_id.0.to_le_bytes());
-            body.offset(transaction.first_offset);
-            body.offset(transaction.last_offset);
-        }
-        for run in runs {
-            body.slice(run);
-        }
-        body.done()
+        let header = Self::TransactionalBatches {
+            end: chunk.next,
+            aborted: chunk.aborted.clone(),
+            batches: Bytes::new(),
+        };
+        header.encode_with_runs(&chunk.batches)
     }
 
     /// Encodes a [`Self::Batches`] from several runs of batches.
     pub fn encode_batches<T: AsRef<[u8]>>(end: Offset, runs: &[T]) -> Bytes {
-        let bytes: usize = runs.iter().map(|run| run.as_ref().len()).sum();
-        let mut body = Body::new(BATCHES, 8 + bytes);
-        body.offset(end);
-        for run in runs {
-            body.slice(run.as_ref());
-        }
-        body.done()
+        let batches = Bytes::new();
+        Self::Batches { end, batches }.encode_with_runs(runs)
     }
 
-    /// Decodes an answer.
-    ///
-    /// # Errors
-    /// [`WireError`].
-    pub fn decode(body: Bytes) -> Result<Self, WireError> {
-        let (mut fields, kind) = Fields::of(body)?;
-        match kind {
-            BATCHES => Ok(Self::Batches {
-                end: fields.offset()?,
-                batches: fields.rest(),
-            }),
-            TRANSACTIONAL_BATCHES => {
-                let end = fields.offset()?;
-                // The list grows with the bytes that are present, and is not allocated from the
-                // untrusted count.
-                let mut aborted = Vec::new();
-                for _ in 0..fields.u32()? {
-                    aborted.push(AbortedTransaction {
-                        producer_id: ProducerId(fields.i64()?),
-                        first_offset: fields.offset()?,
-                        last_offset: fields.offset()?,
-                    });
-                }
-                let batches = fields.rest();
-                Ok(Self::TransactionalBatches {
-                    end,
-                    aborted,
-                    batches,
-                })
-            }
-            CORRUPT => {
-                let end = fields.offset()?;
-                fields.end(Self::Corrupt { end })
-            }
-            FACTS => Ok(Self::Part {
-                total: fields.u64()?,
-                bytes: fields.rest(),
-            }),
-            CHUNK => Ok(Self::Chunk(fields.rest())),
-            AT_TIME => {
-                let found = if fields.bool()? {
-                    Some((fields.offset()?, fields.timestamp()?))
-                } else {
-                    None
-                };
-                fields.end(Self::Found(found))
-            }
-            STAGE => {
-                let by = if fields.bool()? {
-                    Some(fields.member()?)
-                } else {
-                    None
-                };
-                fields.end(Self::Staged(by))
-            }
-            unknown => Err(WireError::Kind(unknown)),
+    /// Encodes an answer without batches, and appends `runs` as its batches with one copy.
+    fn encode_with_runs<T: AsRef<[u8]>>(&self, runs: &[T]) -> Bytes {
+        let mut writer = Writer::new();
+        writer.put(self);
+        writer.reserve(runs.iter().map(|run| run.as_ref().len()).sum());
+        for run in runs {
+            writer.put_raw(run.as_ref());
         }
+        writer.finish()
     }
 }

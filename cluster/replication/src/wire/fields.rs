@@ -1,236 +1,206 @@
-//! Encodes and decodes the fields of message bodies.
+//! The format of the messages about segments: little-endian integers of fixed width, and lists with
+//! a 32-bit length. The reader reports why it rejects a body.
 
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
+use mainstem_peers::codec::{Decode, Encode, Input, Output};
 use mainstem_record::{
-    BrokerId, Incarnation, LeaderEpoch, Member, Offset, PartitionId, PartitionIndex, SegmentId,
-    TimestampMs, TopicId, fields::read_array,
+    Offset, PartitionId,
+    fields::{read_array, read_slice},
 };
-use uuid::Uuid;
 
 use super::{SEGMENTS_MAX, VERSION, WireError};
 
+/// The capacity for a message without its lists and its payload.
+const HEADER_BYTES: usize = 128;
+
 /// Takes fields off the front of a body.
-pub(super) struct Fields(Bytes);
+pub(super) struct Reader<'a> {
+    body: &'a Bytes,
+    rest: &'a [u8],
+    /// The reason why a method has returned `None`.
+    error: WireError,
+}
 
 /// Puts fields at the end of a body.
-pub(super) struct Body(BytesMut);
+pub(super) struct Writer(BytesMut);
 
-// === impl Fields ===
+/// The encoding of a payload that has no length, because it ends the body.
+pub(super) struct Rest;
 
-impl Fields {
-    /// Reads version and kind.
-    pub(super) fn of(body: Bytes) -> Result<(Self, u8), WireError> {
-        let mut fields = Self(body);
-        let version = fields.u8()?;
+/// Adds the public methods `encode` and `decode` to messages. An enum's tag is its kind, and a
+/// struct names its kind after `=`.
+macro_rules! messages {
+    ($($name:ident $(= $kind:ident)?),*) => {$(
+        impl $name {
+            /// Encodes the message. A payload must be at most [`super::BATCHES_BYTES_MAX`].
+            ///
+            /// # Panics
+            /// Panics if a list has more than [`super::SEGMENTS_MAX`] entries.
+            pub fn encode(&self) -> Bytes {
+                let mut writer = Writer::new();
+                writer$(.put(&$kind))?.put(self);
+                writer.finish()
+            }
+
+            /// Decodes a message. Payloads are slices of `body`.
+            ///
+            /// # Errors
+            /// [`WireError`].
+            pub fn decode(body: Bytes) -> Result<Self, WireError> {
+                Reader::whole(&body, |reader| {
+                    $(reader.expect_kind($kind)?;)?
+                    reader.get()
+                })
+            }
+        }
+    )*};
+}
+pub(super) use messages;
+
+// === impl Reader ===
+
+impl<'a> Reader<'a> {
+    /// Checks the version, and requires `read` to consume the rest of `body`.
+    pub(super) fn whole<T>(
+        body: &'a Bytes,
+        read: impl FnOnce(&mut Self) -> Option<T>,
+    ) -> Result<T, WireError> {
+        let (&version, rest) = body.split_first().ok_or(WireError::Truncated)?;
         if version != VERSION {
             return Err(WireError::Version(version));
         }
-        let kind = fields.u8()?;
-        Ok((fields, kind))
-    }
-
-    /// Reads the version and the kind, and requires the kind `kind`.
-    pub(super) fn of_kind(body: Bytes, kind: u8) -> Result<Self, WireError> {
-        match Self::of(body)? {
-            (fields, found) if found == kind => Ok(fields),
-            (_, found) => Err(WireError::Kind(found)),
+        let error = WireError::Truncated;
+        let mut reader = Self { body, rest, error };
+        let message = read(&mut reader).ok_or(reader.error)?;
+        match reader.rest.len() {
+            0 => Ok(message),
+            left => Err(WireError::LeftOver(left)),
         }
     }
 
-    fn array<const N: usize>(&mut self) -> Result<[u8; N], WireError> {
-        let array = read_array(&mut &self.0[..]).ok_or(WireError::Truncated)?;
-        self.0.advance(N);
-        Ok(array)
+    pub(super) fn fail<T>(&mut self, error: WireError) -> Option<T> {
+        self.error = error;
+        None
     }
 
-    pub(super) fn u8(&mut self) -> Result<u8, WireError> {
-        self.array().map(|[byte]| byte)
-    }
-
-    pub(super) fn bool(&mut self) -> Result<bool, WireError> {
-        match self.u8()? {
-            0 => Ok(false),
-            1 => Ok(true),
-            _ => Err(WireError::Value("boolean")),
+    pub(super) fn expect_kind(&mut self, expected: u8) -> Option<()> {
+        match self.get::<u8>()? {
+            kind if kind == expected => Some(()),
+            kind => self.fail(WireError::Kind(kind)),
         }
-    }
-
-    pub(super) fn u32(&mut self) -> Result<u32, WireError> {
-        self.array().map(u32::from_le_bytes)
-    }
-
-    pub(super) fn i32(&mut self) -> Result<i32, WireError> {
-        self.array().map(i32::from_le_bytes)
-    }
-
-    pub(super) fn u64(&mut self) -> Result<u64, WireError> {
-        self.array().map(u64::from_le_bytes)
-    }
-
-    pub(super) fn i64(&mut self) -> Result<i64, WireError> {
-        self.array().map(i64::from_le_bytes)
-    }
-
-    pub(super) fn u128(&mut self) -> Result<u128, WireError> {
-        self.array().map(u128::from_le_bytes)
-    }
-
-    pub(super) fn offset(&mut self) -> Result<Offset, WireError> {
-        match self.i64()? {
-            below if below < 0 => Err(WireError::Value("offset (negative)")),
-            offset => Ok(Offset(offset)),
-        }
-    }
-
-    pub(super) fn timestamp(&mut self) -> Result<TimestampMs, WireError> {
-        self.i64().map(TimestampMs)
-    }
-
-    pub(super) fn epoch(&mut self) -> Result<LeaderEpoch, WireError> {
-        self.i32().map(LeaderEpoch)
-    }
-
-    pub(super) fn segment(&mut self) -> Result<SegmentId, WireError> {
-        self.array().map(|bytes| SegmentId(Uuid::from_bytes(bytes)))
-    }
-
-    pub(super) fn partition(&mut self) -> Result<PartitionId, WireError> {
-        let topic = TopicId(Uuid::from_bytes(self.array()?));
-        let index = PartitionIndex(self.i32()?);
-        Ok(PartitionId { topic, index })
-    }
-
-    pub(super) fn member(&mut self) -> Result<Member, WireError> {
-        let broker = BrokerId(self.i32()?);
-        let incarnation = Incarnation(self.u64()?);
-        Ok(Member::new(broker, incarnation))
     }
 
     /// Takes the next `length` bytes without copying.
-    pub(super) fn split(&mut self, length: usize) -> Result<Bytes, WireError> {
-        if length > self.0.len() {
-            return Err(WireError::Truncated);
-        }
-        Ok(self.0.split_to(length))
+    pub(super) fn slice(&mut self, length: usize) -> Option<Bytes> {
+        read_slice(&mut self.rest, length).map(|slice| self.body.slice_ref(slice))
     }
 
     /// Reads a count and that many items, each of at least `bytes_min` bytes.
     pub(super) fn list<T>(
         &mut self,
         bytes_min: usize,
-        mut item: impl FnMut(&mut Self) -> Result<T, WireError>,
-    ) -> Result<Vec<T>, WireError> {
-        let count = self.u32()? as usize;
+        mut item: impl FnMut(&mut Self) -> Option<T>,
+    ) -> Option<Vec<T>> {
+        let count = self.get::<u32>()? as usize;
         if count > SEGMENTS_MAX {
-            return Err(WireError::TooMany(count));
+            return self.fail(WireError::TooMany(count));
         }
-        if count * bytes_min > self.0.len() {
-            return Err(WireError::Truncated);
+        if count * bytes_min > self.rest.len() {
+            return self.fail(WireError::Truncated);
         }
         let mut items = Vec::with_capacity(count);
         for _ in 0..count {
             items.push(item(self)?);
         }
-        Ok(items)
-    }
-
-    /// Returns the remaining bytes.
-    pub(super) fn rest(self) -> Bytes {
-        self.0
-    }
-
-    /// Returns `value`, or an error if bytes remain.
-    pub(super) fn end<T>(self, value: T) -> Result<T, WireError> {
-        match self.0.len() {
-            0 => Ok(value),
-            left => Err(WireError::LeftOver(left)),
-        }
+        Some(items)
     }
 }
 
-// === impl Body ===
+impl Input for Reader<'_> {
+    const IS_BIG_ENDIAN: bool = false;
 
-impl Body {
-    /// Begins with version and kind.
-    pub(super) fn new(kind: u8, capacity: usize) -> Self {
-        let mut body = Self(BytesMut::with_capacity(2 + capacity));
-        body.u8(VERSION);
-        body.u8(kind);
-        body
+    fn get_array<const N: usize>(&mut self) -> Option<[u8; N]> {
+        read_array(&mut self.rest)
     }
 
-    pub(super) fn u8(&mut self, value: u8) {
-        self.0.put_u8(value);
+    fn get_list<T: Decode<Self>>(&mut self) -> Option<Vec<T>> {
+        self.list(T::BYTES_MIN, T::decode_from)
     }
 
-    pub(super) fn bool(&mut self, value: bool) {
-        self.0.put_u8(u8::from(value));
+    fn invalid<T>(&mut self, field: &'static str) -> Option<T> {
+        self.fail(WireError::Value(field))
+    }
+}
+
+// === impl Writer ===
+
+impl Writer {
+    /// Begins a body with the version.
+    pub(super) fn new() -> Self {
+        let mut writer = Self(BytesMut::with_capacity(HEADER_BYTES));
+        writer.put(&VERSION);
+        writer
     }
 
-    pub(super) fn u32(&mut self, value: u32) {
-        self.0.put_u32_le(value);
-    }
-
-    pub(super) fn u64(&mut self, value: u64) {
-        self.0.put_u64_le(value);
-    }
-
-    pub(super) fn u128(&mut self, value: u128) {
-        self.0.put_u128_le(value);
-    }
-
-    pub(super) fn offset(&mut self, value: Offset) {
-        self.0.put_i64_le(value.0);
-    }
-
-    pub(super) fn timestamp(&mut self, value: TimestampMs) {
-        self.0.put_i64_le(value.0);
-    }
-
-    pub(super) fn epoch(&mut self, value: LeaderEpoch) {
-        self.0.put_i32_le(value.0);
-    }
-
-    pub(super) fn segment(&mut self, value: SegmentId) {
-        self.0.put_slice(value.0.as_bytes());
-    }
-
-    pub(super) fn partition(&mut self, value: PartitionId) {
-        self.0.put_slice(value.topic.0.as_bytes());
-        self.0.put_i32_le(value.index.0);
-    }
-
-    pub(super) fn member(&mut self, value: Member) {
-        self.0.put_i32_le(value.broker.0);
-        self.0.put_u64_le(value.incarnation.0);
-    }
-
-    pub(super) fn slice(&mut self, value: &[u8]) {
-        self.0.put_slice(value);
+    pub(super) fn reserve(&mut self, bytes: usize) {
+        self.0.reserve(bytes);
     }
 
     pub(super) fn length(&mut self, length: usize) {
-        let length = u32::try_from(length).expect("message sizes are bounded below u32::MAX");
-        self.0.put_u32_le(length);
+        self.put(&u32::try_from(length).expect("message sizes are bounded below u32::MAX"));
     }
 
-    /// Writes a count and the items.
-    ///
-    /// # Panics
+    pub(super) fn finish(self) -> Bytes {
+        self.0.freeze()
+    }
+}
+
+impl Output for Writer {
+    const IS_BIG_ENDIAN: bool = false;
+
+    fn put_raw(&mut self, bytes: &[u8]) {
+        self.0.extend_from_slice(bytes);
+    }
+
     /// Panics if there are more than [`SEGMENTS_MAX`] items. The caller must split a longer list.
-    pub(super) fn list<T>(&mut self, items: &[T], mut item: impl FnMut(&mut Self, &T)) {
+    fn begin_list<T>(&mut self, items: &[T]) {
         assert!(
             items.len() <= SEGMENTS_MAX,
             "too many entries in one message: {}",
             items.len()
         );
         self.length(items.len());
-        for each in items {
-            item(self, each);
-        }
+        self.reserve(size_of_val(items));
+    }
+}
+
+impl Rest {
+    pub(super) fn write(payload: &[u8], writer: &mut Writer) {
+        writer.put_raw(payload);
     }
 
-    pub(super) fn done(self) -> Bytes {
-        self.0.freeze()
+    pub(super) fn read(reader: &mut Reader<'_>) -> Option<Bytes> {
+        reader.slice(reader.rest.len())
     }
+}
+
+impl Encode<Writer> for Offset {
+    fn encode_to(&self, writer: &mut Writer) {
+        writer.put(&self.0);
+    }
+}
+
+impl Decode<Reader<'_>> for Offset {
+    const BYTES_MIN: usize = size_of::<Self>();
+
+    fn decode_from(reader: &mut Reader<'_>) -> Option<Self> {
+        match reader.get::<i64>()? {
+            ..0 => reader.invalid("offset (negative)"),
+            offset => Some(Self(offset)),
+        }
+    }
+}
+
+mainstem_peers::layout! {
+    struct PartitionId { topic, index }
 }

@@ -1,22 +1,21 @@
 //! Heartbeats of brokers.
 
 use bytes::Bytes;
+use mainstem_peers::{
+    codec::{Decode, Encode, Input, Output},
+    layout,
+};
 use mainstem_record::{BrokerId, Member, PartitionId, SegmentId};
 
 use super::{
     WireError,
-    fields::{Body, Fields},
+    fields::{Reader, Writer, messages},
 };
 
 const HEARTBEAT: u8 = 1;
 const ANSWER: u8 = 2;
 /// The kind of an answer whose roll orders place the next segments. Sent from feature level 2.
 const PLACING_ANSWER: u8 = 3;
-
-/// The encoded size of a suspect: a member and a 32-bit integer.
-const SUSPECT_BYTES: usize = 16;
-/// The encoded size of a roll order: a partition and a segment.
-const ROLL_BYTES: usize = 36;
 
 /// The message that a broker sends to the controller every `broker.heartbeat.interval.ms`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -81,118 +80,87 @@ pub enum Session {
     NotController,
 }
 
-// === impl Heartbeat ===
+/// The encoding of an optional broker, in which -1 means `None`.
+struct BrokerOrNone;
 
-impl Heartbeat {
-    /// Encodes the heartbeat.
-    ///
-    /// # Panics
-    /// Panics if there are more than [`super::SEGMENTS_MAX`] suspects.
-    pub fn encode(&self) -> Bytes {
-        let mut body = Body::new(HEARTBEAT, 32 + SUSPECT_BYTES * self.refused.len());
-        body.member(self.member);
-        body.u64(self.image);
-        body.bool(self.ready);
-        body.bool(self.draining);
-        body.list(&self.refused, |body, suspect| {
-            body.member(suspect.member);
-            body.u32(suspect.ago_ms);
-        });
-        body.done()
+messages!(Heartbeat = HEARTBEAT, HeartbeatAnswer);
+
+layout! {
+    struct Heartbeat { member, image, ready, draining, refused }
+    struct Suspect { member, ago_ms }
+    struct RollOrder { partition, segment, replicas, leader with BrokerOrNone }
+    enum Session {
+        0 => Live,
+        1 => Fenced,
+        2 => Unknown,
+        3 => NotController,
+    } else _ => WireError::Value("session state");
+}
+
+impl BrokerOrNone {
+    fn write(broker: &Option<BrokerId>, writer: &mut Writer) {
+        writer.put(&broker.unwrap_or(BrokerId(-1)));
     }
 
-    /// Decodes a heartbeat.
-    ///
-    /// # Errors
-    /// [`WireError`].
-    pub fn decode(body: Bytes) -> Result<Self, WireError> {
-        let mut fields = Fields::of_kind(body, HEARTBEAT)?;
-        let heartbeat = Self {
-            member: fields.member()?,
-            image: fields.u64()?,
-            ready: fields.bool()?,
-            draining: fields.bool()?,
-            refused: fields.list(SUSPECT_BYTES, |fields| {
-                Ok(Suspect {
-                    member: fields.member()?,
-                    ago_ms: fields.u32()?,
-                })
-            })?,
-        };
-        fields.end(heartbeat)
+    fn read(reader: &mut Reader<'_>) -> Option<Option<BrokerId>> {
+        let broker: BrokerId = reader.get()?;
+        Some((broker.0 != -1).then_some(broker))
     }
 }
 
 // === impl HeartbeatAnswer ===
 
 impl HeartbeatAnswer {
-    /// Encodes the answer.
-    ///
-    /// # Panics
-    /// Panics if there are more than [`super::SEGMENTS_MAX`] roll orders.
-    pub fn encode(&self) -> Bytes {
-        let places = self.places();
-        let kind = if places { PLACING_ANSWER } else { ANSWER };
-        let mut body = Body::new(kind, 20 + ROLL_BYTES * self.rolls.len());
-        body.u64(self.image);
-        body.u8(match self.session {
-            Session::Live => 0,
-            Session::Fenced => 1,
-            Session::Unknown => 2,
-            Session::NotController => 3,
-        });
-        body.u32(self.interval_ms);
-        body.list(&self.rolls, |body, roll| {
-            body.partition(roll.partition);
-            body.segment(roll.segment);
-            if places {
-                body.list(&roll.replicas, |body, id| body.u32(id.0.cast_unsigned()));
-                body.u32(roll.leader.map_or(-1, |id| id.0).cast_unsigned());
-            }
-        });
-        body.done()
-    }
-
-    /// Decodes an answer.
-    ///
-    /// # Errors
-    /// [`WireError`].
-    pub fn decode(body: Bytes) -> Result<Self, WireError> {
-        let places = body.get(1) == Some(&PLACING_ANSWER);
-        let mut fields = Fields::of_kind(body, if places { PLACING_ANSWER } else { ANSWER })?;
-        let answer = Self {
-            image: fields.u64()?,
-            session: match fields.u8()? {
-                0 => Session::Live,
-                1 => Session::Fenced,
-                2 => Session::Unknown,
-                3 => Session::NotController,
-                _ => return Err(WireError::Value("session state")),
-            },
-            interval_ms: fields.u32()?,
-            rolls: fields.list(ROLL_BYTES, |fields| {
-                let mut roll = RollOrder {
-                    partition: fields.partition()?,
-                    segment: fields.segment()?,
-                    replicas: Vec::new(),
-                    leader: None,
-                };
-                if places {
-                    roll.replicas = fields.list(4, |fields| fields.i32().map(BrokerId))?;
-                    roll.leader = Some(BrokerId(fields.i32()?)).filter(|id| id.0 != -1);
-                }
-                Ok(roll)
-            })?,
-        };
-        if places != answer.places() {
-            return Err(WireError::Value("placement of roll orders"));
-        }
-        fields.end(answer)
-    }
-
     /// Whether an order says where the next segment goes.
     fn places(&self) -> bool {
         let mut rolls = self.rolls.iter();
         rolls.any(|roll| !roll.replicas.is_empty() || roll.leader.is_some())
+    }
+}
+
+impl Encode<Writer> for HeartbeatAnswer {
+    fn encode_to(&self, writer: &mut Writer) {
+        let places = self.places();
+        writer.put(if places { &PLACING_ANSWER } else { &ANSWER });
+        writer
+            .put(&self.image)
+            .put(&self.session)
+            .put(&self.interval_ms);
+        if places {
+            writer.put(&self.rolls);
+        } else {
+            let rolls = self.rolls.iter().map(|roll| (roll.partition, roll.segment));
+            writer.put(&rolls.collect::<Vec<_>>());
+        }
+    }
+}
+
+impl Decode<Reader<'_>> for HeartbeatAnswer {
+    fn decode_from(reader: &mut Reader<'_>) -> Option<Self> {
+        let places = match reader.get::<u8>()? {
+            ANSWER => false,
+            PLACING_ANSWER => true,
+            kind => return reader.fail(WireError::Kind(kind)),
+        };
+        let answer = Self {
+            image: reader.get()?,
+            session: reader.get()?,
+            interval_ms: reader.get()?,
+            rolls: reader.list(RollOrder::BYTES_MIN, |reader| {
+                if places {
+                    return reader.get();
+                }
+                Some(RollOrder {
+                    partition: reader.get()?,
+                    segment: reader.get()?,
+                    replicas: Vec::new(),
+                    leader: None,
+                })
+            })?,
+        };
+        if places != answer.places() {
+            return reader.invalid("placement of roll orders");
+        }
+        Some(answer)
     }
 }

@@ -1,23 +1,23 @@
 //! The controller's requests in an unplanned seal, and the brokers' answers (R21 to R27).
 
 use bytes::Bytes;
+use mainstem_peers::{
+    codec::{Decode, DecodeVariant, Encode, Input, Output},
+    layout,
+};
 use mainstem_record::{Member, Offset, PartitionId, SegmentId, TimestampMs};
 
 use super::{
     WireError,
-    fields::{Body, Fields},
+    fields::{Reader, Writer, messages},
 };
 use crate::machine::FenceAnswer;
 
-const FENCE: u8 = 1;
-const COPY_TAIL: u8 = 2;
-const DIGEST_AT: u8 = 3;
 const FENCED: u8 = 4;
 const DIGESTS: u8 = 5;
 
-const SEGMENT_BYTES: usize = 16;
-const PARTITION_BYTES: usize = 20;
-const MEMBER_BYTES: usize = 12;
+/// The tag of a fenced segment, which no [`Unfenced`] has.
+const IS_FENCED: u8 = 0;
 
 /// A controller's request to one broker, about many segments at once.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -119,190 +119,84 @@ pub struct DigestOf {
     pub digest: u128,
 }
 
-// === impl SealQuestion ===
+messages!(SealQuestion, SealAnswer);
 
-impl SealQuestion {
-    /// Encodes the request.
-    ///
-    /// # Panics
-    /// Panics if there are more than [`super::SEGMENTS_MAX`] segments.
-    pub fn encode(&self) -> Bytes {
-        match self {
-            Self::Fence { image, orders } => {
-                let mut body = Body::new(FENCE, 12 + orders.len() * (PARTITION_BYTES + 20));
-                body.u64(*image);
-                body.list(orders, |body, order| {
-                    body.partition(order.partition);
-                    body.segment(order.segment);
-                    body.u32(order.version);
-                });
-                body.done()
-            }
-            Self::CopyTail(orders) => {
-                let mut body = Body::new(COPY_TAIL, 4 + orders.len() * 56);
-                body.list(orders, |body, order| {
-                    body.partition(order.partition);
-                    body.segment(order.segment);
-                    body.member(order.from);
-                    body.offset(order.at);
-                });
-                body.done()
-            }
-            Self::DigestAt(questions) => {
-                let mut body = Body::new(DIGEST_AT, 4 + questions.len() * 44);
-                body.list(questions, |body, question| {
-                    body.partition(question.partition);
-                    body.segment(question.segment);
-                    body.offset(question.end);
-                });
-                body.done()
-            }
-        }
-    }
-
-    /// Decodes a request.
-    ///
-    /// # Errors
-    /// [`WireError`].
-    pub fn decode(body: Bytes) -> Result<Self, WireError> {
-        let (mut fields, kind) = Fields::of(body)?;
-        let bytes_min = PARTITION_BYTES + SEGMENT_BYTES;
-        let question = match kind {
-            FENCE => Self::Fence {
-                image: fields.u64()?,
-                orders: fields.list(bytes_min + 4, |fields| {
-                    Ok(FenceOrder {
-                        partition: fields.partition()?,
-                        segment: fields.segment()?,
-                        version: fields.u32()?,
-                    })
-                })?,
-            },
-            COPY_TAIL => Self::CopyTail(fields.list(bytes_min + MEMBER_BYTES + 8, |fields| {
-                Ok(CopyOrder {
-                    partition: fields.partition()?,
-                    segment: fields.segment()?,
-                    from: fields.member()?,
-                    at: fields.offset()?,
-                })
-            })?),
-            DIGEST_AT => Self::DigestAt(fields.list(bytes_min + 8, |fields| {
-                Ok(DigestQuestion {
-                    partition: fields.partition()?,
-                    segment: fields.segment()?,
-                    end: fields.offset()?,
-                })
-            })?),
-            unknown => return Err(WireError::Kind(unknown)),
-        };
-        fields.end(question)
-    }
+layout! {
+    enum SealQuestion {
+        1 => Fence { image, orders },
+        2 => CopyTail(orders),
+        3 => DigestAt(questions),
+    } else kind => WireError::Kind(kind);
+    struct FenceOrder { partition, segment, version }
+    struct CopyOrder { partition, segment, from, at }
+    struct DigestQuestion { partition, segment, end }
+    struct DigestOf { segment, end, bytes, max_timestamp, digest }
+    enum Unfenced {
+        1 => NotYet,
+        2 => Sealed,
+        3 => NotHeld,
+        4 => Failed,
+    } else _ => WireError::Value("fence result");
 }
 
 // === impl SealAnswer ===
 
-impl SealAnswer {
-    /// Encodes the answer.
-    ///
-    /// # Panics
-    /// Panics if there are more than [`super::SEGMENTS_MAX`] segments.
-    pub fn encode(&self) -> Bytes {
+impl Encode<Writer> for SealAnswer {
+    fn encode_to(&self, writer: &mut Writer) {
         match self {
-            Self::Fenced { member, answers } => {
-                let mut body = Body::new(FENCED, 16 + answers.len() * 37);
-                body.member(*member);
-                body.list(answers, |body, answer| answer.encode(body));
-                body.done()
-            }
-            Self::Digests { member, answers } => {
-                let mut body = Body::new(DIGESTS, 16 + answers.len() * 56);
-                body.member(*member);
-                body.list(answers, |body, answer| answer.encode(body));
-                body.done()
-            }
-        }
-    }
-
-    /// Decodes an answer.
-    ///
-    /// # Errors
-    /// [`WireError`].
-    pub fn decode(body: Bytes) -> Result<Self, WireError> {
-        let (mut fields, kind) = Fields::of(body)?;
-        let answer = match kind {
-            FENCED => {
-                let member = fields.member()?;
-                let answers =
-                    fields.list(SEGMENT_BYTES + 1, |fields| Fenced::decode(fields, member))?;
-                Self::Fenced { member, answers }
-            }
-            DIGESTS => Self::Digests {
-                member: fields.member()?,
-                answers: fields.list(SEGMENT_BYTES + 40, DigestOf::decode)?,
-            },
-            unknown => return Err(WireError::Kind(unknown)),
+            Self::Fenced { member, answers } => writer.put(&FENCED).put(member).put(answers),
+            Self::Digests { member, answers } => writer.put(&DIGESTS).put(member).put(answers),
         };
-        fields.end(answer)
+    }
+}
+
+impl Decode<Reader<'_>> for SealAnswer {
+    fn decode_from(reader: &mut Reader<'_>) -> Option<Self> {
+        match reader.get::<u8>()? {
+            FENCED => {
+                let member = reader.get()?;
+                let bytes_min = size_of::<SegmentId>() + 1;
+                let answers = reader.list(bytes_min, |reader| Fenced::read(reader, member))?;
+                Some(Self::Fenced { member, answers })
+            }
+            DIGESTS => Some(Self::Digests {
+                member: reader.get()?,
+                answers: reader.get()?,
+            }),
+            kind => reader.fail(WireError::Kind(kind)),
+        }
     }
 }
 
 // === impl Fenced ===
 
-impl Fenced {
-    fn encode(&self, body: &mut Body) {
-        body.segment(self.segment);
-        body.u8(match &self.outcome {
-            Ok(_) => 0,
-            Err(Unfenced::NotYet) => 1,
-            Err(Unfenced::Sealed) => 2,
-            Err(Unfenced::NotHeld) => 3,
-            Err(Unfenced::Failed) => 4,
-        });
-        if let Ok(answer) = &self.outcome {
-            body.u32(answer.version);
-            body.offset(answer.certificate);
-            body.offset(answer.leo);
-        }
-    }
-
-    fn decode(fields: &mut Fields, member: Member) -> Result<Self, WireError> {
-        let segment = fields.segment()?;
-        let outcome = match fields.u8()? {
-            0 => Ok(FenceAnswer {
-                segment,
-                member,
-                version: fields.u32()?,
-                certificate: fields.offset()?,
-                leo: fields.offset()?,
-            }),
-            1 => Err(Unfenced::NotYet),
-            2 => Err(Unfenced::Sealed),
-            3 => Err(Unfenced::NotHeld),
-            4 => Err(Unfenced::Failed),
-            _ => return Err(WireError::Value("fence result")),
+impl Encode<Writer> for Fenced {
+    fn encode_to(&self, writer: &mut Writer) {
+        writer.put(&self.segment);
+        match &self.outcome {
+            Ok(answer) => {
+                writer.put(&IS_FENCED).put(&answer.version);
+                writer.put(&answer.certificate).put(&answer.leo)
+            }
+            Err(reason) => writer.put(reason),
         };
-        Ok(Self { segment, outcome })
     }
 }
 
-// === impl DigestOf ===
-
-impl DigestOf {
-    fn encode(&self, body: &mut Body) {
-        body.segment(self.segment);
-        body.offset(self.end);
-        body.u64(self.bytes);
-        body.timestamp(self.max_timestamp);
-        body.u128(self.digest);
-    }
-
-    fn decode(fields: &mut Fields) -> Result<Self, WireError> {
-        Ok(Self {
-            segment: fields.segment()?,
-            end: fields.offset()?,
-            bytes: fields.u64()?,
-            max_timestamp: fields.timestamp()?,
-            digest: fields.u128()?,
-        })
+impl Fenced {
+    /// Reads one result of `member`, which the body names only once.
+    fn read(reader: &mut Reader<'_>, member: Member) -> Option<Self> {
+        let segment = reader.get()?;
+        let outcome = match reader.get::<u8>()? {
+            IS_FENCED => Ok(FenceAnswer {
+                segment,
+                member,
+                version: reader.get()?,
+                certificate: reader.get()?,
+                leo: reader.get()?,
+            }),
+            tag => Err(Unfenced::decode_variant(tag, reader)?),
+        };
+        Some(Self { segment, outcome })
     }
 }

@@ -3,31 +3,21 @@
 
 use bytes::Bytes;
 use mainstem_env::FilePosition;
-use mainstem_peers::Message;
+use mainstem_peers::{
+    Message,
+    codec::{Decode, Encode, Input, Output},
+    layout,
+};
 use mainstem_record::{Incarnation, LeaderEpoch, Member, Offset, PartitionId, SegmentId};
 
 use super::{
     BATCHES_BYTES_MAX, SEGMENTS_MAX, WireError,
-    fields::{Body, Fields},
+    fields::{Reader, Rest, Writer, messages},
 };
 use crate::machine::leader::FollowRejection;
 
 const HELLO: u8 = 1;
-const FOLLOW: u8 = 2;
-const UNFOLLOW: u8 = 3;
-const ACK: u8 = 4;
-const WANT: u8 = 5;
 const APPEND: u8 = 6;
-const EXPOSED: u8 = 7;
-const REFUSED: u8 = 8;
-const PRODUCER_STATE: u8 = 9;
-const READERS: u8 = 10;
-
-const SEGMENT_BYTES: usize = 16;
-const FOLLOW_BYTES: usize = 20 + SEGMENT_BYTES + 4 + 8;
-/// The size of an append's header: the segment, the offset, the high watermark and the length of
-/// the batches.
-const APPEND_BYTES: usize = SEGMENT_BYTES + 8 + 8 + 4;
 
 /// The follower's first message. The stream is the session, so every request on the stream holds
 /// until the stream ends.
@@ -157,263 +147,126 @@ pub struct ProducerStateOf {
 /// An Append frame that is being filled. Batches are neither copied nor read, because the
 /// follower's log validates each batch.
 pub struct AppendFrame {
-    /// The headers of all appends, which precede the batches.
-    body: Body,
+    /// The headers of the appends that were added.
+    body: Writer,
     runs: Vec<(Bytes, Option<FilePosition>)>,
     /// The number of segments that are still to be added.
     left: usize,
 }
 
-// === impl FollowerHello ===
-
-impl FollowerHello {
-    /// Encodes the hello.
-    pub fn encode(&self) -> Bytes {
-        let mut body = Body::new(HELLO, 28);
-        body.member(self.follower);
-        body.member(self.leader);
-        body.u32(self.credit);
-        body.done()
-    }
-
-    /// Decodes a hello.
-    ///
-    /// # Errors
-    /// [`WireError`].
-    pub fn decode(body: Bytes) -> Result<Self, WireError> {
-        let mut fields = Fields::of_kind(body, HELLO)?;
-        let hello = Self {
-            follower: fields.member()?,
-            leader: fields.member()?,
-            credit: fields.u32()?,
-        };
-        fields.end(hello)
-    }
+/// The header of an [`AppendOf`]. The headers of all appends in a frame precede the batches.
+struct AppendHeader {
+    segment: SegmentId,
+    at: Offset,
+    high_watermark: Offset,
+    batches_bytes: u32,
 }
 
-// === impl FollowerSays ===
+/// The encoding of the appends of a frame.
+struct Appends;
 
-impl FollowerSays {
-    /// Encodes the message.
-    ///
-    /// # Panics
-    /// Panics if there are more than [`SEGMENTS_MAX`] segments.
-    pub fn encode(&self) -> Bytes {
-        let mut body;
-        match self {
-            Self::Follow(follows) => {
-                body = Body::new(FOLLOW, 4 + follows.len() * (FOLLOW_BYTES + 8));
-                body.list(follows, |body, follow| {
-                    body.partition(follow.partition);
-                    body.segment(follow.segment);
-                    body.epoch(follow.epoch);
-                    body.offset(follow.leo);
-                    body.offset(follow.log_end);
-                });
-            }
-            Self::Unfollow(segments) => {
-                body = Body::new(UNFOLLOW, 4 + segments.len() * SEGMENT_BYTES);
-                body.list(segments, |body, segment| body.segment(*segment));
-            }
-            Self::Ack { credit, acks } => {
-                body = Body::new(ACK, 8 + acks.len() * (SEGMENT_BYTES + 8));
-                body.u32(*credit);
-                body.list(acks, |body, ack| {
-                    body.segment(ack.segment);
-                    body.offset(ack.leo);
-                });
-            }
-            Self::Want(wants) => {
-                body = Body::new(WANT, 4 + wants.len() * FOLLOW_BYTES);
-                body.list(wants, |body, want| {
-                    body.partition(want.partition);
-                    body.segment(want.segment);
-                    body.epoch(want.epoch);
-                });
-            }
-            Self::Readers(readers) => {
-                body = Body::new(READERS, 4 + readers.len() * (SEGMENT_BYTES + 1));
-                body.list(readers, |body, readers| {
-                    body.segment(readers.segment);
-                    body.bool(readers.has_readers);
-                });
-            }
+messages!(FollowerHello = HELLO, FollowerSays, LeaderSays);
+
+layout! {
+    struct FollowerHello { follower, leader, credit }
+    enum FollowerSays {
+        2 => Follow(follows),
+        3 => Unfollow(segments),
+        4 => Ack { credit, acks },
+        5 => Want(wants),
+        10 => Readers(readers),
+    } else kind => WireError::Kind(kind);
+    struct FollowOf { partition, segment, epoch, leo, log_end }
+    struct AckOf { segment, leo }
+    struct WantOf { partition, segment, epoch }
+    struct ReadersOf { segment, has_readers }
+    enum LeaderSays {
+        APPEND => Append(appends) as [appends with Appends],
+        7 => Exposed(exposed),
+        8 => Rejected(rejected),
+        9 => ProducerState(part),
+    } else kind => WireError::Kind(kind);
+    struct AppendHeader { segment, at, high_watermark, batches_bytes }
+    struct ExposedOf { segment, high_watermark }
+    struct RejectedOf { segment, why }
+    struct ProducerStateOf { segment, is_last, bytes with Rest }
+}
+
+impl AppendHeader {
+    fn new(segment: SegmentId, at: Offset, high_watermark: Offset, bytes: usize) -> Self {
+        assert!(
+            bytes <= BATCHES_BYTES_MAX,
+            "batches of {bytes} bytes exceed the maximum frame size"
+        );
+        Self {
+            segment,
+            at,
+            high_watermark,
+            batches_bytes: bytes as u32,
         }
-        body.done()
-    }
-
-    /// Decodes a message.
-    ///
-    /// # Errors
-    /// [`WireError`].
-    pub fn decode(body: Bytes) -> Result<Self, WireError> {
-        let (mut fields, kind) = Fields::of(body)?;
-        let says = match kind {
-            FOLLOW => Self::Follow(fields.list(FOLLOW_BYTES + 8, |fields| {
-                Ok(FollowOf {
-                    partition: fields.partition()?,
-                    segment: fields.segment()?,
-                    epoch: fields.epoch()?,
-                    leo: fields.offset()?,
-                    log_end: fields.offset()?,
-                })
-            })?),
-            UNFOLLOW => Self::Unfollow(fields.list(SEGMENT_BYTES, Fields::segment)?),
-            ACK => Self::Ack {
-                credit: fields.u32()?,
-                acks: fields.list(SEGMENT_BYTES + 8, |fields| {
-                    Ok(AckOf {
-                        segment: fields.segment()?,
-                        leo: fields.offset()?,
-                    })
-                })?,
-            },
-            WANT => Self::Want(fields.list(FOLLOW_BYTES - 8, |fields| {
-                Ok(WantOf {
-                    partition: fields.partition()?,
-                    segment: fields.segment()?,
-                    epoch: fields.epoch()?,
-                })
-            })?),
-            READERS => Self::Readers(fields.list(SEGMENT_BYTES + 1, |fields| {
-                Ok(ReadersOf {
-                    segment: fields.segment()?,
-                    has_readers: fields.bool()?,
-                })
-            })?),
-            unknown => return Err(WireError::Kind(unknown)),
-        };
-        fields.end(says)
     }
 }
 
-// === impl LeaderSays ===
-
-impl LeaderSays {
-    /// Encodes the message. [`AppendFrame`] assembles batches without copying.
-    ///
-    /// # Panics
-    /// Panics if there are more than [`SEGMENTS_MAX`] segments.
-    pub fn encode(&self) -> Bytes {
-        match self {
-            Self::Append(appends) => {
-                let mut frame = AppendFrame::new(appends.len());
-                for append in appends {
-                    let to = (append.segment, append.at, append.high_watermark);
-                    frame.push(to, std::slice::from_ref(&append.batches), None);
-                }
-                frame.done().into_bytes()
-            }
-            Self::Exposed(exposed) => {
-                let mut body = Body::new(EXPOSED, 4 + exposed.len() * (SEGMENT_BYTES + 8));
-                body.list(exposed, |body, exposed| {
-                    body.segment(exposed.segment);
-                    body.offset(exposed.high_watermark);
-                });
-                body.done()
-            }
-            Self::Rejected(rejected) => {
-                let mut body = Body::new(REFUSED, 4 + rejected.len() * (SEGMENT_BYTES + 9));
-                body.list(rejected, |body, rejected| {
-                    body.segment(rejected.segment);
-                    encode_rejection(body, rejected.why);
-                });
-                body.done()
-            }
-            Self::ProducerState(producer_state) => {
-                let mut body = Body::new(
-                    PRODUCER_STATE,
-                    SEGMENT_BYTES + 1 + producer_state.bytes.len(),
-                );
-                body.segment(producer_state.segment);
-                body.bool(producer_state.is_last);
-                body.slice(&producer_state.bytes);
-                body.done()
-            }
+impl Appends {
+    /// Copies the batches, unlike [`AppendFrame`].
+    fn write(appends: &[AppendOf], writer: &mut Writer) {
+        writer.begin_list(appends);
+        for append in appends {
+            let bytes = append.batches.len();
+            writer.put(&AppendHeader::new(
+                append.segment,
+                append.at,
+                append.high_watermark,
+                bytes,
+            ));
+        }
+        for append in appends {
+            writer.put_raw(&append.batches);
         }
     }
 
-    /// Decodes a message. The batches are slices of `body`.
-    ///
-    /// # Errors
-    /// [`WireError`].
-    pub fn decode(body: Bytes) -> Result<Self, WireError> {
-        let (mut fields, kind) = Fields::of(body)?;
-        let says = match kind {
-            APPEND => {
-                let heads = fields.list(APPEND_BYTES, |fields| {
-                    let segment = fields.segment()?;
-                    let at = fields.offset()?;
-                    let high_watermark = fields.offset()?;
-                    Ok((segment, at, high_watermark, fields.u32()? as usize))
-                })?;
-                let appends = heads
-                    .into_iter()
-                    .map(|(segment, at, high_watermark, bytes)| {
-                        Ok(AppendOf {
-                            segment,
-                            at,
-                            high_watermark,
-                            batches: fields.split(bytes)?,
-                        })
-                    });
-                Self::Append(appends.collect::<Result<_, _>>()?)
-            }
-            EXPOSED => Self::Exposed(fields.list(SEGMENT_BYTES + 8, |fields| {
-                Ok(ExposedOf {
-                    segment: fields.segment()?,
-                    high_watermark: fields.offset()?,
-                })
-            })?),
-            REFUSED => Self::Rejected(fields.list(SEGMENT_BYTES + 9, |fields| {
-                Ok(RejectedOf {
-                    segment: fields.segment()?,
-                    why: decode_rejection(fields)?,
-                })
-            })?),
-            PRODUCER_STATE => {
-                let segment = fields.segment()?;
-                let is_last = fields.bool()?;
-                let bytes = fields.rest();
-                return Ok(Self::ProducerState(ProducerStateOf {
-                    segment,
-                    is_last,
-                    bytes,
-                }));
-            }
-            unknown => return Err(WireError::Kind(unknown)),
-        };
-        fields.end(says)
+    fn read(reader: &mut Reader<'_>) -> Option<Vec<AppendOf>> {
+        let headers: Vec<AppendHeader> = reader.get()?;
+        let appends = headers.into_iter().map(|header| {
+            Some(AppendOf {
+                segment: header.segment,
+                at: header.at,
+                high_watermark: header.high_watermark,
+                batches: reader.slice(header.batches_bytes as usize)?,
+            })
+        });
+        appends.collect()
     }
 }
 
-fn encode_rejection(body: &mut Body, why: FollowRejection) {
-    let (code, value) = match why {
-        FollowRejection::NotLeading => (1, 0),
-        FollowRejection::Epoch(epoch) => (2, i64::from(epoch.0)),
-        FollowRejection::NotReplica => (3, 0),
-        FollowRejection::StaleIncarnation(followed) => (4, followed.0.cast_signed()),
-        FollowRejection::AboveLogEnd(end) => (5, end.0),
-    };
-    body.u8(code);
-    body.u64(value.cast_unsigned());
+/// Every rejection is a code and a 64-bit value.
+impl Encode<Writer> for FollowRejection {
+    fn encode_to(&self, writer: &mut Writer) {
+        writer.put::<(u8, i64)>(&match *self {
+            Self::NotLeading => (1, 0),
+            Self::Epoch(epoch) => (2, i64::from(epoch.0)),
+            Self::NotReplica => (3, 0),
+            Self::StaleIncarnation(followed) => (4, followed.0.cast_signed()),
+            Self::AboveLogEnd(end) => (5, end.0),
+        });
+    }
 }
 
-fn decode_rejection(fields: &mut Fields) -> Result<FollowRejection, WireError> {
-    let code = fields.u8()?;
-    let value = fields.u64()?;
-    let senseless = WireError::Value("rejection reason");
-    match (code, value) {
-        (1, 0) => Ok(FollowRejection::NotLeading),
-        (2, epoch) => i32::try_from(epoch.cast_signed())
-            .map(|epoch| FollowRejection::Epoch(LeaderEpoch(epoch)))
-            .map_err(|_| senseless),
-        (3, 0) => Ok(FollowRejection::NotReplica),
-        (4, followed) => Ok(FollowRejection::StaleIncarnation(Incarnation(followed))),
-        (5, end) => i64::try_from(end)
-            .map(|end| FollowRejection::AboveLogEnd(Offset(end)))
-            .map_err(|_| senseless),
-        _ => Err(senseless),
+impl Decode<Reader<'_>> for FollowRejection {
+    const BYTES_MIN: usize = size_of::<u8>() + size_of::<i64>();
+
+    fn decode_from(reader: &mut Reader<'_>) -> Option<Self> {
+        let rejection = match reader.get::<(u8, i64)>()? {
+            (1, 0) => Some(Self::NotLeading),
+            (2, epoch) => i32::try_from(epoch).ok().map(LeaderEpoch).map(Self::Epoch),
+            (3, 0) => Some(Self::NotReplica),
+            (4, followed) => Some(Self::StaleIncarnation(Incarnation(
+                followed.cast_unsigned(),
+            ))),
+            (5, end @ 0..) => Some(Self::AboveLogEnd(Offset(end))),
+            _ => None,
+        };
+        rejection.or_else(|| reader.invalid("rejection reason"))
     }
 }
 
@@ -429,8 +282,9 @@ impl AppendFrame {
             count <= SEGMENTS_MAX,
             "too many segments in one frame: {count}"
         );
-        let mut body = Body::new(APPEND, 4 + count * APPEND_BYTES);
-        body.length(count);
+        let mut body = Writer::new();
+        body.put(&APPEND).length(count);
+        body.reserve(count * AppendHeader::BYTES_MIN);
         Self {
             body,
             runs: Vec::with_capacity(count),
@@ -451,20 +305,14 @@ impl AppendFrame {
         runs: &[Bytes],
         mut stored: Option<FilePosition>,
     ) {
-        let bytes: usize = runs.iter().map(Bytes::len).sum();
-        assert!(
-            bytes <= BATCHES_BYTES_MAX,
-            "batches of {bytes} bytes exceed the maximum frame size"
-        );
+        let (segment, at, high_watermark) = to;
+        let bytes = runs.iter().map(Bytes::len).sum();
+        self.body
+            .put(&AppendHeader::new(segment, at, high_watermark, bytes));
         self.left = self
             .left
             .checked_sub(1)
             .expect("a frame holds exactly its declared number of segments");
-        let (segment, at, high_watermark) = to;
-        self.body.segment(segment);
-        self.body.offset(at);
-        self.body.offset(high_watermark);
-        self.body.length(bytes);
         for run in runs {
             self.runs.push((run.clone(), stored.clone()));
             if let Some(stored) = &mut stored {
@@ -482,7 +330,7 @@ impl AppendFrame {
             self.left, 0,
             "a frame holds exactly its declared number of segments"
         );
-        let mut message = Message::from(self.body.done());
+        let mut message = Message::from(self.body.finish());
         for (run, stored) in self.runs {
             message.push_checked(run, stored);
         }

@@ -3,12 +3,11 @@
 use std::{io::IoSlice, sync::Arc};
 
 use bytes::{BufMut, Bytes};
-use mainstem_record::BrokerId;
 
 use super::Origin;
 use crate::{
     Caller, LoginRights, Principal, Protocol,
-    codec::{Reader, Writer},
+    codec::{self, Input, Output, Reader, Writer, layout},
 };
 
 const VERSION: u8 = 1;
@@ -34,17 +33,20 @@ pub(super) enum Message {
     Close,
 }
 
+layout! {
+    struct Hello { has_security }
+    struct Origin { gateway, listener, generation }
+}
+
 // === impl Hello ===
 
 impl Hello {
     pub(super) fn encode(&self) -> Bytes {
-        vec![VERSION, u8::from(self.has_security)].into()
+        codec::encode(VERSION, self)
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
-        let mut reader = Reader::versioned(bytes, VERSION)?;
-        let has_security = reader.bool()?;
-        Some(Self { has_security })
+        codec::decode(VERSION, bytes)
     }
 }
 
@@ -60,13 +62,7 @@ pub(super) fn open(channel: u64, caller: &Caller, origin: Option<&Origin>) -> By
     let address = caller.address.to_string();
     writer.text(&caller.principal.0).text(&address);
     if let Some(origin) = origin {
-        writer
-            .u32(origin.gateway.0.cast_unsigned())
-            .text(&origin.listener)
-            .u64(origin.generation)
-            .optional(caller.user_id, |writer, id| {
-                writer.i64(id);
-            });
+        writer.put(origin).put(&caller.user_id);
         LoginRights::write_trailing(caller.login_rights.as_deref(), &mut writer);
     }
     writer.finish()
@@ -109,16 +105,10 @@ pub(super) fn decode(bytes: &Bytes) -> Option<(u64, Message)> {
                 login_rights: None,
                 user_id: None,
             };
-            let origin = match reader.rest() {
-                [] => None,
-                _ => Some(Origin {
-                    gateway: BrokerId(reader.u32()?.cast_signed()),
-                    listener: Arc::from(reader.text()?),
-                    generation: reader.u64()?,
-                }),
-            };
-            if origin.is_some() {
-                caller.user_id = reader.optional(Reader::i64)?;
+            let mut origin = None;
+            if !reader.rest().is_empty() {
+                origin = Some(reader.get()?);
+                caller.user_id = reader.get()?;
             }
             caller.login_rights = LoginRights::read_trailing(&mut reader)?;
             Message::Open(caller, origin)

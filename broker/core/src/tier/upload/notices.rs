@@ -25,15 +25,13 @@ use tokio::sync::Notify;
 use super::round;
 use crate::{
     calls::{Endpoint, Incoming, Reply, malformed},
-    codec::{Reader, Writer},
+    codec::{self, Decode, Encode, Reader, Writer, layout},
     core::Core,
     leader_of,
     tier::Tier,
 };
 
 const VERSION: u8 = 1;
-const KIND_DAMAGED: u8 = 1;
-const KIND_RELEASE: u8 = 2;
 
 /// The maximum number of unsent notices.
 const NOTICES_MAX: usize = 4096;
@@ -112,29 +110,24 @@ fn deliver(tier: &Tier, notices: Vec<(PartitionId, Notice)>) {
     }
 }
 
-fn encode(notices: &[(PartitionId, Notice)]) -> Bytes {
-    let mut out = Writer::new(VERSION);
-    out.varint(notices.len() as u64);
-    for (id, notice) in notices {
-        match notice {
-            Notice::Damaged(key) => out.partition(*id).u8(KIND_DAMAGED).text(&key.to_string()),
-            Notice::Release(through) => out.partition(*id).u8(KIND_RELEASE).offset(*through),
-        };
+layout! {
+    enum Notice {
+        1 => Damaged(key),
+        2 => Release(through),
     }
-    out.finish()
+}
+
+codec::values! {
+    key, writer, reader;
+    Key => writer.text(&key.to_string()), Self::parse(reader.text()?);
+}
+
+fn encode(notices: &[(PartitionId, Notice)]) -> Bytes {
+    codec::encode(VERSION, notices)
 }
 
 fn decode(body: &[u8]) -> Option<Vec<(PartitionId, Notice)>> {
-    let mut reader = Reader::versioned(body, VERSION)?;
-    reader.list(|reader| {
-        let id = reader.partition()?;
-        let notice = match reader.u8()? {
-            KIND_DAMAGED => Notice::Damaged(Key::parse(reader.text()?)?),
-            KIND_RELEASE => Notice::Release(reader.offset()?),
-            _ => return None,
-        };
-        Some((id, notice))
-    })
+    codec::decode(VERSION, body)
 }
 
 // === impl Core ===

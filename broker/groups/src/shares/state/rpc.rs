@@ -15,11 +15,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use mainstem_broker_core::{
     ErrorCode,
-    codec::{Reader, Writer},
+    codec::{self, Decode, Encode, Input, Output, Reader, Writer, layout},
     share::Snapshot,
 };
 use mainstem_record::{BrokerId, Offset, PartitionId, TopicId};
-use uuid::Uuid;
 
 use super::store::{Entry, read_entry, read_snapshot, write_entry, write_snapshot};
 
@@ -54,93 +53,52 @@ pub(in crate::shares) enum Request {
 /// A list of partitions. The snapshots are meaningful only if the [`Request`] answers with states.
 pub(in crate::shares) type Answer = Result<Vec<(PartitionId, Snapshot)>, ErrorCode>;
 
-fn list<T>(out: &mut Writer, items: &[T], write: impl Fn(&mut Writer, &T)) {
-    out.varint(items.len() as u64);
-    for item in items {
-        write(out, item);
+layout! {
+    enum Request {
+        0 => Open { leader, partition, owner, start },
+        1 => Write(entries),
+        2 => Read,
+        3 => Alter(mark, starts),
+        4 => Delete(mark, topics),
+        5 => Mark(mark),
+    }
+}
+
+impl Encode<Writer> for Entry {
+    fn encode_to(&self, writer: &mut Writer) {
+        write_entry(writer, self);
+    }
+}
+
+impl Decode<Reader<'_>> for Entry {
+    fn decode_from(reader: &mut Reader<'_>) -> Option<Self> {
+        read_entry(reader)
     }
 }
 
 pub(super) fn encode_call(group: &str, request: &Request) -> Bytes {
-    let mut out = Writer::new(VERSION);
-    out.text(group);
-    match request {
-        Request::Open {
-            leader,
-            partition,
-            owner,
-            start,
-        } => {
-            out.u8(0).u32(leader.0.cast_unsigned());
-            out.partition(*partition).u64(*owner);
-            out.optional(*start, |out, start| {
-                out.offset(start);
-            });
-        }
-        Request::Write(entries) => list(out.u8(1), entries, |out, (id, entry)| {
-            write_entry(out.partition(*id), entry);
-        }),
-        Request::Read => {
-            out.u8(2);
-        }
-        Request::Alter(mark, starts) => list(out.u8(3).u64(*mark), starts, |out, (id, start)| {
-            out.partition(*id).offset(*start);
-        }),
-        Request::Mark(mark) => {
-            out.u8(5).u64(*mark);
-        }
-        Request::Delete(mark, topics) => {
-            out.u8(4)
-                .u64(*mark)
-                .optional(topics.as_deref(), |out, topics| {
-                    list(out, topics, |out, topic| {
-                        out.raw(topic.0.as_bytes());
-                    });
-                });
-        }
-    }
-    out.finish()
+    codec::encode(VERSION, &(group, request))
 }
 
 pub(super) fn decode_call(body: &[u8]) -> Option<(Arc<str>, Request)> {
-    let mut reader = Reader::versioned(body, VERSION)?;
-    let group = Arc::from(reader.text()?);
-    let topic = |reader: &mut Reader<'_>| Some(TopicId(Uuid::from_bytes(reader.id()?)));
-    let request = match reader.u8()? {
-        0 => Request::Open {
-            leader: BrokerId(reader.u32()?.cast_signed()),
-            partition: reader.partition()?,
-            owner: reader.u64()?,
-            start: reader.optional(Reader::offset)?,
-        },
-        1 => Request::Write(reader.list(|item| Some((item.partition()?, read_entry(item)?)))?),
-        2 => Request::Read,
-        3 => Request::Alter(
-            reader.u64()?,
-            reader.list(|item| Some((item.partition()?, item.offset()?)))?,
-        ),
-        4 => Request::Delete(reader.u64()?, reader.optional(|topics| topics.list(topic))?),
-        5 => Request::Mark(reader.u64()?),
-        _ => return None,
-    };
-    Some((group, request))
+    codec::decode(VERSION, body)
 }
 
 pub(super) fn encode_answer(answer: &Answer) -> Bytes {
-    let mut out = Writer::new(VERSION);
     let code = answer.as_ref().err().copied().unwrap_or(ErrorCode::None);
-    out.u16(code.code().cast_unsigned());
     let states = answer.as_deref().unwrap_or_default();
-    list(&mut out, states, |out, (id, snapshot)| {
-        write_snapshot(out.partition(*id), snapshot);
-    });
+    let mut out = Writer::new(VERSION);
+    out.put(&code).begin_list(states);
+    for (id, snapshot) in states {
+        write_snapshot(out.put(id), snapshot);
+    }
     out.finish()
 }
 
 pub(super) fn decode_answer(body: &[u8]) -> Option<Answer> {
     let mut reader = Reader::versioned(body, VERSION)?;
-    let code = ErrorCode::from_code(reader.u16()?.cast_signed())?;
-    let states = reader.list(|item| Some((item.partition()?, read_snapshot(item)?)))?;
+    let code: ErrorCode = reader.get()?;
+    let states = reader.list(|item| Some((item.get()?, read_snapshot(item)?)))?;
     Some(if code.is_ok() { Ok(states) } else { Err(code) })
 }
 

@@ -1,8 +1,16 @@
 //! The encoding of Mainstem's records in the internal topics: big-endian integers, varints and
 //! length-prefixed strings. A reader never panics, and never allocates according to a length that
 //! the input claims.
+//!
+//! The broker's services use the same format for their bodies, and declare them with [`layout!`].
+
+mod bodies;
 
 use bytes::Bytes;
+pub use mainstem_peers::{
+    codec::{Decode, Encode, Input, Output},
+    layout,
+};
 use mainstem_record::{
     Offset, PartitionId, PartitionIndex, TopicId,
     fields::{read_array, read_slice},
@@ -10,13 +18,21 @@ use mainstem_record::{
 };
 use uuid::Uuid;
 
+pub(crate) use self::bodies::values;
+pub use self::bodies::{Varint, decode, decode_shared, encode};
+
 /// Builds a key or a value.
 #[derive(Debug, Default)]
 pub struct Writer(Vec<u8>);
 
 /// Parses a key or a value. A method returns `None` if the input is corrupt.
 #[derive(Debug)]
-pub struct Reader<'a>(&'a [u8]);
+pub struct Reader<'a>(
+    /// The unread bytes.
+    &'a [u8],
+    /// The whole body, if decoded [`Bytes`] share its memory.
+    Option<&'a Bytes>,
+);
 
 // === impl Writer ===
 
@@ -110,12 +126,17 @@ impl Writer {
 
 impl<'a> Reader<'a> {
     pub fn new(bytes: &'a [u8]) -> Self {
-        Self(bytes)
+        Self(bytes, None)
     }
 
     /// Returns a reader positioned after the first byte, or `None` if that byte is not `version`.
     pub fn versioned(bytes: &'a [u8], version: u8) -> Option<Self> {
-        bytes.strip_prefix(&[version]).map(Self)
+        bytes.strip_prefix(&[version]).map(Self::new)
+    }
+
+    /// As [`Self::versioned`], but decoded [`Bytes`] are slices of `body` instead of copies.
+    pub(crate) fn shared(body: &'a Bytes, version: u8) -> Option<Self> {
+        Some(Self(body.strip_prefix(&[version])?, Some(body)))
     }
 
     /// Returns the unread bytes.
