@@ -1,4 +1,4 @@
-//! The methods of [`Broker`] that delegate to [`KafkaBroker`].
+//! The methods of [`Broker`] that delegate to [`KafkaBroker`] or to [`Core`].
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -68,6 +68,7 @@ impl Broker {
         fn allows_unsecured(operation: Operation, resource: Resource<'_>) -> bool;
         fn image() -> Arc<Image>;
         fn is_gateway() -> bool;
+        fn has_lost_controller() -> bool;
         fn endpoint(listener: &str, id: BrokerId) -> Option<BrokerEndpoint>;
         fn live_gateways(listener: &str) -> Vec<BrokerEndpoint>;
         fn cluster(listener: &str) -> ClusterInfo;
@@ -194,5 +195,25 @@ impl Broker {
             transaction: TransactionRef<'_>,
             request: CommitRequest
         ) -> Vec<CommitTopicAnswer>;
+    }
+
+    /// See [`Core::is_isolated`].
+    pub fn is_isolated(&self) -> bool {
+        self.core.is_isolated()
+    }
+
+    /// See [`Core::is_decommissioning`].
+    pub fn is_decommissioning(&self) -> bool {
+        self.core.is_decommissioning()
+    }
+
+    /// See [`Core::server_reference`].
+    pub fn server_reference(&self, listener: &str, turn: u64) -> Option<String> {
+        self.core.server_reference(listener, turn)
+    }
+
+    /// See [`Core::wants_presence`].
+    pub fn wants_presence(&self) -> bool {
+        self.core.wants_presence()
     }
 }

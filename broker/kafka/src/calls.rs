@@ -32,7 +32,9 @@ impl KafkaBroker {
     delegate! {
         fn allows_unsecured(operation: Operation, resource: Resource<'_>) -> bool;
         fn image() -> Arc<Image>;
+        fn node_id() -> BrokerId;
         fn is_gateway() -> bool;
+        fn has_lost_controller() -> bool;
         fn endpoint(listener: &str, id: BrokerId) -> Option<BrokerEndpoint>;
         fn live_gateways(listener: &str) -> Vec<BrokerEndpoint>;
         fn cluster(listener: &str) -> ClusterInfo;
@@ -54,6 +56,7 @@ impl KafkaBroker {
             partitions: &[PartitionId],
             give_up: impl Future<Output = ()>
         ) -> Result<BTreeMap<PartitionId, Result<(), TopicError>>, TopicError>;
+        async fn leader_end(id: PartitionId) -> Result<Offset, ErrorCode>;
         async fn log_dir() -> LogDir;
         async fn quorum() -> Result<Quorum, TopicError>;
         async fn reassign(
@@ -64,6 +67,24 @@ impl KafkaBroker {
             index: PartitionIndex
         ) -> Option<Placement>;
         async fn init_producer_id() -> Result<(ProducerId, ProducerEpoch), ErrorCode>;
+    }
+
+    /// Returns the topic in the current image, or Kafka's code for an unknown name or id.
+    #[inline]
+    pub fn find_topic(&self, topic: &TopicRef<'_>) -> Result<Arc<Topic>, ErrorCode> {
+        self.core.find_topic(&self.core.image(), topic)
+    }
+
+    /// Returns a count that grows whenever a partition becomes readable on this node.
+    #[inline]
+    pub fn opened_partitions_count(&self) -> u64 {
+        *self.core.opened_partitions().borrow()
+    }
+
+    /// Adds records that are sent to a client to the traffic of `topic`.
+    #[inline]
+    pub fn count_sent(&self, topic: TopicId, records: u64, bytes: u64) {
+        self.core.traffic.sent(topic, records, bytes);
     }
 
     /// Returns a gateway's tunnels to the brokers. Each tunnel is opened on first use.

@@ -9,6 +9,7 @@
 //! Kafka's error code.
 
 mod calls;
+mod permitted;
 
 use std::sync::Arc;
 
@@ -53,6 +54,8 @@ pub struct KafkaBroker {
     shares: Shares,
     security: Option<Security>,
     quotas: Quotas,
+    /// Keeps the batches that gateways relay in order.
+    gateway_fence: Arc<GatewayFence>,
 }
 
 // === impl KafkaBroker ===
@@ -79,6 +82,7 @@ impl KafkaBroker {
             shares,
             security,
             quotas,
+            gateway_fence: Arc::default(),
         })
     }
 
@@ -88,7 +92,8 @@ impl KafkaBroker {
         self.groups.close().await;
     }
 
-    /// The services that every node has, whatever its roles.
+    /// The services that every node has, whatever its roles. The Kafka server does not use them
+    /// directly.
     #[inline]
     pub fn core(&self) -> &Arc<Core> {
         &self.core

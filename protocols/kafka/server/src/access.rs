@@ -46,7 +46,7 @@ impl Call<'_> {
 
     /// The caller's rights.
     pub(crate) fn rights(&self) -> Rights<'_> {
-        self.broker().core().rights(self.caller)
+        self.broker().rights(self.caller)
     }
 
     /// Checks the operation that the API table states. A denial is audited.

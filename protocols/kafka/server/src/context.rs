@@ -3,8 +3,8 @@
 use std::sync::{Arc, OnceLock};
 
 use mainstem_broker_kafka::{
-    Caller, ClusterInfo, ErrorCode, GatewayFence, GatewayView, GroupError, KafkaBroker, Origin,
-    ShareConnection, TopicError, Tunnels,
+    Caller, ClusterInfo, ErrorCode, GatewayView, GroupError, KafkaBroker, Origin, ShareConnection,
+    TopicError, Tunnels,
 };
 use mainstem_config::Config;
 use mainstem_env::Env;
@@ -35,8 +35,6 @@ pub(crate) struct Context {
     pub(crate) matching: Arc<tokio::sync::Mutex<()>>,
     /// At a gateway, the tunnels to the brokers.
     pub(crate) tunnels: Tunnels,
-    /// At a broker, keeps relayed batches in order.
-    pub(crate) fence: GatewayFence,
 }
 
 /// The context in which a handler serves one request.

@@ -44,7 +44,7 @@ mod wire;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use mainstem_broker_kafka::{GatewayFence, KafkaBroker};
+use mainstem_broker_kafka::KafkaBroker;
 use mainstem_config::Config;
 use mainstem_env::Env;
 use mainstem_net::{ByteBudget, Handler};
@@ -91,7 +91,6 @@ impl KafkaServer {
             matching: Arc::default(),
             responses: ByteBudget::new(kafka.inflight_bytes_max),
             tunnels: broker.tunnels(),
-            fence: GatewayFence::default(),
             env,
             broker,
             metrics,

@@ -130,7 +130,7 @@ impl TimeLimit<'_> {
             }
             // The step may finish, because only a CONNACK can refer the client of a drained node to
             // another node.
-            None if self.context.broker.core().is_decommissioning() => {
+            None if self.context.broker.is_decommissioning() => {
                 let deadline = self.deadline.min(env.now() + DRAIN_MAX);
                 let result = before(env, deadline, step).await;
                 result.unwrap_or(Err(Rejected::Ended("moved")))
@@ -266,7 +266,7 @@ async fn open_session(
         let what = "a backup is being restored";
         return Err(DecodeError::new(ReasonCode::SERVER_UNAVAILABLE, what));
     }
-    if context.broker.core().is_decommissioning() {
+    if context.broker.is_decommissioning() {
         let reason = ReasonCode::USE_ANOTHER_SERVER;
         return Err(DecodeError::new(reason, super::end::DRAINED));
     }
@@ -280,9 +280,7 @@ async fn open_session(
         ));
     }
     let caller = &identity.caller;
-    if caller.client_id.len() > PRESENCE_CLIENT_ID_BYTES_MAX
-        && context.broker.core().wants_presence()
-    {
+    if caller.client_id.len() > PRESENCE_CLIENT_ID_BYTES_MAX && context.broker.wants_presence() {
         let what = "with presence, a client id may have at most 1024 bytes";
         return Err(DecodeError::new(
             ReasonCode::CLIENT_IDENTIFIER_NOT_VALID,

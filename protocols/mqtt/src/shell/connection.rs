@@ -418,7 +418,7 @@ impl<'s> Shell<'s> {
                 PassedDeadline::KeepAlive if is_listening => self.end(End::KeepAlive),
                 PassedDeadline::KeepAlive => self.deadlines.heard(),
                 PassedDeadline::WriteStall => self.end(End::WriteStall),
-                PassedDeadline::Unanswered if self.context.broker.core().has_lost_controller() => {
+                PassedDeadline::Unanswered if self.context.broker.has_lost_controller() => {
                     self.end(End::CutOff);
                 }
                 PassedDeadline::Unanswered => {

@@ -97,10 +97,9 @@ impl EndedConnection {
     /// Refines [`End::Shutdown`]: the listener also closes connections when the node keeps running
     /// but is isolated or being drained.
     pub(crate) fn explain_drain(&mut self, context: &Context) {
-        let core = context.broker.core();
-        if self.end == End::Shutdown && core.is_isolated() {
+        if self.end == End::Shutdown && context.broker.is_isolated() {
             self.end = End::CutOff;
-        } else if self.end == End::Shutdown && core.is_decommissioning() {
+        } else if self.end == End::Shutdown && context.broker.is_decommissioning() {
             self.end = End::Moved;
         }
     }
@@ -230,8 +229,9 @@ pub(crate) fn reference(
     reason: Option<ReasonCode>,
 ) -> Option<String> {
     reason.filter(|reason| *reason == ReasonCode::USE_ANOTHER_SERVER)?;
-    let core = context.broker.core();
-    core.server_reference(transport.name(), context.env.random_u64())
+    context
+        .broker
+        .server_reference(transport.name(), context.env.random_u64())
 }
 
 /// The properties of a CONNACK or DISCONNECT that ends a connection.

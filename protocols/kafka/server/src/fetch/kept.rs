@@ -70,7 +70,7 @@ impl KeptLookups {
         }
         let stamp = Stamp {
             image_version: broker.image().version,
-            opened: *broker.core().opened_partitions().borrow(),
+            opened: broker.opened_partitions_count(),
             isolation,
         };
         let kept = kept.filter(|kept| kept.stamp == stamp);

@@ -249,7 +249,7 @@ impl Relay<'_> {
         let broker = self.job.call.broker();
         let topic = TopicRef::Id(id.topic);
         self.job.call.rights().topic(op::Read, topic)?;
-        broker.core().find_topic(&broker.image(), &topic)?;
+        broker.find_topic(&topic)?;
         let placement = broker.placement(&topic, id.index);
         let placement = placement.ok_or(ErrorCode::UnknownTopicOrPartition)?;
         placement.leader.ok_or(ErrorCode::NotLeaderOrFollower)

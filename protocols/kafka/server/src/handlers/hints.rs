@@ -55,7 +55,7 @@ impl Hints {
         }
         let hint = broker.leader_hint(topic, PartitionIndex(index))?;
         // A leader that has lost contact with the cluster still finds itself in its image.
-        let elsewhere = |id: &_| code != leader_moved[0].code() || *id != broker.core().node_id();
+        let elsewhere = |id: &_| code != leader_moved[0].code() || *id != broker.node_id();
         let leader = broker.endpoint(&self.listener, hint.leader.filter(elsewhere)?)?;
         let id = leader.id.0;
         self.nodes.insert(id, leader);

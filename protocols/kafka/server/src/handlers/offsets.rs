@@ -81,11 +81,13 @@ async fn list_one(
     asked: &ListOffsetsPartition,
     isolation: Isolation,
 ) -> Result<FoundOffset, ErrorCode> {
-    let place = (topic, PartitionIndex(asked.partition_index));
+    let index = PartitionIndex(asked.partition_index);
     let epoch = LeaderEpoch(asked.current_leader_epoch);
     let query = query(call.version, asked.timestamp).ok_or(ErrorCode::UnsupportedVersion)?;
-    let core = call.broker().core();
-    core.list_offset(place, epoch, isolation, query).await
+    let broker = call.broker();
+    broker
+        .list_offset_with_permit(topic, index, epoch, isolation, query)
+        .await
 }
 
 fn listed(
@@ -133,7 +135,7 @@ pub(crate) async fn for_leader_epoch(
     call: &Call<'_>,
     request: OffsetForLeaderEpochRequest,
 ) -> OffsetForLeaderEpochResponse {
-    let core = call.broker().core();
+    let broker = call.broker();
     let rights = call.rights();
     let topics = request.topics.into_iter().map(|topic| {
         let permit = rights.topic(op::DescribeEpochs, TopicRef::Name(&topic.topic));
@@ -141,7 +143,8 @@ pub(crate) async fn for_leader_epoch(
             let index = PartitionIndex(asked.partition);
             let current = LeaderEpoch(asked.current_leader_epoch);
             let epoch = LeaderEpoch(asked.leader_epoch);
-            let result = permit.and_then(|permit| core.epoch_end((permit, index), current, epoch));
+            let result = permit
+                .and_then(|permit| broker.epoch_end_with_permit(permit, index, current, epoch));
             let response = EpochEndOffset::default().with_partition(asked.partition);
             match result {
                 Ok((epoch, end)) => response.with_leader_epoch(epoch.0).with_end_offset(end.0),
@@ -164,7 +167,7 @@ pub(crate) async fn delete_records(
     call: &Call<'_>,
     request: DeleteRecordsRequest,
 ) -> DeleteRecordsResponse {
-    let core = call.broker().core();
+    let broker = call.broker();
     let mut topics = Vec::with_capacity(request.topics.len());
     for topic in request.topics {
         let authorized = call.rights().topic(op::Delete, TopicRef::Name(&topic.name));
@@ -173,7 +176,11 @@ pub(crate) async fn delete_records(
             let index = PartitionIndex(asked.partition_index);
             let before = Offset(asked.offset);
             let result = match authorized {
-                Ok(permit) => core.delete_records((permit, index), before).await,
+                Ok(permit) => {
+                    broker
+                        .delete_records_with_permit(permit, index, before)
+                        .await
+                }
                 Err(code) => Err(code),
             };
             let response =

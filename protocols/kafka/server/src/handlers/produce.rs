@@ -12,8 +12,8 @@ use kafka_protocol::messages::{
     },
 };
 use mainstem_broker_kafka::{
-    Acks, Caller, Checked, ErrorCode, Origin, Permit, ProduceError, ProduceTicket, Produced,
-    Producer, RECORD_ERRORS_MAX, TopicRef, TransactionRef, Verified, charge_work, op,
+    Acks, Caller, Checked, ErrorCode, Permit, ProduceError, ProduceTicket, Produced, Producer,
+    RECORD_ERRORS_MAX, TopicRef, TransactionRef, Verified, charge_work, op,
     security::{Operation, Rate, Resource},
 };
 use mainstem_record::{BatchError, BatchHeader, Codec, PartitionIndex, TopicId};
@@ -254,14 +254,20 @@ async fn append(
         (Err(code), _) => Err(code.into()),
         (_, Err(error)) => Err(error),
         (Ok((topic, acks)), Ok(header)) => {
-            let core = call.broker().core();
+            let broker = call.broker();
             let index = PartitionIndex(index);
             // An idempotent producer needs no fence, because sequence numbers keep the order.
             match call.origin.filter(|_| !header.has_producer()) {
                 Some(origin) => {
-                    Box::pin(produce_fenced(call, origin, topic, index, batch, acks)).await
+                    let relayed =
+                        broker.produce_relayed(origin, call.caller, topic, index, batch, acks);
+                    Box::pin(relayed).await
                 }
-                None => core.produce(verified, topic, index, batch, acks).await,
+                None => {
+                    broker
+                        .produce_with_permit(verified, topic, index, batch, acks)
+                        .await
+                }
             }
         }
     };
@@ -271,25 +277,6 @@ async fn append(
         records,
         ticket,
     }
-}
-
-/// Appends a relayed batch, unless a later batch of the same producer has come through another
-/// gateway.
-async fn produce_fenced(
-    call: &Call<'_>,
-    origin: &Origin,
-    topic: Permit<op::Write, TopicRef<'_>>,
-    index: PartitionIndex,
-    batch: Bytes,
-    acks: Acks,
-) -> Result<ProduceTicket, ProduceError> {
-    let core = call.broker().core();
-    let fence = &call.context.fence;
-    let producer = (origin, call.caller);
-    let admitted = fence.admit(core, producer, (topic.get(), index)).await?;
-    let ticket = core.produce(None, topic, index, batch, acks).await?;
-    admitted.map_or(Ok(()), |admitted| fence.confirm(admitted))?;
-    Ok(ticket)
 }
 
 /// Runs Kafka's checks before the partition is looked up: the records must be exactly one batch,
@@ -350,7 +337,7 @@ async fn give_up(
             return GiveUpReason::Timeout;
         }
         if let Some(drain) = &drain
-            && context.broker.core().has_lost_controller()
+            && context.broker.has_lost_controller()
         {
             drain.cancel();
             return GiveUpReason::CutOff;

@@ -79,7 +79,7 @@ fn count(call: &Call<'_>, response: &ShareResponse) {
         let bytes = outcome.bytes() as u64;
         call.context.metrics.fetched_records.inc_by(records);
         call.context.metrics.fetched_bytes.inc_by(bytes);
-        call.broker().core().traffic.sent(id.topic, records, bytes);
+        call.broker().count_sent(id.topic, records, bytes);
     }
 }
 

@@ -171,10 +171,9 @@ fn response(
         let records = count_records(&partition.records);
         if records > 0 {
             metrics.fetched_records.inc_by(records);
-            let core = call.context.broker.core();
-            if let Ok(topic) = core.find_topic(&core.image(), &key.topic_ref()) {
-                core.traffic
-                    .sent(topic.id, records, partition.bytes() as u64);
+            let broker = &call.context.broker;
+            if let Ok(topic) = broker.find_topic(&key.topic_ref()) {
+                broker.count_sent(topic.id, records, partition.bytes() as u64);
             }
         }
         match topics.last_mut().filter(|_| last.as_ref() == Some(&key)) {

@@ -92,13 +92,13 @@ impl Reading {
         let topic = self.permit.as_ref().map_err(|code| *code)?.by_ref();
         let index = PartitionIndex(self.wanted.index);
         let epoch = LeaderEpoch(self.wanted.current_epoch);
-        let core = call.broker().core();
-        let led = core.fetch_partition(topic, index, epoch, isolation);
+        let broker = call.broker();
+        let led = broker.fetch_with_permit(topic, index, epoch, isolation);
         let (Err(ErrorCode::NotLeaderOrFollower), Some(rack)) = (&led, &self.rack) else {
             return led;
         };
         let place = (&**rack, Offset(self.wanted.offset));
-        let followed = core.fetch_follower((topic.get(), index), (epoch, isolation), place);
+        let followed = broker.fetch_follower((topic.get(), index), (epoch, isolation), place);
         followed.ok_or(ErrorCode::NotLeaderOrFollower)
     }
 

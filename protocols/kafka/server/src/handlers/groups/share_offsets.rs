@@ -175,21 +175,25 @@ async fn put_topics(
 
 /// Returns the lag of the partitions whose leaders respond in time.
 async fn lags(call: &Call<'_>, offsets: Vec<ShareOffset>) -> BTreeMap<PartitionId, i64> {
-    let core = call.broker().core();
+    let broker = call.broker();
     let mut lags = BTreeMap::new();
     let mut asked = Vec::new();
     for offset in offsets {
-        asked.push(async move { (offset, core.leader_end(offset.partition).await) }.boxed());
+        asked.push(async move { (offset, broker.leader_end(offset.partition).await) }.boxed());
     }
     let asking = async {
         let mut responses = stream::iter(asked).buffer_unordered(END_REQUESTS_MAX);
         while let Some((offset, end)) = responses.next().await {
             if let Ok(end) = end {
-                lags.insert(offset.partition, offset.unfinished(&core.image(), end));
+                lags.insert(offset.partition, offset.unfinished(&broker.image(), end));
             }
         }
     };
-    let _ = core.env.timeout(ENDS_WAIT_MAX, asking.boxed()).await;
+    let _ = call
+        .context
+        .env
+        .timeout(ENDS_WAIT_MAX, asking.boxed())
+        .await;
     lags
 }
 
