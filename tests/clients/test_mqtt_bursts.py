@@ -3,7 +3,8 @@
 import pytest
 from confluent_kafka import Producer
 
-from harness.socket_device import PUBACK, SocketDevice, publish
+from harness.packet_client import PUBACK
+from harness.socket_device import SocketDevice, publish
 
 COUNT = 20_000
 DROPPED = "mainstem_mqtt_dropped_total"
@@ -26,7 +27,7 @@ def produce(node, topic, values):
 @pytest.mark.parametrize("source", ["kafka", "mqtt"])
 def test_a_burst_into_a_new_topic_arrives_whole(broker, prefix, source):
     root = f"burst-{source}-{len(prefix)}"
-    reader = SocketDevice(broker, f"{root}-reader").accepted().subscribe(f"{prefix}{root}/#")
+    reader = SocketDevice(broker, f"{root}-reader").accepted().subscribed(f"{prefix}{root}/#")
     publisher = SocketDevice(broker, f"{root}-publisher").accepted()
     if source == "kafka":
         produce(broker, root, numbers(COUNT))
@@ -42,14 +43,14 @@ def test_a_burst_into_a_new_topic_arrives_whole(broker, prefix, source):
 def test_a_subscriber_beyond_the_lag_limit_is_shed_and_stays_connected(make_broker, prefix):
     settings = {"mqtt.max.subscriber.lag": "50", "mqtt.max.queued.messages": "10"}
     node = make_broker(f"shed-{len(prefix)}", settings)
-    reader = SocketDevice(node, "sleeper").accepted().subscribe(f"{prefix}shed/#")
+    reader = SocketDevice(node, "sleeper").accepted().subscribed(f"{prefix}shed/#")
     publisher = SocketDevice(node, "publisher").accepted()
     # Far more than the socket buffers take.
     count, padding = 1000, bytes(50_000)
     for number in range(count):
         publisher.send(publish(f"shed/{number}", padding))
     publisher.send(publish(f"shed/{count}", b"", 1))
-    publisher.read(PUBACK)
+    publisher.expect(PUBACK)
 
     got = []
     while count not in got:

@@ -3,7 +3,8 @@
 from confluent_kafka import Consumer, TopicPartition
 from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic
 
-from harness.socket_device import PUBACK, PUBREC, SocketDevice, publish
+from harness.packet_client import PUBACK, PUBREC
+from harness.socket_device import SocketDevice, publish
 from harness.wait import let_pass
 
 WEEK_S = 7 * 24 * 3600
@@ -23,7 +24,7 @@ def test_a_topic_created_by_mqtt_keeps_a_week(broker, devices):
 def test_a_topic_with_one_day_keeps_it_and_is_reported_at_start(make_broker):
     node = make_broker("one-day", {"mqtt.created.topic.retention.ms": "86400000"}, True)
     device = SocketDevice(node, "a", then=publish("daily/a", b"x", 1))
-    device.accepted().read(PUBACK)
+    device.accepted().expect(PUBACK)
     device.close()
     del node.settings["mqtt.created.topic.retention.ms"]
     node.restart()
@@ -41,14 +42,14 @@ def test_a_qos_2_repeat_is_stored_once_after_producer_expiry_rolls_and_a_crash(m
 
     def send_without_pubrel():
         device = SocketDevice(node, "meter", clean=False, then=publish("once/a", b"once", 2))
-        device.accepted().read(PUBREC)
+        device.accepted().expect(PUBREC)
         device.close()
 
     send_without_pubrel()
     filler = SocketDevice(node, "filler").accepted()
     for _ in range(8):
         filler.send(publish("once/b", bytes(500_000), 1))
-        filler.read(PUBACK)
+        filler.expect(PUBACK)
     filler.close()
     node.kill()
     node.start()

@@ -1,7 +1,6 @@
 """What CONNACK announces is stored, counts and windows lie above real use, and rejections are reported."""
 
 import os
-import struct
 import threading
 
 import pytest
@@ -9,7 +8,7 @@ from confluent_kafka.admin import AdminClient, NewTopic
 
 from harness.device import Device
 from harness.kafka_clients import Confluent
-from harness.packet_client import DISCONNECT, PUBACK, PUBREC, PacketClient, Received, field, packet
+from harness.packet_client import DISCONNECT, PUBACK, PUBREC, PacketClient, Received, connect_packet, field, packet
 from harness.wait import let_pass, until
 
 RESTARTABLE = True
@@ -243,7 +242,7 @@ def test_forced_disconnects_name_the_client_and_the_cause(broker, connect):
 
     connect(broker, "too-big").send(b"\x30\xff\xff\x7f")
     reported("too-big", "packet_too_large", "maximum packet size")
-    connect(broker, "twice").send(packet(0x10, field("MQTT") + struct.pack(">BBH", 4, 2, 0) + field("twice")))
+    connect(broker, "twice").send(connect_packet("twice"))
     reported("twice", "protocol_error", "second CONNECT")
     connect(broker, "silent", keep_alive=1)
     reported("silent", "keep_alive")

@@ -6,8 +6,9 @@ from functools import partial
 
 import pytest
 
+from harness.packet_client import CONNACK, PUBACK
 from harness.records import Message
-from harness.socket_device import CONNACK, DISCONNECT, PUBACK, SocketDevice, publish
+from harness.socket_device import DISCONNECT, SocketDevice, publish
 from harness.wait import until
 
 DEVICES = 40
@@ -57,7 +58,7 @@ def by_topic(messages):
 
 
 def watch(connect, node, root):
-    return connect(node, f"{root}-watcher").accepted().subscribe(f"{root}/#")
+    return connect(node, f"{root}-watcher").accepted().subscribed(f"{root}/#")
 
 
 def offline(topic):
@@ -78,18 +79,18 @@ def test_the_old_will_comes_before_the_new_birth(nodes, connect, root, clean, dr
 
     old = [announce(old_node, topic) for topic in topics]
     for device in old:
-        device.accepted().read(PUBACK)
+        device.accepted().expect(PUBACK)
     new = []
     for device, topic in zip(old, topics, strict=True):
         if dropped:
             device.close()
         new.append(announce(new_node, topic))
     for device in new:
-        device.accepted().read(PUBACK)
+        device.accepted().expect(PUBACK)
 
     expected = [b"online", b"offline", b"online"]
     assert by_topic(watcher.messages(3 * DEVICES)) == dict.fromkeys(topics, expected)
-    late = connect(other, f"{root}-late").accepted().subscribe(f"{root}/#")
+    late = connect(other, f"{root}-late").accepted().subscribed(f"{root}/#")
     assert by_topic(late.messages(DEVICES)) == {topic: [b"online"] for topic in topics}
     # No will follows: the next message is the marker.
     new[0].send(publish(f"{root}/marker", b"", 1))
@@ -128,10 +129,10 @@ def test_the_will_of_a_killed_node_comes_before_the_new_birth(make_broker, conne
     node = make_broker(f"killed-{root}", restartable=True)
     topic = f"{root}/state"
     birth = publish(topic, b"online", 1, retain=True)
-    connect(node, topic, clean, offline(topic), then=birth).accepted().read(PUBACK)
+    connect(node, topic, clean, offline(topic), then=birth).accepted().expect(PUBACK)
     node.kill()
     node.start()
-    connect(node, topic, clean, offline(topic), then=birth).accepted().read(PUBACK)
+    connect(node, topic, clean, offline(topic), then=birth).accepted().expect(PUBACK)
     assert watch(connect, node, root).messages(1) == [(topic, b"online")]
     node.stop()
 
@@ -141,7 +142,7 @@ def test_a_subscriber_that_reads_nothing_is_taken_over(broker, connect, root):
     publisher = connect(broker, f"{root}-publisher").accepted()
     for _ in range(64):
         publisher.send(publish(f"{root}/picture", bytes(500_000), 1))
-        publisher.read(PUBACK)
+        publisher.expect(PUBACK)
     new = watch(connect, broker, root)
     publisher.send(publish(f"{root}/marker", b""))
     assert new.messages(1) == [(f"{root}/marker", b"")]
@@ -155,10 +156,10 @@ def test_a_subscription_begins_after_what_was_acknowledged(three, connect, root)
         topic = f"{root}/{number}"
         subscriber = connect(node, topic).accepted()
         publisher.send(publish(topic, b"before", 1))
-        publisher.read(PUBACK)
-        subscriber.subscribe(topic)
+        publisher.expect(PUBACK)
+        subscriber.subscribed(topic)
         publisher.send(publish(topic, b"after", 1))
-        publisher.read(PUBACK)
+        publisher.expect(PUBACK)
         assert subscriber.messages(1) == [(topic, b"after")]
 
 
@@ -167,7 +168,7 @@ def test_a_subscription_finds_what_its_connection_has_just_retained(nodes, conne
     for number in range(20):
         topic = f"{root}/{number}"
         device.send(publish(topic, b"state", retain=True))
-        assert device.subscribe(topic).is_next_retained()
+        assert device.subscribed(topic).is_next_retained()
         assert device.messages(1) == [(topic, b"state")]
 
 
@@ -183,13 +184,13 @@ def test_the_will_comes_first_when_the_old_node_is_dead(make_cluster, connect, r
         return connect(node, topic, False, offline(topic), then=birth)
 
     for device in [announce(old_node, topic) for topic in topics]:
-        device.accepted().read(PUBACK)
+        device.accepted().expect(PUBACK)
     old_node.kill()
 
     def is_back(topic):
         """A CONNECT may be rejected while the partitions of the dead node fail over."""
         device = announce(new_node, topic)
-        return device.read(CONNACK)[1] == 0 and device.read(PUBACK)
+        return device.expect(CONNACK)[1] == 0 and device.expect(PUBACK)
 
     for topic in topics:
         until(partial(is_back, topic), f"{topic} is connected again", 60)

@@ -5,8 +5,9 @@ from functools import partial
 
 import pytest
 
+from harness.packet_client import CONNACK, PUBACK
 from harness.records import Message
-from harness.socket_device import CONNACK, DISCONNECT, PUBACK, SocketDevice, publish
+from harness.socket_device import DISCONNECT, SocketDevice, publish
 from harness.wait import let_pass, until
 
 TOPICS = [f"plugs/{number}" for number in range(12)]
@@ -28,7 +29,7 @@ def announce(node, topic, state):
     device = SocketDevice(node, topic, clean, Message(topic, b"off", 1, True), then=birth)
     # A CONNECT may be rejected while partitions fail over.
     with contextlib.suppress(OSError, AssertionError):
-        if device.read(CONNACK)[1] == 0 and device.read(PUBACK):
+        if device.expect(CONNACK)[1] == 0 and device.expect(PUBACK):
             return device
     device.close()
     return None
@@ -55,7 +56,7 @@ def test_a_node_that_stalled_stores_nothing_for_clients_that_have_moved(cluster)
             device.send(publish(topic, b"stale", 1, retain=True, mid=2))
         device.close()
     new = announce_all(new_node, b"back")
-    watcher = SocketDevice(other, "watcher").accepted().subscribe("plugs/#")
+    watcher = SocketDevice(other, "watcher").accepted().subscribed("plugs/#")
     old_node.resume()
     cluster.wait_formed()
     until(lambda: old_node.metric("mainstem_mqtt_sessions") == 0, "the old node has let the sessions go", 60)
@@ -75,7 +76,7 @@ def test_the_leader_rejects_what_a_stalled_node_had_taken(cluster, restarts):
         with contextlib.suppress(OSError, AssertionError):
             birth = publish(f"valves/{name}", state, 1, retain=True)
             device = SocketDevice(node, name, name != "persistent", will, then=birth).accepted()
-            return device.read(PUBACK) and device
+            return device.expect(PUBACK) and device
         return None
 
     def report_all(node, state, wills):
@@ -101,13 +102,13 @@ def test_the_leader_rejects_what_a_stalled_node_had_taken(cluster, restarts):
     for name in ("__mqtt_sessions", "__mqtt_retained"):
         cluster.replicas[name] = 3
         cluster.wait_whole(name)
-    reader = SocketDevice(new_node, "reader").accepted().subscribe("valves/#")
+    reader = SocketDevice(new_node, "reader").accepted().subscribed("valves/#")
     assert dict(reader.messages(len(names) + 1)) == {f"valves/{name}": b"new" for name in [*names, "marker"]}
 
 
 def test_a_node_that_stops_publishes_each_will_once(cluster):
     old_node, new_node, other = cluster.nodes.values()
-    watcher = SocketDevice(other, "watcher").accepted().subscribe("plugs/#")
+    watcher = SocketDevice(other, "watcher").accepted().subscribed("plugs/#")
     old = announce_all(old_node, b"on")
     old_node.stop()
     for device in old:
@@ -123,14 +124,14 @@ def test_a_will_that_cannot_commit_does_not_block_its_client_for_ever(cluster):
     node = cluster.nodes[cluster.topic("strict")[0].leader]
     will = Message("strict/state", b"off", 1, False)
     old = SocketDevice(node, "device", True, will, then=publish(will.topic, b"on", 1)).accepted()
-    old.read(PUBACK)
-    watcher = SocketDevice(node, "watcher").accepted().subscribe("strict/#")
+    old.expect(PUBACK)
+    watcher = SocketDevice(node, "watcher").accepted().subscribed("strict/#")
     away = next(other for other in cluster.nodes.values() if other is not node)
     away.stop()
     old.close()
     new = SocketDevice(node, "device", then=publish("plugs/0", b"back", 1)).accepted()
     until(lambda: "overdue will" in node.log_path.read_text(), "the will is overdue", 120, 0.5)
-    new.read(PUBACK)
+    new.expect(PUBACK)
     new.send(publish(will.topic, b"back", 1, mid=2))
     away.start()
     cluster.wait_whole("strict")
@@ -146,7 +147,7 @@ def test_a_will_outlasts_a_long_outage_of_its_partition(cluster):
     cluster.create_topic("strict", 1, config={"min.insync.replicas": "3"})
     cluster.wait_whole("strict")
     node = cluster.nodes[cluster.topic("strict")[0].leader]
-    watcher = SocketDevice(node, "watcher").accepted().subscribe("strict/#")
+    watcher = SocketDevice(node, "watcher").accepted().subscribed("strict/#")
     device = SocketDevice(node, "device", True, Message("strict/state", b"off", 1, False)).accepted()
     away = next(other for other in cluster.nodes.values() if other is not node)
     away.stop()

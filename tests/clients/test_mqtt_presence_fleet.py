@@ -14,7 +14,7 @@ import pytest
 from harness.api import Api
 from harness.device import Device
 from harness.mqtt_operator import Operator
-from harness.packet_client import field, packet
+from harness.packet_client import connect_packet
 from harness.presence import LIMIT_S, TOPIC, history, story, wait_story
 from harness.wait import until
 
@@ -46,7 +46,7 @@ class Fleet:
     def reconnect(self, number, dice):
         new = socket.create_connection(dice.choice(self.addresses), PATIENCE_S)
         try:
-            new.sendall(packet(0x10, field("MQTT") + bytes([4, number % 2 * 2, 0, 0]) + field(f"d{number}")))
+            new.sendall(connect_packet(f"d{number}", clean=number % 2 == 1))
             if new.recv(4, socket.MSG_WAITALL)[3:] != b"\0":
                 return
             self.accepted[number] += 1

@@ -8,8 +8,9 @@ import pytest
 from harness.device import Device
 from harness.history import Client
 from harness.mqtt_clients import Mosquitto, MqttJs, Paho
+from harness.packet_client import PUBACK
 from harness.paho_loop import stop_loop
-from harness.socket_device import PUBACK, SocketDevice, publish
+from harness.socket_device import SocketDevice, publish
 from harness.wait import until
 
 LIMIT_S = 60.0
@@ -93,7 +94,7 @@ def send(node, topic, numbers, client_id="publisher", keys=16):
         part = numbers[start : start + WINDOW]
         device.send(b"".join(publish(f"{topic}/{n % keys}", b"%d" % n, 1, mid=1 + n % WINDOW) for n in part))
         for _ in part:
-            device.read(PUBACK)
+            device.expect(PUBACK)
     device.close()
 
 
@@ -252,7 +253,7 @@ def test_nothing_is_lost_or_repeated_while_members_join_and_leave(cluster, topic
         publisher.send(b"".join(publish(f"{topic}/{n}", b"%d" % n, 1, mid=n + 1) for n in range(sent, sent + 300)))
         members[-2].unsubscribe(f"$share/g/{topic}/#")
         for _ in range(300):
-            publisher.read(PUBACK)
+            publisher.expect(PUBACK)
         publisher.close()
         sent += 300
     assert_once_each(members, range(sent))

@@ -50,15 +50,19 @@ def connect_packet(
     user: str | None = None,
     password: str | bytes | None = None,
     properties: bytes = b"",
+    will_qos: int = 1,
+    will_retain: bool = True,
+    will_properties: bytes = b"",
 ) -> bytes:
-    """`will` is (topic, payload), retained at QoS 1. A session that is not clean lasts for an hour."""
+    """`will` is (topic, payload). A session that is not clean lasts for an hour."""
 
     def block(content: bytes) -> bytes:
         return sized(content) if level == 5 else b""
 
     flags, tail = 2 if clean else 0, b""
     if will:
-        flags, tail = flags | 0x2C, block(b"") + field(will[0]) + field(will[1])
+        flags |= 0x04 | will_qos << 3 | will_retain << 5
+        tail = block(will_properties) + field(will[0]) + field(will[1])
     if user is not None:
         flags, tail = flags | 0x80, tail + field(user)
     if password is not None:

@@ -7,7 +7,7 @@ from typing import Any
 from confluent_kafka import Consumer, Producer
 from confluent_kafka.admin import AdminClient
 
-from .packet_client import CONNACK, PUBLISH, SUBACK, PacketConnection, Received, field, packet, sized
+from .packet_client import CONNACK, PUBLISH, SUBACK, PacketConnection, Received, connect_packet, field, packet, sized
 from .secured import ADMIN, SecuredNode
 from .wait import until
 
@@ -30,14 +30,20 @@ class RuledClient(PacketConnection):
     ) -> None:
         super().__init__((node.host, node.ports["mqtt"]), 5)
         self.socket.settimeout(LIMIT_S)
-        flags, tail = 2 if clean else 0, b""
-        if will:
-            flags, tail = flags | 0x0C, sized(b"\x18" + struct.pack(">I", will[1])) + field(will[0]) + field("will")
-        if login:
-            flags, tail = flags | 0xC0, tail + field(login[0]) + field(login[1])
-        properties = struct.pack(">BIBH", 0x11, 0 if clean else 3600, 0x21, window)
-        head = field("MQTT") + struct.pack(">BBH", 5, flags, 0) + sized(properties)
-        self.send(packet(0x10, head + field(client_id) + tail))
+        user, password = login or (None, None)
+        no_expiry = struct.pack(">BI", 0x11, 0) if clean else b""
+        connect = connect_packet(
+            client_id,
+            5,
+            clean,
+            will=(will[0], b"will") if will else None,
+            user=user,
+            password=password,
+            properties=no_expiry + struct.pack(">BH", 0x21, window),
+            will_retain=False,
+            will_properties=struct.pack(">BI", 0x18, will[1]) if will else b"",
+        )
+        self.send(connect)
         connack = self.expect(CONNACK)
         self.session_present, self.reason = bool(connack[0]), connack[1]
 
