@@ -7,14 +7,11 @@ use std::{
     net::SocketAddr,
     num::NonZeroUsize,
     process::{Child, ChildStdout, Command, Stdio},
-    sync::Arc,
     time::Duration,
 };
 
-use mainstem::{Listeners, Node, NodeDeps};
-use mainstem_config::Sources;
+use mainstem::{Listeners, Node};
 use mainstem_env::{Env, Scheduler, SchedulerOptions};
-use mainstem_metadata::StoreKind;
 use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
 use tempfile::{NamedTempFile, TempDir};
 
@@ -164,18 +161,9 @@ async fn serve(env: Env, data_dir: &str) -> Node {
         ("mqtt.linger.ms", linger_ms.as_str()),
         ("mainstem.io.shards", shards.as_str()),
     ];
-    let flags = flags
-        .map(|(key, value)| (key.to_owned(), value.to_owned()))
-        .into();
-    let config = mainstem_config::load(Sources {
-        flags,
-        ..Sources::default()
-    });
-    let config = Arc::new(config.expect("a configuration"));
+    let config = mainstem_test_rig::config(&flags);
     let listeners = Listeners::bind(&env, &config).await.expect("free ports");
-    let mut deps = NodeDeps::load(env, config, StoreKind::Memory)
-        .await
-        .expect("an identity");
+    let mut deps = mainstem_test_rig::deps(env, config).await;
     deps.advertised = listeners.advertised();
     let (_, kafka_port) = *deps.advertised.values().next().expect("a Kafka listener");
     let mqtt = listeners.addresses().and_then(|addresses| addresses.mqtt);

@@ -177,11 +177,9 @@ pub(super) fn nodes_of(admin: &Admin) -> Reply {
 mod tests {
     use std::sync::Arc;
 
-    use mainstem::{Node, NodeDeps};
     use mainstem_config::Config;
     use mainstem_env::Env;
     use mainstem_log::{Ack, Append};
-    use mainstem_metadata::StoreKind;
     use mainstem_record::{EncodedRecord, TimestampMs};
     use mainstem_simulation::{Faults, SimFs};
 
@@ -194,8 +192,7 @@ mod tests {
             data_dir: "/data".into(),
             ..Config::default()
         });
-        let deps = NodeDeps::load(env, config, StoreKind::Memory).await;
-        let node = Node::start(deps.expect("identity")).await.expect("node");
+        let node = mainstem_test_rig::start(env, config).await;
         let addresses = Addresses {
             cluster: None,
             clients: None,

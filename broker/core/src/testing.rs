@@ -1,6 +1,6 @@
 //! A node for the unit tests of this crate and of those above it, with its log and metadata in memory.
 
-use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
+use std::{collections::BTreeMap, path::Path, sync::Arc};
 
 use mainstem_config::Config;
 use mainstem_env::{Env, MemFs};
@@ -14,6 +14,48 @@ use crate::{
     BrokerDeps, Core,
     topics::{NewTopic, Replicas},
 };
+
+/// The options of metadata that a node with the directory `dir` keeps in memory.
+pub fn metadata_options(dir: &Path, node_id: u64) -> MetadataOptions {
+    MetadataOptions {
+        dir: dir.join("metadata"),
+        node_id,
+        store: StoreKind::Memory,
+        feature_level_max: None,
+    }
+}
+
+/// The options of a small log in the node's directory `dir`.
+pub fn log_options(dir: &Path) -> LogOptions {
+    LogOptions {
+        low_space_bytes: 0,
+        journal_bytes: 1 << 20,
+        tail_cache_bytes: 1 << 20,
+        ..LogOptions::new(dir.join("log"))
+    }
+}
+
+/// Starts a log, and returns the inputs of a node without peers, listeners or a tier.
+pub async fn deps(env: Env, config: Config, metadata: Metadata, options: LogOptions) -> BrokerDeps {
+    let registry = prometheus::Registry::new();
+    let (log, log_events) = Log::start(env.clone(), options, &registry)
+        .await
+        .expect("the log");
+    BrokerDeps {
+        mqtt_addresses: Default::default(),
+        env,
+        directory_id: Uuid::from_u128(config.node_id.unsigned_abs().into()),
+        config: Arc::new(config),
+        metadata,
+        log,
+        log_events,
+        peers: None,
+        peer_address: None,
+        registry,
+        listeners: Default::default(),
+        tier_store: None,
+    }
+}
 
 /// A node with the topic `t`, and that topic's one partition.
 pub async fn start() -> (Arc<Core>, PartitionId, Partition) {
@@ -34,38 +76,16 @@ pub(crate) async fn start_with(
     tail_cache_bytes: usize,
 ) -> (Arc<Core>, PartitionId, Partition) {
     let env = Env::real().with_fs(Arc::new(MemFs::new()));
-    let options = MetadataOptions {
-        dir: PathBuf::from("/metadata"),
-        node_id: 1,
-        store: StoreKind::Memory,
-        feature_level_max: None,
-    };
-    let metadata = Metadata::start(env.clone(), options)
+    let metadata = Metadata::start(env.clone(), metadata_options(Path::new("/"), 1))
         .await
         .expect("metadata");
-    let registry = prometheus::Registry::new();
     let options = LogOptions {
-        low_space_bytes: 0,
-        journal_bytes: 1 << 20,
         tail_cache_bytes,
-        ..LogOptions::new(PathBuf::from("/log"))
+        ..log_options(Path::new("/"))
     };
-    let (log, log_events) = Log::start(env.clone(), options, &registry)
-        .await
-        .expect("the log");
     let deps = BrokerDeps {
-        mqtt_addresses: Default::default(),
-        env,
-        config: Arc::new(config),
-        metadata,
-        log,
-        log_events,
-        peers: None,
-        peer_address: None,
-        registry,
-        listeners: Default::default(),
-        directory_id: Uuid::from_u128(1),
         tier_store,
+        ..deps(env, config, metadata, options).await
     };
     let core = Core::start(deps).await.expect("the core");
     let new = NewTopic {

@@ -1,4 +1,5 @@
-//! MQTT, byte by byte.
+//! MQTT, byte by byte: the packets that the raw clients of all Rust tests send, and a blocking
+//! client on a socket.
 
 use std::{
     io::{ErrorKind, Read as _, Write as _},
@@ -8,6 +9,7 @@ use std::{
 
 /// An answer on a busy machine.
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);
+const KEEP_ALIVE_S: u16 = 60;
 
 /// A packet as it came: the first byte and the body.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,7 +30,14 @@ pub struct Connection {
     packet_id: u16,
 }
 
-/// The remaining length.
+/// Decodes the remaining length of a packet as its bytes arrive.
+#[derive(Debug, Default)]
+pub struct RemainingLength {
+    value: usize,
+    shift: u32,
+}
+
+/// Encodes a variable byte integer, such as a remaining length. Kafka's unsigned varint is the same.
 pub fn varint(mut value: usize) -> Vec<u8> {
     let mut out = Vec::new();
     loop {
@@ -59,15 +68,23 @@ pub fn string(text: &[u8]) -> Vec<u8> {
 
 /// CONNECT with a clean session, a keep alive of 60 s and nothing else.
 pub fn connect(client_id: &str, level: u8) -> Vec<u8> {
-    connect_with(client_id, level, 0x02)
+    connect_with(client_id, level, 0x02, KEEP_ALIVE_S, &[])
 }
 
-/// CONNECT with these flags, a keep alive of 60 s and nothing else.
-fn connect_with(client_id: &str, level: u8, flags: u8) -> Vec<u8> {
+/// CONNECT without a will or a login. Only level 5 sends `properties`.
+pub fn connect_with(
+    client_id: &str,
+    level: u8,
+    flags: u8,
+    keep_alive_s: u16,
+    properties: &[u8],
+) -> Vec<u8> {
     let mut body = string(if level == 3 { b"MQIsdp" } else { b"MQTT" });
-    body.extend([level, flags, 0, 60]);
+    body.extend([level, flags]);
+    body.extend(keep_alive_s.to_be_bytes());
     if level == 5 {
-        body.push(0);
+        body.extend(varint(properties.len()));
+        body.extend(properties);
     }
     body.extend(string(client_id.as_bytes()));
     packet(0x10, &body)
@@ -95,6 +112,17 @@ pub fn subscribe(level: u8, packet_id: u16, filter: &[u8], options: u8) -> Vec<u
     body.extend(string(filter));
     body.push(options);
     packet(0x82, &body)
+}
+
+// === impl RemainingLength ===
+
+impl RemainingLength {
+    /// Takes the next byte, and returns the length if that byte was the last one.
+    pub fn push(&mut self, digit: u8) -> Option<usize> {
+        self.value |= usize::from(digit & 0x7f) << self.shift;
+        self.shift += 7;
+        (digit < 0x80).then_some(self.value)
+    }
 }
 
 // === impl Packet ===
@@ -145,7 +173,7 @@ impl Connection {
     pub fn kept_session(address: SocketAddr, client_id: &str) -> (Self, bool) {
         let level = 4;
         let mut connection = Self::open(address, level);
-        connection.send(&connect_with(client_id, level, 0));
+        connection.send(&connect_with(client_id, level, 0, KEEP_ALIVE_S, &[]));
         let connack = connection.receive().expect("CONNACK");
         assert_eq!((connack.first, connack.body[1]), (0x20, 0), "{connack:?}");
         (connection, connack.body[0] == 1)
@@ -162,15 +190,12 @@ impl Connection {
     /// If nothing comes in time.
     pub fn receive(&mut self) -> Option<Packet> {
         let first = self.byte()?;
-        let (mut length, mut shift) = (0usize, 0);
-        loop {
-            let digit = self.byte()?;
-            length |= usize::from(digit & 0x7f) << shift;
-            shift += 7;
-            if digit & 0x80 == 0 {
-                break;
+        let mut length = RemainingLength::default();
+        let length = loop {
+            if let Some(length) = length.push(self.byte()?) {
+                break length;
             }
-        }
+        };
         let mut body = vec![0; length];
         self.fill(&mut body)?;
         Some(Packet { first, body })

@@ -22,6 +22,7 @@
 mod clock;
 mod dice;
 mod disk;
+mod metrics;
 mod net;
 mod seeds;
 mod slow;
@@ -32,6 +33,7 @@ mod world;
 pub use clock::{HostClock, SimClock};
 pub use dice::Dice;
 pub use disk::{Chances, Counts, FaultKind, Faults, SimFs};
+pub use metrics::metric_sum;
 pub use net::{
     ChaosOptions, Fault, FaultClass, HostId, LinkOptions, NetOptions, SOCKET_BUFFER_BYTES, SimNet,
     Step, schedule,

@@ -33,12 +33,7 @@ async fn start_node(
     };
     let dir = dir.join(node.to_string());
     std::fs::create_dir(&dir).expect("a directory");
-    let options = MetadataOptions {
-        dir: dir.join("metadata"),
-        node_id: node.unsigned_abs().into(),
-        store: StoreKind::Memory,
-        feature_level_max: None,
-    };
+    let options = testing::metadata_options(&dir, node.unsigned_abs().into());
     let metadata = Metadata::start_in_cluster(Env::real(), options, together);
     let metadata = metadata.await.expect("metadata");
     let mut config = Config {

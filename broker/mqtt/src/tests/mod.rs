@@ -17,12 +17,12 @@ mod waiting;
 use std::{net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use mainstem_broker_core::BrokerDeps;
+use mainstem_broker_core::{BrokerDeps, testing};
 use mainstem_broker_mqtt_base::drops::Dropped;
 use mainstem_config::Config;
 use mainstem_env::Env;
 use mainstem_log::{Log, LogOptions};
-use mainstem_metadata::{Command, Metadata, MetadataOptions, StoreKind};
+use mainstem_metadata::{Command, Metadata};
 use uuid::Uuid;
 
 use super::*;
@@ -49,12 +49,7 @@ impl Node {
 
     pub(crate) async fn start_with(config: Config) -> Self {
         let dir = tempfile::tempdir().expect("a directory");
-        let options = MetadataOptions {
-            dir: dir.path().join("metadata"),
-            node_id: 1,
-            store: StoreKind::Memory,
-            feature_level_max: None,
-        };
+        let options = testing::metadata_options(dir.path(), 1);
         let metadata = Metadata::start(Env::real(), options)
             .await
             .expect("metadata");
@@ -125,44 +120,31 @@ impl RunningNode {
         config: &Arc<Config>,
         peers: Option<mainstem_peers::Peers>,
     ) -> Self {
-        let registry = prometheus::Registry::new();
         let options = LogOptions {
             shards: 1,
-            tail_cache_bytes: 1 << 20,
             shard_inflight_bytes_max: 1 << 22,
             shard_inflight_count_max: 1024,
             index_interval_bytes: 4096,
-            low_space_bytes: 0,
             producer_expiry: Duration::from_secs(3600),
             decompressed_bytes_max: 1 << 20,
             open_files_max: 64,
             dictionary_segment_bytes_min: 0,
-            journal_bytes: 1 << 20,
-            ..LogOptions::new(dir.join("log"))
+            ..testing::log_options(dir)
         };
-        let (log, log_events) = Log::start(Env::real(), options, &registry)
-            .await
-            .expect("the log");
+        let config = Config {
+            data_dir: dir.to_owned(),
+            ..(**config).clone()
+        };
         let deps = BrokerDeps {
-            mqtt_addresses: Default::default(),
-            env: Env::real(),
-            config: Arc::new(Config {
-                data_dir: dir.to_owned(),
-                ..(**config).clone()
-            }),
-            metadata: metadata.clone(),
-            log: log.clone(),
-            log_events,
             peer_address: peers
                 .as_ref()
                 .and_then(|peers| peers.local_addr())
                 .map(|address| address.to_string()),
             peers,
-            registry: registry.clone(),
-            listeners: Default::default(),
-            directory_id: Uuid::from_u128(config.node_id.unsigned_abs().into()),
-            tier_store: None,
+            ..testing::deps(Env::real(), config, metadata.clone(), options).await
         };
+        let log = deps.log.clone();
+        let registry = deps.registry.clone();
         let core = Core::start(deps).await.expect("the core");
         let mqtt = Mqtt::start(&core, None).await.expect("mqtt");
         Self {

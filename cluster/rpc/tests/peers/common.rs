@@ -67,19 +67,8 @@ impl Node {
 
     /// The sum of a metric over all labels that contain `label`.
     pub(crate) fn metric(&self, name: &str, label: &str) -> u64 {
-        let mut sum = 0.0;
-        for family in self.registry.gather() {
-            if family.name() != name {
-                continue;
-            }
-            for metric in family.get_metric() {
-                let labels = metric.get_label();
-                if label.is_empty() || labels.iter().any(|pair| pair.value() == label) {
-                    sum += metric.get_counter().get_value() + metric.get_gauge().get_value();
-                }
-            }
-        }
-        sum as u64
+        let label = (!label.is_empty()).then_some(label);
+        mainstem_simulation::metric_sum(&self.registry, name, label).unwrap_or(0.0) as u64
     }
 }
 

@@ -15,13 +15,13 @@ use kafka_protocol::{
 };
 use mainstem::NodeDeps;
 use mainstem_broker::KAFKA_LISTENER;
-use mainstem_config::{Config, Sources, load};
 use mainstem_env::{Env, MemFs};
 use mainstem_kafka::{KafkaDeps, KafkaProtocol};
-use mainstem_metadata::{Metadata, StoreKind};
+use mainstem_metadata::Metadata;
 use mainstem_net::Connection;
 use mainstem_peers::Peers;
 use mainstem_record::{BatchBuilder, TimestampMs};
+use mainstem_simulation::metric_sum;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
@@ -63,17 +63,8 @@ impl Node {
             ("mainstem.journal.bytes", "1048576"),
         ];
         all.extend_from_slice(flags);
-        let flags = all
-            .iter()
-            .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()));
-        let sources = Sources {
-            file: None,
-            env: Vec::new(),
-            flags: flags.collect(),
-        };
-        let config: Arc<Config> = Arc::new(load(sources).expect("config"));
         let env = Env::real().with_fs(Arc::new(MemFs::new()));
-        let deps = NodeDeps::load(env, config, StoreKind::Memory).await;
+        let deps = mainstem_test_rig::deps(env, mainstem_test_rig::config(&all)).await;
         let advertised = [
             (KAFKA_LISTENER, "broker.test"),
             ("external", "outside.test"),
@@ -81,7 +72,7 @@ impl Node {
         let advertised = advertised.map(|(name, host)| (name.to_owned(), (host.to_owned(), 9092)));
         let node = mainstem::Node::start(NodeDeps {
             advertised: advertised.into(),
-            ..deps.expect("identity")
+            ..deps
         });
         let node = node.await.expect("node");
         let protocol = KafkaProtocol::new(KafkaDeps {
@@ -132,15 +123,7 @@ impl Node {
 
     /// The sum of a counter or a gauge over all its labels.
     pub(crate) fn counter(&self, name: &str) -> f64 {
-        let families = self.registry.gather();
-        let family = families.iter().find(|family| family.name() == name);
-        family.map_or(0.0, |family| {
-            family
-                .get_metric()
-                .iter()
-                .map(|metric| metric.get_counter().get_value() + metric.get_gauge().get_value())
-                .sum()
-        })
+        metric_sum(&self.registry, name, None).unwrap_or(0.0)
     }
 }
 

@@ -2,10 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use super::{
-    World, bytes_of,
-    client::{Client, publish, text},
-};
+use mainstem_tests::mqtt::{packet, publish, string};
+
+use super::{World, client::Client};
 
 /// A subscriber of everything, and a version 5 publisher.
 async fn pair(world: &World) -> (Client, Client) {
@@ -32,7 +31,13 @@ async fn each_publish_reaches_its_own_topic_in_order() {
     for number in 1..=600u16 {
         let flags = if number <= 300 { 0 } else { 2 };
         let payload = number.to_be_bytes();
-        bytes.extend(publish(5, flags, &topic(number), (number, &payload)));
+        bytes.extend(publish(
+            5,
+            flags,
+            topic(number).as_bytes(),
+            number,
+            &payload,
+        ));
         expected
             .entry(topic(number))
             .or_default()
@@ -64,16 +69,16 @@ async fn a_rejected_publish_leaves_those_around_it_stored() {
     let world = World::with(|config| config.topic.max_message_bytes = 1000).await;
     let (mut reader, mut sender) = pair(&world).await;
     // It says that it is UTF-8, and is not.
-    let mut mislabelled = text("burst/a");
+    let mut mislabelled = string(b"burst/a");
     mislabelled.extend([0, 6, 2, 1, 1, 0xFF]);
     let packets = [
-        publish(5, 2, "burst/a", (1, b"1")),
-        publish(5, 2, "burst/a", (2, &[0; 1000])),
-        publish(5, 2, "burst/a", (3, b"3")),
-        publish(5, 2, "$SYS/forged", (4, b"4")),
-        publish(5, 2, "burst/a", (5, b"5")),
-        bytes_of(0x32, &mislabelled),
-        publish(5, 2, "burst/b", (7, b"7")),
+        publish(5, 2, b"burst/a", 1, b"1"),
+        publish(5, 2, b"burst/a", 2, &[0; 1000]),
+        publish(5, 2, b"burst/a", 3, b"3"),
+        publish(5, 2, b"$SYS/forged", 4, b"4"),
+        publish(5, 2, b"burst/a", 5, b"5"),
+        packet(0x32, &mislabelled),
+        publish(5, 2, b"burst/b", 7, b"7"),
     ];
     sender.send(&packets.concat()).await;
     for (id, reason) in (1..).zip([0, 0x97, 0, 0x87, 0, 0x99, 0]) {
@@ -91,7 +96,7 @@ async fn a_malformed_publish_ends_the_connection_after_those_before_it_are_store
     let world = World::new().await;
     let (mut reader, mut sender) = pair(&world).await;
     let topics = ["burst/a", "burst/a", "other/a", "burst/#", "burst/late"];
-    let packets = topics.map(|topic| publish(5, 0, topic, (0, b"x")));
+    let packets = topics.map(|topic| publish(5, 0, topic.as_bytes(), 0, b"x"));
     sender.send(&packets.concat()).await;
     assert_eq!(sender.rest().await.first(), Some(&0xE0));
     let mut received = Vec::new();
@@ -101,6 +106,6 @@ async fn a_malformed_publish_ends_the_connection_after_those_before_it_are_store
     received.sort();
     assert_eq!(received, topics[..3]);
     let mut other = world.dial().enter(4, "other").await;
-    other.send(&publish(4, 0, "burst/end", (0, b"x"))).await;
+    other.send(&publish(4, 0, b"burst/end", 0, b"x")).await;
     assert_eq!(message(&mut reader).await.0, "burst/end");
 }

@@ -1,9 +1,8 @@
 //! The first packets of a connection.
 
-use super::{
-    World, bytes_of,
-    client::{connect, text},
-};
+use mainstem_tests::mqtt::{connect, connect_with, packet, string};
+
+use super::World;
 
 /// The properties of a CONNACK by identifier, as far as tests look at them.
 fn property(connack: &[u8], id: u8) -> Option<&[u8]> {
@@ -30,7 +29,7 @@ async fn version_5_is_told_what_was_agreed() {
     let mut client = world.dial();
     // Session expiry for ever, keep alive off, no identifier.
     client
-        .send(&connect(5, "", (2, 0), &[0x11, 0xFF, 0xFF, 0xFF, 0xFF]))
+        .send(&connect_with("", 5, 2, 0, &[0x11, 0xFF, 0xFF, 0xFF, 0xFF]))
         .await;
     let (first, body) = client.packet().await;
     assert_eq!((first, body[0], body[1]), (0x20, 0, 0));
@@ -52,7 +51,7 @@ async fn what_was_asked_for_and_granted_is_not_repeated() {
     let world = World::new().await;
     let mut client = world.dial();
     client
-        .send(&connect(5, "mine", (2, 60), &[0x11, 0, 0, 0, 9]))
+        .send(&connect_with("mine", 5, 2, 60, &[0x11, 0, 0, 0, 9]))
         .await;
     let (_, body) = client.packet().await;
     for absent in [0x11, 0x12, 0x13] {
@@ -66,12 +65,12 @@ async fn a_client_that_takes_small_packets_gets_a_small_connack() {
     let mut client = world.dial();
     // CONNACK without what need not be said takes 2 + 3 + 3 + 5 + 3 bytes.
     client
-        .send(&connect(5, "mine", (2, 60), &[0x27, 0, 0, 0, 16]))
+        .send(&connect_with("mine", 5, 2, 60, &[0x27, 0, 0, 0, 16]))
         .await;
     let (_, body) = client.packet().await;
     assert_eq!(body.len(), 14);
     let mut tiny = world.dial();
-    tiny.send(&connect(5, "tiny", (2, 60), &[0x27, 0, 0, 0, 4]))
+    tiny.send(&connect_with("tiny", 5, 2, 60, &[0x27, 0, 0, 0, 4]))
         .await;
     assert!(tiny.rest().await.is_empty());
 }
@@ -91,12 +90,12 @@ async fn older_versions_get_four_bytes() {
 async fn a_connect_may_come_byte_by_byte_and_with_packets_behind_it() {
     let world = World::new().await;
     let mut client = world.dial();
-    for byte in connect(4, "slow", (2, 60), &[]) {
+    for byte in connect("slow", 4) {
         client.send(&[byte]).await;
     }
     assert_eq!(client.packet().await, (0x20, vec![0, 0]));
     let mut client = world.dial();
-    let mut bytes = connect(4, "eager", (2, 60), &[]);
+    let mut bytes = connect("eager", 4);
     bytes.extend_from_slice(&[0xC0, 0, 0xC0, 0]);
     client.send(&bytes).await;
     assert_eq!(client.packet().await, (0x20, vec![0, 0]));
@@ -129,7 +128,7 @@ async fn a_connect_that_does_not_come_in_time_is_not_waited_for() {
     let mut silent = world.dial();
     assert!(silent.rest().await.is_empty());
     let mut half = world.dial();
-    half.send(&connect(5, "half", (2, 60), &[])[..8]).await;
+    half.send(&connect("half", 5)[..8]).await;
     assert!(half.rest().await.is_empty());
     let reason = "connect_timeout";
     assert_eq!(
@@ -143,18 +142,18 @@ async fn refusals_are_said_in_the_version_that_was_spoken() {
     let world = World::new().await;
     let refused = [
         // A level that nobody knows yet, and one that nobody knows any more.
-        (connect(6, "x", (2, 60), &[]), Some((2, 0x84))),
-        (connect(2, "x", (2, 60), &[]), Some((1, 1))),
+        (connect("x", 6), Some((2, 0x84))),
+        (connect("x", 2), Some((1, 1))),
         // An authentication method that we do not have.
         (
-            connect(5, "x", (2, 60), &[0x15, 0, 1, b'm']),
+            connect_with("x", 5, 2, 60, &[0x15, 0, 1, b'm']),
             Some((2, 0x8C)),
         ),
         // Will QoS 3.
-        (connect(5, "x", (0x1E, 60), &[]), Some((2, 0x81))),
-        (connect(4, "x", (0x1E, 60), &[]), None),
+        (connect_with("x", 5, 0x1E, 60, &[]), Some((2, 0x81))),
+        (connect_with("x", 4, 0x1E, 60, &[]), None),
         // No identifier for a session that is to stay.
-        (connect(4, "", (0, 60), &[]), Some((1, 2))),
+        (connect_with("", 4, 0, 60, &[]), Some((1, 2))),
     ];
     for (at, (bytes, answer)) in refused.into_iter().enumerate() {
         let mut client = world.dial();
@@ -168,8 +167,8 @@ async fn refusals_are_said_in_the_version_that_was_spoken() {
         }
     }
     let mut other = world.dial();
-    let mut body = text("HTTP");
+    let mut body = string(b"HTTP");
     body.extend_from_slice(&[4, 2, 0, 60, 0, 1, b'x']);
-    other.send(&bytes_of(0x10, &body)).await;
+    other.send(&packet(0x10, &body)).await;
     assert!(other.rest().await.is_empty());
 }

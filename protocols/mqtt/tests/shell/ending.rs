@@ -1,11 +1,9 @@
 //! How connections end.
 
 use mainstem_mqtt::Transport;
+use mainstem_tests::mqtt::{connect, connect_with, packet, publish, string};
 
-use super::{
-    World, bytes_of,
-    client::{connect, publish, text},
-};
+use super::World;
 
 /// The reason code of a DISCONNECT that is all that comes.
 fn reason(rest: &[u8]) -> u8 {
@@ -16,10 +14,10 @@ fn reason(rest: &[u8]) -> u8 {
 #[tokio::test]
 async fn broken_rules_are_named_in_version_5_and_only_closed_before() {
     let world = World::with(|config| config.mqtt.receive_maximum = 2).await;
-    let second_connect = connect(5, "rules", (2, 60), &[]);
+    let second_connect = connect("rules", 5);
     let mut too_many = Vec::new();
     for id in 1..=3 {
-        too_many.extend_from_slice(&publish(5, 4, "rules/a", (id, b"x")));
+        too_many.extend_from_slice(&publish(5, 4, b"rules/a", id, b"x"));
     }
     let broken: [(&[u8], u8); 9] = [
         (&second_connect, 0x82),
@@ -45,7 +43,7 @@ async fn broken_rules_are_named_in_version_5_and_only_closed_before() {
         assert_eq!(reason(&rest), code, "case {at}");
     }
     let mut client = world.dial().enter(4, "rules").await;
-    client.send(&connect(4, "rules", (2, 60), &[])).await;
+    client.send(&connect("rules", 4)).await;
     assert!(client.rest().await.is_empty());
 }
 
@@ -66,7 +64,7 @@ async fn an_ending_node_says_so() {
     let mut five = world.dial().enter(5, "five").await;
     let mut four = world.dial().enter(4, "four").await;
     let mut nobody = world.dial();
-    four.send(&publish(4, 2, "ends/here", (9, b"last"))).await;
+    four.send(&publish(4, 2, b"ends/here", 9, b"last")).await;
     assert_eq!(four.packet().await, (0x40, vec![0, 9]));
     world.drain.cancel();
     assert_eq!(reason(&five.rest().await), 0x8B);
@@ -78,7 +76,7 @@ async fn an_ending_node_says_so() {
 async fn silence_ends_a_connection_after_one_and_a_half_keep_alives() {
     let world = World::hasty(|_| {}).await;
     let mut client = world.dial();
-    client.send(&connect(5, "silent", (2, 20), &[])).await;
+    client.send(&connect_with("silent", 5, 2, 20, &[])).await;
     client.packet().await;
     let began = world.env.now();
     assert_eq!(reason(&client.rest().await), 0x8D);
@@ -86,7 +84,7 @@ async fn silence_ends_a_connection_after_one_and_a_half_keep_alives() {
     assert!((29..60).contains(&waited), "{waited} s");
     // One that speaks goes on.
     let mut client = world.dial();
-    client.send(&connect(5, "alive", (2, 20), &[])).await;
+    client.send(&connect_with("alive", 5, 2, 20, &[])).await;
     client.packet().await;
     let began = world.env.now();
     while (world.env.now() - began).as_secs() < 60 {
@@ -104,7 +102,7 @@ async fn a_client_that_takes_nothing_is_closed_and_others_are_not() {
     let mut other = world.dial().enter(5, "other").await;
     other.subscribe(5, "stall/#", 0).await;
     let payload = vec![7; 40_000];
-    other.send(&publish(5, 2, "stall/a", (1, &payload))).await;
+    other.send(&publish(5, 2, b"stall/a", 1, &payload)).await;
     let (mut acked, mut delivered) = (false, false);
     while !(acked && delivered) {
         let (first, body) = other.packet().await;
@@ -124,12 +122,12 @@ async fn a_will_is_published_unless_the_client_says_goodbye() {
     let mut watcher = world.dial().enter(4, "watcher").await;
     watcher.subscribe(4, "wills/#", 0).await;
     let with_will = |id: &str| {
-        let mut body = text("MQTT");
+        let mut body = string(b"MQTT");
         body.extend_from_slice(&[4, 0x06, 0, 60]);
         for field in [id, &format!("wills/{id}"), "gone"] {
-            body.extend_from_slice(&text(field));
+            body.extend_from_slice(&string(field.as_bytes()));
         }
-        bytes_of(0x10, &body)
+        packet(0x10, &body)
     };
     let mut polite = world.dial();
     polite.send(&with_will("polite")).await;
@@ -147,7 +145,7 @@ async fn a_will_is_published_unless_the_client_says_goodbye() {
     let mut wills = vec![watcher.packet().await.1, watcher.packet().await.1];
     wills.sort();
     let expected = ["lost", "broken"].map(|id| {
-        let mut body = text(&format!("wills/{id}"));
+        let mut body = string(format!("wills/{id}").as_bytes());
         body.extend_from_slice(b"gone");
         body
     });

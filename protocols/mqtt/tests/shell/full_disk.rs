@@ -12,12 +12,9 @@ use std::{
 };
 
 use mainstem_env::{DirEntry, DirLock, File, Fs, MemFs, OpenMode, Space};
+use mainstem_tests::mqtt::{connect_with, publish, string};
 
-use super::{
-    World,
-    client::{Client, connect, publish, text},
-    world::HASTE,
-};
+use super::{World, client::Client, world::HASTE};
 
 /// Less than clients' records may take, more than internal topics need.
 const LOW_BYTES: u64 = 48 << 20;
@@ -86,7 +83,7 @@ impl Fs for Disk {
 async fn fill(world: &World, disk: &Disk, other: &mut Client) {
     disk.is_full.store(true, Ordering::SeqCst);
     while shed(world) < 1.0 {
-        other.send(&publish(4, 0, "full/a", (0, b"probe"))).await;
+        other.send(&publish(4, 0, b"full/a", 0, b"probe")).await;
         world.env.sleep(Duration::from_millis(20)).await;
         other.ping().await;
     }
@@ -112,14 +109,14 @@ async fn stored_in_order_after_a_full_disk(flags: [u8; 5]) {
     let world = World::on(disk.clone(), 1, |_| {}).await;
     let mut other = world.dial().enter(4, "other").await;
     let mut sender = world.dial().enter(5, "sender").await;
-    sender.send(&publish(5, 2, "full/a", (1, b"first"))).await;
+    sender.send(&publish(5, 2, b"full/a", 1, b"first")).await;
     assert_eq!(sender.packet().await, (0x40, vec![0, 1]));
     fill(&world, &disk, &mut other).await;
     let mut reader = world.dial().enter(4, "reader").await;
     reader.subscribe(4, "full/#", 0).await;
     let mut bytes = Vec::new();
     for (id, flags) in (2..).zip(flags) {
-        bytes.extend_from_slice(&publish(5, flags, "full/a", (id, &[id as u8])));
+        bytes.extend_from_slice(&publish(5, flags, b"full/a", id, &[id as u8]));
     }
     sender.send(&bytes).await;
     while disk.told.load(Ordering::SeqCst) < 4 {
@@ -131,12 +128,12 @@ async fn stored_in_order_after_a_full_disk(flags: [u8; 5]) {
         assert_eq!(sender.packet().await, (first, vec![0, id]));
     }
     for id in 2..=6 {
-        let mut expected = text("full/a");
+        let mut expected = string(b"full/a");
         expected.push(id);
         assert_eq!(reader.packet().await, (0x30, expected));
     }
     // It goes on as before.
-    sender.send(&publish(5, 2, "full/a", (7, b"last"))).await;
+    sender.send(&publish(5, 2, b"full/a", 7, b"last")).await;
     assert_eq!(sender.packet().await, (0x40, vec![0, 7]));
 }
 
@@ -145,11 +142,11 @@ async fn qos_0_that_finds_the_disk_full_is_counted() {
     let disk = Arc::new(Disk::default());
     let world = World::on(disk.clone(), 1, |_| {}).await;
     let mut sender = world.dial().enter(4, "sender").await;
-    sender.send(&publish(4, 2, "full/a", (1, b"first"))).await;
+    sender.send(&publish(4, 2, b"full/a", 1, b"first")).await;
     assert_eq!(sender.packet().await, (0x40, vec![0, 1]));
     fill(&world, &disk, &mut sender).await;
     let before = shed(&world);
-    let lost = publish(4, 0, "full/a", (0, b"lost"));
+    let lost = publish(4, 0, b"full/a", 0, b"lost");
     sender.send(&lost.repeat(20)).await;
     while shed(&world) < before + 20.0 {
         sender.ping().await;
@@ -162,13 +159,13 @@ async fn keep_alive_waits_while_the_broker_does_not_read() {
     let disk = Arc::new(Disk::default());
     let world = World::on(disk.clone(), 1, |_| {}).await;
     let mut other = world.dial().enter(4, "other").await;
-    other.send(&publish(4, 2, "full/a", (1, b"first"))).await;
+    other.send(&publish(4, 2, b"full/a", 1, b"first")).await;
     assert_eq!(other.packet().await, (0x40, vec![0, 1]));
     fill(&world, &disk, &mut other).await;
     // Held back for 5 s, with a keep alive of 2 s.
     let mut sender = world.dial();
-    let mut bytes = connect(5, "sender", (2, 2), &[]);
-    bytes.extend_from_slice(&publish(5, 2, "full/a", (1, b"x")));
+    let mut bytes = connect_with("sender", 5, 2, 2, &[]);
+    bytes.extend_from_slice(&publish(5, 2, b"full/a", 1, b"x"));
     sender.send(&bytes).await;
     assert_eq!(sender.packet().await.0, 0x20);
     assert_eq!(sender.rest().await.get(2), Some(&0x89));
@@ -179,14 +176,14 @@ async fn a_disk_that_stays_full_closes_the_connection_late_and_without_an_answer
     let disk = Arc::new(Disk::default());
     let world = World::on(disk.clone(), HASTE, |_| {}).await;
     let mut other = world.dial().enter(4, "other").await;
-    other.send(&publish(4, 2, "full/a", (1, b"first"))).await;
+    other.send(&publish(4, 2, b"full/a", 1, b"first")).await;
     assert_eq!(other.packet().await, (0x40, vec![0, 1]));
     fill(&world, &disk, &mut other).await;
     for (level, flags) in [(5, 2), (5, 4), (5, 3), (4, 2)] {
         let mut sender = world.dial().enter(level, "sender").await;
         let began = world.env.now();
         for id in 1..=2 {
-            let bytes = publish(level, flags, "full/a", (id, b"x"));
+            let bytes = publish(level, flags, b"full/a", id, b"x");
             sender.send(&bytes).await;
         }
         let rest = sender.rest().await;

@@ -18,5 +18,5 @@ mod web;
 mod world;
 
 use buffered::Buffered;
-use client::{Client, bytes_of};
+use client::Client;
 use world::World;

@@ -6,11 +6,9 @@ use mainstem_broker::{
     Caller, Protocol,
     security::{EntityName, QuotaChange, QuotaEntity, QuotaKey},
 };
+use mainstem_tests::mqtt::{connect, publish};
 
-use super::{
-    World,
-    client::{connect, publish},
-};
+use super::World;
 
 /// Sets a quota of every address or of every user.
 async fn limit(world: &World, key: QuotaKey, value: f64) {
@@ -49,7 +47,7 @@ async fn max_connections_counts_assigned_ids_and_not_a_takeover() {
     ];
     for (level, code) in [(3, 3), (4, 3), (5, 0x97)] {
         let mut client = world.dial();
-        client.send(&connect(level, "", (2, 60), &[])).await;
+        client.send(&connect("", level)).await;
         assert_eq!(client.packet().await.1[..2], [0, code]);
     }
 }
@@ -60,7 +58,7 @@ async fn a_throttled_client_is_pinged_back_and_resumes_with_a_higher_quota() {
     limit(&world, QuotaKey::MqttMessageRate, 0.01).await;
     let mut client = world.dial().enter(4, "slow").await;
     for id in 1..=3 {
-        client.send(&publish(4, 2, "slow/a", (id, b"x"))).await;
+        client.send(&publish(4, 2, b"slow/a", id, b"x")).await;
     }
     assert_eq!(client.packet().await, (0x40, vec![0, 1]));
     client.ping().await;

@@ -1,11 +1,9 @@
 //! Over WebSocket.
 
 use mainstem_mqtt::Transport;
+use mainstem_tests::mqtt::{connect, packet};
 
-use super::{
-    World, bytes_of,
-    client::{Client, connect},
-};
+use super::{World, client::Client};
 
 const MASK: [u8; 4] = [1, 2, 3, 4];
 
@@ -76,7 +74,7 @@ async fn upgraded(world: &World) -> Client {
 async fn packets_lie_across_frames_as_they_like() {
     let world = World::new().await;
     let mut client = upgraded(&world).await;
-    let bytes = connect(4, "web", (2, 60), &[]);
+    let bytes = connect("web", 4);
     // One packet over three frames, a fragmented message among them, and a ping in between.
     let mut stream = frame(0x82, &bytes[..1]);
     stream.extend_from_slice(&frame(0x02, &bytes[1..5]));
@@ -105,7 +103,7 @@ async fn what_follows_the_request_at_once_is_not_lost() {
     let world = World::new().await;
     let mut client = world.dial_over(Transport::WebSocket, 64 << 10);
     let mut bytes = request("/", "Sec-WebSocket-Protocol: mqttv3.1\r\n").into_bytes();
-    bytes.extend_from_slice(&frame(0x82, &connect(3, "eager", (2, 60), &[])));
+    bytes.extend_from_slice(&frame(0x82, &connect("eager", 3)));
     client.send(&bytes).await;
     let head = response(&mut client).await;
     assert!(
@@ -181,9 +179,7 @@ async fn frames_that_mqtt_does_not_know_end_the_connection() {
         frame(0xC2, &[0xC0, 0]),
     ] {
         let mut client = upgraded(&world).await;
-        client
-            .send(&frame(0x82, &connect(4, "odd", (2, 60), &[])))
-            .await;
+        client.send(&frame(0x82, &connect("odd", 4))).await;
         assert_eq!(server_frame(&mut client).await.1, [0x20, 2, 0, 0]);
         client.send(&bytes).await;
         client.rest().await;
@@ -199,11 +195,9 @@ async fn frames_that_mqtt_does_not_know_end_the_connection() {
 async fn a_reason_is_said_before_the_socket_is_closed() {
     let world = World::new().await;
     let mut client = upgraded(&world).await;
-    client
-        .send(&frame(0x82, &connect(5, "web", (2, 60), &[])))
-        .await;
+    client.send(&frame(0x82, &connect("web", 5))).await;
     assert_eq!(server_frame(&mut client).await.1[0], 0x20);
-    client.send(&frame(0x82, &bytes_of(0xC1, &[]))).await;
+    client.send(&frame(0x82, &packet(0xC1, &[]))).await;
     let (first, payload) = server_frame(&mut client).await;
     assert_eq!((first, payload[0], payload[2]), (0x82, 0xE0, 0x81));
     assert_eq!(client.rest().await, [0x88, 2, 3, 0xE8]);

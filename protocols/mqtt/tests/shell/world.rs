@@ -2,13 +2,12 @@
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use mainstem::{Node, NodeDeps};
 use mainstem_broker::Broker;
 use mainstem_config::Config;
 use mainstem_env::{BoxFuture, Clock, Env, Fs, MemFs};
-use mainstem_metadata::StoreKind;
 use mainstem_mqtt::{MqttDeps, MqttProtocol, Transport};
 use mainstem_net::Connection;
+use mainstem_simulation::metric_sum;
 use prometheus::Registry;
 use tokio_util::sync::CancellationToken;
 
@@ -83,8 +82,7 @@ impl World {
         config.storage.journal_bytes = 1 << 20;
         change(&mut config);
         let env = Env::real().with_fs(disk);
-        let deps = NodeDeps::load(env, Arc::new(config), StoreKind::Memory).await;
-        let node = Node::start(deps.expect("identity")).await.expect("node");
+        let node = mainstem_test_rig::start(env, Arc::new(config)).await;
         let (env, config, registry) = (node.env, node.config, node.registry);
         let broker = node.broker.expect("broker");
         let real = env.clock.clone();
@@ -130,13 +128,6 @@ impl World {
 
     /// The value of a counter with one label.
     pub(super) fn counted(&self, name: &str, label: &str) -> f64 {
-        let families = self.registry.gather();
-        let family = families.iter().find(|family| family.name() == name);
-        let metrics = family.map(|family| family.get_metric()).unwrap_or_default();
-        metrics
-            .iter()
-            .filter(|metric| metric.get_label().iter().any(|pair| pair.value() == label))
-            .map(|metric| metric.get_counter().get_value() + metric.get_gauge().get_value())
-            .sum()
+        metric_sum(&self.registry, name, Some(label)).unwrap_or(0.0)
     }
 }

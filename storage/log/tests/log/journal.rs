@@ -36,13 +36,7 @@ type Acknowledged = Arc<Mutex<BTreeMap<i32, BTreeMap<i64, String>>>>;
 
 /// A counter of the log.
 fn metric(registry: &Registry, name: &str) -> u64 {
-    let families = registry.gather();
-    let family = families.iter().find(|family| family.name() == name);
-    let metric = family.unwrap().get_metric();
-    metric
-        .iter()
-        .map(|m| m.get_counter().get_value() as u64)
-        .sum()
+    mainstem_simulation::metric_sum(registry, name, None).unwrap() as u64
 }
 
 fn value_of(dice: &mut Dice) -> String {

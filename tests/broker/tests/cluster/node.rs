@@ -2,13 +2,12 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use mainstem::NodeDeps;
 use mainstem_broker::{
     Acks, Broker, Caller, CommitPartition, CommitRequest, CommitTopic, Produced, TopicRef,
 };
-use mainstem_config::{Config, Sources, load};
+use mainstem_config::Config;
 use mainstem_env::{Env, Fs as _};
-use mainstem_metadata::{Metadata, StoreKind};
+use mainstem_metadata::Metadata;
 use mainstem_record::{
     BatchBuilder, BatchOptions, LeaderEpoch, Offset, PartitionIndex, ProducerEpoch, ProducerId,
     Sequence, TimestampMs,
@@ -56,35 +55,28 @@ pub(crate) fn caller() -> Caller {
 /// Keys of the configuration of all nodes.
 pub(crate) type Flags = &'static [(&'static str, &'static str)];
 
-fn config(id: i32, nodes: i32, more: Flags) -> Config {
+fn config(id: i32, nodes: i32, more: Flags) -> Arc<Config> {
     let seeds: Vec<_> = (1..=nodes).map(address).collect();
-    let flags = [
-        ("node.id", id.to_string()),
-        ("cluster.listen", address(id)),
-        ("cluster.seeds", seeds.join(",")),
-        ("cluster.secret", SECRET.to_owned()),
-        ("mainstem.io.shards", "1".to_owned()),
-        ("mainstem.low.space.bytes", "0".to_owned()),
-        ("mainstem.journal.bytes", "1048576".to_owned()),
-        ("mainstem.tail.cache.bytes", "1048576".to_owned()),
-        ("data.dir", "/data".to_owned()),
-        ("offsets.topic.num.partitions", "2".to_owned()),
-        ("mqtt.sessions.partitions", "2".to_owned()),
-        ("mqtt.retained.partitions", "1".to_owned()),
-        ("mqtt.sys.interval", "0".to_owned()),
+    let flags: &[(&str, &str)] = &[
+        ("node.id", &id.to_string()),
+        ("cluster.listen", &address(id)),
+        ("cluster.seeds", &seeds.join(",")),
+        ("cluster.secret", SECRET),
+        ("mainstem.io.shards", "1"),
+        ("mainstem.low.space.bytes", "0"),
+        ("mainstem.journal.bytes", "1048576"),
+        ("mainstem.tail.cache.bytes", "1048576"),
+        ("data.dir", "/data"),
+        ("offsets.topic.num.partitions", "2"),
+        ("mqtt.sessions.partitions", "2"),
+        ("mqtt.retained.partitions", "1"),
+        ("mqtt.sys.interval", "0"),
     ];
-    let more = more.iter().map(|(key, value)| (*key, (*value).to_owned()));
-    let flags = flags.into_iter().chain(more);
-    let sources = Sources {
-        file: None,
-        env: Vec::new(),
-        flags: flags.map(|(key, value)| (key.to_owned(), value)).collect(),
-    };
-    load(sources).expect("a legal configuration")
+    mainstem_test_rig::config(&[flags, more].concat())
 }
 
 /// Starts a node on an empty disk. `number` tells its process from the world's others.
-fn start(world: &World, id: i32, number: u64, config: Config) -> oneshot::Receiver<Node> {
+fn start(world: &World, id: i32, number: u64, config: Arc<Config>) -> oneshot::Receiver<Node> {
     let fs = world.disk();
     if config.security.enable {
         let written = fs.write_atomic(PASSWORD_FILE.as_ref(), b"the bootstrap password\n");
@@ -92,13 +84,11 @@ fn start(world: &World, id: i32, number: u64, config: Config) -> oneshot::Receiv
     }
     let process = world.process_on(host(id), &fs, number);
     let env = process.env.clone();
-    env.start("node", run_node(process, fs, Arc::new(config)))
+    env.start("node", run_node(process, fs, config))
 }
 
 async fn run_node(process: Process, fs: SimFs, config: Arc<Config>) -> Node {
-    let deps = NodeDeps::load(process.env.clone(), config, StoreKind::Memory).await;
-    let node = mainstem::Node::start(deps.expect("an identity")).await;
-    let node = node.expect("the node starts");
+    let node = mainstem_test_rig::start(process.env.clone(), config).await;
     Node {
         broker: node.broker.expect("a broker"),
         metadata: node.metadata,

@@ -272,6 +272,16 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ),
     // A world for tests: nobody but tests depends on it.
     ("mainstem-simulation", &["mainstem-env"]),
+    // Whole nodes inside a test's process.
+    (
+        "mainstem-test-rig",
+        &[
+            "mainstem",
+            "mainstem-env",
+            "mainstem-config",
+            "mainstem-metadata",
+        ],
+    ),
     // Tests only: it depends on nothing outside of them.
     ("mainstem-simulation-node", &[]),
     ("mainstem-simulation-cluster", &[]),
@@ -285,7 +295,6 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "mainstem-links",
             "mainstem-broker",
             "mainstem-env",
-            "mainstem-config",
             "mainstem-record",
             "mainstem-log",
             "mainstem-tier",
@@ -293,6 +302,8 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "mainstem-metadata",
             "mainstem-replication",
             "mainstem-simulation",
+            "mainstem-test-rig",
+            "mainstem-tests",
         ],
     ),
     // Whole-binary tests know the product from outside only.
@@ -480,6 +491,28 @@ fn the_kafka_server_compiles_without_the_mqtt_engine() {
     let uses = |name: &str| used.iter().any(|package| package.starts_with(name));
     assert!(uses("mainstem-broker-groups "));
     assert!(!uses("mainstem-broker-mqtt "));
+}
+
+#[test]
+fn protocols_do_not_reach_through_the_facade() {
+    let mut paths = vec![
+        workspace_root().join("protocols/kafka/src"),
+        workspace_root().join("protocols/kafka/server/src"),
+        workspace_root().join("protocols/mqtt/src"),
+    ];
+    while let Some(path) = paths.pop() {
+        if path.is_dir() {
+            let entries = std::fs::read_dir(path).expect("a directory");
+            paths.extend(entries.map(|entry| entry.expect("an entry").path()));
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            let source = std::fs::read_to_string(&path).expect("a source file");
+            assert!(
+                !source.contains(".core()"),
+                "{} calls `core()`: give the facade a method instead",
+                path.display()
+            );
+        }
+    }
 }
 
 /// `make test-long` also looks for their symbols in the release binary.

@@ -276,13 +276,7 @@ impl Node {
 
     /// The value of a counter.
     pub(super) fn metric(&self, name: &str) -> u64 {
-        let families = self.registry.gather();
-        let family = families.iter().find(|family| family.name() == name);
-        let metrics = family.map_or(&[][..], |family| family.get_metric());
-        metrics
-            .iter()
-            .map(|m| m.get_counter().get_value() as u64)
-            .sum()
+        mainstem_simulation::metric_sum(&self.registry, name, None).unwrap_or(0.0) as u64
     }
 
     /// Appends a record of `bytes` bytes.

@@ -281,17 +281,8 @@ impl Node {
 
     /// The sum of a metric over all labels that contain `label`.
     pub(super) fn metric(&self, name: &str, label: &str) -> u64 {
-        let mut sum = 0.0;
-        for family in self.registry.gather() {
-            for metric in family.get_metric() {
-                let labels = metric.get_label();
-                let is_meant = label.is_empty() || labels.iter().any(|it| it.value() == label);
-                if family.name() == name && is_meant {
-                    sum += metric.get_counter().get_value() + metric.get_gauge().get_value();
-                }
-            }
-        }
-        sum as u64
+        let label = (!label.is_empty()).then_some(label);
+        mainstem_simulation::metric_sum(&self.registry, name, label).unwrap_or(0.0) as u64
     }
 }
 

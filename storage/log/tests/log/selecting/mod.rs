@@ -289,14 +289,7 @@ impl Rig {
 
     /// The sum of a metric over the series with a label of this value.
     fn metric(&self, name: &str, label: Option<&str>) -> usize {
-        let families = self.registry.gather();
-        let family = families.iter().find(|family| family.name() == name);
-        let series = family.unwrap().get_metric().iter().filter(|series| {
-            label.is_none_or(|label| series.get_label().iter().any(|pair| pair.value() == label))
-        });
-        let values =
-            series.map(|series| series.get_counter().get_value() + series.get_gauge().get_value());
-        values.sum::<f64>() as usize
+        mainstem_simulation::metric_sum(&self.registry, name, label).unwrap() as usize
     }
 
     fn scanned(&self, purpose: &str) -> usize {

@@ -9,12 +9,10 @@ pub(super) mod mqtt;
 mod requests;
 pub(super) mod websocket;
 
-use std::{net::SocketAddr, ops::Range, path::Path, sync::Arc, time::Duration};
+use std::{net::SocketAddr, ops::Range, path::Path, time::Duration};
 
-use mainstem::{Listeners, Node, NodeDeps};
-use mainstem_config::{Sources, load};
+use mainstem::Node;
 use mainstem_env::{Env, Stream};
-use mainstem_metadata::StoreKind;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::Trace;
@@ -101,20 +99,10 @@ fn with_server<T>(test: impl AsyncFnOnce(&Server) -> T) -> T {
 async fn start(env: &Env) -> Node {
     let (path, password) = (Path::new(PASSWORD_FILE), PASSWORD.as_bytes());
     env.fs.write_atomic(path, password).expect("a good disk");
-    let owned = |(key, value): &(&str, &str)| ((*key).to_owned(), (*value).to_owned());
-    let sources = Sources {
-        file: None,
-        env: Vec::new(),
-        flags: FLAGS.iter().map(owned).collect(),
-    };
-    let config = Arc::new(load(sources).expect("a valid configuration"));
-    let deps = NodeDeps::load(env.clone(), config, StoreKind::Memory).await;
-    let mut deps = deps.expect("a data directory");
-    let listeners = Listeners::bind(env, &deps.config).await.expect("ports");
-    deps.advertised = listeners.advertised();
-    let mut node = Box::pin(Node::start(deps)).await.expect("the node starts");
-    node.serve(listeners).expect("the node serves");
-    node
+    let deps = mainstem_test_rig::deps(env.clone(), mainstem_test_rig::config(FLAGS)).await;
+    mainstem_test_rig::serve(deps)
+        .await
+        .expect("the node serves")
 }
 
 fn find(bytes: &[u8], part: &[u8]) -> Option<usize> {

@@ -1,5 +1,7 @@
 //! MQTT packets of versions 3.1, 3.1.1 and 5.
 
+use mainstem_tests::mqtt::{self, varint};
+
 use super::{BYTES_FACTOR, BYTES_FREE, MQTT, PASSWORD, SEPARATOR, repair_each, with_server};
 use crate::Target;
 
@@ -28,21 +30,12 @@ pub(in crate::targets) const PACKETS: Target = Target {
 #[derive(Clone, Copy)]
 pub(super) struct Level(pub(super) u8);
 
-/// An unsigned varint, which Kafka writes in the same way.
-pub(super) fn varint(value: usize) -> Vec<u8> {
-    match value {
-        ..0x80 => vec![value as u8],
-        _ => [vec![value as u8 | 0x80], varint(value >> 7)].concat(),
-    }
-}
-
 fn packet(first: u8, parts: &[&[u8]]) -> Vec<u8> {
-    let body = parts.concat();
-    [vec![first], varint(body.len()), body].concat()
+    mqtt::packet(first, &parts.concat())
 }
 
 fn string(text: &str) -> Vec<u8> {
-    [&(text.len() as u16).to_be_bytes(), text.as_bytes()].concat()
+    mqtt::string(text.as_bytes())
 }
 
 // === impl Level ===

@@ -216,7 +216,8 @@ impl Encoder<'_> {
     /// A length of `width` bytes, or a compact one.
     fn length(&mut self, length: i64, width: usize) {
         if self.is_flexible {
-            self.out.extend(super::mqtt::varint((length + 1) as usize))
+            self.out
+                .extend(mainstem_tests::mqtt::varint((length + 1) as usize))
         } else {
             self.integer(length, width)
         }

@@ -3,9 +3,13 @@
 use std::time::Duration;
 
 use mainstem_env::{Env, Stream};
+use mainstem_tests::mqtt::{RemainingLength, connect_with, packet, publish, subscribe};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::{kafka::Gone, node::Door};
+
+/// The protocol level of MQTT 3.1.1.
+const LEVEL: u8 = 4;
 
 /// A packet from the server.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -55,11 +59,9 @@ impl Mqtt {
         let stream = door.dial_mqtt().await.ok_or(Gone)?;
         let client = client.to_owned();
         let mut this = Self { stream, client };
-        let mut body = string("MQTT");
-        body.extend([4, u8::from(clean) << 1]);
-        body.extend(keep_alive_s.to_be_bytes());
-        body.extend(string(&this.client));
-        this.send(0x10, &body).await?;
+        let flags = u8::from(clean) << 1;
+        let connect = connect_with(&this.client, LEVEL, flags, keep_alive_s, &[]);
+        this.send(&connect).await?;
         match this.receive().await? {
             Packet::ConnAck(present) => Ok((this, present)),
             other => panic!("{other:?} instead of a CONNACK"),
@@ -72,69 +74,56 @@ impl Mqtt {
         payload: &str,
         dup: bool,
     ) -> Result<(), Gone> {
-        self.publish_with(0x30 | u8::from(dup) << 3 | qos << 1, (topic, id), payload)
-            .await
+        let flags = u8::from(dup) << 3 | qos << 1;
+        self.send(&publish(
+            LEVEL,
+            flags,
+            topic.as_bytes(),
+            id,
+            payload.as_bytes(),
+        ))
+        .await
     }
 
     /// A retained publish at QoS 1.
     pub(crate) async fn retain(&mut self, topic: &str, id: u16, payload: &str) -> Result<(), Gone> {
-        self.publish_with(0x33, (topic, id), payload).await
-    }
-
-    async fn publish_with(
-        &mut self,
-        first: u8,
-        (topic, id): (&str, u16),
-        payload: &str,
-    ) -> Result<(), Gone> {
-        let mut body = string(topic);
-        if first & 0x06 != 0 {
-            body.extend(id.to_be_bytes());
-        }
-        body.extend(payload.as_bytes());
-        self.send(first, &body).await
+        self.send(&publish(
+            LEVEL,
+            0b011,
+            topic.as_bytes(),
+            id,
+            payload.as_bytes(),
+        ))
+        .await
     }
 
     pub(crate) async fn subscribe(&mut self, id: u16, filter: &str, qos: u8) -> Result<(), Gone> {
-        let mut body = id.to_be_bytes().to_vec();
-        body.extend(string(filter));
-        body.push(qos);
-        self.send(0x82, &body).await
+        self.send(&subscribe(LEVEL, id, filter.as_bytes(), qos))
+            .await
     }
 
     pub(crate) async fn pub_ack(&mut self, id: u16) -> Result<(), Gone> {
-        self.send(0x40, &id.to_be_bytes()).await
+        self.send(&packet(0x40, &id.to_be_bytes())).await
     }
 
     pub(crate) async fn pub_rec(&mut self, id: u16) -> Result<(), Gone> {
-        self.send(0x50, &id.to_be_bytes()).await
+        self.send(&packet(0x50, &id.to_be_bytes())).await
     }
 
     pub(crate) async fn pub_rel(&mut self, id: u16) -> Result<(), Gone> {
-        self.send(0x62, &id.to_be_bytes()).await
+        self.send(&packet(0x62, &id.to_be_bytes())).await
     }
 
     pub(crate) async fn pub_comp(&mut self, id: u16) -> Result<(), Gone> {
-        self.send(0x70, &id.to_be_bytes()).await
+        self.send(&packet(0x70, &id.to_be_bytes())).await
     }
 
     pub(crate) async fn disconnect(&mut self) -> Result<(), Gone> {
-        self.send(0xe0, &[]).await
+        self.send(&packet(0xe0, &[])).await
     }
 
-    async fn send(&mut self, first: u8, body: &[u8]) -> Result<(), Gone> {
-        let mut packet = vec![first];
-        let mut length = body.len();
-        loop {
-            let digit = u8::try_from(length % 128).expect("below 128");
-            length /= 128;
-            packet.push(if length > 0 { digit | 0x80 } else { digit });
-            if length == 0 {
-                break;
-            }
-        }
-        packet.extend(body);
-        self.stream.write_all(&packet).await.map_err(|_| Gone)
+    async fn send(&mut self, packet: &[u8]) -> Result<(), Gone> {
+        self.stream.write_all(packet).await.map_err(|_| Gone)
     }
 
     /// The next packet. Not to be cancelled and called again.
@@ -154,7 +143,7 @@ impl Mqtt {
             match first {
                 Ok(first) => self.receive_rest(first.map_err(|_| Gone)?).await,
                 Err(_) => {
-                    self.send(0xc0, &[]).await?;
+                    self.send(&packet(0xc0, &[])).await?;
                     self.receive().await
                 }
             }
@@ -163,15 +152,13 @@ impl Mqtt {
     }
 
     async fn receive_rest(&mut self, first: u8) -> Result<Packet, Gone> {
-        let (mut length, mut shift) = (0, 0);
-        loop {
+        let mut length = RemainingLength::default();
+        let length = loop {
             let digit = self.stream.read_u8().await.map_err(|_| Gone)?;
-            length |= usize::from(digit & 0x7f) << shift;
-            shift += 7;
-            if digit < 0x80 {
-                break;
+            if let Some(length) = length.push(digit) {
+                break length;
             }
-        }
+        };
         let mut body = vec![0; length];
         let read = self.stream.read_exact(&mut body).await;
         read.map_err(|_| Gone)?;
@@ -208,11 +195,4 @@ fn decode(first: u8, body: &[u8]) -> Result<Packet, Gone> {
         13 => Packet::PingResp,
         kind => panic!("packet type {kind} from a server"),
     })
-}
-
-fn string(text: &str) -> Vec<u8> {
-    let length = u16::try_from(text.len()).expect("a short string");
-    let mut out = length.to_be_bytes().to_vec();
-    out.extend(text.as_bytes());
-    out
 }

@@ -7,13 +7,13 @@ use std::{
     sync::Arc,
 };
 
-use mainstem::{Listeners, NodeDeps, StartError};
+use mainstem::{NodeDeps, StartError};
 use mainstem_broker::Broker;
-use mainstem_config::{Config, Sources, load};
+use mainstem_config::Config;
 use mainstem_env::{Env, Stream};
 use mainstem_log::Log;
 use mainstem_metadata::{MemoryDisk, Metadata, StoreKind};
-use mainstem_simulation::{Dice, HostId};
+use mainstem_simulation::{Dice, HostId, metric_sum};
 use prometheus::Registry;
 
 use crate::world::Place;
@@ -67,14 +67,7 @@ struct Addresses {
 
 /// The configuration of the nodes of a test: small, with some keys set.
 pub(crate) fn config(flags: &[(&str, &str)]) -> Arc<Config> {
-    let all = SMALL.iter().chain(flags);
-    let flags = all.map(|(key, value)| ((*key).to_owned(), (*value).to_owned()));
-    let sources = Sources {
-        file: None,
-        env: Vec::new(),
-        flags: flags.collect(),
-    };
-    Arc::new(load(sources).expect("config"))
+    mainstem_test_rig::config(&[SMALL, flags].concat())
 }
 
 /// That of each node of a cluster of so many: they know of each other, and are numbered from 1 on.
@@ -242,13 +235,7 @@ impl Node {
 
 /// A metric, over all its labels.
 pub(crate) fn metric(registry: &Registry, name: &str) -> f64 {
-    let families = registry.gather();
-    let family = families.iter().find(|family| family.name() == name);
-    let metrics = family.map(|family| family.get_metric()).unwrap_or_default();
-    let value = |metric: &prometheus::proto::Metric| {
-        metric.get_counter().get_value() + metric.get_gauge().get_value()
-    };
-    metrics.iter().map(value).sum()
+    metric_sum(registry, name, None).unwrap_or(0.0)
 }
 
 /// The binary's node, with its metadata in memory.
@@ -257,13 +244,8 @@ async fn wire(
     config: Arc<Config>,
     metadata: &MemoryDisk,
 ) -> Result<mainstem::Node, StartError> {
-    let env = &place.env;
     let store = StoreKind::Kept(metadata.clone());
-    let mut deps = NodeDeps::load(env.clone(), config, store).await?;
-    let listeners = Listeners::bind(env, &deps.config).await?;
-    deps.advertised = listeners.advertised();
+    let mut deps = NodeDeps::load(place.env.clone(), config, store).await?;
     deps.tier_store.clone_from(&place.store);
-    let mut node = mainstem::Node::start(deps).await?;
-    node.serve(listeners)?;
-    Ok(node)
+    mainstem_test_rig::serve(deps).await
 }
