@@ -8,7 +8,7 @@ use crate::{
 };
 
 section! {
-    /// What concerns backups to an object store.
+    /// The settings of backups to an object store.
     pub struct BackupConfig, at backup, titled "Backups" {
         /// The store of scheduled backups, the same for all nodes: an existing directory or bucket.
         /// S3 is reached with the `mainstem.tier.s3` keys. Empty: no backups are scheduled.

@@ -44,7 +44,7 @@ words!(ProcessRoles {
 });
 
 section! {
-    /// What concerns this node as one of several.
+    /// The settings of this node's membership in a cluster, and of replication.
     pub struct ClusterConfig, at cluster, titled "Cluster" {
         /// The address of the inter-node listener, which is not for clients. Empty: 127.0.0.1:9301
         /// if `cluster.seeds` is set, otherwise no listener.

@@ -87,7 +87,7 @@ fn is_factor(text: &str) -> bool {
 }
 
 section! {
-    /// What concerns Kafka clients.
+    /// The settings of the Kafka server.
     pub struct KafkaConfig, at kafka, titled "Kafka clients" {
         /// The default number of partitions of a new topic.
         "num.partitions" => num_partitions: i32 = 1, Int, ints(1, 10_000);
@@ -147,7 +147,7 @@ pub(crate) mod group {
     use super::{Allowed, Assignor, MigrationPolicy, int_from, ints, long_from, section};
 
     section! {
-        /// What concerns consumer groups, their offsets, and share groups.
+        /// The settings of consumer groups, committed offsets and share groups.
         pub struct GroupConfig, at group, titled "Consumer groups" {
             /// Milliseconds that the first rebalance of an empty group waits for more members.
             "group.initial.rebalance.delay.ms" => initial_rebalance_delay_ms: u64 = 3000, Int,

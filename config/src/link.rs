@@ -9,7 +9,7 @@ use crate::{
 };
 
 section! {
-    /// What concerns links to other brokers.
+    /// The settings of links to other brokers.
     pub struct LinkConfig, at link, titled "Links" {
         /// The only directory from which links read passwords, certificates and keys. Every broker
         /// needs the same files. Empty: `link-secrets` in the data directory.

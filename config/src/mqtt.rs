@@ -57,7 +57,7 @@ fn is_url_path(text: &str) -> bool {
 }
 
 section! {
-    /// What concerns MQTT clients.
+    /// The settings of the MQTT server.
     pub struct MqttConfig, at mqtt, titled "MQTT clients" {
         /// Milliseconds that a new connection has to send a complete CONNECT packet.
         "mqtt.connect.timeout.ms" => connect_timeout_ms: u64 = 10_000, Long, ints(1, 3_600_000);

@@ -98,31 +98,31 @@ section! {
     also {
         /// The defaults of topic configs, for topics that do not override them.
         topic: TopicDefaults,
-        /// What concerns authentication and authorization.
+        /// The settings of authentication and authorization.
         security: SecurityConfig,
-        /// What concerns TLS.
+        /// The settings of TLS.
         tls: TlsConfig,
-        /// What concerns this node as one of several.
+        /// The settings of this node's membership in a cluster, and of replication.
         cluster: ClusterConfig,
-        /// What concerns Kafka clients.
+        /// The settings of the Kafka server.
         kafka: KafkaConfig,
-        /// What concerns consumer groups and their offsets.
+        /// The settings of consumer groups, committed offsets and share groups.
         group: GroupConfig,
-        /// What concerns Kafka transactions.
+        /// The settings of Kafka transactions.
         transaction: TransactionConfig,
-        /// What concerns MQTT clients.
+        /// The settings of the MQTT server.
         mqtt: MqttConfig,
         /// The listeners of `mqtt.listeners.NAME.*`.
         named_mqtt_listeners: Vec<crate::MqttListener>,
-        /// What concerns the segment log.
+        /// The settings of this node's segment log.
         storage: StorageConfig,
-        /// What concerns tiered storage.
+        /// The settings of tiered storage.
         tier: TierConfig,
-        /// What concerns backups to an object store.
+        /// The settings of backups to an object store.
         backup: BackupConfig,
-        /// What concerns links to other brokers.
+        /// The settings of links to other brokers.
         link: crate::link::LinkConfig,
-        /// Which keys were set.
+        /// The keys that were set explicitly, even if to their default values.
         explicit: ExplicitKeys,
     }
 }

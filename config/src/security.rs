@@ -35,7 +35,7 @@ words!(ResponseMode {
 });
 
 section! {
-    /// What concerns authentication and authorization.
+    /// The settings of authentication and authorization.
     pub struct SecurityConfig, at security, titled "Security" {
         /// Whether clients must log in, and are denied what no ACL allows. Once a cluster has run
         /// with it, a node starts only if this key is set, to either value.

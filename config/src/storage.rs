@@ -18,7 +18,7 @@ fn is_journal_size(text: &str) -> bool {
 }
 
 section! {
-    /// What concerns the segment log of this node.
+    /// The settings of this node's segment log.
     pub struct StorageConfig, at storage, titled "Log storage" {
         /// The number of I/O shards that write partitions; 0: one per CPU core.
         "mainstem.io.shards" => shards: usize = 0, Int, ints(0, 1024);

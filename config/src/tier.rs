@@ -66,7 +66,7 @@ words!(S3Addressing {
 });
 
 section! {
-    /// What concerns tiered storage.
+    /// The settings of tiered storage.
     pub struct TierConfig, at tier, titled "Tiered storage" {
         /// Enables tiered storage: topics with `remote.storage.enable` copy their sealed segments to
         /// the object store. Set it and the store's keys on every node, controllers and gateways too.

@@ -95,7 +95,7 @@ words!(Option<ClusterTls> {
 });
 
 section! {
-    /// What concerns TLS.
+    /// The settings of TLS.
     pub struct TlsConfig, at tls, titled "TLS" {
         /// The PEM or PKCS#12 file with this node's certificate chain, and its key unless
         /// `mainstem.ssl.key.location` is set. TLS files are reloaded on SIGHUP and when they change.

@@ -6,7 +6,7 @@ use crate::{
 };
 
 section! {
-    /// What concerns Kafka transactions.
+    /// The settings of Kafka transactions.
     pub struct TransactionConfig, at transaction, titled "Transactions" {
         /// The maximum `transaction.timeout.ms` that a producer may request. An open transaction
         /// holds back `read_committed` consumers for up to its timeout.
