@@ -4,8 +4,8 @@
 //! each message once, in [`layout!`](crate::layout), which implements [`Encode`] and [`Decode`].
 //!
 //! A **format** is an [`Output`] and an [`Input`]. The format chooses the byte order and the length
-//! prefix of lists, and implements the two traits for offsets, partitions, text and bytes. The types
-//! that all formats encode alike are implemented here.
+//! prefix of lists, and implements the two traits for offsets, partitions, text and bytes. The
+//! types that all formats encode alike are implemented here.
 
 use mainstem_record::{
     BrokerId, Incarnation, LeaderEpoch, Member, PartitionIndex, ProducerEpoch, ProducerId,
@@ -147,13 +147,18 @@ macro_rules! layout {
         }
 
         impl$(<$lifetime>)? $crate::codec::EncodeVariant<Writer> for $name$(<$lifetime>)? {
-            fn encode_variant(&self, header: &impl $crate::codec::Encode<Writer>, writer: &mut Writer) {
+            fn encode_variant(
+                &self,
+                header: &impl $crate::codec::Encode<Writer>,
+                writer: &mut Writer,
+            ) {
                 match self {$(
                     Self::$variant $({ $($named)* })? $(($($unnamed)*))? => {
                         $crate::codec::Output::put_raw(writer, &[$tag]);
                         $crate::codec::Encode::encode_to(header, writer);
                         $crate::layout! {
-                            @write_all writer $([$($listed)*])? $([$($named)*])? $([$($unnamed)*])? []
+                            @write_all writer
+                            $([$($listed)*])? $([$($named)*])? $([$($unnamed)*])? []
                         }
                     }
                 )*}
@@ -173,7 +178,8 @@ macro_rules! layout {
                 match tag {
                     $($tag => {
                         $crate::layout! {
-                            @read_all $reader $([$($listed)*])? $([$($named)*])? $([$($unnamed)*])? []
+                            @read_all $reader
+                            $([$($listed)*])? $([$($named)*])? $([$($unnamed)*])? []
                         }
                         Some(Self::$variant $({ $($named)* })? $(($($unnamed)*))?)
                     })*
