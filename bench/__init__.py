@@ -1,1 +1,1 @@
-"""What a node costs. `core` measures, the suites beside it say what. See README.md."""
+"""What a node costs. `harness` measures, the suites beside it say what. See README.md."""

@@ -3,9 +3,9 @@
 import os
 import sys
 
-from ..core.run import Suite, main
+from ..harness.clusters import Fleet
+from ..harness.run import Suite, main
 from . import rolls, speed
-from .nodes import Fleet
 from .sections import AIMS, SECTIONS
 
 SUITE = Suite(

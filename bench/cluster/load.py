@@ -7,8 +7,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ..core import machine
-from ..core.context import CLIENT_SLACK_S, ClientError, compiled
+from ..harness import machine
+from ..harness.context import CLIENT_SLACK_S, ClientError, compiled
 
 CLIENTS = Path(__file__).parent / "clients"
 RECORD_BYTES = 1024

@@ -7,7 +7,7 @@ from functools import partial
 from math import ceil
 from pathlib import Path
 
-from ..core.context import ClientError
+from ..harness.context import ClientError
 from .load import NO_ROLL_BYTES, REPLICAS, Load, begin_round, library_client
 from .sections import COUNTS, MORE, ROLL, ROLL_KAFKA, ROLL_KILLED, ROLLS, WITHOUT
 from .speed import half

@@ -1,6 +1,6 @@
 """The tables of docs/reference/benchmarks.md and what is aimed at."""
 
-from ..core.results import Section
+from ..harness.results import Section
 
 OURS, OURS_OS, OURS_ONE = "Mainstem", "Mainstem, `flush=os`", "Mainstem, 1 replica"
 KAFKA = "Apache Kafka"

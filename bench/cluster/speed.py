@@ -6,8 +6,8 @@ from functools import partial
 from itertools import cycle, islice
 from math import inf
 
-from ..core import machine
-from ..core.context import say
+from ..harness import machine
+from ..harness.context import say
 from .load import (
     RECORD_BYTES, REPLICAS, EncodedLoad, Load, begin_round, client_share, encoded_client, library_client, mb_per_s,
     per_gb,

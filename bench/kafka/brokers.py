@@ -6,8 +6,8 @@ from contextlib import contextmanager
 from itertools import count
 from pathlib import Path
 
-from ..core import targets, topics
-from ..core.context import Context
+from ..harness import targets, topics
+from ..harness.context import Context
 
 # 10,000 parked fetches need as many connections, and the probes some more.
 CONNECTIONS_MAX = 12_000

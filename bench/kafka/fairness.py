@@ -4,9 +4,9 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
 
-from ..core import machine, targets
-from ..core.context import ClientError, Context
-from ..first_light import latency
+from ..footprint import latency
+from ..harness import machine, targets
+from ..harness.context import ClientError, Context
 from . import brokers, neighbours
 from .sections import KAFKA, LATENCY, MAINSTEM, MQTT, MQTT_SLOWDOWN, RATIO, SLOWDOWN, Neighbour
 

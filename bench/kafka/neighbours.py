@@ -13,8 +13,8 @@ from contextlib import ExitStack, contextmanager
 
 from aiokafka.record.default_records import DefaultRecordBatchBuilder  # type: ignore[import-untyped]
 
-from ..core import targets, wire
-from ..core.context import ClientError
+from ..harness import targets, wire
+from ..harness.context import ClientError
 from . import brokers
 
 PRODUCE, FETCH = 0, 1

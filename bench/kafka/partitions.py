@@ -11,8 +11,8 @@ from pathlib import Path
 from confluent_kafka import Consumer, ConsumerGroupTopicPartitions, Producer
 from confluent_kafka.cimpl import NewTopic
 
-from ..core import process, targets, topics, wire
-from ..core.context import ClientError, Context, say
+from ..harness import process, targets, topics, wire
+from ..harness.context import ClientError, Context, say
 from . import brokers, neighbours
 from .sections import MAINSTEM, WAITING_CPU, Scale
 

@@ -3,7 +3,7 @@
 from enum import StrEnum
 from typing import NamedTuple
 
-from ..core.results import Section
+from ..harness.results import Section
 
 MAINSTEM, ALWAYS, KAFKA, RATIO = "Mainstem", "Mainstem, `flush=always`", "Kafka", "Mainstem ÷ Kafka"
 SLOWDOWN, MQTT, MQTT_SLOWDOWN = "÷ alone", "Mainstem, MQTT", "MQTT ÷ alone"

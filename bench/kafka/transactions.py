@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from ..core import process, targets
-from ..core.context import ClientError, Context, compiled, say
+from ..harness import process, targets
+from ..harness.context import ClientError, Context, compiled, say
 from . import brokers
 from .sections import ALWAYS, CLIENT_SHARE, KAFKA, LOADS, MAINSTEM, RATIO, TRANSACTION_CPU, TRANSACTIONS, Load
 

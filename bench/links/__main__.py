@@ -2,7 +2,7 @@
 
 import sys
 
-from ..core.run import Suite, main
+from ..harness.run import Suite, main
 from . import cost, drain, line
 from .sections import AIMS, SECTIONS
 

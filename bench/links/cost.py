@@ -4,11 +4,11 @@ from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 
-from ..core.context import Context
-from ..speed import fleet
-from ..speed.apache import SharedKafka
-from ..speed.brokers import BRIDGED, MAINSTEM, MAINSTEM_DEFAULT, Target, Values, binary_of, is_available, running
-from ..speed.devices import TOPIC
+from ..fleet import to_kafka
+from ..fleet.devices import TOPIC
+from ..harness.context import Context
+from ..harness.setups import BRIDGED, MAINSTEM, MAINSTEM_DEFAULT, Target, Values, binary_of, is_available, running
+from ..kafka.apache import SharedKafka
 from . import link
 from .sections import BRIDGE, COSTS, LINK, LINK_NO_FSYNC, OF_BRIDGE
 
@@ -26,13 +26,13 @@ def run(context: Context) -> None:
         shared = SharedKafka(context)
         stack.callback(shared.stop)
         warming = replace(context, scale=context.scale * WARM_UP_SHARE)
-        targets = {BRIDGE: fleet.bridged(stack, warming, BRIDGED.kind, shared, ROUND_S)}
+        targets = {BRIDGE: to_kafka.bridged(stack, warming, BRIDGED.kind, shared, ROUND_S)}
         kafka = shared.node()
         for column, setup in ((LINK, MAINSTEM_DEFAULT), (LINK_NO_FSYNC, MAINSTEM)):
             (node,) = stack.enter_context(running(context, setup, binary_of("BROKER_BINARY"), ROUND_S)).nodes
-            fleet.create_topic([node])
+            to_kafka.create_topic([node])
             link.add(node, "--url", f"kafka://127.0.0.1:{kafka.kafka_port}", "--out", TOPIC)
-            devices = fleet.anonymous_devices(stack, context, [node.mqtt_port], kafka.kafka_port)
+            devices = to_kafka.anonymous_devices(stack, context, [node.mqtt_port], kafka.kafka_port)
             targets[column] = Target(context, [node, kafka], None, ROUND_S, devices)
         for round_ in range(context.rounds):
             context.begin_round("cost", round_)
@@ -45,6 +45,6 @@ def measure(targets: dict[str, Target], round_: int) -> dict[str, Values]:
     turn = round_ % len(order)
     columns = {}
     for column in order[turn:] + order[:turn]:
-        values = fleet.measure(targets[column], ROUND_S)
+        values = to_kafka.measure(targets[column], ROUND_S)
         columns[column] = {row: values[key] for row, key in COSTS.items()}
     return {**columns, OF_BRIDGE: {row: columns[LINK][row] / columns[BRIDGE][row] for row in COSTS}}

@@ -10,11 +10,11 @@ from confluent_kafka import Consumer, Producer, TopicPartition
 
 from harness.bad_line import BadLine
 
-from ..core import process, targets, topics
-from ..core.context import CLIENT_SLACK_S, ClientError, Context
-from ..speed import fleet
-from ..speed.brokers import NO_FSYNC, Values, binary_of, directory
-from ..speed.devices import TOPIC
+from ..fleet import to_kafka
+from ..fleet.devices import TOPIC
+from ..harness import process, targets, topics
+from ..harness.context import CLIENT_SLACK_S, ClientError, Context
+from ..harness.setups import NO_FSYNC, Values, binary_of, directory
 from . import link
 from .sections import ALLOWED, BACKLOGS, MEMORY, OF_ALLOWED, RATE
 
@@ -59,7 +59,7 @@ def measure(context: Context, scheme: str, row: str) -> dict[str, Values]:
 def start(stack: ExitStack, context: Context, *settings: str) -> Any:
     node = targets.Mainstem(directory(context), binary_of("BROKER_BINARY"), (*NO_FSYNC, *settings))
     stack.callback(node.erase)
-    fleet.started(stack, node)
+    to_kafka.started(stack, node)
     topics.create(node.kafka_port, TOPIC, {})
     return node
 
@@ -73,7 +73,7 @@ def fill(node: Any, count: int) -> None:
     producer, values = Producer({**client(node), "enable.idempotence": True}), random.Random(1)
     for number in range(count):
         payload = f"{number:08}{values.randbytes(PAYLOAD_BYTES // 2 - 4).hex()}"
-        producer.produce(TOPIC, payload, fleet.DEVICES[number % len(fleet.DEVICES)])
+        producer.produce(TOPIC, payload, to_kafka.DEVICES[number % len(to_kafka.DEVICES)])
         if number % 50_000 == 0:
             producer.flush()
     producer.flush()

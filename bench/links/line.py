@@ -12,8 +12,8 @@ from harness.bad_line import BadLine
 from harness.packet_client import PUBACK, PacketClient
 from harness.wait import until
 
-from ..core.context import CLIENT_SLACK_S, ClientError, Context
-from ..speed.brokers import MAINSTEM_DEFAULT, Setup, Values, binary_of, is_available, running
+from ..harness.context import CLIENT_SLACK_S, ClientError, Context
+from ..harness.setups import MAINSTEM_DEFAULT, Setup, Values, binary_of, is_available, running
 from . import link
 from .sections import (
     BACKLOG,

@@ -3,7 +3,7 @@
 import subprocess
 from typing import Any
 
-from ..core.context import CLIENT_SLACK_S, ClientError
+from ..harness.context import CLIENT_SLACK_S, ClientError
 
 
 def add(node: Any, *options: str) -> None:

@@ -1,6 +1,6 @@
 """The tables of the links suite."""
 
-from ..core.results import Section
+from ..harness.results import Section
 
 RATE, ALLOWED, OF_ALLOWED = "messages/s", "the window allows", "rate ÷ allowed"
 MEMORY = "added memory, MiB"

@@ -4,10 +4,10 @@ import sys
 from argparse import Namespace
 from collections import defaultdict
 
-from ..core.context import Context
-from ..core.results import Section
-from ..core.run import Suite, main
-from ..speed.brokers import binary_of
+from ..harness.context import Context
+from ..harness.results import Section
+from ..harness.run import Suite, main
+from ..harness.setups import binary_of
 from .counter import CountedProgram, Lock
 from .load import LOADS, count
 

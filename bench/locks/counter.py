@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
 
-from ..core.context import compiled
+from ..harness.context import compiled
 
 CORES = 16
 # `struct event` of counter.c.

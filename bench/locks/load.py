@@ -8,9 +8,9 @@ from typing import Any
 
 from confluent_kafka import Consumer, TopicPartition
 
-from ..cluster.nodes import MainstemCluster
-from ..core import targets, topics, wire
-from ..core.context import ClientError
+from ..harness import targets, topics, wire
+from ..harness.clusters import MainstemCluster
+from ..harness.context import ClientError
 from ..mqtt.client import LIMIT_S, QOS_1_PUBLISH, Client, subscribe
 from .counter import CORES, CountedProgram, Lock
 

@@ -6,7 +6,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from ..core.context import CLIENT_SLACK_S, ClientError, output
+from ..harness.context import CLIENT_SLACK_S, ClientError, output
 
 
 def program():

@@ -5,7 +5,7 @@ import shutil
 import subprocess
 from functools import partial
 
-from ..core.context import ClientError
+from ..harness.context import ClientError
 from . import driver
 from .appends import ROWS, beside, flag, merged
 from .sections import BESIDE, LOG, RATIO

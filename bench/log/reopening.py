@@ -4,7 +4,7 @@ import shutil
 import time
 from functools import partial
 
-from ..core.context import say
+from ..harness.context import say
 from . import driver
 from .appends import ROWS
 from .sections import LOG

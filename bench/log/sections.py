@@ -1,6 +1,6 @@
 """The tables of docs/reference/benchmarks.md and what is aimed at."""
 
-from ..core.results import Section
+from ..harness.results import Section
 
 LOG, BESIDE, RATIO, AIM = "Log", "Beside it", "Ratio", "Aim"
 COLUMNS = (LOG, BESIDE, RATIO, AIM)

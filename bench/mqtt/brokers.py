@@ -7,8 +7,8 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
-from ..core import peers, process, targets
-from ..core.context import Context, say
+from ..harness import peers, process, targets
+from ..harness.context import Context, say
 from .sections import GROWTH, LARGE, MOSQUITTO, SMALL
 
 Broker = targets.Mainstem | targets.Mosquitto

@@ -5,7 +5,7 @@ import struct
 from collections.abc import Iterable, Iterator
 from itertools import islice
 
-from ..core import wire
+from ..harness import wire
 
 LIMIT_S = 120.0
 # Packets between two waits for their answers.

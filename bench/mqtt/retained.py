@@ -2,8 +2,8 @@
 
 import time
 
-from ..core import wire
-from ..core.context import Context
+from ..harness import wire
+from ..harness.context import Context
 from . import brokers
 from .client import Client, subscribe
 from .sections import Retained

@@ -2,7 +2,7 @@
 
 from enum import StrEnum
 
-from ..core.results import Section
+from ..harness.results import Section
 
 SMALL, LARGE, GROWTH, MOSQUITTO = "Mainstem, N", "Mainstem, 10 N", "10 N ÷ N", "Mosquitto, 10 N"
 COLUMNS = (SMALL, LARGE, GROWTH, MOSQUITTO)

@@ -2,8 +2,8 @@
 
 from functools import partial
 
-from ..core import targets, topics, wire
-from ..core.context import Context
+from ..harness import targets, topics, wire
+from ..harness.context import Context
 from . import brokers
 from .client import DISCONNECT, QOS_1_PUBLISH, Client, subscribe
 from .sections import PARTITION_COUNTS, Sessions

@@ -3,8 +3,8 @@
 from functools import partial
 from pathlib import Path
 
-from ..core import wire
-from ..core.context import Context
+from ..harness import wire
+from ..harness.context import Context
 from . import brokers
 from .client import Client, subscribe
 from .sections import STALLED

@@ -1,7 +1,7 @@
 """What many subscriptions of one client cost."""
 
-from ..core import wire
-from ..core.context import Context
+from ..harness import wire
+from ..harness.context import Context
 from . import brokers
 from .client import QOS_1_PUBLISH, UNSUBACK, Client, subscribe, unsubscribe
 from .sections import Subscriptions

@@ -11,13 +11,13 @@ from urllib.request import Request, urlopen
 from confluent_kafka import Producer
 from confluent_kafka.admin import NewTopic  # type: ignore[attr-defined]
 
-from ..cluster.nodes import MainstemCluster
-from ..core import topics
-from ..core.context import ClientError, Context
-from ..core.process import resident_mib
-from ..core.results import Section
-from ..core.run import Suite, main
-from ..speed.brokers import MAINSTEM_DEFAULT, Target, binary_of, running
+from ..harness import topics
+from ..harness.clusters import MainstemCluster
+from ..harness.context import ClientError, Context
+from ..harness.process import resident_mib
+from ..harness.results import Section
+from ..harness.run import Suite, main
+from ..harness.setups import MAINSTEM_DEFAULT, Target, binary_of, running
 from . import changes
 
 TOPICS, PARTITIONS, REPLICAS = 10, 1000, 3

@@ -10,9 +10,9 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any
 
-from ..core import process, targets, wire
-from ..core.context import ClientError, Context, say
-from ..core.results import Section
+from ..harness import process, targets, wire
+from ..harness.context import ClientError, Context, say
+from ..harness.results import Section
 from ..mqtt.client import Client, subscribe
 from ..security.brokers import Node, admin_password
 

@@ -8,8 +8,8 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
-from ..core import wire
-from ..core.context import ClientError, Context, compiled, output, say
+from ..harness import wire
+from ..harness.context import ClientError, Context, compiled, output, say
 from .brokers import MessageLoad, Node, resident_bytes
 from .sections import FURTHER_USER_BYTES, LOGINS, MESSAGE, OFF, ON, RATIO, USER_BYTES
 

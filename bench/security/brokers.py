@@ -5,12 +5,12 @@ import subprocess
 import time
 from pathlib import Path
 
-from ..core import peers, process, targets
-from ..core.context import Context, compiled
-from ..first_light import mqtt_cost
-from ..first_light.load import CLIENTS
+from ..harness import peers, process, targets
+from ..harness.context import Context, compiled
+from . import mqtt_cost
 from .sections import MESSAGE
 
+MQTT_LOAD = Path(__file__).parent / "clients" / "mqtt_load.c"
 MESSAGES = 400_000
 SETTLE_S = 2.0
 
@@ -77,7 +77,7 @@ class MessageLoad:
     def __init__(self, context: Context, with_tls: bool = False) -> None:
         work = context.work / ("tls-load" if with_tls else "tcp-load")
         work.mkdir(exist_ok=True)
-        self.program = compiled(CLIENTS / "mqtt_load.c", work, *(("-DWITH_TLS", "-lssl") if with_tls else ()))
+        self.program = compiled(MQTT_LOAD, work, *(("-DWITH_TLS", "-lssl") if with_tls else ()))
         self.messages = int(MESSAGES * context.scale)
 
     def cost(self, broker: targets.Broker, port: int, qos: int, login: tuple[str, ...] = ()) -> dict[str, float]:

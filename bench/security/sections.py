@@ -1,6 +1,6 @@
 """The tables of the security suite."""
 
-from ..core.results import Section
+from ..harness.results import Section
 
 OFF, ON, RATIO = "security off", "security on", "on ÷ off"
 MAINSTEM, MAINSTEM_TLS = "Mainstem", "Mainstem, TLS"

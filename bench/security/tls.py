@@ -5,9 +5,9 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 
-from ..core import process, wire
-from ..core.context import Context
-from ..core.targets import Mosquitto
+from ..harness import process, wire
+from ..harness.context import Context
+from ..harness.targets import Mosquitto
 from .brokers import MessageLoad, Node, init, mosquitto, resident_bytes
 from .sections import HANDSHAKE, IDLE_BYTES, MAINSTEM, MAINSTEM_OPENSSL, MAINSTEM_TLS, MESSAGE, MOSQUITTO, MOSQUITTO_TLS
 

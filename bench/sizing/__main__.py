@@ -5,10 +5,10 @@ import sys
 from argparse import Namespace
 from functools import partial
 
-from ..core import pages
-from ..core.context import Context
-from ..core.results import Section
-from ..core.run import Suite, main
+from ..harness import pages
+from ..harness.context import Context
+from ..harness.results import Section
+from ..harness.run import Suite, main
 from . import plans
 from .fleet import Row, measure
 

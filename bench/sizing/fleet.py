@@ -5,14 +5,14 @@ from contextlib import ExitStack
 from enum import StrEnum
 from typing import Any
 
-from ..core import process
-from ..core.context import ClientError, Context, say
+from ..fleet import to_kafka
+from ..fleet.devices import Devices
+from ..harness import process
+from ..harness.context import ClientError, Context, say
+from ..harness.setups import binary_of
 from ..security.access import add_all_users
-from ..speed import fleet
-from ..speed.brokers import binary_of
-from ..speed.devices import Devices
 
-ACLS = fleet.ACL + "pattern read commands/%u\n"
+ACLS = to_kafka.ACL + "pattern read commands/%u\n"
 # Each device publishes this often.
 PERIOD_S = 2
 PUBLISH_S = 6.0
@@ -44,8 +44,8 @@ def resident_mb(node: Any) -> float:
 def measure(context: Context, count: int) -> dict[str, float]:
     rows: dict[str, float] = {}
     with ExitStack() as stack:
-        node = fleet.secured_node(stack, context, binary_of("BROKER_BINARY"), ACLS)
-        fleet.administer(node, "topic", "create", "commands")
+        node = to_kafka.secured_node(stack, context, binary_of("BROKER_BINARY"), ACLS)
+        to_kafka.administer(node, "topic", "create", "commands")
         say(f"adding {count} users")
         logins = add_all_users(node, [f"device-{number}" for number in range(count)])
         devices = stack.enter_context(Devices(context, [node.tls_port], node.kafka_port, logins, is_clean=False))

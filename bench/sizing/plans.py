@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from math import ceil
 
-from ..core.pages import markdown
+from ..harness.pages import markdown
 from .fleet import Row
 
 Measured = dict[str, float]

@@ -2,7 +2,7 @@
 
 import sys
 
-from ..core.run import Suite, main
+from ..harness.run import Suite, main
 from . import backups, cold_reads, metadata, uploads
 from .sections import AIMS, SECTIONS
 

@@ -3,8 +3,8 @@
 import socket
 import struct
 
-from ..core import targets, wire
-from ..core.context import ClientError
+from ..harness import targets, wire
+from ..harness.context import ClientError
 from ..kafka import neighbours
 from .nodes import LIMIT_S, TOPIC
 

@@ -8,8 +8,8 @@ from contextlib import closing, nullcontext
 from dataclasses import replace
 from functools import partial
 
-from ..core import machine, process, targets, topics
-from ..core.context import ClientError, Context
+from ..harness import machine, process, targets, topics
+from ..harness.context import ClientError, Context
 from . import nodes
 from .client import Client
 from .distance import distant

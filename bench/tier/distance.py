@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-from ..core import wire
+from ..harness import wire
 
 FIRST_BYTE_S = 0.02
 PIECE_BYTES = 256 << 10

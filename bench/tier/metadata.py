@@ -6,8 +6,8 @@ from functools import partial
 
 from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource  # type: ignore[attr-defined]
 
-from ..core import targets, topics
-from ..core.context import ClientError, Context
+from ..harness import targets, topics
+from ..harness.context import ClientError, Context
 from . import nodes
 from .client import Client
 from .sections import FEW, GROWTH, MANY, SNAPSHOT

@@ -9,8 +9,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from shutil import rmtree
 
-from ..core import targets
-from ..core.context import ClientError, Context
+from ..harness import targets
+from ..harness.context import ClientError, Context
 
 S3_SERVER = Path(__file__).resolve().parents[2] / "scripts" / "s3-server"
 BUCKET, KEY_ID, SECRET = "mainstem", "mainstem", "mainstem-dummy-secret"

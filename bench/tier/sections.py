@@ -1,6 +1,6 @@
 """The tables of the tier suite."""
 
-from ..core.results import Section
+from ..harness.results import Section
 
 TIERED, STORE, OF_STORE, CPU = "Fetch, MB/s", "GET, MB/s", "Fetch ÷ GET", "node CPU, s per GB"
 # Row: `max.partition.fetch.bytes`, and the MB/s to which the store is limited.

@@ -5,8 +5,8 @@ from contextlib import ExitStack, closing
 from dataclasses import replace
 from functools import partial
 
-from ..core import machine, topics
-from ..core.context import ClientError, Context
+from ..harness import machine, topics
+from ..harness.context import ClientError, Context
 from ..kafka import neighbours
 from . import nodes
 from .client import Client

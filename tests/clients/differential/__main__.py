@@ -8,8 +8,8 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-from bench.cluster.nodes import KafkaNode
-from bench.core import targets, wire
+from bench.harness import targets, wire
+from bench.harness.clusters import KafkaNode
 from harness.wait import until
 
 from . import RECORDING, SETTINGS

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from bench.cluster.nodes import NODES, KafkaNode
-from bench.core import wire
+from bench.harness import wire
+from bench.harness.clusters import NODES, KafkaNode
 from harness.broker import free_ports
 from harness.cluster import Cluster
 from harness.secured import ADMIN

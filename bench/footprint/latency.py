@@ -5,12 +5,13 @@ import os
 import subprocess
 import sys
 from functools import partial
+from pathlib import Path
 
-from ..core import topics
-from ..core.context import CLIENT_SLACK_S, ClientError
-from .load import CLIENTS
+from ..harness import topics
+from ..harness.context import CLIENT_SLACK_S, ClientError
 from .sections import MAINSTEM_ALWAYS, MAINSTEM_OS, MOSQUITTO, POLICIES
 
+CLIENTS = Path(__file__).parent / "clients"
 MESSAGES = 3500
 RATE = 1000
 # Of the publisher and of the subscriber, beyond what the messages take.

@@ -6,10 +6,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from ..core import process, wire
-from ..core.context import output
-from ..first_light.standing import assert_open
-from .brokers import Target, Values, program
+from ..footprint.standing import assert_open
+from ..harness import process, wire
+from ..harness.context import output
+from ..harness.setups import Target, Values, program
 
 SOURCE = Path(__file__).parent / "clients" / "mqtt_traffic.c"
 # Messages in flight for each publisher at full speed, and connections in flight.

@@ -8,9 +8,9 @@ from functools import cache
 from socket import socket
 from typing import Any
 
-from ..core import topics, wire
-from ..core.context import ClientError
-from .brokers import REPACKED, Target, Values
+from ..harness import topics, wire
+from ..harness.context import ClientError
+from ..harness.setups import REPACKED, Target, Values
 from .devices import TOPIC
 from .readings import enable_repacking, reading, seal, wait_for, wait_repacked
 

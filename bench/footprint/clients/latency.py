@@ -20,7 +20,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[3]))
 
-from bench.core import wire  # noqa: E402
+from bench.harness import wire  # noqa: E402
 
 RATE = 1000
 PAYLOAD_BYTES = 128

@@ -13,9 +13,9 @@ from confluent_kafka.admin import (  # type: ignore[attr-defined]
     ConfigResource,
 )
 
-from ..core.context import ClientError, say
-from .brokers import Target, Values
-from .kafka import DELETE_S, topic
+from ..harness.context import ClientError, say
+from ..harness.setups import Target, Values
+from .throughput import DELETE_S, topic
 
 RECORDS = 300_000
 RECORD_BYTES = 200

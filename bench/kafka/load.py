@@ -3,7 +3,7 @@
 import sys
 from pathlib import Path
 
-from ..core.context import output
+from ..harness.context import output
 
 CLIENTS = Path(__file__).parent / "clients"
 

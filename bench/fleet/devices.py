@@ -7,10 +7,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Self
 
-from ..core import targets, wire
-from ..core.context import ClientError, Context
+from ..harness import targets, wire
+from ..harness.context import ClientError, Context
+from ..harness.setups import Values, directory, program
 from ..security.brokers import admin_password, init
-from .brokers import Values, directory, program
 
 CLIENTS = Path(__file__).parent / "clients"
 TOPIC = "fleet"

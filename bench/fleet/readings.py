@@ -9,11 +9,11 @@ from typing import Any
 
 from confluent_kafka import Consumer, TopicPartition
 
-from ..core import wire
-from ..core.context import CLIENT_SLACK_S, ClientError
-from .brokers import REPACKED, Target, Values
+from ..harness import wire
+from ..harness.context import CLIENT_SLACK_S, ClientError
+from ..harness.setups import REPACKED, Target, Values
 from .devices import TOPIC
-from .fleet import DEVICES
+from .to_kafka import DEVICES
 
 READINGS = 10_000
 REPACKS = b"\nmainstem_compaction_repack_segments_total "

@@ -6,7 +6,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from ..core.process import MIB
+from ..harness.process import MIB
 from .sections import MAINSTEM
 
 STRIP_LIMIT_S = 60

@@ -2,8 +2,8 @@
 
 from dataclasses import dataclass
 
-from . import fleet, fleet_return, history, kafka, logins, mqtt, readings, share
-from .brokers import (
+from ..fleet import history, readings, to_kafka
+from ..harness.setups import (
     BRIDGED,
     BRIDGED_CLUSTER,
     BRIDGED_TLS,
@@ -29,6 +29,9 @@ from .brokers import (
     Load,
     Setup,
 )
+from ..kafka import share, throughput
+from ..mqtt import fleet_return, traffic
+from ..security import logins
 
 
 @dataclass(frozen=True)
@@ -91,10 +94,14 @@ def history_figures(title: str, key: str) -> tuple[Figure, ...]:
 
 
 ROWS = (
-    Row("fleet", fleet.load, MAINSTEM_DEFAULT, BRIDGED, fleet_figures("Fleet to Kafka, default settings")),
-    Row("fleet-tls", fleet.load, MAINSTEM_TLS, BRIDGED_TLS, fleet_figures("Fleet to Kafka, TLS and logins")),
+    Row("fleet", to_kafka.load, MAINSTEM_DEFAULT, BRIDGED, fleet_figures("Fleet to Kafka, default settings")),
+    Row("fleet-tls", to_kafka.load, MAINSTEM_TLS, BRIDGED_TLS, fleet_figures("Fleet to Kafka, TLS and logins")),
     Row(
-        "fleet-cluster", fleet.load, THREE_NODES_DEFAULT, BRIDGED_CLUSTER, fleet_figures("Fleet to Kafka, three nodes")
+        "fleet-cluster",
+        to_kafka.load,
+        THREE_NODES_DEFAULT,
+        BRIDGED_CLUSTER,
+        fleet_figures("Fleet to Kafka, three nodes"),
     ),
     Row(
         "fleet-bytes",
@@ -120,14 +127,14 @@ ROWS = (
         rounds_max=3,
     ),
     *(
-        Row(f"mqtt-qos{qos}", mqtt.Messages(qos), MAINSTEM, MOSQUITTO, per_message(f"MQTT 1 to 1, QoS {qos}", 0.6))
+        Row(f"mqtt-qos{qos}", traffic.Messages(qos), MAINSTEM, MOSQUITTO, per_message(f"MQTT 1 to 1, QoS {qos}", 0.6))
         for qos in range(3)
     ),
-    Row("mqtt-pairs", mqtt.Messages(1, 50, 50), MAINSTEM, MOSQUITTO, per_message("MQTT 50 pairs, QoS 1", 0.3)),
+    Row("mqtt-pairs", traffic.Messages(1, 50, 50), MAINSTEM, MOSQUITTO, per_message("MQTT 50 pairs, QoS 1", 0.3)),
     *(
         Row(
             f"mqtt-fan-out-qos{qos}",
-            mqtt.Messages(qos, subscribers=100),
+            traffic.Messages(qos, subscribers=100),
             MAINSTEM,
             MOSQUITTO,
             per_delivery(f"MQTT fan-out to 100, QoS {qos}", aim),
@@ -136,7 +143,7 @@ ROWS = (
     ),
     Row(
         "mqtt-paced",
-        mqtt.Messages(1, rate=1000),
+        traffic.Messages(1, rate=1000),
         MAINSTEM,
         MOSQUITTO_NODELAY,
         (
@@ -146,21 +153,21 @@ ROWS = (
     ),
     Row(
         "mqtt-devices",
-        mqtt.Messages(1, publishers=2000, rate=10_000),
+        traffic.Messages(1, publishers=2000, rate=10_000),
         MAINSTEM_DEFAULT,
         MOSQUITTO,
         per_message("MQTT 2,000 devices, 10,000/s, default flush", 1.0),
     ),
     Row(
         "mqtt-connect",
-        mqtt.connects,
+        traffic.connects,
         MAINSTEM,
         MOSQUITTO,
         (Figure("MQTT connect and disconnect", "cpu_us", "CPU-µs per connection", 1.0),),
     ),
     Row(
         "presence",
-        mqtt.reported_connects,
+        traffic.reported_connects,
         PRESENCE,
         NO_PRESENCE,
         rate("MQTT connects with presence", "connects/s", 0.7),
@@ -176,7 +183,7 @@ ROWS = (
     ),
     Row(
         "mqtt-idle",
-        mqtt.idle,
+        traffic.idle,
         MAINSTEM,
         MOSQUITTO,
         (Figure("MQTT idle connection", "bytes", "bytes", 2000, aim_is_absolute=True),),
@@ -185,7 +192,7 @@ ROWS = (
     ),
     Row(
         "mqtt-defaults",
-        mqtt.Messages(1),
+        traffic.Messages(1),
         MAINSTEM_DEFAULT,
         MOSQUITTO_DEFAULT,
         per_message("MQTT 1 to 1, QoS 1, default settings", None),
@@ -203,16 +210,16 @@ ROWS = (
         restarts=True,
         rounds_max=3,
     ),
-    Row("kafka-produce", kafka.produce, MAINSTEM, KAFKA, per_gb("Kafka produce, 64 KiB batches", 0.4)),
-    Row("kafka-consume", kafka.consume, MAINSTEM, KAFKA, per_gb("Kafka consume", 0.7)),
+    Row("kafka-produce", throughput.produce, MAINSTEM, KAFKA, per_gb("Kafka produce, 64 KiB batches", 0.4)),
+    Row("kafka-consume", throughput.consume, MAINSTEM, KAFKA, per_gb("Kafka consume", 0.7)),
     Row(
         "kafka-small",
-        kafka.small_requests,
+        throughput.small_requests,
         MAINSTEM,
         KAFKA,
         (Figure("Kafka produce, one 100 B record per request", "cpu_us", "CPU-µs per request", 0.15),),
     ),
-    Row("kafka-defaults", kafka.produce, MAINSTEM_DEFAULT, KAFKA, per_gb("Kafka produce, default settings", None)),
+    Row("kafka-defaults", throughput.produce, MAINSTEM_DEFAULT, KAFKA, per_gb("Kafka produce, default settings", None)),
     *(
         Row(
             f"share-{count}",
@@ -225,15 +232,21 @@ ROWS = (
     ),
     Row(
         "cluster-mqtt",
-        mqtt.across_nodes,
+        traffic.across_nodes,
         THREE_NODES,
         ONE_NODE,
         rate("Three nodes, MQTT 1 to 1, QoS 1", "messages/s", 0.4),
     ),
-    Row("cluster-connect", mqtt.connects, THREE_NODES, ONE_NODE, rate("Three nodes, MQTT connects", "connects/s", 0.5)),
+    Row(
+        "cluster-connect",
+        traffic.connects,
+        THREE_NODES,
+        ONE_NODE,
+        rate("Three nodes, MQTT connects", "connects/s", 0.5),
+    ),
     Row(
         "cluster-produce",
-        kafka.replicated,
+        throughput.replicated,
         THREE_NODES_DEFAULT,
         DISK,
         rate("Three replicas, 1 MB batches, default flush", "MB/s", 0.9),

@@ -8,13 +8,13 @@ from base64 import b64encode
 from contextlib import ExitStack
 from typing import Any
 
-from ..cluster.nodes import KafkaCluster
-from ..core import peers, targets, topics
-from ..core.context import Context, say
+from ..harness import peers, targets, topics
+from ..harness.clusters import KafkaCluster
+from ..harness.context import Context, say
+from ..harness.setups import MOSQUITTO_LIMITS, Setup, Target, Values, directory, program, running, single_node
+from ..kafka.apache import WARM_UP_S, SharedKafka
 from ..security.access import LIMIT_S, Login, add_all_users
 from ..security.brokers import Node, init
-from .apache import WARM_UP_S, SharedKafka
-from .brokers import MOSQUITTO_LIMITS, Setup, Target, Values, directory, program, running, single_node
 from .devices import CLIENTS, TOPIC, Devices, bootstrap
 
 DEVICES = [f"device-{number}" for number in range(2000)]

@@ -4,8 +4,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import median
 
-from ..core.pages import markdown
-from ..core.results import Results, number
+from ..harness.pages import markdown
+from ..harness.results import Results, number
 from .rounds import BASELINE, OURS, REFERENCE
 from .rows import ROWS, Figure, Row
 

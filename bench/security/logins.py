@@ -8,13 +8,13 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from ..core import wire
-from ..core.context import Context, output
-from ..security.access import LIMIT_S
-from ..security.brokers import Node
-from .brokers import DIRECTORY_NUMBERS, LOGIN_SERVICE, Setup, Target, Values, program, running
+from ..harness import wire
+from ..harness.context import Context, output
+from ..harness.setups import DIRECTORY_NUMBERS, LOGIN_SERVICE, Setup, Target, Values, program, running
+from .access import LIMIT_S
+from .brokers import Node
 
-CLIENT = Path(__file__).parents[1] / "security" / "clients" / "mqtt_logins.c"
+CLIENT = Path(__file__).parent / "clients" / "mqtt_logins.c"
 DEVICES = 10_000
 SERVICE_S = 0.02
 ACL = [

@@ -3,8 +3,8 @@
 import time
 from functools import partial
 
-from ..core import process, wire
-from ..core.context import say
+from ..harness import process, wire
+from ..harness.context import say
 from .sections import KAFKA, MAINSTEM, MOSQUITTO, rows_of
 
 CONNECTIONS = 1000

@@ -9,10 +9,10 @@ from contextlib import contextmanager
 from itertools import count
 
 from ..cluster.load import CLIENTS, REPLICAS, EncodedLoad, mb_per_s, per_gb
-from ..core import machine, topics
-from ..core.context import CLIENT_SLACK_S, ClientError, say
-from ..first_light.load import client
-from .brokers import Target, Values, program
+from ..harness import machine, topics
+from ..harness.context import CLIENT_SLACK_S, ClientError, say
+from ..harness.setups import Target, Values, program
+from .load import client
 
 ENCODED = CLIENTS / "produce_encoded.c"
 # Records of 1 KiB in a round.

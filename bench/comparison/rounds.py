@@ -10,11 +10,24 @@ from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 
-from ..core import machine
-from ..core.context import Context, say
-from . import fleet, kafka, logins, share
-from .apache import SharedKafka
-from .brokers import BRIDGED, BRIDGED_TLS, BRIDGED_ZSTD, KAFKA, Setup, Target, Values, binary_of, is_available, running
+from ..fleet import to_kafka
+from ..harness import machine
+from ..harness.context import Context, say
+from ..harness.setups import (
+    BRIDGED,
+    BRIDGED_TLS,
+    BRIDGED_ZSTD,
+    KAFKA,
+    Setup,
+    Target,
+    Values,
+    binary_of,
+    is_available,
+    running,
+)
+from ..kafka import share, throughput
+from ..kafka.apache import SharedKafka
+from ..security import logins
 from .rows import ROWS, Row
 
 OURS, REFERENCE, BASELINE = "Mainstem", "reference", "baseline"
@@ -46,15 +59,15 @@ class Runner:
 
     def start(self, stack: ExitStack, row: Row, setup: Setup, binary: str) -> Target:
         if setup.kind.startswith("bridged"):
-            return fleet.bridged(stack, self.context, setup.kind, self.kafka, self.seconds)
+            return to_kafka.bridged(stack, self.context, setup.kind, self.kafka, self.seconds)
         if row.reference.kind.startswith("bridged"):
-            return fleet.start(stack, self.context, setup, binary, self.seconds)
+            return to_kafka.start(stack, self.context, setup, binary, self.seconds)
         if row.name == "logins":
             return logins.start(stack, self.context, setup, binary, self.seconds)
         if setup != KAFKA:
             return stack.enter_context(running(self.context, setup, binary, self.seconds))
         target = Target(self.context, [self.kafka.node()], seconds=self.seconds)
-        load, warm_up = ("share", share.warm_up) if row.name.startswith("share") else (setup.kind, kafka.warm_up)
+        load, warm_up = ("share", share.warm_up) if row.name.startswith("share") else (setup.kind, throughput.warm_up)
         warm_up(target, self.kafka.warm_up_s(load) * self.context.scale)
         return target
 

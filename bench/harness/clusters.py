@@ -9,9 +9,9 @@ import time
 from base64 import urlsafe_b64encode
 from pathlib import Path
 
-from ..core import process, topics, wire
-from ..core.context import alive, say
-from ..core.targets import FETCH_LIMIT_S, KAFKA_SCRIPTS, Child, Mainstem, TargetError, free_ports, tail
+from . import process, topics, wire
+from .context import alive, say
+from .targets import FETCH_LIMIT_S, KAFKA_SCRIPTS, Child, Mainstem, TargetError, free_ports, tail
 
 NODES = 3
 FORM_LIMIT_S = 60.0

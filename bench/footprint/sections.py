@@ -1,6 +1,6 @@
 """The tables of docs/reference/benchmarks.md."""
 
-from ..core.results import Section
+from ..harness.results import Section
 
 MAINSTEM = "Mainstem"
 MAINSTEM_OS = "Mainstem, `flush=os`"

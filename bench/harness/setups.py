@@ -10,9 +10,9 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-from ..cluster.nodes import MainstemCluster
-from ..core import peers, process, targets
-from ..core.context import Context, compiled
+from . import peers, process, targets
+from .clusters import MainstemCluster
+from .context import Context, compiled
 
 
 @dataclass(frozen=True)
@@ -45,10 +45,10 @@ PROMPT_CLEANER = ("--set=log.cleaner.backoff.ms=200", "--set=log.segment.delete.
 REPACKED = Setup("Mainstem", "node", (*NO_FSYNC, *PROMPT_CLEANER))
 NOT_REPACKED = Setup("Not repacked", "node", REPACKED.settings)
 DISK = Setup("The disk", "disk")
-# Only logins.py starts the first.
+# Only security/logins.py starts the first.
 LOGIN_SERVICE = Setup("Mainstem", "node-logins")
 NO_LOGINS = Setup("Without security", "node", NO_FSYNC)
-# Only fleet.py starts these.
+# Only fleet/to_kafka.py starts these.
 MAINSTEM_TLS = Setup("Mainstem", "node-tls")
 BRIDGED = Setup("Mosquitto, bridge and Kafka", "bridged")
 BRIDGED_TLS = Setup("Mosquitto, bridge and Kafka", "bridged-tls")

@@ -6,13 +6,13 @@ from argparse import ArgumentParser, ArgumentTypeError, Namespace
 from collections.abc import Callable
 from pathlib import Path
 
-from ..core import pages
-from ..core.context import Context
-from ..core.results import Section
-from ..core.run import Suite, main
-from ..core.targets import Fleet
-from ..first_light import build, latency, standing
-from ..first_light.sections import SECTIONS
+from ..footprint import build, latency, standing
+from ..footprint.sections import SECTIONS
+from ..harness import pages
+from ..harness.context import Context
+from ..harness.results import Section
+from ..harness.run import Suite, main
+from ..harness.targets import Fleet
 from . import chart, report, rounds
 from .rows import ROWS
 

@@ -2,10 +2,10 @@
 
 from typing import Any
 
-from ..core import targets
-from ..core.context import Context
+from ..harness import targets
+from ..harness.context import Context
+from ..harness.setups import KAFKA, directory, single_node
 from ..security.brokers import admin_password, init
-from .brokers import KAFKA, directory, single_node
 
 WARM_UP_S = 100.0
 # For another load on a warm broker, which has compiled most of the load's code already.

@@ -8,11 +8,11 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from socket import socket
 
-from ..core import wire
-from ..core.context import CLIENT_SLACK_S, ClientError
-from ..mqtt.client import DISCONNECT, QOS_1_PUBLISH, Client, subscribe
-from .brokers import Target, Values, program
-from .mqtt import SOURCE, WINDOW
+from ..harness import wire
+from ..harness.context import CLIENT_SLACK_S, ClientError
+from ..harness.setups import Target, Values, program
+from .client import DISCONNECT, QOS_1_PUBLISH, Client, subscribe
+from .traffic import SOURCE, WINDOW
 
 DEVICES, COMMANDS = 10_000, 3
 # For each offline device: the messages for other devices, and the number of those devices.

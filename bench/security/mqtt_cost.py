@@ -1,7 +1,7 @@
 """Broker CPU per MQTT message at QoS 0, 1 and 2."""
 
-from ..core import process
-from ..core.context import ClientError, output
+from ..harness import process
+from ..harness.context import ClientError, output
 
 WINDOW = 32
 PAYLOAD_BYTES = 128

@@ -1,1 +1,0 @@
-"""`make bench`: the table of docs/reference/benchmarks.md. See bench/README.md."""
