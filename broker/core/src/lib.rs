@@ -4,6 +4,32 @@
 //! of other nodes, tiered storage, and the runtime of coordinators. The crate knows no group,
 //! session or user.
 //!
+//! [`Core`] creates the parts below and delegates to them. Each part owns its state, and holds only
+//! the parts that its arrow names, and `LocalNode`:
+//!
+//! ```text
+//! FetchPath     -> Gateway, Routing, Tiering, Partitions    fetches and offset look-ups
+//! Gateway       -> Routing, Partitions                      placements, tails and tunnels
+//! Routing       -> Tiering, Partitions                      appends and reads at any node
+//! Maintenance   -> Tiering, Partitions                      retention and compaction
+//! Tiering       -> Partitions                               the object store
+//! ProducePath   -> Partitions                               produces and producer ids
+//! TopicAdmin    -> ConfigAdmin, ClusterAdmin, Partitions    creation, growth and deletion
+//! ConfigAdmin   -> Partitions                               configs
+//! Partitions                                                local replicas and topic configs
+//! ClusterAdmin                                              drains, elections, reassignments
+//! Authorization                                             the checks of rights
+//! LocalNode                                                 environment, metadata, log and tasks
+//! ```
+//!
+//! A task holds the part that it works for, and ends when the node stops. A service that the
+//! transport or replication owns refers to its part by `Weak`, so a stopped node is freed. The
+//! coordinators, queries, the gateway fence and the restore of a tier stand above [`Core`].
+//!
+//! Four hooks lead to higher crates, because released functions install the hooks after the start:
+//! [`rights::set_authorizer`], [`Core::serve_appends`], [`Core::hold_compaction_for`] and
+//! [`tier::upload::Uploads::set_local_reader`]. Pass any new dependency to a constructor instead.
+//!
 //! `mainstem_replication` decides which partitions this node leads, and how segments are sealed. A
 //! deletion or a compaction is first a metadata command, and then a call into the log.
 //!
@@ -20,6 +46,7 @@ mod fairness;
 pub mod gateway;
 pub mod gauges;
 mod login_rights;
+mod node;
 pub mod partition;
 pub mod query;
 pub mod rights;

@@ -6,12 +6,12 @@
 use std::{
     fmt,
     marker::PhantomData,
-    sync::{Arc, Weak},
+    sync::{Arc, OnceLock, Weak},
 };
 
 use mainstem_metadata::security::{Operation, ResourceType};
 
-use crate::{Caller, ConfigResource, Core, ErrorCode, TopicRef};
+use crate::{Caller, ConfigResource, ErrorCode, TopicRef, core::Core, node::LocalNode};
 
 /// The name of the one Cluster resource.
 pub const CLUSTER_NAME: &str = "kafka-cluster";
@@ -115,16 +115,24 @@ pub trait NamesTopic {
     fn topic_ref(&self) -> TopicRef<'_>;
 }
 
+/// Decides whether a caller has a right: by the ACLs with security, and by a fixed rule without.
+pub(crate) struct Authorization {
+    node: Arc<LocalNode>,
+    /// The ACLs, which the security crate installs after the start. Empty without security. The
+    /// reference is weak because the authorizer holds the core.
+    authorizer: OnceLock<Weak<dyn Authorize>>,
+}
+
 /// The rights of one caller. Every method but [`Rights::allows`] audits a denial.
 #[derive(Clone, Copy)]
-pub struct Rights<'a>(Option<(&'a Core, &'a Caller)>);
+pub struct Rights<'a>(Option<(&'a Authorization, &'a Caller)>);
 
 /// Allows everything: for a request that another node has authorized. The facade must not export it.
 pub const UNCHECKED: Rights<'static> = Rights(None);
 
 /// Turns security on. Once `authorizer` is dropped, everything is denied.
 pub fn set_authorizer(core: &Core, authorizer: Weak<dyn Authorize>) {
-    core.authorizer.get_or_init(|| authorizer);
+    core.authorization.authorizer.get_or_init(|| authorizer);
 }
 
 /// Whether no client, not even a super user, may create, write, alter or delete this topic.
@@ -133,21 +141,28 @@ pub fn is_protected_topic(name: &str) -> bool {
     name.starts_with(MQTT_TOPICS_PREFIX) || name == USERS_TOPIC
 }
 
-// === impl Core ===
+// === impl Authorization ===
 
-impl Core {
+impl Authorization {
+    pub(crate) fn new(node: Arc<LocalNode>) -> Self {
+        Self {
+            node,
+            authorizer: OnceLock::new(),
+        }
+    }
+
     /// Returns the rights of `caller`.
     #[inline]
-    pub fn rights<'a>(&'a self, caller: &'a Caller) -> Rights<'a> {
+    pub(crate) fn rights<'a>(&'a self, caller: &'a Caller) -> Rights<'a> {
         Rights(Some((self, caller)))
     }
 
     /// Whether an operation is allowed without security. Everything is allowed except reading or
     /// changing the stored users. The users' topic outlives security, and other nodes of the
     /// cluster may have security enabled.
-    pub fn allows_unsecured(&self, operation: Operation, resource: Resource<'_>) -> bool {
+    pub(crate) fn allows_unsecured(&self, operation: Operation, resource: Resource<'_>) -> bool {
         resource != Resource::Topic(USERS_TOPIC)
-            || (self.image().topic(USERS_TOPIC)).is_none_or(|topic| !topic.internal)
+            || (self.node.image().topic(USERS_TOPIC)).is_none_or(|topic| !topic.internal)
             || matches!(operation, Operation::Describe | Operation::DescribeConfigs)
     }
 }
@@ -178,12 +193,12 @@ impl Rights<'_> {
 
     /// Whether an operation is allowed: to filter a list, or for a first try.
     pub fn allows(self, operation: Operation, resource: Resource<'_>) -> bool {
-        let Some((core, caller)) = self.0 else {
+        let Some((authorization, caller)) = self.0 else {
             return true;
         };
-        match core.authorizer.get().map(Weak::upgrade) {
+        match authorization.authorizer.get().map(Weak::upgrade) {
             Some(acls) => acls.is_some_and(|acls| acls.allows(caller, operation, resource)),
-            None => core.allows_unsecured(operation, resource),
+            None => authorization.allows_unsecured(operation, resource),
         }
     }
 
@@ -192,8 +207,8 @@ impl Rights<'_> {
         if self.allows(operation, resource) {
             return Ok(());
         }
-        if let Some((core, caller)) = self.0
-            && let Some(acls) = core.authorizer.get().and_then(Weak::upgrade)
+        if let Some((authorization, caller)) = self.0
+            && let Some(acls) = authorization.authorizer.get().and_then(Weak::upgrade)
         {
             acls.denied(caller, operation, resource);
         }
@@ -220,11 +235,15 @@ impl Rights<'_> {
         match (topic, self.0) {
             (_, None) => Ok(()),
             (TopicRef::Name(name), _) => check(name),
-            (TopicRef::Id(id), Some((core, _))) => match core.image().topic_by_id(id) {
-                Some(topic) => check(&topic.name),
-                None if core.authorizer.get().is_some() => Err(ErrorCode::UnknownTopicId),
-                None => Ok(()),
-            },
+            (TopicRef::Id(id), Some((authorization, _))) => {
+                match authorization.node.image().topic_by_id(id) {
+                    Some(topic) => check(&topic.name),
+                    None if authorization.authorizer.get().is_some() => {
+                        Err(ErrorCode::UnknownTopicId)
+                    }
+                    None => Ok(()),
+                }
+            }
         }
     }
 

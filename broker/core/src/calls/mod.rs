@@ -9,11 +9,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use mainstem_env::BoxFuture;
-use mainstem_peers::{Handler, PeerIdentity, PeerStream, Peers, Rejection, Service};
+use mainstem_peers::{Handler, PeerIdentity, PeerStream, Rejection, Service};
 use mainstem_record::BrokerId;
 
 pub use self::code::Code;
-use crate::core::Core;
+use crate::{core::Core, node::LocalNode};
 
 /// The body of a response, or the rejection of the call.
 pub type Reply = Result<Bytes, Rejection>;
@@ -78,14 +78,14 @@ impl Endpoint {
 
     /// Registers this endpoint as the handler of `service`. Does nothing if the node has no peers.
     pub fn serve(self, core: &Core, service: Service) {
-        if let Some(access) = core.access() {
-            self.serve_on(access.peers(), service);
-        }
+        self.serve_on(&core.node, service);
     }
 
-    /// Like [`Self::serve`], for services that start before [`Core::access`] is set.
-    pub(crate) fn serve_on(self, peers: &Peers, service: Service) {
-        peers.serve(service, Arc::new(self));
+    /// Like [`Self::serve`], for the parts of the core.
+    pub(crate) fn serve_on(self, node: &LocalNode, service: Service) {
+        if let Some(peers) = &node.peers {
+            peers.serve(service, Arc::new(self));
+        }
     }
 }
 

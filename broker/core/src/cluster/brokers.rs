@@ -1,13 +1,9 @@
 //! The cluster as clients see it: the brokers, their endpoints, and the leaders of partitions.
 
-use mainstem_metadata::{Command, Image, PartitionRecord, ProposeError, SegmentState};
-use mainstem_record::{BrokerId, LeaderEpoch, Member, PartitionId, PartitionIndex};
+use mainstem_metadata::{Image, PartitionRecord, SegmentState};
+use mainstem_record::{BrokerId, LeaderEpoch, PartitionId, PartitionIndex};
 
-use crate::{
-    Core, TopicError, TopicRef,
-    error_code::ErrorCode,
-    rights::{Cluster, Permit, op},
-};
+use crate::{TopicRef, node::LocalNode};
 
 /// The name of the listener for Kafka clients that every broker has.
 pub const KAFKA_LISTENER: &str = "kafka";
@@ -98,17 +94,25 @@ fn advertised(broker: &mainstem_metadata::Broker, listener: &str) -> Option<Brok
     })
 }
 
-// === impl Core ===
+/// Whether `broker` is registered and not fenced.
+pub(crate) fn is_reachable(image: &Image, broker: BrokerId) -> bool {
+    image
+        .brokers
+        .get(&broker)
+        .is_some_and(|broker| !broker.fenced)
+}
 
-impl Core {
+// === impl LocalNode ===
+
+impl LocalNode {
     /// Returns a broker's endpoint for `listener`. Returns `None` for a gateway, or if the broker
     /// has no such listener.
-    pub fn endpoint(&self, listener: &str, id: BrokerId) -> Option<BrokerEndpoint> {
+    pub(crate) fn endpoint(&self, listener: &str, id: BrokerId) -> Option<BrokerEndpoint> {
         endpoint_of(&self.image(), listener, id)
     }
 
     /// Returns the gateways that clients of `listener` may be sent to, ordered by id.
-    pub fn live_gateways(&self, listener: &str) -> Vec<BrokerEndpoint> {
+    pub(crate) fn live_gateways(&self, listener: &str) -> Vec<BrokerEndpoint> {
         let image = self.image();
         let live = image.live_gateways();
         live.filter_map(|gateway| advertised(gateway, listener))
@@ -116,7 +120,7 @@ impl Core {
     }
 
     /// Describes the cluster for the clients of `listener`.
-    pub fn cluster(&self, listener: &str) -> ClusterInfo {
+    pub(crate) fn cluster(&self, listener: &str) -> ClusterInfo {
         let image = self.image();
         let endpoints = image.brokers.keys();
         let brokers: Vec<BrokerEndpoint> = endpoints
@@ -135,51 +139,14 @@ impl Core {
         }
     }
 
-    /// Serves `UnregisterBroker`: removes a broker that is permanently gone. Records that only this
-    /// broker held are lost (R38), and another node can replace the broker as a voter. A repeated
-    /// call completes the remaining steps.
-    ///
-    /// # Errors
-    /// BROKER_ID_NOT_REGISTERED for an unknown broker, INVALID_REQUEST while the broker is alive,
-    /// and a retriable code if the outcome is unknown.
-    pub async fn unregister(
-        &self,
-        _: Permit<op::Alter, Cluster>,
-        id: BrokerId,
-    ) -> Result<(), TopicError> {
-        let metadata = &self.metadata;
-        let image = self.image();
-        let broker = image.brokers.get(&id).ok_or_else(|| {
-            let message = format!("broker {id} is not registered");
-            TopicError::new(ErrorCode::BrokerIdNotRegistered, message)
-        })?;
-        if !broker.fenced {
-            let message = format!("broker {id} is alive: stop it first");
-            return Err(TopicError::new(ErrorCode::InvalidRequest, message));
-        }
-        let later = |error: ProposeError| match &error {
-            // Kafka's clients retry this request after REQUEST_TIMED_OUT.
-            ProposeError::Unavailable(_) => {
-                TopicError::new(ErrorCode::RequestTimedOut, error.to_string())
-            }
-            _ => error.into(),
-        };
-        let member = Member::new(id, broker.incarnation);
-        if broker.roles.gateway {
-            let command = Command::RemoveGateway { member };
-            metadata.propose(command).await.map_err(later)?;
-        } else if !(broker.lost && broker.listeners.is_empty()) {
-            let command = Command::UnregisterBroker { member };
-            metadata.propose(command).await.map_err(later)?;
-            tracing::warn!(broker = %id, "broker unregistered; data with no other replica is lost");
-        }
-        metadata.remove_node(id).await.map_err(later)
-    }
-
     /// Returns a partition's leader and leader epoch, or `None` if there is no such partition.
-    pub fn leader_hint(&self, topic: &TopicRef<'_>, index: PartitionIndex) -> Option<LeaderHint> {
+    pub(crate) fn leader_hint(
+        &self,
+        topic: &TopicRef<'_>,
+        index: PartitionIndex,
+    ) -> Option<LeaderHint> {
         let image = self.image();
-        let topic = self.find_topic(&image, topic).ok()?;
+        let topic = topic.resolve(&image).ok()?;
         let record = image.partition(PartitionId {
             topic: topic.id,
             index,

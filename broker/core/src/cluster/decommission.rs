@@ -6,12 +6,15 @@
 use std::{sync::atomic::Ordering, time::Duration};
 
 use mainstem_env::BoxFuture;
-use mainstem_metadata::{Broker, Command, Image, QuorumStatus};
+use mainstem_metadata::{Broker, Command, Image, ProposeError, QuorumStatus};
 use mainstem_record::{BrokerId, Member};
 use serde::{Deserialize, Serialize};
 
-use super::{check_upgraded, rpc};
-use crate::{ErrorCode, TopicError, core::Core};
+use super::{ClusterAdmin, check_upgraded, rpc};
+use crate::{
+    ErrorCode, TopicError,
+    rights::{Cluster, Permit, op},
+};
 
 /// The time that a removed live node has to leave the quorum by itself, which lets the node stop
 /// cleanly.
@@ -98,24 +101,68 @@ fn check_voters(image: &Image, quorum: &QuorumStatus, node: BrokerId) -> Result<
     )))
 }
 
-// === impl Core ===
+// === impl ClusterAdmin ===
 
-impl Core {
+impl ClusterAdmin {
+    /// Serves `UnregisterBroker`: removes a broker that is permanently gone. Records that only this
+    /// broker held are lost (R38), and another node can replace the broker as a voter. A repeated
+    /// call completes the remaining steps.
+    ///
+    /// # Errors
+    /// BROKER_ID_NOT_REGISTERED for an unknown broker, INVALID_REQUEST while the broker is alive,
+    /// and a retriable code if the outcome is unknown.
+    pub(crate) async fn unregister(
+        &self,
+        _: Permit<op::Alter, Cluster>,
+        id: BrokerId,
+    ) -> Result<(), TopicError> {
+        let metadata = &self.node.metadata;
+        let image = self.node.image();
+        let broker = image.brokers.get(&id).ok_or_else(|| {
+            let message = format!("broker {id} is not registered");
+            TopicError::new(ErrorCode::BrokerIdNotRegistered, message)
+        })?;
+        if !broker.fenced {
+            let message = format!("broker {id} is alive: stop it first");
+            return Err(TopicError::new(ErrorCode::InvalidRequest, message));
+        }
+        let later = |error: ProposeError| match &error {
+            // Kafka's clients retry this request after REQUEST_TIMED_OUT.
+            ProposeError::Unavailable(_) => {
+                TopicError::new(ErrorCode::RequestTimedOut, error.to_string())
+            }
+            _ => error.into(),
+        };
+        let member = Member::new(id, broker.incarnation);
+        if broker.roles.gateway {
+            let command = Command::RemoveGateway { member };
+            metadata.propose(command).await.map_err(later)?;
+        } else if !(broker.lost && broker.listeners.is_empty()) {
+            let command = Command::UnregisterBroker { member };
+            metadata.propose(command).await.map_err(later)?;
+            tracing::warn!(broker = %id, "broker unregistered; data with no other replica is lost");
+        }
+        metadata.remove_node(id).await.map_err(later)
+    }
+
     /// Whether an operator has started a drain of this node.
-    pub fn is_decommissioning(&self) -> bool {
-        let image = self.image();
-        let me = image.brokers.get(&self.node_id());
+    pub(crate) fn is_decommissioning(&self) -> bool {
+        let image = self.node.image();
+        let me = image.brokers.get(&self.node.node_id());
         me.is_some_and(|me| me.decommissioning)
     }
 
     /// Records how many MQTT clients this node has, for the progress of a drain.
-    pub fn set_mqtt_clients(&self, count: u64) {
+    pub(crate) fn set_mqtt_clients(&self, count: u64) {
         self.mqtt_clients.store(count, Ordering::Relaxed);
     }
 
     /// Waits until an operator has removed this node. The caller must then stop the node.
-    pub async fn removed(&self) {
-        self.metadata.removed(&self.env, self.node_id()).await;
+    pub(crate) async fn removed(&self) {
+        self.node
+            .metadata
+            .removed(&self.node.env, self.node.node_id())
+            .await;
     }
 
     /// Starts or cancels the drain of a broker.
@@ -123,20 +170,20 @@ impl Core {
     /// # Errors
     /// Fails if the broker cannot be drained. The error's message tells the operator how to
     /// proceed.
-    pub fn set_draining(
+    pub(crate) fn set_draining(
         &self,
         broker: BrokerId,
         on: bool,
     ) -> BoxFuture<'_, Result<(), TopicError>> {
         Box::pin(async move {
-            self.metadata.barrier().await?;
-            let image = self.image();
+            self.node.metadata.barrier().await?;
+            let image = self.node.image();
             check_upgraded(&image, "draining a node")?;
             if find(&image, broker)?.removed {
                 return Err(invalid(format!("node {broker} is removed already")));
             }
             let command = Command::SetDecommissioning { broker, on };
-            self.metadata.propose(command).await?;
+            self.node.metadata.propose(command).await?;
             if on {
                 tracing::info!(%broker, "draining broker on request")
             } else {
@@ -150,13 +197,18 @@ impl Core {
     ///
     /// # Errors
     /// Fails if `node` is not a registered broker or controller.
-    pub fn drain_status(&self, node: BrokerId) -> BoxFuture<'_, Result<DrainStatus, TopicError>> {
+    pub(crate) fn drain_status(
+        &self,
+        node: BrokerId,
+    ) -> BoxFuture<'_, Result<DrainStatus, TopicError>> {
         Box::pin(async move {
-            let image = self.image();
+            let image = self.node.image();
             let found = find(&image, node)?;
             let mqtt_clients = match found.fenced {
                 true => Some(0),
-                false if node == self.node_id() => Some(self.mqtt_clients.load(Ordering::Relaxed)),
+                false if node == self.node.node_id() => {
+                    Some(self.mqtt_clients.load(Ordering::Relaxed))
+                }
                 false if !found.decommissioning => None,
                 false => rpc::mqtt_clients(self, node).await,
             };
@@ -190,17 +242,20 @@ impl Core {
         })
     }
 
-    /// Checks the preconditions of [`Core::remove_node`], except that the node is drained.
+    /// Checks the preconditions of [`Self::remove_node`], except that the node is drained.
     ///
     /// # Errors
     /// Fails if the node cannot be removed. The error's message tells the operator how to proceed.
-    pub fn check_removal(&self, node: BrokerId) -> BoxFuture<'_, Result<Member, TopicError>> {
+    pub(crate) fn check_removal(
+        &self,
+        node: BrokerId,
+    ) -> BoxFuture<'_, Result<Member, TopicError>> {
         Box::pin(async move {
-            self.metadata.barrier().await?;
-            let image = self.image();
+            self.node.metadata.barrier().await?;
+            let image = self.node.image();
             check_upgraded(&image, "removing a node")?;
             let member = Member::new(node, find(&image, node)?.incarnation);
-            check_voters(&image, &self.metadata.status(), node)?;
+            check_voters(&image, &self.node.metadata.status(), node)?;
             Ok(member)
         })
     }
@@ -211,51 +266,53 @@ impl Core {
     ///
     /// # Errors
     /// Fails if the node cannot be removed. The error's message tells the operator how to proceed.
-    pub fn remove_node(
+    pub(crate) fn remove_node(
         &self,
         node: BrokerId,
         force: bool,
     ) -> BoxFuture<'_, Result<(), TopicError>> {
         Box::pin(async move {
             let member = self.check_removal(node).await?;
-            let is_live = !find(&self.image(), node)?.fenced;
+            let is_live = !find(&self.node.image(), node)?.fenced;
             let command = Command::RemoveBroker { member, force };
-            self.metadata.propose(command).await?;
+            self.node.metadata.propose(command).await?;
             tracing::info!(%node, force, "node removed on request");
-            if node == self.node_id() {
+            if node == self.node.node_id() {
                 // This node leaves the quorum before stopping, and then gets no confirmation.
                 return Ok(());
             }
             let is_member = || {
-                self.metadata
+                self.node
+                    .metadata
                     .status()
                     .members
                     .iter()
                     .any(|member| member.node == node)
             };
-            let deadline = self.env.now() + LEAVE_WAIT;
-            while is_live && is_member() && self.env.now() < deadline {
-                self.env.sleep(PAUSE).await;
+            let deadline = self.node.env.now() + LEAVE_WAIT;
+            while is_live && is_member() && self.node.env.now() < deadline {
+                self.node.env.sleep(PAUSE).await;
             }
             for _ in 1..REMOVE_ATTEMPTS {
-                if !is_member() || self.metadata.remove_node(node).await.is_ok() {
+                if !is_member() || self.node.metadata.remove_node(node).await.is_ok() {
                     return Ok(());
                 }
-                self.env.sleep(PAUSE).await;
+                self.node.env.sleep(PAUSE).await;
             }
-            Ok(self.metadata.remove_node(node).await?)
+            Ok(self.node.metadata.remove_node(node).await?)
         })
     }
 
     /// Returns the address that MQTT clients of `listener` should connect to instead of this node.
     /// Unless an address is configured, `turn` selects one of the other available brokers.
-    pub fn server_reference(&self, listener: &str, turn: u64) -> Option<String> {
-        if let Some(configured) = &self.config.mqtt.server_reference {
+    pub(crate) fn server_reference(&self, listener: &str, turn: u64) -> Option<String> {
+        if let Some(configured) = &self.node.config.mqtt.server_reference {
             return Some(configured.clone());
         }
-        let image = self.image();
+        let image = self.node.image();
         let others = image.brokers.values();
-        let others = others.filter(|broker| broker.is_available() && broker.id != self.node_id());
+        let others =
+            others.filter(|broker| broker.is_available() && broker.id != self.node.node_id());
         let addresses: Vec<&String> = others
             .filter_map(|broker| broker.attributes.mqtt.get(listener))
             .collect();

@@ -10,8 +10,8 @@ use mainstem_metadata::{Image, SegmentRecord, Topic};
 use mainstem_record::{BrokerId, PartitionId, PartitionIndex};
 use mainstem_replication::machine::placement;
 
-use super::{check_upgraded, reassign::Reassignment, rpc, unclean};
-use crate::{Core, ErrorCode, TopicError, cluster::brokers::data_brokers, leader_of};
+use super::{ClusterAdmin, check_upgraded, reassign::Reassignment, rpc, unclean};
+use crate::{ErrorCode, TopicError, cluster::brokers::data_brokers, leader_of};
 
 /// The pause before a retry for the partitions whose leader has not changed.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -119,18 +119,18 @@ fn transfer(image: &Image, id: PartitionId) -> Result<(BrokerId, BrokerId), Topi
     Ok((leader, preferred))
 }
 
-// === impl Core ===
+// === impl ClusterAdmin ===
 
-impl Core {
+impl ClusterAdmin {
     async fn elect_preferred(&self, partitions: &[PartitionId], outcomes: &mut Outcomes) {
-        let image = self.image();
+        let image = self.node.image();
         for id in partitions {
             if let Err(error) = transfer(&image, *id) {
                 outcomes.insert(*id, Err(error));
             }
         }
         loop {
-            let image = self.image();
+            let image = self.node.image();
             let mut moves: BTreeMap<BrokerId, Vec<_>> = BTreeMap::new();
             for &id in partitions {
                 // A roll that takes too long ends as a failover, so this loop waits for the
@@ -154,21 +154,24 @@ impl Core {
             }
             for (leader, moves) in moves {
                 for moves in moves.chunks(TRANSFERS_PER_CALL) {
-                    if leader == self.node_id() {
-                        self.replication.transfer_leadership(moves.to_vec()).await
+                    if leader == self.node.node_id() {
+                        self.node
+                            .replication
+                            .transfer_leadership(moves.to_vec())
+                            .await
                     } else {
                         rpc::transfer(self, leader, moves).await
                     }
                 }
             }
-            self.env.sleep(RETRY_PAUSE).await;
+            self.node.env.sleep(RETRY_PAUSE).await;
         }
     }
 
     async fn elect_unclean(&self, partitions: &[PartitionId], outcomes: &mut Outcomes) {
         unclean::begin(self, partitions, outcomes).await;
         loop {
-            let image = self.image();
+            let image = self.node.image();
             for &id in partitions {
                 let outcome = leadership(&image, id).map(|(leader, _)| leader.map(drop));
                 if let Some(outcome) = outcome.transpose() {
@@ -178,7 +181,7 @@ impl Core {
             if partitions.iter().all(|id| outcomes.contains_key(id)) {
                 return;
             }
-            self.env.sleep(RETRY_PAUSE).await;
+            self.node.env.sleep(RETRY_PAUSE).await;
         }
     }
 
@@ -186,9 +189,9 @@ impl Core {
     ///
     /// # Errors
     /// NOT_CONTROLLER if the metadata has no leader.
-    pub async fn newest_image(self: &Arc<Self>) -> Result<Arc<Image>, TopicError> {
-        self.metadata.barrier().await?;
-        Ok(self.image())
+    pub(crate) async fn newest_image(&self) -> Result<Arc<Image>, TopicError> {
+        self.node.metadata.barrier().await?;
+        Ok(self.node.image())
     }
 
     /// Elects leaders, and waits for the results until `give_up` completes. An election that is
@@ -196,13 +199,13 @@ impl Core {
     ///
     /// # Errors
     /// INVALID_REQUEST while the cluster has nodes of the first release.
-    pub async fn elect_leaders(
-        self: &Arc<Self>,
+    pub(crate) async fn elect_leaders(
+        &self,
         election: Election,
         partitions: &[PartitionId],
         give_up: impl Future<Output = ()>,
     ) -> Result<Outcomes, TopicError> {
-        check_upgraded(&self.image(), "leader election")?;
+        check_upgraded(&self.node.image(), "leader election")?;
         let mut outcomes = Outcomes::new();
         let elect = async {
             match election {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use mainstem_env::Space;
 use mainstem_record::PartitionId;
 
-use crate::Core;
+use super::ClusterAdmin;
 
 /// The data directory of this broker.
 #[derive(Debug, Clone)]
@@ -18,21 +18,26 @@ pub struct LogDir {
     pub partitions: BTreeMap<PartitionId, u64>,
 }
 
-// === impl Core ===
+// === impl ClusterAdmin ===
 
-impl Core {
+impl ClusterAdmin {
     /// Describes the data directory (`DescribeLogDirs`).
-    pub async fn log_dir(&self) -> LogDir {
-        let fs = self.env.fs.clone();
-        let dir = self.config.data_dir.clone();
+    pub(crate) async fn log_dir(&self) -> LogDir {
+        let fs = self.node.env.fs.clone();
+        let dir = self.node.config.data_dir.clone();
         let path = std::path::absolute(&dir).unwrap_or_else(|_| dir.clone());
-        let space = self.env.blocking("disk space", move || fs.space(&dir));
+        let space = self.node.env.blocking("disk space", move || fs.space(&dir));
         let space = space.await.and_then(Result::ok);
-        let partitions = self.replication.all_held().into_iter().map(|partition| {
-            let segments = partition.segments().into_iter();
-            let held = segments.filter(|segment| segment.held);
-            (partition.id(), held.map(|segment| segment.bytes).sum())
-        });
+        let partitions = self
+            .node
+            .replication
+            .all_held()
+            .into_iter()
+            .map(|partition| {
+                let segments = partition.segments().into_iter();
+                let held = segments.filter(|segment| segment.held);
+                (partition.id(), held.map(|segment| segment.bytes).sum())
+            });
         LogDir {
             path: path.display().to_string(),
             space,

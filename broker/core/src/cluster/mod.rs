@@ -9,9 +9,18 @@ pub(crate) mod reassign;
 pub(crate) mod rpc;
 mod unclean;
 
+use std::sync::{Arc, atomic::AtomicU64};
+
 use mainstem_metadata::{FeatureLevel, Image};
 
-use crate::{ErrorCode, TopicError};
+use crate::{ErrorCode, TopicError, node::LocalNode};
+
+/// Carries out an operator's requests about brokers, leaders and replicas.
+pub(crate) struct ClusterAdmin {
+    node: Arc<LocalNode>,
+    /// The number of this node's MQTT connections, as the listeners last counted them.
+    mqtt_clients: AtomicU64,
+}
 
 /// Rejects the operation `what` below feature level 2, because nodes of the first release do not
 /// serve [`rpc`].
@@ -21,4 +30,15 @@ fn check_upgraded(image: &Image, what: &str) -> Result<(), TopicError> {
     }
     let message = format!("{what} is not supported until all nodes of the cluster are upgraded");
     Err(TopicError::new(ErrorCode::InvalidRequest, message))
+}
+
+// === impl ClusterAdmin ===
+
+impl ClusterAdmin {
+    pub(crate) fn new(node: Arc<LocalNode>) -> Self {
+        Self {
+            node,
+            mqtt_clients: AtomicU64::new(0),
+        }
+    }
 }

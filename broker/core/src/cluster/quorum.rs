@@ -6,8 +6,8 @@ use std::time::Duration;
 use mainstem_env::BoxFuture;
 use mainstem_record::BrokerId;
 
-use super::{check_upgraded, rpc};
-use crate::{Core, ErrorCode, TopicError};
+use super::{ClusterAdmin, check_upgraded, rpc};
+use crate::{ErrorCode, TopicError};
 
 /// The longest time that a request waits for a responsive leader. An election takes less time.
 const LEADER_WAIT_MAX: Duration = Duration::from_secs(5);
@@ -44,13 +44,15 @@ pub struct QuorumReplica {
 }
 
 /// Describes the quorum, or returns `None` if this node is not the quorum's leader.
-pub(super) fn describe_here(core: &Core) -> Option<Quorum> {
+pub(super) fn describe_here(admin: &ClusterAdmin) -> Option<Quorum> {
     // The committed index is read first, so only a member that really lags has a log end below that
     // index.
-    let committed = core.metadata.health().committed;
-    let status = core.metadata.status();
-    let leader = status.leader.filter(|leader| *leader == core.node_id())?;
-    let now = core.env.host_wall_ms();
+    let committed = admin.node.metadata.health().committed;
+    let status = admin.node.metadata.status();
+    let leader = status
+        .leader
+        .filter(|leader| *leader == admin.node.node_id())?;
+    let now = admin.node.env.host_wall_ms();
     let replicas = status.members.into_iter().map(|member| {
         let is_leader = member.node == leader;
         let matched = member.matched.filter(|index| *index > 0);
@@ -72,31 +74,31 @@ pub(super) fn describe_here(core: &Core) -> Option<Quorum> {
     })
 }
 
-// === impl Core ===
+// === impl ClusterAdmin ===
 
-impl Core {
+impl ClusterAdmin {
     /// Asks the metadata leader for the state of the quorum (`DescribeQuorum`).
     ///
     /// # Errors
     /// NOT_LEADER_OR_FOLLOWER if no leader answers; INVALID_REQUEST from a follower during an upgrade.
-    pub fn quorum(&self) -> BoxFuture<'_, Result<Quorum, TopicError>> {
+    pub(crate) fn quorum(&self) -> BoxFuture<'_, Result<Quorum, TopicError>> {
         Box::pin(async move {
             let ask = async {
                 loop {
-                    let quorum = match self.metadata.leader() {
-                        Some(leader) if leader != self.node_id() => {
-                            check_upgraded(&self.image(), "describing the quorum")?;
+                    let quorum = match self.node.metadata.leader() {
+                        Some(leader) if leader != self.node.node_id() => {
+                            check_upgraded(&self.node.image(), "describing the quorum")?;
                             rpc::describe_quorum(self, leader).await
                         }
                         _ => describe_here(self),
                     };
                     match quorum {
                         Some(quorum) => return Ok(quorum),
-                        None => self.env.sleep(RETRY_PAUSE).await,
+                        None => self.node.env.sleep(RETRY_PAUSE).await,
                     }
                 }
             };
-            let asked = self.env.timeout(LEADER_WAIT_MAX, ask).await;
+            let asked = self.node.env.timeout(LEADER_WAIT_MAX, ask).await;
             asked.unwrap_or_else(|_| {
                 let message = "the metadata quorum has no leader that answers";
                 Err(TopicError::new(ErrorCode::NotLeaderOrFollower, message))

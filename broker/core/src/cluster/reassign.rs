@@ -11,8 +11,8 @@ use mainstem_metadata::{
 };
 use mainstem_record::{BrokerId, PartitionId, PartitionIndex, TopicId};
 
-use super::check_upgraded;
-use crate::{Core, ErrorCode, TopicError};
+use super::{ClusterAdmin, check_upgraded};
+use crate::{ErrorCode, TopicError};
 
 /// The maximum number of assignment changes in one metadata command.
 const CHANGES_PER_COMMAND: usize = 2_048;
@@ -59,9 +59,9 @@ fn rejection(error: &ApplyError) -> TopicError {
     TopicError::new(code, error.to_string())
 }
 
-// === impl Core ===
+// === impl ClusterAdmin ===
 
-impl Core {
+impl ClusterAdmin {
     async fn alter_assignments(
         &self,
         changes: &[AssignmentChange],
@@ -70,7 +70,8 @@ impl Core {
         for changes in changes.chunks(CHANGES_PER_COMMAND) {
             let changes = changes.to_vec();
             let command = Command::AlterAssignments { changes };
-            let Applied::AssignmentsAltered { results } = self.metadata.propose(command).await?
+            let Applied::AssignmentsAltered { results } =
+                self.node.metadata.propose(command).await?
             else {
                 return Err(ErrorCode::UnknownServerError.into());
             };
@@ -83,7 +84,7 @@ impl Core {
     /// Records the replicas that a request has specified for new partitions, starting at index
     /// `first`, so that balancing does not move these partitions.
     pub(crate) async fn keep_assigned(&self, topic: TopicId, first: i32, all: &[Vec<BrokerId>]) {
-        if self.image().feature_level < FeatureLevel::V2 {
+        if self.node.image().feature_level < FeatureLevel::V2 {
             return;
         }
         let changes = (first..).zip(all).map(|(index, replicas)| {
@@ -106,12 +107,12 @@ impl Core {
     ///
     /// # Errors
     /// Fails if the metadata is unavailable, or if the cluster has nodes of the first release.
-    pub fn reassign(
+    pub(crate) fn reassign(
         &self,
         targets: Vec<(PartitionId, Option<Vec<BrokerId>>)>,
     ) -> BoxFuture<'_, Result<Vec<Result<(), TopicError>>, TopicError>> {
         Box::pin(async move {
-            check_upgraded(&self.image(), "partition reassignment")?;
+            check_upgraded(&self.node.image(), "partition reassignment")?;
             let changes = targets.into_iter().map(|(partition, replicas)| {
                 let action = replicas.map_or(AssignmentAction::Cancel, AssignmentAction::Assign);
                 AssignmentChange { partition, action }

@@ -13,14 +13,16 @@ use std::{
 };
 
 use bytes::Bytes;
-use mainstem_peers::{Peers, Service};
+use mainstem_peers::Service;
 use mainstem_record::{BrokerId, PartitionId};
 
-use super::quorum::{self, Quorum, QuorumReplica};
+use super::{
+    ClusterAdmin,
+    quorum::{self, Quorum, QuorumReplica},
+};
 use crate::{
     calls::{Endpoint, Incoming, Reply, malformed, stopping},
     codec::{Reader, Writer},
-    core::Core,
 };
 
 /// The version of all bodies.
@@ -35,38 +37,42 @@ const QUORUM_LIMIT: Duration = Duration::from_secs(1);
 const TRANSFER_LIMIT: Duration = Duration::from_secs(5);
 
 /// Serves [`Service::ADMIN`], whatever the roles of this node.
-pub(crate) fn serve(core: &Arc<Core>, peers: &Peers) {
-    Endpoint::calls(Arc::downgrade(core), reply).serve_on(peers, Service::ADMIN);
+pub(crate) fn serve(admin: &Arc<ClusterAdmin>) {
+    Endpoint::calls(Arc::downgrade(admin), reply).serve_on(&admin.node, Service::ADMIN);
 }
 
 /// Asks `leader` for the state of the quorum. Returns `None` if that node does not answer, or does
 /// not lead the quorum.
-pub(super) async fn describe_quorum(core: &Core, leader: BrokerId) -> Option<Quorum> {
+pub(super) async fn describe_quorum(admin: &ClusterAdmin, leader: BrokerId) -> Option<Quorum> {
     let mut out = Writer::new(VERSION);
     out.u8(KIND_QUORUM);
-    let answer = call(core, leader, out.finish(), QUORUM_LIMIT).await?;
+    let answer = call(admin, leader, out.finish(), QUORUM_LIMIT).await?;
     open(&answer)?.optional(read_quorum)?
 }
 
 /// Asks a leader to hand over partitions. The caller reads the outcome from the metadata.
-pub(super) async fn transfer(core: &Core, leader: BrokerId, moves: &[(PartitionId, BrokerId)]) {
+pub(super) async fn transfer(
+    admin: &ClusterAdmin,
+    leader: BrokerId,
+    moves: &[(PartitionId, BrokerId)],
+) {
     let mut out = Writer::new(VERSION);
     out.u8(KIND_TRANSFER).varint(moves.len() as u64);
     for (id, to) in moves {
         out.partition(*id).u32(to.0.cast_unsigned());
     }
-    call(core, leader, out.finish(), TRANSFER_LIMIT).await;
+    call(admin, leader, out.finish(), TRANSFER_LIMIT).await;
 }
 
 /// Asks `node` for the number of MQTT connections. Returns `None` if the node does not answer.
-pub(super) async fn mqtt_clients(core: &Core, node: BrokerId) -> Option<u64> {
+pub(super) async fn mqtt_clients(admin: &ClusterAdmin, node: BrokerId) -> Option<u64> {
     let mut out = Writer::new(VERSION);
     out.u8(KIND_CLIENTS);
-    open(&call(core, node, out.finish(), QUORUM_LIMIT).await?)?.u64()
+    open(&call(admin, node, out.finish(), QUORUM_LIMIT).await?)?.u64()
 }
 
-async fn call(core: &Core, to: BrokerId, body: Bytes, limit: Duration) -> Option<Bytes> {
-    let peers = core.access()?.peers();
+async fn call(admin: &ClusterAdmin, to: BrokerId, body: Bytes, limit: Duration) -> Option<Bytes> {
+    let peers = admin.node.peers.as_ref()?;
     let answer = peers.call_when_free(to, Service::ADMIN, body, limit).await;
     answer
         .inspect_err(|error| tracing::debug!(node = %to, %error, "admin call failed"))
@@ -119,29 +125,35 @@ fn read_quorum(reader: &mut Reader<'_>) -> Option<Quorum> {
 }
 
 /// Executes a request and returns the response, or `None` if the body is malformed.
-async fn answer(core: &Core, body: &[u8]) -> Option<Bytes> {
+async fn answer(admin: &ClusterAdmin, body: &[u8]) -> Option<Bytes> {
     let mut reader = open(body)?;
     let mut out = Writer::new(VERSION);
     match reader.u8()? {
         KIND_QUORUM => {
-            out.optional(quorum::describe_here(core).as_ref(), write_quorum);
+            out.optional(quorum::describe_here(admin).as_ref(), write_quorum);
         }
         KIND_TRANSFER => {
             let moves = reader.list(|reader| Some((reader.partition()?, read_broker(reader)?)))?;
-            core.replication.transfer_leadership(moves).await;
+            admin.node.replication.transfer_leadership(moves).await;
         }
         KIND_CLIENTS => {
-            out.u64(core.mqtt_clients.load(std::sync::atomic::Ordering::Relaxed));
+            out.u64(
+                admin
+                    .mqtt_clients
+                    .load(std::sync::atomic::Ordering::Relaxed),
+            );
         }
         _ => return None,
     }
     Some(out.finish())
 }
 
-async fn reply(core: Weak<Core>, call: Incoming) -> Reply {
-    let core = core.upgrade().filter(|core| !core.stop.is_cancelled());
-    let core = core.ok_or_else(stopping)?;
-    answer(&core, &call.body).await.ok_or_else(malformed)
+async fn reply(admin: Weak<ClusterAdmin>, call: Incoming) -> Reply {
+    let admin = admin
+        .upgrade()
+        .filter(|admin| !admin.node.stop.is_cancelled());
+    let admin = admin.ok_or_else(stopping)?;
+    answer(&admin, &call.body).await.ok_or_else(malformed)
 }
 
 #[cfg(test)]

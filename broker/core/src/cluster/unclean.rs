@@ -10,15 +10,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use mainstem_metadata::{Command, Image, SegmentRecord};
 use mainstem_record::{BrokerId, Member, PartitionId, PartitionIndex};
 
-use super::election::{Outcomes, leadership};
-use crate::{ErrorCode, TopicError, cluster::brokers::live_brokers, core::Core};
+use super::{
+    ClusterAdmin,
+    election::{Outcomes, leadership},
+};
+use crate::{ErrorCode, TopicError, cluster::brokers::live_brokers};
 
 /// The offline brokers that each partition waits for.
 type Waits = BTreeMap<PartitionId, BTreeSet<Member>>;
 
 /// Rejects the partitions that cannot be elected, and lets the controller recover the others.
-pub(super) async fn begin(core: &Core, partitions: &[PartitionId], outcomes: &mut Outcomes) {
-    let image = core.image();
+pub(super) async fn begin(
+    admin: &ClusterAdmin,
+    partitions: &[PartitionId],
+    outcomes: &mut Outcomes,
+) {
+    let image = admin.node.image();
     let mut elected = BTreeSet::new();
     for &id in partitions {
         match check(&image, id) {
@@ -43,7 +50,12 @@ pub(super) async fn begin(core: &Core, partitions: &[PartitionId], outcomes: &mu
         .collect();
     for member in lost {
         tracing::error!(%member, "declaring broker lost: an unclean election was requested");
-        if let Err(error) = core.metadata.propose(Command::DeclareLost { member }).await {
+        if let Err(error) = admin
+            .node
+            .metadata
+            .propose(Command::DeclareLost { member })
+            .await
+        {
             let why = format!("failed to declare broker {} lost: {error}", member.broker);
             for (id, _) in waiting().filter(|(_, members)| members.contains(&member)) {
                 outcomes.insert(id, Err(unavailable(why.clone())));

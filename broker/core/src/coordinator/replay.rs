@@ -146,6 +146,7 @@ impl InternalTopic {
         );
         self.broken.write().insert(index);
         self.core
+            .partitions
             .mark_failed(self.partition_id(index), error.to_string());
         None
     }
@@ -169,7 +170,9 @@ impl InternalTopic {
             return Ok(());
         };
         if self.core.leads(partition.id()) && !error.is_transient() {
-            self.core.mark_failed(partition.id(), error.to_string());
+            self.core
+                .partitions
+                .mark_failed(partition.id(), error.to_string());
             return Err(NotReplayed::Broken(error));
         }
         Err(NotReplayed::NotYet(ErrorCode::NotLeaderOrFollower))
@@ -236,7 +239,7 @@ impl InternalTopic {
                 at_least_one_batch: true,
                 end,
             };
-            let chunk = match self.core.read_replica(partition, read).await {
+            let chunk = match self.core.routing.read_replica(partition, read).await {
                 Ok(chunk) => chunk,
                 // Retention or a deletion has removed these records meanwhile.
                 Err(ReadError::OutOfRange { .. }) if from < partition.ends().log_start => {

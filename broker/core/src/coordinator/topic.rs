@@ -201,7 +201,7 @@ impl InternalTopic {
 
     /// Returns the handle for appends to a partition.
     pub fn writer(&self, index: PartitionIndex) -> Result<PartitionAccess, ErrorCode> {
-        self.core.writer(self.partition_id(index))
+        self.core.routing.writer(self.partition_id(index))
     }
 
     /// Builds an append that holds `records` in one batch.

@@ -1,53 +1,50 @@
-//! [`Core`] holds the services that every part of the broker depends on: the environment, the
-//! configuration, the metadata, the log, and the partitions that are open on this node.
+//! [`Core`] creates the parts that every node has, starts and stops the parts, and reports the
+//! node's health. The crate's documentation shows how the parts depend on each other.
 //!
 //! This module knows no protocol, group or session.
 
+mod delegates;
 mod error;
-mod leading;
-mod partition_changes;
-mod policies;
 #[cfg(test)]
 pub(crate) mod tests;
 
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, OnceLock, Weak,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
 
-use dashmap::DashMap;
-use mainstem_config::{Config, TopicConfig};
+use mainstem_config::Config;
 use mainstem_env::{BoxFuture, Env};
 use mainstem_log::{Log, LogEvent};
-use mainstem_metadata::{Endpoint, Image, Metadata, SegmentFlush, Topic};
+use mainstem_metadata::{Endpoint, Metadata};
 use mainstem_peers::Peers;
-use mainstem_record::{BrokerId, PartitionId, PartitionName, SegmentId};
-use mainstem_replication::{Policies, Replication, ReplicationDeps, RollError};
+use mainstem_replication::{Replication, ReplicationDeps};
 use mainstem_tier::Store;
-use tokio::sync::{Mutex, mpsc, watch};
+use tokio::sync::{Mutex, mpsc};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use uuid::Uuid;
 
-use self::policies::TopicConfigs;
-pub use self::{
-    error::{BrokerError, SecurityError},
-    leading::leads_since,
-    partition_changes::PartitionChanges,
-};
-pub(crate) use self::{
-    leading::check_epoch, partition_changes::PartitionWaiters, policies::flush_of,
-};
+pub use self::error::{BrokerError, SecurityError};
 use crate::{
-    error_code::ErrorCode,
-    fairness::CpuJobQueue,
-    partition::{offsets::ProducerIds, produce::Rejections},
-    rights::Authorize,
-    routing::{Access, Appender},
-    tier::{Tier, upload::LocalReader},
+    cluster::ClusterAdmin,
+    gateway::Gateway,
+    node::LocalNode,
+    partition::{
+        Partitions, fetch::FetchPath, maintenance::Maintenance, policies::TopicConfigs,
+        produce::ProducePath,
+    },
+    rights::Authorization,
+    routing::Routing,
+    tier::{Tier, Tiering},
+    topics::{OwnsChangeLock, TopicAdmin, configs::ConfigAdmin},
+};
+pub use crate::{
+    partition::{changes::PartitionChanges, leading::leads_since},
+    topics::name::is_legal_topic_name,
 };
 
 /// The time that other brokers get to take over the partitions of a stopping node.
@@ -86,7 +83,8 @@ pub struct BrokerDeps {
     pub tier_store: Option<Arc<dyn Store>>,
 }
 
-/// The state and services that all parts of the broker share.
+/// The services and parts that every node has. The state is in the parts, and most methods
+/// delegate to one part.
 ///
 /// The fields, and the methods with types that `mainstem_broker` does not export, are for the
 /// broker's own crates. These items check no rights, and may change in any release.
@@ -106,51 +104,26 @@ pub struct Core {
     pub stop: CancellationToken,
     /// The partitions that this node leads and holds.
     pub replication: Replication,
-    /// The partitions of internal topics that could not be replayed, with the reason.
-    failed: DashMap<PartitionId, String>,
-    topic_configs: Arc<TopicConfigs>,
-    /// The producer ids that this node may assign.
-    pub(crate) producer_ids: Mutex<ProducerIds>,
-    /// The rejected batches that idempotent producers must send again.
-    pub(crate) rejections: Rejections,
-    /// Validates the batches that are too large for a connection's task.
-    pub(crate) validation: CpuJobQueue,
-    /// Recompresses batches with the topic's codec.
-    pub(crate) recompression: CpuJobQueue,
     /// Held while the set of topics and partitions changes, so that metadata and open partitions
     /// change together.
     pub topics_change: Mutex<()>,
-    /// The access to partitions of other nodes. Empty in a cluster that accepts no other nodes.
-    access: OnceLock<Access>,
-    tier: Option<Arc<Tier>>,
-    /// Empty without security. The reference is weak because the authorizer holds the core.
-    pub(crate) authorizer: OnceLock<Weak<dyn Authorize>>,
-    /// Appends records on behalf of other nodes.
-    appender: OnceLock<Weak<dyn Appender>>,
-    /// The reader whose position compaction must not pass.
-    pub(crate) compaction_reader: OnceLock<Weak<dyn LocalReader>>,
-    /// A counter that increases whenever partitions have been opened.
-    opened: watch::Sender<u64>,
+    /// The base of the parts, which holds clones of the public handles above.
+    pub(crate) node: Arc<LocalNode>,
+    pub(crate) authorization: Authorization,
+    pub(crate) partitions: Arc<Partitions>,
+    cluster_admin: Arc<ClusterAdmin>,
+    config_admin: Arc<ConfigAdmin>,
+    topic_admin: Arc<TopicAdmin>,
+    pub(crate) tiering: Arc<Tiering>,
+    pub(crate) maintenance: Arc<Maintenance>,
+    pub(crate) routing: Arc<Routing>,
+    pub(crate) gateway: Arc<Gateway>,
+    produce_path: Arc<ProducePath>,
+    fetch_path: Arc<FetchPath>,
     /// Whether the stored users are still being loaded.
     is_loading_users: AtomicBool,
     /// Whether the stop was announced.
     is_stopping: AtomicBool,
-    /// The number of this node's MQTT connections, as the listeners last counted them.
-    pub(crate) mqtt_clients: std::sync::atomic::AtomicU64,
-}
-
-/// Reports each change in replication to [`Core::opened_partitions`], because a newly opened
-/// partition can be read.
-async fn follow_opened(core: Arc<Core>) {
-    let mut changes = core.replication.changes();
-    loop {
-        tokio::select! {
-            biased;
-            () = core.stop.cancelled() => return,
-            changed = changes.changed() => if changed.is_err() { return },
-        }
-        core.note_opened();
-    }
 }
 
 // === impl Core ===
@@ -186,113 +159,90 @@ impl Core {
                 },
             })
             .await?;
-            let core = Arc::new(Self {
+            let node = Arc::new(LocalNode {
                 env: deps.env,
                 config: deps.config,
                 metadata: deps.metadata,
                 log: deps.log,
                 registry: deps.registry,
-                traffic: crate::traffic::TopicTraffic::default(),
+                replication,
+                peers: deps.peers,
                 tasks: TaskTracker::new(),
                 stop: CancellationToken::new(),
-                replication,
-                failed: DashMap::default(),
-                topic_configs,
-                producer_ids: Mutex::default(),
-                validation: CpuJobQueue::new("validate"),
-                recompression: CpuJobQueue::new("recompress"),
-                rejections: Rejections::default(),
-                topics_change: Mutex::new(()),
-                access: OnceLock::new(),
-                tier,
-                authorizer: OnceLock::new(),
-                appender: OnceLock::new(),
-                compaction_reader: OnceLock::new(),
-                opened: watch::channel(0).0,
-                is_loading_users: AtomicBool::new(false),
-                is_stopping: AtomicBool::new(false),
-                mqtt_clients: 0.into(),
             });
-            if let Some(peers) = deps.peers {
-                crate::cluster::rpc::serve(&core, &peers);
-                core.access.get_or_init(|| Access::start(&core, peers));
-                core.spawn("opened partitions", follow_opened(core.clone()));
-            }
-            if let Some(tier) = core.tier() {
-                crate::tier::start(&core, tier);
-            }
+            let core = Arc::new(Self::assemble(node, topic_configs, tier));
+            crate::cluster::rpc::serve(&core.cluster_admin);
+            core.routing.start();
+            core.tiering.start();
             Ok(core)
         })
     }
 
-    /// Returns the tiered storage, or `None` if tiered storage is disabled.
-    pub fn tier(&self) -> Option<&Arc<Tier>> {
-        self.tier.as_ref()
-    }
-
-    /// Returns the access to partitions of other nodes, or `None` in a cluster that accepts no
-    /// other nodes.
-    #[inline]
-    pub fn access(&self) -> Option<&Access> {
-        self.access.get()
-    }
-
-    /// Returns the appender for the records of other nodes, and for records that were queued while
-    /// another node led.
-    pub(crate) fn appender(&self) -> Option<Arc<dyn Appender>> {
-        self.appender.get()?.upgrade()
-    }
-
-    /// Installs the appender. Only the first call has an effect.
-    pub(crate) fn set_appender(&self, appender: Weak<dyn Appender>) {
-        self.appender.get_or_init(|| appender);
-    }
-
-    /// Returns a channel that changes whenever a partition has become readable.
-    pub fn opened_partitions(&self) -> watch::Receiver<u64> {
-        self.opened.subscribe()
-    }
-
-    /// Reports that a partition has become readable.
-    pub(crate) fn note_opened(&self) {
-        self.opened.send_modify(|count| *count += 1);
-    }
-
-    /// Returns the current metadata image.
-    #[inline]
-    pub fn image(&self) -> Arc<Image> {
-        self.metadata.image()
-    }
-
-    /// Returns a partition's name for messages. The call allocates, so use it only when a message
-    /// is written.
-    pub fn partition_name(&self, id: PartitionId) -> PartitionName {
-        self.image().partition_name(id)
-    }
-
-    /// Waits until the cluster has expelled this process. See [`Metadata::expelled`].
-    pub async fn expelled(&self) -> mainstem_metadata::MetadataError {
-        self.metadata.expelled(self.replication.me()).await
-    }
-
-    /// Records that all data is synced, so that the next start can trust the log. Call this after
-    /// [`Core::close`], and only if the log has closed without an error.
-    pub async fn note_clean_stop(&self) {
-        self.replication.note_clean_stop().await;
-    }
-
-    /// Durably records a failed sync of the log, if there was one, so that the next start does not
-    /// trust the log.
-    ///
-    /// # Errors
-    /// Fails if the record cannot be written.
-    pub async fn note_disk_failure(&self) -> Result<(), mainstem_metadata::MetadataError> {
-        self.replication.note_disk_failure().await
-    }
-
-    /// Whether this node is a gateway.
-    pub fn is_gateway(&self) -> bool {
-        self.config.cluster.roles.is_gateway()
+    /// Creates the parts from the bottom up. Each part gets only parts that exist already, so the
+    /// parts form no reference cycle.
+    fn assemble(
+        node: Arc<LocalNode>,
+        topic_configs: Arc<TopicConfigs>,
+        tier: Option<Arc<Tier>>,
+    ) -> Self {
+        let partitions = Arc::new(Partitions::new(node.clone(), topic_configs));
+        let cluster_admin = Arc::new(ClusterAdmin::new(node.clone()));
+        let config_admin = Arc::new(ConfigAdmin {
+            node: node.clone(),
+            partitions: partitions.clone(),
+        });
+        let topic_admin = TopicAdmin {
+            node: node.clone(),
+            partitions: partitions.clone(),
+            config_admin: config_admin.clone(),
+            cluster_admin: cluster_admin.clone(),
+        };
+        let tiering = Arc::new(Tiering::new(node.clone(), partitions.clone(), tier));
+        let maintenance = Maintenance::new(node.clone(), partitions.clone(), tiering.clone());
+        let routing = Arc::new(Routing::new(
+            node.clone(),
+            partitions.clone(),
+            tiering.clone(),
+        ));
+        let gateway = Arc::new(Gateway {
+            node: node.clone(),
+            partitions: partitions.clone(),
+            routing: routing.clone(),
+        });
+        let produce_path = ProducePath::new(node.clone(), partitions.clone());
+        let fetch_path = FetchPath {
+            node: node.clone(),
+            partitions: partitions.clone(),
+            tiering: tiering.clone(),
+            routing: routing.clone(),
+            gateway: gateway.clone(),
+        };
+        Self {
+            env: node.env.clone(),
+            config: node.config.clone(),
+            metadata: node.metadata.clone(),
+            log: node.log.clone(),
+            registry: node.registry.clone(),
+            traffic: crate::traffic::TopicTraffic::default(),
+            tasks: node.tasks.clone(),
+            stop: node.stop.clone(),
+            replication: node.replication.clone(),
+            topics_change: Mutex::new(()),
+            authorization: Authorization::new(node.clone()),
+            node,
+            partitions,
+            cluster_admin,
+            config_admin,
+            topic_admin: Arc::new(topic_admin),
+            tiering,
+            maintenance: Arc::new(maintenance),
+            routing,
+            gateway,
+            produce_path: Arc::new(produce_path),
+            fetch_path: Arc::new(fetch_path),
+            is_loading_users: AtomicBool::new(false),
+            is_stopping: AtomicBool::new(false),
+        }
     }
 
     /// Performs the first step of a stop, while clients are still served. A broker hands partitions
@@ -304,109 +254,9 @@ impl Core {
         }
     }
 
-    /// Whether no controller has answered this node for `broker.session.timeout.ms`.
-    pub fn has_lost_controller(&self) -> bool {
-        self.replication.has_lost_controller()
-    }
-
-    /// Whether this node is fenced, or may have been fenced unknowingly.
-    pub fn may_be_fenced(&self) -> bool {
-        self.replication.may_be_fenced()
-    }
-
-    /// Whether this node is cut off from the cluster. That is the case if the node reaches neither
-    /// a controller nor any other node, and leads no partition that can commit alone. It is also
-    /// the case if a stalled or failed disk keeps the node from following the metadata.
-    pub fn is_isolated(&self) -> bool {
-        self.replication.is_isolated()
-    }
-
-    /// This node's id.
-    pub fn node_id(&self) -> BrokerId {
-        BrokerId(self.config.node_id)
-    }
-
-    /// Returns a topic's enforced configs: the topic's overrides applied to the broker's defaults.
-    #[inline]
-    pub fn topic_config(&self, topic: &Topic) -> Arc<TopicConfig> {
-        self.topic_configs.of(topic)
-    }
-
-    /// Returns the configs that DescribeConfigs reports for a topic with these overrides.
-    pub fn resolve_topic_config(
-        &self,
-        overrides: &BTreeMap<String, String>,
-        is_internal: bool,
-    ) -> TopicConfig {
-        self.topic_configs.resolve(overrides.iter(), is_internal)
-    }
-
-    /// Returns the defaults of topic configs: the configuration file's values, overridden by
-    /// run-time changes.
-    pub(crate) fn topic_defaults(&self) -> TopicConfig {
-        self.topic_configs.defaults()
-    }
-
-    /// Returns the flush policy for a topic's future segments.
-    pub(crate) fn configured_flush(&self, topic: &Topic) -> SegmentFlush {
-        self.topic_configs.flush(topic)
-    }
-
-    /// Seals the active segment of a partition and opens the next one. Does nothing if `segment` is
-    /// no longer the active one.
-    pub async fn roll(&self, id: PartitionId, segment: SegmentId) -> Result<(), ErrorCode> {
-        self.replication.roll(id, segment).await.map_err(|error| {
-            let name = self.partition_name(id);
-            tracing::warn!(%error, partition = %name, "failed to roll segment; will retry");
-            match error {
-                RollError::NotLeader => ErrorCode::NotLeaderOrFollower,
-                _ => ErrorCode::UnknownServerError,
-            }
-        })
-    }
-
-    /// Spawns a task that [`Core::close`] waits for.
-    pub fn spawn(&self, name: &'static str, future: impl Future<Output = ()> + Send + 'static) {
-        // The future is boxed first, so that all tasks share one compiled wrapper.
-        let future: mainstem_env::BoxFuture<'static, ()> = Box::pin(future);
-        self.env.spawn(name, self.tasks.track_future(future));
-    }
-
-    /// Generates a random segment id.
-    pub(crate) fn new_segment_id(&self) -> SegmentId {
-        SegmentId(Uuid::from_bytes(self.env.random_uuid()))
-    }
-
-    /// Marks a partition of an internal topic as failed, with the reason.
-    pub(crate) fn mark_failed(&self, id: PartitionId, reason: String) {
-        self.failed.insert(id, reason);
-    }
-
-    /// Whether `id` is a partition of an internal topic that could not be replayed.
-    pub fn is_broken(&self, id: PartitionId) -> bool {
-        self.failed.contains_key(&id)
-    }
-
-    /// Drops the failure mark and the cached topic configs of a deleted partition.
-    pub(crate) fn forget_failed(&self, id: PartitionId) {
-        self.topic_configs.forget(id.topic);
-        self.failed.remove(&id);
-    }
-
-    /// Returns the failed partitions, each with the reason.
-    fn failures(&self) -> BTreeMap<PartitionId, String> {
-        let failed = self
-            .failed
-            .iter()
-            .map(|entry| (*entry.key(), entry.value().clone()));
-        let mut all: BTreeMap<PartitionId, String> = failed.collect();
-        all.extend(self.replication.failures());
-        all
-    }
-
     /// Returns the number of failed partitions.
     pub fn failed_count(&self) -> usize {
-        self.failures().len()
+        self.partitions.failures().len()
     }
 
     /// Whether the stored users are still being loaded. The node is not ready during the load.
@@ -437,13 +287,13 @@ impl Core {
     /// [`DEGRADED_MAX`] lines.
     pub fn degraded(&self) -> Vec<String> {
         let image = self.image();
-        let failed = self.failures();
+        let failed = self.partitions.failures();
         let mut all: Vec<String> = failed
             .iter()
             .map(|(id, reason)| format!("partition {}: {reason}", image.partition_name(*id)))
             .collect();
         all.sort();
-        all.splice(..0, crate::tier::degraded(self, &image));
+        all.splice(..0, self.tiering.degraded(&image));
         if let Some(fault) = self.replication.disk_fault() {
             let text = "other brokers take over this broker's partitions where they can";
             all.insert(0, format!("disk: {}; {text}", fault.name()));
@@ -482,15 +332,8 @@ impl Core {
     }
 }
 
-/// Whether `name` is a legal topic name by Kafka's rule (`[A-Za-z0-9._-]{1,249}`, not `.` or `..`).
-pub fn is_legal_topic_name(name: &str) -> bool {
-    /// Kafka's limit: the name and a partition number must fit into a file name.
-    const NAME_BYTES_MAX: usize = 249;
-    !name.is_empty()
-        && name.len() <= NAME_BYTES_MAX
-        && name != "."
-        && name != ".."
-        && name
-            .bytes()
-            .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-'))
+impl OwnsChangeLock for Core {
+    fn topics_change(&self) -> &Mutex<()> {
+        &self.topics_change
+    }
 }

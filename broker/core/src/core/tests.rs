@@ -53,7 +53,7 @@ async fn a_seal_that_somebody_else_decided_is_followed() {
     let info = partition.seal_begin().await.expect("frozen");
     let me = core.replication.me();
     let next = NextSegment {
-        id: core.new_segment_id(),
+        id: core.node.new_segment_id(),
         replicas: vec![me.broker],
         isr: vec![me],
         leader: me,
@@ -95,7 +95,7 @@ async fn topics_of_callers_that_went_away_are_opened_and_removed() {
         replication_factor: 1,
         configs: BTreeMap::new(),
         partitions: vec![NewSegment {
-            id: core.new_segment_id(),
+            id: core.node.new_segment_id(),
             replicas: vec![],
             leader: None,
             flush: SegmentFlush::Os,

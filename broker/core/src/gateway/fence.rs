@@ -126,7 +126,7 @@ impl GatewayFence {
             return Some(false);
         }
         let stays = has_seen_all && last.is_some_and(|last| last.connection.0 == origin.gateway);
-        if !stays && !core.is_advertised(origin, batch.key.0) {
+        if !stays && !core.gateway.is_advertised(origin, batch.key.0) {
             if last.is_some() || !has_seen_all {
                 return Some(false);
             }

@@ -11,13 +11,13 @@ use mainstem_metadata::PartitionRecord;
 use mainstem_record::{LeaderEpoch, Offset, PartitionId, PartitionIndex};
 use tokio::sync::Notify;
 
+use super::Gateway;
 use crate::{
     Isolation, TopicRef,
-    core::{Core, check_epoch},
     error_code::ErrorCode,
     leader_of,
-    partition::fetch::read_code,
-    routing::{Reader, ReaderSubscription},
+    partition::{fetch::read_code, leading::check_epoch},
+    routing::{Reader, ReaderSubscription, Routing},
 };
 
 /// The longest time that a Fetch waits for the leader's end offsets, and that a tail may be without
@@ -33,7 +33,7 @@ const UNKNOWN: Offset = Offset(-1);
 /// A partition that a gateway reads through the partition's tail.
 #[derive(Clone)]
 pub(crate) struct Followed {
-    core: Arc<Core>,
+    routing: Arc<Routing>,
     id: PartitionId,
     reader: Reader,
     /// The deadline for the leader's first response. The partitions of one request wait
@@ -41,19 +41,19 @@ pub(crate) struct Followed {
     open_by: Duration,
 }
 
-// === impl Core ===
+// === impl Gateway ===
 
-impl Core {
-    /// Like [`Core::led_partition`], but for a partition that another node leads. Starts following
-    /// the partition.
+impl Gateway {
+    /// Like `FetchPath::led_partition`, but for a partition that another node leads. Starts
+    /// following the partition.
     pub(crate) fn followed_partition(
         self: &Arc<Self>,
         topic: &TopicRef<'_>,
         index: PartitionIndex,
         current_leader_epoch: LeaderEpoch,
     ) -> Result<(Followed, Arc<PartitionRecord>), ErrorCode> {
-        let image = self.image();
-        let topic = self.find_topic(&image, topic)?.id;
+        let image = self.node.image();
+        let topic = topic.resolve(&image)?.id;
         let id = PartitionId { topic, index };
         let record = image.partition(id);
         let record = record.ok_or(ErrorCode::UnknownTopicOrPartition)?;
@@ -61,10 +61,13 @@ impl Core {
         let leader = open.ok_or(ErrorCode::NotLeaderOrFollower)?.leader_member();
         check_epoch(record, leader, current_leader_epoch)?;
         let followed = Followed {
-            core: self.clone(),
+            routing: self.routing.clone(),
             id,
-            reader: self.tail_reader(id).ok_or(ErrorCode::NotLeaderOrFollower)?,
-            open_by: self.env.now() + LEADER_WAIT_MAX,
+            reader: self
+                .routing
+                .tail_reader(id)
+                .ok_or(ErrorCode::NotLeaderOrFollower)?,
+            open_by: self.node.env.now() + LEADER_WAIT_MAX,
         };
         Ok((followed, record.clone()))
     }
@@ -91,7 +94,7 @@ impl Followed {
     /// Returns the log start offset. The image may be ahead of the tail, because the leader reports
     /// the log start only with records.
     pub(crate) fn log_start(&self) -> Offset {
-        let image = self.core.image();
+        let image = self.routing.node.image();
         let recorded = image.partition(self.id).map(|record| record.log_start);
         self.ends().log_start.max(recorded.unwrap_or(UNKNOWN))
     }
@@ -121,7 +124,7 @@ impl Followed {
                 notify.notified().await;
             }
         };
-        let env = &self.core.env;
+        let env = &self.routing.node.env;
         let opened = env.timeout(self.open_by.saturating_sub(env.now()), opening);
         opened.await.map_err(|_| ErrorCode::NotLeaderOrFollower)
     }
@@ -162,8 +165,8 @@ impl Followed {
     }
 
     async fn leader_log_end(&self) -> Result<Offset, ErrorCode> {
-        let asking = Box::pin(self.core.leader_ends(self.id));
-        match self.core.env.timeout(LEADER_WAIT_MAX, asking).await {
+        let asking = Box::pin(self.routing.leader_ends(self.id));
+        match self.routing.node.env.timeout(LEADER_WAIT_MAX, asking).await {
             Ok(Ok(ends)) => Ok(ends.log_end),
             _ => Err(ErrorCode::NotLeaderOrFollower),
         }

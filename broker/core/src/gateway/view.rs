@@ -7,10 +7,8 @@
 use mainstem_metadata::Image;
 use mainstem_record::{BrokerId, PartitionId, PartitionIndex, murmur2};
 
-use super::tunnel::Origin;
-use crate::{
-    BrokerEndpoint, ClusterInfo, Core, TopicRef, cluster::brokers::data_brokers, leader_of,
-};
+use super::{Gateway, tunnel::Origin};
+use crate::{BrokerEndpoint, ClusterInfo, TopicRef, cluster::brokers::data_brokers, leader_of};
 
 /// The live gateways that have a given listener.
 #[derive(Debug, Clone)]
@@ -64,20 +62,20 @@ impl GatewayView {
     }
 }
 
-// === impl Core ===
+// === impl Gateway ===
 
-impl Core {
+impl Gateway {
     /// Returns the view for clients of `listener`, or `None` if this node is not a gateway.
-    pub fn gateway_view(&self, listener: &str) -> Option<GatewayView> {
-        if !self.is_gateway() {
+    pub(crate) fn gateway_view(&self, listener: &str) -> Option<GatewayView> {
+        if !self.node.is_gateway() {
             return None;
         }
-        let mut gateways = self.live_gateways(listener);
+        let mut gateways = self.node.live_gateways(listener);
         if gateways.is_empty() {
             // Clients discard metadata without brokers, so this gateway, which does respond,
             // advertises itself.
-            let id = self.node_id();
-            let image = self.image();
+            let id = self.node.node_id();
+            let image = self.node.image();
             let own = image.brokers.get(&id);
             let own = own.and_then(|me| me.listeners.get(listener));
             gateways.extend(own.map(|endpoint| BrokerEndpoint {
@@ -93,7 +91,7 @@ impl Core {
 
     /// Whether clients are sent to the address of `origin` for a partition, or to no gateway at all.
     pub(super) fn is_advertised(&self, origin: &Origin, partition: PartitionId) -> bool {
-        let gateways = self.live_gateways(&origin.listener);
+        let gateways = self.node.live_gateways(&origin.listener);
         let view = GatewayView { gateways };
         let own = view
             .gateways
@@ -105,27 +103,31 @@ impl Core {
     }
 
     /// Returns a partition's id and leader, or `None` if the image has no such partition.
-    pub fn placement(&self, topic: &TopicRef<'_>, index: PartitionIndex) -> Option<Placement> {
-        let image = self.image();
-        let topic = self.find_topic(&image, topic).ok()?.id;
+    pub(crate) fn placement(
+        &self,
+        topic: &TopicRef<'_>,
+        index: PartitionIndex,
+    ) -> Option<Placement> {
+        let image = self.node.image();
+        let topic = topic.resolve(&image).ok()?.id;
         let partition = PartitionId { topic, index };
         let leader = leader_of(&image, image.partition(partition)?);
         Some(Placement { partition, leader })
     }
 
-    /// Like [`Core::placement`], but looks up an unknown partition in the newest metadata.
-    pub async fn placement_to_produce(
+    /// Like [`Self::placement`], but looks up an unknown partition in the newest metadata.
+    pub(crate) async fn placement_to_produce(
         &self,
         topic: &TopicRef<'_>,
         index: PartitionIndex,
     ) -> Option<Placement> {
-        self.topic_to_produce(topic, index).await.ok()?;
+        self.partitions.topic_to_produce(topic, index).await.ok()?;
         self.placement(topic, index)
     }
 
     /// The brokers that may coordinate groups and transactions.
-    pub fn unfenced_brokers(&self) -> Vec<BrokerId> {
-        let image = self.image();
+    pub(crate) fn unfenced_brokers(&self) -> Vec<BrokerId> {
+        let image = self.node.image();
         let unfenced = data_brokers(&image).filter(|broker| !broker.fenced);
         unfenced.map(|broker| broker.id).collect()
     }

@@ -8,21 +8,33 @@ use mainstem_metadata::{PartitionRecord, SegmentRecord};
 use mainstem_record::{LeaderEpoch, Offset, PartitionId, PartitionIndex};
 use tokio::sync::Notify;
 
+use super::Partitions;
 use crate::{
-    Core, TopicRef,
-    core::check_epoch,
+    TopicRef,
     error_code::ErrorCode,
-    gateway::fetch::Followed,
+    gateway::{Gateway, fetch::Followed},
+    node::LocalNode,
     partition::{
         gap::with_gap_marker,
+        leading::check_epoch,
         source::{FetchSource, FetchSubscription},
     },
     rights::{Permit, op},
-    routing::{is_missing_locally, is_only_stored},
+    routing::{Routing, is_missing_locally},
+    tier::{Tiering, stored::is_only_stored},
 };
 
 /// The timeout of a read from another broker. Clients wait longer for a response (10 s or more).
 const REMOTE_READ_LIMIT: Duration = Duration::from_secs(3);
+
+/// Serves the fetches and offset requests of Kafka clients, at a leader, a follower or a gateway.
+pub(crate) struct FetchPath {
+    pub(crate) node: Arc<LocalNode>,
+    pub(crate) partitions: Arc<Partitions>,
+    pub(crate) tiering: Arc<Tiering>,
+    pub(crate) routing: Arc<Routing>,
+    pub(crate) gateway: Arc<Gateway>,
+}
 
 /// A reader's isolation level (`isolation.level`), which decides whether open transactions are
 /// visible.
@@ -48,7 +60,7 @@ pub struct FetchError {
 /// A partition that a caller may read.
 #[derive(Clone)]
 pub struct FetchPartition {
-    core: Arc<Core>,
+    fetch_path: Arc<FetchPath>,
     partition: FetchSource,
     record: Arc<PartitionRecord>,
     isolation: Isolation,
@@ -115,9 +127,9 @@ pub(crate) fn read_code(error: &ReadError) -> ErrorCode {
     }
 }
 
-// === impl Core ===
+// === impl FetchPath ===
 
-impl Core {
+impl FetchPath {
     /// Returns a led partition and the partition's metadata record, after checking the caller's
     /// leader epoch.
     pub(crate) fn led_partition(
@@ -126,8 +138,8 @@ impl Core {
         index: PartitionIndex,
         current_leader_epoch: LeaderEpoch,
     ) -> Result<(Partition, Arc<PartitionRecord>), ErrorCode> {
-        let image = self.image();
-        let topic = self.find_topic(&image, topic)?;
+        let image = self.node.image();
+        let topic = topic.resolve(&image)?;
         let id = PartitionId {
             topic: topic.id,
             index,
@@ -136,14 +148,14 @@ impl Core {
             .partition(id)
             .cloned()
             .ok_or(ErrorCode::UnknownTopicOrPartition)?;
-        let partition = self.partition(id)?;
-        check_epoch(&record, self.me(), current_leader_epoch)?;
+        let partition = self.partitions.partition(id)?;
+        check_epoch(&record, self.node.me(), current_leader_epoch)?;
         Ok((partition, record))
     }
 
     /// Returns a partition for reading. A broker must lead the partition, and a gateway reads
     /// through the partition's tail.
-    pub fn fetch_partition(
+    pub(crate) fn fetch_partition(
         self: &Arc<Self>,
         topic: Permit<op::Read, TopicRef<'_>>,
         index: PartitionIndex,
@@ -152,15 +164,15 @@ impl Core {
     ) -> Result<FetchPartition, ErrorCode> {
         let topic = topic.get();
         let epoch = current_leader_epoch;
-        let (partition, record) = if self.is_gateway() {
-            let (followed, record) = self.followed_partition(topic, index, epoch)?;
+        let (partition, record) = if self.node.is_gateway() {
+            let (followed, record) = self.gateway.followed_partition(topic, index, epoch)?;
             (FetchSource::Followed(Arc::new(followed)), record)
         } else {
             let (led, record) = self.led_partition(topic, index, epoch)?;
             (FetchSource::Local(led), record)
         };
         Ok(FetchPartition {
-            core: self.clone(),
+            fetch_path: self.clone(),
             partition,
             record,
             isolation,
@@ -169,16 +181,19 @@ impl Core {
 
     /// Returns this node's replica of a followed partition, if a consumer in `rack` may read the
     /// replica from the offset `from`.
-    pub fn fetch_follower(
+    pub(crate) fn fetch_follower(
         self: &Arc<Self>,
-        (topic, index): (&TopicRef<'_>, PartitionIndex),
-        (current_leader_epoch, isolation): (LeaderEpoch, Isolation),
-        (rack, from): (&str, Offset),
+        topic: &TopicRef<'_>,
+        index: PartitionIndex,
+        current_leader_epoch: LeaderEpoch,
+        isolation: Isolation,
+        rack: &str,
+        from: Offset,
     ) -> Option<FetchPartition> {
         let (local, record) =
             self.follower_partition(topic, index, current_leader_epoch, rack, from)?;
         Some(FetchPartition {
-            core: self.clone(),
+            fetch_path: self.clone(),
             partition: FetchSource::Local(local),
             record,
             isolation,
@@ -218,7 +233,7 @@ impl FetchPartition {
     pub fn preferred_replica(&self, rack: &str, from: Offset) -> Option<mainstem_record::BrokerId> {
         let is_local = matches!(self.partition, FetchSource::Local(_));
         (is_local && from <= self.high_watermark()).then(|| {
-            self.core
+            self.fetch_path
                 .preferred_replica(self.id(), &self.record, rack, from)
         })?
     }
@@ -256,7 +271,7 @@ impl FetchPartition {
 
     /// Whether `from` lies before the open segment, according to the current image.
     pub fn is_before_open_segment(&self, from: Offset) -> bool {
-        let image = self.core.image();
+        let image = self.fetch_path.node.image();
         let open = image.partition(self.id()).and_then(|r| r.segments.last());
         open.is_some_and(|open| from < open.base)
     }
@@ -362,8 +377,8 @@ impl FetchPartition {
                 at_least_one_batch: true,
                 end: self.readable_end(),
             };
-            let env = &self.core.env;
-            if self.core.is_left_to_store(self.id(), from) {
+            let env = &self.fetch_path.node.env;
+            if self.fetch_path.tiering.is_left_to_store(self.id(), from) {
                 // The read continues after the timeout, so that the next Fetch finds the records
                 // cached.
                 let source = self.clone();
@@ -371,7 +386,9 @@ impl FetchPartition {
                     "tiered read",
                     async move { source.read_anywhere(read).await },
                 );
-                let found = env.timeout(self.core.store_wait(), reading).await;
+                let found = env
+                    .timeout(self.fetch_path.tiering.store_wait(), reading)
+                    .await;
                 return found
                     .ok()
                     .and_then(Result::ok)
@@ -385,7 +402,9 @@ impl FetchPartition {
     }
 
     async fn read_anywhere(&self, read: Read) -> Result<Chunk, FetchError> {
-        let reading = self.partition.read_remote(&self.core, read, self.isolation);
+        let reading = self
+            .partition
+            .read_remote(&self.fetch_path, read, self.isolation);
         Ok(with_gap_marker(reading.await?, &read))
     }
 

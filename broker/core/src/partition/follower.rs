@@ -11,7 +11,7 @@ use mainstem_record::{BrokerId, LeaderEpoch, Offset, PartitionId, PartitionIndex
 
 use crate::{
     TopicRef,
-    core::{Core, check_epoch},
+    partition::{fetch::FetchPath, leading::check_epoch},
 };
 
 /// The in-sync replicas in a rack that have the records at `from`.
@@ -47,9 +47,9 @@ fn nearby<'a>(
     able.map(|member| member.broker)
 }
 
-// === impl Core ===
+// === impl FetchPath ===
 
-impl Core {
+impl FetchPath {
     /// Returns the follower that a consumer in `rack` should read from instead of this node, which
     /// is the leader.
     pub(crate) fn preferred_replica(
@@ -59,11 +59,11 @@ impl Core {
         rack: &str,
         from: Offset,
     ) -> Option<BrokerId> {
-        let cluster = &self.config.cluster;
+        let cluster = &self.node.config.cluster;
         if cluster.rack.as_deref() == Some(rack) || !cluster.fetches_from_followers() {
             return None;
         }
-        let image = self.image();
+        let image = self.node.image();
         let nearby: Vec<BrokerId> = nearby(&image, record, rack, from).collect();
         let place = usize::try_from(id.index.0).ok()?;
         nearby.get(place.checked_rem(nearby.len())?).copied()
@@ -79,17 +79,17 @@ impl Core {
         rack: &str,
         from: Offset,
     ) -> Option<(Partition, Arc<PartitionRecord>)> {
-        let image = self.image();
-        let topic = self.find_topic(&image, topic).ok()?.id;
+        let image = self.node.image();
+        let topic = topic.resolve(&image).ok()?.id;
         let id = PartitionId { topic, index };
         let record = image.partition(id)?;
         check_epoch(record, record.active()?.leader_member(), epoch).ok()?;
-        let partition = self.replication.held(id)?;
+        let partition = self.node.replication.held(id)?;
         // Only the leader may report an offset as out of range, because that error makes a consumer
         // reset.
         let ends = partition.ends();
-        let serves = self.config.cluster.fetches_from_followers()
-            && nearby(&image, record, rack, from).any(|broker| broker == self.node_id())
+        let serves = self.node.config.cluster.fetches_from_followers()
+            && nearby(&image, record, rack, from).any(|broker| broker == self.node.node_id())
             && (ends.log_start..=ends.log_end).contains(&from)
             && !partition.has_failed();
         serves.then(|| (partition, record.clone()))

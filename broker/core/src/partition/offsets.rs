@@ -1,24 +1,17 @@
 //! Looks up offsets by time, by epoch and at the ends of a partition. This module also deletes
-//! records and assigns producer ids.
-
-use std::sync::Arc;
+//! records.
 
 use mainstem_log::Ends;
-use mainstem_metadata::{Applied, Command, PartitionRecord, ProposeError};
-use mainstem_record::{
-    LeaderEpoch, Offset, PartitionIndex, ProducerEpoch, ProducerId, TimestampMs,
-};
+use mainstem_metadata::{Command, PartitionRecord, ProposeError};
+use mainstem_record::{LeaderEpoch, Offset, PartitionIndex, TimestampMs};
 
 use crate::{
-    Core, Isolation, TopicError, TopicRef,
+    Isolation, TopicError, TopicRef,
     error_code::ErrorCode,
-    partition::fetch::read_code,
+    partition::fetch::{FetchPath, read_code},
     rights::{Permit, op},
-    routing::is_only_stored,
+    tier::stored::is_only_stored,
 };
-
-/// The number of producer ids that a node takes from the metadata at once (Kafka's block size).
-const PRODUCER_ID_BLOCK: i32 = 1000;
 
 /// The offset that a `ListOffsets` request asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,13 +39,6 @@ pub struct FoundOffset {
     pub timestamp: TimestampMs,
     /// The epoch of the record's segment, or -1.
     pub epoch: LeaderEpoch,
-}
-
-/// The block of producer ids that this node may assign.
-#[derive(Debug, Default)]
-pub(crate) struct ProducerIds {
-    next: i64,
-    end: i64,
 }
 
 /// Returns `offset`, or the next segment's base if `offset` lies in the gap of an unclean recovery.
@@ -106,41 +92,14 @@ impl FoundOffset {
     };
 }
 
-// === impl Core ===
+// === impl FetchPath ===
 
-impl Core {
-    /// Allocates a producer id that has never been used in the cluster.
-    pub async fn new_producer_id(&self) -> Result<ProducerId, ErrorCode> {
-        let mut ids = self.producer_ids.lock().await;
-        if ids.next >= ids.end || ids.next < self.image().tier.first_producer_id {
-            let command = Command::AllocateProducerIds {
-                count: PRODUCER_ID_BLOCK,
-            };
-            match self.metadata.propose(command).await {
-                Ok(Applied::ProducerIds { first, count }) => {
-                    *ids = ProducerIds {
-                        next: first,
-                        end: first + i64::from(count),
-                    };
-                }
-                Ok(other) => {
-                    panic!("unexpected metadata response to a producer id allocation: {other:?}")
-                }
-                Err(error) => {
-                    tracing::warn!(%error, "failed to allocate producer ids");
-                    return Err(ErrorCode::CoordinatorLoadInProgress);
-                }
-            }
-        }
-        let id = ids.next;
-        ids.next += 1;
-        Ok(ProducerId(id))
-    }
-
+impl FetchPath {
     /// Serves `ListOffsets` for one partition.
-    pub async fn list_offset(
-        self: &Arc<Self>,
-        (topic, index): (Permit<op::Describe, TopicRef<'_>>, PartitionIndex),
+    pub(crate) async fn list_offset(
+        &self,
+        topic: Permit<op::Describe, TopicRef<'_>>,
+        index: PartitionIndex,
         current_leader_epoch: LeaderEpoch,
         isolation: Isolation,
         query: OffsetQuery,
@@ -151,8 +110,10 @@ impl Core {
         let end = isolation.end_of(&ends);
         let log_start = ends.log_start.max(record.log_start);
         let found = match query {
-            OffsetQuery::MaxTimestamp => self.max_timestamp(&partition).await,
-            OffsetQuery::Timestamp(at_least) => self.find_timestamp(&partition, at_least).await,
+            OffsetQuery::MaxTimestamp => self.routing.max_timestamp(&partition).await,
+            OffsetQuery::Timestamp(at_least) => {
+                self.routing.find_timestamp(&partition, at_least).await
+            }
             OffsetQuery::LatestTiered => {
                 let last = record.tiered_range().map(|range| range.end.plus(-1));
                 Ok(last.map(|offset| (offset, TimestampMs::NONE)))
@@ -161,7 +122,7 @@ impl Core {
             OffsetQuery::Earliest if is_only_stored(&record, log_start) => {
                 // While the store is down, consumers still get the start offset, but without an
                 // epoch.
-                let located = self.locate_stored(id, log_start).await;
+                let located = self.tiering.locate_stored(id, log_start).await;
                 let located = located.unwrap_or(Some((log_start, LeaderEpoch::NONE)));
                 return Ok(match located {
                     Some((offset, epoch)) => FoundOffset {
@@ -185,7 +146,7 @@ impl Core {
             return Ok(FoundOffset::NONE);
         };
         let epoch = if is_only_stored(&record, offset) {
-            let located = self.locate_stored(id, offset).await.ok().flatten();
+            let located = self.tiering.locate_stored(id, offset).await.ok().flatten();
             located.map_or(LeaderEpoch::NONE, |(_, epoch)| epoch)
         } else {
             epoch_of(&record, offset)
@@ -202,9 +163,10 @@ impl Core {
     /// has no such epoch.
     ///
     /// [`PartitionRecord::end_of_epoch`]: mainstem_metadata::PartitionRecord::end_of_epoch
-    pub fn epoch_end(
+    pub(crate) fn epoch_end(
         &self,
-        (topic, index): (Permit<op::DescribeEpochs, TopicRef<'_>>, PartitionIndex),
+        topic: Permit<op::DescribeEpochs, TopicRef<'_>>,
+        index: PartitionIndex,
         current_leader_epoch: LeaderEpoch,
         asked: LeaderEpoch,
     ) -> Result<(LeaderEpoch, Offset), ErrorCode> {
@@ -215,17 +177,18 @@ impl Core {
 
     /// Serves `DeleteRecords`. All records below `before` become invisible to readers at once, and
     /// -1 stands for the high watermark. Returns the new log start offset.
-    pub async fn delete_records(
-        self: &Arc<Self>,
-        (topic, index): (Permit<op::Delete, TopicRef<'_>>, PartitionIndex),
+    pub(crate) async fn delete_records(
+        &self,
+        topic: Permit<op::Delete, TopicRef<'_>>,
+        index: PartitionIndex,
         before: Offset,
     ) -> Result<Offset, ErrorCode> {
-        let image = self.image();
-        let found = self.find_topic(&image, topic.get())?;
+        let image = self.node.image();
+        let found = topic.get().resolve(&image)?;
         if found.internal {
             return Err(ErrorCode::InvalidTopicException);
         }
-        let config = self.topic_config(&found);
+        let config = self.partitions.topic_config(&found);
         if config.cleanup.compact && !config.cleanup.delete {
             return Err(ErrorCode::PolicyViolation);
         }
@@ -242,7 +205,7 @@ impl Core {
         if log_start <= ends.log_start {
             return Ok(ends.log_start);
         }
-        let name = || self.partition_name(partition.id());
+        let name = || self.node.partition_name(partition.id());
         if log_start > ends.synced_end {
             // After a power cut, the log must not end below the log start. Offsets that are
             // assigned again there would count as deleted.
@@ -259,7 +222,7 @@ impl Core {
             partition: partition.id(),
             log_start,
         };
-        self.metadata.propose(command).await.map_err(|error| {
+        self.node.metadata.propose(command).await.map_err(|error| {
             tracing::warn!(%error, partition = %name(), "failed to commit log start offset");
             match error {
                 // The client retries after this code.
@@ -272,12 +235,5 @@ impl Core {
             ErrorCode::KafkaStorageError
         })?;
         Ok(partition.ends().log_start)
-    }
-
-    /// Serves `InitProducerId` for an idempotent producer, which always gets a new id, as in Kafka.
-    pub async fn init_producer_id(
-        self: &Arc<Self>,
-    ) -> Result<(ProducerId, ProducerEpoch), ErrorCode> {
-        Ok((self.new_producer_id().await?, ProducerEpoch(0)))
     }
 }

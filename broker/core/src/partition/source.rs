@@ -6,7 +6,9 @@ use mainstem_log::{Chunk, Ends, Partition, Progress, Read, ReadError, Subscripti
 use mainstem_record::{Offset, PartitionId};
 use tokio::sync::Notify;
 
-use crate::{Isolation, core::Core, gateway::fetch::Followed, routing::ReaderSubscription};
+use crate::{
+    Isolation, gateway::fetch::Followed, partition::fetch::FetchPath, routing::ReaderSubscription,
+};
 
 #[derive(Clone)]
 pub(super) enum FetchSource {
@@ -68,12 +70,17 @@ impl FetchSource {
     /// Reads from whichever replica or store has the records.
     pub(super) async fn read_remote(
         &self,
-        core: &Core,
+        fetch_path: &FetchPath,
         read: Read,
         isolation: Isolation,
     ) -> Result<Chunk, ReadError> {
         match self {
-            Self::Local(partition) => core.read_replica_isolated(partition, read, isolation).await,
+            Self::Local(partition) => {
+                fetch_path
+                    .routing
+                    .read_replica_isolated(partition, read, isolation)
+                    .await
+            }
             Self::Followed(followed) => Box::pin(followed.read_remote(read, isolation)).await,
         }
     }

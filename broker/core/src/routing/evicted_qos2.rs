@@ -15,11 +15,11 @@ use mainstem_peers::Service;
 use mainstem_record::{Offset, PartitionId, TimestampMs};
 
 use super::{
-    CALL_TIMEOUT, Leader,
+    CALL_TIMEOUT, Leader, Routing,
     read_wire::Answer,
     wire::{VERSION, open},
 };
-use crate::{codec::Writer, core::Core};
+use crate::codec::Writer;
 
 const QUESTION: u8 = 5;
 
@@ -30,11 +30,11 @@ pub(super) fn decode(body: &[u8]) -> Option<(PartitionId, TimestampMs)> {
     Some((reader.partition()?, TimestampMs(reader.i64()?)))
 }
 
-impl Core {
+impl Routing {
     /// Returns the offsets that may hold such publishes from `since` on. No such publish lies below
     /// the range. The range is `0..0` unless the leader has evicted sessions. Returns `None` if the
     /// leader cannot answer now. Needs feature level 3.
-    pub fn evicted_qos2(
+    pub(crate) fn evicted_qos2(
         &self,
         id: PartitionId,
         since: TimestampMs,
@@ -58,7 +58,7 @@ impl Core {
         })
     }
 
-    /// Answers [`Core::evicted_qos2`] locally. Returns `None` unless this node leads the partition.
+    /// Answers [`Self::evicted_qos2`] locally. Returns `None` unless this node leads the partition.
     pub(super) async fn evicted_qos2_here(
         &self,
         id: PartitionId,

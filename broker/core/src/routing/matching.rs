@@ -9,9 +9,8 @@ use mainstem_record::{BatchHeader, Offset};
 use super::{
     Reader,
     remote_read::{is_missing_locally, not_held_if_unanswered},
-    stored::segment_at,
 };
-use crate::Isolation;
+use crate::{Isolation, tier::stored::segment_at};
 
 /// The result of a dictionary look-up: the records that must be read from an offset on.
 #[derive(Debug)]
@@ -52,8 +51,9 @@ impl Reader {
         from: Offset,
         matches: impl FnMut(&[u8]) -> bool + Send + 'static,
     ) -> Result<Lookup, ReadError> {
-        if self.core.tier().is_some() && self.core.needs_store(self.id, from) {
-            let stored = Box::pin(self.core.matching_stored(self.id, from, matches));
+        if self.routing.tiering.tier().is_some() && self.routing.tiering.needs_store(self.id, from)
+        {
+            let stored = Box::pin(self.routing.tiering.matching_stored(self.id, from, matches));
             return Ok(match stored.await.map_err(not_held_if_unanswered)? {
                 mainstem_tier::Lookup::Hits(hits) => Lookup::Hits(Hits::Stored(hits)),
                 mainstem_tier::Lookup::All(end) => Lookup::All(end),
@@ -75,7 +75,7 @@ impl Reader {
     /// ends with the segment at `from`, because a later tiered segment may leave the chain before
     /// the reader gets there.
     fn undivided_end(&self, from: Offset) -> Offset {
-        let image = self.core.image();
+        let image = self.routing.node.image();
         let record = image
             .partition(self.id)
             .filter(|record| record.tier.is_some());
@@ -98,10 +98,14 @@ impl Reader {
                 }
                 Hits::Stored(hits) => hits,
             };
-            let stored = Box::pin(self.core.read_stored_hits(self.id, hits, from, bytes_max));
+            let stored = Box::pin(
+                self.routing
+                    .tiering
+                    .read_stored_hits(self.id, hits, from, bytes_max),
+            );
             match stored.await {
                 Ok(Some(chunk)) => Ok(isolation.restrict(chunk)),
-                Err(error) if self.core.needs_store(self.id, from) => {
+                Err(error) if self.routing.tiering.needs_store(self.id, from) => {
                     Err(not_held_if_unanswered(error))
                 }
                 // A broker has the segment again, or the segment's pack was replaced or is corrupt.

@@ -7,8 +7,9 @@
 //!
 //! A read goes to the local replica if there is one. Otherwise the records come over a stream from
 //! the leader ([`tail`]), or by a request to a broker that holds the records. Locally missing
-//! records are read from other replicas ([`remote_read`]) or from the object store ([`stored`]). A
-//! reader with filters gets only matching records from each source ([`selecting`]).
+//! records are read from other replicas ([`remote_read`]) or from the object store
+//! (`tier::stored`). A reader with filters gets only matching records from each source
+//! ([`selecting`]).
 //!
 //! The messages between nodes are in [`wire`], and the handlers are in [`serve_reads`] and
 //! [`serve_appends`].
@@ -25,7 +26,6 @@ mod selecting;
 mod sequence;
 mod serve_appends;
 mod serve_reads;
-mod stored;
 mod tail;
 pub mod wire;
 
@@ -33,7 +33,7 @@ use std::{
     future::Future,
     pin::Pin,
     sync::{
-        Arc,
+        Arc, OnceLock, Weak,
         atomic::{AtomicU64, Ordering},
     },
     task::{Context, Poll},
@@ -43,17 +43,14 @@ use std::{
 use dashmap::DashMap;
 use mainstem_env::BoxFuture;
 use mainstem_log::{Append, AppendChain, AppendError, AppendTicket, Appended, Partition, Qos2Id};
-use mainstem_metadata::{FeatureLevel, Image};
+use mainstem_metadata::FeatureLevel;
 use mainstem_peers::{CALLS_PER_CONNECTION_MAX, Peers};
 use mainstem_record::{BrokerId, Offset, PartitionId, TopicId};
 use mainstem_replication::NotLed;
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::{Semaphore, oneshot, watch};
 
 pub(crate) use self::{
-    forward::Forwarder,
-    reader::ReaderSubscription,
-    remote_read::is_missing_locally,
-    stored::{StoreReads, is_only_stored},
+    forward::Forwarder, reader::ReaderSubscription, remote_read::is_missing_locally,
 };
 pub use self::{matching::Lookup, reader::Reader};
 use self::{
@@ -61,8 +58,10 @@ use self::{
     wire::{Guard, Item},
 };
 use crate::{
-    core::{Core, PartitionWaiters},
     error_code::ErrorCode,
+    node::LocalNode,
+    partition::{Partitions, changes::PartitionWaiters},
+    tier::Tiering,
 };
 
 /// The timeout for another node's answer to a read request.
@@ -123,7 +122,7 @@ pub struct Access {
     tails: Arc<Tails>,
     /// The readers that wait at the end of a partition, whose replicas may move meanwhile.
     waiting_readers: Arc<PartitionWaiters>,
-    /// See [`Core::take_awaited_topics`].
+    /// See [`Routing::take_awaited_topics`].
     awaited: parking_lot::Mutex<std::collections::BTreeSet<mainstem_record::TopicId>>,
     /// The number of the next forwarded batch. The numbers only grow.
     numbers: AtomicU64,
@@ -161,6 +160,34 @@ pub enum Leader {
     Unknown,
 }
 
+/// Appends to and reads from any partition, whichever node leads or holds the partition.
+pub(crate) struct Routing {
+    pub(crate) node: Arc<LocalNode>,
+    partitions: Arc<Partitions>,
+    tiering: Arc<Tiering>,
+    /// `None` in a cluster that accepts no other nodes.
+    access: Option<Access>,
+    /// Appends the forwarded records. The MQTT engine installs the appender after the start, and
+    /// forwarding queues wait until then.
+    appender: OnceLock<Weak<dyn Appender>>,
+    /// A counter that increases whenever partitions have been opened.
+    opened: watch::Sender<u64>,
+}
+
+/// Reports each change in replication to [`Routing::opened_partitions`], because a newly opened
+/// partition can be read.
+async fn follow_opened(routing: Arc<Routing>) {
+    let mut changes = routing.node.replication.changes();
+    loop {
+        tokio::select! {
+            biased;
+            () = routing.node.stop.cancelled() => return,
+            changed = changes.changed() => if changed.is_err() { return },
+        }
+        routing.note_opened();
+    }
+}
+
 // === impl Enqueued ===
 
 impl Enqueued {
@@ -173,19 +200,10 @@ impl Enqueued {
 // === impl Access ===
 
 impl Access {
-    /// Creates the access, and starts serving the reads of other nodes.
-    pub(crate) fn start(core: &Arc<Core>, peers: Peers) -> Self {
-        serve_reads::serve(core, &peers);
-        let waiting_readers = Arc::<PartitionWaiters>::default();
-        let waiting = waiting_readers.clone();
-        let changes = core.partition_changes();
-        let stop = core.stop.clone();
-        core.spawn("waiting readers", async move {
-            stop.run_until_cancelled(waiting.follow(changes)).await;
-        });
+    fn new(peers: Peers) -> Self {
         Self {
             peers,
-            waiting_readers,
+            waiting_readers: Arc::default(),
             forwarders: DashMap::new(),
             call_credits: DashMap::new(),
             tails: Arc::default(),
@@ -199,11 +217,11 @@ impl Access {
         &self.peers
     }
 
-    fn forwarder(&self, core: &Arc<Core>, id: PartitionId) -> Arc<Forwarder> {
+    fn forwarder(&self, routing: &Arc<Routing>, id: PartitionId) -> Arc<Forwarder> {
         if let Some(known) = self.forwarders.get(&id) {
             return known.clone();
         }
-        let fresh = || Forwarder::start(core, id);
+        let fresh = || Forwarder::start(routing, id);
         self.forwarders.entry(id).or_insert_with(fresh).clone()
     }
 
@@ -217,15 +235,69 @@ impl Access {
     }
 }
 
-// === impl Core ===
+// === impl Routing ===
 
-impl Core {
+impl Routing {
+    pub(crate) fn new(
+        node: Arc<LocalNode>,
+        partitions: Arc<Partitions>,
+        tiering: Arc<Tiering>,
+    ) -> Self {
+        let access = node.peers.clone().map(Access::new);
+        Self {
+            node,
+            partitions,
+            tiering,
+            access,
+            appender: OnceLock::new(),
+            opened: watch::Sender::new(0),
+        }
+    }
+
+    /// Starts serving the reads of other nodes, and waking this node's readers. Does nothing in a
+    /// cluster that accepts no other nodes.
+    pub(crate) fn start(self: &Arc<Self>) {
+        let Some(access) = self.access() else { return };
+        serve_reads::serve(self);
+        let waiting = access.waiting_readers.clone();
+        let changes = self.partitions.partition_changes();
+        let stop = self.node.stop.clone();
+        self.node.spawn("waiting readers", async move {
+            stop.run_until_cancelled(waiting.follow(changes)).await;
+        });
+        self.node
+            .spawn("opened partitions", follow_opened(self.clone()));
+    }
+
+    /// Returns the access to partitions of other nodes, or `None` in a cluster that accepts no
+    /// other nodes.
+    #[inline]
+    pub(crate) fn access(&self) -> Option<&Access> {
+        self.access.as_ref()
+    }
+
+    /// Returns the appender for the records of other nodes, and for records that were queued while
+    /// another node led.
+    pub(crate) fn appender(&self) -> Option<Arc<dyn Appender>> {
+        self.appender.get()?.upgrade()
+    }
+
+    /// Returns a channel that changes whenever a partition has become readable.
+    pub(crate) fn opened_partitions(&self) -> watch::Receiver<u64> {
+        self.opened.subscribe()
+    }
+
+    /// Reports that a partition has become readable.
+    pub(crate) fn note_opened(&self) {
+        self.opened.send_modify(|count| *count += 1);
+    }
+
     /// Returns the current leader of a partition.
-    pub fn leader(&self, id: PartitionId) -> Leader {
-        if self.is_broken(id) {
+    pub(crate) fn leader(&self, id: PartitionId) -> Leader {
+        if self.partitions.is_broken(id) {
             return Leader::Nobody;
         }
-        match self.led(id) {
+        match self.partitions.led(id) {
             Ok(partition) => Leader::Here(partition),
             Err(NotLed::OtherLeader { leader, .. }) => Leader::At(leader),
             Err(NotLed::NoLeader | NotLed::Opening | NotLed::Failed(_)) => Leader::Nobody,
@@ -236,7 +308,10 @@ impl Core {
     /// Returns the destination of appends to a partition.
     pub(crate) fn writer(self: &Arc<Self>, id: PartitionId) -> Result<PartitionAccess, ErrorCode> {
         let Some(access) = self.access() else {
-            return Ok(PartitionAccess::Local(self.writable_partition(id)?, None));
+            return Ok(PartitionAccess::Local(
+                self.partitions.writable_partition(id)?,
+                None,
+            ));
         };
         // The appends in a forwarding queue came earlier, and must not be overtaken.
         let busy = access.forwarders.get(&id).map(|found| found.clone());
@@ -247,7 +322,7 @@ impl Core {
             Leader::Here(partition) => Ok(PartitionAccess::Local(partition, None)),
             Leader::Unknown => Err(ErrorCode::UnknownTopicOrPartition),
             Leader::At(_) | Leader::Nobody => {
-                if self.is_broken(id) {
+                if self.partitions.is_broken(id) {
                     return Err(ErrorCode::KafkaStorageError);
                 }
                 Ok(PartitionAccess::Remote(access.forwarder(self, id), None))
@@ -255,12 +330,15 @@ impl Core {
         }
     }
 
-    /// Like [`Core::writer`], for appends that are retried until stored. If another node may become
+    /// Like [`Self::writer`], for appends that are retried until stored. If another node may become
     /// the leader, all appends go through the forwarding queue. After a failover, the queue then
     /// sends the appends that only this node had taken to the new leader, before any later append.
-    pub fn queued_writer(self: &Arc<Self>, id: PartitionId) -> Result<PartitionAccess, ErrorCode> {
+    pub(crate) fn queued_writer(
+        self: &Arc<Self>,
+        id: PartitionId,
+    ) -> Result<PartitionAccess, ErrorCode> {
         Ok(match (self.writer(id)?, self.access()) {
-            (PartitionAccess::Local(..), Some(access)) if self.is_cluster() => {
+            (PartitionAccess::Local(..), Some(access)) if self.node.is_cluster() => {
                 PartitionAccess::Remote(access.forwarder(self, id), None)
             }
             (writer, _) => writer,
@@ -277,7 +355,7 @@ impl Core {
     ) {
         // A failed send means that the caller has gone, and the append stays valid.
         match (outcome, follow_up) {
-            (Ok(appended), Some(follow_up)) => self.spawn("after an append", async move {
+            (Ok(appended), Some(follow_up)) => self.node.spawn("after an append", async move {
                 let _ = reply.send(follow_up(appended).await);
             }),
             (outcome, _) => {
@@ -288,9 +366,9 @@ impl Core {
 
     /// Waits up to `limit` until the appends that this node is forwarding to non-internal topics
     /// are answered. With `only`, waits just for those topics.
-    pub async fn drain_forwarded(&self, only: Option<&[TopicId]>, limit: Duration) {
+    pub(crate) async fn drain_forwarded(&self, only: Option<&[TopicId]>, limit: Duration) {
         let Some(access) = self.access() else { return };
-        let image = self.image();
+        let image = self.node.image();
         let mut draining = Vec::new();
         for entry in &access.forwarders {
             let forwarder = entry.value().clone();
@@ -301,26 +379,13 @@ impl Core {
             }
         }
         let drained = futures_util::future::join_all(draining);
-        let _ = self.env.timeout(limit, drained).await;
+        let _ = self.node.env.timeout(limit, drained).await;
     }
 
     /// Whether every node can decode a forwarded [`Append::Burst`].
-    pub fn forwards_bursts(&self) -> bool {
-        self.image().feature_level >= FeatureLevel::V2
+    pub(crate) fn forwards_bursts(&self) -> bool {
+        self.node.image().feature_level >= FeatureLevel::V2
     }
-
-    /// Whether other nodes may own sessions and lead partitions.
-    pub(crate) fn is_cluster(&self) -> bool {
-        self.access().is_some() && self.image().brokers.len() > 1
-    }
-}
-
-/// Whether `broker` is registered and not fenced.
-fn is_reachable(image: &Image, broker: BrokerId) -> bool {
-    image
-        .brokers
-        .get(&broker)
-        .is_some_and(|broker| !broker.fenced)
 }
 
 // === impl PartitionAccess ===

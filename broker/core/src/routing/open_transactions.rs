@@ -36,18 +36,18 @@ impl Reader {
     /// up to `at_least`, and otherwise asks the leader. Returns `None` if the leader does not
     /// answer, and below feature level 3.
     pub async fn open_transactions(&self, at_least: Offset) -> Option<OpenAtEnd> {
-        if self.core.image().feature_level < FeatureLevel::V3 {
+        if self.routing.node.image().feature_level < FeatureLevel::V3 {
             return None;
         }
         let here = self.local().map(Partition::open_transactions);
         if here.as_ref().is_some_and(|here| here.end >= at_least) {
             return here;
         }
-        let Leader::At(leader) = self.core.leader(self.id) else {
+        let Leader::At(leader) = self.routing.leader(self.id) else {
             return None;
         };
         let question = ReadRequest::OpenTransactions(self.id).encode();
-        let peers = self.core.access()?.peers();
+        let peers = self.routing.access()?.peers();
         let call = peers.call_when_free(leader, Service::FETCH, question, CALL_TIMEOUT);
         decode(&call.await.ok()?)
     }

@@ -9,17 +9,17 @@ use mainstem_record::{Offset, PartitionId, TimestampMs};
 use tokio::sync::Notify;
 
 use super::{
-    CALL_TIMEOUT, Leader,
+    CALL_TIMEOUT, Leader, Routing,
     read_wire::ReadRequest,
     remote_read::not_held_if_unanswered,
     tail::{Tail, TailSubscription},
 };
-use crate::{Isolation, core::Core, error_code::ErrorCode};
+use crate::{Isolation, error_code::ErrorCode};
 
 /// A handle for reading the committed records of a partition. Cheap to clone.
 #[derive(Clone)]
 pub struct Reader {
-    pub(super) core: Arc<Core>,
+    pub(super) routing: Arc<Routing>,
     pub(super) id: PartitionId,
     /// The local replica. Without a tail, the replica includes the open segment. With a tail, the
     /// replica has at most older segments.
@@ -34,13 +34,13 @@ pub struct ReaderSubscription {
     _tail: Option<TailSubscription>,
 }
 
-// === impl Core ===
+// === impl Routing ===
 
-impl Core {
+impl Routing {
     /// Returns a reader for a partition of this or another node. A node without a replica starts
     /// following the leader. Until the leader has answered, the call fails with
-    /// [`ErrorCode::LeaderNotAvailable`], and [`Core::opened_partitions`] signals when to retry.
-    pub fn reader(self: &Arc<Self>, id: PartitionId) -> Result<Reader, ErrorCode> {
+    /// [`ErrorCode::LeaderNotAvailable`], and [`Self::opened_partitions`] signals when to retry.
+    pub(crate) fn reader(self: &Arc<Self>, id: PartitionId) -> Result<Reader, ErrorCode> {
         match (self.try_reader(id), self.access()) {
             (Err(ErrorCode::LeaderNotAvailable), Some(access)) => {
                 access.awaited.lock().insert(id.topic);
@@ -53,11 +53,14 @@ impl Core {
     }
 
     fn try_reader(self: &Arc<Self>, id: PartitionId) -> Result<Reader, ErrorCode> {
-        let here = self.log.partition(id);
+        let here = self.node.log.partition(id);
         let Some(access) = self.access() else {
             return match here {
                 Some(partition) => Ok(Reader::here(self, partition)),
-                None => self.partition(id).map(|led| Reader::here(self, led)),
+                None => self
+                    .partitions
+                    .partition(id)
+                    .map(|led| Reader::here(self, led)),
             };
         };
         if let Some(partition) = &here
@@ -65,7 +68,7 @@ impl Core {
         {
             return Ok(Reader::here(self, partition.clone()));
         }
-        if self.image().partition(id).is_none() {
+        if self.node.image().partition(id).is_none() {
             return Err(ErrorCode::UnknownTopicOrPartition);
         }
         let tail = access.tails.tail(self, id);
@@ -73,17 +76,19 @@ impl Core {
             return Err(ErrorCode::LeaderNotAvailable);
         }
         Ok(Reader {
-            core: self.clone(),
+            routing: self.clone(),
             id,
             here,
             tail: Some(tail),
         })
     }
 
-    /// Returns the topics in which [`Core::reader`] has found an unopened partition since the last
+    /// Returns the topics in which [`Self::reader`] has found an unopened partition since the last
     /// call. Only one caller may use this function, and must call again whenever
-    /// [`Core::opened_partitions`] changes.
-    pub fn take_awaited_topics(&self) -> std::collections::BTreeSet<mainstem_record::TopicId> {
+    /// [`Self::opened_partitions`] changes.
+    pub(crate) fn take_awaited_topics(
+        &self,
+    ) -> std::collections::BTreeSet<mainstem_record::TopicId> {
         let awaited = self.access().map(|access| &access.awaited);
         awaited
             .map(|topics| std::mem::take(&mut *topics.lock()))
@@ -94,15 +99,15 @@ impl Core {
     /// [`Reader::tail_ends`].
     pub(crate) fn tail_reader(self: &Arc<Self>, id: PartitionId) -> Option<Reader> {
         Some(Reader {
-            core: self.clone(),
+            routing: self.clone(),
             id,
             here: None,
             tail: Some(self.access()?.tails.tail(self, id)),
         })
     }
 
-    /// Like [`Core::reader`], but waits a few seconds for the leader's first answer.
-    pub fn reader_when_open(
+    /// Like [`Self::reader`], but waits a few seconds for the leader's first answer.
+    pub(crate) fn reader_when_open(
         self: &Arc<Self>,
         id: PartitionId,
     ) -> BoxFuture<'_, Result<Reader, ErrorCode>> {
@@ -123,7 +128,7 @@ impl Core {
                     }
                 }
             };
-            let waited = self.env.timeout(CALL_TIMEOUT, waiting).await;
+            let waited = self.node.env.timeout(CALL_TIMEOUT, waiting).await;
             waited.unwrap_or(Err(ErrorCode::LeaderNotAvailable))
         })
     }
@@ -131,27 +136,27 @@ impl Core {
     /// Whether the local replica can serve all reads of the partition: this node is a replica of
     /// the open segment, and the log is open. A follower without the producer state cannot, because
     /// such a follower does not know the last stable offset.
-    pub fn reads_here(&self, id: PartitionId) -> bool {
-        let image = self.image();
+    pub(crate) fn reads_here(&self, id: PartitionId) -> bool {
+        let image = self.node.image();
         let open = image.partition(id).and_then(|record| record.active());
         let holds_open_segment = open.is_some_and(|open| {
-            open.replicas.contains(&self.node_id()) || open.leader == self.node_id()
+            open.replicas.contains(&self.node.node_id()) || open.leader == self.node.node_id()
         });
-        let is_follower = open.is_some_and(|open| open.leader != self.node_id());
+        let is_follower = open.is_some_and(|open| open.leader != self.node.node_id());
         let is_usable = |here: Partition| !(is_follower && here.needs_producer_state());
-        holds_open_segment && self.log.partition(id).is_some_and(is_usable)
+        holds_open_segment && self.node.log.partition(id).is_some_and(is_usable)
     }
 
     /// Returns the leader's current committed end. Every record that was acknowledged before the
     /// call lies below that offset.
-    pub async fn leader_end(&self, id: PartitionId) -> Result<Offset, ErrorCode> {
+    pub(crate) async fn leader_end(&self, id: PartitionId) -> Result<Offset, ErrorCode> {
         Ok(self.leader_ends(id).await?.committed_end)
     }
 
     /// Returns the offset of the first record with a timestamp of `at_least` or later, or the
     /// committed end if there is none. Returns `None` if the look-up is not possible now. Needs
     /// feature level 2.
-    pub fn offset_at(
+    pub(crate) fn offset_at(
         self: &Arc<Self>,
         id: PartitionId,
         at_least: TimestampMs,
@@ -164,8 +169,8 @@ impl Core {
         })
     }
 
-    /// Like [`Core::offset_at`], but always asks the leader.
-    pub fn leader_offset_at(
+    /// Like [`Self::offset_at`], but always asks the leader.
+    pub(crate) fn leader_offset_at(
         &self,
         id: PartitionId,
         at_least: TimestampMs,
@@ -182,7 +187,7 @@ impl Core {
         })
     }
 
-    /// Like [`Core::offset_at`], but searches the local replica.
+    /// Like [`Self::offset_at`], but searches the local replica.
     pub(super) async fn offset_in(
         &self,
         here: &Partition,
@@ -194,7 +199,7 @@ impl Core {
     }
 
     /// Returns the leader's current end offsets.
-    pub fn leader_ends(&self, id: PartitionId) -> BoxFuture<'_, Result<Ends, ErrorCode>> {
+    pub(crate) fn leader_ends(&self, id: PartitionId) -> BoxFuture<'_, Result<Ends, ErrorCode>> {
         Box::pin(async move {
             match self.leader(id) {
                 Leader::Here(partition) => Ok(partition.ends()),
@@ -214,9 +219,9 @@ impl Core {
 // === impl Reader ===
 
 impl Reader {
-    fn here(core: &Arc<Core>, partition: Partition) -> Self {
+    fn here(routing: &Arc<Routing>, partition: Partition) -> Self {
         Self {
-            core: core.clone(),
+            routing: routing.clone(),
             id: partition.id(),
             here: Some(partition),
             tail: None,
@@ -244,7 +249,7 @@ impl Reader {
     /// Whether the tail, at a gateway, has had no leader for `limit` or longer.
     pub(crate) fn is_detached_for(&self, limit: Duration) -> bool {
         let since = self.tail.as_ref().and_then(|tail| tail.detached_since());
-        since.is_some_and(|since| self.core.env.now().saturating_sub(since) >= limit)
+        since.is_some_and(|since| self.routing.node.env.now().saturating_sub(since) >= limit)
     }
 
     /// Estimates the tail's bytes between two offsets. Returns `None` if the tail does not have
@@ -256,31 +261,33 @@ impl Reader {
     /// Reads the tail within the limits of `read`. Returns `None` if the tail does not have the
     /// first offset.
     pub(crate) fn read_tail(&self, read: &Read) -> Option<Chunk> {
-        self.tail.as_ref()?.read_within(&self.core.image(), read)
+        self.tail
+            .as_ref()?
+            .read_within(&self.routing.node.image(), read)
     }
 
     /// Whether the local replica has not caught up yet, so that the known end offsets may be far
     /// behind.
     pub fn is_catching_up(&self) -> bool {
-        if self.core.access().is_none() || self.local().is_none() {
+        if self.routing.access().is_none() || self.local().is_none() {
             return false;
         }
-        let image = self.core.image();
+        let image = self.routing.node.image();
         let open = image.partition(self.id).and_then(|record| record.active());
-        !open.is_some_and(|open| open.isr.contains(&self.core.me()))
+        !open.is_some_and(|open| open.isr.contains(&self.routing.node.me()))
             || self.local().is_some_and(Partition::needs_producer_state)
     }
 
     /// Whether this reader still uses the right source. A reader becomes outdated when replicas
     /// move.
     pub fn is_current(&self) -> bool {
-        self.core.access().is_none() || self.core.reads_here(self.id) == self.tail.is_none()
+        self.routing.access().is_none() || self.routing.reads_here(self.id) == self.tail.is_none()
     }
 
     /// Waits until the subscribed `notify` signals more records. Returns false if this reader is
     /// outdated, and the caller must get a new one.
     pub async fn more(&self, notify: &Notify) -> bool {
-        let Some(access) = self.core.access() else {
+        let Some(access) = self.routing.access() else {
             notify.notified().await;
             return true;
         };
@@ -300,10 +307,10 @@ impl Reader {
     /// Reads committed records like [`Partition::read`], from whichever source has the records.
     ///
     /// # Errors
-    /// The same as for [`Core::read_replica`].
+    /// The same as for [`Routing::read_replica`].
     pub async fn read(&self, read: Read) -> Result<Chunk, ReadError> {
         if let Some(tail) = &self.tail
-            && let Some(chunk) = tail.read(&self.core.image(), read.from)
+            && let Some(chunk) = tail.read(&self.routing.node.image(), read.from)
         {
             return Ok(chunk);
         }
@@ -311,18 +318,22 @@ impl Reader {
             // A replica may not yet know of records that the leader has acknowledged and another
             // node has seen.
             let is_known = read.from < here.ends().committed_end;
-            if is_known || self.core.access().is_none() || self.core.leads(self.id) {
-                return self.core.read_replica(here, read).await;
+            if is_known || self.routing.access().is_none() || self.routing.partitions.leads(self.id)
+            {
+                return self.routing.read_replica(here, read).await;
             }
         }
-        let remote = Box::pin(self.core.read_remote(self.id, read));
+        let remote = Box::pin(self.routing.read_remote(self.id, read));
         let damage = match remote.await {
             Err(damage @ ReadError::Damaged { .. }) => damage,
             found => return found.map_err(not_held_if_unanswered),
         };
         // A copy of a sealed segment may have come since this reader was created.
         let isolation = Isolation::ReadUncommitted;
-        let own = Box::pin(self.core.read_last_copy(self.id, read, isolation, damage));
+        let own = Box::pin(
+            self.routing
+                .read_last_copy(self.id, read, isolation, damage),
+        );
         own.await.unwrap_or(Err(damage))
     }
 
@@ -338,18 +349,24 @@ impl Reader {
         }
         let end = read.end.min(self.ends().stable_end);
         let read = Read { end, ..read };
-        let is_leader = || self.core.access().is_none() || self.core.leads(self.id);
+        let is_leader =
+            || self.routing.access().is_none() || self.routing.partitions.leads(self.id);
         if let Some(here) = self.local().filter(|_| read.from < end || is_leader()) {
-            return self.core.read_replica_isolated(here, read, isolation).await;
+            return self
+                .routing
+                .read_replica_isolated(here, read, isolation)
+                .await;
         }
         if read.from >= end {
             return Ok(Chunk::empty(read.from));
         }
-        let found = if self.core.tier().is_some() && self.core.needs_store(self.id, read.from) {
-            Box::pin(self.core.read_stored(self.id, read, isolation)).await
+        let found = if self.routing.tiering.tier().is_some()
+            && self.routing.tiering.needs_store(self.id, read.from)
+        {
+            Box::pin(self.routing.tiering.read_stored(self.id, read, isolation)).await
         } else {
             let chunk = self.read(read).await?;
-            self.core.decided(self.id, chunk, read).await
+            self.routing.decided(self.id, chunk, read).await
         };
         found.map_err(not_held_if_unanswered)
     }

@@ -19,17 +19,17 @@ use mainstem_peers::{CallError, Service};
 use mainstem_record::{BrokerId, Offset, PartitionId};
 
 use super::{
-    CALL_TIMEOUT, Reader, is_reachable,
+    CALL_TIMEOUT, Reader, Routing,
     read_wire::Answer,
     serve_reads::READ_BYTES_MAX,
-    stored::{holders, segment_at},
     wire::{VERSION, open},
 };
 use crate::{
     Isolation,
     calls::{Code, Reply},
+    cluster::brokers::is_reachable,
     codec::Writer,
-    core::Core,
+    tier::stored::{holders, segment_at},
 };
 
 const QUESTION: u8 = 6;
@@ -89,13 +89,19 @@ impl SelectRequest {
     }
 
     /// Answers from this node's segments or from the object store. The question is never passed on.
-    pub(super) async fn answer(self, core: &Arc<Core>) -> Reply {
+    pub(super) async fn answer(self, routing: &Arc<Routing>) -> Reply {
         let not_here = || Code::NotHere.with("this node cannot read the segment");
-        let opening = core.reader_when_open(self.partition);
-        let reader = core.env.timeout(OPEN_WAIT, opening).await;
+        let opening = routing.reader_when_open(self.partition);
+        let reader = routing.node.env.timeout(OPEN_WAIT, opening).await;
         let reader = reader.ok().and_then(Result::ok).ok_or_else(not_here)?;
         let offsets = self.read.from..self.read.end;
-        if core.log.selector().fingerprint(self.partition, offsets) != Some(self.fingerprint) {
+        if routing
+            .node
+            .log
+            .selector()
+            .fingerprint(self.partition, offsets)
+            != Some(self.fingerprint)
+        {
             return Err(Code::NotReady.with("this node knows other MQTT routes"));
         }
         let view = reader.readable_view(self.read.from).await;
@@ -119,22 +125,22 @@ impl Reader {
         read: Read,
         isolation: Isolation,
     ) -> Option<Chunk> {
-        let core = &self.core;
-        let image = self.core.image();
+        let routing = &self.routing;
+        let image = self.routing.node.image();
         if image.feature_level < FeatureLevel::V4 {
             return None;
         }
-        let peers = core.access()?.peers();
+        let peers = routing.access()?.peers();
         let question = SelectRequest {
             partition: self.id,
             read,
             isolation,
-            fingerprint: (core.log.selector()).fingerprint(self.id, read.from..read.end)?,
+            fingerprint: (routing.node.log.selector()).fingerprint(self.id, read.from..read.end)?,
             filters: filters.clone(),
         };
         let body = question.encode()?;
         for node in candidates(&image, self.id, read.from)? {
-            if node == core.node_id() || !is_reachable(&image, node) {
+            if node == routing.node.node_id() || !is_reachable(&image, node) {
                 continue;
             }
             let call = peers.call_when_free(node, Service::FETCH, body.clone(), CALL_TIMEOUT);

@@ -11,12 +11,11 @@ use mainstem_env::BoxFuture;
 use mainstem_log::{BatchSource, Chunk, LabelFilters, Read, ReadError, SegmentView};
 use mainstem_record::Offset;
 
-use super::{
-    Reader,
-    remote_read::not_held_if_unanswered,
-    stored::{is_only_stored, segment_at},
+use super::{Reader, remote_read::not_held_if_unanswered};
+use crate::{
+    Isolation,
+    tier::stored::{is_only_stored, segment_at},
 };
-use crate::Isolation;
 
 /// Without a replica, a reader that lags by no more than these limits reads the node's tail of the
 /// partition.
@@ -48,7 +47,7 @@ impl Reader {
     /// caller must check afterwards that the node knew every change of the routes.
     pub fn skip_unmatched(&self, filters: &LabelFilters, range: Range<Offset>) -> Offset {
         match &self.here {
-            Some(here) => (self.core.log.selector()).skip_unmatched(here, filters, range),
+            Some(here) => (self.routing.node.log.selector()).skip_unmatched(here, filters, range),
             None => range.start,
         }
     }
@@ -96,7 +95,7 @@ impl Reader {
             if !offsets.is_empty() && (ends.log_start..ends.committed_end).contains(&from) {
                 let view = self.readable_view(from).await?;
                 if let Some(view) = view.or_else(|| self.remote_view(from, ends.committed_end)) {
-                    let selector = self.core.log.selector();
+                    let selector = self.routing.node.log.selector();
                     let reading = selector.read_records(&view, &source, offsets, bytes_max);
                     return reading.await;
                 }
@@ -118,10 +117,13 @@ impl Reader {
         from: Offset,
     ) -> Result<Option<SegmentView>, ReadError> {
         let held = self.here.as_ref().and_then(|here| here.segment_view(from));
-        if held.is_some() || self.core.tier().is_none() || !self.core.needs_store(self.id, from) {
+        if held.is_some()
+            || self.routing.tiering.tier().is_none()
+            || !self.routing.tiering.needs_store(self.id, from)
+        {
             return Ok(held);
         }
-        let stored = Box::pin(self.core.stored_view(self.id, from)).await;
+        let stored = Box::pin(self.routing.tiering.stored_view(self.id, from)).await;
         stored.map_err(not_held_if_unanswered)
     }
 
@@ -135,14 +137,14 @@ impl Reader {
     ) -> Result<Chunk, ReadError> {
         let view = view.below(isolation.end_of(&self.ends()));
         let source = self.plain(isolation);
-        let selector = self.core.log.selector();
+        let selector = self.routing.node.log.selector();
         let selected = selector.read_matching(&view, &source, filters, read).await;
         selected.map_err(not_held_if_unanswered)
     }
 
     /// Returns the segment of the chain at `from`, which other brokers hold.
     fn remote_view(&self, from: Offset, committed_end: Offset) -> Option<SegmentView> {
-        let image = self.core.image();
+        let image = self.routing.node.image();
         let record = image.partition(self.id)?;
         let segment = segment_at(record, from).filter(|_| !is_only_stored(record, from))?;
         let end = segment.end.unwrap_or(committed_end).min(committed_end);

@@ -11,14 +11,11 @@ use mainstem_record::{BrokerId, PartitionId};
 use tokio::sync::{Mutex, Notify, oneshot};
 
 use super::{
-    AccessTicket, Appender, Enqueued, Outcome,
+    AccessTicket, Appender, Enqueued, Outcome, Routing,
     sequence::{BatchSequencer, OutOfTurn},
     wire::{ForwardedBatch, encode_outcomes},
 };
-use crate::{
-    calls::{Code, Endpoint, Incoming, Reply, malformed, stopping},
-    core::Core,
-};
+use crate::calls::{Code, Endpoint, Incoming, Reply, malformed, stopping};
 
 /// The time that a batch waits for its predecessor, which was sent earlier on the same connection.
 const PREDECESSOR_TIMEOUT: Duration = Duration::from_millis(500);
@@ -34,22 +31,23 @@ struct IncomingPipeline {
 
 /// Serves [`Service::PRODUCE`].
 struct AppendService {
-    core: Weak<Core>,
+    routing: Weak<Routing>,
     pipelines: DashMap<(PartitionId, BrokerId), Arc<IncomingPipeline>>,
 }
 
-// === impl Core ===
+// === impl Routing ===
 
-impl Core {
+impl Routing {
     /// Installs `appender` for the forwarded appends of this node and of other nodes, and starts
     /// serving them.
-    pub fn serve_appends(self: &Arc<Self>, appender: Weak<dyn Appender>) {
-        self.set_appender(appender);
+    pub(crate) fn serve_appends(self: &Arc<Self>, appender: Weak<dyn Appender>) {
+        self.appender.get_or_init(|| appender);
         let appends = AppendService {
-            core: Arc::downgrade(self),
+            routing: Arc::downgrade(self),
             pipelines: DashMap::new(),
         };
-        Endpoint::calls(Arc::new(appends), AppendService::append).serve(self, Service::PRODUCE);
+        Endpoint::calls(Arc::new(appends), AppendService::append)
+            .serve_on(&self.node, Service::PRODUCE);
     }
 }
 
@@ -57,26 +55,28 @@ impl Core {
 
 impl AppendService {
     async fn append(self: Arc<Self>, call: Incoming) -> Reply {
-        let serving = self.core.upgrade().and_then(|core| {
-            let appender = core.appender().filter(|appender| !appender.is_closing())?;
-            Some((core, appender))
+        let serving = self.routing.upgrade().and_then(|routing| {
+            let appender = routing
+                .appender()
+                .filter(|appender| !appender.is_closing())?;
+            Some((routing, appender))
         });
-        let (core, appender) = serving.ok_or_else(stopping)?;
+        let (routing, appender) = serving.ok_or_else(stopping)?;
         let batch = ForwardedBatch::decode(&call.body).ok_or_else(malformed)?;
         let id = batch.partition;
-        if !core.leads(id) {
+        if !routing.partitions.leads(id) {
             // Unlike an outcome, a rejection tells the sender that nothing was appended, so the
             // sender retries QoS 0 publishes too.
             return Err(Code::NotLeader.with("this node does not lead the partition"));
         }
         let pipeline = self.pipelines.entry((id, call.from)).or_default().clone();
-        let appends = pipeline.enqueue(&core, &*appender, batch).await?;
-        Ok(encode_outcomes(&outcomes(&core, appends).await))
+        let appends = pipeline.enqueue(&routing, &*appender, batch).await?;
+        Ok(encode_outcomes(&outcomes(&routing, appends).await))
     }
 }
 
 /// Waits for `appends` and for their follow-ups, which run concurrently.
-async fn outcomes(core: &Core, appends: Vec<Enqueued>) -> Vec<Outcome> {
+async fn outcomes(routing: &Routing, appends: Vec<Enqueued>) -> Vec<Outcome> {
     let mut outcomes = Vec::with_capacity(appends.len());
     let mut unfinished = Vec::new();
     for Enqueued { ticket, follow_up } in appends {
@@ -86,7 +86,7 @@ async fn outcomes(core: &Core, appends: Vec<Enqueued>) -> Vec<Outcome> {
         };
         if follow_up.is_some() {
             let (reply, receiver) = oneshot::channel();
-            core.finish(outcome, follow_up, reply);
+            routing.finish(outcome, follow_up, reply);
             unfinished.push((outcomes.len(), AccessTicket::Remote(receiver)));
         }
         outcomes.push(outcome);
@@ -104,7 +104,7 @@ impl IncomingPipeline {
     /// appended.
     async fn enqueue(
         &self,
-        core: &Core,
+        routing: &Routing,
         appender: &dyn Appender,
         batch: ForwardedBatch,
     ) -> Result<Vec<Enqueued>, Rejection> {
@@ -124,7 +124,11 @@ impl IncomingPipeline {
                 Err(OutOfTurn::Early) => {
                     let advanced = self.advanced.notified();
                     drop(sequence);
-                    let waited = core.env.timeout(PREDECESSOR_TIMEOUT, advanced).await;
+                    let waited = routing
+                        .node
+                        .env
+                        .timeout(PREDECESSOR_TIMEOUT, advanced)
+                        .await;
                     waited.map_err(|_| gap())?;
                 }
                 Err(OutOfTurn::Gap) => return Err(gap()),

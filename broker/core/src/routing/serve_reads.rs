@@ -7,12 +7,12 @@ use std::{
 
 use mainstem_log::{Ends, Partition, Read, ReadError, Subscription};
 use mainstem_metadata::FeatureLevel;
-use mainstem_peers::{PeerStream, Peers, Rejection, Service, StreamSender};
+use mainstem_peers::{PeerStream, Rejection, Service, StreamSender};
 use mainstem_record::{Offset, PartitionId};
 use tokio::sync::Notify;
 
 use super::{
-    Leader, is_missing_locally, open_transactions,
+    Leader, Routing, is_missing_locally, open_transactions,
     read_wire::{Answer, ReadRequest, TailResponse, decode_tail_request},
     remote_read::shorter_damage,
     remote_select,
@@ -20,7 +20,6 @@ use super::{
 use crate::{
     Isolation,
     calls::{Code, Endpoint, Incoming, Reply, malformed},
-    core::Core,
 };
 
 /// The maximum size of the records in one answer. A larger batch is sent alone.
@@ -34,40 +33,42 @@ struct PendingRequest {
 }
 
 /// Serves [`Service::FETCH`].
-pub(super) fn serve(core: &Arc<Core>, peers: &Peers) {
-    Endpoint::calls(Arc::downgrade(core), reply)
-        .streams(Arc::downgrade(core), |core, _, stream| follow(core, stream))
-        .serve_on(peers, Service::FETCH);
+pub(super) fn serve(routing: &Arc<Routing>) {
+    Endpoint::calls(Arc::downgrade(routing), reply)
+        .streams(Arc::downgrade(routing), |routing, _, stream| {
+            follow(routing, stream)
+        })
+        .serve_on(&routing.node, Service::FETCH);
 }
 
-async fn reply(core: Weak<Core>, call: Incoming) -> Reply {
-    let core = core.upgrade().ok_or_else(not_here)?;
+async fn reply(routing: Weak<Routing>, call: Incoming) -> Reply {
+    let routing = routing.upgrade().ok_or_else(not_here)?;
     if let Some((id, since)) = super::evicted_qos2::decode(&call.body) {
-        let answer = core.evicted_qos2_here(id, since).await;
+        let answer = routing.evicted_qos2_here(id, since).await;
         return Ok(answer.ok_or_else(not_here)?.encode());
     }
     if let Some(question) = remote_select::SelectRequest::decode(&call.body) {
-        return Box::pin(question.answer(&core)).await;
+        return Box::pin(question.answer(&routing)).await;
     }
     let question = ReadRequest::decode(&call.body).ok_or_else(malformed)?;
     match question {
         // Only the leader knows which records are acknowledged.
-        ReadRequest::Ends(id) => match core.leader(id) {
+        ReadRequest::Ends(id) => match routing.leader(id) {
             Leader::Here(partition) => {
                 let ends = partition.ends();
                 Ok(Answer::empty(ends, ends.committed_end).encode())
             }
             _ => Err(not_here()),
         },
-        ReadRequest::OpenTransactions(id) => match core.leader(id) {
+        ReadRequest::OpenTransactions(id) => match routing.leader(id) {
             Leader::Here(partition) => {
                 Ok(open_transactions::encode(&partition.open_transactions()))
             }
             _ => Err(not_here()),
         },
         ReadRequest::OffsetAt(id, at_least) => {
-            let partition = core.log.partition(id).ok_or_else(not_here)?;
-            let offset = core.offset_in(&partition, at_least).await;
+            let partition = routing.node.log.partition(id).ok_or_else(not_here)?;
+            let offset = routing.offset_in(&partition, at_least).await;
             let offset = offset.ok_or_else(|| Code::ReadFailed.with("read failed"))?;
             Ok(Answer::empty(partition.ends(), offset).encode())
         }
@@ -77,16 +78,16 @@ async fn reply(core: Weak<Core>, call: Incoming) -> Reply {
             bytes_max,
             isolation,
         } => {
-            let held = core.log.partition(partition);
+            let held = routing.node.log.partition(partition);
             let partition = held.ok_or_else(not_here)?;
             let bytes_max = bytes_max.min(READ_BYTES_MAX);
             // The requester may have tiering off.
-            let is_tiered = core.is_left_to_store(partition.id(), from);
+            let is_tiered = routing.tiering.is_left_to_store(partition.id(), from);
             // A `read_committed` requester has no producer state with which to complete a remote
             // read itself.
             let reads_remotely = is_tiered || isolation == Isolation::ReadCommitted;
             let answer = read(
-                &core,
+                &routing,
                 &partition,
                 from,
                 bytes_max,
@@ -105,25 +106,25 @@ async fn reply(core: Weak<Core>, call: Incoming) -> Reply {
     }
 }
 
-async fn follow(core: Weak<Core>, stream: PeerStream) {
-    let Some(core) = core.upgrade() else {
+async fn follow(routing: Weak<Routing>, stream: PeerStream) {
+    let Some(routing) = routing.upgrade() else {
         return;
     };
     let (sender, mut receiver) = stream.split();
     let notify = Arc::new(Notify::new());
-    let mut changes = core.metadata.changes();
+    let mut changes = routing.node.metadata.changes();
     // The map has at most one request for each partition that this node leads.
     let mut requests: BTreeMap<PartitionId, PendingRequest> = BTreeMap::new();
     loop {
         tokio::select! {
             biased;
-            () = core.stop.cancelled() => return,
+            () = routing.node.stop.cancelled() => return,
             message = receiver.recv() => {
                 let request = message.and_then(|body| decode_tail_request(&body));
                 let Some((id, from)) = request else {
                     return;
                 };
-                match core.leader(id) {
+                match routing.leader(id) {
                     Leader::Here(partition) => {
                         let subscription = partition.subscribe(&notify);
                         let request =
@@ -132,15 +133,15 @@ async fn follow(core: Weak<Core>, stream: PeerStream) {
                     }
                     _ => if send(&sender, id, None).await.is_none() { return },
                 }
-                if respond(&core, &mut requests, &sender, Some(id)).await.is_none() { return }
+                if respond(&routing, &mut requests, &sender, Some(id)).await.is_none() { return }
             }
             () = notify.notified() => {
-                if respond(&core, &mut requests, &sender, None).await.is_none() { return }
+                if respond(&routing, &mut requests, &sender, None).await.is_none() { return }
             }
             changed = changes.changed() => {
                 if changed.is_err() { return }
                 let lost: Vec<PartitionId> =
-                    requests.keys().copied().filter(|id| !core.leads(*id)).collect();
+                    requests.keys().copied().filter(|id| !routing.partitions.leads(*id)).collect();
                 for id in lost {
                     requests.remove(&id);
                     if send(&sender, id, None).await.is_none() { return }
@@ -153,7 +154,7 @@ async fn follow(core: Weak<Core>, stream: PeerStream) {
 /// Answers all requests that are ready, or just the request for `only`. Returns `None` if the
 /// stream has ended.
 async fn respond(
-    core: &Core,
+    routing: &Routing,
     requests: &mut BTreeMap<PartitionId, PendingRequest>,
     sender: &StreamSender,
     only: Option<PartitionId>,
@@ -181,9 +182,9 @@ async fn respond(
         };
         let from = request.from;
         let isolation = Isolation::ReadUncommitted;
-        let answer = if core.leads(id) {
+        let answer = if routing.partitions.leads(id) {
             match read(
-                core,
+                routing,
                 &request.partition,
                 from,
                 READ_BYTES_MAX,
@@ -220,7 +221,7 @@ async fn send(sender: &StreamSender, partition: PartitionId, answer: Option<Answ
 /// Reads the local replica for another node. With `reads_remotely`, locally missing records are read from
 /// other brokers or the store.
 async fn read(
-    core: &Core,
+    routing: &Routing,
     partition: &Partition,
     from: Offset,
     bytes_max: u32,
@@ -228,7 +229,7 @@ async fn read(
     reads_remotely: bool,
 ) -> Result<Answer, ReadError> {
     let mut ends = partition.ends();
-    if core.image().feature_level < FeatureLevel::V2 {
+    if routing.node.image().feature_level < FeatureLevel::V2 {
         // There are no transactions yet, and the requester may not know the answer version with
         // transactions.
         ends.stable_end = ends.committed_end;
@@ -245,8 +246,8 @@ async fn read(
     }
     let chunk = match isolation.read(partition, read).await {
         Err(error) if reads_remotely && is_missing_locally(&error) => {
-            let image = core.image();
-            let remote = Box::pin(core.read_sealed_isolated(&image, partition, read, isolation));
+            let image = routing.node.image();
+            let remote = Box::pin(routing.read_sealed_isolated(&image, partition, read, isolation));
             let found = remote.await.map_err(|other| shorter_damage(error, other))?;
             found.ok_or(error)?
         }

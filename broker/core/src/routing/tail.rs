@@ -20,10 +20,9 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, oneshot};
 
 use super::{
-    Leader,
+    Leader, Routing,
     read_wire::{Answer, ReadRequest, TailResponse, encode_tail_request},
 };
-use crate::core::Core;
 
 /// The maximum size of the records that a tail keeps for slightly lagging readers.
 const TAIL_BYTES_MAX: usize = 2 << 20;
@@ -91,7 +90,7 @@ struct TailRequest {
 
 impl Tails {
     /// Returns the tail of a partition, and starts one if there is none.
-    pub(super) fn tail(self: &Arc<Self>, core: &Arc<Core>, id: PartitionId) -> Arc<Tail> {
+    pub(super) fn tail(self: &Arc<Self>, routing: &Arc<Routing>, id: PartitionId) -> Arc<Tail> {
         let mut tails = self.tails.lock();
         if let Some(tail) = tails.get(&id).and_then(Weak::upgrade) {
             tail.is_wanted.store(true, Ordering::Relaxed);
@@ -99,8 +98,8 @@ impl Tails {
         }
         let tail = Arc::new(Tail::new(id));
         tails.insert(id, Arc::downgrade(&tail));
-        let running = run(core.clone(), self.clone(), tail.clone());
-        core.spawn("partition tail", running);
+        let running = run(routing.clone(), self.clone(), tail.clone());
+        routing.node.spawn("partition tail", running);
         tail
     }
 
@@ -108,7 +107,7 @@ impl Tails {
     /// node does not lead the partition.
     async fn request(
         self: &Arc<Self>,
-        core: &Arc<Core>,
+        routing: &Arc<Routing>,
         leader: BrokerId,
         partition: PartitionId,
         from: Offset,
@@ -119,26 +118,35 @@ impl Tails {
             from,
             reply,
         };
-        let sender = self.stream(core, leader);
+        let sender = self.stream(routing, leader);
         sender.send(request).await.ok()?;
         receiver.await.ok().flatten()
     }
 
-    fn stream(self: &Arc<Self>, core: &Arc<Core>, leader: BrokerId) -> mpsc::Sender<TailRequest> {
+    fn stream(
+        self: &Arc<Self>,
+        routing: &Arc<Routing>,
+        leader: BrokerId,
+    ) -> mpsc::Sender<TailRequest> {
         let mut streams = self.streams.lock();
         if let Some(sender) = streams.get(&leader).filter(|sender| !sender.is_closed()) {
             return sender.clone();
         }
         let (sender, requests) = mpsc::channel(REQUESTS_QUEUED_MAX);
         streams.insert(leader, sender.clone());
-        core.spawn("tails of a leader", carry(core.clone(), leader, requests));
+        routing.node.spawn(
+            "tails of a leader",
+            carry(routing.clone(), leader, requests),
+        );
         sender
     }
 }
 
 /// Carries requests to one leader and answers back, until the stream ends or the node stops.
-async fn carry(core: Arc<Core>, leader: BrokerId, mut requests: mpsc::Receiver<TailRequest>) {
-    let Some(access) = core.access() else { return };
+async fn carry(routing: Arc<Routing>, leader: BrokerId, mut requests: mpsc::Receiver<TailRequest>) {
+    let Some(access) = routing.access() else {
+        return;
+    };
     let opening = access.peers.open(leader, Service::FETCH, Bytes::new());
     let mut stream: PeerStream = match opening.await {
         Ok(stream) => stream,
@@ -151,7 +159,7 @@ async fn carry(core: Arc<Core>, leader: BrokerId, mut requests: mpsc::Receiver<T
     loop {
         tokio::select! {
             biased;
-            () = core.stop.cancelled() => return,
+            () = routing.node.stop.cancelled() => return,
             request = requests.recv() => {
                 let Some(request) = request else { return };
                 let message = encode_tail_request(request.partition, request.from);
@@ -174,22 +182,22 @@ async fn carry(core: Arc<Core>, leader: BrokerId, mut requests: mpsc::Receiver<T
 }
 
 /// Follows one partition for as long as the tail has readers.
-async fn run(core: Arc<Core>, tails: Arc<Tails>, tail: Arc<Tail>) {
+async fn run(routing: Arc<Routing>, tails: Arc<Tails>, tail: Arc<Tail>) {
     let id = tail.id;
-    let mut looked = core.env.now();
+    let mut looked = routing.node.env.now();
     loop {
         let known = tail.ends().map(|ends| ends.committed_end);
         let step = async {
-            match (core.leader(id), known) {
-                (Leader::At(leader), None) => core.ask(leader, ReadRequest::Ends(id)).await,
+            match (routing.leader(id), known) {
+                (Leader::At(leader), None) => routing.ask(leader, ReadRequest::Ends(id)).await,
                 (Leader::At(leader), Some(from)) => {
                     // A tail request may wait for records, so a separate call must show that the
                     // leader is back.
                     if tail.detached_since().is_some() {
-                        core.ask(leader, ReadRequest::Ends(id)).await?;
+                        routing.ask(leader, ReadRequest::Ends(id)).await?;
                         tail.state.lock().detached_since = None;
                     }
-                    tails.request(&core, leader, id, from).await
+                    tails.request(&routing, leader, id, from).await
                 }
                 // The partition may move to this node, and is then read locally.
                 (Leader::Here(_) | Leader::Nobody, _) => None,
@@ -198,41 +206,41 @@ async fn run(core: Arc<Core>, tails: Arc<Tails>, tail: Arc<Tail>) {
         };
         let answer = tokio::select! {
             biased;
-            () = core.stop.cancelled() => return,
-            answer = core.env.timeout(IDLE, step) => answer,
+            () = routing.node.stop.cancelled() => return,
+            answer = routing.node.env.timeout(IDLE, step) => answer,
         };
         match answer {
             Ok(Some(answer)) => {
                 let is_first = known.is_none();
                 tail.take(answer);
                 if is_first {
-                    core.note_opened();
+                    routing.note_opened();
                 }
             }
             Ok(None) => {
-                if core.is_gateway() && known.is_some() {
-                    let now = core.env.now();
+                if routing.node.is_gateway() && known.is_some() {
+                    let now = routing.node.env.now();
                     tail.state.lock().detached_since.get_or_insert(now);
                 }
                 tokio::select! {
                     biased;
-                    () = core.stop.cancelled() => return,
-                    () = core.env.sleep(PAUSE) => {}
+                    () = routing.node.stop.cancelled() => return,
+                    () = routing.node.env.sleep(PAUSE) => {}
                 }
             }
             Err(_) => {}
         }
-        if core.is_gateway() {
+        if routing.node.is_gateway() {
             let share = GATEWAY_TAILS_BYTES_MAX / tails.tails.lock().len().max(1);
             tail.state.lock().trim(share, 0);
         }
         // The first reader may still wait for the leader's answer without holding the tail, so the
         // check waits for `IDLE`.
-        if core.env.now().saturating_sub(looked) >= IDLE {
+        if routing.node.env.now().saturating_sub(looked) >= IDLE {
             if tails.end_if_unread(&tail) {
                 return;
             }
-            looked = core.env.now();
+            looked = routing.node.env.now();
         }
     }
 }

@@ -17,15 +17,14 @@ use mainstem_tier::{
     Entry, Key, Kind, Manifest, ObjectError, Store, list_partitions, read_entries, verify_pack,
 };
 
-use super::Tier;
-use crate::core::Core;
+use super::{Tier, Tiering};
 
 /// The maximum number of packs, newest first, that are searched for a segment that no manifest
 /// lists.
 const PACKS_MAX: usize = 1024;
 
 /// Finds and reads the segments in packs.
-pub(super) struct PackCopies(pub(super) Weak<Core>);
+pub(super) struct PackCopies(pub(super) Weak<Tiering>);
 
 /// Loads the committed manifest, or returns `None` if the metadata names none.
 pub(super) async fn load_manifest(
@@ -96,21 +95,21 @@ async fn locate(
 }
 
 impl PackCopies {
-    fn core(&self) -> Result<Arc<Core>, String> {
+    fn tiering(&self) -> Result<Arc<Tiering>, String> {
         let stopping = || "the node is stopping".to_owned();
         self.0.upgrade().ok_or_else(stopping)
     }
 
     fn tier(&self) -> Result<Arc<Tier>, String> {
         let off = || "tiered storage is off".to_owned();
-        self.core()?.tier().cloned().ok_or_else(off)
+        self.tiering()?.tier().cloned().ok_or_else(off)
     }
 
     async fn verify_entry(&self, id: PartitionId, segment: SegmentId) -> Result<(), String> {
-        let core = self.core()?;
+        let tiering = self.tiering()?;
         let tier = self.tier()?;
         let store = &**tier.store().map_err(|down| down.to_string())?;
-        let image = core.image();
+        let image = tiering.node.image();
         let unlisted = || "the manifest does not list the segment".to_owned();
         let record = image.partition(id).ok_or_else(unlisted)?;
         let sealed = record.segments.iter().find(|sealed| sealed.id == segment);
@@ -122,12 +121,14 @@ impl PackCopies {
             }
         };
         let verified = match listed.await {
-            Ok(Some(entry)) if entry.id == segment => verify_pack(&core.env, store, &[entry]).await,
+            Ok(Some(entry)) if entry.id == segment => {
+                verify_pack(&tiering.node.env, store, &[entry]).await
+            }
             Ok(_) => return Err(unlisted()),
             Err(error) => Err(error),
         };
         if let Err(ObjectError::Damaged { key, .. }) = &verified {
-            core.report_tier_damage(*key);
+            tiering.report_tier_damage(*key);
         }
         verified.map_err(|error| error.to_string())
     }

@@ -18,8 +18,7 @@ use mainstem_metadata::{Command, FeatureLevel, Metadata, ProposeError};
 use mainstem_tier::{Key, Marker, MarkerError, StoreError};
 use tokio::sync::watch;
 
-use super::Tier;
-use crate::core::Core;
+use super::{Tier, Tiering};
 
 /// The timeout of a health check.
 const CHECK_LIMIT: Duration = Duration::from_secs(5);
@@ -84,29 +83,30 @@ struct ClaimSigns {
 }
 
 /// Checks the store once a round, and sooner after a failed request or while the store is down.
-pub(super) async fn watch(core: Arc<Core>, tier: Arc<Tier>) {
-    let round = Duration::from_millis(core.config.tier.task_interval_ms);
-    let backoff_max = round.min(Duration::from_millis(core.config.tier.retry_backoff_ms_max));
+pub(super) async fn watch(tiering: Arc<Tiering>, tier: Arc<Tier>) {
+    let node = &tiering.node;
+    let round = Duration::from_millis(node.config.tier.task_interval_ms);
+    let backoff_max = round.min(Duration::from_millis(node.config.tier.retry_backoff_ms_max));
     let backoff_min = BACKOFF_MIN.min(backoff_max);
     let rounds = async {
         let mut backoff = backoff_min;
         loop {
-            tier.forget_deleted(&core.image());
-            let before = ClaimSigns::of(&core.metadata);
+            tier.forget_deleted(&node.image());
+            let before = ClaimSigns::of(&node.metadata);
             if tier.check_and_claim().await.is_err() {
-                core.env.sleep(backoff_min).await;
-                let changed = before.changed(&core.metadata);
-                let _ = core.env.timeout(backoff - backoff_min, changed).await;
+                node.env.sleep(backoff_min).await;
+                let changed = before.changed(&node.metadata);
+                let _ = node.env.timeout(backoff - backoff_min, changed).await;
                 backoff = backoff.saturating_mul(2).min(backoff_max);
                 continue;
             }
             backoff = backoff_min;
-            if core.env.timeout(round, tier.timed.failed()).await.is_ok() {
-                core.env.sleep(backoff_min).await;
+            if node.env.timeout(round, tier.timed.failed()).await.is_ok() {
+                node.env.sleep(backoff_min).await;
             }
         }
     };
-    core.stop.run_until_cancelled(rounds).await;
+    node.stop.run_until_cancelled(rounds).await;
 }
 
 // === impl ClaimSigns ===

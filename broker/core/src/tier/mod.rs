@@ -14,6 +14,7 @@ mod restore;
 mod retention;
 mod scrub;
 mod status;
+pub(crate) mod stored;
 mod sweep;
 pub mod upload;
 
@@ -40,9 +41,20 @@ pub use self::{
     status::{TierStatus, tier_status},
 };
 use crate::{
-    core::{BrokerDeps, BrokerError, Core},
-    routing::StoreReads,
+    core::{BrokerDeps, BrokerError},
+    node::LocalNode,
+    partition::Partitions,
+    tier::stored::StoreReads,
 };
+
+/// Reads from the object store, and runs the background work of tiered storage. Every node has
+/// this part, even if tiered storage is disabled.
+pub(crate) struct Tiering {
+    node: Arc<LocalNode>,
+    partitions: Arc<Partitions>,
+    /// `None` if tiered storage is disabled.
+    tier: Option<Arc<Tier>>,
+}
 
 /// The object store, with health checks, metrics and the state of uploads and reads.
 pub struct Tier {
@@ -65,34 +77,57 @@ pub struct Tier {
     degraded: Mutex<BTreeMap<(PartitionId, &'static str), String>>,
 }
 
-/// Starts the background work of tiering, on a node of any role.
-pub(crate) fn start(core: &Arc<Core>, tier: &Arc<Tier>) {
-    peers::serve(core);
-    core.spawn("tier health", health::watch(core.clone(), tier.clone()));
-    core.spawn(
-        "tier probes",
-        restore::answer_probes(core.clone(), tier.clone()),
-    );
-    let indexes = producer_state::NewestIndexes(Arc::downgrade(tier));
-    core.replication.set_tiered_indexes(Box::new(indexes));
-    let packs = copies::PackCopies(Arc::downgrade(core));
-    core.replication.set_tiered_copies(Box::new(packs));
-    core.spawn(
-        "tier gauges",
-        status::refresh_gauges(core.clone(), tier.clone()),
-    );
-}
+// === impl Tiering ===
 
-/// Describes the problems of tiered storage for an operator: first the store, then partitions. Each
-/// line begins with `tier: `.
-pub(crate) fn degraded(core: &Core, image: &Image) -> Vec<String> {
-    match core.tier() {
-        Some(tier) => tier.degraded(image),
-        None if image.tier.store_marked && tiered_topics(image).next().is_some() => {
-            let line = "tier: topics are tiered, but remote.log.storage.system.enable is false";
-            vec![line.to_owned()]
+impl Tiering {
+    pub(crate) fn new(
+        node: Arc<LocalNode>,
+        partitions: Arc<Partitions>,
+        tier: Option<Arc<Tier>>,
+    ) -> Self {
+        Self {
+            node,
+            partitions,
+            tier,
         }
-        None => Vec::new(),
+    }
+
+    /// Returns the tiered storage, or `None` if tiered storage is disabled.
+    pub(crate) fn tier(&self) -> Option<&Arc<Tier>> {
+        self.tier.as_ref()
+    }
+
+    /// Starts the background work of tiering, on a node of any role, if tiering is on.
+    pub(crate) fn start(self: &Arc<Self>) {
+        let Some(tier) = self.tier() else { return };
+        let node = &self.node;
+        peers::serve(self);
+        node.spawn("tier health", health::watch(self.clone(), tier.clone()));
+        node.spawn(
+            "tier probes",
+            restore::answer_probes(self.clone(), tier.clone()),
+        );
+        let indexes = producer_state::NewestIndexes(Arc::downgrade(tier));
+        node.replication.set_tiered_indexes(Box::new(indexes));
+        let packs = copies::PackCopies(Arc::downgrade(self));
+        node.replication.set_tiered_copies(Box::new(packs));
+        node.spawn(
+            "tier gauges",
+            status::refresh_gauges(self.clone(), tier.clone()),
+        );
+    }
+
+    /// Describes the problems of tiered storage for an operator: first the store, then partitions.
+    /// Each line begins with `tier: `.
+    pub(crate) fn degraded(&self, image: &Image) -> Vec<String> {
+        match self.tier() {
+            Some(tier) => tier.degraded(image),
+            None if image.tier.store_marked && tiered_topics(image).next().is_some() => {
+                let line = "tier: topics are tiered, but remote.log.storage.system.enable is false";
+                vec![line.to_owned()]
+            }
+            None => Vec::new(),
+        }
     }
 }
 

@@ -16,11 +16,10 @@ use mainstem_peers::Service;
 use mainstem_record::BrokerId;
 use mainstem_tier::Key;
 
-use super::Tier;
+use super::{Tier, Tiering};
 use crate::{
     calls::{Code, Endpoint, Incoming, Reply, malformed},
     codec::{Reader, Writer},
-    core::Core,
 };
 
 /// The version of both bodies.
@@ -30,28 +29,33 @@ const VERSION: u8 = 1;
 const NODE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Lets other nodes ask this one to check the store.
-pub(super) fn serve(core: &Arc<Core>) {
-    Endpoint::calls(Arc::downgrade(core), reply).serve(core, Service::TIER_CHECK);
+pub(super) fn serve(tiering: &Arc<Tiering>) {
+    Endpoint::calls(Arc::downgrade(tiering), reply).serve_on(&tiering.node, Service::TIER_CHECK);
 }
 
 /// Returns the other nodes that are up.
-pub(super) fn live_others<'a>(core: &Core, image: &'a Image) -> Vec<&'a Broker> {
+pub(super) fn live_others<'a>(tiering: &Tiering, image: &'a Image) -> Vec<&'a Broker> {
     let live = image
         .brokers
         .values()
         .filter(|node| !node.fenced && !node.lost);
-    live.filter(|node| node.id != core.node_id()).collect()
+    live.filter(|node| node.id != tiering.node.node_id())
+        .collect()
 }
 
 /// Asks `node` to apply the metadata up to `version`, check the store, and look for `key` in the
 /// store.
 pub(super) async fn ask(
-    core: &Core,
+    tiering: &Tiering,
     node: BrokerId,
     version: u64,
     key: Option<Key>,
 ) -> Result<(), String> {
-    let peers = core.access().ok_or("this node has no peers")?.peers();
+    let peers = tiering
+        .node
+        .peers
+        .as_ref()
+        .ok_or("this node has no peers")?;
     let mut body = Writer::new(VERSION);
     body.u64(version);
     body.text(&key.map(|key| key.to_string()).unwrap_or_default());
@@ -64,17 +68,17 @@ pub(super) async fn ask(
 impl Tier {
     /// Fails until another node has found an object that this node sees, such as `key`. A store on
     /// this node's own disk must not replace the replicas of a segment.
-    pub(super) async fn confirm_shared(&self, core: &Core, key: Key) -> Result<(), String> {
+    pub(super) async fn confirm_shared(&self, tiering: &Tiering, key: Key) -> Result<(), String> {
         if self.is_shared.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let image = core.image();
+        let image = tiering.node.image();
         let mut why = "no other node is up".to_owned();
-        let mut others = live_others(core, &image);
+        let mut others = live_others(tiering, &image);
         // A gateway may run on the same host as this node, and share the disk.
         others.retain(|node| !node.roles.gateway);
         for node in others {
-            match ask(core, node.id, image.version, Some(key)).await {
+            match ask(tiering, node.id, image.version, Some(key)).await {
                 Ok(()) => {
                     self.is_shared.store(true, Ordering::Relaxed);
                     return Ok(());
@@ -89,14 +93,14 @@ impl Tier {
     }
 }
 
-async fn reply(core: Weak<Core>, call: Incoming) -> Reply {
+async fn reply(tiering: Weak<Tiering>, call: Incoming) -> Reply {
     let (version, key) = decode(&call.body).ok_or_else(malformed)?;
     let stopping = || Code::NotReady.with("the node is stopping");
-    let core = core.upgrade().ok_or_else(stopping)?;
-    if !core.has_applied(version, NODE_TIMEOUT).await {
+    let tiering = tiering.upgrade().ok_or_else(stopping)?;
+    if !tiering.node.has_applied(version, NODE_TIMEOUT).await {
         return Err(Code::NotReady.with("its metadata is behind"));
     }
-    let tier = core.tier().ok_or_else(stopping)?;
+    let tier = tiering.tier().ok_or_else(stopping)?;
     let checked = tier.check().await;
     checked.map_err(|down| Code::NotReady.with(&down.to_string()))?;
     if let Some(key) = key {

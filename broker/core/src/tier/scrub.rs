@@ -12,11 +12,10 @@ use mainstem_record::{Offset, PartitionId};
 use mainstem_tier::{ObjectError, verify_pack};
 
 use super::{
-    Tier,
+    Tier, Tiering,
     copies::load_manifest,
     upload::{DutyError, round},
 };
-use crate::core::Core;
 
 /// The delay between a node's start and the scrub's start, unless a pass is shorter.
 const START_DELAY: Duration = Duration::from_secs(600);
@@ -27,7 +26,7 @@ const ATTEMPTS_MAX: u32 = 3;
 const END: Offset = Offset(i64::MAX);
 
 struct Scrub {
-    core: Arc<Core>,
+    tiering: Arc<Tiering>,
     tier: Arc<Tier>,
     /// The position at which the scrub continues. `None` before the first segment.
     place: Option<(PartitionId, Offset)>,
@@ -52,17 +51,17 @@ fn pause(config: &TierConfig, bytes: u64, total: u64) -> Duration {
     Duration::from_millis(u64::try_from(of_pass.max(of_rate)).unwrap_or(u64::MAX))
 }
 
-pub(super) async fn run(core: Arc<Core>, tier: Arc<Tier>) {
-    let env = &core.env;
-    let config = &core.config.tier;
-    let round = round(&core.config);
+pub(super) async fn run(tiering: Arc<Tiering>, tier: Arc<Tier>) {
+    let env = &tiering.node.env;
+    let config = &tiering.node.config.tier;
+    let round = round(&tiering.node.config);
     if config.scrub_bytes_per_second == 0 {
         return;
     }
     let interval = Duration::from_millis(config.scrub_interval_ms);
     env.sleep(START_DELAY.min(interval)).await;
     let mut scrub = Scrub {
-        core: core.clone(),
+        tiering: tiering.clone(),
         tier: tier.clone(),
         place: None,
         failures: 0,
@@ -91,7 +90,7 @@ pub(super) async fn run(core: Arc<Core>, tier: Arc<Tier>) {
 impl Scrub {
     /// Returns the led partitions that have tiered records, in order, each with the tiered bytes.
     fn led(&self) -> Vec<(PartitionId, u64)> {
-        let image = self.core.image();
+        let image = self.tiering.node.image();
         let led = self.tier.uploads.led().into_iter().filter_map(|id| {
             let record = image.partition(id)?;
             record.tiered_range()?;
@@ -103,11 +102,11 @@ impl Scrub {
     /// Returns the position of the next segment: the current position, or else the start of the
     /// next partition.
     fn next_place(&self) -> Option<(PartitionId, Offset)> {
-        let image = self.core.image();
+        let image = self.tiering.node.image();
         let led = self.led();
         let range = |id| image.partition(id)?.tiered_range();
         let Some((id, from)) = self.place else {
-            let draw = |count: u64| self.core.env.random_u64().checked_rem(count);
+            let draw = |count: u64| self.tiering.node.env.random_u64().checked_rem(count);
             let (id, _) = *led.get(draw(led.len() as u64)? as usize)?;
             let range = range(id)?;
             let within = draw(range.end.0.abs_diff(range.start.0))?;
@@ -131,7 +130,7 @@ impl Scrub {
             // One bad read does not prove corruption, and a newer manifest may have released the
             // object.
             self.tier.check().await?;
-            self.core.metadata.barrier().await?;
+            self.tiering.node.metadata.barrier().await?;
             checked = self.check(id, from).await;
             if checked
                 .result
@@ -148,10 +147,10 @@ impl Scrub {
                 self.tier.metrics.scrub_bytes.inc_by(checked.bytes);
                 self.tier.metrics.damaged.inc();
                 tracing::error!(
-                    partition = %self.core.partition_name(id), %key, %flaw,
+                    partition = %self.tiering.node.partition_name(id), %key, %flaw,
                     "the scrub found an object in the store corrupt or missing"
                 );
-                self.core.report_tier_damage(key);
+                self.tiering.report_tier_damage(key);
             }
             // The store may permanently reject the reads of one object, for example of an archived
             // object.
@@ -162,7 +161,7 @@ impl Scrub {
                     return Err(error.into());
                 }
                 tracing::warn!(
-                    partition = %self.core.partition_name(id), offset = %from, %error,
+                    partition = %self.tiering.node.partition_name(id), offset = %from, %error,
                     "the scrub failed to read from the store; skipping until the next pass"
                 );
             }
@@ -174,7 +173,7 @@ impl Scrub {
     /// Reads the manifest of the newest image, and verifies the segment that holds `from`, or else
     /// the next segment.
     async fn check(&self, id: PartitionId, from: Offset) -> ScrubResult {
-        let image = self.core.image();
+        let image = self.tiering.node.image();
         let store = &**self.tier.unchecked_store();
         let mut next = END;
         let mut bytes = 0;
@@ -192,7 +191,7 @@ impl Scrub {
                 return Ok(());
             };
             (next, bytes) = (entry.end, entry.bytes);
-            verify_pack(&self.core.env, store, &[entry]).await
+            verify_pack(&self.tiering.node.env, store, &[entry]).await
         };
         let result = read.await;
         ScrubResult {

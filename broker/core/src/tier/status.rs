@@ -7,11 +7,8 @@ use mainstem_metadata::{Image, PartitionRecord, Topic};
 use mainstem_record::Offset;
 use serde::{Deserialize, Serialize};
 
-use super::Tier;
-use crate::{
-    core::Core,
-    gauges::{REFRESH_INTERVAL, TOPIC_LABELS_MAX, count},
-};
+use super::{Tier, Tiering};
+use crate::gauges::{REFRESH_INTERVAL, TOPIC_LABELS_MAX, count};
 
 /// The status of one tiered partition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -70,19 +67,20 @@ fn pending_bytes(record: &PartitionRecord) -> u64 {
 
 /// Refreshes the gauges by topic until the node stops. Only a partition's leader counts the
 /// partition, so the sum over all nodes is the cluster's value.
-pub(super) async fn refresh_gauges(core: Arc<Core>, tier: Arc<Tier>) {
-    let interval = Duration::from_millis(core.config.tier.task_interval_ms).min(REFRESH_INTERVAL);
+pub(super) async fn refresh_gauges(tiering: Arc<Tiering>, tier: Arc<Tier>) {
+    let node = &tiering.node;
+    let interval = Duration::from_millis(node.config.tier.task_interval_ms).min(REFRESH_INTERVAL);
     let bytes = &tier.metrics.bytes;
     let pending = &tier.metrics.pending_bytes;
     let is_led = |record: &PartitionRecord| {
         let active = record.active();
-        active.is_some_and(|active| active.leader == core.node_id())
+        active.is_some_and(|active| active.leader == node.node_id())
     };
     let rounds = async {
         let mut labels = BTreeSet::new();
         loop {
             let mut stale = std::mem::take(&mut labels);
-            for topic in tiered_topics(&core.image()).take(TOPIC_LABELS_MAX) {
+            for topic in tiered_topics(&node.image()).take(TOPIC_LABELS_MAX) {
                 let led = || topic.partitions.iter().filter(|record| is_led(record));
                 let sum =
                     |of: fn(&PartitionRecord) -> u64| led().map(|record| of(record)).sum::<u64>();
@@ -99,8 +97,8 @@ pub(super) async fn refresh_gauges(core: Arc<Core>, tier: Arc<Tier>) {
                 let _ = pending.remove_label_values(&[&name]);
             }
             tier.metrics.ahead.set(count(tier.uploads.count_ahead()));
-            core.env.sleep(interval).await;
+            node.env.sleep(interval).await;
         }
     };
-    core.stop.run_until_cancelled(rounds).await;
+    node.stop.run_until_cancelled(rounds).await;
 }

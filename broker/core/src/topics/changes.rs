@@ -8,13 +8,23 @@ use std::{ops::Range, sync::Arc};
 
 use mainstem_metadata::Topic;
 use mainstem_record::{PartitionId, PartitionIndex, TopicId};
+use tokio::sync::Mutex;
 
-use super::TopicError;
-use crate::{core::Core, error_code::ErrorCode};
+use super::{TopicAdmin, TopicError};
+use crate::error_code::ErrorCode;
 
 /// The maximum number of changes in one batch. Other requests, and MQTT subscriptions to new
 /// topics, wait for a batch.
 const BATCH_CHANGES_MAX: usize = 8;
+
+/// The owner of the lock that is held while a batch is applied. The lock is a released public field
+/// of `Core`, so [`TopicAdmin`] cannot own the lock, and each caller passes the owner in.
+pub(crate) trait OwnsChangeLock: Send + Sync {
+    fn topics_change(&self) -> &Mutex<()>;
+}
+
+/// A handle that keeps the lock alive for a batch that outlives its caller.
+pub(crate) type ChangeLock = Arc<dyn OwnsChangeLock>;
 
 /// A topic change that the metadata has committed.
 pub(super) struct Committed {
@@ -46,14 +56,15 @@ impl Committed {
     }
 }
 
-// === impl Core ===
+// === impl TopicAdmin ===
 
-impl Core {
+impl TopicAdmin {
     /// Runs the changes that have passed validation, and returns a result for each item, in order.
     /// On return, the new partitions that this node leads accept appends, and deleted partitions
     /// are gone from this node.
     pub(super) async fn change_topics<F>(
         self: &Arc<Self>,
+        lock: ChangeLock,
         changes: Vec<Result<F, TopicError>>,
     ) -> Vec<Changed>
     where
@@ -67,10 +78,11 @@ impl Core {
                 results.extend(batch.into_iter().filter_map(Result::err).map(Err));
                 continue;
             }
-            let core = self.clone();
+            let admin = self.clone();
+            let lock = lock.clone();
             let count = batch.len();
-            let apply = async move { Ok(core.apply_batch(batch).await) };
-            match self.to_the_end("change topics", apply).await {
+            let apply = async move { Ok(admin.apply_batch(lock.topics_change(), batch).await) };
+            match self.node.to_the_end("change topics", apply).await {
                 Ok(applied) => results.extend(applied),
                 Err(error) => results.extend(vec![Err(error); count]),
             }
@@ -78,11 +90,15 @@ impl Core {
         results
     }
 
-    async fn apply_batch<F>(&self, batch: Vec<Result<F, TopicError>>) -> Vec<Changed>
+    async fn apply_batch<F>(
+        &self,
+        lock: &Mutex<()>,
+        batch: Vec<Result<F, TopicError>>,
+    ) -> Vec<Changed>
     where
         F: Future<Output = Result<Committed, TopicError>>,
     {
-        let _guard = self.topics_change.lock().await;
+        let _guard = lock.lock().await;
         let mut results = Vec::with_capacity(batch.len());
         let mut partitions = Vec::new();
         // Without a metadata leader, each further proposal would wait for its own timeout.
@@ -108,20 +124,7 @@ impl Core {
                 }
             }
         }
-        self.settled(&partitions).await;
+        self.partitions.settled(&partitions).await;
         results
-    }
-
-    /// Runs a change to completion even if the caller is cancelled, because a change of the
-    /// metadata must also reach the log.
-    pub async fn to_the_end<T: Send + 'static>(
-        &self,
-        name: &'static str,
-        change: impl Future<Output = Result<T, TopicError>> + Send + 'static,
-    ) -> Result<T, TopicError> {
-        self.env.start(name, change).await.unwrap_or_else(|_| {
-            let message = "the node is shutting down";
-            Err(TopicError::new(ErrorCode::UnknownServerError, message))
-        })
     }
 }

@@ -12,16 +12,12 @@ use mainstem_replication::NewPartitions;
 use uuid::Uuid;
 
 use super::{
-    TopicError, TopicRef,
-    changes::{Committed, partition_ids},
+    TopicAdmin, TopicError, TopicRef,
+    changes::{ChangeLock, Committed, partition_ids},
     configs::tier::REMOTE_STORAGE,
     limits,
 };
-use crate::{
-    cluster::brokers::data_brokers,
-    core::{Core, flush_of},
-    error_code::ErrorCode,
-};
+use crate::{cluster::brokers::data_brokers, error_code::ErrorCode, partition::policies::flush_of};
 
 /// The default replication factor of a topic, if there are enough brokers.
 pub(crate) const REPLICAS_USUAL: usize = 3;
@@ -81,19 +77,9 @@ pub(super) fn is_outdated(error: &ProposeError) -> bool {
     )
 }
 
-// === impl Core ===
+// === impl TopicAdmin ===
 
-impl Core {
-    /// Returns the replication factor of a topic whose creator has specified none.
-    pub(super) fn usual_replicas(&self, image: &Image, origin: TopicOrigin) -> usize {
-        let configured = self.config.kafka.default_replication_factor;
-        match usize::try_from(configured) {
-            Ok(count) if origin != TopicOrigin::Internal => count,
-            // Offline brokers count too, because the factor stays fixed afterwards.
-            _ => data_brokers(image).count().clamp(1, REPLICAS_USUAL),
-        }
-    }
-
+impl TopicAdmin {
     /// Returns the number of replicas per partition.
     pub(super) fn replication_factor(
         &self,
@@ -102,7 +88,7 @@ impl Core {
         origin: TopicOrigin,
     ) -> i16 {
         let count = match replicas {
-            Replicas::Default => self.usual_replicas(image, origin),
+            Replicas::Default => self.config_admin.usual_replicas(image, origin),
             Replicas::Count(count) => return *count,
             Replicas::Assigned(assigned) => assigned.first().map_or(0, Vec::len),
         };
@@ -155,14 +141,14 @@ impl Core {
     ) -> Result<Vec<NewSegment>, TopicError> {
         if let Replicas::Assigned(assigned) = replicas {
             let segments = assigned.iter().map(|replicas| NewSegment {
-                id: self.new_segment_id(),
+                id: self.node.new_segment_id(),
                 replicas: replicas.clone(),
                 leader: None,
                 flush,
             });
             return Ok(segments.collect());
         }
-        let placed = self.replication.place(NewPartitions {
+        let placed = self.node.replication.place(NewPartitions {
             count: usize::try_from(count).unwrap_or(0),
             replication_factor: usize::try_from(factor).unwrap_or(0),
             flush,
@@ -186,7 +172,7 @@ impl Core {
             let entry = configs.entry(MIN_INSYNC_CONFIG.to_owned());
             entry.or_insert(min_insync);
         }
-        if self.tiers_new_topic(image, new) {
+        if self.config_admin.tiers_new_topic(image, new) {
             let entry = configs.entry(REMOTE_STORAGE.to_owned());
             entry.or_insert_with(|| "true".to_owned());
         }
@@ -196,10 +182,12 @@ impl Core {
     /// Creates a topic in the metadata. Fails with [`ErrorCode::TopicAlreadyExists`] if the name is
     /// taken.
     pub(super) async fn commit_topic(&self, new: NewTopic) -> Result<Committed, TopicError> {
-        let id = TopicId(Uuid::from_bytes(self.env.random_uuid()));
-        let config = self.resolve_topic_config(&new.configs, new.origin == TopicOrigin::Internal);
+        let id = TopicId(Uuid::from_bytes(self.node.env.random_uuid()));
+        let config = self
+            .partitions
+            .resolve_topic_config(&new.configs, new.origin == TopicOrigin::Internal);
         for attempt in 1.. {
-            let image = self.image();
+            let image = self.node.image();
             self.check_room(&image, &new, 0)?;
             if image.is_restoring() && new.origin != TopicOrigin::Internal {
                 let message = "a backup is being restored";
@@ -215,9 +203,9 @@ impl Core {
                 replication_factor: factor,
                 configs: self.first_configs(&image, &new, factor),
                 partitions: self.first_segments(new.partitions, factor, &new.replicas, flush)?,
-                leader: self.node_id(),
+                leader: self.node.node_id(),
             };
-            match self.metadata.propose(command).await {
+            match self.node.metadata.propose(command).await {
                 Ok(_) => break,
                 // An earlier attempt with an unknown outcome has created this topic.
                 Err(ProposeError::Apply(ApplyError::TopicExists { id: made })) if made == id => {
@@ -228,9 +216,9 @@ impl Core {
             }
         }
         if let Replicas::Assigned(assigned) = &new.replicas {
-            self.keep_assigned(id, 0, assigned).await;
+            self.cluster_admin.keep_assigned(id, 0, assigned).await;
         }
-        let image = self.image();
+        let image = self.node.image();
         let topic = image.topic_by_id(id).cloned().ok_or_else(|| {
             TopicError::new(
                 ErrorCode::LeaderNotAvailable,
@@ -252,7 +240,13 @@ impl Core {
         new: NewTopic,
     ) -> Result<Committed, TopicError> {
         let name = new.name.clone();
-        let existing = || self.image().topic(&name).cloned().map(Committed::whole);
+        let existing = || {
+            self.node
+                .image()
+                .topic(&name)
+                .cloned()
+                .map(Committed::whole)
+        };
         if let Some(topic) = existing() {
             return Ok(topic);
         }
@@ -263,12 +257,15 @@ impl Core {
     }
 
     pub(super) async fn commit_deletion(&self, id: TopicId) -> Result<Committed, TopicError> {
-        let topic = self.find_topic(&self.image(), &TopicRef::Id(id))?;
-        self.metadata.propose(Command::DeleteTopic { id }).await?;
+        let topic = TopicRef::Id(id).resolve(&self.node.image())?;
+        self.node
+            .metadata
+            .propose(Command::DeleteTopic { id })
+            .await?;
         tracing::info!(topic = %topic.name, "topic deleted");
         let deleted = Committed::whole(topic);
         for id in &deleted.partitions {
-            self.forget_failed(*id);
+            self.partitions.forget_failed(*id);
         }
         Ok(deleted)
     }
@@ -284,47 +281,50 @@ impl Core {
     ) -> Result<Committed, TopicError> {
         let id = topic.id;
         for attempt in 1.. {
-            let image = self.image();
+            let image = self.node.image();
             let topic = image
                 .topic_by_id(id)
                 .ok_or(ErrorCode::UnknownTopicOrPartition)?;
             self.check_cluster_partitions(&image, usize::try_from(total - present).unwrap_or(0))?;
             let factor = topic.replication_factor;
-            let flush = self.configured_flush(topic);
+            let flush = self.partitions.configured_flush(topic);
             let command = Command::CreatePartitions {
                 topic: id,
                 // The command is rejected if another request has grown the topic first.
                 expected_count: present,
                 add: self.first_segments(total - present, factor, &replicas, flush)?,
             };
-            match self.metadata.propose(command).await {
+            match self.node.metadata.propose(command).await {
                 Ok(_) => break,
                 Err(error) if is_outdated(&error) && attempt < PLACEMENTS_MAX => {}
                 Err(error) => return Err(error.into()),
             }
         }
         if let Replicas::Assigned(assigned) = &replicas {
-            self.keep_assigned(id, present, assigned).await;
+            self.cluster_admin
+                .keep_assigned(id, present, assigned)
+                .await;
         }
         let partitions = partition_ids(id, present..total);
         Ok(Committed { topic, partitions })
     }
 
     /// Returns the topic with the name of `new`, and creates the topic if necessary.
-    pub fn ensure_topic(
+    pub(crate) fn ensure_topic(
         self: &Arc<Self>,
+        lock: ChangeLock,
         new: NewTopic,
     ) -> BoxFuture<'_, Result<Arc<Topic>, TopicError>> {
         Box::pin(async move {
-            let found = self.image().topic(&new.name).cloned();
+            let found = self.node.image().topic(&new.name).cloned();
             if let Some(Committed { topic, partitions }) = found.map(Committed::whole)
-                && !partitions.iter().any(|id| self.is_opening(*id))
+                && !partitions.iter().any(|id| self.partitions.is_opening(*id))
             {
                 return Ok(topic);
             }
-            let core = self.clone();
-            let create = async move { core.commit_topic_if_absent(new).await };
-            let result = self.change_topics(vec![Ok(create)]).await.pop();
+            let admin = self.clone();
+            let create = async move { admin.commit_topic_if_absent(new).await };
+            let result = self.change_topics(lock, vec![Ok(create)]).await.pop();
             result.unwrap_or_else(|| Err(ErrorCode::UnknownServerError.into()))
         })
     }

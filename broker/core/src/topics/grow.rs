@@ -5,10 +5,10 @@ use std::sync::Arc;
 use mainstem_record::BrokerId;
 
 use super::{
-    MutationQuota, Replicas, TopicError, TopicRef, check_assigned, create::Growth, limits,
+    MutationQuota, Replicas, TopicAdmin, TopicError, TopicRef, changes::ChangeLock, check_assigned,
+    create::Growth, limits,
 };
 use crate::{
-    Core,
     error_code::ErrorCode,
     rights::{Checked, NamesTopic, op},
 };
@@ -30,12 +30,13 @@ impl NamesTopic for NewPartitionsRequest {
     }
 }
 
-// === impl Core ===
+// === impl TopicAdmin ===
 
-impl Core {
+impl TopicAdmin {
     /// Grows each topic independently, for as long as `quota` allows. A topic never shrinks.
-    pub async fn create_partitions(
+    pub(crate) async fn create_partitions(
         self: &Arc<Self>,
+        lock: ChangeLock,
         requests: Vec<Checked<op::Alter, NewPartitionsRequest>>,
         validate_only: bool,
         quota: &dyn MutationQuota,
@@ -48,7 +49,7 @@ impl Core {
             quota.check()?;
             let growth = self.check_growth(request)?;
             let added = usize::try_from(growth.total - growth.present).unwrap_or(0);
-            self.check_cluster_partitions(&self.image(), pending + added)?;
+            self.check_cluster_partitions(&self.node.image(), pending + added)?;
             pending += added;
             if !validate_only {
                 quota.charge(added);
@@ -60,18 +61,18 @@ impl Core {
             return checked.map(|growth| growth.map(drop)).collect();
         }
         let grow = |growth| {
-            let core = self.clone();
-            async move { core.commit_growth(growth).await }
+            let admin = self.clone();
+            async move { admin.commit_growth(growth).await }
         };
         let changes = checked.map(|growth| growth.map(grow)).collect();
-        let results = self.change_topics(changes).await;
+        let results = self.change_topics(lock, changes).await;
         results.into_iter().map(|topic| topic.map(drop)).collect()
     }
 
     fn check_growth(&self, request: NewPartitionsRequest) -> Result<Growth, TopicError> {
         let total = request.total;
-        let image = self.image();
-        let topic = self.find_topic(&image, &TopicRef::Name(&request.name))?;
+        let image = self.node.image();
+        let topic = TopicRef::Name(&request.name).resolve(&image)?;
         let present = i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX);
         if topic.is_brokers_own() {
             let message = "cannot change the partition count of an internal topic";

@@ -3,8 +3,8 @@
 use mainstem_config::OVERFLOW_TOPIC;
 use mainstem_metadata::{Image, apply::PARTITIONS_PER_TOPIC_MAX};
 
-use super::TopicError;
-use crate::{core::Core, error_code::ErrorCode};
+use super::{TopicAdmin, TopicError};
+use crate::error_code::ErrorCode;
 
 /// The maximum number of partitions of all topics in one CreateTopics request, as in Kafka.
 const PARTITIONS_PER_REQUEST_MAX: usize = 10_000;
@@ -38,15 +38,19 @@ pub(super) fn check_request(count: usize) -> Result<(), TopicError> {
     Err(TopicError::new(ErrorCode::PolicyViolation, message))
 }
 
-// === impl Core ===
+// === impl TopicAdmin ===
 
-impl Core {
+impl TopicAdmin {
     /// Rejects `added` more partitions if the cluster would exceed `mainstem.partitions.max`.
-    pub fn check_cluster_partitions(&self, image: &Image, added: usize) -> Result<(), TopicError> {
+    pub(crate) fn check_cluster_partitions(
+        &self,
+        image: &Image,
+        added: usize,
+    ) -> Result<(), TopicError> {
         let overflow = image.topic(OVERFLOW_TOPIC).filter(|topic| !topic.internal);
         let exempt = overflow.map_or(0, |topic| topic.partitions.len());
         let total = added + image.topic_index.client_partitions() - exempt;
-        let limit = self.config.kafka.partitions_max;
+        let limit = self.node.config.kafka.partitions_max;
         if total <= limit {
             return Ok(());
         }

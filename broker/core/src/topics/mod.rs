@@ -6,6 +6,7 @@ pub mod configs;
 mod create;
 mod grow;
 pub mod limits;
+pub(crate) mod name;
 mod restore;
 
 use std::{
@@ -17,8 +18,9 @@ use mainstem_metadata::{ApplyError, Image, ProposeError, Topic, TopicOrigin};
 use mainstem_record::{BrokerId, PartitionIndex, TopicId};
 use uuid::Uuid;
 
+use self::changes::ChangeLock;
 pub(crate) use self::{
-    changes::partition_ids,
+    changes::{OwnsChangeLock, partition_ids},
     create::{REPLICAS_USUAL, usual_min_insync},
     restore::OFFSET_GAP,
 };
@@ -28,17 +30,28 @@ pub use self::{
     restore::{History, restored_base, restored_epoch},
 };
 use crate::{
-    Core,
-    cluster::brokers::holds_data,
-    core::is_legal_topic_name,
+    cluster::{ClusterAdmin, brokers::holds_data},
     error_code::ErrorCode,
+    node::LocalNode,
+    partition::Partitions,
     rights::{Checked, NamesTopic, Permit, op},
-    topics::configs::{ConfigEntry, validate},
+    topics::{
+        configs::{ConfigAdmin, ConfigEntry, validate},
+        name::is_legal_topic_name,
+    },
     transaction::STATE_TOPIC,
 };
 
 /// The name of Kafka's metadata log, which no topic may have.
 const KRAFT_TOPIC: &str = "__cluster_metadata";
+
+/// Validates and carries out the creation, growth, restore and deletion of topics.
+pub(crate) struct TopicAdmin {
+    pub(crate) node: Arc<LocalNode>,
+    pub(crate) partitions: Arc<Partitions>,
+    pub(crate) config_admin: Arc<ConfigAdmin>,
+    pub(crate) cluster_admin: Arc<ClusterAdmin>,
+}
 
 /// A request's reference to a topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -145,27 +158,27 @@ impl From<ProposeError> for TopicError {
     }
 }
 
-// === impl Core ===
+// === impl TopicRef ===
 
-impl Core {
-    /// The topic in `image`, or Kafka's code for an unknown name or id.
-    pub fn find_topic(&self, image: &Image, topic: &TopicRef<'_>) -> Result<Arc<Topic>, ErrorCode> {
-        match topic {
-            TopicRef::Name(name) => image
-                .topic(name)
-                .cloned()
-                .ok_or(ErrorCode::UnknownTopicOrPartition),
-            TopicRef::Id(id) => image
-                .topic_by_id(*id)
-                .cloned()
-                .ok_or(ErrorCode::UnknownTopicId),
-        }
+impl TopicRef<'_> {
+    /// Looks up the topic in `image`, or returns Kafka's error code for an unknown name or id.
+    pub(crate) fn resolve(&self, image: &Image) -> Result<Arc<Topic>, ErrorCode> {
+        let found = match self {
+            Self::Name(name) => image.topic(name).ok_or(ErrorCode::UnknownTopicOrPartition),
+            Self::Id(id) => image.topic_by_id(*id).ok_or(ErrorCode::UnknownTopicId),
+        };
+        found.cloned()
     }
+}
 
+// === impl TopicAdmin ===
+
+impl TopicAdmin {
     /// Creates each topic independently, for as long as `quota` allows. A denied request yields the
     /// denial's error.
-    pub async fn create_topics(
+    pub(crate) async fn create_topics(
         self: &Arc<Self>,
+        lock: ChangeLock,
         requests: Vec<Checked<op::CreateTopic, NewTopicRequest>>,
         validate_only: bool,
         quota: &dyn MutationQuota,
@@ -196,15 +209,15 @@ impl Core {
             return checked.map(|new| Ok(self.validated(&new?))).collect();
         }
         let create = |new: NewTopic| {
-            let core = self.clone();
+            let admin = self.clone();
             async move {
                 // The name may collide with an earlier topic of this request.
-                check_new_name(&core.image(), &new.name)?;
-                core.commit_topic(new).await
+                check_new_name(&admin.node.image(), &new.name)?;
+                admin.commit_topic(new).await
             }
         };
         let changes = checked.map(|new| new.map(create)).collect();
-        let results = self.change_topics(changes).await;
+        let results = self.change_topics(lock, changes).await;
         results
             .into_iter()
             .map(|topic| Ok(self.created(&*topic?)))
@@ -214,7 +227,7 @@ impl Core {
     fn requested_partitions(&self, request: &NewTopicRequest) -> usize {
         let count = match request.partitions {
             _ if !request.assignments.is_empty() => return request.assignments.len(),
-            -1 => self.config.kafka.num_partitions,
+            -1 => self.node.config.kafka.num_partitions,
             count => count,
         };
         usize::try_from(count).unwrap_or(0)
@@ -225,7 +238,7 @@ impl Core {
         request: NewTopicRequest,
         pending: usize,
     ) -> Result<NewTopic, TopicError> {
-        let image = self.image();
+        let image = self.node.image();
         check_new_name(&image, &request.name)?;
         if image.topic(&request.name).is_some() {
             let message = format!("topic '{}' already exists", request.name);
@@ -241,16 +254,16 @@ impl Core {
             configs,
         };
         let configs = self.first_configs(&image, &new, 1);
-        self.check_tiering(None, &configs)?;
+        self.config_admin.check_tiering(None, &configs)?;
         self.check_room(&image, &new, pending)?;
         Ok(new)
     }
 
     fn validated(&self, new: &NewTopic) -> CreatedTopic {
-        let image = self.image();
+        let image = self.node.image();
         let factor = self.replication_factor(&image, &new.replicas, new.origin);
         CreatedTopic {
-            id: TopicId(Uuid::from_bytes(self.env.random_uuid())),
+            id: TopicId(Uuid::from_bytes(self.node.env.random_uuid())),
             partitions: new.partitions,
             replication_factor: factor,
             configs: self.echoed_configs(&self.first_configs(&image, new, factor)),
@@ -267,7 +280,7 @@ impl Core {
     }
 
     fn echoed_configs(&self, overrides: &BTreeMap<String, String>) -> Vec<ConfigEntry> {
-        let mut configs = self.topic_config_entries(overrides, false);
+        let mut configs = self.config_admin.topic_config_entries(overrides, false);
         for entry in &mut configs {
             // Kafka echoes an explicit value exactly as the client wrote it.
             if let Some(written) = overrides.get(&entry.name) {
@@ -292,7 +305,7 @@ impl Core {
             return check_numbered(image, &request.assignments);
         }
         let partitions = match request.partitions {
-            -1 => self.config.kafka.num_partitions,
+            -1 => self.node.config.kafka.num_partitions,
             count => count,
         };
         let replicas = match request.replication_factor {
@@ -306,47 +319,49 @@ impl Core {
     }
 
     /// Creates the topics whose metadata a client has requested (`auto.create.topics.enable`).
-    pub async fn auto_create_topics(
+    pub(crate) async fn auto_create_topics(
         self: &Arc<Self>,
+        lock: ChangeLock,
         names: Vec<Checked<op::CreateTopic, &str>>,
     ) -> Vec<Result<Arc<Topic>, TopicError>> {
         let create = |new: NewTopic| {
-            let core = self.clone();
+            let admin = self.clone();
             async move {
                 // The name may collide with an earlier topic of this request.
-                check_new_name(&core.image(), &new.name)?;
-                core.commit_topic_if_absent(new).await
+                check_new_name(&admin.node.image(), &new.name)?;
+                admin.commit_topic_if_absent(new).await
             }
         };
         let changes = names
             .into_iter()
             .map(|name| self.check_auto_creation(name?.get()).map(create))
             .collect();
-        self.change_topics(changes).await
+        self.change_topics(lock, changes).await
     }
 
     fn check_auto_creation(&self, name: &str) -> Result<NewTopic, TopicError> {
-        check_new_name(&self.image(), name)?;
-        if !self.config.kafka.auto_create_topics {
+        check_new_name(&self.node.image(), name)?;
+        if !self.node.config.kafka.auto_create_topics {
             let message =
                 format!("topic '{name}' does not exist and auto.create.topics.enable is false");
             return Err(TopicError::new(ErrorCode::UnknownTopicOrPartition, message));
         }
         let new = NewTopic {
             name: name.to_owned(),
-            partitions: self.config.kafka.num_partitions,
+            partitions: self.node.config.kafka.num_partitions,
             replicas: Replicas::Default,
             origin: TopicOrigin::AutoCreated,
             configs: BTreeMap::new(),
         };
-        self.check_room(&self.image(), &new, 0)?;
+        self.check_room(&self.node.image(), &new, 0)?;
         Ok(new)
     }
 
     /// Deletes each topic and all records independently, for as long as `quota` allows. An item
     /// that the caller has already rejected yields that rejection.
-    pub async fn delete_topics(
+    pub(crate) async fn delete_topics(
         self: &Arc<Self>,
+        lock: ChangeLock,
         topics: Vec<Result<Permit<op::DeleteTopic, TopicRef<'_>>, TopicError>>,
         quota: &dyn MutationQuota,
     ) -> Vec<Result<Arc<Topic>, TopicError>> {
@@ -356,25 +371,25 @@ impl Core {
                 quota.check()?;
                 let topic = self.check_deletion(topic.get())?;
                 quota.charge(topic.partitions.len());
-                let core = self.clone();
+                let admin = self.clone();
                 let id = topic.id;
-                Ok(async move { core.commit_deletion(id).await })
+                Ok(async move { admin.commit_deletion(id).await })
             }));
         }
-        self.change_topics(changes).await
+        self.change_topics(lock, changes).await
     }
 
     fn check_deletion(&self, topic: &TopicRef<'_>) -> Result<Arc<Topic>, TopicError> {
-        if !self.config.kafka.delete_topic_enable {
+        if !self.node.config.kafka.delete_topic_enable {
             let message = "topic deletion is disabled: delete.topic.enable is false";
             return Err(TopicError::new(ErrorCode::TopicDeletionDisabled, message));
         }
-        let topic = self.find_topic(&self.image(), topic)?;
+        let topic = topic.resolve(&self.node.image())?;
         if topic.internal {
             let message = format!("cannot delete internal topic '{}'", topic.name);
             return Err(TopicError::new(ErrorCode::InvalidTopicException, message));
         }
-        if topic.is_presence() && self.wants_presence() {
+        if topic.is_presence() && self.config_admin.wants_presence() {
             let message = "cannot delete topic 'mqtt.presence' while mqtt.presence.enable is true";
             return Err(TopicError::new(ErrorCode::InvalidTopicException, message));
         }

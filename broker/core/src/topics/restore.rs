@@ -10,14 +10,11 @@ use mainstem_metadata::{
 use mainstem_record::{LeaderEpoch, Offset};
 
 use super::{
-    Replicas, TopicError, TopicRef,
-    changes::{Changed, Committed},
+    Replicas, TopicAdmin, TopicError, TopicRef,
+    changes::{ChangeLock, Changed, Committed},
     create::{PLACEMENTS_MAX, is_outdated},
 };
-use crate::{
-    core::{Core, flush_of},
-    error_code::ErrorCode,
-};
+use crate::{error_code::ErrorCode, partition::policies::flush_of};
 
 /// The minimum jump of leader epochs in a restore. The jump covers three recoveries of a lost
 /// majority, and a million rolls.
@@ -73,18 +70,19 @@ pub struct History {
     pub sealed: Vec<RestoredSegment>,
 }
 
-impl Core {
+impl TopicAdmin {
     /// Creates `topic` with a partition for each of `histories`. Succeeds too if a topic with the
     /// same id exists.
-    pub fn restore_topic(
+    pub(crate) fn restore_topic(
         self: &Arc<Self>,
+        lock: ChangeLock,
         topic: RestoredTopic,
         histories: Vec<History>,
     ) -> BoxFuture<'_, Changed> {
         Box::pin(async move {
-            let core = self.clone();
-            let restore = async move { core.commit_restored(topic, histories).await };
-            let result = self.change_topics(vec![Ok(restore)]).await.pop();
+            let admin = self.clone();
+            let restore = async move { admin.commit_restored(topic, histories).await };
+            let result = self.change_topics(lock, vec![Ok(restore)]).await.pop();
             result.unwrap_or_else(|| Err(ErrorCode::UnknownServerError.into()))
         })
     }
@@ -95,7 +93,7 @@ impl Core {
         histories: Vec<History>,
     ) -> Result<Committed, TopicError> {
         let factor = topic.replication_factor;
-        let config = self.resolve_topic_config(&topic.configs, false);
+        let config = self.partitions.resolve_topic_config(&topic.configs, false);
         let flush = flush_of(config.flush_policy(usize::try_from(factor).unwrap_or(1)));
         let count = i32::try_from(histories.len()).unwrap_or(i32::MAX);
         for attempt in 1.. {
@@ -113,14 +111,14 @@ impl Core {
             let command = Command::RestoreTopic {
                 topic: Box::new(topic.clone()),
             };
-            match self.metadata.propose(command).await {
+            match self.node.metadata.propose(command).await {
                 Ok(_) => break,
                 Err(ProposeError::Apply(ApplyError::TopicExists { id })) if id == topic.id => break,
                 Err(error) if is_outdated(&error) && attempt < PLACEMENTS_MAX => {}
                 Err(error) => return Err(error.into()),
             }
         }
-        let created = self.find_topic(&self.image(), &TopicRef::Id(topic.id))?;
+        let created = TopicRef::Id(topic.id).resolve(&self.node.image())?;
         Ok(Committed::whole(created))
     }
 }

@@ -25,9 +25,12 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::channel::Channel;
 use self::{link::TunnelLink, wire::Hello};
+use super::Gateway;
 use crate::{
-    Caller, Core,
+    Caller,
     calls::{Code, Endpoint, Incoming},
+    core::Core,
+    node::LocalNode,
 };
 
 /// The class of a channel's requests. Each class has a separate stream, so that heartbeats do not
@@ -56,7 +59,7 @@ pub type Acceptor = Box<dyn Fn(Caller, Channel) + Send + Sync>;
 
 /// A gateway's links to the brokers.
 pub struct Tunnels {
-    core: Arc<Core>,
+    node: Arc<LocalNode>,
     has_security: bool,
     links: Mutex<BTreeMap<(BrokerId, Traffic), Arc<LinkSlot>>>,
 }
@@ -71,19 +74,19 @@ struct TunnelServer {
     accept: Acceptor,
 }
 
-// === impl Core ===
+// === impl Gateway ===
 
-impl Core {
+impl Gateway {
     /// Accepts the channels of gateways from now on.
-    pub fn serve_tunnels(&self, has_security: bool, accept: Acceptor) {
+    pub(crate) fn serve_tunnels(&self, has_security: bool, accept: Acceptor) {
         let server = TunnelServer {
             has_security,
-            stop: self.stop.clone(),
+            stop: self.node.stop.clone(),
             accept,
         };
         Endpoint::no_calls("this service has only streams")
             .streams(Arc::new(server), TunnelServer::run)
-            .serve(self, Service::KAFKA_TUNNEL);
+            .serve_on(&self.node, Service::KAFKA_TUNNEL);
     }
 }
 
@@ -94,7 +97,7 @@ impl Tunnels {
     pub fn new(core: Arc<Core>, has_security: bool) -> Self {
         let links = Mutex::default();
         Self {
-            core,
+            node: core.node.clone(),
             has_security,
             links,
         }
@@ -110,9 +113,9 @@ impl Tunnels {
         caller: &Caller,
         connected: Option<(&Arc<str>, u64)>,
     ) -> Option<Channel> {
-        let connected = connected.filter(|_| self.core.image().feature_level >= FeatureLevel::V3);
+        let connected = connected.filter(|_| self.node.image().feature_level >= FeatureLevel::V3);
         let origin = connected.map(|(listener, generation)| Origin {
-            gateway: self.core.node_id(),
+            gateway: self.node.node_id(),
             listener: listener.clone(),
             generation,
         });
@@ -134,10 +137,10 @@ impl Tunnels {
     }
 
     async fn connect(&self, to: BrokerId) -> Option<Arc<TunnelLink>> {
-        let core = &self.core;
+        let node = &self.node;
         let has_security = self.has_security;
         let hello = Hello { has_security }.encode();
-        let opening = core.access()?.peers();
+        let opening = node.peers.as_ref()?;
         let stream = match opening.open(to, Service::KAFKA_TUNNEL, hello).await {
             Ok(stream) => stream,
             Err(error) => {
@@ -145,10 +148,10 @@ impl Tunnels {
                 return None;
             }
         };
-        let link = TunnelLink::new(&core.stop);
-        let stop = core.stop.clone();
+        let link = TunnelLink::new(&node.stop);
+        let stop = node.stop.clone();
         let running = link.clone();
-        core.spawn("tunnel", async move {
+        node.spawn("tunnel", async move {
             stop.run_until_cancelled(running.run(stream, None)).await;
         });
         Some(link)

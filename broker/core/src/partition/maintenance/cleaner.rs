@@ -17,8 +17,9 @@ use mainstem_metadata::{
 };
 use mainstem_record::{Member, Offset, PartitionId, SegmentId};
 
-use super::{age_ms, dated, disk_share::DiskShare, metrics::CleanerMetrics, repack::Repacker};
-use crate::core::Core;
+use super::{
+    Maintenance, age_ms, dated, disk_share::DiskShare, metrics::CleanerMetrics, repack::Repacker,
+};
 
 /// The first and the longest pause of a partition after a compaction without a result. Such a
 /// compaction may have read the whole partition.
@@ -29,13 +30,14 @@ const PAUSE: Duration = Duration::from_secs(1);
 
 /// Waits for `log.cleaner.backoff.ms`, which may change meanwhile. Returns early if an upload waits
 /// for a repack, or the disk share waits for a trim. Returns false if the node stops.
-async fn back_off(core: &Core, repacker: &Repacker, share: &DiskShare) -> bool {
-    let began = core.env.now();
-    let configured = core.config.storage.cleaner_backoff_ms;
+async fn back_off(maintenance: &Maintenance, repacker: &Repacker, share: &DiskShare) -> bool {
+    let node = &maintenance.node;
+    let began = node.env.now();
+    let configured = node.config.storage.cleaner_backoff_ms;
     loop {
-        let backoff = Duration::from_millis(core.in_force("log.cleaner.backoff.ms", configured));
-        let left = backoff.saturating_sub(core.env.now().saturating_sub(began));
-        let goes_on = super::wait(core, left.min(PAUSE)).await;
+        let backoff = Duration::from_millis(node.in_force("log.cleaner.backoff.ms", configured));
+        let left = backoff.saturating_sub(node.env.now().saturating_sub(began));
+        let goes_on = node.sleep_unless_stopped(left.min(PAUSE)).await;
         if !goes_on || repacker.take_awaited() || share.awaits_trim() || left <= PAUSE {
             return goes_on;
         }
@@ -44,7 +46,7 @@ async fn back_off(core: &Core, repacker: &Repacker, share: &DiskShare) -> bool {
 
 /// Compacts one partition at a time.
 pub(super) struct Cleaner {
-    core: Arc<Core>,
+    maintenance: Arc<Maintenance>,
     metrics: CleanerMetrics,
     share: Arc<DiskShare>,
     /// The partitions whose last compaction failed on the partition's content. The value is the
@@ -82,9 +84,13 @@ struct DirtyRange {
 // === impl Cleaner ===
 
 impl Cleaner {
-    pub(super) fn new(core: &Arc<Core>, metrics: CleanerMetrics, share: Arc<DiskShare>) -> Self {
+    pub(super) fn new(
+        maintenance: &Arc<Maintenance>,
+        metrics: CleanerMetrics,
+        share: Arc<DiskShare>,
+    ) -> Self {
         Self {
-            core: core.clone(),
+            maintenance: maintenance.clone(),
             metrics,
             share,
             uncleanable: HashMap::new(),
@@ -94,14 +100,14 @@ impl Cleaner {
 
     /// Compacts and repacks in turn until the broker stops.
     pub(super) async fn run(mut self, mut repacker: Repacker) {
-        let core = self.core.clone();
+        let maintenance = self.maintenance.clone();
         loop {
             let worked = tokio::select! {
                 biased;
-                () = core.stop.cancelled() => return,
+                () = maintenance.node.stop.cancelled() => return,
                 worked = async { self.round().await | repacker.round().await } => worked,
             };
-            if !worked && !back_off(&core, &repacker, &self.share).await {
+            if !worked && !back_off(&maintenance, &repacker, &self.share).await {
                 return;
             }
         }
@@ -115,9 +121,9 @@ impl Cleaner {
             return false;
         };
         let id = candidate.partition.id();
-        let started = self.core.env.now();
+        let started = self.maintenance.node.env.now();
         let result = self.compact(&candidate).await;
-        let took = self.core.env.now().saturating_sub(started);
+        let took = self.maintenance.node.env.now().saturating_sub(started);
         self.metrics.seconds.inc_by(took.as_secs_f64());
         match result {
             Ok(true) => {
@@ -142,18 +148,18 @@ impl Cleaner {
 
     async fn trim_all(&mut self) {
         let mut for_share = self.share.take_trims();
-        for partition in self.core.led_partitions() {
+        for partition in self.maintenance.partitions.led_partitions() {
             let id = partition.id();
             let share = for_share.remove(&id);
-            if let Some(trim) = self.core.due_trim(&partition, share)
+            if let Some(trim) = self.maintenance.due_trim(&partition, share)
                 && !self.is_postponed(id)
-                && self.core.prepare_trim(id, trim)
+                && self.maintenance.prepare_trim(id, trim)
             {
-                match self.core.trim(&partition, trim).await {
+                match self.maintenance.trim(&partition, trim).await {
                     Ok(Some(bytes)) => {
                         self.postponed.remove(&id);
                         if share.is_some() {
-                            self.share.report(&self.core, &partition, bytes);
+                            self.share.report(&self.maintenance, &partition, bytes);
                         }
                     }
                     // The first batch is larger than the excess. The disk share will ask again once
@@ -162,7 +168,7 @@ impl Cleaner {
                     Ok(None) => self.postpone(id),
                     Err(error) => {
                         tracing::warn!(
-                            partition = %self.core.partition_name(id), %error,
+                            partition = %self.maintenance.node.partition_name(id), %error,
                             "failed to trim a segment; will retry"
                         );
                         // A full disk causes no backoff, because the operator is about to make
@@ -178,14 +184,14 @@ impl Cleaner {
 
     fn is_postponed(&self, id: PartitionId) -> bool {
         let postponed = self.postponed.get(&id);
-        postponed.is_some_and(|postponed| self.core.env.now() < postponed.until)
+        postponed.is_some_and(|postponed| self.maintenance.node.env.now() < postponed.until)
     }
 
     fn postpone(&mut self, id: PartitionId) {
         let postponed = self.postponed.entry(id).or_default();
         let pause = POSTPONED_MIN * 2_u32.saturating_pow(postponed.times.min(16));
         postponed.times = postponed.times.saturating_add(1);
-        postponed.until = self.core.env.now() + pause.min(POSTPONED_MAX);
+        postponed.until = self.maintenance.node.env.now() + pause.min(POSTPONED_MAX);
     }
 
     async fn note_failure(&mut self, partition: &Partition, error: &CompactError) {
@@ -193,7 +199,7 @@ impl Cleaner {
         match error {
             CompactError::Damaged { .. } | CompactError::Batch(_) | CompactError::TooLarge => {
                 tracing::error!(
-                    partition = %self.core.partition_name(id),
+                    partition = %self.maintenance.node.partition_name(id),
                     %error,
                     "compaction failed; partition is uncleanable until it is repaired"
                 );
@@ -210,7 +216,7 @@ impl Cleaner {
             CompactError::Removed | CompactError::Closed => {}
             _ => {
                 tracing::warn!(
-                    partition = %self.core.partition_name(id),
+                    partition = %self.maintenance.node.partition_name(id),
                     %error,
                     "compaction failed; will retry"
                 );
@@ -220,7 +226,7 @@ impl Cleaner {
 
     /// Ends the pause of partitions whose corrupt segment was repaired or deleted.
     fn resume_repaired(&mut self) {
-        let damages = self.core.log.damages();
+        let damages = self.maintenance.node.log.damages();
         self.uncleanable.retain(|id, corrupt| {
             let waits = corrupt.is_none_or(|id| damages.iter().any(|damage| damage.segment == id));
             if !waits {
@@ -233,25 +239,26 @@ impl Cleaner {
     /// Chooses the partition with the highest dirty ratio. Overdue partitions come first.
     fn choose(&mut self) -> Option<Candidate> {
         self.resume_repaired();
-        let image = self.core.image();
+        let image = self.maintenance.node.image();
         let known = |id: &PartitionId| image.topic_by_id(id.topic).is_some();
-        self.uncleanable.retain(|id, _| self.core.leads(*id));
+        self.uncleanable
+            .retain(|id, _| self.maintenance.partitions.leads(*id));
         self.postponed.retain(|id, _| known(id));
         self.metrics.uncleanable.set(self.uncleanable.len() as i64);
         let mut dirtiest: f64 = 0.0;
         let mut best: Option<Candidate> = None;
-        for partition in self.core.led_partitions() {
+        for partition in self.maintenance.partitions.led_partitions() {
             let id = partition.id();
             let (Some(topic), Some(record)) = (image.topic_by_id(id.topic), image.partition(id))
             else {
                 continue;
             };
-            let config = self.core.topic_config(topic);
+            let config = self.maintenance.partitions.topic_config(topic);
             // A broker's default may ask for compaction of a tiered topic, which is never compacted.
             if !config.cleanup.compact || topic.is_tiered() {
                 continue;
             }
-            let time = self.core.env.deletion_timeline();
+            let time = self.maintenance.node.env.deletion_timeline();
             let mut segments = dated(partition.segments());
             let Some(all) = dirty(&segments, record, &config, &time) else {
                 continue;
@@ -261,8 +268,8 @@ impl Cleaner {
                 continue;
             }
             // Segments whose replacement could not be committed are not worth compacting.
-            segments.truncate(self.core.replication.compactable(id));
-            self.core.truncate_to_read(id, &mut segments);
+            segments.truncate(self.maintenance.node.replication.compactable(id));
+            self.maintenance.truncate_to_read(id, &mut segments);
             let Some(mut dirty) = dirty(&segments, record, &config, &time) else {
                 continue;
             };
@@ -289,23 +296,32 @@ impl Cleaner {
             config,
             dirty,
         } = candidate;
-        let map_bytes = self.core.config.storage.cleaner_dedupe_buffer_bytes;
+        let map_bytes = self
+            .maintenance
+            .node
+            .config
+            .storage
+            .cleaner_dedupe_buffer_bytes;
         let options = CompactOptions {
             first_dirty: dirty.first,
             end: dirty.end,
             segment_bytes_max: config.segment_bytes,
             delete_retention_ms: config.delete_retention_ms,
             map_bytes_max: self
-                .core
+                .maintenance
+                .node
                 .in_force("log.cleaner.dedupe.buffer.size", map_bytes),
-            io_bytes_per_second: self.core.cleaner_rate(),
+            io_bytes_per_second: self.maintenance.cleaner_rate(),
         };
         let mut compaction: Compaction = partition.compact(options).await?;
         let mut bytes_in = 0;
         let mut bytes_out = 0;
         loop {
-            let before = self.core.image();
-            let Some(replacement) = compaction.next(self.core.new_segment_id()).await? else {
+            let before = self.maintenance.node.image();
+            let Some(replacement) = compaction
+                .next(self.maintenance.node.new_segment_id())
+                .await?
+            else {
                 break;
             };
             bytes_in += replacement.old_bytes;
@@ -313,7 +329,7 @@ impl Cleaner {
             self.metrics.bytes_in.inc_by(replacement.old_bytes);
             self.metrics.bytes_out.inc_by(replacement.bytes);
             let committed = self
-                .core
+                .maintenance
                 .commit_replacement(partition, &replacement, &before);
             if !committed.await {
                 return Ok(false);
@@ -324,7 +340,7 @@ impl Cleaner {
             return Ok(false);
         }
         tracing::info!(
-            partition = %self.core.partition_name(partition.id()),
+            partition = %self.maintenance.node.partition_name(partition.id()),
             clean_end = compaction.clean_end().0,
             keys = compaction.keys(),
             bytes_in,
@@ -392,9 +408,9 @@ pub(super) fn first_dirty(record: &PartitionRecord) -> Option<Offset> {
     record.segments.last()?.end
 }
 
-// === impl Core ===
+// === impl Maintenance ===
 
-impl Core {
+impl Maintenance {
     /// Commits a rewritten segment: has enough replicas copy the segment, proposes the replacement
     /// to the metadata, and swaps the segment into the local log. Returns false if the chain has
     /// changed or too few replicas have the segment, and the compaction must then end.
@@ -410,22 +426,22 @@ impl Core {
         let new = done.new;
         let committed = async {
             let observed = self.observed(before, id, done)?;
-            let complete = self.replication.spread(id, done).await;
+            let complete = self.node.replication.spread(id, done).await;
             let complete = complete.map_err(|too_few| too_few.to_string())?;
             self.propose_replacement(id, done, complete, observed).await
         };
         let committed = committed.await;
         if let Err(reason) = committed {
-            tracing::info!(partition = %self.partition_name(id), reason, "compaction aborted");
+            tracing::info!(partition = %self.node.partition_name(id), reason, "compaction aborted");
             partition.discard_replacement(new).await;
-            self.replication.take_back(id, new.id);
+            self.node.replication.take_back(id, new.id);
             return false;
         }
         match partition.replace_segments(&done.old, new).await {
             Ok(_) => true,
             Err(error) => {
                 tracing::warn!(
-                    partition = %self.partition_name(id),
+                    partition = %self.node.partition_name(id),
                     %error,
                     "failed to swap in compacted segment"
                 );
@@ -456,7 +472,7 @@ impl Core {
             segment
                 .complete
                 .iter()
-                .any(|copy| copy.member() == self.me())
+                .any(|copy| copy.member() == self.node.me())
         });
         if held.len() == done.old.len() {
             Ok(Some(ReplacementSegment::versions_of(held.into_iter())))
@@ -492,11 +508,11 @@ impl Core {
             },
         };
         loop {
-            match self.metadata.propose(command.clone()).await {
+            match self.node.metadata.propose(command.clone()).await {
                 Ok(_) => return Ok(()),
                 // Retention, a deletion or an earlier attempt of this command came first.
                 Err(ProposeError::Apply(error)) => {
-                    let image = self.image();
+                    let image = self.node.image();
                     let record = image.partition(partition);
                     let is_there = record.is_some_and(|record| {
                         let mut segments = record.segments.iter();
@@ -506,11 +522,11 @@ impl Core {
                 }
                 Err(error) => {
                     tracing::debug!(
-                        partition = %self.partition_name(partition),
+                        partition = %self.node.partition_name(partition),
                         %error,
                         "failed to commit compacted segment to metadata; retrying"
                     );
-                    self.env.sleep(PAUSE).await;
+                    self.node.env.sleep(PAUSE).await;
                 }
             }
         }

@@ -13,8 +13,11 @@ use mainstem_record::{PartitionId, SegmentId, TopicId};
 use parking_lot::Mutex;
 use prometheus::{IntCounter, Registry};
 
-use super::spans::{self, Span};
-use crate::core::Core;
+use super::{
+    Maintenance,
+    spans::{self, Span},
+};
+use crate::{core::Core, partition::Partitions};
 
 const RETENTION_BYTES: &str = "retention.bytes";
 
@@ -73,8 +76,13 @@ fn whole_spans(chain: &[Span], kept: u64) -> (usize, u64) {
 /// Returns the percentage of the disk that `topic` shares with other topics, or `None` if the topic
 /// is exempt.
 pub fn percent_of(core: &Core, topic: &Topic) -> Option<u8> {
-    let mqtt = &core.config.mqtt;
-    let config = core.topic_config(topic);
+    shared_percent(&core.partitions, topic)
+}
+
+/// Like [`percent_of`], for the parts of the core.
+pub(super) fn shared_percent(partitions: &Partitions, topic: &Topic) -> Option<u8> {
+    let mqtt = &partitions.node.config.mqtt;
+    let config = partitions.topic_config(topic);
     let applies = topic.origin == TopicOrigin::Mqtt
         && config.cleanup.delete
         && !topic.configs.contains_key(RETENTION_BYTES)
@@ -89,17 +97,17 @@ pub fn percent_of(core: &Core, topic: &Topic) -> Option<u8> {
 /// The metadata does not keep the retention that a topic was created with, and the broker's default
 /// may change. So the topic's effective `retention.bytes` becomes an explicit config of the topic.
 pub(crate) fn exemption(
-    core: &Core,
+    partitions: &Partitions,
     topic: &Topic,
     set: &BTreeMap<String, String>,
     after: &BTreeMap<String, String>,
 ) -> Option<(String, String)> {
-    let config = core.resolve_topic_config(after, topic.internal);
-    let before_ms = core.topic_config(topic).retention_ms;
+    let config = partitions.resolve_topic_config(after, topic.internal);
+    let before_ms = partitions.topic_config(topic).retention_ms;
     let is_lowered = (0..before_ms).contains(&config.retention_ms);
     let leaves = is_longer(config.retention_ms, before_ms)
         || (set.contains_key("retention.ms") && !is_lowered);
-    let stays_out = config.cleanup.delete && percent_of(core, topic).is_none();
+    let stays_out = config.cleanup.delete && shared_percent(partitions, topic).is_none();
     let is_needed = topic.origin == TopicOrigin::Mqtt
         && !after.contains_key(RETENTION_BYTES)
         && (leaves || stays_out);
@@ -118,10 +126,10 @@ fn is_longer(ms: i64, than_ms: i64) -> bool {
 
 /// Returns whether a partition's topic is tiered, or `None` if the share does not apply to the
 /// topic.
-fn is_tiered_member(core: &Core, partition: &Partition) -> Option<bool> {
-    let image = core.image();
+fn is_tiered_member(maintenance: &Maintenance, partition: &Partition) -> Option<bool> {
+    let image = maintenance.node.image();
     let topic = image.topic_by_id(partition.id().topic)?;
-    percent_of(core, topic).map(|_| topic.is_tiered())
+    shared_percent(&maintenance.partitions, topic).map(|_| topic.is_tiered())
 }
 
 // === impl DiskShare ===
@@ -145,13 +153,19 @@ impl DiskShare {
     /// A tiered topic loses no record, because a local segment is dropped only after the upload.
     /// Such segments count as freed at once, so an outage of the store costs the other topics
     /// nothing.
-    pub(crate) async fn enforce(&self, core: &Core) {
-        let Ok(space) = core.env.fs.space(&core.config.data_dir) else {
+    pub(crate) async fn enforce(&self, maintenance: &Maintenance) {
+        let Ok(space) = maintenance
+            .node
+            .env
+            .fs
+            .space(&maintenance.node.config.data_dir)
+        else {
             return;
         };
-        let budget = space.total / 100 * u64::from(core.config.mqtt.created_topics_disk_percent);
-        let mut partitions = core.led_partitions();
-        partitions.retain(|partition| is_tiered_member(core, partition).is_some());
+        let budget =
+            space.total / 100 * u64::from(maintenance.node.config.mqtt.created_topics_disk_percent);
+        let mut partitions = maintenance.partitions.led_partitions();
+        partitions.retain(|partition| is_tiered_member(maintenance, partition).is_some());
         let mut sizes: BTreeMap<TopicId, u64> = BTreeMap::new();
         for partition in &partitions {
             *sizes.entry(partition.id().topic).or_default() += partition.size_bytes();
@@ -168,31 +182,31 @@ impl DiskShare {
             let kept =
                 u128::from(limit - limit / HEADROOM_PART) * u128::from(partition.size_bytes());
             let kept = u64::try_from(kept / u128::from(size)).unwrap_or(u64::MAX);
-            self.shrink(core, partition, kept).await;
+            self.shrink(maintenance, partition, kept).await;
         }
     }
 
     /// Frees all but about `kept` bytes of a partition.
-    async fn shrink(&self, core: &Core, partition: &Partition, kept: u64) {
+    async fn shrink(&self, maintenance: &Maintenance, partition: &Partition, kept: u64) {
         let chain = spans::of_log(partition.segments());
         let (mut count, mut excess) = whole_spans(&chain, kept);
-        let is_tiered = is_tiered_member(core, partition) == Some(true);
+        let is_tiered = is_tiered_member(maintenance, partition) == Some(true);
         let mut trimmed = chain.get(count).filter(|_| excess > 0);
         // A trim writes the rest of the segment before freeing any space. Half of the room is left
         // for other writers.
-        let room = core.room_for_trim().unwrap_or(0) / 2;
+        let room = maintenance.room_for_trim().unwrap_or(0) / 2;
         if trimmed.is_some() && (is_tiered || room == 0) {
             count += 1;
             trimmed = None;
         }
         match chain.iter().take(count).next_back() {
-            Some(last) if is_tiered => core.release_local(partition.id(), last.base),
-            Some(last) => self.delete_through(core, partition, *last).await,
+            Some(last) if is_tiered => maintenance.tiering.release_local(partition.id(), last.base),
+            Some(last) => self.delete_through(maintenance, partition, *last).await,
             None => {}
         }
         let Some(&span) = trimmed else { return };
         excess = excess.max(span.bytes.saturating_sub(room));
-        if core.seal(partition, span).await.is_some()
+        if maintenance.seal(partition, span).await.is_some()
             && let Some(oldest) = partition.segments().first()
             && oldest.base == span.base
         {
@@ -211,26 +225,26 @@ impl DiskShare {
         std::mem::take(&mut self.trims.lock())
     }
 
-    async fn delete_through(&self, core: &Core, partition: &Partition, last: Span) {
-        let end = core.seal(partition, last).await.unwrap_or(last.base);
+    async fn delete_through(&self, maintenance: &Maintenance, partition: &Partition, last: Span) {
+        let end = maintenance.seal(partition, last).await.unwrap_or(last.base);
         // The topic's configs may have changed during the roll.
-        if is_tiered_member(core, partition) != Some(false) {
+        if is_tiered_member(maintenance, partition) != Some(false) {
             return;
         }
         let segments = partition.segments().into_iter();
         let doomed =
             segments.filter(|segment| segment.end.is_some_and(|segment_end| segment_end <= end));
         let bytes: u64 = doomed.map(|segment| segment.bytes).sum();
-        if core.delete_below(partition, end).await && bytes > 0 {
-            self.report(core, partition, bytes);
+        if maintenance.delete_below(partition, end).await && bytes > 0 {
+            self.report(maintenance, partition, bytes);
         }
     }
 
     /// Counts and logs `bytes` that the share has deleted.
-    pub(super) fn report(&self, core: &Core, partition: &Partition, bytes: u64) {
+    pub(super) fn report(&self, maintenance: &Maintenance, partition: &Partition, bytes: u64) {
         self.deleted_bytes.inc_by(bytes);
         tracing::warn!(
-            partition = %core.partition_name(partition.id()),
+            partition = %maintenance.node.partition_name(partition.id()),
             bytes,
             log_start = partition.ends().log_start.0,
             "deleted records before the topic's retention, because the topics that MQTT created \

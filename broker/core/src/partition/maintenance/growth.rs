@@ -6,10 +6,9 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use mainstem_metadata::{Command, Image, MIN_INSYNC_CONFIG, ProposeError, Topic, TopicOrigin};
 
-use super::wait;
+use super::Maintenance;
 use crate::{
     cluster::brokers::live_brokers,
-    core::Core,
     topics::{REPLICAS_USUAL, usual_min_insync},
 };
 
@@ -43,17 +42,18 @@ fn outgrown(image: &Image, wanted: i16, fixed: bool) -> Vec<Arc<Topic>> {
 /// Raises replication factors until the broker stops. The first live broker decides, using its own
 /// configuration file, because the metadata leader may have no broker configuration. The controller
 /// then has the segments with too few replicas rolled.
-pub(super) async fn keep_growing(core: Arc<Core>) {
-    while wait(&core, INTERVAL).await {
-        let image = core.image();
-        if live_brokers(&image).next() != Some(core.node_id()) {
+pub(super) async fn keep_growing(maintenance: Arc<Maintenance>) {
+    let node = &maintenance.node;
+    while node.sleep_unless_stopped(INTERVAL).await {
+        let image = node.image();
+        if live_brokers(&image).next() != Some(node.node_id()) {
             continue;
         }
         let wanted = live_brokers(&image).count().min(REPLICAS_USUAL);
         let wanted = i16::try_from(wanted).unwrap_or(1);
-        let fixed = core.config.kafka.default_replication_factor > 0;
+        let fixed = node.config.kafka.default_replication_factor > 0;
         for topic in outgrown(&image, wanted, fixed) {
-            match grow(&core, &image, &topic, wanted).await {
+            match grow(&maintenance, &image, &topic, wanted).await {
                 Ok(()) => {
                     tracing::info!(
                         topic = %topic.name,
@@ -75,7 +75,12 @@ pub(super) async fn keep_growing(core: Arc<Core>) {
 
 /// Raises a topic's replication factor. Unless `min.insync.replicas` is set, the topic also gets
 /// the value of a new topic with that many replicas.
-async fn grow(core: &Core, image: &Image, topic: &Topic, wanted: i16) -> Result<(), ProposeError> {
+async fn grow(
+    maintenance: &Maintenance,
+    image: &Image,
+    topic: &Topic,
+    wanted: i16,
+) -> Result<(), ProposeError> {
     let is_given = topic.configs.contains_key(MIN_INSYNC_CONFIG);
     if let Some(min_insync) = usual_min_insync(image, wanted).filter(|_| !is_given) {
         let alter = Command::AlterTopicConfigs {
@@ -83,12 +88,12 @@ async fn grow(core: &Core, image: &Image, topic: &Topic, wanted: i16) -> Result<
             set: BTreeMap::from([(MIN_INSYNC_CONFIG.to_owned(), min_insync)]),
             delete: Vec::new(),
         };
-        core.metadata.propose(alter).await?;
+        maintenance.node.metadata.propose(alter).await?;
     }
     let grow = Command::SetReplicationFactor {
         topic: topic.id,
         expected: topic.replication_factor,
         replication_factor: wanted,
     };
-    core.metadata.propose(grow).await.map(drop)
+    maintenance.node.metadata.propose(grow).await.map(drop)
 }

@@ -16,7 +16,7 @@ mod tests;
 mod trim;
 
 use std::{
-    sync::{Arc, Weak},
+    sync::{Arc, OnceLock, Weak},
     time::Duration,
 };
 
@@ -31,7 +31,12 @@ use self::{
     metrics::{CleanerMetrics, RepackMetrics},
     repack::Repacker,
 };
-use crate::{core::Core, tier::upload::LocalReader};
+use super::Partitions;
+use crate::{
+    core::Core,
+    node::LocalNode,
+    tier::{Tiering, upload::LocalReader},
+};
 
 /// The interval between two checks of the age of active segments. Retention has a separate,
 /// configured interval.
@@ -40,30 +45,68 @@ const AGE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// retention checks.
 const SHARE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
+/// Rolls, deletes and compacts the segments of the partitions that this node leads.
+pub(crate) struct Maintenance {
+    node: Arc<LocalNode>,
+    partitions: Arc<Partitions>,
+    tiering: Arc<Tiering>,
+    /// The reader whose position compaction must not pass. The MQTT engine installs the reader
+    /// after the start.
+    compaction_reader: OnceLock<Weak<dyn LocalReader>>,
+}
+
 /// Starts retention and compaction, which run until the node stops.
 pub fn start(core: &Arc<Core>) -> Result<(), prometheus::Error> {
-    let share = Arc::new(DiskShare::register(&core.registry)?);
+    let maintenance = &core.maintenance;
+    let node = &maintenance.node;
+    let share = Arc::new(DiskShare::register(&node.registry)?);
     let cleaner = Cleaner::new(
-        core,
-        CleanerMetrics::register(&core.registry)?,
+        maintenance,
+        CleanerMetrics::register(&node.registry)?,
         share.clone(),
     );
-    core.spawn("retention", keep_retention(core.clone(), share));
-    core.spawn("segment age", roll_by_age(core.clone()));
-    let repacker = Repacker::new(core, RepackMetrics::register(&core.registry)?);
-    core.spawn("cleaner", cleaner.run(repacker));
-    core.spawn(
+    node.spawn("retention", keep_retention(maintenance.clone(), share));
+    node.spawn("segment age", roll_by_age(maintenance.clone()));
+    let repacker = Repacker::new(maintenance, RepackMetrics::register(&node.registry)?);
+    node.spawn("cleaner", cleaner.run(repacker));
+    node.spawn(
         "replicas of internal topics",
-        growth::keep_growing(core.clone()),
+        growth::keep_growing(maintenance.clone()),
     );
-    crate::tier::upload::start(core)?;
+    crate::tier::upload::start(&maintenance.tiering)?;
     Ok(())
 }
 
-impl Core {
+// === impl Maintenance ===
+
+impl Maintenance {
+    pub(crate) fn new(
+        node: Arc<LocalNode>,
+        partitions: Arc<Partitions>,
+        tiering: Arc<Tiering>,
+    ) -> Self {
+        Self {
+            node,
+            partitions,
+            tiering,
+            compaction_reader: OnceLock::new(),
+        }
+    }
+
+    /// Returns the maximum bytes per second that the cleaner reads and writes, or `None` without a
+    /// limit.
+    fn cleaner_rate(&self) -> Option<u64> {
+        let configured = self.node.config.storage.cleaner_io_bytes_per_second;
+        let rate = self
+            .node
+            .in_force("log.cleaner.io.max.bytes.per.second", configured);
+        // A rate that no disk reaches means no limit.
+        (rate < u64::MAX as f64).then_some(rate as u64)
+    }
+
     /// Keeps compaction away from the records that `reader` has not read yet. Only the first call
     /// has an effect.
-    pub fn hold_compaction_for(&self, reader: Weak<dyn LocalReader>) {
+    pub(crate) fn hold_compaction_for(&self, reader: Weak<dyn LocalReader>) {
         self.compaction_reader.get_or_init(|| reader);
     }
 
@@ -76,15 +119,16 @@ impl Core {
     }
 }
 
-async fn roll_by_age(core: Arc<Core>) {
-    while wait(&core, AGE_CHECK_INTERVAL).await {
-        let image = core.image();
-        for partition in core.led_partitions() {
+async fn roll_by_age(maintenance: Arc<Maintenance>) {
+    let node = &maintenance.node;
+    while node.sleep_unless_stopped(AGE_CHECK_INTERVAL).await {
+        let image = node.image();
+        for partition in maintenance.partitions.led_partitions() {
             let Some(topic) = image.topic_by_id(partition.id().topic) else {
                 continue;
             };
-            let config = core.topic_config(topic);
-            let time = core.env.timeline();
+            let config = maintenance.partitions.topic_config(topic);
+            let time = node.env.timeline();
             // The log reports full segments too, but drops the report if the event channel is full.
             let due = partition.segments().into_iter().find(|segment| {
                 let age_ms = time.age_ms(segment.created_wall_ms);
@@ -95,13 +139,16 @@ async fn roll_by_age(core: Arc<Core>) {
             });
             if let Some(segment) = due {
                 // A failed roll is logged, and retried at the next check.
-                let _ = core.roll(partition.id(), segment.id).await;
+                let _ = maintenance
+                    .partitions
+                    .roll(partition.id(), segment.id)
+                    .await;
             }
         }
-        let selector = core.log.selector();
-        for (id, segment) in selector.crowding_segments(&core.log.partitions()) {
-            if core.leads(id) {
-                let _ = core.roll(id, segment).await;
+        let selector = node.log.selector();
+        for (id, segment) in selector.crowding_segments(&node.log.partitions()) {
+            if maintenance.partitions.leads(id) {
+                let _ = maintenance.partitions.roll(id, segment).await;
             }
         }
     }
@@ -121,35 +168,30 @@ fn age_max_ms(config: &TopicConfig, segment: &SegmentInfo) -> i64 {
     age_max_ms.saturating_sub_unsigned(jitter)
 }
 
-async fn keep_retention(core: Arc<Core>, share: Arc<DiskShare>) {
-    let interval = Duration::from_millis(core.config.storage.retention_check_ms);
-    let mut due = core.env.now() + interval;
-    while wait(
-        &core,
-        SHARE_CHECK_INTERVAL.min(due.saturating_sub(core.env.now())),
-    )
-    .await
+async fn keep_retention(maintenance: Arc<Maintenance>, share: Arc<DiskShare>) {
+    let node = &maintenance.node;
+    let interval = Duration::from_millis(node.config.storage.retention_check_ms);
+    let mut due = node.env.now() + interval;
+    while node
+        .sleep_unless_stopped(SHARE_CHECK_INTERVAL.min(due.saturating_sub(node.env.now())))
+        .await
     {
-        if core.env.now() < due {
-            share.enforce(&core).await;
+        if node.env.now() < due {
+            share.enforce(&maintenance).await;
             continue;
         }
-        core.apply_retention().await;
-        share.enforce(&core).await;
-        if let Err(error) = core.log.empty_trash().await {
+        maintenance.apply_retention().await;
+        share.enforce(&maintenance).await;
+        if let Err(error) = node.log.empty_trash().await {
             tracing::warn!(%error, "failed to empty the trash directory");
         }
-        due = core.env.now() + interval;
+        due = node.env.now() + interval;
     }
 }
 
 /// Sleeps for `interval`. Returns false if the node stops first.
 pub async fn wait(core: &Core, interval: Duration) -> bool {
-    tokio::select! {
-        biased;
-        () = core.stop.cancelled() => false,
-        () = core.env.sleep(interval) => true,
-    }
+    core.node.sleep_unless_stopped(interval).await
 }
 
 /// Fills in the time of segments for which the log knows none, such as segments that this node has
@@ -169,15 +211,4 @@ fn dated(mut segments: Vec<SegmentInfo>) -> Vec<SegmentInfo> {
 /// Returns the age of a segment's newest record, or 0 if the age is unknown.
 fn age_ms(segment: &SegmentInfo, time: &Timeline) -> i64 {
     segment.newest_ms.map_or(0, |newest| time.age_ms(newest))
-}
-
-impl Core {
-    /// Returns the maximum bytes per second that the cleaner reads and writes, or `None` without a
-    /// limit.
-    fn cleaner_rate(&self) -> Option<u64> {
-        let configured = self.config.storage.cleaner_io_bytes_per_second;
-        let rate = self.in_force("log.cleaner.io.max.bytes.per.second", configured);
-        // A rate that no disk reaches means no limit.
-        (rate < u64::MAX as f64).then_some(rate as u64)
-    }
 }

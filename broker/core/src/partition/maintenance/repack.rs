@@ -16,8 +16,7 @@ use mainstem_metadata::{FeatureLevel, Image, PartitionRecord, SegmentRecord};
 use mainstem_record::{Compression, PartitionId, RepackOptions, SegmentId};
 use parking_lot::Mutex;
 
-use super::metrics::RepackMetrics;
-use crate::core::Core;
+use super::{Maintenance, metrics::RepackMetrics};
 
 /// The maximum size of a merged batch before compression. Larger batches save a little more, but a
 /// reader of one MQTT topic decompresses a whole batch for each matching record.
@@ -44,7 +43,7 @@ pub(crate) struct Repacks {
 
 /// Repacks one segment at a time.
 pub(super) struct Repacker {
-    core: Arc<Core>,
+    maintenance: Arc<Maintenance>,
     metrics: RepackMetrics,
     shared: Arc<Repacks>,
     /// The partitions that are waiting for a turn.
@@ -92,10 +91,13 @@ impl Repacks {
 // === impl Repacker ===
 
 impl Repacker {
-    pub(super) fn new(core: &Arc<Core>, metrics: RepackMetrics) -> Self {
-        let shared = core.tier().map(|tier| tier.uploads.repacks.clone());
+    pub(super) fn new(maintenance: &Arc<Maintenance>, metrics: RepackMetrics) -> Self {
+        let shared = maintenance
+            .tiering
+            .tier()
+            .map(|tier| tier.uploads.repacks.clone());
         Self {
-            core: core.clone(),
+            maintenance: maintenance.clone(),
             metrics,
             shared: shared.unwrap_or_default(),
             queue: VecDeque::new(),
@@ -110,21 +112,21 @@ impl Repacker {
 
     /// Repacks due segments, taking the partitions in turn. Returns whether work may be left.
     pub(super) async fn round(&mut self) -> bool {
-        let core = self.core.clone();
+        let maintenance = self.maintenance.clone();
         if self.queue.is_empty() {
             self.survey();
         }
-        let until = core.env.now() + TURN;
-        while core.env.now() < until {
+        let until = maintenance.node.env.now() + TURN;
+        while maintenance.node.env.now() < until {
             let Some(id) = self.queue.pop_front() else {
                 return false;
             };
             let Some((partition, segment, options)) = self.due(id) else {
                 continue;
             };
-            let began = core.env.now();
+            let began = maintenance.node.env.now();
             let result = Box::pin(self.repack(&partition, segment, options)).await;
-            let took = core.env.now().saturating_sub(began);
+            let took = maintenance.node.env.now().saturating_sub(began);
             self.metrics.seconds.inc_by(took.as_secs_f64());
             match result {
                 Ok(true) => {
@@ -143,8 +145,8 @@ impl Repacker {
     /// Enqueues the partitions that have candidates, and drops the state of partitions that this
     /// node no longer leads.
     fn survey(&mut self) {
-        let image = self.core.image();
-        let led = self.core.led_partitions();
+        let image = self.maintenance.node.image();
+        let led = self.maintenance.partitions.led_partitions();
         let queued: BTreeSet<PartitionId> = self.queue.iter().copied().collect();
         let mut passed = BTreeSet::new();
         let mut retries = BTreeMap::new();
@@ -153,7 +155,7 @@ impl Repacker {
             let Some((topic, record)) = image.topic_by_id(id.topic).zip(image.partition(id)) else {
                 continue;
             };
-            if compression(&image, &self.core.topic_config(topic)).is_none() {
+            if compression(&image, &self.maintenance.partitions.topic_config(topic)).is_none() {
                 continue;
             }
             let mut is_due = false;
@@ -179,25 +181,34 @@ impl Repacker {
     /// Returns the newest segment that can be repacked now. An older segment is closer to deletion,
     /// and to an upload that stops waiting.
     fn due(&self, id: PartitionId) -> Option<(Partition, SegmentId, RepackOptions)> {
-        let core = &self.core;
-        let image = self.core.image();
+        let maintenance = &self.maintenance;
+        let image = self.maintenance.node.image();
         let retry = self.retries.get(&id);
-        if !core.leads(id) || retry.is_some_and(|(_, until)| core.env.now() < *until) {
+        if !maintenance.partitions.leads(id)
+            || retry.is_some_and(|(_, until)| maintenance.node.env.now() < *until)
+        {
             return None;
         }
-        let config = core.topic_config(image.topic_by_id(id.topic)?);
+        let config = maintenance
+            .partitions
+            .topic_config(image.topic_by_id(id.topic)?);
         let options = RepackOptions {
             compression: compression(&image, &config)?,
             batch_bytes_max: BATCH_BYTES_MAX.min(config.batch_bytes_max()),
-            decompressed_bytes_max: core.config.storage.decompressed_batch_bytes_max,
+            decompressed_bytes_max: maintenance.node.config.storage.decompressed_batch_bytes_max,
         };
         let record = image.partition(id)?;
-        let partition = core.partition(id).ok()?;
-        let space = core.env.fs.space(&core.config.data_dir).ok()?;
+        let partition = maintenance.partitions.partition(id).ok()?;
+        let space = maintenance
+            .node
+            .env
+            .fs
+            .space(&maintenance.node.config.data_dir)
+            .ok()?;
         let room = space
             .available
-            .saturating_sub(core.config.storage.low_space_bytes);
-        let replaceable = core.replication.replaceable(id);
+            .saturating_sub(maintenance.node.config.storage.low_space_bytes);
+        let replaceable = maintenance.node.replication.replaceable(id);
         let passed = self.shared.passed.lock();
         let segment = record.segments.iter().rev().find(|segment| {
             is_candidate(record, segment)
@@ -215,24 +226,34 @@ impl Repacker {
         segment: SegmentId,
         options: RepackOptions,
     ) -> Result<bool, CompactError> {
-        let core = &self.core;
-        let before = self.core.image();
-        let ids = (segment, core.new_segment_id());
-        let Some(new) = partition.repack(ids, options, core.cleaner_rate()).await? else {
+        let maintenance = &self.maintenance;
+        let before = self.maintenance.node.image();
+        let ids = (segment, maintenance.node.new_segment_id());
+        let Some(new) = partition
+            .repack(ids, options, maintenance.cleaner_rate())
+            .await?
+        else {
             self.shared.passed.lock().insert(segment);
             self.metrics.skipped.inc();
             return Ok(true);
         };
-        if !core.commit_replacement(partition, &new, &before).await {
+        if !maintenance
+            .commit_replacement(partition, &new, &before)
+            .await
+        {
             self.metrics.failures.inc();
             return Ok(false);
         }
-        core.log.settle_dictionary(partition, new.new.id).await;
+        maintenance
+            .node
+            .log
+            .settle_dictionary(partition, new.new.id)
+            .await;
         self.metrics.bytes_in.inc_by(new.old_bytes);
         self.metrics.bytes_out.inc_by(new.bytes);
         self.metrics.segments.inc();
         tracing::info!(
-            partition = %core.partition_name(partition.id()),
+            partition = %maintenance.node.partition_name(partition.id()),
             base = new.new.base.0,
             bytes_in = new.old_bytes,
             bytes_out = new.bytes,
@@ -244,7 +265,7 @@ impl Repacker {
     fn postpone(&mut self, id: PartitionId) {
         let (pause, until) = self.retries.entry(id).or_default();
         *pause = (*pause * 2).clamp(RETRY_MIN, RETRY_MAX);
-        *until = self.core.env.now() + *pause;
+        *until = self.maintenance.node.env.now() + *pause;
     }
 
     async fn note_failure(
@@ -259,7 +280,7 @@ impl Repacker {
         self.metrics.failures.inc();
         self.postpone(partition.id());
         tracing::warn!(
-            partition = %self.core.partition_name(partition.id()), %error,
+            partition = %self.maintenance.node.partition_name(partition.id()), %error,
             "failed to repack a segment"
         );
         if let CompactError::Damaged { .. } = error {

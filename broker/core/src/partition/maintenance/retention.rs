@@ -8,8 +8,10 @@ use mainstem_log::Partition;
 use mainstem_metadata::{ApplyError, Command, PartitionRecord, ProposeError};
 use mainstem_record::{Offset, SegmentId};
 
-use super::spans::{self, Limits, Span};
-use crate::core::Core;
+use super::{
+    Maintenance,
+    spans::{self, Limits, Span},
+};
 
 /// An error in deleting records.
 #[derive(Debug, thiserror::Error)]
@@ -20,13 +22,13 @@ pub(super) enum DeleteError {
     Log(#[from] mainstem_log::PartitionError),
 }
 
-// === impl Core ===
+// === impl Maintenance ===
 
-impl Core {
+impl Maintenance {
     /// Applies retention by time and by size once to all led partitions.
     pub(crate) async fn apply_retention(&self) {
-        for partition in self.led_partitions() {
-            if self.is_store_ahead(partition.id()) {
+        for partition in self.partitions.led_partitions() {
+            if self.tiering.is_store_ahead(partition.id()) {
                 continue;
             }
             self.shrink_if_oversized(&partition).await;
@@ -47,12 +49,12 @@ impl Core {
     /// can trim the segment. A tiered topic's oversized segment is instead removed from the disk
     /// after the upload.
     async fn shrink_if_oversized(&self, partition: &Partition) {
-        let image = self.image();
+        let image = self.node.image();
         let id = partition.id();
         let Some((topic, record)) = image.topic_by_id(id.topic).zip(image.partition(id)) else {
             return;
         };
-        let limits = Limits::total(&self.topic_config(topic), Offset::ZERO);
+        let limits = Limits::total(&self.partitions.topic_config(topic), Offset::ZERO);
         if limits.bytes < 0 {
             return;
         }
@@ -66,11 +68,15 @@ impl Core {
         let all = spans::of_all_replicas(record, partition.segments());
         // The release is repeated in every round, because a release does not survive a change of
         // leader.
-        let (_, kept) = all.split_at(spans::expired(&all, limits, &self.env.deletion_timeline()));
+        let (_, kept) = all.split_at(spans::expired(
+            &all,
+            limits,
+            &self.node.env.deletion_timeline(),
+        ));
         if let Some(oldest) = kept.first().filter(|span| span.end.is_some())
             && spans::excess(kept, limits).is_some()
         {
-            self.release_local(id, oldest.base);
+            self.tiering.release_local(id, oldest.base);
         }
     }
 
@@ -79,28 +85,31 @@ impl Core {
     fn last_expired(&self, partition: &Partition) -> Option<Span> {
         // The flag is read before the image, whose configs are then at least as new as the checked
         // configs.
-        let is_checked = self.is_store_checked(partition.id());
+        let is_checked = self.tiering.is_store_checked(partition.id());
         // The segments are read before the image, because a segment leaves the log only after
         // leaving the metadata.
         let segments = partition.segments();
-        let image = self.image();
+        let image = self.node.image();
         let id = partition.id();
         let topic = image.topic_by_id(id.topic)?;
         let record = image.partition(id)?;
         let spans = match record.tier {
             None => spans::of_all_replicas(record, segments),
             Some(_) => {
-                let mut all = self.spans_only_in_store(id, record);
+                let mut all = self.tiering.spans_only_in_store(id, record);
                 all.extend(spans::of_chain(record, segments));
                 all
             }
         };
-        let mut limits = Limits::total(&self.topic_config(topic), partition.ends().log_start);
+        let mut limits = Limits::total(
+            &self.partitions.topic_config(topic),
+            partition.ends().log_start,
+        );
         // The store may know of a longer retention that the metadata has lost. `DeleteRecords` still applies.
         if record.manifest().is_some() && !is_checked {
             (limits.ms, limits.bytes) = (-1, -1);
         }
-        let count = spans::expired(&spans, limits, &self.env.deletion_timeline());
+        let count = spans::expired(&spans, limits, &self.node.env.deletion_timeline());
         spans.get(count.checked_sub(1)?).copied()
     }
 
@@ -116,12 +125,12 @@ impl Core {
         };
         // A failed roll is logged, and retried at the next check.
         let id = partition.id();
-        if self.roll(id, find()?.id).await.is_ok() {
+        if self.partitions.roll(id, find()?.id).await.is_ok() {
             return find()?.end;
         }
-        if !self.replication.has_min_insync(id) {
+        if !self.node.replication.has_min_insync(id) {
             tracing::warn!(
-                partition = %self.partition_name(id),
+                partition = %self.node.partition_name(id),
                 "retention cannot free the active segment while too few replicas are in sync; \
                  bring one back, or lower the topic's min.insync.replicas until space is free"
             );
@@ -139,7 +148,7 @@ impl Core {
                 ..
             }))) => {}
             Err(reason) => tracing::warn!(
-                partition = %self.partition_name(partition.id()),
+                partition = %self.node.partition_name(partition.id()),
                 %reason,
                 "failed to delete segments for retention"
             ),
@@ -156,7 +165,7 @@ impl Core {
             partition: partition.id(),
             log_start,
         };
-        self.metadata.propose(command).await?;
+        self.node.metadata.propose(command).await?;
         partition.set_log_start(log_start).await?;
         Ok(())
     }
@@ -167,7 +176,7 @@ impl Core {
         end: Offset,
     ) -> Result<(), DeleteError> {
         let id = partition.id();
-        let record = || self.image().partition(id).cloned();
+        let record = || self.node.image().partition(id).cloned();
         // The log start moves even if local retention takes the same segments off the chain.
         if record().is_some_and(|record| record.tier.is_some() && record.log_start < end) {
             self.move_log_start(partition, end).await?;
@@ -182,10 +191,10 @@ impl Core {
             segments: segments.clone(),
             log_start,
         };
-        self.metadata.propose(command).await?;
+        self.node.metadata.propose(command).await?;
         partition.drop_segments(&segments, log_start).await?;
         tracing::info!(
-            partition = %self.partition_name(id),
+            partition = %self.node.partition_name(id),
             segments = segments.len(),
             "segments deleted"
         );

@@ -48,14 +48,14 @@ async fn configure(core: &Core, id: PartitionId, configs: &[(&str, &str)]) {
         delete: Vec::new(),
     };
     core.metadata.propose(command).await.expect("applied");
-    core.settle_configs().await;
+    core.partitions.settle_configs().await;
 }
 
 fn cleaner(core: &Arc<Core>) -> Cleaner {
     let registry = prometheus::Registry::new();
     let metrics = CleanerMetrics::register(&registry).expect("metrics");
     let share = super::disk_share::DiskShare::register(&registry).expect("metrics");
-    Cleaner::new(core, metrics, Arc::new(share))
+    Cleaner::new(&core.maintenance, metrics, Arc::new(share))
 }
 
 /// Offset, key and value of all records that are left in sealed segments.
@@ -187,7 +187,7 @@ async fn replacement_is_in_place_once_metadata_has_it_whoever_has_asked() {
         io_bytes_per_second: None,
     };
     let mut compaction = partition.compact(options).await.expect("begins");
-    let next = compaction.next(core.new_segment_id()).await;
+    let next = compaction.next(core.node.new_segment_id()).await;
     let done = next.expect("written").expect("a segment");
     let command = Command::ReplaceSegments {
         partition: id,
@@ -206,7 +206,7 @@ async fn replacement_is_in_place_once_metadata_has_it_whoever_has_asked() {
         },
     };
     core.metadata.propose(command).await.expect("applied");
-    core.settled(&[id]).await;
+    core.partitions.settled(&[id]).await;
     assert!(!cleaner(&core).round().await, "nothing is dirty");
     assert_same_chain(&core, id, &partition);
     assert_eq!(partition.segment_count(), 2);
@@ -244,14 +244,14 @@ async fn active_segment_that_retention_has_passed_is_sealed_and_deleted() {
     let (core, id, partition) = start().await;
     configure(&core, id, &[("retention.ms", "1000")]).await;
     put(&partition, "old", Some("x"), 5).await;
-    core.apply_retention().await;
+    core.maintenance.apply_retention().await;
     assert_same_chain(&core, id, &partition);
     let ends = partition.ends();
     assert_eq!((ends.log_start, ends.log_end), (Offset(1), Offset(1)));
     // One record that is young keeps its segment.
     put(&partition, "old", Some("x"), 5).await;
     put(&partition, "young", Some("x"), core.env.wall_ms()).await;
-    core.apply_retention().await;
+    core.maintenance.apply_retention().await;
     assert_eq!(partition.ends().log_start, Offset(1));
     assert_eq!(all(&partition).await.len(), 2);
 }

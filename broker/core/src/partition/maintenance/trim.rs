@@ -7,10 +7,10 @@ use mainstem_metadata::DiskFault;
 use mainstem_record::{Offset, PartitionId, SegmentId};
 
 use super::{
+    Maintenance,
     disk_share::{self, ShareTrim},
     spans::{self, Limits},
 };
-use crate::core::Core;
 
 /// A planned trim: a sealed segment, and the number of bytes to remove.
 #[derive(Clone, Copy)]
@@ -26,17 +26,17 @@ pub(super) struct Trim {
     share: Option<ShareTrim>,
 }
 
-// === impl Core ===
+// === impl Maintenance ===
 
-impl Core {
+impl Maintenance {
     /// Returns the trim that a partition needs now: for `share` if that is set, and otherwise for
     /// `retention.bytes`. Whole segments are left to retention.
     pub(super) fn due_trim(&self, partition: &Partition, share: Option<ShareTrim>) -> Option<Trim> {
-        let image = self.image();
+        let image = self.node.image();
         let id = partition.id();
         let topic = image.topic_by_id(id.topic)?;
         let record = image.partition(id)?;
-        let limits = Limits::total(&self.topic_config(topic), Offset::ZERO);
+        let limits = Limits::total(&self.partitions.topic_config(topic), Offset::ZERO);
         if (limits.bytes < 0 && share.is_none()) || topic.is_tiered() {
             return None;
         }
@@ -45,7 +45,7 @@ impl Core {
         let all = spans::of_all_replicas(record, segments);
         let excess = match share {
             Some(share) => {
-                disk_share::percent_of(self, topic)?;
+                disk_share::shared_percent(&self.partitions, topic)?;
                 (share.segment == oldest.id).then_some(share.excess)?
             }
             None => spans::excess(&all, limits)?,
@@ -66,7 +66,7 @@ impl Core {
         let replicas = record.active()?.replicas.iter();
         let faults = replicas.map(|broker| image.disk_fault(*broker));
         let is_full = faults
-            .chain([self.replication.disk_fault()])
+            .chain([self.node.replication.disk_fault()])
             .any(|fault| fault == Some(DiskFault::Full));
         let ends = partition.ends();
         let start_max = if is_full {
@@ -90,16 +90,21 @@ impl Core {
     /// that copy.
     pub(super) fn prepare_trim(&self, id: PartitionId, trim: Trim) -> bool {
         if !trim.is_held {
-            self.replication.request_copy(id, trim.segment);
+            self.node.replication.request_copy(id, trim.segment);
         }
-        self.replication.compactable(id) > 0
+        self.node.replication.compactable(id) > 0
     }
 
     /// Returns the bytes that a trim may write. A trim matters most on a full disk, so a trim may
     /// use the reserve, as internal topics do.
     pub(super) fn room_for_trim(&self) -> std::io::Result<u64> {
-        let available = self.env.fs.space(&self.config.data_dir)?.available;
-        Ok(available.saturating_sub(self.config.storage.low_space_bytes / 4))
+        let available = self
+            .node
+            .env
+            .fs
+            .space(&self.node.config.data_dir)?
+            .available;
+        Ok(available.saturating_sub(self.node.config.storage.low_space_bytes / 4))
     }
 
     /// Trims a segment. Returns the freed bytes, or `None` if the segment was not replaced.
@@ -112,8 +117,8 @@ impl Core {
             return Err(CompactError::Io(std::io::ErrorKind::StorageFull));
         }
         let id = partition.id();
-        let before = self.image();
-        let ids = (trim.segment, self.new_segment_id());
+        let before = self.node.image();
+        let ids = (trim.segment, self.node.new_segment_id());
         let Some((start, new)) = partition.trim(ids, trim.excess).await? else {
             return Ok(None);
         };
@@ -140,7 +145,7 @@ impl Core {
         if is_replaced {
             let cause = trim.share.map_or("retention.bytes", |_| "the disk share");
             tracing::info!(
-                partition = %self.partition_name(id),
+                partition = %self.node.partition_name(id),
                 log_start = start.0,
                 bytes = new.old_bytes - new.bytes,
                 "segment trimmed for {cause}"

@@ -4,8 +4,8 @@ use bytes::Bytes;
 use mainstem_config::{BATCH_BYTES_MAX, TopicConfig};
 use mainstem_record::{BatchError, BatchHeader, Codec, recompress};
 
-use super::ProduceError;
-use crate::{core::Core, error_code::ErrorCode};
+use super::{ProduceError, ProducePath};
+use crate::error_code::ErrorCode;
 
 /// Rejects a batch that is larger than the topic allows.
 pub(super) fn check_size(batch: &[u8], config: &TopicConfig) -> Result<(), ProduceError> {
@@ -29,9 +29,9 @@ fn too_large(which: &str, config: &TopicConfig) -> ProduceError {
     ProduceError::with_message(ErrorCode::MessageTooLarge, message)
 }
 
-// === impl Core ===
+// === impl ProducePath ===
 
-impl Core {
+impl ProducePath {
     /// Returns a validated batch in the topic's codec. As in Kafka, a batch that already has that
     /// codec is unchanged, whatever the compression level. Any other batch must fit
     /// `max.message.bytes` again after recompression.
@@ -51,11 +51,11 @@ impl Core {
             // Decompression stops before allocating a batch that would be rejected.
             config.batch_bytes_max()
         } else {
-            self.config.storage.decompressed_batch_bytes_max
+            self.node.config.storage.decompressed_batch_bytes_max
         };
         // A high level takes milliseconds even for a small batch.
         let work = move || recompress(&batch, target, limit);
-        let result = self.recompression.run(&self.env, work).await;
+        let result = self.recompression.run(&self.node.env, work).await;
         let which = || format!("with compression.type={}", config.compression_type.name());
         match result.ok_or(ErrorCode::NotLeaderOrFollower)? {
             Ok(batch) if batch.len() <= config.batch_bytes_max() => Ok(batch.freeze()),

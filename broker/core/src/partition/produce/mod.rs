@@ -1,6 +1,7 @@
 //! Serves Produce: validates a batch and appends the batch to a partition's log.
 
 mod compression;
+mod producer_ids;
 mod record_errors;
 mod rejections;
 mod transactional;
@@ -23,23 +24,41 @@ use mainstem_record::{
 };
 
 use crate::{
-    Core, TopicRef,
+    TopicRef,
     cluster::brokers::live_brokers,
     coordinator::code_of,
-    core::leads_since,
     error_code::ErrorCode,
-    fairness::{TURN_BYTES, charge_work},
+    fairness::{CpuJobQueue, TURN_BYTES, charge_work},
+    node::LocalNode,
+    partition::leading::leads_since,
     rights::{Permit, op},
 };
+use producer_ids::ProducerIds;
 pub use record_errors::RECORD_ERRORS_MAX;
 use record_errors::RecordRules;
-pub(crate) use rejections::Rejections;
-use rejections::SequencedBatch;
+use rejections::{Rejections, SequencedBatch};
+use tokio::sync::Mutex;
+
+use super::Partitions;
 pub use transactional::Verified;
 
 /// The maximum decompressed size of the records of a batch that is validated on the connection's
 /// own task.
 const INLINE_BYTES_MAX: usize = TURN_BYTES;
+
+/// Validates and appends the batches of Kafka producers, and assigns producer ids.
+pub(crate) struct ProducePath {
+    node: Arc<LocalNode>,
+    partitions: Arc<Partitions>,
+    /// The producer ids that this node may assign.
+    producer_ids: Mutex<ProducerIds>,
+    /// The rejected batches that idempotent producers must send again.
+    rejections: Rejections,
+    /// Validates the batches that are too large for a connection's task.
+    validation: CpuJobQueue,
+    /// Recompresses batches with the topic's codec.
+    recompression: CpuJobQueue,
+}
 
 /// The point at which a produce is acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -80,7 +99,7 @@ pub struct Produced {
 /// position in the partition's order is already fixed.
 pub struct ProduceTicket {
     ticket: AppendTicket,
-    core: Arc<Core>,
+    produce_path: Arc<ProducePath>,
     partition: PartitionId,
     /// The leader epoch of the segment that took the batch.
     epoch: LeaderEpoch,
@@ -104,7 +123,7 @@ impl ProduceError {
     }
 
     /// Kafka reports the log start offset with the rejections of records and sequences (KIP-360).
-    fn with_log_start(mut self, core: &Core, id: PartitionId) -> Self {
+    fn with_log_start(mut self, produce_path: &ProducePath, id: PartitionId) -> Self {
         if matches!(
             self.code,
             ErrorCode::InvalidRecord
@@ -112,7 +131,7 @@ impl ProduceError {
                 | ErrorCode::OutOfOrderSequenceNumber
                 | ErrorCode::InvalidProducerEpoch
                 | ErrorCode::InvalidTxnState
-        ) && let Ok(partition) = core.partition(id)
+        ) && let Ok(partition) = produce_path.partitions.partition(id)
         {
             self.log_start = partition.ends().log_start;
         }
@@ -158,7 +177,7 @@ impl ProduceTicket {
     /// Returns the error code for a batch that has not become durable in time. The batch may still
     /// become durable, so a producer that retries must be idempotent or accept duplicates.
     pub fn timed_out(&self) -> ErrorCode {
-        let (in_sync, needed) = self.core.in_sync(self.partition);
+        let (in_sync, needed) = self.produce_path.partitions.in_sync(self.partition);
         if self.replicated && in_sync < needed {
             ErrorCode::NotEnoughReplicasAfterAppend
         } else {
@@ -187,10 +206,10 @@ impl Future for ProduceTicket {
         let appended = match ready!(Pin::new(&mut self.ticket).poll(context)) {
             Ok(appended) => appended,
             Err(error) => {
-                let name = self.core.partition_name(self.partition);
+                let name = self.produce_path.node.partition_name(self.partition);
                 let message = format!("partition {name}: {error}");
                 let error = ProduceError::with_message(code_of(&error), message)
-                    .with_log_start(&self.core, self.partition);
+                    .with_log_start(&self.produce_path, self.partition);
                 if error.code == ErrorCode::OutOfOrderSequenceNumber
                     && let Some(code) = self.earlier
                 {
@@ -199,14 +218,16 @@ impl Future for ProduceTicket {
                     // recognised as duplicates.
                     return Poll::Ready(Err(code.into()));
                 }
-                if error.code.is_retriable() || self.core.replica_count(self.partition) <= 1 {
+                if error.code.is_retriable()
+                    || self.produce_path.partitions.replica_count(self.partition) <= 1
+                {
                     return Poll::Ready(Err(error));
                 }
-                let core = self.core.clone();
+                let produce_path = self.produce_path.clone();
                 let id = self.partition;
                 let epoch = self.epoch;
                 let mut rejection: BoxFuture<'_, _> =
-                    Box::pin(async move { core.confirmed(error, id, epoch).await });
+                    Box::pin(async move { produce_path.confirmed(error, id, epoch).await });
                 let polled = rejection.as_mut().poll(context).map(Err);
                 self.rejection = Some(rejection);
                 return polled;
@@ -224,9 +245,20 @@ impl Future for ProduceTicket {
     }
 }
 
-// === impl Core ===
+// === impl ProducePath ===
 
-impl Core {
+impl ProducePath {
+    pub(crate) fn new(node: Arc<LocalNode>, partitions: Arc<Partitions>) -> Self {
+        Self {
+            node,
+            partitions,
+            producer_ids: Mutex::default(),
+            rejections: Rejections::default(),
+            validation: CpuJobQueue::new("validate"),
+            recompression: CpuJobQueue::new("recompress"),
+        }
+    }
+
     /// Appends one batch. The call only waits for room in the log's queue. When the call returns,
     /// the batch's position in the partition's order is fixed, and the ticket reports the outcome.
     ///
@@ -234,7 +266,7 @@ impl Core {
     /// cache keeps appended batches.
     ///
     /// A transactional batch needs `verified`.
-    pub async fn produce(
+    pub(crate) async fn produce(
         self: &Arc<Self>,
         verified: Option<&Verified>,
         topic: Permit<op::Write, TopicRef<'_>>,
@@ -242,7 +274,7 @@ impl Core {
         batch: Bytes,
         acks: Acks,
     ) -> Result<ProduceTicket, ProduceError> {
-        let topic = self.topic_to_produce(topic.get(), index).await?;
+        let topic = self.partitions.topic_to_produce(topic.get(), index).await?;
         if topic.is_brokers_own() {
             let message = format!("cannot produce to internal topic '{}'", topic.name);
             return Err(ProduceError::with_message(
@@ -261,7 +293,7 @@ impl Core {
         if let Some(sequenced) = sequenced {
             let code = enqueued.as_ref().err().map(|error| error.code);
             let rejected = code.filter(|code| code.is_retriable());
-            let now = self.env.now();
+            let now = self.node.env.now();
             self.rejections.note(sequenced, rejected, now);
         }
         enqueued.map_err(|error| match error.code {
@@ -281,8 +313,8 @@ impl Core {
         acks: Acks,
         verified: Option<&Verified>,
     ) -> Result<ProduceTicket, ProduceError> {
-        let partition = self.partition_to_produce(id).await?;
-        let config = self.topic_config(topic);
+        let partition = self.partitions.partition_to_produce(id).await?;
+        let config = self.partitions.topic_config(topic);
         let batch = self.checked_batch(batch, &config).await?;
         let batch = self.recompressed(batch, &config).await?;
         let earlier = sequenced.and_then(|sequenced| self.rejections.before(sequenced));
@@ -315,8 +347,8 @@ impl Core {
             epoch: partition.epoch(),
             earlier,
             rejection: None,
-            replicated: acks == Acks::All && self.replica_count(id) > 1,
-            core: self.clone(),
+            replicated: acks == Acks::All && self.partitions.replica_count(id) > 1,
+            produce_path: self.clone(),
             partition: id,
         })
     }
@@ -331,10 +363,10 @@ impl Core {
         id: PartitionId,
         epoch: LeaderEpoch,
     ) -> ProduceError {
-        let is_known = self.metadata.barrier().await.is_ok();
-        let image = self.image();
+        let is_known = self.node.metadata.barrier().await.is_ok();
+        let image = self.node.image();
         let record = image.partition(id).filter(|_| is_known);
-        if record.is_some_and(|record| leads_since(record, self.me(), epoch)) {
+        if record.is_some_and(|record| leads_since(record, self.node.me(), epoch)) {
             error
         } else {
             ErrorCode::NotLeaderOrFollower.into()
@@ -343,7 +375,7 @@ impl Core {
 
     /// Rejects a batch before the append if too few replicas are in sync to acknowledge the batch.
     fn check_in_sync(&self, id: PartitionId, config: &TopicConfig) -> Result<(), ErrorCode> {
-        let (in_sync, needed) = self.in_sync(id);
+        let (in_sync, needed) = self.partitions.in_sync(id);
         if in_sync < needed || self.lacks_brokers(id, needed, config) {
             Err(ErrorCode::NotEnoughReplicas)
         } else {
@@ -360,7 +392,7 @@ impl Core {
         if count(config.min_insync_replicas) <= needed {
             return false;
         }
-        let image = self.image();
+        let image = self.node.image();
         let topic = image.topic_by_id(id.topic);
         let wanted = topic.map_or(1, |topic| {
             count(topic.min_insync(&image.broker_configs).into())
@@ -374,7 +406,7 @@ impl Core {
     ///
     /// Returns the batch unchanged, except that a wrong max timestamp is corrected, because
     /// look-ups and retention rely on that field.
-    pub async fn checked_batch(
+    pub(crate) async fn checked_batch(
         &self,
         batch: Bytes,
         config: &TopicConfig,
@@ -389,7 +421,7 @@ impl Core {
             .map_or(INLINE_BYTES_MAX, |summary| summary.body_bytes);
         charge_work(body_bytes.saturating_sub(batch.len())).await;
         let summary = summary?;
-        let rules = RecordRules::of(config, self.env.wall_ms());
+        let rules = RecordRules::of(config, self.node.env.wall_ms());
         if !rules.are_met(&summary) {
             let blame = move |batch: &[u8], limit| rules.blame(batch, limit);
             if let Some(error) = self.read_records(&batch, blame).await? {
@@ -420,10 +452,10 @@ impl Core {
                 found => return Ok(found?),
             }
         }
-        let limit = self.config.storage.decompressed_batch_bytes_max;
+        let limit = self.node.config.storage.decompressed_batch_bytes_max;
         let batch = batch.clone();
         let work = move || walk(&batch, limit);
-        let found = self.validation.run(&self.env, work).await;
+        let found = self.validation.run(&self.node.env, work).await;
         Ok(found.ok_or(ErrorCode::NotLeaderOrFollower)??)
     }
 }

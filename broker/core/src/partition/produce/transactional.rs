@@ -2,13 +2,13 @@
 //! the producer's transaction. Otherwise no marker would follow, and the last stable offset would
 //! never advance.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::collections::BTreeMap;
 
 use mainstem_log::VerificationGuard;
 use mainstem_record::{BatchHeader, PartitionId, PartitionIndex};
 
-use super::ProduceError;
-use crate::{Core, ErrorCode, Producer, TopicRef, TransactionRef};
+use super::{ProduceError, ProducePath};
+use crate::{ErrorCode, Producer, TopicRef, TransactionRef};
 
 /// The partitions of one request that are verified to be in the producer's transaction.
 #[derive(Debug)]
@@ -34,14 +34,14 @@ fn rejection(code: ErrorCode) -> ProduceError {
     }
 }
 
-// === impl Core ===
+// === impl ProducePath ===
 
-impl Core {
+impl ProducePath {
     /// Starts verifying that `targets` are in the transaction. Returns the state of all partitions,
     /// and the partitions that have no record of the transaction yet. The coordinator must confirm
     /// the latter.
-    pub async fn begin_verification(
-        self: &Arc<Self>,
+    pub(crate) async fn begin_verification(
+        &self,
         transaction: TransactionRef<'_>,
         targets: &[(TopicRef<'_>, PartitionIndex)],
     ) -> (Verified, Vec<(PartitionId, VerificationGuard)>) {
@@ -49,7 +49,7 @@ impl Core {
         let mut partitions = BTreeMap::new();
         let mut first = Vec::new();
         for (topic, index) in targets {
-            let topic = self.topic_to_produce(topic, *index).await;
+            let topic = self.partitions.topic_to_produce(topic, *index).await;
             // The produce will fail for the same reason.
             let Some(topic) = topic.ok().filter(|topic| !topic.is_brokers_own()) else {
                 continue;
@@ -58,7 +58,7 @@ impl Core {
                 topic: topic.id,
                 index: *index,
             };
-            let partition = self.partition_to_produce(id).await;
+            let partition = self.partitions.partition_to_produce(id).await;
             let guard = partition.map(|log| log.verification_guard(producer.id, producer.epoch));
             first.extend(
                 guard

@@ -26,10 +26,9 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 
 use self::worker::ForwardWorker;
 use super::{
-    Outcome,
+    Outcome, Routing,
     wire::{Item, Payload},
 };
-use crate::core::Core;
 
 /// The maximum number of unanswered appends to one partition.
 const WAITING_MAX: usize = 4096;
@@ -74,16 +73,16 @@ struct QueuedAppend {
 // === impl Forwarder ===
 
 impl Forwarder {
-    pub(crate) fn start(core: &Arc<Core>, id: PartitionId) -> Arc<Self> {
+    pub(crate) fn start(routing: &Arc<Routing>, id: PartitionId) -> Arc<Self> {
         let forwarder = Arc::new(Self {
             id,
             inbox: Mutex::default(),
             arrived: Notify::new(),
             room: Arc::new(Semaphore::new(WAITING_BYTES_MAX)),
-            env: core.env.clone(),
+            env: routing.node.env.clone(),
         });
-        let worker = ForwardWorker::new(core.clone(), forwarder.clone());
-        core.spawn("forwarded appends", worker.run());
+        let worker = ForwardWorker::new(routing.clone(), forwarder.clone());
+        routing.node.spawn("forwarded appends", worker.run());
         forwarder
     }
 

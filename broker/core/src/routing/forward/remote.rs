@@ -86,8 +86,11 @@ impl OutgoingPipeline {
 impl ForwardWorker {
     /// Sends the first batch of a pipeline. No batch may be in flight.
     pub(super) async fn start_pipeline(&mut self, leader: BrokerId) -> WorkerStep {
-        let core = self.core.clone();
-        let Some(access) = core.access().filter(|_| !core.stop.is_cancelled()) else {
+        let routing = self.routing.clone();
+        let Some(access) = routing
+            .access()
+            .filter(|_| !routing.node.stop.is_cancelled())
+        else {
             return WorkerStep::End;
         };
         let Ok(credit) = access.call_credit(leader).acquire_owned().await else {
@@ -106,8 +109,8 @@ impl ForwardWorker {
 
     /// Sends another batch behind the batches in flight, if the spacing and the call limits allow.
     pub(super) fn extend_pipeline(&mut self) -> WorkerStep {
-        let core = self.core.clone();
-        let (Some(access), Some(last)) = (core.access(), self.pipeline.calls.back()) else {
+        let routing = self.routing.clone();
+        let (Some(access), Some(last)) = (routing.access(), self.pipeline.calls.back()) else {
             return WorkerStep::End;
         };
         if self.pipeline.calls.len() >= CALLS_MAX as usize {
@@ -115,13 +118,13 @@ impl ForwardWorker {
         }
         let leader = last.leader;
         let due = last.sent_at + self.pipeline.spacing();
-        let early = due.saturating_sub(core.env.now());
+        let early = due.saturating_sub(routing.node.env.now());
         if !early.is_zero() {
             return WorkerStep::Wait(Some(early));
         }
         let credits = access.call_credit(leader);
-        if core.image().feature_level >= FeatureLevel::V2
-            && !core.stop.is_cancelled()
+        if routing.node.image().feature_level >= FeatureLevel::V2
+            && !routing.node.stop.is_cancelled()
             && self.is_led_by(leader)
             && credits.available_permits() > FIRST_CALLS_RESERVED
             && let Ok(credit) = credits.try_acquire_owned()
@@ -132,7 +135,7 @@ impl ForwardWorker {
     }
 
     fn is_led_by(&self, leader: BrokerId) -> bool {
-        matches!(self.core.leader(self.forwarder.id), Leader::At(current) if current == leader)
+        matches!(self.routing.leader(self.forwarder.id), Leader::At(current) if current == leader)
     }
 
     fn send(
@@ -150,7 +153,7 @@ impl ForwardWorker {
         let count = fitting.count();
         let appends: Vec<_> = self.queue.drain(..count).collect();
         let position = BatchPosition {
-            incarnation: self.core.me().incarnation,
+            incarnation: self.routing.node.me().incarnation,
             number: access.next_number(),
             predecessor: self.pipeline.calls.back().map(|call| call.number),
         };
@@ -165,7 +168,7 @@ impl ForwardWorker {
         self.pipeline.calls.push_back(Call {
             leader,
             number: position.number,
-            sent_at: self.core.env.now(),
+            sent_at: self.routing.node.env.now(),
             appends,
             response: maybe_done(response),
         });
@@ -196,13 +199,13 @@ impl ForwardWorker {
         let Some(outcomes) = decode_outcomes(body).filter(|all| all.len() == appends.len()) else {
             tracing::error!(
                 leader = %call.leader,
-                partition = %self.core.partition_name(self.forwarder.id),
+                partition = %self.routing.node.partition_name(self.forwarder.id),
                 "malformed response to forwarded appends; retrying"
             );
             self.requeue(appends, Some(AppendError::NotLeader));
             return WorkerStep::Pause;
         };
-        let now = self.core.env.now();
+        let now = self.routing.node.env.now();
         self.pipeline.round_trip = now.saturating_sub(call.sent_at);
         for outcome in outcomes {
             if let Some(error) = outcome.err().filter(AppendError::is_transient) {
@@ -220,7 +223,7 @@ impl ForwardWorker {
     fn call_failed(&mut self, call: Call, error: &CallError) -> WorkerStep {
         tracing::debug!(
             leader = %call.leader,
-            partition = %self.core.partition_name(self.forwarder.id),
+            partition = %self.routing.node.partition_name(self.forwarder.id),
             %error,
             "failed to forward appends; retrying"
         );

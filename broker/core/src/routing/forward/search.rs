@@ -46,7 +46,7 @@ impl QueuedAppend {
 impl ForwardWorker {
     /// Marks the QoS 2 publishes among the first `count` queued appends as possibly stored.
     pub(super) fn mark_retry(&mut self, count: usize) {
-        if self.core.image().feature_level < FeatureLevel::V3 {
+        if self.routing.node.image().feature_level < FeatureLevel::V3 {
             return;
         }
         for QueuedAppend { item, .. } in self.queue.iter_mut().take(count) {
@@ -69,7 +69,7 @@ impl ForwardWorker {
     /// Returns `None` if the search cannot be completed now. No batch may be in flight to another
     /// node.
     pub(super) async fn answer_stored(&mut self) -> Option<()> {
-        let core = self.core.clone();
+        let routing = self.routing.clone();
         let id = self.forwarder.id;
         let doubts = self.queue.iter().filter_map(QueuedAppend::in_doubt);
         let oldest_ms = doubts.map(|(_, doubt)| doubt.since.0).min();
@@ -78,12 +78,12 @@ impl ForwardWorker {
             return Some(());
         };
         let since = TimestampMs(oldest_ms.saturating_sub(CLOCK_SKEW_MS));
-        let evicted = core.evicted_qos2(id, since).await?;
+        let evicted = routing.evicted_qos2(id, since).await?;
         self.note_found(&[], evicted.start);
         while let Some(from) = self.searched_to()
             && from < evicted.end
         {
-            let appender = core.appender()?;
+            let appender = routing.appender()?;
             let (found, next) = appender.read_qos2(id, from).await?;
             self.note_found(&found, next);
         }

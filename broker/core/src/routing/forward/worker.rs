@@ -13,10 +13,7 @@ use std::{
 use mainstem_log::{Ack, AppendChain, AppendError};
 
 use super::{Forwarder, QueuedAppend, remote::OutgoingPipeline};
-use crate::{
-    core::Core,
-    routing::{AccessTicket, Enqueued, FollowUp, Leader},
-};
+use crate::routing::{AccessTicket, Enqueued, FollowUp, Leader, Routing};
 
 /// The time for which appends are retried without any answer. A failover takes less time.
 const RETRY_LIMIT: Duration = Duration::from_secs(20);
@@ -33,7 +30,7 @@ struct InFlight {
 }
 
 pub(super) struct ForwardWorker {
-    pub(super) core: Arc<Core>,
+    pub(super) routing: Arc<Routing>,
     pub(super) forwarder: Arc<Forwarder>,
     /// The appends that are not in flight, with retries at the front.
     pub(super) queue: VecDeque<QueuedAppend>,
@@ -65,9 +62,9 @@ pub(super) enum WorkerStep {
 // === impl ForwardWorker ===
 
 impl ForwardWorker {
-    pub(super) fn new(core: Arc<Core>, forwarder: Arc<Forwarder>) -> Self {
+    pub(super) fn new(routing: Arc<Routing>, forwarder: Arc<Forwarder>) -> Self {
         Self {
-            core,
+            routing,
             forwarder,
             queue: VecDeque::new(),
             in_flight: VecDeque::new(),
@@ -80,10 +77,10 @@ impl ForwardWorker {
     }
 
     pub(super) async fn run(mut self) {
-        let core = self.core.clone();
+        let routing = self.routing.clone();
         let forwarder = self.forwarder.clone();
-        let mut stopped = pin!(core.stop.cancelled());
-        let mut check = core.env.sleep(CHECK_INTERVAL);
+        let mut stopped = pin!(routing.node.stop.cancelled());
+        let mut check = routing.node.env.sleep(CHECK_INTERVAL);
         let mut next = WorkerStep::Go;
         loop {
             next = match next {
@@ -91,7 +88,7 @@ impl ForwardWorker {
                 WorkerStep::Wait(limit) => {
                     let timer = async {
                         match limit {
-                            Some(limit) => core.env.sleep(limit).await,
+                            Some(limit) => routing.node.env.sleep(limit).await,
                             None => pending().await,
                         }
                     };
@@ -104,7 +101,7 @@ impl ForwardWorker {
                         () = forwarder.arrived.notified(), if !has_queue => WorkerStep::Go,
                         () = timer => WorkerStep::Go,
                         () = &mut check => {
-                            check = core.env.sleep(CHECK_INTERVAL);
+                            check = routing.node.env.sleep(CHECK_INTERVAL);
                             self.check()
                         }
                     }
@@ -115,13 +112,13 @@ impl ForwardWorker {
                     tokio::select! {
                         biased;
                         () = &mut stopped => WorkerStep::End,
-                        () = core.env.sleep(PAUSE) => WorkerStep::Go,
+                        () = routing.node.env.sleep(PAUSE) => WorkerStep::Go,
                     }
                 }
                 WorkerStep::End => break,
             };
         }
-        if let Some(access) = core.access() {
+        if let Some(access) = routing.access() {
             access.forwarders.remove(&forwarder.id);
         }
         self.give_up(AppendError::NotLeader);
@@ -133,7 +130,7 @@ impl ForwardWorker {
 
     fn check(&mut self) -> WorkerStep {
         self.take_inbox();
-        if self.is_empty() && matches!(self.core.leader(self.forwarder.id), Leader::Unknown) {
+        if self.is_empty() && matches!(self.routing.leader(self.forwarder.id), Leader::Unknown) {
             return WorkerStep::End;
         }
         self.forwarder.inbox.lock().waiting.shrink_to_fit();
@@ -156,7 +153,7 @@ impl ForwardWorker {
         }
         drop(inbox);
         if was_empty {
-            self.progressed_at = self.core.env.now();
+            self.progressed_at = self.routing.node.env.now();
         }
         if self.sheds_until.is_some() {
             self.shed_unverifiable();
@@ -175,8 +172,8 @@ impl ForwardWorker {
         if self.in_flight.is_empty() && self.chain.failure().is_some() {
             self.chain = AppendChain::default();
         }
-        if self.has_doubts && !matches!(self.core.leader(self.forwarder.id), Leader::Unknown) {
-            let stop = self.core.stop.clone();
+        if self.has_doubts && !matches!(self.routing.leader(self.forwarder.id), Leader::Unknown) {
+            let stop = self.routing.node.stop.clone();
             let searched = stop.run_until_cancelled(Box::pin(self.answer_stored()));
             if searched.await.flatten().is_none() {
                 return WorkerStep::Pause;
@@ -185,7 +182,7 @@ impl ForwardWorker {
                 return WorkerStep::Go;
             }
         }
-        match self.core.leader(self.forwarder.id) {
+        match self.routing.leader(self.forwarder.id) {
             Leader::Here(_) if self.chain.failure().is_none() => self.enqueue_locally().await,
             // The appends in flight may need a retry, which must precede the queued appends.
             _ if !self.in_flight.is_empty() => {
@@ -199,7 +196,7 @@ impl ForwardWorker {
     }
 
     async fn enqueue_locally(&mut self) -> WorkerStep {
-        let Some(appender) = self.core.appender() else {
+        let Some(appender) = self.routing.appender() else {
             return WorkerStep::Pause;
         };
         let items: Vec<_> = self.queue.iter().map(|waiting| &waiting.item).collect();
@@ -238,7 +235,7 @@ impl ForwardWorker {
             && let Poll::Ready(outcome) = Pin::new(&mut first.ticket).poll(context)
         {
             if next.is_pending() && outcome.is_ok() {
-                self.progressed_at = self.core.env.now();
+                self.progressed_at = self.routing.node.env.now();
             }
             if let Some(error) = outcome.err().filter(AppendError::is_transient) {
                 self.chain.fail(error);
@@ -255,7 +252,7 @@ impl ForwardWorker {
             {
                 // The follow-up of a retained publish may take long, and needs no capacity in the
                 // queue.
-                self.core.finish(outcome, follow_up, waiting.reply);
+                self.routing.finish(outcome, follow_up, waiting.reply);
             }
             next = Poll::Ready(WorkerStep::Go);
         }
@@ -285,10 +282,10 @@ impl ForwardWorker {
     /// Fails the appends whose guards the leader may be unable to check during an outage, because
     /// these appends would block all others. Later appends of the same chains fail too.
     fn shed_unverifiable(&mut self) {
-        let Some(appender) = self.core.appender() else {
+        let Some(appender) = self.routing.appender() else {
             return;
         };
-        let now = self.core.env.now();
+        let now = self.routing.node.env.now();
         for waiting in std::mem::take(&mut self.queue) {
             let failure = waiting.chain.as_ref().and_then(AppendChain::failure);
             let is_behind_one = self.sheds_until.is_some() && failure.is_some();
@@ -303,7 +300,12 @@ impl ForwardWorker {
     }
 
     fn give_up_if_late(&mut self) {
-        let waited = self.core.env.now().saturating_sub(self.progressed_at);
+        let waited = self
+            .routing
+            .node
+            .env
+            .now()
+            .saturating_sub(self.progressed_at);
         if waited >= RETRY_LIMIT && !self.is_empty() {
             self.give_up(AppendError::NotLeader);
         }
@@ -314,7 +316,7 @@ impl ForwardWorker {
     fn give_up(&mut self, error: AppendError) {
         // The lock is held until the chains of all failed appends are broken.
         let mut inbox = self.forwarder.inbox.lock();
-        inbox.given_up = Some((self.core.env.now(), error));
+        inbox.given_up = Some((self.routing.node.env.now(), error));
         let untaken = std::mem::take(&mut inbox.waiting);
         let in_flight = self.in_flight.drain(..).map(|append| append.waiting);
         let all = in_flight.chain(self.pipeline.abandon());

@@ -3,8 +3,8 @@
 //! A partition's leader need not hold the older segments of the chain, because the replicas of the
 //! next segment may be any brokers (seal protocol R31). A sealed segment is read from any complete
 //! replica (R32), or else from the object store ([`super::stored`]). So every reader of a local
-//! partition uses [`Core::read_replica`], and looks up times with [`Core::find_timestamp`] and
-//! [`Core::max_timestamp`].
+//! partition uses [`Routing::read_replica`], and looks up times with [`Routing::find_timestamp`]
+//! and [`Routing::max_timestamp`].
 
 mod time;
 
@@ -14,19 +14,20 @@ use mainstem_peers::{CallError, Service};
 use mainstem_record::{Batches, BrokerId, Offset, PartitionId};
 
 use super::{
-    CALL_TIMEOUT, is_reachable,
+    CALL_TIMEOUT, Routing,
     read_wire::{Answer, ReadRequest},
     serve_reads,
-    stored::{UNKNOWN_SEGMENT, is_only_stored, segment_at},
 };
-use crate::{Isolation, calls::Code, core::Core};
+use crate::{
+    Isolation,
+    calls::Code,
+    cluster::brokers::is_reachable,
+    tier::stored::{UNANSWERED, UNKNOWN_SEGMENT, is_only_stored, segment_at},
+};
 
-/// The error for records that other brokers or the store have, or may have, but have not sent.
-pub(super) const UNANSWERED: ReadError = ReadError::Io(std::io::ErrorKind::NotConnected);
+// === impl Routing ===
 
-// === impl Core ===
-
-impl Core {
+impl Routing {
     /// Reads committed records like [`Partition::read`] on the local replica. Locally missing or
     /// corrupt records are read from other brokers or the store.
     ///
@@ -43,9 +44,9 @@ impl Core {
             .await
     }
 
-    /// Like [`Core::read_replica`], at an isolation level. `read_committed` behaves like
+    /// Like [`Self::read_replica`], at an isolation level. `read_committed` behaves like
     /// [`Partition::read_committed`].
-    pub async fn read_replica_isolated(
+    pub(crate) async fn read_replica_isolated(
         &self,
         here: &Partition,
         read: Read,
@@ -64,7 +65,7 @@ impl Core {
                     let awaits_rebuild = matches!(
                         local_error,
                         ReadError::Damaged { segment, .. }
-                            if self.replication.awaits_rebuild(here.id(), segment)
+                            if self.node.replication.awaits_rebuild(here.id(), segment)
                     );
                     // The future is boxed, because this rare case would enlarge the future of every
                     // read.
@@ -107,7 +108,7 @@ impl Core {
         if isolation == Isolation::ReadUncommitted {
             return self.read_remote(id, read).await;
         }
-        let image = self.image();
+        let image = self.node.image();
         match self
             .read_sealed_isolated(&image, here, read, isolation)
             .await?
@@ -122,7 +123,7 @@ impl Core {
         }
     }
 
-    /// Like [`Core::read_sealed`]. A `read_committed` read stays below the last stable offset of
+    /// Like [`Self::read_sealed`]. A `read_committed` read stays below the last stable offset of
     /// `here`, and lists all aborted transactions.
     pub(super) async fn read_sealed_isolated(
         &self,
@@ -160,14 +161,14 @@ impl Core {
         if !chunk.is_transactional() {
             return Ok(chunk);
         }
-        let image = self.image();
+        let image = self.node.image();
         let chunk = self
             .read_open(&image, id, read, Isolation::ReadCommitted)
             .await?;
         Ok(within(chunk, &read))
     }
 
-    /// Reads from other brokers and the store. A sealed segment is read with [`Core::read_sealed`],
+    /// Reads from other brokers and the store. A sealed segment is read with [`Self::read_sealed`],
     /// and the open segment from the leader or another replica.
     ///
     /// # Errors
@@ -182,7 +183,7 @@ impl Core {
         let isolation = Isolation::ReadUncommitted;
         // Both calls use one image. With two images and a seal in between, neither call would ask
         // the segment's replicas.
-        let image = self.image();
+        let image = self.node.image();
         match self.read_sealed(&image, id, read, isolation).await? {
             Some(Sealed::Replica(chunk) | Sealed::Store(chunk)) => Ok(chunk),
             None => self.read_open(&image, id, read, isolation).await,
@@ -211,7 +212,7 @@ impl Core {
             return Ok(Some(Sealed::Store(Chunk::empty(next))));
         }
         let mut on_brokers = None;
-        if !self.is_left_to_store(id, from) {
+        if !self.tiering.is_left_to_store(id, from) {
             let segment = segment_at(record, from);
             let lost =
                 segment.filter(|segment| !is_only_stored(record, from) && record.is_lost(segment));
@@ -222,10 +223,14 @@ impl Core {
             if segment.is_none_or(|segment| segment.state != SegmentState::Sealed) {
                 return Ok(None);
             }
-            let found = self.replication.read_remote(id, from, read.bytes_max).await;
+            let found = self
+                .node
+                .replication
+                .read_remote(id, from, read.bytes_max)
+                .await;
             // The segment may have left the chain meanwhile, so the read may have returned another
             // segment.
-            let image = self.image();
+            let image = self.node.image();
             let record = image.partition(id).ok_or(ReadError::Removed)?;
             match found {
                 // No replica has the rest of the segment.
@@ -245,13 +250,13 @@ impl Core {
                 Err(error) => return Err(error),
             }
         }
-        if self.tier().is_none() {
+        if self.tiering.tier().is_none() {
             return Ok(None);
         }
-        let stored = self.read_pack(id, read, isolation).await;
+        let stored = self.tiering.read_pack(id, read, isolation).await;
         let chunk = stored.map_err(|error| match on_brokers {
             Some(damage) => shorter_damage(damage, error),
-            None => self.unless_held(id, error),
+            None => self.tiering.unless_held(id, error),
         })?;
         Ok(Some(Sealed::Store(chunk)))
     }
@@ -266,7 +271,7 @@ impl Core {
     ) -> Result<Chunk, ReadError> {
         let record = image.partition(id).ok_or(ReadError::Removed)?;
         let segment = record.segments.last().ok_or(ReadError::Removed)?;
-        let me = self.node_id();
+        let me = self.node.node_id();
         let others = segment.replicas.iter().copied();
         let others = others.filter(|node| *node != segment.leader);
         // The leader is asked first, because the leader is the most up to date.
@@ -339,7 +344,7 @@ impl Core {
         isolation: Isolation,
         damage: ReadError,
     ) -> Option<Result<Chunk, ReadError>> {
-        let here = self.log.partition(id)?;
+        let here = self.node.log.partition(id)?;
         match isolation.read(&here, read).await {
             Ok(chunk) if chunk.next > read.from => Some(Ok(chunk)),
             Err(own @ ReadError::Damaged { .. }) => Some(Err(shorter_damage(own, damage))),
@@ -358,7 +363,7 @@ impl Core {
         let body = call.await.map_err(|error| {
             tracing::debug!(
                 %node,
-                partition = %self.partition_name(question.partition()),
+                partition = %self.node.partition_name(question.partition()),
                 %error,
                 "remote read failed"
             );

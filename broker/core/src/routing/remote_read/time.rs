@@ -7,18 +7,21 @@ use mainstem_log::{Partition, ReadError, Sought, TimeFound};
 use mainstem_metadata::PartitionRecord;
 use mainstem_record::{Offset, PartitionId, SegmentId, TimestampMs};
 
-use super::{UNANSWERED, combined_error, not_held_if_unanswered};
-use crate::{core::Core, routing::stored::is_only_stored};
+use super::{combined_error, not_held_if_unanswered};
+use crate::{
+    routing::Routing,
+    tier::stored::{UNANSWERED, is_only_stored},
+};
 
-// === impl Core ===
+// === impl Routing ===
 
-impl Core {
+impl Routing {
     /// Finds the first readable record with a timestamp of at least `at_least`, like
     /// [`Partition::find_timestamp`]. For locally missing segments, asks other brokers or the
     /// store.
     ///
     /// # Errors
-    /// The same as for [`Core::read_replica`].
+    /// The same as for [`Self::read_replica`].
     pub(crate) async fn find_timestamp(
         &self,
         here: &Partition,
@@ -72,7 +75,7 @@ impl Core {
     /// is.
     ///
     /// # Errors
-    /// The same as for [`Core::read_replica`].
+    /// The same as for [`Self::read_replica`].
     pub(crate) async fn max_timestamp(&self, here: &Partition) -> Result<TimeFound, ReadError> {
         let known = here.max_timestamp().await?;
         let id = here.id();
@@ -120,7 +123,7 @@ impl Core {
         let mut from = from.max(record.log_start);
         while is_only_stored(record, from) {
             let offsets = from..record.local_start();
-            match Box::pin(self.find_stored(id, offsets, sought)).await {
+            match Box::pin(self.tiering.find_stored(id, offsets, sought)).await {
                 // Retention has overtaken the look-up.
                 Err(ReadError::OutOfRange { log_start, .. }) => from = log_start,
                 found => return found.map_err(not_held_if_unanswered),
@@ -148,20 +151,21 @@ impl Core {
             return Ok(None);
         }
         let mut found = Err(UNANSWERED);
-        if !self.is_left_to_store(id, from) {
+        if !self.tiering.is_left_to_store(id, from) {
             found = self
+                .node
                 .replication
                 .find_remote(id, (segment, from), sought)
                 .await;
         }
         if found.is_err() && offsets.end <= self.record_of(id)?.tier_end() {
-            found = Box::pin(self.find_stored(id, offsets, sought)).await;
+            found = Box::pin(self.tiering.find_stored(id, offsets, sought)).await;
         }
         found
     }
 
     fn record_of(&self, id: PartitionId) -> Result<Arc<PartitionRecord>, ReadError> {
-        let image = self.image();
+        let image = self.node.image();
         image.partition(id).cloned().ok_or(ReadError::Removed)
     }
 }

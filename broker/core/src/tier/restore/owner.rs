@@ -12,8 +12,7 @@ use mainstem_tier::{Key, Listing, Marker, MarkerError, StoreError, list_partitio
 
 use super::{Restore, rejected, store_failed};
 use crate::{
-    core::Core,
-    tier::{Tier, TierDown},
+    tier::{Tier, TierDown, Tiering},
     topics::TopicError,
 };
 
@@ -37,22 +36,22 @@ pub(super) fn newest_keys(listings: &BTreeMap<PartitionId, Listing>) -> NewestKe
 
 /// Deletes the probes of restores while this cluster owns the store. The task needs no metadata
 /// quorum.
-pub(in crate::tier) async fn answer_probes(core: Arc<Core>, tier: Arc<Tier>) {
+pub(in crate::tier) async fn answer_probes(tiering: Arc<Tiering>, tier: Arc<Tier>) {
     let rounds = async {
         loop {
-            core.env.sleep(ANSWER_INTERVAL).await;
-            if let Err(error) = answer(&core, &tier).await {
+            tiering.node.env.sleep(ANSWER_INTERVAL).await;
+            if let Err(error) = answer(&tiering, &tier).await {
                 tracing::debug!(%error, "failed to answer the probe of a restore");
             }
         }
     };
-    core.stop.run_until_cancelled(rounds).await;
+    tiering.node.stop.run_until_cancelled(rounds).await;
 }
 
-async fn answer(core: &Core, tier: &Tier) -> Result<(), StoreError> {
-    let image = core.image();
+async fn answer(tiering: &Tiering, tier: &Tier) -> Result<(), StoreError> {
+    let image = tiering.node.image();
     let store = &**tier.unchecked_store();
-    let me = image.brokers.get(&core.node_id());
+    let me = image.brokers.get(&tiering.node.node_id());
     // A store that has lost the marker still belongs to this cluster.
     let is_unmarked = matches!(
         tier.store(),

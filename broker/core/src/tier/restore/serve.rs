@@ -26,7 +26,7 @@ impl Restore {
         });
         let partitions: Vec<PartitionId> = partitions.collect();
         self.begin_step("waiting for leaders", partitions.len());
-        let others = peers::live_others(&self.core, &image).into_iter();
+        let others = peers::live_others(&self.core.tiering, &image).into_iter();
         let asked: Vec<_> = others
             .map(|node| self.ask(node.id, image.version))
             .collect();
@@ -47,7 +47,7 @@ impl Restore {
     }
 
     async fn ask(&self, node: BrokerId, version: u64) {
-        if let Err(error) = peers::ask(&self.core, node, version, None).await {
+        if let Err(error) = peers::ask(&self.core.tiering, node, version, None).await {
             self.warn(format!("node {node} does not read the store yet: {error}"));
         }
     }

@@ -57,7 +57,7 @@ impl UploadWorker {
             bytes: local.bytes,
             start: view.record.log_start,
         };
-        let expired = spans::expired(&spans, limits, &self.core.env.deletion_timeline());
+        let expired = spans::expired(&spans, limits, &self.tiering.node.env.deletion_timeline());
         let through = self.handle.state.lock().released;
         let released = spans.partition_point(|span| Some(span.base) <= through);
         spans.get(expired.max(released).checked_sub(1)?).copied()
@@ -77,7 +77,7 @@ impl UploadWorker {
         } else {
             NextRun::Round
         };
-        let now = self.core.env.now();
+        let now = self.tiering.node.env.now();
         self.local.verified.retain(|_, at| now < *at + VERIFIED_FOR);
         let Some(last) = self.last_unwanted(view) else {
             self.local.verified.clear();
@@ -99,7 +99,7 @@ impl UploadWorker {
         }
         let mut chain = view.record.segments.iter().rev();
         if let Some(newest) = chain.find(|segment| segment.end.is_some())
-            && !self.core.replication.is_open_everywhere(self.id)
+            && !self.tiering.node.replication.is_open_everywhere(self.id)
         {
             segments.retain(|segment| segment.id != newest.id);
         }
@@ -117,14 +117,14 @@ impl UploadWorker {
     }
 
     async fn seal_active(&mut self, view: &PartitionView) {
-        let now = self.core.env.now();
+        let now = self.tiering.node.env.now();
         if now >= self.local.seal_not_before
             && !view.config.remote_log_copy_disable
             && let Some(active) = view.record.active()
         {
-            self.local.seal_not_before = now.saturating_add(round(&self.core.config));
+            self.local.seal_not_before = now.saturating_add(round(&self.tiering.node.config));
             // A failed roll is logged, and retried in the next round.
-            let _ = self.core.roll(self.id, active.id).await;
+            let _ = self.tiering.partitions.roll(self.id, active.id).await;
         }
     }
 
@@ -151,14 +151,14 @@ impl UploadWorker {
         if let Some((manifest, _)) = catalog.object
             && view.topic.replication_factor > 1
         {
-            let confirmed = tier.confirm_shared(&self.core, manifest).await;
+            let confirmed = tier.confirm_shared(&self.tiering, manifest).await;
             confirmed.map_err(DutyError::Local)?;
         }
         let command = Command::DropLocal {
             partition: self.id,
             segments: segments.iter().map(|segment| segment.id).collect(),
         };
-        match self.core.metadata.propose(command).await {
+        match self.tiering.node.metadata.propose(command).await {
             // Total retention has deleted some of the segments.
             Err(ProposeError::Apply(ApplyError::StaleSegment { .. })) => {
                 return Err(DutyError::Stale);
@@ -166,7 +166,7 @@ impl UploadWorker {
             answer => answer?,
         };
         tracing::info!(
-            partition = %self.core.partition_name(self.id),
+            partition = %self.tiering.node.partition_name(self.id),
             segments = segments.len(),
             "local segments dropped"
         );
@@ -184,7 +184,7 @@ impl UploadWorker {
         let (Some(first), Some(last)) = (segments.first(), segments.last()) else {
             return Ok(());
         };
-        let env = &self.core.env;
+        let env = &self.tiering.node.env;
         let store = &*self.store;
         let offsets = first.base..last.base.next();
         let mut entries = catalog.entries_in(offsets, store).await?;

@@ -11,7 +11,8 @@ use mainstem_metadata::PartitionRecord;
 use mainstem_record::{Offset, PartitionId, TimestampMs};
 
 pub(super) use self::{local::LocalState, space::watch_space};
-use crate::{core::Core, partition::maintenance::spans::Span};
+use super::Tiering;
+use crate::partition::maintenance::spans::Span;
 
 /// Returns spans that cover the offsets from `start` to `end`, using the known part of the
 /// manifest. The rest is one span with the timestamp `newest`. A page that reaches past `end` is
@@ -31,7 +32,7 @@ fn cover(history: &[Span], start: Offset, end: Offset, newest: TimestampMs) -> V
     spans
 }
 
-impl Core {
+impl Tiering {
     /// Returns the spans of a partition that only the store has, oldest first. If the manifest is
     /// not loaded, the result is a single span.
     pub(crate) fn spans_only_in_store(

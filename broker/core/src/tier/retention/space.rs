@@ -2,7 +2,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use crate::{core::Core, partition::maintenance::spans, tier::upload::round};
+use crate::{
+    partition::maintenance::spans,
+    tier::{Tiering, upload::round},
+};
 
 /// The interval between two reads of the free space, unless a round is shorter.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -14,21 +17,22 @@ const MARGIN: u64 = 2;
 /// Requests a drop of the oldest sealed segments of the tiered partitions on this node's disk,
 /// whether this node leads or follows. The leader first uploads any segment that the store lacks,
 /// and then all replicas drop the segments.
-pub(in crate::tier) async fn watch_space(core: Arc<Core>) {
-    let wanted = core.config.storage.low_space_bytes.saturating_mul(MARGIN);
+pub(in crate::tier) async fn watch_space(tiering: Arc<Tiering>) {
+    let node = &tiering.node;
+    let wanted = node.config.storage.low_space_bytes.saturating_mul(MARGIN);
     loop {
-        core.env.sleep(INTERVAL.min(round(&core.config))).await;
-        let space = core.env.fs.space(&core.config.data_dir);
+        node.env.sleep(INTERVAL.min(round(&node.config))).await;
+        let space = node.env.fs.space(&node.config.data_dir);
         let lacking = space.map_or(0, |space| wanted.saturating_sub(space.available));
         if lacking > 0 {
-            release_oldest(&core, lacking);
+            release_oldest(&tiering, lacking);
         }
     }
 }
 
-fn release_oldest(core: &Core, bytes: u64) {
-    let image = core.image();
-    let mut partitions = core.replication.all_held();
+fn release_oldest(tiering: &Tiering, bytes: u64) {
+    let image = tiering.node.image();
+    let mut partitions = tiering.node.replication.all_held();
     partitions.retain(|partition| {
         image
             .topic_by_id(partition.id().topic)
@@ -43,7 +47,7 @@ fn release_oldest(core: &Core, bytes: u64) {
     let counts = spans::oldest_first(&chains, bytes);
     for ((partition, chain), count) in partitions.iter().zip(&chains).zip(counts) {
         if let Some(last) = chain.iter().take(count).next_back() {
-            core.release_local(partition.id(), last.base);
+            tiering.release_local(partition.id(), last.base);
         }
     }
 }

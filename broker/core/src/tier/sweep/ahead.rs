@@ -51,7 +51,7 @@ impl UploadWorker {
             return Ok(());
         };
         // The writer of those objects may have had a newer image.
-        self.core.metadata.barrier().await?;
+        self.tiering.node.metadata.barrier().await?;
         let fresh = self.view()?;
         if fresh.record.tier_seq() != committed
             || survey.ahead().is_none() && !self.is_next_commit_lost(&fresh, survey).await?
@@ -62,7 +62,7 @@ impl UploadWorker {
         self.deletions = Deletions::default();
         if !std::mem::replace(&mut self.handle.state.lock().is_ahead, true) {
             tracing::error!(
-                partition = %self.core.partition_name(self.id), committed, found,
+                partition = %self.tiering.node.partition_name(self.id), committed, found,
                 lost_change = self.sweep.lost_change.as_deref(),
                 "the store is ahead of the metadata, so nothing of this partition is uploaded or \
                  deleted; run `mainstem tier restore` in a cluster with empty data directories"

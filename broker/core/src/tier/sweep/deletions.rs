@@ -105,7 +105,7 @@ impl UploadWorker {
     ) -> Result<NextRun, DutyError> {
         let reached = view.record.tier_end().max(view.record.log_start);
         self.deletions.release_held(reached);
-        let now = self.core.env.now();
+        let now = self.tiering.node.env.now();
         let due = self
             .deletions
             .by_time

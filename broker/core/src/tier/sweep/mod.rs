@@ -100,19 +100,29 @@ impl SweepState {
 
 impl UploadWorker {
     fn sweep_interval(&self) -> Duration {
-        Duration::from_millis(self.core.config.tier.sweep_interval_ms)
+        Duration::from_millis(self.tiering.node.config.tier.sweep_interval_ms)
     }
 
     /// Brings the next sweep forward to the next round, because there may be orphans.
     pub(super) fn sweep_soon(&mut self) {
-        let soon = self.core.env.now().saturating_add(round(&self.core.config));
+        let soon = self
+            .tiering
+            .node
+            .env
+            .now()
+            .saturating_add(round(&self.tiering.node.config));
         self.sweep.due = self.sweep.due.map(|due| due.min(soon));
     }
 
     /// Queues the deletion of the objects that the commit of `seq` has released. Packs from before
     /// a restore are left to the sweep, which first reads the packs' headers.
     pub(super) fn delete_released(&mut self, seq: u64, mut released: BTreeSet<Key>) {
-        let due = self.core.env.now().saturating_add(self.delete_delay());
+        let due = self
+            .tiering
+            .node
+            .env
+            .now()
+            .saturating_add(self.delete_delay());
         let count = released.len();
         released.retain(|key| !is_inherited(*key, seq));
         if released.len() < count {
@@ -128,7 +138,7 @@ impl UploadWorker {
         catalog: &Catalog,
     ) -> Result<NextRun, DutyError> {
         let has_passed = self.sweep.leftovers.is_some_and(|seq| seq <= catalog.seq);
-        let now = self.core.env.now();
+        let now = self.tiering.node.env.now();
         if let Some(due) = self.sweep.due.filter(|due| now < *due && !has_passed) {
             return Ok(NextRun::After(due - now));
         }
@@ -180,12 +190,12 @@ impl UploadWorker {
         let pause = if survey.is_complete() {
             self.sweep_interval()
         } else {
-            round(&self.core.config).min(self.sweep_interval())
+            round(&self.tiering.node.config).min(self.sweep_interval())
         };
         let leftovers = survey.leftovers();
         let mut orphans = survey.into_orphans();
         inherited.spare_corrupt(&*self.store, &mut orphans).await?;
-        let now = self.core.env.now();
+        let now = self.tiering.node.env.now();
         self.sweep.due = Some(now.saturating_add(pause));
         self.sweep.leftovers = leftovers;
         let untiered = view.record.untiered().last().and_then(|last| last.end);

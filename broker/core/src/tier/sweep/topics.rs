@@ -15,12 +15,9 @@ use super::{
     list,
     survey::Orphans,
 };
-use crate::{
-    core::Core,
-    tier::{
-        Tier,
-        upload::{Backoff, DutyError, round},
-    },
+use crate::tier::{
+    Tier, Tiering,
+    upload::{Backoff, DutyError, round},
 };
 
 /// The controller's progress with a deleted topic. A new controller starts over.
@@ -33,34 +30,35 @@ struct DeletionProgress {
 }
 
 /// Empties the prefixes of deleted topics while this node is the controller.
-pub(in crate::tier) async fn empty_deleted_topics(core: Arc<Core>, tier: Arc<Tier>) {
-    let mut changes = core.metadata.changes();
-    let mut leadership = core.metadata.leadership();
+pub(in crate::tier) async fn empty_deleted_topics(tiering: Arc<Tiering>, tier: Arc<Tier>) {
+    let node = &tiering.node;
+    let mut changes = node.metadata.changes();
+    let mut leadership = node.metadata.leadership();
     let mut topics = BTreeMap::<TopicId, DeletionProgress>::new();
     loop {
         tier.wait_up().await;
         changes.mark_unchanged();
-        let deleted = core.image().tier.deleted_topics.clone();
+        let deleted = node.image().tier.deleted_topics.clone();
         topics.retain(|id, _| deleted.contains(id));
-        let mut next = core.env.now().saturating_add(round(&core.config));
+        let mut next = node.env.now().saturating_add(round(&node.config));
         for id in &deleted {
             if !leadership.borrow_and_update().leads || tier.store().is_err() {
                 break;
             }
             let progress = topics.entry(*id).or_default();
-            if progress.due <= core.env.now() {
-                let pause = visit(&core, &tier, *id, progress).await;
-                progress.due = core.env.now().saturating_add(pause);
+            if progress.due <= node.env.now() {
+                let pause = visit(&tiering, &tier, *id, progress).await;
+                progress.due = node.env.now().saturating_add(pause);
             }
             next = next.min(progress.due);
         }
         // The only metadata change that matters is a change of the deleted topics.
-        let deletion = changes.wait_for(|_| !core.image().tier.deleted_topics.ptr_eq(&deleted));
+        let deletion = changes.wait_for(|_| !node.image().tier.deleted_topics.ptr_eq(&deleted));
         let is_closed = tokio::select! {
             biased;
             is_closed = async { deletion.await.is_err() } => is_closed,
             changed = leadership.changed() => changed.is_err(),
-            () = core.env.sleep(next.saturating_sub(core.env.now())) => false,
+            () = node.env.sleep(next.saturating_sub(node.env.now())) => false,
         };
         if is_closed {
             return;
@@ -69,14 +67,19 @@ pub(in crate::tier) async fn empty_deleted_topics(core: Arc<Core>, tier: Arc<Tie
 }
 
 /// Deletes the objects of a deleted topic. Returns the pause until the topic's next visit.
-async fn visit(core: &Core, tier: &Tier, id: TopicId, progress: &mut DeletionProgress) -> Duration {
-    let config = &core.config.tier;
+async fn visit(
+    tiering: &Tiering,
+    tier: &Tier,
+    id: TopicId,
+    progress: &mut DeletionProgress,
+) -> Duration {
+    let config = &tiering.node.config.tier;
     let visited = async {
         let doomed = objects_of(tier, id).await?;
         let has_more = doomed.has_more;
         if progress.was_emptied && doomed.names.is_empty() {
             let forget = Command::ForgetTieredTopic { id };
-            core.metadata.propose(forget).await?;
+            tiering.node.metadata.propose(forget).await?;
         }
         progress.was_emptied = false;
         delete_all(tier, doomed).await?;

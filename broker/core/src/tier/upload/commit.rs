@@ -134,12 +134,12 @@ impl UploadWorker {
                 TierChange::Rewind(base)
             }
         };
-        let env = &self.core.env;
+        let env = &self.tiering.node.env;
         let written = manifest.write(env, store, seq, origin(env, &view.image));
         let written = written.await?;
         let commit = CommitTier {
             partition: self.id,
-            leader: self.core.me(),
+            leader: self.tiering.node.me(),
             seq,
             manifest: ManifestRef {
                 key: written.key.to_string(),
@@ -171,9 +171,13 @@ impl UploadWorker {
             return Ok(());
         };
         let commit = proposal.commit.clone();
-        let answer = self.core.metadata.propose(Command::CommitTier { commit });
+        let answer = self
+            .tiering
+            .node
+            .metadata
+            .propose(Command::CommitTier { commit });
         let answer = answer.await;
-        let image = self.core.image();
+        let image = self.tiering.node.image();
         let current = image
             .partition(self.id)
             .and_then(|record| record.manifest());
@@ -201,9 +205,14 @@ impl UploadWorker {
 
     /// Returns the time for which a released object stays, for readers of the previous manifest.
     pub(in crate::tier) fn delete_delay(&self) -> Duration {
-        let image = self.core.image();
+        let image = self.tiering.node.image();
         let topic = image.topic_by_id(self.id.topic);
-        let delay_ms = topic.map(|topic| self.core.topic_config(topic).file_delete_delay_ms);
+        let delay_ms = topic.map(|topic| {
+            self.tiering
+                .partitions
+                .topic_config(topic)
+                .file_delete_delay_ms
+        });
         Duration::from_millis(delay_ms.unwrap_or(0))
     }
 }

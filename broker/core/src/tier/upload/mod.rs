@@ -49,11 +49,8 @@ pub(super) use self::{
     worker::{DutyError, NextRun, PartitionView, UploadWorker},
 };
 use self::{commit::CommitMetrics, notices::Outbox};
-use super::{retention, scrub, sweep};
-use crate::{
-    core::Core,
-    partition::maintenance::{repack::Repacks, spans::Span},
-};
+use super::{Tiering, retention, scrub, sweep};
+use crate::partition::maintenance::{repack::Repacks, spans::Span};
 
 /// The maximum number of packs that a node uploads concurrently. Each upload holds one part of a
 /// multipart upload in memory.
@@ -116,33 +113,45 @@ pub(super) struct UploadHandleState {
 pub(super) struct Backoff(Duration);
 
 /// Starts the uploader, if tiering is on. The broker's [`LocalReader`] must already be set.
-pub(crate) fn start(core: &Arc<Core>) -> Result<(), prometheus::Error> {
-    let Some(tier) = core.tier() else {
+pub(crate) fn start(tiering: &Arc<Tiering>) -> Result<(), prometheus::Error> {
+    let Some(tier) = tiering.tier() else {
         return Ok(());
     };
-    let metrics = CommitMetrics::register(&core.registry)?;
-    notices::serve(core);
-    let core = || core.clone();
+    let metrics = CommitMetrics::register(&tiering.node.registry)?;
+    notices::serve(tiering);
+    let tiering = || tiering.clone();
     let tier = || tier.clone();
     spawn(
-        &core(),
+        &tiering(),
         "tier uploads",
-        scheduler::run(core(), tier(), metrics),
+        scheduler::run(tiering(), tier(), metrics),
     );
-    spawn(&core(), "tier notices", notices::forward(core(), tier()));
-    spawn(&core(), "tier scrub", scrub::run(core(), tier()));
-    spawn(&core(), "tier low space", retention::watch_space(core()));
     spawn(
-        &core(),
+        &tiering(),
+        "tier notices",
+        notices::forward(tiering(), tier()),
+    );
+    spawn(&tiering(), "tier scrub", scrub::run(tiering(), tier()));
+    spawn(
+        &tiering(),
+        "tier low space",
+        retention::watch_space(tiering()),
+    );
+    spawn(
+        &tiering(),
         "tier deleted topics",
-        sweep::empty_deleted_topics(core(), tier()),
+        sweep::empty_deleted_topics(tiering(), tier()),
     );
     Ok(())
 }
 
-fn spawn(core: &Core, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
-    let task = core.stop.clone().run_until_cancelled_owned(Box::pin(task));
-    core.spawn(name, async {
+fn spawn(tiering: &Tiering, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+    let task = tiering
+        .node
+        .stop
+        .clone()
+        .run_until_cancelled_owned(Box::pin(task));
+    tiering.node.spawn(name, async {
         task.await;
     });
 }
@@ -165,7 +174,7 @@ impl Uploads {
         let configured = config.tier.copy_bytes_per_second;
         let rate = move || {
             let name = "remote.log.manager.copy.max.bytes.per.second";
-            crate::topics::configs::run_time::in_force(&metadata.image(), node, name, configured)
+            crate::node::in_force(&metadata.image(), node, name, configured)
         };
         Self {
             packs: Semaphore::new(PACKS_IN_FLIGHT_MAX),

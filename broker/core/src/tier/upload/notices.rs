@@ -26,9 +26,8 @@ use super::round;
 use crate::{
     calls::{Endpoint, Incoming, Reply, malformed},
     codec::{Reader, Writer},
-    core::Core,
     leader_of,
-    tier::Tier,
+    tier::{Tier, Tiering},
 };
 
 const VERSION: u8 = 1;
@@ -57,25 +56,26 @@ pub(super) struct Outbox {
     wake: Notify,
 }
 
-pub(super) fn serve(core: &Arc<Core>) {
-    Endpoint::calls(Arc::downgrade(core), reply).serve(core, Service::TIER_UPLOAD);
+pub(super) fn serve(tiering: &Arc<Tiering>) {
+    Endpoint::calls(Arc::downgrade(tiering), reply).serve_on(&tiering.node, Service::TIER_UPLOAD);
 }
 
-async fn reply(core: Weak<Core>, call: Incoming) -> Reply {
+async fn reply(tiering: Weak<Tiering>, call: Incoming) -> Reply {
     let notices = decode(&call.body).ok_or_else(malformed)?;
-    let core = core.upgrade();
-    if let Some(tier) = core.as_ref().and_then(|core| core.tier()) {
+    let tiering = tiering.upgrade();
+    if let Some(tier) = tiering.as_ref().and_then(|tiering| tiering.tier()) {
         deliver(tier, notices);
     }
     Ok(Bytes::new())
 }
 
 /// Sends the notices in the outbox to the partitions' leaders.
-pub(super) async fn forward(core: Arc<Core>, tier: Arc<Tier>) {
+pub(super) async fn forward(tiering: Arc<Tiering>, tier: Arc<Tier>) {
+    let node = &tiering.node;
     let outbox = &tier.uploads.outbox;
     loop {
         outbox.wake.notified().await;
-        let image = core.image();
+        let image = node.image();
         let notices = std::mem::take(&mut *outbox.notices.lock());
         let mut by_leader = BTreeMap::<BrokerId, Vec<_>>::new();
         for (id, notice) in notices {
@@ -86,19 +86,17 @@ pub(super) async fn forward(core: Arc<Core>, tier: Arc<Tier>) {
                 by_leader.entry(leader).or_default().push((id, notice));
             }
         }
-        deliver(&tier, by_leader.remove(&core.node_id()).unwrap_or_default());
-        if let Some(access) = core
-            .access()
-            .filter(|_| image.feature_level >= FeatureLevel::V2)
+        deliver(&tier, by_leader.remove(&node.node_id()).unwrap_or_default());
+        if let Some(peers) = &node.peers
+            && image.feature_level >= FeatureLevel::V2
         {
             let calls = by_leader.iter().map(|(leader, notices)| {
-                let peers = access.peers();
                 peers.call_when_free(*leader, Service::TIER_UPLOAD, encode(notices), CALL_LIMIT)
             });
             let calls: Vec<_> = calls.collect();
             join_all(calls).await;
         }
-        core.env.sleep(PAUSE.min(round(&core.config))).await;
+        node.env.sleep(PAUSE.min(round(&node.config))).await;
     }
 }
 
@@ -137,9 +135,9 @@ fn decode(body: &[u8]) -> Option<Vec<(PartitionId, Notice)>> {
     })
 }
 
-// === impl Core ===
+// === impl Tiering ===
 
-impl Core {
+impl Tiering {
     /// Reports that an object is corrupt or missing. The partition's leader then uploads again the
     /// object's segments that brokers still have. The call does not wait, and may be repeated.
     pub(crate) fn report_tier_damage(&self, key: Key) {

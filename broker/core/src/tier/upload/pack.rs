@@ -51,11 +51,12 @@ impl UploadWorker {
         if let Some(last) = entries.last().copied() {
             let segments = entries.len();
             let epoch = last.epoch;
-            self.local.note_verified(&entries, self.core.env.now());
+            self.local
+                .note_verified(&entries, self.tiering.node.env.now());
             self.commit(&catalog, ManifestChange::Append { entries, epoch })
                 .await?;
             tracing::info!(
-                partition = %self.core.partition_name(self.id),
+                partition = %self.tiering.node.partition_name(self.id),
                 segments,
                 tier_end = %last.end,
                 "segments uploaded"
@@ -75,7 +76,7 @@ impl UploadWorker {
         let mut keys = Vec::new();
         let mut puts = Vec::new();
         for pack in packs {
-            let key = Key::random(&self.core.env, self.id, seq, Kind::Pack);
+            let key = Key::random(&self.tiering.node.env, self.id, seq, Kind::Pack);
             keys.push(key);
             puts.push(self.put_pack(view, key, pack).boxed());
         }
@@ -87,7 +88,7 @@ impl UploadWorker {
                 Err(failure) => {
                     // No manifest will name the failed pack or the later ones.
                     let unused = keys.split_off(place);
-                    self.deletions.extend(self.core.env.now(), unused);
+                    self.deletions.extend(self.tiering.node.env.now(), unused);
                     self.sweep_soon();
                     return (entries, Some(failure));
                 }
@@ -107,7 +108,7 @@ impl UploadWorker {
             return Err(Ok(NextRun::Round));
         };
         let waiting = self.waiting(view, &untiered);
-        match plan(&waiting, self.core.config.tier.pack_bytes) {
+        match plan(&waiting, self.tiering.node.config.tier.pack_bytes) {
             UploadPlan::Packs(counts) => {
                 let packs = counts
                     .into_iter()
@@ -126,11 +127,11 @@ impl UploadWorker {
     fn waiting(&self, view: &PartitionView, untiered: &[&SegmentRecord]) -> Vec<UntieredSegment> {
         let local = view.partition.segments();
         let stable_end = view.partition.ends().stable_end;
-        let mut damages = self.core.log.damages();
+        let mut damages = self.tiering.node.log.damages();
         damages.retain(|damage| damage.partition == self.id);
         let unwanted = self.last_unwanted(view).map(|span| span.base);
-        let wait_ms = self.core.config.tier.pack_wait_ms;
-        let now_ms = self.core.env.wall_ms();
+        let wait_ms = self.tiering.node.config.tier.pack_wait_ms;
+        let now_ms = self.tiering.node.env.wall_ms();
         let overdue_ms = now_ms.saturating_sub_unsigned(wait_ms);
         // After the clock was set back, the age of a segment is unknown.
         let is_overdue = |sealed_ms| sealed_ms <= overdue_ms || sealed_ms > now_ms;
@@ -164,13 +165,13 @@ impl UploadWorker {
     /// Checks that the disk has room for a pack. The default store shares the log's disk, and must
     /// leave the metadata's reserve free.
     fn check_room(&self, segments: &[&SegmentRecord]) -> Result<(), DutyError> {
-        let config = &self.core.config;
+        let config = &self.tiering.node.config;
         if config.tier.url != TierUrl::Default {
             return Ok(());
         }
         let bytes: u64 = segments.iter().map(|segment| segment.bytes).sum();
         let needed = bytes.saturating_add(config.storage.low_space_bytes);
-        match self.core.env.fs.space(&config.data_dir) {
+        match self.tiering.node.env.fs.space(&config.data_dir) {
             Ok(space) if space.available < needed => Err(DutyError::Local(format!(
                 "the disk of the store has too little space for a pack of {bytes} bytes"
             ))),
@@ -184,12 +185,16 @@ impl UploadWorker {
         key: Key,
         segments: &[&SegmentRecord],
     ) -> Result<Vec<Entry>, DutyError> {
-        let env = &self.core.env;
+        let env = &self.tiering.node.env;
         let store = &*self.store;
         let partition = &view.partition;
         let mut parts = Vec::with_capacity(segments.len());
         for segment in segments {
-            self.core.log.settle_dictionary(partition, segment.id).await;
+            self.tiering
+                .node
+                .log
+                .settle_dictionary(partition, segment.id)
+                .await;
             parts.push(PackSegment {
                 id: segment.id,
                 digest: segment.digest.map(u128::from_be_bytes),

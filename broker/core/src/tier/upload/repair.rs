@@ -95,7 +95,14 @@ impl UploadWorker {
                 && from.is_some_and(|from| from <= damage.base)
                 && damage.base < record.tier_end()
         };
-        if let Some(damage) = self.core.log.damages().into_iter().find(is_given_up) {
+        if let Some(damage) = self
+            .tiering
+            .node
+            .log
+            .damages()
+            .into_iter()
+            .find(is_given_up)
+        {
             // The manifest keeps naming the object, so that the intact parts are served, and the
             // object stays reported.
             let why = format!("{key}: waiting for the repair of a local copy: {damage}");
@@ -139,7 +146,7 @@ impl UploadWorker {
         if let ManifestChange::Rewind { end, .. } = change {
             self.sweep.note_rewind(view.record.tier_end());
             tracing::warn!(
-                partition = %self.core.partition_name(self.id),
+                partition = %self.tiering.node.partition_name(self.id),
                 from = %end,
                 "uploading segments again to replace a corrupt or missing object"
             );

@@ -8,39 +8,40 @@ use tokio::sync::Notify;
 
 use super::{UploadHandle, UploadWorker, commit::CommitMetrics};
 use crate::{
-    core::{Core, leads_since},
-    tier::Tier,
+    partition::leading::leads_since,
+    tier::{Tier, Tiering},
 };
 
 /// Changes of the metadata within this time are handled together.
 const PAUSE: Duration = Duration::from_millis(10);
 
-pub(super) async fn run(core: Arc<Core>, tier: Arc<Tier>, metrics: CommitMetrics) {
-    let mut changes = core.metadata.changes();
+pub(super) async fn run(tiering: Arc<Tiering>, tier: Arc<Tier>, metrics: CommitMetrics) {
+    let node = &tiering.node;
+    let mut changes = node.metadata.changes();
     let mut before = Arc::new(Image::default());
     loop {
         changes.mark_unchanged();
-        let image = core.image();
+        let image = node.image();
         {
             let mut workers = tier.uploads.workers.lock();
-            stop_former(&mut workers, &image, core.me());
-            for id in changed(&before, &image, core.me()) {
+            stop_former(&mut workers, &image, node.me());
+            for id in changed(&before, &image, node.me()) {
                 let handle = workers.entry(id).or_insert_with(|| {
                     let handle = Arc::new(UploadHandle {
                         wake: Notify::new(),
-                        stop: core.stop.child_token(),
+                        stop: node.stop.child_token(),
                         state: Default::default(),
                     });
                     let worker =
-                        UploadWorker::new(&core, &tier, id, handle.clone(), metrics.clone());
-                    core.spawn("tier upload", Box::pin(worker.run()));
+                        UploadWorker::new(&tiering, &tier, id, handle.clone(), metrics.clone());
+                    node.spawn("tier upload", Box::pin(worker.run()));
                     handle
                 });
                 handle.wake.notify_one();
             }
         }
         before = image;
-        core.env.sleep(PAUSE).await;
+        node.env.sleep(PAUSE).await;
         if changes.changed().await.is_err() {
             return;
         }

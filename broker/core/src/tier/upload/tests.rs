@@ -162,7 +162,7 @@ impl Rig {
         config.mqtt.created_topics_disk_percent = 0;
         config.mqtt.created_topic_retention_ms = -1;
         let (core, ..) = start_with(config, Some(store.clone()), 1 << 20).await;
-        super::start(&core).expect("metrics");
+        super::start(&core.tiering).expect("metrics");
         let local_bytes = local_bytes.to_string();
         let configs = [
             ("remote.storage.enable", "true"),
@@ -307,7 +307,7 @@ async fn reported_pack_is_replaced_and_kept_until_then() {
     }
     let before = rig.settled().await;
     *rig.store.flips.lock() = Some(Kind::Pack);
-    rig.core.report_tier_damage(before[1].pack);
+    rig.core.tiering.report_tier_damage(before[1].pack);
     rig.until("taken back", |it| it.tier_end() == Offset(1))
         .await;
     let has_retried = async || rig.store.flipped.load(SeqCst) >= 5;
@@ -357,7 +357,10 @@ async fn mqtt_budget_drops_only_what_is_tiered_and_not_needed_for_retained_messa
     rig.seal().await;
     put(&rig.partition).await;
     let share = crate::partition::maintenance::disk_share::DiskShare::register(&rig.core.registry);
-    share.expect("a new metric").enforce(&rig.core).await;
+    share
+        .expect("a new metric")
+        .enforce(&rig.core.maintenance)
+        .await;
     rig.until("sealed for it", |it| it.segments.len() == 3)
         .await;
     assert_eq!(rig.record().local_start(), Offset(0));

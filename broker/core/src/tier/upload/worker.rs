@@ -20,13 +20,10 @@ use super::{
     commit::{CommitMetrics, Proposal},
     round,
 };
-use crate::{
-    core::Core,
-    tier::{
-        Tier, TierDown,
-        retention::LocalState,
-        sweep::{Deletions, SweepState},
-    },
+use crate::tier::{
+    Tier, TierDown, Tiering,
+    retention::LocalState,
+    sweep::{Deletions, SweepState},
 };
 
 /// The number of consecutive failures of a duty after which the partition counts as degraded.
@@ -34,7 +31,7 @@ const FAILURES_DEGRADED: u32 = 3;
 
 /// The uploader of one partition, for one unbroken leadership.
 pub(in crate::tier) struct UploadWorker {
-    pub(in crate::tier) core: Arc<Core>,
+    pub(in crate::tier) tiering: Arc<Tiering>,
     pub(in crate::tier) tier: Arc<Tier>,
     pub(in crate::tier) store: Arc<dyn Store>,
     pub(in crate::tier) id: PartitionId,
@@ -152,14 +149,14 @@ impl Duty {
 
 impl UploadWorker {
     pub(super) fn new(
-        core: &Arc<Core>,
+        tiering: &Arc<Tiering>,
         tier: &Arc<Tier>,
         id: PartitionId,
         handle: Arc<UploadHandle>,
         metrics: CommitMetrics,
     ) -> Self {
         Self {
-            core: core.clone(),
+            tiering: tiering.clone(),
             tier: tier.clone(),
             store: tier.unchecked_store().clone(),
             id,
@@ -198,7 +195,11 @@ impl UploadWorker {
             if pause.is_zero() {
                 tokio::task::yield_now().await;
             }
-            let woken = self.core.env.timeout(pause, self.handle.wake.notified());
+            let woken = self
+                .tiering
+                .node
+                .env
+                .timeout(pause, self.handle.wake.notified());
             if woken.await.is_ok() {
                 poll = Backoff::default();
             }
@@ -207,7 +208,7 @@ impl UploadWorker {
 
     /// Gives each duty one turn, and returns the pause until the next pass.
     async fn pass(&mut self, poll: &mut Backoff) -> Duration {
-        let round = round(&self.core.config);
+        let round = round(&self.tiering.node.config);
         let mut pause = round;
         let mut is_polling = false;
         for duty in DUTIES {
@@ -232,7 +233,7 @@ impl UploadWorker {
     }
 
     async fn attempt(&mut self, duty: Duty) -> NextRun {
-        let now = self.core.env.now();
+        let now = self.tiering.node.env.now();
         let not_before = self.retries[duty as usize].not_before;
         if now < not_before {
             return NextRun::After(not_before - now);
@@ -274,15 +275,15 @@ impl UploadWorker {
     /// Records and logs a failure. Returns the pause before the duty is retried.
     fn note_failure(&mut self, duty: Duty, failure: &DutyError) -> Duration {
         let retry = &mut self.retries[duty as usize];
-        let max = Duration::from_millis(self.core.config.tier.retry_backoff_ms_max);
+        let max = Duration::from_millis(self.tiering.node.config.tier.retry_backoff_ms_max);
         let pause = retry.backoff.next(max);
-        retry.not_before = self.core.env.now().saturating_add(pause);
+        retry.not_before = self.tiering.node.env.now().saturating_add(pause);
         retry.failures = retry.failures.saturating_add(1);
-        if self.core.stop.is_cancelled() {
+        if self.tiering.node.stop.is_cancelled() {
             return pause;
         }
         tracing::warn!(
-            partition = %self.core.partition_name(self.id),
+            partition = %self.tiering.node.partition_name(self.id),
             reason = duty.name(),
             error = %failure,
             "a step of tiered storage failed; will retry"
@@ -324,13 +325,13 @@ impl UploadWorker {
 
     /// Returns the partition in the newest image. Fails unless the partition is open on this node.
     pub(in crate::tier) fn view(&self) -> Result<PartitionView, DutyError> {
-        let image = self.core.image();
+        let image = self.tiering.node.image();
         let view = || {
             let topic = image.topic_by_id(self.id.topic)?;
             Some(PartitionView {
                 record: image.partition(self.id)?.clone(),
-                config: self.core.topic_config(topic),
-                partition: self.core.partition(self.id).ok()?,
+                config: self.tiering.partitions.topic_config(topic),
+                partition: self.tiering.partitions.partition(self.id).ok()?,
                 topic: topic.clone(),
                 image: image.clone(),
             })
@@ -356,14 +357,14 @@ impl UploadWorker {
             return Err(error.clone().into());
         };
         self.tier.check().await?;
-        self.core.metadata.barrier().await?;
+        self.tiering.node.metadata.barrier().await?;
         if self.view()?.record.tier_seq() != view.record.tier_seq() {
             return Err(DutyError::Stale);
         }
         if self.last_damaged.replace(*key) != Some(*key) {
             self.tier.metrics.damaged.inc();
             tracing::error!(
-                partition = %self.core.partition_name(self.id), %key, %flaw,
+                partition = %self.tiering.node.partition_name(self.id), %key, %flaw,
                 "an object in the store is corrupt or missing"
             );
         }

@@ -12,12 +12,12 @@ use mainstem_config::{
 use mainstem_metadata::{Command, Image, MIN_INSYNC_CONFIG};
 
 use super::{
-    AlterOp, ConfigResource, Scope, derived, run_time, static_keys,
+    AlterOp, ConfigAdmin, ConfigResource, Scope, derived, run_time, static_keys,
     tier::check_default_cleanup,
     validate::{check_feature_level, check_values},
 };
 use crate::{
-    Core, TopicRef,
+    TopicRef,
     error_code::ErrorCode,
     partition::maintenance::disk_share,
     rights::{Permit, op},
@@ -38,18 +38,18 @@ struct Changes {
     delete: Vec<String>,
 }
 
-// === impl Core ===
+// === impl ConfigAdmin ===
 
-impl Core {
+impl ConfigAdmin {
     /// Changes some configs of a resource and leaves the others.
-    pub async fn alter_configs(
+    pub(crate) async fn alter_configs(
         self: &Arc<Self>,
         permit: Permit<op::AlterConfigs, &ConfigResource>,
         ops: Vec<Op>,
         validate_only: bool,
     ) -> Result<(), TopicError> {
         check_ops(&ops)?;
-        let image = self.image();
+        let image = self.node.image();
         let command = match permit.get() {
             ConfigResource::Topic(name) => Some(self.topic_command(&image, name, ops)?),
             ConfigResource::Broker(name) => self.broker_command(&image, self.scope(name)?, ops)?,
@@ -68,13 +68,13 @@ impl Core {
 
     /// Replaces all configs of a resource. Configs that the request omits are removed from the
     /// resource's layer, and other layers are unchanged.
-    pub async fn replace_configs(
+    pub(crate) async fn replace_configs(
         self: &Arc<Self>,
         permit: Permit<op::AlterConfigs, &ConfigResource>,
         configs: Vec<(String, Option<String>)>,
         validate_only: bool,
     ) -> Result<(), TopicError> {
-        let image = self.image();
+        let image = self.node.image();
         let resource = permit.get();
         let layer = match resource {
             ConfigResource::Topic(name) => image.topic(name).map(|topic| &topic.configs),
@@ -119,10 +119,10 @@ impl Core {
             return Err(TopicError::new(ErrorCode::InvalidRequest, message));
         }
         check_name(name)?;
-        let topic = self.find_topic(image, &TopicRef::Name(name));
+        let topic = TopicRef::Name(name).resolve(image);
         let own = topic.iter().flat_map(|topic| topic.configs.clone());
         let mut after: BTreeMap<String, String> = own.collect();
-        let defaults = self.topic_defaults();
+        let defaults = self.partitions.topic_defaults();
         let Changes {
             mut set,
             mut delete,
@@ -149,7 +149,7 @@ impl Core {
             );
             return Err(TopicError::new(ErrorCode::InvalidConfig, message));
         }
-        if let Some((name, value)) = disk_share::exemption(self, &topic, &set, &after) {
+        if let Some((name, value)) = disk_share::exemption(&self.partitions, &topic, &set, &after) {
             delete.retain(|deleted| *deleted != name);
             set.insert(name, value);
         }
@@ -181,7 +181,7 @@ impl Core {
                 Scope::Cluster => image.broker_configs.get(name),
                 Scope::Broker(id) => image.dynamic_config(id, name),
             };
-            dynamic.cloned().or_else(|| self.config.value_of(name))
+            dynamic.cloned().or_else(|| self.node.config.value_of(name))
         })?;
         if scope != Scope::Cluster && set.contains_key(PRODUCER_EXPIRY_MS) {
             // A replica that expires a producer early would, as the next leader, store that
@@ -194,7 +194,7 @@ impl Core {
             normalize_retention(value)?;
         }
         for (name, value) in std::mem::take(&mut set) {
-            if !static_keys::is_reload(&self.config, scope, &name, &value)? {
+            if !static_keys::is_reload(&self.node.config, scope, &name, &value)? {
                 set.insert(name, value);
             }
         }
@@ -222,7 +222,7 @@ impl Core {
         // The metadata does not know the configuration file, so the file's value is stored in place
         // of a deletion.
         if let Some(at) = delete.iter().position(|name| name == MIN_INSYNC_CONFIG)
-            && let Some(configured) = self.config.topic.changed_value_of(MIN_INSYNC_CONFIG)
+            && let Some(configured) = self.node.config.topic.changed_value_of(MIN_INSYNC_CONFIG)
         {
             set.insert(delete.remove(at), configured);
         }
@@ -232,21 +232,21 @@ impl Core {
     /// Commits a change of configs and waits for the log to apply the change, even if the caller is
     /// cancelled. A flush policy in the metadata must be in force.
     async fn commit(self: &Arc<Self>, command: Command) -> Result<(), TopicError> {
-        let core = self.clone();
+        let admin = self.clone();
         let alter = async move {
             let (topic, is_for_group) = match &command {
                 Command::AlterTopicConfigs { topic, .. } => (Some(*topic), false),
                 other => (None, matches!(other, Command::AlterGroupConfigs { .. })),
             };
-            core.metadata.propose(command).await?;
+            admin.node.metadata.propose(command).await?;
             match topic {
-                Some(topic) => core.settle_topic_configs(topic).await,
+                Some(topic) => admin.partitions.settle_topic_configs(topic).await,
                 None if is_for_group => {}
-                None => core.settle_configs().await,
+                None => admin.partitions.settle_configs().await,
             }
             Ok(())
         };
-        self.to_the_end("alter configs", alter).await
+        self.node.to_the_end("alter configs", alter).await
     }
 }
 

@@ -6,8 +6,7 @@
 use mainstem_config::ConfigKind;
 use mainstem_metadata::Image;
 
-use super::{ConfigEntry, ConfigSource};
-use crate::Core;
+use super::{ConfigAdmin, ConfigEntry, ConfigSource};
 
 /// The release of the `metadata.version` that ApiVersions reports.
 const KAFKA_VERSION: &str = "4.0-IV3";
@@ -25,7 +24,7 @@ pub(super) fn in_milliseconds(name: &str) -> Option<&'static str> {
     keys.find_map(|(hours, ms)| (hours == name).then_some(ms))
 }
 
-impl Core {
+impl ConfigAdmin {
     pub(super) fn derived_entries(&self, image: &Image) -> Vec<ConfigEntry> {
         let mut entries = vec![
             entry(
@@ -51,8 +50,8 @@ impl Core {
             ),
         ];
         entries.extend(IN_HOURS.into_iter().filter_map(|(name, in_ms)| {
-            let ms = self.config.value_of(in_ms)?.parse::<i64>().ok()?;
-            let source = if self.config.configured_value_of(in_ms).is_some() {
+            let ms = self.node.config.value_of(in_ms)?.parse::<i64>().ok()?;
+            let source = if self.node.config.configured_value_of(in_ms).is_some() {
                 ConfigSource::StaticBroker
             } else {
                 ConfigSource::Default
@@ -66,7 +65,7 @@ impl Core {
     }
 
     fn advertised_listeners(&self, image: &Image) -> String {
-        let own = image.brokers.get(&self.node_id());
+        let own = image.brokers.get(&self.node.node_id());
         let listeners = own.into_iter().flat_map(|broker| &broker.listeners);
         let listeners = listeners.map(|(name, at)| {
             let host = at.host.clone();
@@ -77,9 +76,9 @@ impl Core {
     }
 
     fn configured_listeners(&self) -> String {
-        let first = self.config.kafka_listen.iter();
+        let first = self.node.config.kafka_listen.iter();
         let first = first.map(|address| listener("kafka", address));
-        let named = self.config.kafka_listeners.0.iter();
+        let named = self.node.config.kafka_listeners.0.iter();
         let named = named.map(|(name, address)| listener(name, address));
         first.chain(named).collect::<Vec<_>>().join(",")
     }

@@ -9,9 +9,11 @@ use mainstem_config::{
 };
 use mainstem_metadata::{Image, TopicOrigin};
 
-use super::{ConfigEntry, ConfigResource, ConfigSource, INTERNAL_SEGMENT_BYTES, Scope};
+use super::{
+    ConfigAdmin, ConfigEntry, ConfigResource, ConfigSource, INTERNAL_SEGMENT_BYTES, Scope,
+};
 use crate::{
-    Core, TopicRef,
+    TopicRef,
     error_code::ErrorCode,
     rights::{Permit, op},
     topics::{TopicError, check_name},
@@ -31,21 +33,21 @@ const KIND_UNKNOWN: i8 = 0;
 /// A setting in one layer: the key's name in that layer, the value and the layer.
 type Synonym = (String, Option<String>, ConfigSource);
 
-// === impl Core ===
+// === impl ConfigAdmin ===
 
-impl Core {
+impl ConfigAdmin {
     /// Describes all configs of a resource, or only the existing configs among `keys`. The cluster
     /// default lists only the configs that were set.
-    pub fn describe_configs(
+    pub(crate) fn describe_configs(
         &self,
         permit: Permit<op::DescribeConfigs, &ConfigResource>,
         keys: Option<&[String]>,
     ) -> Result<Vec<ConfigEntry>, TopicError> {
-        let image = self.image();
+        let image = self.node.image();
         let mut entries = match permit.get() {
             ConfigResource::Topic(name) => {
                 check_name(name)?;
-                let topic = self.find_topic(&image, &TopicRef::Name(name))?;
+                let topic = TopicRef::Name(name).resolve(&image)?;
                 let overrides = topic.configs.clone().into_iter().collect();
                 self.topic_config_entries(&overrides, topic.internal)
             }
@@ -59,7 +61,7 @@ impl Core {
                 return Err(TopicError::new(ErrorCode::InvalidRequest, message));
             }
             ConfigResource::BrokerLogger(_) => {
-                let levels = self.config.value_of("mainstem.log.level");
+                let levels = self.node.config.value_of("mainstem.log.level");
                 logger_entries(&levels.unwrap_or_default())
             }
         };
@@ -75,8 +77,8 @@ impl Core {
         overrides: &BTreeMap<String, String>,
         is_internal: bool,
     ) -> Vec<ConfigEntry> {
-        let image = self.image();
-        let resolved = self.resolve_topic_config(overrides, is_internal);
+        let image = self.node.image();
+        let resolved = self.partitions.resolve_topic_config(overrides, is_internal);
         let is_shown = |key: &&TopicKey| {
             key.name != INTERNAL_SEGMENT_BYTES || overrides.contains_key(key.name)
         };
@@ -107,12 +109,12 @@ impl Core {
     }
 
     fn broker_entries(&self, image: &Image) -> Vec<ConfigEntry> {
-        let defaults = self.topic_defaults();
+        let defaults = self.partitions.topic_defaults();
         let entry = |key: &BrokerKey| {
             let value = match topic_key_of_synonym(key.name) {
                 Some(of_topics) => defaults.value_of(of_topics.name),
-                None => (image.dynamic_config(self.node_id(), key.name).cloned())
-                    .or_else(|| self.config.value_of(key.name)),
+                None => (image.dynamic_config(self.node.node_id(), key.name).cloned())
+                    .or_else(|| self.node.config.value_of(key.name)),
             };
             let mut entry = broker_entry(key, value, self.broker_synonyms(image, key));
             if key.name == "default.replication.factor" {
@@ -145,10 +147,10 @@ impl Core {
 
     /// Returns the layers that have a value for a broker key, with the effective layer first.
     pub(super) fn broker_synonyms(&self, image: &Image, key: &BrokerKey) -> Vec<Synonym> {
-        let own = image.per_broker_configs.get(&self.node_id());
+        let own = image.per_broker_configs.get(&self.node.node_id());
         let own = own.and_then(|configs| configs.get(key.name));
         let cluster = image.broker_configs.get(key.name);
-        let configured = self.config.configured_value_of(key.name);
+        let configured = self.node.config.configured_value_of(key.name);
         let layers = [
             (own, ConfigSource::DynamicBroker),
             (cluster, ConfigSource::DynamicDefaultBroker),

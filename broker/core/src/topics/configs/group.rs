@@ -4,11 +4,10 @@ use mainstem_config::{ConfigKind, GroupConfig, broker_key};
 use mainstem_metadata::{Command, GROUP_CONFIGS_MAX, GROUP_NAME_BYTES_MAX, Image};
 
 use super::{
-    AlterOp, ConfigEntry, ConfigSource,
+    AlterOp, ConfigAdmin, ConfigEntry, ConfigSource,
     share::{self, WORD_KEYS},
 };
 use crate::{
-    core::Core,
     error_code::ErrorCode,
     topics::{
         TopicError,
@@ -16,9 +15,9 @@ use crate::{
     },
 };
 
-// === impl Core ===
+// === impl ConfigAdmin ===
 
-impl Core {
+impl ConfigAdmin {
     /// Describes every config of a group, on this broker.
     pub(super) fn group_entries(
         &self,
@@ -28,7 +27,7 @@ impl Core {
         check_name(group)?;
         let entries = GROUP_KEYS.iter().map(|key| {
             let own = image.group_config(group, key.name);
-            let value = key.in_force(&self.config.group, own).to_string();
+            let value = key.in_force(&self.node.config.group, own).to_string();
             let inherited = broker_key(key.broker_key).map(|key| self.broker_synonyms(image, key));
             let mut synonyms = inherited.unwrap_or_default();
             if own.is_some() {
@@ -78,7 +77,7 @@ impl Core {
     ) -> Result<Command, TopicError> {
         check_name(group)?;
         let invalid = |message: String| Err(TopicError::new(ErrorCode::InvalidConfig, message));
-        let config = &self.config.group;
+        let config = &self.node.config.group;
         let mut set = std::collections::BTreeMap::new();
         let mut delete = Vec::new();
         for (name, op, value) in ops {

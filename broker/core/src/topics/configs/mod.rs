@@ -9,18 +9,34 @@ mod derived;
 mod describe;
 mod group;
 pub mod group_keys;
-pub(crate) mod run_time;
+mod run_time;
 pub mod share;
 mod static_keys;
 pub(super) mod tier;
 pub(crate) mod validate;
 
+use std::sync::Arc;
+
+use mainstem_metadata::{Image, TopicOrigin};
 use mainstem_record::BrokerId;
 
-use crate::{core::Core, error_code::ErrorCode, rights::Resource, topics::TopicError};
+use crate::{
+    cluster::brokers::data_brokers,
+    error_code::ErrorCode,
+    node::LocalNode,
+    partition::Partitions,
+    rights::Resource,
+    topics::{REPLICAS_USUAL, TopicError},
+};
 
 /// A topic config that Kafka accepts, but describes only if set.
 const INTERNAL_SEGMENT_BYTES: &str = "internal.segment.bytes";
+
+/// Describes, validates and alters the configs of topics, brokers and groups.
+pub(crate) struct ConfigAdmin {
+    pub(crate) node: Arc<LocalNode>,
+    pub(crate) partitions: Arc<Partitions>,
+}
 
 /// The resource whose configs a request names.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -105,13 +121,23 @@ pub enum AlterOp {
     Subtract,
 }
 
-// === impl Core ===
+// === impl ConfigAdmin ===
 
-impl Core {
+impl ConfigAdmin {
+    /// Returns the replication factor of a topic whose creator has specified none.
+    pub(super) fn usual_replicas(&self, image: &Image, origin: TopicOrigin) -> usize {
+        let configured = self.node.config.kafka.default_replication_factor;
+        match usize::try_from(configured) {
+            Ok(count) if origin != TopicOrigin::Internal => count,
+            // Offline brokers count too, because the factor stays fixed afterwards.
+            _ => data_brokers(image).count().clamp(1, REPLICAS_USUAL),
+        }
+    }
+
     /// Parses the name of a broker resource. As in Kafka, a broker answers only for itself and for
     /// the cluster default.
     fn scope(&self, name: &str) -> Result<Scope, TopicError> {
-        let id = self.node_id();
+        let id = self.node.node_id();
         if name.is_empty() {
             return Ok(Scope::Cluster);
         }

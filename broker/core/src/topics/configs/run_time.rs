@@ -1,16 +1,14 @@
-//! Validates the broker keys of [`RUN_TIME_KEYS`], and looks up their effective values.
+//! Validates the broker keys of [`mainstem_config::RUN_TIME_KEYS`].
 
-use std::str::FromStr;
-
-use mainstem_config::{RUN_TIME_KEYS, broker_key};
+use mainstem_config::broker_key;
 use mainstem_metadata::{FeatureLevel, Image};
-use mainstem_record::BrokerId;
 
-use crate::{BrokerError, Core, error_code::ErrorCode, topics::TopicError};
+use super::ConfigAdmin;
+use crate::{BrokerError, error_code::ErrorCode, topics::TopicError};
 
 const PRESENCE_ENABLE: &str = "mqtt.presence.enable";
 
-/// Validates a new value, and returns the spelling that [`in_force`] parses.
+/// Validates a new value, and returns the spelling that [`crate::node::in_force`] parses.
 pub(super) fn normalize(image: &Image, name: &str, value: &str) -> Result<String, TopicError> {
     let reason = match broker_key(name).map(|key| key.normalize(value)) {
         // An older node would describe the value without applying it.
@@ -33,25 +31,10 @@ pub(super) fn normalize(image: &Image, name: &str, value: &str) -> Result<String
     Err(TopicError::new(ErrorCode::InvalidRequest, message))
 }
 
-/// Returns a key's dynamic value for this broker or for all brokers, or else the `configured`
-/// value.
-pub(crate) fn in_force<T: FromStr>(image: &Image, node: BrokerId, name: &str, configured: T) -> T {
-    debug_assert!(RUN_TIME_KEYS.contains(&name), "{name} is read-only");
-    let dynamic = image.dynamic_config(node, name);
-    dynamic
-        .and_then(|text| text.parse().ok())
-        .unwrap_or(configured)
-}
-
-impl Core {
-    /// Returns the effective value of one of [`RUN_TIME_KEYS`] at this node. `configured` is the
-    /// value in the node's configuration.
-    pub fn in_force<T: FromStr>(&self, name: &str, configured: T) -> T {
-        in_force(&self.image(), self.node_id(), name, configured)
-    }
-
+impl ConfigAdmin {
     /// Whether `mqtt.presence.enable` is in force at this node.
-    pub fn wants_presence(&self) -> bool {
-        self.in_force(PRESENCE_ENABLE, self.config.mqtt.presence_enable)
+    pub(crate) fn wants_presence(&self) -> bool {
+        self.node
+            .in_force(PRESENCE_ENABLE, self.node.config.mqtt.presence_enable)
     }
 }

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use mainstem_config::TopicConfig;
 use mainstem_metadata::{ApplyError, FeatureLevel, Image, Topic, TopicOrigin};
 
+use super::ConfigAdmin;
 use crate::{
-    core::Core,
     error_code::ErrorCode,
     tier::tiered_topics,
     topics::{NewTopic, TopicError},
@@ -19,16 +19,17 @@ fn invalid(message: impl Into<String>) -> Result<(), TopicError> {
     Err(TopicError::new(ErrorCode::InvalidConfig, message.into()))
 }
 
-// === impl Core ===
+// === impl ConfigAdmin ===
 
-impl Core {
+impl ConfigAdmin {
     /// Whether `mainstem.tier.new.topics` tiers a new topic that does not set
     /// `remote.storage.enable`.
     pub(in crate::topics) fn tiers_new_topic(&self, image: &Image, new: &NewTopic) -> bool {
-        self.config.tier.new_topics
+        self.node.config.tier.new_topics
             && image.feature_level >= FeatureLevel::V2
             && new.origin != TopicOrigin::Internal
             && !self
+                .partitions
                 .resolve_topic_config(&new.configs, false)
                 .cleanup
                 .compact
@@ -43,7 +44,7 @@ impl Core {
     ) -> Result<(), TopicError> {
         let is_internal = before.is_some_and(|topic| topic.internal);
         let was_tiered = before.is_some_and(Topic::is_tiered);
-        let config = self.resolve_topic_config(configs, is_internal);
+        let config = self.partitions.resolve_topic_config(configs, is_internal);
         if !config.remote_storage_enable {
             return if was_tiered && !config.remote_log_delete_on_disable {
                 invalid(ApplyError::TierDeletionNotAllowed.to_string())
@@ -52,7 +53,7 @@ impl Core {
             };
         }
         // The retention of an already tiered topic can still be changed.
-        if !was_tiered && !self.config.tier.enable {
+        if !was_tiered && !self.node.config.tier.enable {
             return invalid(
                 "tiered storage is disabled on this broker: remote.storage.enable needs \
                  remote.log.storage.system.enable",

@@ -25,7 +25,7 @@ impl Rig {
             at_least_one_batch: true,
             end: Offset(1),
         };
-        self.core.read_replica(&self.partition, read).await
+        self.core.routing.read_replica(&self.partition, read).await
     }
 
     /// The first result that does not ask for a retry.

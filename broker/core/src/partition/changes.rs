@@ -9,7 +9,7 @@ use mainstem_metadata::{Image, Metadata};
 use mainstem_record::PartitionId;
 use tokio::sync::watch;
 
-use super::Core;
+use super::Partitions;
 
 /// The number of entries at which [`PartitionWaiters`] starts to remove entries without waiters.
 const PRUNED_FROM: usize = 1024;
@@ -28,19 +28,19 @@ pub struct PartitionChanges {
 #[derive(Default)]
 pub(crate) struct PartitionWaiters(DashMap<PartitionId, watch::Sender<()>>);
 
-// === impl Core ===
+// === impl Partitions ===
 
-impl Core {
+impl Partitions {
     /// Creates a change feed for a task that runs as long as the node does. The first wait reports
     /// all partitions as changed.
-    pub fn partition_changes(&self) -> PartitionChanges {
-        let mut versions = self.metadata.changes();
+    pub(crate) fn partition_changes(&self) -> PartitionChanges {
+        let mut versions = self.node.metadata.changes();
         versions.mark_changed();
         PartitionChanges {
-            metadata: self.metadata.clone(),
+            metadata: self.node.metadata.clone(),
             versions,
             seen: Arc::default(),
-            hosted: self.replication.changed_partitions(),
+            hosted: self.node.replication.changed_partitions(),
         }
     }
 }

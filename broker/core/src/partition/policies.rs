@@ -40,7 +40,7 @@ pub(crate) fn flush_of(policy: FlushPolicy) -> SegmentFlush {
 // === impl TopicConfigs ===
 
 impl TopicConfigs {
-    pub(super) fn new(config: Arc<Config>, metadata: Metadata, disk_bytes: u64) -> Self {
+    pub(crate) fn new(config: Arc<Config>, metadata: Metadata, disk_bytes: u64) -> Self {
         Self {
             config,
             metadata,

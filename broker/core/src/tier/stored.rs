@@ -20,8 +20,8 @@ use mainstem_tier::{
 use parking_lot::Mutex;
 use uuid::Uuid;
 
-use super::{is_reachable, remote_read::UNANSWERED};
-use crate::{Isolation, core::Core, tier::Tier};
+use super::Tiering;
+use crate::{Isolation, cluster::brokers::is_reachable, tier::Tier};
 
 /// The cache's directory, in the data directory.
 const CACHE_DIR: &str = "tier-cache";
@@ -41,7 +41,9 @@ const MANIFEST_GRACE: Duration = Duration::from_secs(10);
 /// The maximum number of corrupt objects that are tracked.
 const DAMAGED_MAX: usize = 1024;
 /// The segment id in errors of tiered reads. Only the manifest knows the real id.
-pub(super) const UNKNOWN_SEGMENT: SegmentId = SegmentId(Uuid::nil());
+pub(crate) const UNKNOWN_SEGMENT: SegmentId = SegmentId(Uuid::nil());
+/// The error for records that other brokers or the store have, or may have, but have not sent.
+pub(crate) const UNANSWERED: ReadError = ReadError::Io(std::io::ErrorKind::NotConnected);
 
 /// A node's reads from the store.
 pub(crate) struct StoreReads {
@@ -52,7 +54,7 @@ pub(crate) struct StoreReads {
 
 /// The dictionary of a tiered segment.
 struct StoredDictionary {
-    core: Arc<Core>,
+    tiering: Arc<Tiering>,
     entry: Entry,
 }
 
@@ -62,7 +64,7 @@ pub(crate) fn is_only_stored(record: &PartitionRecord, from: Offset) -> bool {
 }
 
 /// Returns the segment of the chain that holds `from`, or else the first segment after `from`.
-pub(super) fn segment_at(record: &PartitionRecord, from: Offset) -> Option<&SegmentRecord> {
+pub(crate) fn segment_at(record: &PartitionRecord, from: Offset) -> Option<&SegmentRecord> {
     // Most readers are near the end.
     let newest_first = record.segments.iter().rev();
     newest_first
@@ -127,33 +129,33 @@ impl DictionarySource for StoredDictionary {
     fn read(&self, range: Range<u64>) -> BoxFuture<'_, Result<Option<Bytes>, ReadError>> {
         Box::pin(async move {
             let reading = self
-                .core
+                .tiering
                 .store_reader()?
                 .read_dictionary(&self.entry, range);
-            self.core.try_store(reading).await
+            self.tiering.try_store(reading).await
         })
     }
 }
 
-// === impl Core ===
+// === impl Tiering ===
 
-impl Core {
+impl Tiering {
     /// Whether `from` is tiered and no other live broker holds the segment.
     pub(crate) fn is_left_to_store(&self, id: PartitionId, from: Offset) -> bool {
-        let image = self.image();
+        let image = self.node.image();
         let Some(record) = image
             .partition(id)
             .filter(|record| from < record.tier_end())
         else {
             return false;
         };
-        let mut others = holders(&image, record, from).filter(|node| *node != self.node_id());
+        let mut others = holders(&image, record, from).filter(|node| *node != self.node.node_id());
         !others.any(|node| is_reachable(&image, node))
     }
 
     /// Whether a read from `from` on is expected to go to the store, and so may have to wait.
-    pub fn needs_store(&self, id: PartitionId, from: Offset) -> bool {
-        let image = self.image();
+    pub(crate) fn needs_store(&self, id: PartitionId, from: Offset) -> bool {
+        let image = self.node.image();
         let record = image
             .partition(id)
             .filter(|record| from < record.tier_end());
@@ -164,17 +166,17 @@ impl Core {
 
     /// Returns the time that a Fetch waits for the store.
     pub(crate) fn store_wait(&self) -> Duration {
-        let configured = self.config.tier.fetch_wait_ms_max;
-        Duration::from_millis(self.in_force("remote.fetch.max.wait.ms", configured))
+        let configured = self.node.config.tier.fetch_wait_ms_max;
+        Duration::from_millis(self.node.in_force("remote.fetch.max.wait.ms", configured))
     }
 
-    /// Like [`Core::read_replica_isolated`], but reads from the store. Tiered records are below the
-    /// last stable offset, and the segment's index lists all aborted transactions.
+    /// Like `Routing::read_replica_isolated`, but reads from the store. Tiered records are below
+    /// the last stable offset, and the segment's index lists all aborted transactions.
     ///
     /// # Errors
     /// [`ReadError::Io`] while the store fails; [`ReadError::Damaged`], [`ReadError::OutOfRange`],
     /// [`ReadError::Removed`].
-    pub(super) async fn read_stored(
+    pub(crate) async fn read_stored(
         &self,
         id: PartitionId,
         read: Read,
@@ -184,8 +186,8 @@ impl Core {
         found.map_err(|error| self.unless_held(id, error))
     }
 
-    /// Like [`Core::read_stored`], but reports corruption even if other brokers hold the segment.
-    pub(super) async fn read_pack(
+    /// Like [`Self::read_stored`], but reports corruption even if other brokers hold the segment.
+    pub(crate) async fn read_pack(
         &self,
         id: PartitionId,
         read: Read,
@@ -202,7 +204,7 @@ impl Core {
     /// Returns the tiered segment that holds `from`, or else the first one after `from`. Returns
     /// `None` if there is none, or if the manifest is missing or corrupt. A plain read then
     /// diagnoses the fault.
-    pub(super) async fn stored_view(
+    pub(crate) async fn stored_view(
         self: &Arc<Self>,
         id: PartitionId,
         from: Offset,
@@ -212,15 +214,15 @@ impl Core {
         let entry = self.try_store(reader.entry_at(&tiered, from)).await?;
         Ok(entry.flatten().map(|entry| {
             let dictionary = entry.dictionary_range().map(|_| {
-                let core = self.clone();
-                Box::new(StoredDictionary { core, entry }) as Box<dyn DictionarySource>
+                let tiering = self.clone();
+                Box::new(StoredDictionary { tiering, entry }) as Box<dyn DictionarySource>
             });
             SegmentView::elsewhere(id, entry.id, entry.base..entry.end, dictionary)
         }))
     }
 
     /// Looks up matching batches in the stored dictionary of the segment at `from`.
-    pub(super) async fn matching_stored(
+    pub(crate) async fn matching_stored(
         &self,
         id: PartitionId,
         from: Offset,
@@ -237,7 +239,7 @@ impl Core {
 
     /// Reads the batches of `hits` from `from` on. Returns `None` if the pack is missing or
     /// corrupt.
-    pub(super) async fn read_stored_hits(
+    pub(crate) async fn read_stored_hits(
         &self,
         id: PartitionId,
         hits: &mainstem_tier::Hits,
@@ -251,7 +253,7 @@ impl Core {
     }
 
     /// Looks for a tiered record by timestamp. See [`mainstem_tier::Reader::find`].
-    pub(super) async fn find_stored(
+    pub(crate) async fn find_stored(
         &self,
         id: PartitionId,
         offsets: Range<Offset>,
@@ -262,7 +264,7 @@ impl Core {
         let search = &TimeSearch {
             sought,
             offsets,
-            decompressed_bytes_max: self.config.storage.decompressed_batch_bytes_max,
+            decompressed_bytes_max: self.node.config.storage.decompressed_batch_bytes_max,
         };
         let ask = |tiered| async move { reader.find(&tiered, search).await };
         let found = self.ask_store(id, from, TIME_LIMIT, ask).await;
@@ -290,7 +292,7 @@ impl Core {
 
     /// Returns the manifest for a read from `from` on. Fails if the store cannot be used.
     fn tiered(&self, id: PartitionId, from: Offset) -> Result<Tiered, ReadError> {
-        let image = self.image();
+        let image = self.node.image();
         let record = image.partition(id).ok_or(ReadError::Removed)?;
         let log_start = record.log_start;
         let end = record.tier_end();
@@ -313,7 +315,11 @@ impl Core {
         &self,
         asking: impl Future<Output = Result<T, Failure>>,
     ) -> Result<Option<T>, ReadError> {
-        let answer = self.env.timeout(self.read_limit(), Box::pin(asking)).await;
+        let answer = self
+            .node
+            .env
+            .timeout(self.read_limit(), Box::pin(asking))
+            .await;
         match answer.map_err(|_| UNANSWERED)? {
             Err(failure) if matches!(failure.fault, Fault::Unavailable(_)) => Err(UNANSWERED),
             answer => Ok(answer.ok()),
@@ -342,11 +348,11 @@ impl Core {
                     tracing::debug!(key = %failure.key, error, "failed to read from the store");
                     break;
                 }
-                self.metadata.barrier().await.map_err(|_| UNANSWERED)?;
+                self.node.metadata.barrier().await.map_err(|_| UNANSWERED)?;
                 if self.tiered(id, from)? != tiered {
                     continue;
                 }
-                if !tier.reads.is_confirmed(&failure, self.env.now()) {
+                if !tier.reads.is_confirmed(&failure, self.node.env.now()) {
                     if failure.fault == Fault::Missing {
                         tier.check().await.map_err(|_| UNANSWERED)?;
                         if missing.replace(failure.key) != Some(failure.key) {
@@ -355,34 +361,34 @@ impl Core {
                     }
                     self.report_damage(tier, id, &failure);
                 }
-                if tier.reads.awaits_repair(failure.key, self.env.now()) {
+                if tier.reads.awaits_repair(failure.key, self.node.env.now()) {
                     break;
                 }
                 return Err(self.damage_at(id, from, failure.end));
             }
             Err(UNANSWERED)
         };
-        let answer = self.env.timeout(limit, Box::pin(attempts)).await;
+        let answer = self.node.env.timeout(limit, Box::pin(attempts)).await;
         answer.unwrap_or(Err(UNANSWERED))
     }
 
     fn report_damage(&self, tier: &Tier, id: PartitionId, failure: &Failure) {
-        tier.reads.confirm(failure, self.env.now());
+        tier.reads.confirm(failure, self.node.env.now());
         tier.metrics.damaged.inc();
         self.report_tier_damage(failure.key);
         tracing::error!(
-            partition = %self.partition_name(id), key = %failure.key, error = %failure.fault,
+            partition = %self.node.partition_name(id), key = %failure.key, error = %failure.fault,
             "failed to read tiered records"
         );
     }
 
     /// Converts corruption in the store to [`UNANSWERED`] while another broker may still have the
     /// records.
-    pub(super) fn unless_held(&self, id: PartitionId, error: ReadError) -> ReadError {
-        let image = self.image();
+    pub(crate) fn unless_held(&self, id: PartitionId, error: ReadError) -> ReadError {
+        let image = self.node.image();
         if let ReadError::Damaged { base, .. } = error
             && let Some(record) = image.partition(id)
-            && holders(&image, record, base).any(|node| node != self.node_id())
+            && holders(&image, record, base).any(|node| node != self.node.node_id())
         {
             return UNANSWERED;
         }
@@ -392,7 +398,7 @@ impl Core {
     /// Builds the error for the records from `from` up to `end` that are corrupt in the store. The
     /// range ends where a broker may have the records.
     fn damage_at(&self, id: PartitionId, from: Offset, end: Offset) -> ReadError {
-        let image = self.image();
+        let image = self.node.image();
         let Some(record) = image.partition(id) else {
             return ReadError::Removed;
         };
@@ -410,7 +416,7 @@ impl Core {
 }
 
 /// Returns the brokers, live or not, that have a complete copy of the sealed segment at `from`.
-pub(super) fn holders<'a>(
+pub(crate) fn holders<'a>(
     image: &'a Image,
     record: &'a PartitionRecord,
     from: Offset,

@@ -9,7 +9,7 @@ use mainstem_record::{LeaderEpoch, Member, PartitionId, PartitionIndex};
 use mainstem_replication::NotLed;
 use tokio::sync::watch;
 
-use super::Core;
+use super::Partitions;
 use crate::{TopicRef, error_code::ErrorCode};
 
 /// The longest wait for created partitions to open, and for deleted partitions to disappear.
@@ -71,21 +71,16 @@ pub(crate) fn check_epoch(
     }
 }
 
-// === impl Core ===
+// === impl Partitions ===
 
-impl Core {
-    /// This broker's id and incarnation.
-    pub fn me(&self) -> Member {
-        self.replication.me()
-    }
-
+impl Partitions {
     /// Returns a partition that this node leads and has open.
-    pub fn led(&self, id: PartitionId) -> Result<Partition, NotLed> {
-        self.replication.led(id)
+    pub(crate) fn led(&self, id: PartitionId) -> Result<Partition, NotLed> {
+        self.node.replication.led(id)
     }
 
     /// Whether this node leads the partition, according to the newest image.
-    pub fn leads(&self, id: PartitionId) -> bool {
+    pub(crate) fn leads(&self, id: PartitionId) -> bool {
         self.led(id).is_ok()
     }
 
@@ -94,9 +89,9 @@ impl Core {
         matches!(self.led(id), Err(NotLed::Opening))
     }
 
-    /// Like [`Core::led`], but fails with the error code for a client. A failed partition may still
+    /// Like [`Self::led`], but fails with the error code for a client. A failed partition may still
     /// be returned for reading.
-    pub fn partition(&self, id: PartitionId) -> Result<Partition, ErrorCode> {
+    pub(crate) fn partition(&self, id: PartitionId) -> Result<Partition, ErrorCode> {
         let led = self.led(id).or_else(|why| match why {
             NotLed::Failed(_) => self.readable_after_failure(id).ok_or(why),
             why => Err(why),
@@ -108,17 +103,18 @@ impl Core {
     /// watermark may be below one that consumers have seen. Such a consumer would get an
     /// out-of-range error and reset the position.
     fn readable_after_failure(&self, id: PartitionId) -> Option<Partition> {
-        let log = self.replication.held(id)?;
-        let image = self.image();
+        let log = self.node.replication.held(id)?;
+        let image = self.node.image();
         let open = image.partition(id)?.active()?;
         // A restart forgets the high watermark, and only a sole replica can derive the value from
         // the local log.
-        let knows_high_watermark = open.leader_member() == self.me() || open.replicas.len() == 1;
+        let knows_high_watermark =
+            open.leader_member() == self.node.me() || open.replicas.len() == 1;
         (knows_high_watermark && log.ends().committed_end >= open.base).then_some(log)
     }
 
-    /// Like [`Core::partition`], but rejects a failed partition, on which appends would wait.
-    pub fn writable_partition(&self, id: PartitionId) -> Result<Partition, ErrorCode> {
+    /// Like [`Self::partition`], but rejects a failed partition, on which appends would wait.
+    pub(crate) fn writable_partition(&self, id: PartitionId) -> Result<Partition, ErrorCode> {
         if self.is_broken(id) {
             return Err(ErrorCode::KafkaStorageError);
         }
@@ -128,24 +124,24 @@ impl Core {
     /// Looks up the topic of a produce request. An unknown partition is looked up again in the
     /// newest metadata, because a client may learn of a new partition before the leader does. If
     /// the first batch were rejected, a later batch could overtake the first.
-    pub async fn topic_to_produce(
+    pub(crate) async fn topic_to_produce(
         &self,
         topic: &TopicRef<'_>,
         index: PartitionIndex,
     ) -> Result<Arc<Topic>, ErrorCode> {
-        let found = self.find_topic(&self.image(), topic);
+        let found = topic.resolve(&self.node.image());
         let count = found.as_ref().map_or(0, |topic| topic.partitions.len());
         let is_known = usize::try_from(index.0).is_ok_and(|index| index < count);
-        if is_known || !self.is_cluster() || self.metadata.leader().is_none() {
+        if is_known || !self.node.is_cluster() || self.node.metadata.leader().is_none() {
             return found;
         }
-        let barrier = Box::pin(self.metadata.barrier());
+        let barrier = Box::pin(self.node.metadata.barrier());
         // After a timeout or an error, the local image decides.
-        let _ = self.env.timeout(NEW_PARTITION_WAIT_MAX, barrier).await;
-        self.find_topic(&self.image(), topic)
+        let _ = self.node.env.timeout(NEW_PARTITION_WAIT_MAX, barrier).await;
+        topic.resolve(&self.node.image())
     }
 
-    /// Like [`Core::writable_partition`], but waits for a new partition to be opened, so that a
+    /// Like [`Self::writable_partition`], but waits for a new partition to be opened, so that a
     /// later batch cannot overtake a rejected first batch.
     pub(crate) async fn partition_to_produce(
         &self,
@@ -153,28 +149,28 @@ impl Core {
     ) -> Result<Partition, ErrorCode> {
         let found = self.writable_partition(id);
         let is_new = |record: &Arc<PartitionRecord>| record.epoch() == record.first_epoch;
-        if found.is_ok() || !self.image().partition(id).is_some_and(is_new) {
+        if found.is_ok() || !self.node.image().partition(id).is_some_and(is_new) {
             return found;
         }
         if self.is_opening(id) {
             let limit = NEW_PARTITION_WAIT_MAX;
-            self.replication.settled(&[id], limit).await;
+            self.node.replication.settled(&[id], limit).await;
         }
         self.writable_partition(id)
     }
 
     /// Returns the partitions that this node leads, ordered by id. The leader makes all decisions
     /// about a partition's segments.
-    pub fn led_partitions(&self) -> Vec<Partition> {
-        let mut partitions = self.replication.all_held();
+    pub(crate) fn led_partitions(&self) -> Vec<Partition> {
+        let mut partitions = self.node.replication.all_held();
         partitions.retain(|partition| self.leads(partition.id()));
         partitions
     }
 
     /// Returns the number of the partition's in-sync replicas, and the number that the high
     /// watermark needs.
-    pub fn in_sync(&self, id: PartitionId) -> (usize, usize) {
-        let image = self.image();
+    pub(crate) fn in_sync(&self, id: PartitionId) -> (usize, usize) {
+        let image = self.node.image();
         let open = image.partition(id).and_then(|record| record.active());
         open.map_or((0, 1), |open| {
             (
@@ -185,53 +181,45 @@ impl Core {
     }
 
     /// Returns the number of replicas of a partition's open segment.
-    pub fn replica_count(&self, id: PartitionId) -> usize {
-        let image = self.image();
+    pub(crate) fn replica_count(&self, id: PartitionId) -> usize {
+        let image = self.node.image();
         let record = image.partition(id);
         let open = record.and_then(|record: &Arc<PartitionRecord>| record.active());
         open.map_or(0, |open| open.replicas.len())
     }
 
     /// Returns a channel that changes whenever this node gains or loses a leadership.
-    pub fn led_changes(&self) -> watch::Receiver<u64> {
-        self.replication.changes()
+    pub(crate) fn led_changes(&self) -> watch::Receiver<u64> {
+        self.node.replication.changes()
     }
 
     /// Waits up to [`SETTLE_LIMIT`] until the `partitions` that this node leads accept appends, and
     /// the deleted ones are gone.
     pub(crate) async fn settled(&self, partitions: &[PartitionId]) {
-        self.replication.settled(partitions, SETTLE_LIMIT).await;
-    }
-
-    /// Waits up to `limit` for this node's image to reach `version`. Returns false on a timeout.
-    pub async fn has_applied(&self, version: u64, limit: Duration) -> bool {
-        let mut changes = self.metadata.changes();
-        let applied = async {
-            while self.image().version < version {
-                changes.changed().await.ok()?;
-            }
-            Some(())
-        };
-        matches!(self.env.timeout(limit, applied).await, Ok(Some(())))
+        self.node
+            .replication
+            .settled(partitions, SETTLE_LIMIT)
+            .await;
     }
 
     /// Waits up to [`SETTLE_LIMIT`] until all local partitions use the current configs.
     pub(crate) async fn settle_configs(&self) {
-        let all = self.replication.all_held();
+        let all = self.node.replication.all_held();
         let ids: Vec<PartitionId> = all.iter().map(Partition::id).collect();
         self.settled(&ids).await;
     }
 
-    /// Like [`Core::settle_configs`], for the partitions of one topic.
+    /// Like [`Self::settle_configs`], for the partitions of one topic.
     pub(crate) async fn settle_topic_configs(&self, topic: mainstem_record::TopicId) {
         let count = self
+            .node
             .image()
             .topic_by_id(topic)
             .map_or(0, |found| found.partitions.len());
         let indexes = (0..).map(PartitionIndex).take(count);
         let ids = indexes.map(|index| PartitionId { topic, index });
         let ids: Vec<_> = ids
-            .filter(|id| self.replication.held(*id).is_some())
+            .filter(|id| self.node.replication.held(*id).is_some())
             .collect();
         self.settled(&ids).await;
     }
