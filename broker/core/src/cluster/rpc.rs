@@ -13,14 +13,16 @@ use std::{
 };
 
 use bytes::Bytes;
-use mainstem_peers::{Peers, Service};
+use mainstem_peers::Service;
 use mainstem_record::{BrokerId, PartitionId};
 
-use super::quorum::{self, Quorum, QuorumReplica};
+use super::{
+    ClusterAdmin,
+    quorum::{self, Quorum, QuorumReplica},
+};
 use crate::{
     calls::{Endpoint, Incoming, Reply, malformed, stopping},
     codec::{self, Reader, Writer, layout},
-    core::Core,
 };
 
 /// The version of all bodies.
@@ -48,31 +50,41 @@ layout! {
 }
 
 /// Serves [`Service::ADMIN`], whatever the roles of this node.
-pub(crate) fn serve(core: &Arc<Core>, peers: &Peers) {
-    Endpoint::calls(Arc::downgrade(core), reply).serve_on(peers, Service::ADMIN);
+pub(crate) fn serve(admin: &Arc<ClusterAdmin>) {
+    Endpoint::calls(Arc::downgrade(admin), reply).serve_on(&admin.node, Service::ADMIN);
 }
 
 /// Asks `leader` for the state of the quorum. Returns `None` if that node does not answer, or does
 /// not lead the quorum.
-pub(super) async fn describe_quorum(core: &Core, leader: BrokerId) -> Option<Quorum> {
-    let answer = call(core, leader, Call::Quorum, QUORUM_LIMIT).await?;
+pub(super) async fn describe_quorum(admin: &ClusterAdmin, leader: BrokerId) -> Option<Quorum> {
+    let answer = call(admin, leader, Call::Quorum, QUORUM_LIMIT).await?;
     codec::decode(VERSION, &answer)?
 }
 
 /// Asks a leader to hand over partitions. The caller reads the outcome from the metadata.
-pub(super) async fn transfer(core: &Core, leader: BrokerId, moves: &[(PartitionId, BrokerId)]) {
-    call(core, leader, Call::Transfer(moves.to_vec()), TRANSFER_LIMIT).await;
+pub(super) async fn transfer(
+    admin: &ClusterAdmin,
+    leader: BrokerId,
+    moves: &[(PartitionId, BrokerId)],
+) {
+    call(
+        admin,
+        leader,
+        Call::Transfer(moves.to_vec()),
+        TRANSFER_LIMIT,
+    )
+    .await;
 }
 
 /// Asks `node` for the number of MQTT connections. Returns `None` if the node does not answer.
-pub(super) async fn mqtt_clients(core: &Core, node: BrokerId) -> Option<u64> {
-    let answer = call(core, node, Call::Clients, QUORUM_LIMIT).await?;
+pub(super) async fn mqtt_clients(admin: &ClusterAdmin, node: BrokerId) -> Option<u64> {
+    let answer = call(admin, node, Call::Clients, QUORUM_LIMIT).await?;
     codec::decode(VERSION, &answer)
 }
 
-async fn call(core: &Core, to: BrokerId, call: Call, limit: Duration) -> Option<Bytes> {
+async fn call(admin: &ClusterAdmin, to: BrokerId, call: Call, limit: Duration) -> Option<Bytes> {
     let body = codec::encode(VERSION, &call);
-    let peers = core.access()?.peers();
+    let peers = admin.node.peers.as_ref()?;
     let answer = peers.call_when_free(to, Service::ADMIN, body, limit).await;
     answer
         .inspect_err(|error| tracing::debug!(node = %to, %error, "admin call failed"))
@@ -80,24 +92,28 @@ async fn call(core: &Core, to: BrokerId, call: Call, limit: Duration) -> Option<
 }
 
 /// Executes a request and returns the response, or `None` if the body is malformed.
-async fn answer(core: &Core, body: &[u8]) -> Option<Bytes> {
+async fn answer(admin: &ClusterAdmin, body: &[u8]) -> Option<Bytes> {
     Some(match codec::decode(VERSION, body)? {
-        Call::Quorum => codec::encode(VERSION, &quorum::describe_here(core)),
+        Call::Quorum => codec::encode(VERSION, &quorum::describe_here(admin)),
         Call::Transfer(moves) => {
-            core.replication.transfer_leadership(moves).await;
+            admin.node.replication.transfer_leadership(moves).await;
             codec::encode(VERSION, &())
         }
         Call::Clients => codec::encode(
             VERSION,
-            &core.mqtt_clients.load(std::sync::atomic::Ordering::Relaxed),
+            &admin
+                .mqtt_clients
+                .load(std::sync::atomic::Ordering::Relaxed),
         ),
     })
 }
 
-async fn reply(core: Weak<Core>, call: Incoming) -> Reply {
-    let core = core.upgrade().filter(|core| !core.stop.is_cancelled());
-    let core = core.ok_or_else(stopping)?;
-    answer(&core, &call.body).await.ok_or_else(malformed)
+async fn reply(admin: Weak<ClusterAdmin>, call: Incoming) -> Reply {
+    let admin = admin
+        .upgrade()
+        .filter(|admin| !admin.node.stop.is_cancelled());
+    let admin = admin.ok_or_else(stopping)?;
+    answer(&admin, &call.body).await.ok_or_else(malformed)
 }
 
 #[cfg(test)]

@@ -15,8 +15,8 @@ use mainstem_env::BoxFuture;
 use mainstem_peers::Service;
 use mainstem_record::{Offset, PartitionId, TimestampMs};
 
-use super::{CALL_TIMEOUT, Leader, read_wire::Answer, wire::VERSION};
-use crate::{codec, core::Core};
+use super::{CALL_TIMEOUT, Leader, Routing, read_wire::Answer, wire::VERSION};
+use crate::codec;
 
 const QUESTION: u8 = 5;
 
@@ -30,11 +30,11 @@ pub(super) fn decode(body: &[u8]) -> Option<(PartitionId, TimestampMs)> {
     (kind == QUESTION).then_some(question)
 }
 
-impl Core {
+impl Routing {
     /// Returns the offsets that may hold such publishes from `since` on. No such publish lies below
     /// the range. The range is `0..0` unless the leader has evicted sessions. Returns `None` if the
     /// leader cannot answer now. Needs feature level 3.
-    pub fn evicted_qos2(
+    pub(crate) fn evicted_qos2(
         &self,
         id: PartitionId,
         since: TimestampMs,
@@ -56,7 +56,7 @@ impl Core {
         })
     }
 
-    /// Answers [`Core::evicted_qos2`] locally. Returns `None` unless this node leads the partition.
+    /// Answers [`Self::evicted_qos2`] locally. Returns `None` unless this node leads the partition.
     pub(super) async fn evicted_qos2_here(
         &self,
         id: PartitionId,
