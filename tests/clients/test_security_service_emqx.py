@@ -8,6 +8,7 @@ import pytest
 from harness.api import Api
 from harness.login_service import PASSWORD, LoginService, rule
 from harness.mqtt_auth import connect
+from harness.wait import until
 
 BAD_PASSWORD, NOT_AUTHORIZED, UNAVAILABLE = 0x86, 0x87, 0x88
 ALLOW = rule("allow publish t/#")
@@ -76,7 +77,10 @@ def test_only_on_request_is_the_service_asked_without_a_user_name_and_may_replac
     service.allow("renamed", "allow publish t/${clientid}", clientid_override="given")
     with log_in(node, None) as nameless, log_in(node, "renamed", "own") as renamed:
         assert nameless.reason != 0 and service.calls("") == []
-        assert renamed.publish("t/own", b"") < 0x80
+        assert renamed.reason == UNAVAILABLE
+    until(lambda: "mainstem.auth.http.nameless=true" in node.log_tail(), "the log names the setting")
+    with log_in(node, "renamed", "given") as unchanged:
+        assert unchanged.publish("t/given", b"") < 0x80
 
     asking = make_secured("emqx-nameless", {**service.settings, "mainstem.auth.http.nameless": "true"})
     with log_in(asking, None, "pump") as nameless, log_in(asking, "renamed", "own") as renamed:

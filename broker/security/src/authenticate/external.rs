@@ -13,6 +13,10 @@ use super::{
 };
 use crate::{super_users::is_super_user, users::check_name};
 
+/// The reason for which a login with an unused `clientid_override` fails.
+const OVERRIDE_IS_OFF: &str = "the login service returned a clientid_override, which needs \
+                               mainstem.auth.http.nameless=true";
+
 /// What a test of a login has found.
 #[derive(Debug)]
 pub struct LoginTest {
@@ -56,6 +60,9 @@ impl Authenticator {
             let outcome = async {
                 let answer = service.ask_anew(attempt.request().map_err(failed)?).await;
                 let answer = answer.map_err(|why| (LoginError::Unavailable, why))?;
+                if self.has_unusable_override(caller, &answer) {
+                    return Err((LoginError::Unavailable, OVERRIDE_IS_OFF.to_owned()));
+                }
                 self.login_by(name, answer).map_err(failed)
             };
             LoginTest {
@@ -113,7 +120,21 @@ impl Authenticator {
         attempt: Attempt<'_>,
     ) -> Result<Login, Failure> {
         let answer = service.ask(attempt.request()?, attempt.caller.protocol);
-        self.login_by(attempt.name, answer.await?)
+        let answer = answer.await?;
+        if self.has_unusable_override(attempt.caller, &answer) {
+            let (client_id, reason) = (&*attempt.caller.client_id, "clientid_override");
+            tracing::warn!(client_id, reason, "login rejected: {OVERRIDE_IS_OFF}");
+            return Err(Failure::ServiceFailed);
+        }
+        self.login_by(attempt.name, answer)
+    }
+
+    /// Whether the service gives an MQTT client another client id, although this node replaces none. The client
+    /// would keep the id that it has chosen, and so gain that id's session and its rights under `${clientid}`.
+    fn has_unusable_override(&self, caller: &Caller, answer: &Answer) -> bool {
+        !self.0.core.config.security.http_nameless
+            && caller.protocol == Protocol::Mqtt
+            && matches!(answer, Answer::Allow { client_id: Some(id), .. } if **id != *caller.client_id)
     }
 
     /// An empty `name` is the anonymous user, with the rights of the answer.
