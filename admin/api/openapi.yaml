@@ -2189,7 +2189,7 @@ components:
       description: >-
         The figures are null if the link's node did not answer, and a lag also if it is not known. Counts begin when the
         link comes to that node. The keys of `skipped` are `retention`, `corrupt`, `too_large`, `invalid`, `expired`,
-        `not_authorized`, `operator`, `loop` and `stale`. `address` is present while the link is logged in,
+        `not_authorized`, `operator` and `loop`. `address` is present while the link is logged in,
         `stalled_seconds` once it has had records for 60 s without progress, and `set_aside` while it has set-aside
         messages. `set_aside_topics` has those of the first 100 topics that the caller may see.
       type: object

@@ -656,7 +656,7 @@ tests:
         values: 0x9 0+60x90
       - series: mainstem_link_skipped_total{job="mainstem", instance="a", link="centre", reason="expired"}
         values: 0+1x100
-      - series: mainstem_link_skipped_total{job="mainstem", instance="a", link="centre", reason="stale"}
+      - series: mainstem_link_skipped_total{job="mainstem", instance="a", link="centre", reason="operator"}
         values: 3+1x100
       - series: mainstem_link_skipped_total{job="mainstem", instance="a", link="centre", reason="retention"}
         values: 0x89 500x10

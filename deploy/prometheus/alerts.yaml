@@ -383,8 +383,8 @@ groups:
       - alert: MainstemLinkSkipped
         expr: |
           sum by (job, namespace, link, reason) (
-            increase(mainstem_link_skipped_total{reason!~"expired|operator|stale"}[1h]) > 0
-            or (mainstem_link_skipped_total{reason!~"expired|operator|stale"} > 0 unless mainstem_link_skipped_total offset 1h)
+            increase(mainstem_link_skipped_total{reason!~"expired|operator"}[1h]) > 0
+            or (mainstem_link_skipped_total{reason!~"expired|operator"} > 0 unless mainstem_link_skipped_total offset 1h)
           )
         labels:
           severity: critical

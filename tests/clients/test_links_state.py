@@ -1,6 +1,7 @@
 """The remote of a link ends with the right retained messages, and a former owner of the link undoes none."""
 
 import json
+from contextlib import contextmanager
 
 import pytest
 
@@ -181,5 +182,163 @@ def test_the_remotes_stale_copy_does_not_overwrite_a_value_that_is_set_aside(bro
         values = retain(broker, {"aside/valve": "new" * 100})
         wait_link(broker, "aside", "it is set aside", lambda link: link.get("set_aside") == 1)
         cli.run("link", "alter", "aside", "--in", "aside/#")
-        wait_link(broker, "aside", "the copy is skipped", lambda link: link["skipped"] == {"stale": 1})
-        assert retained(broker, "aside/#") == values
+        assert wait_link(broker, "aside", "the copy is stored", lambda link: link["received"])["skipped"] == {}
+        assert "old" in stored(broker, "aside") and retained(broker, "aside/#") == values
+
+
+def test_a_live_message_right_after_the_subscription_is_not_lost(broker, cli, tmp_path):
+    with mosquitto(tmp_path) as remote:
+        options = ("--out", "early/#", "--on-reject", "set-aside", "--max-packet-size", 200)
+        cli.run("link", "add", "early", "--url", url(remote), *options)
+        values = retain(broker, {"early/valve": "ours" * 100})
+        wait_link(broker, "early", "it is set aside", lambda link: link.get("set_aside") == 1)
+        cli.run("link", "alter", "early", "--in", "early/#")
+        publish_all(remote, "early/probe", ["subscribed"])
+        wait_link(broker, "early", "it has subscribed", lambda link: link["received"] and link.get("address"))
+        retain(remote, {"early/valve": "live"})
+        until(lambda: "live" in stored(broker, "early"), "the live message is stored")
+        assert retained(broker, "early/#") == values
+
+
+@pytest.mark.parametrize("kind", ["flagged", "last-value"])
+@pytest.mark.parametrize("value", ["new", ""], ids=["value", "deletion"])
+def test_the_remotes_messages_do_not_undo_what_the_link_has_yet_to_read(broker, cli, tmp_path, kind, value):
+    name = f"unread-{kind}-{len(value)}"
+    valve, filters = f"{name}/valve", ("--out", f"{name}/#", "--in", f"{name}/#")
+    Side(broker.librdkafka()).create(name, config={"mqtt.retained": kind})
+    with mosquitto(tmp_path) as remote:
+        cli.run("link", "add", name, "--url", url(remote), *filters, "--client-id", "site")
+        wait_drained(broker, name)
+        wait_retained(broker, valve, retain(remote, {valve: "old"}))
+        cli.run("link", "pause", name)
+        before = wait_link(broker, name, "it is paused", lambda link: link["state"] == "paused")["received"]
+        # The link reads no further than this backlog, which it needs minutes to send.
+        publish_all(broker, f"{name}/backlog", ["x" * 10_000] * 300)
+        retain(broker, {valve: value})
+        Device(remote, "site").start().stop()
+        cli.run("link", "alter", name, "--max-messages-per-second", 1, "--no-check")
+        cli.run("link", "resume", name)
+        expected = {valve: value} if value else {}
+        wait_link(broker, name, "the copy is stored", lambda link: link["received"] > before)
+        assert retained(broker, valve) == expected
+        retain(remote, {valve: "live"})
+        wait_link(broker, name, "the live message is stored", lambda link: link["received"] > before + 1)
+        assert retained(broker, valve) == expected
+        cli.run("link", "alter", name, "--reset", "max-messages-per-second", "--no-check")
+        wait_retained(remote, valve, expected)
+        assert retained(broker, valve) == expected
+
+
+def test_a_value_behind_the_remotes_own_deletion_is_retained_during_a_backlog(broker, cli, tmp_path):
+    with mosquitto(tmp_path) as remote:
+        options = ("--out", "behind/#", "--in", "behind/#", "--max-messages-per-second", 1)
+        cli.run("link", "add", "behind", "--url", url(remote), *options)
+        wait_retained(broker, "behind/#", retain(remote, {"behind/valve": "old"}))
+        publish_all(broker, "behind/backlog", ["x" * 10_000] * 300)
+        retain(remote, {"behind/valve": ""})
+        wait_retained(broker, "behind/#", {})
+        wait_retained(broker, "behind/#", retain(remote, {"behind/valve": "new"}))
+
+
+def test_a_remote_that_has_lost_its_state_gets_back_the_values_that_came_from_it(broker, cli, tmp_path):
+    with mosquitto(tmp_path) as remote:
+        cli.run("link", "add", "back", "--url", url(remote), "--out", "back/#", "--in", "back/#")
+        wait_drained(broker, "back")
+        values = retain(remote, {"back/theirs": "1"}) | retain(broker, {"back/ours": "2"})
+        wait_retained(broker, "back/#", values)
+        remote.close()
+        remote.start()
+        wait_retained(remote, "back/#", values)
+
+
+def wait_at(node, name, address):
+    return wait_link(node, name, f"it is at {address}", lambda link: link.get("address") == address)
+
+
+@contextmanager
+def with_standby(node, directory, name, *options):
+    """Adds a link to two independent brokers. Yields the first, the line to the first, and the standby."""
+    (directory / "standby").mkdir()
+    with mosquitto(directory) as first, BadLine(first.mqtt_port) as line, mosquitto(directory / "standby") as standby:
+        hosts = f"mqtt://{line.address},{standby.host}:{standby.mqtt_port}"
+        CommandLine(node).run("link", "add", name, "--url", hosts, "--out", f"{name}/#", *options)
+        wait_at(node, name, line.address)
+        yield first, line, standby
+
+
+@pytest.mark.parametrize("protocol", ["5", pytest.param("3.1.1", marks=pytest.mark.long)])
+def test_an_address_to_which_the_link_returns_ends_with_the_retained_state_of_the_site(make_broker, tmp_path, protocol):
+    node = make_broker(f"links-return-{protocol}", restartable=True)
+    with with_standby(node, tmp_path, "r", "--in", "r/both/#", "--protocol", protocol) as (first, line, standby):
+        values = retain(node, dict.fromkeys(["r/deleted", "r/changed", "r/again", "r/both/ours"], "1"))
+        values |= retain(first, dict.fromkeys(["r/both/deleted", "r/both/changed", "r/both/kept"], "1"))
+        wait_retained(first, "r/#", values)
+        wait_retained(node, "r/#", values)
+        # The link acknowledges in order, so the first address does not repeat the values at the return.
+        publish_all(first, "r/both/event", ["fence"])
+        until(lambda: "fence" in stored(node, "r"), "the link has acknowledged the values", LIMIT_S)
+        wait_drained(node, "r")
+        line.cut(stay_down=True)
+        wait_retained(standby, "r/#", values)
+
+        values |= retain(node, {"r/deleted": "", "r/changed": "2", "r/again": "", "r/both/ours": ""})
+        values |= retain(node, {"r/again": "2"})
+        wait_drained(node, "r")
+        values |= retain(standby, {"r/both/deleted": "", "r/both/changed": "2"})
+        values = {topic: value for topic, value in values.items() if value}
+        wait_retained(standby, "r/#", values)
+        wait_retained(node, "r/#", values)
+        node.restart()
+        wait_drained(node, "r")
+        values |= retain(first, {"r/both/queued": "3"})
+
+        line.heal()
+        wait_retained(first, "r/#", values)
+        publish_all(first, "r/both/event", ["last"])
+        until(lambda: "last" in stored(node, "r"), "all of the remote's messages have arrived", LIMIT_S)
+        assert retained(node, "r/#") == values
+        link = wait_drained(node, "r")
+        assert link["skipped"] == {} and "may retain" not in (link["last_error"] or "")
+
+
+def test_a_live_value_right_after_a_move_replaces_the_sites_value(broker, cli, tmp_path):
+    with with_standby(broker, tmp_path, "moved", "--in", "moved/#") as (first, line, standby):
+        wait_retained(first, "moved/#", retain(broker, {"moved/valve": "old"}))
+        sent = wait_drained(broker, "moved")["sent"]
+        line.cut(stay_down=True)
+        wait_at(broker, "moved", f"{standby.host}:{standby.mqtt_port}")
+        publish_all(broker, "moved/event", ["behind the site's values"])
+        wait_link(broker, "moved", "the event is sent", lambda link: link["sent"] > sent and link["lag_records"] == 0)
+        values = retain(standby, {"moved/valve": "new"})
+        let_pass(5, "the rest of the refill would send the older value")
+        wait_retained(broker, "moved/#", values)
+        assert retained(standby, "moved/#") == values
+
+
+def test_a_move_between_addresses_of_one_broker_undoes_none_of_its_newer_values(broker, cli, tmp_path):
+    with mosquitto(tmp_path) as remote, BadLine(remote.mqtt_port) as first, BadLine(remote.mqtt_port) as second:
+        hosts = f"mqtt://{first.address},{second.address}"
+        cli.run("link", "add", "one", "--url", hosts, "--out", "one/#", "--in", "one/#")
+        wait_at(broker, "one", first.address)
+        wait_retained(broker, "one/#", retain(remote, {"one/valve": "0"}))
+        for value, (left, entered) in enumerate([(first, second), (second, first)], 1):
+            for line in (entered, left):
+                line.cut(stay_down=True)
+            values = retain(remote, {"one/valve": str(value)})
+            entered.heal()
+            wait_at(broker, "one", entered.address)
+            let_pass(5, "the refill would send the site's older value")
+            wait_retained(broker, "one/#", values)
+            assert retained(remote, "one/#") == values
+
+
+def test_a_link_says_when_an_address_has_missed_more_deletions_than_it_keeps(broker, cli, tmp_path):
+    topics = [f"many/{number}-{'x' * 200}" for number in range(200)]
+    with with_standby(broker, tmp_path, "many") as (_, line, standby):
+        line.cut(stay_down=True)
+        wait_at(broker, "many", f"{standby.host}:{standby.mqtt_port}")
+        retain(broker, dict.fromkeys(topics, ""))
+        wait_link(broker, "many", "all are sent", lambda link: link["sent"] >= len(topics))
+        line.heal()
+        assert f"{line.address} may retain messages" in wait_at(broker, "many", line.address)["last_error"]
+        until(lambda: "cannot send all retained deletions" in broker.log_tail(), "the log warns")

@@ -14,7 +14,7 @@ use mainstem_broker_core::{
     coordinator::{Batch, KeyValue, ReplayRecord, StateLog},
     core::leads_since,
 };
-use mainstem_broker_mapping::{Message, first_offset};
+use mainstem_broker_mapping::{Message, MessageProperties, QoS, first_offset};
 use mainstem_broker_mqtt_base::{PublishError, is_readable};
 use mainstem_broker_mqtt_retained::{Retained, RetainedEntry};
 use mainstem_broker_mqtt_routes::Router;
@@ -88,6 +88,14 @@ pub struct RetainedPage {
     pub records: Vec<RetainedRecord>,
     /// The topic after which to continue; `None` on the last page.
     pub next: Option<Arc<str>>,
+}
+
+fn record_of(entry: RetainedEntry) -> RetainedRecord {
+    RetainedRecord {
+        message: entry.message,
+        partition: entry.partition,
+        offset: entry.offset,
+    }
 }
 
 // === impl LinkCheckpoints ===
@@ -227,24 +235,63 @@ impl LinkView {
         self.retained.retains_last_values(topic)
     }
 
-    /// The place of the record of one MQTT topic's retained message, unless a link of this name has stored it.
+    /// Waits, within limits, until this node knows the acknowledged last values of some MQTT topics. Returns
+    /// whether it does.
+    pub fn knows_last_values<'a>(&'a self, topics: &'a [&'a str]) -> BoxFuture<'a, bool> {
+        Box::pin(self.retained.join_last_values(topics, |_| true))
+    }
+
+    /// The Kafka topic that holds the messages of an MQTT topic; `None` if there is no such topic.
+    pub fn kafka_topic_of(&self, image: &Image, mqtt_topic: &str) -> Option<Arc<Topic>> {
+        let routed = self.router.known_route(image, mqtt_topic);
+        routed.map(|(topic, _)| topic).or_else(|| {
+            let mut topics = image.topics_by_id.values().filter(|topic| !topic.internal);
+            let found = topics.find(|topic| self.router.is_relevant(image, mqtt_topic, topic));
+            found.cloned()
+        })
+    }
+
+    /// The retained message of one MQTT topic, and whether a link of this name has stored it. A recent deletion
+    /// is returned as a message without a payload.
     ///
     /// # Errors
     /// The message cannot be read now.
-    pub async fn retained_place(
+    pub async fn latest_retained(
         &self,
         topic: &str,
-    ) -> Result<Option<(PartitionId, Offset)>, PublishError> {
-        let names = [Arc::from(topic)];
-        let page = self.retained.page_of_any(&names, None, 1).await?;
-        let mut entries = page.entries.iter();
-        let found = entries.find(|entry| *entry.publisher != *self.caller.client_id);
-        Ok(found.map(|entry| (entry.partition, entry.offset)))
+    ) -> Result<Option<(RetainedRecord, bool)>, PublishError> {
+        let own: &str = &self.caller.client_id;
+        if let Some(entry) = self.retained.page(topic, None, 1).await?.entries.pop() {
+            let is_inbound = *entry.publisher == *own;
+            return Ok(Some((record_of(entry), is_inbound)));
+        }
+        let image = self.core.image();
+        let deletion = self.retained.deletion(topic, own);
+        let deletion = deletion.filter(|(partition, ..)| image.partition(*partition).is_some());
+        Ok(deletion.map(|(partition, offset, is_inbound)| {
+            let flags = (QoS::AtLeastOnce, true);
+            let properties = MessageProperties::default();
+            let message = Message::new(topic.to_owned(), Bytes::new(), flags, properties, 0);
+            let record = RetainedRecord {
+                message: Arc::new(message),
+                partition,
+                offset,
+            };
+            (record, is_inbound)
+        }))
     }
 
     /// The retained messages after the topic `after`, without those that a link of this name has stored;
     /// `None` if they cannot be read now.
     pub fn retained(&self, after: Option<Arc<str>>) -> BoxFuture<'_, Option<RetainedPage>> {
+        Box::pin(async move { Some(self.retained_and_inbound(after).await?.0) })
+    }
+
+    /// Returns the page of [`LinkView::retained`], and the messages of the link that this page leaves out.
+    pub fn retained_and_inbound(
+        &self,
+        after: Option<Arc<str>>,
+    ) -> BoxFuture<'_, Option<(RetainedPage, Vec<RetainedRecord>)>> {
         Box::pin(async move {
             let retained = &self.retained;
             let page = retained.page_of_any(&self.filters, after.as_deref(), RETAINED_PAGE);
@@ -255,16 +302,15 @@ impl LinkView {
             }
             withhold_retained(&self.core, rules, &mut page.entries);
             let own: &str = &self.caller.client_id;
-            page.entries.retain(|entry| *entry.publisher != *own);
-            let record = |entry: RetainedEntry| RetainedRecord {
-                message: entry.message,
-                partition: entry.partition,
-                offset: entry.offset,
-            };
-            Some(RetainedPage {
-                records: page.entries.into_iter().map(record).collect(),
+            let inbound = page
+                .entries
+                .extract_if(.., |entry| *entry.publisher == *own);
+            let inbound = inbound.map(record_of).collect();
+            let page = RetainedPage {
+                records: page.entries.into_iter().map(record_of).collect(),
                 next: page.next,
-            })
+            };
+            Some((page, inbound))
         })
     }
 

@@ -30,12 +30,12 @@ use crate::{
 mod remote_starts;
 mod set_aside;
 
-/// How long the check of a remote may take. The node that asks waits 10 s.
+/// The timeout of the check of a remote. The node that asks waits 10 s.
 const PROBE_WAIT: Duration = Duration::from_secs(9);
-/// How long a node waits for a link to start in the revision that it is asked about.
+/// The time that a node waits for a link to start in the revision that it is asked about.
 const START_WAIT: Duration = Duration::from_secs(4);
 
-/// How a link is added.
+/// The options of `link add` that are not part of the link's definition.
 #[derive(Debug, Clone, Copy)]
 pub struct AddOptions {
     /// Whether it waits for `resume`.
@@ -48,12 +48,12 @@ pub struct AddOptions {
 #[derive(Clone)]
 pub struct Links(Arc<Supervisor>);
 
-/// What the node of a link is asked. A link is named with its id and revision.
+/// A request to the node that runs a link. A link is named with its id and revision.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) enum Request {
     Status(Vec<(String, u64, u64)>),
     Skip(String, u64, u64),
-    /// With the remote filters that the link has already.
+    /// Checks a remote. The list holds the remote filters that the link has already.
     Probe(String, Box<LinkSpec>, Vec<String>),
     /// The ends of the remote topics of `--in`.
     Ends(String, Box<LinkSpec>),
@@ -270,7 +270,8 @@ impl Links {
         Box::pin(async move {
             let image = self.permit(caller).await?;
             let old = link_of(&image, name)?;
-            let spec = merged(&old.spec, changes).map_err(|it| Error::Invalid(it.to_string()))?;
+            let spec =
+                merged(&old.spec, changes).map_err(|error| Error::Invalid(error.to_string()))?;
             if spec.from != old.spec.from || Kind::of(&spec) != Kind::of(&old.spec) {
                 let fixed =
                     "--from and the kind of a link cannot change; remove it and add it again";
@@ -284,7 +285,7 @@ impl Links {
             let mut starts: BTreeMap<_, _> = old.starts.iter().copied().collect();
             starts.retain(|id, _| image.partition(*id).is_some());
             for (id, ..) in selection.partitions(&image) {
-                if followed.binary_search_by_key(&id, |it| it.0).is_err() {
+                if followed.binary_search_by_key(&id, |entry| entry.0).is_err() {
                     starts.insert(id, self.start_of(id, None).await?);
                 }
             }
@@ -395,11 +396,13 @@ impl Links {
             let early = "an option of this link needs feature level 4: upgrade every node first";
             return Err(Error::Conflict(early.to_owned()));
         }
-        let others = image.links.iter().map(|(name, it)| (&**name, &it.spec));
+        let others = image.links.iter().map(|(name, link)| (&**name, &link.spec));
         loops::check_loops(name, spec, others).map_err(Error::Invalid)?;
         let selection = Selection::new(&self.0.broker, name, spec);
         if tries {
-            selection.check().map_err(|it| Error::Invalid(it.reason))?;
+            selection
+                .check()
+                .map_err(|failure| Error::Invalid(failure.reason))?;
             let request = Request::Probe(name.to_owned(), Box::new(spec.clone()), known);
             self.ask(name, request).await?;
         }
@@ -423,7 +426,7 @@ impl Links {
         })
     }
 
-    /// How long an outage may last before retention deletes unsent records.
+    /// A note on the time that an outage may last before retention deletes unsent records.
     fn retention_note(&self, selection: &Selection, spec: &LinkSpec) -> Option<String> {
         spec.out.first()?;
         let (core, image) = (self.0.core(), self.0.broker.image());
@@ -463,7 +466,7 @@ impl Links {
     ) -> Result<(), Error> {
         let options = link
             .as_ref()
-            .and_then(|it| serde_json::to_string(&it.spec).ok());
+            .and_then(|link| serde_json::to_string(&link.spec).ok());
         let command = Command::AlterLink(AlterLink {
             name: name.to_owned(),
             expected: old.map(|old| (old.id, old.revision)),

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::LinkSpec;
 
-/// What a link is doing.
+/// The state of a link.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum State {
@@ -30,24 +30,24 @@ pub struct SetAsideTopic {
     pub topic: String,
     /// The number of messages.
     pub messages: u64,
-    /// Why the remote has rejected the first of them.
+    /// The reason for which the remote has rejected the first message.
     pub reason: String,
 }
 
-/// What the node that runs a link knows of it. The figures are `None` if that node did not answer,
+/// The status of a link at the node that runs the link. The figures are `None` if that node did not answer,
 /// and a lag also if that node does not know it.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Status {
-    /// What it is doing.
+    /// The link's state.
     pub state: State,
-    /// Why its last attempt ended.
+    /// The error that ended the link's last attempt.
     pub last_error: Option<String>,
     /// The record that `skip` would pass.
     pub blocked_record: Option<String>,
     /// The MQTT topic of a message that the two fields above name; see [`crate::Links::shown_to`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub named_topic: Option<String>,
-    /// The unacknowledged records, and those of its partitions that it has not read yet.
+    /// The unacknowledged records, and the unread records of the link's partitions.
     pub lag_records: Option<u64>,
     /// The age of the first unacknowledged record.
     pub lag_seconds: Option<u64>,
@@ -55,7 +55,7 @@ pub struct Status {
     pub sent: Option<u64>,
     /// The records that it has stored here in that time.
     pub received: Option<u64>,
-    /// Those that it has skipped, by reason.
+    /// The number of skipped records, by reason.
     pub skipped: BTreeMap<String, u64>,
     /// The host and port at which the link is logged in.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -74,18 +74,18 @@ pub struct Status {
 /// A link.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct LinkInfo {
-    /// Its name.
+    /// The link's name.
     pub name: String,
     /// `mqtt` or `kafka`.
     pub kind: String,
-    /// Its options.
+    /// The link's options.
     pub options: LinkSpec,
     /// The node that runs it.
     pub node: Option<i32>,
     /// Its state and figures.
     #[serde(flatten)]
     pub status: Status,
-    /// What the operator should know after a change.
+    /// Notes for the operator after a change.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
 }

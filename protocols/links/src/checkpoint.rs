@@ -4,7 +4,8 @@
 //! format 1, the link's id, per partition the next offset to send, how far the retained messages are
 //! sent, per remote partition the position, the session at the remote and its subscriptions,
 //! per local topic what is unsent,
-//! and from feature level 4 the retained messages that the remote has, and the Kafka producer
+//! and from feature level 4 the retained messages that the remote has, the deletions that
+//! each address has missed, and the Kafka producer
 //! ```
 
 use std::{
@@ -32,14 +33,14 @@ pub(crate) struct Backlog {
     pub(crate) is_read: bool,
 }
 
-/// How far the remote has acknowledged.
+/// The positions up to which the remote has acknowledged.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Sent {
     pub(crate) offsets: BTreeMap<PartitionId, Offset>,
     pub(crate) retained: RetainedSent,
 }
 
-/// How far the retained messages from before the link's start are sent.
+/// The progress in sending the retained messages from before the link's start.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) enum RetainedSent {
     #[default]
@@ -49,7 +50,7 @@ pub(crate) enum RetainedSent {
     All,
 }
 
-/// Where a Kafka link goes on in a partition of the remote.
+/// The position of a Kafka link in a partition of the remote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RemotePosition {
     pub(crate) offset: i64,
@@ -69,7 +70,7 @@ pub(crate) struct Source {
 /// The inbound side.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Received {
-    /// By remote topic and partition.
+    /// The positions, by remote topic and partition.
     pub(crate) positions: BTreeMap<(String, i32), RemotePosition>,
     /// The filters of the session at the remote, with their QoS.
     pub(crate) subscribed: BTreeMap<String, u8>,
@@ -77,13 +78,29 @@ pub(crate) struct Received {
     session: u32,
 }
 
-/// Which of the site's retained messages an MQTT remote has got.
+/// The part of the site's retained state that an MQTT remote has got.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct RemoteCopies {
     /// A hash of the host and port of the last login; `None` before the first.
     pub(crate) address: Option<u32>,
     /// A hash of each filter whose retained messages are sent, with the prefixes.
     pub(crate) filters: BTreeSet<u32>,
+    pub(crate) inbound: InboundValues,
+    /// The key is the hash of an address that has had a login. The value has the local topics whose message was
+    /// deleted while the link was at another address. `None` if they were too many to keep.
+    pub(crate) missed: BTreeMap<u32, Option<BTreeSet<String>>>,
+}
+
+/// The treatment that an unfinished refill gives to the retained messages that came in by the link.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum InboundValues {
+    /// The remote has them.
+    #[default]
+    Omitted,
+    /// They are sent for the topics of which the remote sends no retained message.
+    Offered,
+    /// They replace the remote's copies, which date from the link's last stay at this address.
+    Enforced,
 }
 
 /// The producer id that the owners of a Kafka link share.
@@ -159,12 +176,39 @@ impl RemoteCopies {
         for filter in &self.filters {
             writer.u32(*filter);
         }
+        writer.u8(self.inbound as u8);
+        writer.varint(self.missed.len() as u64);
+        for (address, topics) in &self.missed {
+            writer.u32(*address);
+            writer.optional(topics.as_ref(), |writer, topics| {
+                writer.varint(topics.len() as u64);
+                for topic in topics {
+                    writer.text(topic);
+                }
+            });
+        }
     }
 
     fn read(reader: &mut Reader<'_>) -> Option<Self> {
+        let address = reader.optional(Reader::u32)?;
+        let filters = reader.list(Reader::u32)?;
+        let inbound = match reader.u8()? {
+            0 => InboundValues::Omitted,
+            1 => InboundValues::Offered,
+            2 => InboundValues::Enforced,
+            _ => return None,
+        };
+        let missed = reader.list(|reader| {
+            let address = reader.u32()?;
+            let topics =
+                reader.optional(|reader| reader.list(|reader| Some(reader.text()?.to_owned())))?;
+            Some((address, topics.map(BTreeSet::from_iter)))
+        })?;
         Some(Self {
-            address: reader.optional(Reader::u32)?,
-            filters: reader.list(Reader::u32)?.into_iter().collect(),
+            address,
+            filters: filters.into_iter().collect(),
+            inbound,
+            missed: missed.into_iter().collect(),
         })
     }
 }
@@ -236,7 +280,9 @@ impl Checkpoint {
         }
         if let Some(copies) = &self.copies {
             copies.write(&mut writer);
-            writer.optional(self.producer.as_ref(), |writer, it| it.write(writer));
+            writer.optional(self.producer.as_ref(), |writer, producer| {
+                producer.write(writer)
+            });
         }
         writer.finish()
     }
@@ -332,6 +378,8 @@ mod tests {
         checkpoint.copies = Some(RemoteCopies {
             address: Some(1),
             filters: [2, 3].into(),
+            inbound: InboundValues::Enforced,
+            missed: [(1, None), (9, Some(["a/b".to_owned()].into()))].into(),
         });
         checkpoint.producer = Some(SharedProducer {
             clusters: 4,

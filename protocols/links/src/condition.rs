@@ -9,6 +9,22 @@ const PROVEN_AFTER: Duration = Duration::from_secs(10);
 /// A link that has records, and whose position stands still for this long, is stalled.
 const STALLED_AFTER: Duration = Duration::from_secs(60);
 
+/// The time that the remote has to acknowledge a record after its [`Transit`].
+const ANSWER_WAIT: Duration = Duration::from_secs(5);
+/// A transfer of fewer bytes is no [`Transit`].
+pub(crate) const TRANSIT_BYTES_MIN: usize = 4 << 10;
+
+/// A large transfer that the remote has not provably completed, and for which a record waits.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Transit {
+    /// The record's place in the outbox.
+    pub(crate) sequence: u64,
+    pub(crate) began_at: Duration,
+    /// Buffers hide the line from the link. A slow line has emptied them by this time, which moves on while the
+    /// socket takes bytes.
+    pub(crate) ends_by: Duration,
+}
+
 /// The time, and the number of records that the link has copied by then.
 #[derive(Clone, Copy)]
 pub(crate) struct Moment {
@@ -21,6 +37,8 @@ pub(crate) struct Moment {
 pub(crate) struct StallWatch {
     /// The position, and when it was first seen. `None` while nothing waits.
     waiting: Option<(u64, Duration)>,
+    /// A [`Transit`] explains the wait until this time.
+    excused_until: Duration,
 }
 
 #[derive(Default)]
@@ -30,10 +48,11 @@ pub(crate) struct Condition {
     /// The host and port of the present connection.
     pub(crate) address: Option<String>,
     pub(crate) last_failure: Option<Failure>,
-    /// Why the remote withholds `--in`, while `--out` goes on.
+    /// The reason for which the remote withholds `--in`, while `--out` goes on.
     pub(crate) denial: Option<Failure>,
     /// The oldest open message that the present connection has had to send again, by its sequence, and why.
     pub(crate) delay: Option<(u64, Failure)>,
+    pub(crate) transit: Option<Transit>,
     pub(crate) outbound: StallWatch,
     pub(crate) inbound: StallWatch,
 }
@@ -48,8 +67,22 @@ impl StallWatch {
         }
     }
 
+    /// Counts a transfer for the record at the position as progress. One that begins after a minute of waiting
+    /// does not count, or a message that is sent again and again would hide a stall.
+    pub(crate) fn excuse(&mut self, transit: Transit, now: Duration) {
+        let is_timely = |(_, since)| transit.began_at < since + STALLED_AFTER;
+        if now < transit.ends_by && self.waiting.is_some_and(is_timely) {
+            self.excused_until = now + ANSWER_WAIT;
+        }
+    }
+
+    /// Counts progress that does not move the position.
+    pub(crate) fn restart(&mut self, now: Duration) {
+        self.waiting = self.waiting.map(|(position, _)| (position, now));
+    }
+
     fn stalled_for(&self, now: Duration) -> Option<Duration> {
-        let (_, since) = self.waiting?;
+        let (_, since) = self.waiting.filter(|_| now >= self.excused_until)?;
         Some(now.saturating_sub(since)).filter(|waited| *waited >= STALLED_AFTER)
     }
 }
@@ -102,6 +135,7 @@ impl Condition {
         self.address = None;
         self.denial = None;
         self.delay = None;
+        self.transit = None;
         self.last_failure = Some(failure);
     }
 }
@@ -130,6 +164,27 @@ mod tests {
         ] {
             condition.outbound.observe(position, at(seconds).now);
             assert_eq!(condition.state(at(seconds)).0, state, "{seconds}");
+        }
+    }
+
+    #[test]
+    fn a_transfer_postpones_a_stall_unless_it_is_overdue_or_a_late_repeat() {
+        let at = Duration::from_secs;
+        for (began, ends_by, stalled_from) in [(0, 200, 204), (0, 30, 60), (61, 200, 60)] {
+            let (mut watch, mut stalled) = (StallWatch::default(), Vec::new());
+            let transit = Transit {
+                sequence: 4,
+                began_at: at(began),
+                ends_by: at(ends_by),
+            };
+            for second in 0..300 {
+                watch.observe(Some(4), at(second));
+                if second >= began {
+                    watch.excuse(transit, at(second));
+                }
+                stalled.extend(watch.stalled_for(at(second)).map(|_| second));
+            }
+            assert_eq!(stalled, Vec::from_iter(stalled_from..300));
         }
     }
 }

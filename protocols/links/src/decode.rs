@@ -90,7 +90,7 @@ impl<'a> Decoder<'a> {
         }
     }
 
-    /// What is left below `end` cannot be read.
+    /// Reports the undecoded offsets below `end` as corrupt.
     fn lose(&mut self, end: Offset) {
         let from = self.left.start;
         if from < end {
@@ -142,7 +142,13 @@ impl<'a> Decoder<'a> {
                 .marker
                 .mark(Way::Out, &self.topic, key, value);
             match mark.in_headers(record.headers.iter()) {
-                Passed::OtherWay if self.selection.inbound.iter().any(|it| **it == *self.topic) => {
+                Passed::OtherWay
+                    if self
+                        .selection
+                        .inbound
+                        .iter()
+                        .any(|name| **name == *self.topic) =>
+                {
                     return None;
                 }
                 Passed::SameWay => {
@@ -161,7 +167,11 @@ impl<'a> Decoder<'a> {
             return Some(Body::Record(copy(record, name, &mark)));
         };
         let marks = View::new(record, is_mqtt);
-        let matches = |name: &str| view.filters().iter().any(|it| topic::matches(it, name));
+        let matches = |name: &str| {
+            view.filters()
+                .iter()
+                .any(|filter| topic::matches(filter, name))
+        };
         let is_wanted = topic_of.write(record, &mut self.mqtt_topic)
             && matches(&self.mqtt_topic)
             && marks.publisher() != Some(self.selection.caller.client_id.as_bytes());

@@ -2,7 +2,7 @@
 //! partitions in turns. It runs whether or not the link is connected, as far as the outbox has room.
 //!
 //! A link follows the log as a session does, but needs whole records and no dispatcher's messages. So it moves
-//! the tails of its partitions itself, and its follower reads all that they pass.
+//! the partitions' tails itself, and the follower reads every record that the tails pass.
 
 use std::{
     collections::BTreeMap,
@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use mainstem_broker::{Image, Isolation};
+use mainstem_broker::{Image, Isolation, RetainedRecord};
 use mainstem_broker_core::routing::Reader;
 use mainstem_broker_follower::{Begin, LogFollower, NextRead, StartAt, TailPosition, TopicTails};
 use mainstem_log::{Read, ReadError};
@@ -27,7 +27,7 @@ use crate::{
     decode::Decoder,
     metrics::{Counters, Skip},
     outbox::{Item, Outbox, Progress, Source},
-    refill::{Cause, Refill, send_initial},
+    refill::{Refill, send_initial},
     selection::Selection,
 };
 
@@ -213,7 +213,10 @@ impl Feeds {
             if outbox.has_room() && self.refill.due_at().is_some_and(|at| at <= core.env.now()) {
                 refresh();
                 let positions = self.positions();
-                Box::pin(self.refill.read_page(&self.selection, &positions, outbox)).await;
+                let page = self.refill.read_page(&self.selection, &positions, outbox);
+                if Box::pin(page).await > 0 {
+                    self.counters.missed_deletions("the remote");
+                }
                 tokio::task::yield_now().await;
             }
             let image = core.image();
@@ -260,18 +263,20 @@ impl Feeds {
         state.feeds.keys().filter_map(position).collect()
     }
 
-    /// Whether the link has yet to put the retained message of a local topic into the outbox. `place` is that
-    /// of its record.
-    pub(crate) fn owes_retained(&self, name: &str, (id, offset): (PartitionId, Offset)) -> bool {
+    /// Whether the link has yet to read a record from the log.
+    pub(crate) fn is_unread(&self, (id, offset): (PartitionId, Offset)) -> bool {
         let next = self.state.lock().follower.position(id);
-        self.refill.insists_on(name)
-            || next.is_none_or(|next| offset >= next)
-            || (offset < self.start(id) && !self.has_read_initial.load(Ordering::Relaxed))
+        next.is_none_or(|next| offset >= next)
     }
 
-    /// The remote may have lost the link's retained messages, so they are sent again.
-    pub(crate) fn begin_refill(&self, cause: Cause) {
-        self.refill.begin(cause, self.selection.core.env.now());
+    /// Whether a retained message from before the link's start has yet to go into the outbox.
+    pub(crate) fn owes_initial(&self, record: &RetainedRecord) -> bool {
+        record.offset < self.start(record.partition)
+            && !self.has_read_initial.load(Ordering::Relaxed)
+    }
+
+    /// Wakes the loop, since a refill may have begun.
+    pub(crate) fn wake(&self) {
         self.readable.notify_one();
     }
 
@@ -279,7 +284,9 @@ impl Feeds {
     fn refresh(&self, image: &Arc<Image>) {
         let state = &mut *self.state.lock();
         let before = state.image.replace(image.clone());
-        let is_new = before.as_ref().is_none_or(|it| it.version != image.version);
+        let is_new = before
+            .as_ref()
+            .is_none_or(|before| before.version != image.version);
         if is_new {
             let mut former = std::mem::take(&mut state.feeds);
             let mut wanted = self.selection.partitions(image);
@@ -302,7 +309,12 @@ impl Feeds {
         }
         for (id, feed) in &mut state.feeds {
             // A replica may have left and come back since the last look.
-            if is_new || feed.reader.as_ref().is_none_or(|it| !it.0.is_current()) {
+            if is_new
+                || feed
+                    .reader
+                    .as_ref()
+                    .is_none_or(|reader| !reader.0.is_current())
+            {
                 feed.drop_reader();
                 feed.reader = self.selection.core.reader(*id).ok().map(|reader| {
                     let subscription: Box<dyn Send> = Box::new(reader.subscribe(&self.readable));
@@ -342,7 +354,7 @@ impl Feeds {
         });
     }
 
-    /// What the outbox has of deleted topics is still sent, and the rest is lost.
+    /// Counts the unread records of deleted topics as lost. The records in the outbox are still sent.
     fn count_deleted(
         &self,
         backlogs: &BTreeMap<TopicId, Backlog>,

@@ -100,7 +100,10 @@ impl Mark {
         let in_topic = &own[..own.len() - 1];
         let of_content = &in_topic[..in_topic.len() - TOPIC_DIGITS];
         let mut passed = Passed::Never;
-        for (before, mark) in marks.filter(|it| it.starts_with(of_content)).enumerate() {
+        for (before, mark) in marks
+            .filter(|mark| mark.starts_with(of_content))
+            .enumerate()
+        {
             if mark == own || before + 1 >= PASSES_MAX {
                 return Passed::SameWay;
             }
@@ -128,7 +131,7 @@ pub fn check_loops<'a>(
     let own = hosts(spec);
     for (other_name, other) in others {
         let is_same_remote =
-            Kind::of(spec) == Kind::of(other) && hosts(other).iter().any(|it| own.contains(it));
+            Kind::of(spec) == Kind::of(other) && hosts(other).iter().any(|host| own.contains(host));
         if other_name == name || !is_same_remote {
             continue;
         }
@@ -172,7 +175,7 @@ mod tests {
     fn a_mark_is_of_one_link_content_topic_and_direction() {
         let marker = Marker::new("c", "a");
         let passed = |marks: &[Mark]| {
-            let marks = marks.iter().map(|it| it.as_str().as_bytes());
+            let marks = marks.iter().map(|mark| mark.as_str().as_bytes());
             marker.mark(Way::Out, "t", b"k", b"v").among(marks)
         };
         let cases = [

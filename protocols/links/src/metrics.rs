@@ -8,7 +8,7 @@ use prometheus::{IntCounter, IntCounterVec, IntGaugeVec, Opts, Registry};
 
 use crate::api::{State, Status};
 
-/// Why a record is not copied.
+/// The reason for which a record is not copied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Skip {
     /// It was deleted before the link had read it.
@@ -21,12 +21,10 @@ pub(crate) enum Skip {
     Expired,
     /// The ACLs of the link's user withhold it.
     NotAuthorized,
-    /// By `link skip`.
+    /// An operator has run `link skip`.
     Operator,
     /// It has passed the link before.
     Loop,
-    /// It is the remote's copy of a retained message whose newer value the link has yet to send.
-    Stale,
 }
 
 pub(crate) struct Metrics {
@@ -48,13 +46,15 @@ pub(crate) struct Counters {
     skipped: [IntCounter; Skip::LABELS.len()],
     overtaking: IntCounter,
     deleted_topics: IntCounter,
-    /// What the last deletion of a topic has cost, for the link's last error.
+    /// The loss from the last deletion of a topic, for the link's last error.
     deletion: Arc<Mutex<Option<String>>>,
+    /// The last report of retained deletions that a remote does not get, for the link's last error.
+    missed_deletions: Arc<Mutex<Option<String>>>,
 }
 
 impl Skip {
     /// In the order of the variants.
-    const LABELS: [&str; 9] = [
+    const LABELS: [&str; 8] = [
         "retention",
         "corrupt",
         "too_large",
@@ -63,7 +63,6 @@ impl Skip {
         "not_authorized",
         "operator",
         "loop",
-        "stale",
     ];
 }
 
@@ -143,6 +142,7 @@ impl Metrics {
             overtaking: self.overtaking.with_label_values(&[link]),
             deleted_topics: self.deleted_topics.with_label_values(&[link]),
             deletion: Arc::default(),
+            missed_deletions: Arc::default(),
         }
     }
 
@@ -225,9 +225,20 @@ impl Counters {
         *self.deletion.lock() = Some(text);
     }
 
-    /// The last [`Counters::lost_with`], in words.
-    pub(crate) fn deletion(&self) -> Option<String> {
-        self.deletion.lock().clone()
+    /// The link cannot send all retained deletions that `remote` has missed.
+    pub(crate) fn missed_deletions(&self, remote: &str) {
+        tracing::warn!(link = %self.link, remote, "link cannot send all retained deletions that its remote has missed");
+        let text = format!(
+            "{remote} may retain messages that were deleted while the link was at another address; \
+             delete them there"
+        );
+        *self.missed_deletions.lock() = Some(text);
+    }
+
+    /// The last [`Counters::lost_with`] and the last [`Counters::missed_deletions`], in words.
+    pub(crate) fn losses(&self) -> impl Iterator<Item = String> {
+        let texts = [&self.deletion, &self.missed_deletions].map(|text| text.lock().clone());
+        texts.into_iter().flatten()
     }
 
     /// The reasons that have occurred.

@@ -1,7 +1,7 @@
 //! Whether this node may still act for a link (I-LINK-5).
 //!
 //! A node that stalls can wake with records in hand after another has taken its link. Three checks keep it from
-//! sending or storing them. Before each write to the remote it checks its own metadata and its session with the
+//! sending or storing them. Before each write to the remote, the node checks the metadata and the session with the
 //! controller. Before each MQTT login it asks the metadata quorum, because that login would take the session at
 //! the remote away from the new owner. And each local append carries a [`Guard`], which the partition's leader
 //! checks. A Kafka remote fences by producer epochs (`kafka/epochs.rs`).
@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 
 use crate::failure::Failure;
 
-/// How often a node that may be fenced looks again. Its supervisor stops the link if that lasts.
+/// The pause between the checks of a node that may be fenced. The supervisor stops the link if that lasts.
 const FENCED_PAUSE: Duration = Duration::from_millis(20);
 
 pub(crate) struct Ownership {

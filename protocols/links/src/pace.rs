@@ -72,7 +72,10 @@ impl Pace {
     /// About what passes in a second, and at most `max`.
     pub(crate) fn fetch_bytes(&self, max: usize) -> usize {
         let [messages, bytes] = self.rates.0;
-        let limits = [messages.map(|it| it.saturating_mul(RECORD_BYTES)), bytes];
+        let limits = [
+            messages.map(|count| count.saturating_mul(RECORD_BYTES)),
+            bytes,
+        ];
         limits.into_iter().flatten().fold(max as u64, u64::min) as usize
     }
 }

@@ -17,14 +17,22 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use self::tls::{Identity, TlsClient};
 use crate::{LinkSpec, failure::Failure, spec::Url};
 
-/// How long one host may take to resolve, to connect and to finish TLS.
+/// The time that one host may take to resolve, to connect and to finish TLS.
 const CONNECT_WAIT: Duration = Duration::from_secs(10);
-/// How long one address of a host may take while another is left.
+/// The time that one address of a host may take while another is left.
 const ADDRESS_WAIT: Duration = Duration::from_secs(3);
 /// The largest file of secrets.
 const FILE_BYTES_MAX: usize = 4 << 20;
 /// The longest password, which is MQTT's limit.
 const PASSWORD_BYTES_MAX: usize = 65_535;
+
+/// The slowest line that a link allows for has 32 kbit/s.
+const SLOW_BYTES_PER_MS: u64 = 4;
+
+/// The time that `bytes` take on the slowest line.
+pub(crate) fn slow_line_time(bytes: usize) -> Duration {
+    Duration::from_millis(bytes as u64 / SLOW_BYTES_PER_MS)
+}
 
 /// A connection, with or without TLS. What is written leaves only once it is flushed.
 pub(crate) trait Io: AsyncRead + AsyncWrite + Send + Unpin {}

@@ -1,4 +1,4 @@
-//! One link at the node that runs it: its attempts to connect, its checkpoints and its state.
+//! One link at the node that runs it, with the attempts to connect, the checkpoints and the state.
 
 use std::{collections::BTreeMap, fmt::Display, sync::Arc, time::Duration};
 
@@ -11,7 +11,7 @@ use tokio::sync::Notify;
 use crate::{
     api::{State, Status},
     checkpoint::{Checkpoint, Received, SharedProducer},
-    condition::{Condition, Moment},
+    condition::{Condition, Moment, Transit},
     failure::Failure,
     feeds::Feeds,
     kafka,
@@ -21,7 +21,6 @@ use crate::{
     outbox::Outbox,
     ownership::Ownership,
     pace::Pace,
-    refill::Cause,
     remote::Remote,
     selection::Selection,
     set_aside::SetAside,
@@ -31,7 +30,7 @@ pub(crate) use crate::{checkpoint::RemotePosition, spec::Start};
 
 pub(crate) const BACK_OFF_MIN: Duration = Duration::from_secs(1);
 pub(crate) const BACK_OFF_MAX: Duration = Duration::from_secs(60);
-/// How often changed positions are stored. A failover repeats what was acknowledged since.
+/// The interval at which changed positions are stored. A failover repeats what was acknowledged since.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) struct Running {
@@ -217,6 +216,12 @@ impl Running {
         let was_stalled = condition.stalled_for(now.saturating_sub(CHECKPOINT_INTERVAL));
         condition.delay.take_if(|(sequence, _)| *sequence < first);
         condition.outbound.observe(outbound, now);
+        if let Some(transit) = condition
+            .transit
+            .filter(|transit| transit.sequence == first)
+        {
+            condition.outbound.excuse(transit, now);
+        }
         condition.inbound.observe(inbound, now);
         if was_stalled.is_none() && condition.stalled_for(now).is_some() {
             tracing::warn!(link = %self.name, "link has records and makes no progress");
@@ -259,7 +264,7 @@ impl Running {
         let condition = self.condition.lock();
         let stalled_seconds = condition
             .stalled_for(self.remote.env.now())
-            .map(|it| it.as_secs());
+            .map(|waited| waited.as_secs());
         let stall = stalled_seconds.filter(|_| state == State::Stalled);
         let stall = stall.map(|seconds| format!("the link has made no progress for {seconds} s"));
         let failure = cause.as_ref().or(condition.last_failure.as_ref());
@@ -273,7 +278,7 @@ impl Running {
             .into_iter()
             .chain(reason)
             .chain(advice)
-            .chain(self.counters.deletion());
+            .chain(self.counters.losses());
         Status {
             state,
             last_error: errors.reduce(|first, second| format!("{first}; {second}")),
@@ -282,7 +287,7 @@ impl Running {
             lag_records: lags.map(|(out, inbound)| (out + pending).saturating_add(inbound)),
             // The age of a record that is still at the remote is not known.
             lag_seconds: lags
-                .filter(|it| it.1 == 0)
+                .filter(|lags| lags.1 == 0)
                 .map(|_| age_ms.unsigned_abs() / 1000),
             sent: Some(self.counters.sent.get()),
             received: Some(self.counters.received.get()),
@@ -320,8 +325,10 @@ impl Running {
         let mut backlogs = self.feeds.backlogs();
         self.outbox.add_unsent(&mut backlogs);
         let is_level_4 = image.feature_level >= FeatureLevel::V4;
+        // The positions are taken first, so that they pass no deletion that the copies do not list.
+        let copies = self.feeds.refill.copies(&self.outbox);
         let checkpoint = Checkpoint {
-            copies: is_level_4.then(|| self.feeds.refill.copies(&self.outbox)),
+            copies: is_level_4.then_some(copies),
             producer: self.producer.lock().clone(),
             backlogs,
             link_id: self.link.id,
@@ -340,13 +347,14 @@ impl Running {
     }
 }
 
-/// What transports report and ask.
+/// The methods that the transports call.
 impl Running {
     /// The remote at `address` has accepted the login.
     pub(crate) fn connected(&self, address: &str) {
         let (mut condition, moment) = (self.condition.lock(), self.moment());
         condition.connected = Some(moment);
         condition.address = Some(address.to_owned());
+        condition.transit = None;
         if condition.blocked_by(moment).is_none() {
             tracing::info!(link = %self.name, address, "link connected");
         }
@@ -354,19 +362,22 @@ impl Running {
 
     /// An MQTT remote has accepted a login, with or without the link's session.
     pub(crate) fn note_session(&self, address: &str, is_present: bool) {
-        if !is_present {
-            self.feeds.begin_refill(Cause::LostSession);
-        }
-        if self.feeds.refill.note_login(address) {
+        let now = self.remote.env.now();
+        let effects = self.feeds.refill.note_login(address, is_present, now);
+        if effects.has_moved {
             self.received.lock().doubt_subscriptions();
-            self.feeds.begin_refill(Cause::NewAddress);
         }
+        if effects.lacks_deletions {
+            self.counters.missed_deletions(address);
+        }
+        self.feeds.wake();
     }
 
     /// A check has found that the remote has no session of the link, and so perhaps none of its retained messages.
     pub(crate) fn note_lost_session(&self) {
         self.received.lock().doubt_subscriptions();
-        self.feeds.begin_refill(Cause::LostSession);
+        self.feeds.refill.note_lost_session(self.remote.env.now());
+        self.feeds.wake();
     }
 
     /// An MQTT remote may have begun a new session without saying so.
@@ -411,6 +422,16 @@ impl Running {
         }
     }
 
+    /// Reports the large transfer for which the oldest record in flight waits, or with `None` that there is none.
+    pub(crate) fn note_transit(&self, transit: Option<Transit>) {
+        self.condition.lock().transit = transit;
+    }
+
+    /// Further bytes of an incomplete Fetch response have arrived.
+    pub(crate) fn note_inbound_bytes(&self) {
+        self.condition.lock().inbound.restart(self.remote.env.now());
+    }
+
     /// Inbound records are durable here.
     pub(crate) fn received(&self, count: u64) {
         self.counters.received.inc_by(count);
@@ -449,7 +470,7 @@ impl Running {
         self.received.lock().positions.insert(key, next);
     }
 
-    /// Where a remote partition without a position or a noted end begins.
+    /// The start of a remote partition without a position or a noted end.
     pub(crate) fn start(&self) -> Start {
         let chosen = spec::start(&self.link.spec).ok().flatten();
         chosen.unwrap_or(Start::Earliest)

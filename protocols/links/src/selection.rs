@@ -1,4 +1,4 @@
-//! What a link sends: its partitions, and the rights of its user to them.
+//! The partitions that a link sends, and the rights of the link's user to these partitions.
 
 use std::{collections::BTreeSet, net::Ipv4Addr, sync::Arc};
 

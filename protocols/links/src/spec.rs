@@ -41,7 +41,7 @@ pub(crate) struct Url {
     pub(crate) hosts: Vec<String>,
 }
 
-/// Where a link begins in a partition that exists when it is added.
+/// The start of a link in a partition that exists when the link is added.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Start {
     Earliest,
@@ -111,7 +111,7 @@ fn is_word(text: &str, bytes_max: usize) -> bool {
     (1..=bytes_max).contains(&text.len()) && text.bytes().all(is_legal)
 }
 
-/// What `from` says; `None` for `now`.
+/// The start that `from` names; `None` for `now`.
 pub(crate) fn start(spec: &LinkSpec) -> Result<Option<Start>, String> {
     match spec.from.as_deref() {
         None | Some("now") => Ok(None),
@@ -235,7 +235,7 @@ fn check_sizes(spec: &LinkSpec, url: &Url) -> Result<(), String> {
     let climbs = |file: &String| {
         Path::new(file)
             .components()
-            .any(|it| it == Component::ParentDir)
+            .any(|part| part == Component::ParentDir)
     };
     match files.into_iter().flatten().any(climbs) {
         true => Err("a link's files must be in mainstem.link.secrets.dir, and have no `..`".into()),
@@ -267,10 +267,10 @@ fn check_rules(spec: &LinkSpec, url: &Url) -> Result<(), String> {
         (spec.out.is_empty() && spec.inbound.is_empty(), "a link needs --out or --in"),
         (needs_tls && !url.has_tls, "--ca, --cert and --alpn need mqtts:// or kafkas://"),
         (spec.cert.is_some() != spec.key.is_some(), "--cert and --key go together"),
-        (spec.alpn.iter().any(|it| it.len() > 255), "--alpn has at most 255 bytes"),
+        (spec.alpn.iter().any(|name| name.len() > 255), "--alpn has at most 255 bytes"),
         (has_password && !has_user && !has_token, "--password-file needs --user"),
         (!is_mqtt && has_user && !has_password, "--user of a Kafka link needs --password-file"),
-        (prefixes.iter().any(|it| it.contains(['+', '#'])), "a prefix has no wildcard"),
+        (prefixes.iter().any(|prefix| prefix.contains(['+', '#'])), "a prefix has no wildcard"),
         (rates.contains(&Some(0)), "a rate must be above 0"),
         (!is_mqtt && needs_mqtt,
             "--protocol, --qos, --keep-alive, --max-inflight and --no-retain are for MQTT links"),
@@ -278,12 +278,12 @@ fn check_rules(spec: &LinkSpec, url: &Url) -> Result<(), String> {
             "--sasl-mechanism and --create-topics are for Kafka links"),
         (mechanism.is_some() && !has_user && !has_token, "--sasl-mechanism needs --user"),
         (has_token && !has_password, "OAUTHBEARER needs --password-file, which holds the token"),
-        (mechanism.is_some_and(|it| !SASL_MECHANISMS.contains(&it)),
+        (mechanism.is_some_and(|name| !SASL_MECHANISMS.contains(&name)),
             "--sasl-mechanism must be PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 or OAUTHBEARER"),
         (!matches!(protocol, None | Some("5" | "3.1.1")), "--protocol must be 5 or 3.1.1"),
         (spec.qos > Some(2), "--qos must be 0, 1 or 2"),
         (spec.keep_alive == Some(0), "--keep-alive must be above 0"),
-        (spec.max_inflight.is_some_and(|it| !(1..=INFLIGHT_MAX).contains(&it)),
+        (spec.max_inflight.is_some_and(|count| !(1..=INFLIGHT_MAX).contains(&count)),
             "--max-inflight must be from 1 to 10000"),
         (!is_mqtt && also_needs_mqtt,
             "--max-packet-size, --state-topic, --round-robin and --drop-properties are for MQTT links"),
@@ -292,9 +292,9 @@ fn check_rules(spec: &LinkSpec, url: &Url) -> Result<(), String> {
         (!matches!(spec.tls_provider.as_deref(), None | Some("rustls" | "openssl")),
             "--tls-provider must be rustls or openssl"),
         (spec.tls_provider.is_some() && !url.has_tls, "--tls-provider needs mqtts:// or kafkas://"),
-        (spec.max_packet_size.is_some_and(|it| it < PACKET_BYTES_MIN),
+        (spec.max_packet_size.is_some_and(|bytes| bytes < PACKET_BYTES_MIN),
             "--max-packet-size must be at least 128"),
-        (spec.state_topic.as_deref().is_some_and(|it| !topic::is_safe_name(it)),
+        (spec.state_topic.as_deref().is_some_and(|name| !topic::is_safe_name(name)),
             "--state-topic must be an MQTT topic without a wildcard"),
         (spec.no_bridge_bit && !is_v3, "--no-bridge-bit needs --protocol 3.1.1"),
         (!spec.drop_properties.is_empty() && is_v3, "--drop-properties needs --protocol 5"),

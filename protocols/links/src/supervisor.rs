@@ -12,11 +12,11 @@ use crate::{
     selection::Selection, set_aside,
 };
 
-/// How often a node with links checks that it is not fenced, and retries a load.
+/// The interval at which a node with links checks that it is not fenced, and retries a load.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a link that stops waits for its last checkpoint.
+/// The time that a stopping link waits for its last checkpoint.
 const SAVE_WAIT: Duration = Duration::from_secs(2);
-/// How long one attempt to clean up after a removed link may take.
+/// The time that one attempt to clean up after a removed link may take.
 const DELETE_WAIT: Duration = Duration::from_secs(10);
 
 /// A link that has been started here.
@@ -65,7 +65,9 @@ impl Supervisor {
         loop {
             let found = all.borrow_and_update().get(name).cloned();
             match found {
-                Some(it) if it.link.id == id && it.link.revision >= revision => return Some(it),
+                Some(running) if running.link.id == id && running.link.revision >= revision => {
+                    return Some(running);
+                }
                 _ => all.changed().await.ok()?,
             }
         }
@@ -117,7 +119,11 @@ impl Supervisor {
         if before.version == image.version || !before.topics_by_id.keys().any(|id| is_gone(*id)) {
             return;
         }
-        for (name, link) in before.links.iter().filter(|it| !tasks.contains_key(it.0)) {
+        for (name, link) in before
+            .links
+            .iter()
+            .filter(|entry| !tasks.contains_key(entry.0))
+        {
             for (id, topic, _) in Selection::new(&self.broker, name, &link.spec).partitions(before)
             {
                 if id.index.0 == 0 && is_gone(id.topic) {
@@ -250,7 +256,9 @@ impl Supervisor {
         if decoded == Some(None) {
             tracing::error!(link = %name, "link checkpoint is corrupt; repeating from the start");
         }
-        let own = decoded.flatten().filter(|it| it.link_id == link_id);
+        let own = decoded
+            .flatten()
+            .filter(|checkpoint| checkpoint.link_id == link_id);
         own.unwrap_or_else(|| Checkpoint {
             link_id,
             ..Checkpoint::default()

@@ -10,6 +10,7 @@ from typing import Any, Self
 
 CHUNK_BYTES = 1 << 18
 QUEUED_CHUNKS_MAX = 4096
+THIN_CHUNK_BYTES = 2000
 UP, DOWN = "to the target", "from the target"
 
 
@@ -29,13 +30,15 @@ class BadLine:
 
     `delay_s` applies to each direction, so a round trip takes twice as long. `accepted` counts connections,
     `sent_bytes` what has reached the target, and `dropped_bytes` what a black hole has swallowed. `opened_at` is
-    the `time.monotonic()` of the last connection that was let through.
+    the `time.monotonic()` of the last connection that was let through. `bytes_per_s`, if it is set, limits each
+    direction of each connection.
     """
 
     def __init__(self, target: int, port: int = 0, delay_s: float = 0.0) -> None:
         self.target, self.delay_s = target, delay_s
         self.accepted = self.sent_bytes = self.dropped_bytes = 0
         self.opened_at = 0.0
+        self.bytes_per_s: float | None = None
         self._is_down = False
         self._lost: set[str] = set()
         self._connections: set[Connection] = set()
@@ -126,7 +129,7 @@ class BadLine:
 
         async def receive() -> None:
             with suppress(OSError):
-                while data := await reader.read(CHUNK_BYTES):
+                while data := await reader.read(THIN_CHUNK_BYTES if self.bytes_per_s else CHUNK_BYTES):
                     await queue.put((self._loop.time() + self.delay_s, data))
             await queue.put((self._loop.time() + self.delay_s, b""))
 
@@ -137,6 +140,8 @@ class BadLine:
                 await asyncio.sleep(due - self._loop.time())
             if not data:
                 break
+            if self.bytes_per_s:
+                await asyncio.sleep(len(data) / self.bytes_per_s)
             if direction in connection.lost:
                 self.dropped_bytes += len(data)
             elif not writer.is_closing():

@@ -130,6 +130,13 @@ impl Retained {
         Ok(entry.map(|entry| entry.message))
     }
 
+    /// The place of the record that has deleted a topic's retained message, and whether `client_id` has published
+    /// that record. The index knows only recent deletions.
+    pub fn deletion(&self, topic: &str, client_id: &str) -> Option<(PartitionId, Offset, bool)> {
+        let (place, is_by_client) = self.index.read().deletion(topic, client_id)?;
+        Some((place.partition, place.offset, is_by_client))
+    }
+
     /// Whether one step through the index shows that `filter` matches no retained message.
     pub fn has_none(&self, filter: &str) -> bool {
         let Selection { found, next } = self.select(filter, None, usize::MAX, |_, _| true);

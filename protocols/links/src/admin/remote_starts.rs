@@ -33,7 +33,7 @@ pub(super) fn note(link: &Link, old: Option<&Link>) -> Option<String> {
     let mut names = added(&link.spec, old);
     names.retain(|name| {
         let start = link.remote_starts.get(name);
-        start.is_some_and(|it| it.offsets.is_empty())
+        start.is_some_and(|start| start.offsets.is_empty())
     });
     let list = names.join(", ");
     (!names.is_empty()).then(|| {
@@ -41,7 +41,7 @@ pub(super) fn note(link: &Link, old: Option<&Link>) -> Option<String> {
     })
 }
 
-/// What `alter` has changed for the messages that wait at the remote.
+/// A note on the effect that `alter` has on the messages that wait at the remote.
 pub(super) fn note_of_change(spec: &LinkSpec, old: &LinkSpec) -> Option<String> {
     let filters = prefixed(&spec.remote_prefix, &spec.inbound);
     let mut gone = prefixed(&old.remote_prefix, &old.inbound);
@@ -73,7 +73,7 @@ pub(super) async fn answer(core: &Core, name: &str, spec: &LinkSpec) -> Result<A
 }
 
 impl Links {
-    /// Those of `old` that stay, and with `tries` the present ends of the new topics. A topic whose ends
+    /// The starts of `old` that stay, and with `tries` the present ends of the new topics. A topic whose ends
     /// are not known is read from its start, since any later place might skip a record. Under another URL,
     /// noted ends stay only where the remote shows the same topic.
     pub(super) async fn remote_starts(
@@ -84,7 +84,9 @@ impl Links {
         tries: bool,
     ) -> Result<BTreeMap<String, RemoteStart>, Error> {
         let (all, new) = (topics(spec), added(spec, old));
-        let mut starts = old.map(|it| it.remote_starts.clone()).unwrap_or_default();
+        let mut starts = old
+            .map(|link| link.remote_starts.clone())
+            .unwrap_or_default();
         starts.retain(|topic, _| all.contains(topic));
         let is_moved = old.is_some_and(|old| old.spec.url != spec.url) && !starts.is_empty();
         let mut ends = BTreeMap::new();
@@ -97,9 +99,9 @@ impl Links {
         }
         for (topic, start) in &mut starts {
             if is_moved
-                && ends
-                    .get(topic)
-                    .is_none_or(|it| it.topic_id != start.topic_id || it.topic_id == [0; 16])
+                && ends.get(topic).is_none_or(|noted| {
+                    noted.topic_id != start.topic_id || noted.topic_id == [0; 16]
+                })
             {
                 *start = RemoteStart::default();
             }

@@ -10,12 +10,12 @@ use serde::{Deserialize, Serialize};
 use super::{Answer, Links, Request, link_of};
 use crate::{api::LinkInfo, supervisor::Supervisor};
 
-/// How long the link's node has for an order. The node that asks waits 10 s.
+/// The time that the link's node has for an order. The node that asks waits 10 s.
 const ORDER_WAIT: Duration = Duration::from_secs(9);
 
 #[derive(Clone, Serialize, Deserialize)]
 enum Action {
-    /// Of one topic, or of all.
+    /// Retries the messages of one topic, or with `None` of all topics.
     Retry(Option<String>),
     SkipFirst(String),
     SkipAll(String),

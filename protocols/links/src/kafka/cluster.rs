@@ -38,11 +38,11 @@ const CREATE_TIMEOUT_MS: i32 = 15_000;
 const CREATED_LOOKS: u32 = 40;
 const CREATED_LOOK_EVERY: Duration = Duration::from_millis(250);
 
-/// What becomes of a missing topic that `--create-topics` covers.
+/// The treatment of a missing topic that `--create-topics` covers.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Missing {
     Create,
-    /// The remote says whether it would create it, and the session goes on without it.
+    /// The remote says whether it would create the topic, and the session goes on without the topic.
     Validate,
 }
 
@@ -211,7 +211,7 @@ async fn bootstrap(
     addresses.extend(
         known
             .iter()
-            .filter(|it| !remote.hosts.contains(it))
+            .filter(|address| !remote.hosts.contains(address))
             .cloned(),
     );
     for address in &addresses {
@@ -257,7 +257,7 @@ fn unknown_topics(metadata: &MetadataResponse) -> BTreeSet<String> {
         .collect()
 }
 
-/// With the remote's default partitions and replicas.
+/// Creates topics with the remote's default partitions and replicas.
 async fn create(
     connection: &mut Connection,
     names: &BTreeSet<String>,
@@ -291,7 +291,10 @@ pub(super) fn topics_of(
     for asked in request.topics.iter().flatten() {
         let name = asked.name.as_ref().map_or("", |name| name.0.as_str());
         let what = format!("remote topic {name}");
-        let found = metadata.topics.iter().find(|it| it.name == asked.name);
+        let found = metadata
+            .topics
+            .iter()
+            .find(|topic| topic.name == asked.name);
         let found = found.filter(|topic| !is_unknown(topic));
         let found = found.ok_or_else(|| Failure::blocked(format!("{what} does not exist")))?;
         accepted(&what, found.error_code, None)?;
@@ -327,7 +330,7 @@ pub(super) fn leader_addresses(
 ) -> Result<BTreeMap<i32, String>, Failure> {
     let ids: BTreeSet<i32> = topics
         .values()
-        .flat_map(|it| &it.leaders)
+        .flat_map(|topic| &topic.leaders)
         .copied()
         .collect();
     if ids.len() > LEADERS_MAX {
@@ -338,7 +341,10 @@ pub(super) fn leader_addresses(
         host.len() <= HOST_BYTES_MAX && host.bytes().all(|byte| byte.is_ascii_graphic())
     };
     let address = |id| {
-        let broker = metadata.brokers.iter().find(|it| it.node_id.0 == id);
+        let broker = metadata
+            .brokers
+            .iter()
+            .find(|broker| broker.node_id.0 == id);
         let broker = broker.filter(|broker| is_host(&broker.host));
         let broker = broker.ok_or_else(|| Failure::retry(format!("broker {id} has no address")))?;
         let (host, port) = (broker.host.trim_matches(['[', ']']), broker.port);

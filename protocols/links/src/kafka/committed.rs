@@ -30,7 +30,7 @@ impl Committed {
     pub(super) fn new(data: &PartitionData) -> Self {
         let aborted = data.aborted_transactions.iter().flatten();
         let mut aborted: Vec<_> = aborted
-            .map(|it| (it.first_offset, it.producer_id.0))
+            .map(|aborted| (aborted.first_offset, aborted.producer_id.0))
             .collect();
         aborted.sort_unstable_by(|left, right| right.cmp(left));
         Self {

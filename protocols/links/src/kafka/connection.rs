@@ -20,14 +20,13 @@ use tokio::io::{AsyncReadExt, AsyncWrite};
 
 use super::{accepted, sasl};
 use crate::{
+    condition::TRANSIT_BYTES_MIN,
     failure::Failure,
-    remote::{Io, Remote},
+    remote::{Io, Remote, slow_line_time},
 };
 
-/// How long a broker that owes a response may send nothing.
+/// The time for which a broker that owes a response may send nothing, besides the request's [`slow_line_time`].
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(20);
-/// A request gets the time that it takes on a line of 32 kbit/s besides.
-const SLOW_BYTES_PER_MS: u64 = 4;
 const THROTTLE_MAX: Duration = Duration::from_secs(600);
 /// A Fetch response holds at least one whole batch.
 const FETCH_BYTES_MAX: usize = 32 << 20;
@@ -55,8 +54,10 @@ pub(super) struct Connection {
     must_flush: bool,
     input: BytesMut,
     awaited: VecDeque<Awaited>,
-    /// Since when the broker owes a sign of life. A throttle puts it into the future.
+    /// The time since which the broker has been silent. A throttle moves this time into the future.
     silent_since: Duration,
+    /// The time at which the oldest request or its response last moved through the socket.
+    moved_at: Duration,
     timer: Option<BoxFuture<'static, ()>>,
 }
 
@@ -75,6 +76,7 @@ impl Connection {
             input: BytesMut::new(),
             awaited: VecDeque::new(),
             silent_since: Duration::ZERO,
+            moved_at: Duration::ZERO,
             timer: None,
         };
         let versions = connection.call(&ApiVersionsRequest::default()).await;
@@ -154,7 +156,14 @@ impl Connection {
     }
 
     fn note_life(&mut self, after: Duration) {
-        self.silent_since = self.silent_since.max(self.env.now() + after);
+        self.moved_at = self.env.now();
+        self.silent_since = self.silent_since.max(self.moved_at + after);
+    }
+
+    /// The time by which a slow line has carried the oldest request; `None` unless that request is large.
+    pub(super) fn transit_end(&self) -> Option<Duration> {
+        let bytes = self.awaited.front()?.bytes;
+        (bytes >= TRANSIT_BYTES_MIN).then(|| self.moved_at + slow_line_time(bytes))
     }
 
     /// The response to the oldest request, which is an `R`. An idle connection reports its end too.
@@ -210,6 +219,9 @@ impl Connection {
             frame.advance(written);
             if frame.is_empty() {
                 self.output.pop_front();
+            } else if self.output.len() == self.awaited.len() {
+                // The broker cannot answer before it has read the oldest request.
+                self.note_life(Duration::ZERO);
             }
             self.must_flush = true;
         }
@@ -222,8 +234,7 @@ impl Connection {
 
     fn poll_silence(&mut self, context: &mut Context<'_>) -> Poll<io::Error> {
         while let Some(oldest) = self.awaited.front() {
-            let limit =
-                SILENCE_MAX + Duration::from_millis(oldest.bytes as u64 / SLOW_BYTES_PER_MS);
+            let limit = SILENCE_MAX + slow_line_time(oldest.bytes);
             let left = (self.silent_since + limit).saturating_sub(self.env.now());
             if left.is_zero() {
                 let text = format!("no response within {} s", limit.as_secs());
@@ -241,7 +252,7 @@ impl Connection {
     }
 }
 
-/// How many bytes the frame that begins in `input` lacks, as far as is known.
+/// The number of bytes that the frame that begins in `input` lacks, as far as is known.
 fn missing_bytes(input: &[u8], bytes_max: usize) -> io::Result<usize> {
     let Some(length) = input.first_chunk() else {
         return Ok(4 - input.len());

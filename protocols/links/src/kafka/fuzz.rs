@@ -27,16 +27,16 @@ pub fn response(input: &[u8]) -> &'static str {
     let version = *version;
     let outcome = match key {
         0 => decode::<m::ProduceRequest>(version, frame).map(|_| "Produce"),
-        1 => decode::<m::FetchRequest>(version, frame).map(|it| fetched(&it)),
+        1 => decode::<m::FetchRequest>(version, frame).map(|response| fetched(&response)),
         2 => decode::<m::ListOffsetsRequest>(version, frame).map(|_| "ListOffsets"),
-        3 => decode::<m::MetadataRequest>(version, frame).map(|it| metadata(&it)),
+        3 => decode::<m::MetadataRequest>(version, frame).map(|response| metadata(&response)),
         17 => decode::<m::SaslHandshakeRequest>(version, frame).map(|_| "SaslHandshake"),
         18 => decode::<m::ApiVersionsRequest>(version, frame).map(|_| "ApiVersions"),
         19 => decode::<m::CreateTopicsRequest>(version, frame).map(|_| "CreateTopics"),
         22 => decode::<m::InitProducerIdRequest>(version, frame).map(|_| "InitProducerId"),
         _ => decode::<m::SaslAuthenticateRequest>(version, frame).map(|response| {
             let scram = Scram::new("SCRAM-SHA-256", "user", "nonce".to_owned());
-            match scram.and_then(|it| it.challenge(&response.auth_bytes)) {
+            match scram.and_then(|scram| scram.challenge(&response.auth_bytes)) {
                 Some(_) => "a challenge",
                 None => "no challenge",
             }
@@ -56,16 +56,23 @@ fn metadata(response: &m::MetadataResponse) -> &'static str {
 }
 
 fn fetched(response: &m::FetchResponse) -> &'static str {
-    let partitions = response.responses.iter().flat_map(|it| &it.partitions);
-    let outcomes = partitions.flat_map(Committed::new).map(|it| match it {
-        Ok(Fetched::Records(_, batch)) => match validate_records(&batch, DECOMPRESSED_BYTES_MAX) {
-            Ok(_) => "records",
-            Err(_) => "malformed records",
-        },
-        Ok(Fetched::Hidden(_)) => "a hidden batch",
-        Ok(Fetched::Corrupt(header, _)) if header.next_offset().0 < 0 => "a negative offset",
-        Ok(Fetched::Corrupt(..)) => "a corrupt batch",
-        Err(_) => "an unreadable batch",
-    });
+    let partitions = response
+        .responses
+        .iter()
+        .flat_map(|topic| &topic.partitions);
+    let outcomes = partitions
+        .flat_map(Committed::new)
+        .map(|fetched| match fetched {
+            Ok(Fetched::Records(_, batch)) => {
+                match validate_records(&batch, DECOMPRESSED_BYTES_MAX) {
+                    Ok(_) => "records",
+                    Err(_) => "malformed records",
+                }
+            }
+            Ok(Fetched::Hidden(_)) => "a hidden batch",
+            Ok(Fetched::Corrupt(header, _)) if header.next_offset().0 < 0 => "a negative offset",
+            Ok(Fetched::Corrupt(..)) => "a corrupt batch",
+            Err(_) => "an unreadable batch",
+        });
     outcomes.max().unwrap_or("no batch")
 }

@@ -20,9 +20,10 @@ use mainstem_record::{BatchError, BatchHeader, RecordView, TimestampMs, records}
 use uuid::Uuid;
 
 use super::{
-    Patience, accepted,
+    Patience, TRANSIT_LOOK, accepted,
     cluster::{Cluster, Missing},
     committed::{Committed, DECOMPRESSED_BYTES_MAX, Fetched},
+    connection::Connection,
     fingerprint::{self, NO_EPOCH, Verdict},
     local::{LocalTopic, Unfit},
     local_name, remote_names,
@@ -41,7 +42,7 @@ const BLOCKED_PAUSE: Duration = Duration::from_secs(15);
 const FETCH_WAIT_MS: i32 = 5_000;
 /// After a response without records, in case the remote does not wait.
 const IDLE_PAUSE: Duration = Duration::from_millis(10);
-/// Of one leader, and of all together.
+/// The size of a fetch from one leader, and of the fetches from all leaders together.
 const FETCH_BYTES_MAX: usize = 1 << 20;
 const ALL_FETCHES_BYTES_MAX: usize = 16 << 20;
 
@@ -186,17 +187,19 @@ impl<'a> Consumer<'a> {
             };
             offsets.extend(partitions.into_iter().zip(found));
         }
-        if let Some(noted) = noted.filter(|it| is_new && it.topic_id == topic_id.to_be_bytes()) {
+        if let Some(noted) =
+            noted.filter(|noted| is_new && noted.topic_id == topic_id.to_be_bytes())
+        {
             for (offset, end) in offsets.values_mut().zip(&noted.offsets) {
                 *offset = *end;
             }
         }
-        let noted_id = noted.map(|it| u128::from_be_bytes(it.topic_id));
+        let noted_id = noted.map(|noted| u128::from_be_bytes(noted.topic_id));
         let known = link.remote_position(name, 0);
-        let known_id = known.map(|it| it.topic_id).or(noted_id);
+        let known_id = known.map(|known| known.topic_id).or(noted_id);
         let is_another =
             !is_known && known_id.is_some_and(|id| known.is_some() || (id != 0 && id != topic_id));
-        if is_another && known.is_some_and(|it| it.source.is_elsewhere(source)) {
+        if is_another && known.is_some_and(|known| known.source.is_elsewhere(source)) {
             tracing::info!(link = %link.name, topic = name, "link reads another cluster's topic from its start");
         } else if is_another {
             let topic = format!("remote topic {name}");
@@ -222,7 +225,7 @@ impl<'a> Consumer<'a> {
             self.fetch(*leader, 0)?;
         }
         loop {
-            let (leader, response) = self.cluster.next::<FetchRequest>().await?;
+            let (leader, response) = self.next_response().await?;
             // Also before the copy, which may block the link.
             self.report_lag(leader, &response);
             let has_advanced = self.take(leader, &response).await?;
@@ -238,16 +241,36 @@ impl<'a> Consumer<'a> {
         }
     }
 
+    /// Waits for the next response of any leader. On a thin line that can take minutes, so its bytes count as
+    /// progress.
+    async fn next_response(&mut self) -> Result<(i32, FetchResponse), Failure> {
+        let (env, mut known_bytes) = (&self.link.remote.env, 0);
+        loop {
+            let next = self.cluster.next::<FetchRequest>();
+            if let Ok(response) = env.timeout(TRANSIT_LOOK, next).await {
+                return response;
+            }
+            let connections = self.cluster.leaders.values();
+            let bytes: usize = connections.map(Connection::buffered_bytes).sum();
+            if bytes > std::mem::replace(&mut known_bytes, bytes) {
+                self.link.note_inbound_bytes();
+            }
+        }
+    }
+
     /// Compares the positions with the ends in `response`.
     fn report_lag(&mut self, leader: i32, response: &FetchResponse) {
-        let mut partitions = response.responses.iter().flat_map(|it| &it.partitions);
-        match response.error_code == 0 && partitions.all(|it| it.error_code == 0) {
+        let mut partitions = response
+            .responses
+            .iter()
+            .flat_map(|topic| &topic.partitions);
+        match response.error_code == 0 && partitions.all(|data| data.error_code == 0) {
             true => self.measured.insert(leader),
             false => self.measured.remove(&leader),
         };
         for topic in &response.responses {
             let name = &self.cluster.name_of(topic);
-            for data in topic.partitions.iter().filter(|it| it.error_code == 0) {
+            for data in topic.partitions.iter().filter(|data| data.error_code == 0) {
                 let index = data.partition_index;
                 let Some(position) = self.link.remote_position(name, index) else {
                     continue;
@@ -318,8 +341,9 @@ impl<'a> Consumer<'a> {
             let name = &self.cluster.name_of(topic);
             for data in &topic.partitions {
                 let index = data.partition_index;
-                let leaders = self.cluster.topics.get(name).map(|it| &it.leaders);
-                let is_asked = leaders.and_then(|it| it.get(index as usize)) == Some(&leader);
+                let leaders = self.cluster.topics.get(name).map(|topic| &topic.leaders);
+                let is_asked =
+                    leaders.and_then(|leaders| leaders.get(index as usize)) == Some(&leader);
                 let position = self.link.remote_position(name, index).filter(|_| is_asked);
                 let before = position.ok_or_else(|| Failure::retry("malformed Fetch response"))?;
                 let position = self.take_partition(leader, name, data, before).await?;

@@ -1,7 +1,7 @@
 //! What waits for one remote partition, and its producer state. Sans I/O.
 //!
-//! The remote's check of sequences keeps the order: once it rejects a batch, it rejects those behind it. But
-//! it accepts any sequence of a producer that it does not know, so batches are pipelined only shortly after
+//! The remote's check of sequences keeps the order: a rejected batch causes the rejection of later ones. But
+//! the remote accepts any sequence of an unknown producer, so batches are pipelined only shortly after
 //! an acknowledgement.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
@@ -174,7 +174,10 @@ impl Lane {
         match self.sealed.front() {
             Some(batch) if batch.records.len() > 1 => self.batch_bytes_max = batch.bytes / 2,
             _ => {
-                culprit = self.sealed.pop_front().and_then(|mut it| it.records.pop());
+                culprit = self
+                    .sealed
+                    .pop_front()
+                    .and_then(|mut batch| batch.records.pop());
                 self.batch_bytes_max = usize::MAX;
             }
         }

@@ -16,15 +16,15 @@ use crate::{
     running::Running,
 };
 
-/// What waits for all partitions, unless it is one record.
+/// The bound on the pending bytes of all partitions. A single record may exceed the bound.
 const PENDING_BYTES_MAX: usize = 256 << 10;
 /// The most that a record's length, attributes and deltas take.
 const RECORD_OVERHEAD_BYTES: usize = 21;
 
-/// Why the topic does not take a record.
+/// The reason for which the topic rejects a record.
 pub(super) enum Unfit {
     Never(Skip),
-    /// By a config, which an operator can change.
+    /// A config rejects the record, and an operator can change that config.
     Invalid(String),
 }
 
@@ -102,7 +102,7 @@ impl<'a> LocalTopic<'a> {
         }
         if record
             .value
-            .is_some_and(|it| it.len() > self.batch_bytes_max)
+            .is_some_and(|batch| batch.len() > self.batch_bytes_max)
         {
             return Err(Unfit::Never(Skip::TooLarge));
         }

@@ -27,7 +27,9 @@ use self::cluster::{Cluster, Missing, Right};
 pub(crate) use self::start::ends;
 use crate::{LinkSpec, failure::Failure, remote::Remote, running::Running};
 
-/// How long sessions may fail before the attempt does.
+/// The interval at which a transport reports the progress of a large request or response.
+const TRANSIT_LOOK: Duration = Duration::from_secs(2);
+/// The time for which sessions may fail before the attempt does.
 const PATIENCE: Duration = Duration::from_secs(10);
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(2);

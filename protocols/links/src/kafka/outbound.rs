@@ -19,7 +19,7 @@ use mainstem_env::{BoxFuture, charge_work};
 use mainstem_record::{Codec, ProducerEpoch, ProducerId, partition_for_key};
 
 use super::{
-    Patience, accepted,
+    Patience, TRANSIT_LOOK, accepted,
     cluster::{Cluster, Missing},
     connection::{Connection, SILENCE_MAX},
     described, epochs,
@@ -27,7 +27,8 @@ use super::{
     local_name, remote_names, topic_name,
 };
 use crate::{
-    failure::Failure, metrics::Skip, outbox::Outgoing, running::Running, spec::sets_aside,
+    condition::Transit, failure::Failure, metrics::Skip, outbox::Outgoing, running::Running,
+    spec::sets_aside,
 };
 
 /// Requests begin small, and grow to what the line takes in [`QUICK`], so that a slow line makes progress
@@ -65,6 +66,8 @@ struct Producer<'a> {
 /// A request in flight.
 struct Sent {
     batches: Vec<(Key, ProducerEpoch)>,
+    /// The outbox's sequence of the request's oldest record.
+    sequence: u64,
     bytes: usize,
     at: Duration,
 }
@@ -82,6 +85,8 @@ enum Event {
     Response(i32, ProduceResponse),
     Records(Vec<Arc<Outgoing>>),
     Lingered,
+    /// A large request is still in flight, and its progress is to be reported.
+    InTransit,
     /// The requests are written, and nothing else has happened.
     Idle,
 }
@@ -104,6 +109,7 @@ pub(super) async fn run(
             Ok(cluster) => producer.serve(cluster, &mut patience).await,
             Err(failure) => Err(failure),
         };
+        link.note_transit(None);
         // A reservation that has failed may not be durable.
         if producer.reserved_epoch < producer.highest_epoch {
             return Err(failure);
@@ -139,6 +145,22 @@ pub(super) async fn producer_id(
     }
 }
 
+// === impl Session ===
+
+impl Session {
+    /// The transfer of the oldest record in flight, if its request is large.
+    fn transit(&self) -> Option<Transit> {
+        let requests = self.in_flight.iter();
+        let oldest = requests.filter_map(|(leader, sent)| Some((leader, sent.front()?)));
+        let (leader, sent) = oldest.min_by_key(|(_, sent)| sent.sequence)?;
+        Some(Transit {
+            sequence: sent.sequence,
+            began_at: sent.at,
+            ends_by: self.cluster.leaders.get(leader)?.transit_end()?,
+        })
+    }
+}
+
 // === impl Producer ===
 
 impl<'a> Producer<'a> {
@@ -171,7 +193,7 @@ impl<'a> Producer<'a> {
             leaders: cluster
                 .topics
                 .values()
-                .map(|it| it.leaders.clone())
+                .map(|topic| topic.leaders.clone())
                 .collect(),
             in_flight: BTreeMap::new(),
             cluster,
@@ -190,6 +212,9 @@ impl<'a> Producer<'a> {
             let sent_bytes = self.send(&mut session)?;
             charge_work(sent_bytes).await;
             let has_work = sent_bytes > 0 || self.lane_ahead(&session).is_some();
+            let transit = session.transit();
+            self.link.note_transit(transit);
+            let env = &self.link.remote.env;
             let linger = async {
                 match &mut session.linger {
                     Some(timer) => timer.await,
@@ -204,6 +229,7 @@ impl<'a> Producer<'a> {
                 () = linger => Ok(Event::Lingered),
                 records = self.link.outbox.take(TAKE_MAX) => records.map(Event::Records),
                 () = tokio::task::yield_now(), if has_work => Ok(Event::Idle),
+                () = async { env.sleep(TRANSIT_LOOK).await }, if transit.is_some() => Ok(Event::InTransit),
             };
             match event? {
                 Event::Response(leader, response) => {
@@ -211,6 +237,7 @@ impl<'a> Producer<'a> {
                 }
                 Event::Records(records) => self.enqueue(&session, records)?,
                 Event::Lingered => session.linger = None,
+                Event::InTransit => {}
                 Event::Idle => {
                     let codec = self.codec;
                     if let Some(lane) = self.lane_ahead(&session).filter(|_| sent_bytes == 0) {
@@ -268,7 +295,7 @@ impl<'a> Producer<'a> {
         Ok(sent_bytes)
     }
 
-    /// What may be sent to each leader that has room in its window.
+    /// The lanes that are ready, for each leader that has room in its window.
     fn ready(&self, session: &Session) -> Result<BTreeMap<i32, Ready>, Failure> {
         let (mut ready, now) = (BTreeMap::<i32, Ready>::new(), self.link.remote.env.now());
         for (&(place, partition), lane) in &self.lanes {
@@ -322,7 +349,13 @@ impl<'a> Producer<'a> {
         session.cluster.leader(leader)?.send(&request)?;
         let at = self.link.remote.env.now();
         let in_flight = session.in_flight.entry(leader).or_default();
-        in_flight.push_back(Sent { batches, bytes, at });
+        let sequence = keys.first().map_or(u64::MAX, |(sequence, _)| *sequence);
+        in_flight.push_back(Sent {
+            batches,
+            sequence,
+            bytes,
+            at,
+        });
         Ok(bytes)
     }
 
@@ -376,7 +409,7 @@ impl<'a> Producer<'a> {
         let (link, message) = (self.link, result.error_message.as_ref());
         let name = error.map(|_| self.name(key)).unwrap_or_default();
         // A batch of an earlier epoch was behind a rejected one, and its records wait again.
-        let Some(lane) = self.lanes.get_mut(&key).filter(|it| it.epoch == epoch) else {
+        let Some(lane) = self.lanes.get_mut(&key).filter(|lane| lane.epoch == epoch) else {
             return Ok(());
         };
         let (outbox, sets_aside) = (&link.outbox, sets_aside(&link.remote.spec));

@@ -18,26 +18,31 @@ use super::{
     Memory,
     flights::FIRST_SETUP_ID,
     frames::{Frames, Incoming},
-    inbound::{Arrival, Content, Contest, QUEUE_MAX, Receipt},
+    inbound::{Arrival, Content, QUEUE_MAX, Receipt},
     login::{READ_BYTES, Session, Terms, explain, lost, malformed},
     outbound::{Outbound, acknowledge},
     rename,
     subscriptions::Subscriptions,
-    two_way::{Contests, Copies, Echoes},
+    two_way::{Contests, Echoes},
 };
-use crate::{failure::Failure, ownership::Ownership, remote::Io, running::Running, spec::prefixed};
+use crate::{
+    condition::{TRANSIT_BYTES_MIN, Transit},
+    failure::Failure,
+    ownership::Ownership,
+    remote::{Io, slow_line_time},
+    running::Running,
+    spec::prefixed,
+};
 
 /// Nothing is read while inbound messages of this many bytes wait to be stored,
 const ARRIVED_BYTES_MAX: usize = 8 << 20;
 /// or while this many bytes of answers wait for a remote that does not read.
 const ANSWER_BYTES_MAX: usize = 256 << 10;
-/// The remote may be silent for this many halves of the keep alive,
+/// The remote may be silent for this many halves of the keep alive, besides the oldest publish's [`slow_line_time`].
 const SILENT_TICKS_MAX: u32 = 3;
-/// and besides for the time that the oldest publish takes on a line of 32 kbit/s.
-const SLOW_BYTES_PER_MS: u128 = 4;
-/// How long the remote has to answer the releases of a former connection's packet ids.
+/// The time that the remote has to answer the releases of a former connection's packet ids.
 const RELEASE_WAIT: Duration = Duration::from_secs(30);
-/// How long the last acknowledgements may take to leave.
+/// The time that the last acknowledgements may take to leave.
 const FINISH_WAIT: Duration = Duration::from_secs(1);
 /// Other tasks run after this many turns of the loop.
 const TURNS_MAX: u32 = 32;
@@ -49,7 +54,7 @@ pub(super) struct Connection<'a> {
     writer: WriteHalf<Box<dyn Io>>,
     frames: Frames,
     outbound: Outbound<'a>,
-    /// What is being written, and whether it or an earlier write is not flushed.
+    /// The bytes that are being written. `is_writing` stays true until the socket is flushed.
     out: BytesMut,
     is_writing: bool,
     /// The packets other than PUBLISH that are written next.
@@ -62,7 +67,6 @@ pub(super) struct Connection<'a> {
     /// The filters of `--in` as the remote has them.
     filters: Vec<String>,
     echoes: &'a mut Echoes,
-    copies: Copies,
     contests: &'a Contests,
     address: &'a str,
     /// Whether the remote has answered the first subscriptions. Nothing is published before that.
@@ -70,9 +74,13 @@ pub(super) struct Connection<'a> {
     silent_ticks: u32,
     /// When the last packet other than PINGRESP arrived, or a part of one.
     progress_at: Duration,
+    /// The last time at which the socket took or gave a part of a large packet.
+    moved_at: Duration,
+    /// The transfer that was last reported to the link.
+    transit: Option<Transit>,
 }
 
-/// The one timer for all deadlines of a connection. Most of them move away before they are due, so it is set
+/// The one timer for all deadlines of a connection. Most deadlines move before they are due, so the timer is set
 /// again only for an earlier time.
 #[derive(Default)]
 struct Alarm(Option<(Duration, BoxFuture<'static, ()>)>);
@@ -153,12 +161,13 @@ impl<'a> Connection<'a> {
             subscriptions: Subscriptions::new(link, &mut memory.subscribe_closes),
             filters: prefixed(&remote.spec.remote_prefix, &remote.spec.inbound),
             echoes: &mut memory.echoes,
-            copies: Copies::default(),
             contests,
             address: &remote.hosts[session.place],
             is_set_up: false,
             silent_ticks: 0,
             progress_at: remote.env.now(),
+            moved_at: Duration::ZERO,
+            transit: None,
         }
     }
 
@@ -171,24 +180,20 @@ impl<'a> Connection<'a> {
         self.publish_state()?;
         self.subscriptions.begin(&self.terms, &mut self.answers)?;
         let (mut tick, mut alarm) = (link.remote.env.sleep(half), Alarm::default());
-        let (mut turns, mut may_read, mut was_busy) = (0, true, false);
+        let (mut turns, mut may_read) = (0, true);
         loop {
             let now = link.remote.env.now();
             if !may_read {
                 self.outbound.flights.was_deaf(now);
                 self.note_progress(now);
             }
-            if was_busy {
-                self.copies.wait_longer(now);
-            }
-            self.copies.look(now);
             self.decode()?;
             self.prepare_write(now);
+            self.report_transit();
             let may_publish = self.is_set_up && !self.is_writing;
             let room = if may_publish { self.outbound.room() } else { 0 };
             alarm.set(link, self.due_at(may_publish), now);
             may_read = self.may_read();
-            was_busy = !may_read || !self.frames.buffer.is_empty();
             self.frames.buffer.reserve(READ_BYTES);
             tokio::select! {
                 biased;
@@ -203,7 +208,7 @@ impl<'a> Connection<'a> {
                 records = link.outbox.take(room), if room > 0 => self.outbound.take(records?),
                 read = self.reader.read_buf(&mut self.frames.buffer), if may_read => match read {
                     Ok(0) => return Err(self.closed(None, lost("the remote closed it"))),
-                    Ok(_) => self.silent_ticks = 0,
+                    Ok(_) => self.note_read(),
                     Err(error) => return Err(self.closed(None, lost(error))),
                 },
                 // Behind the read, so that an acknowledgement that has arrived is not taken for overdue.
@@ -343,6 +348,22 @@ impl<'a> Connection<'a> {
         self.subscriptions.note_progress();
     }
 
+    fn note_read(&mut self) {
+        self.silent_ticks = 0;
+        if self.frames.buffer.len() >= TRANSIT_BYTES_MIN {
+            self.moved_at = self.link.remote.env.now();
+        }
+    }
+
+    fn report_transit(&mut self) {
+        let transit = self
+            .outbound
+            .transit(self.moved_at, self.frames.buffer.len());
+        if std::mem::replace(&mut self.transit, transit) != transit {
+            self.link.note_transit(transit);
+        }
+    }
+
     fn ping(&mut self) {
         client::encode_ping_req(&mut self.answers);
         self.outbound.flights.ping();
@@ -353,7 +374,7 @@ impl<'a> Connection<'a> {
         // While this node does not read, the remote cannot be heard.
         self.silent_ticks += u32::from(!self.is_storage_full());
         let oldest = self.outbound.flights.iter().next();
-        let slow_ms = oldest.map_or(0, |flight| flight.bytes as u128 / SLOW_BYTES_PER_MS);
+        let slow_ms = oldest.map_or(0, |flight| slow_line_time(flight.bytes).as_millis());
         let slow_ticks = slow_ms / (self.terms.keep_alive / 2).as_millis();
         if u128::from(self.silent_ticks) > u128::from(SILENT_TICKS_MAX) + slow_ticks {
             return Err(lost("the remote did not answer within the keep alive"));
@@ -374,7 +395,10 @@ impl<'a> Connection<'a> {
                 self.outbound.written();
             }
             // On a slow line, a PINGREQ waits behind a long write.
-            Ok(false) if !self.out.is_empty() => self.silent_ticks = 0,
+            Ok(false) if !self.out.is_empty() => {
+                self.silent_ticks = 0;
+                self.moved_at = self.link.remote.env.now();
+            }
             Ok(false) => {}
             Err(error) => return Err(self.closed(None, lost(error))),
         }
@@ -428,10 +452,7 @@ impl<'a> Connection<'a> {
             let now = self.link.remote.env.now();
             // An echo of MQTT 3 has no RETAIN.
             if publish.retain {
-                // In MQTT 3 without the bridge bit, a live message has no RETAIN either.
-                let is_copy = self.copies.take(&publish.topic, now) || self.terms.has_echoes;
-                let begun = self.contests.begin(&publish.topic);
-                arrival.contest = Some(Contest { begun, is_copy });
+                arrival.contest = Some(self.contests.begin(&publish.topic));
             } else if self.echoes.take(&publish.topic, &publish.payload, now) {
                 arrival.content = Content::Echo;
             }
@@ -453,23 +474,19 @@ impl<'a> Connection<'a> {
                 acknowledge(AckKind::PubComp, ack.packet_id, &self.terms, answers);
             }
             ServerPacket::Publish(publish) => {
-                let topic = publish.topic.as_ref().map(|it| it.as_str().to_owned());
+                let topic = publish.topic.as_ref().map(|name| name.as_str().to_owned());
                 let topic = topic.ok_or_else(|| malformed("it uses a topic alias"))?;
                 self.arrive(Arrival::of(publish, topic))?;
             }
-            ServerPacket::SubAck(suback) => {
-                if self.subscriptions.subscribed(&suback)? {
-                    self.copies.expect(self.link.remote.env.now());
-                }
-            }
+            ServerPacket::SubAck(suback) => self.subscriptions.subscribed(&suback)?,
             ServerPacket::UnsubAck(_) => self.subscriptions.unsubscribed()?,
             ServerPacket::PingResp => {
                 outbound.awaits_state = false;
                 outbound.flights.pong(self.link.remote.env.now());
             }
-            ServerPacket::Disconnect(it) => {
-                let failure = lost(explain(it.reason, &it.properties));
-                return Err(self.closed(Some(it.reason), failure));
+            ServerPacket::Disconnect(disconnect) => {
+                let failure = lost(explain(disconnect.reason, &disconnect.properties));
+                return Err(self.closed(Some(disconnect.reason), failure));
             }
             ServerPacket::ConnAck(_) => return Err(malformed("it answered what was not asked")),
         }

@@ -24,9 +24,9 @@ const PLAIN_IDS: RangeInclusive<u16> = 1025..=65_000;
 pub(super) const FIRST_SETUP_ID: u16 = 65_001;
 /// The most ids of publishes that were never answered. None is used again on its connection.
 const ABANDONED_MAX: usize = 40_000;
-/// How long an acknowledgement may take after that of a later publish,
+/// The time that an acknowledgement may take after the acknowledgement of a later publish.
 const OVERTAKEN_WAIT: Duration = Duration::from_secs(2);
-/// and after the answer to a ping, if no other has come since.
+/// The time that an acknowledgement may take after the answer to a ping, if no other has come since.
 const READ_WAIT: Duration = Duration::from_secs(8);
 /// Both waits double when an acknowledgement comes too late, up to this factor.
 const PATIENCE_MAX: u32 = 8;
@@ -51,7 +51,7 @@ struct Waiting {
 }
 
 pub(super) struct Flights {
-    /// By their places in the stream to the remote.
+    /// The flights, by their places in the stream to the remote.
     waiting: BTreeMap<u64, Waiting>,
     places: BTreeMap<u16, u64>,
     next_place: u64,
@@ -88,6 +88,14 @@ impl Flights {
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Flight> {
         self.waiting.values().map(|waiting| &waiting.flight)
+    }
+
+    /// The oldest publish, unless the remote has provably read it, and the time from which it has had the line.
+    pub(super) fn oldest_unread(&self) -> Option<(&Flight, Duration)> {
+        let (_, oldest) = self.waiting.first_key_value()?;
+        let since = oldest.flight.sample.sent_at.max(self.acknowledged_at);
+        let is_read = oldest.read_at.or(oldest.overtaken_at).is_some();
+        (!is_read).then_some((&oldest.flight, since))
     }
 
     /// The packet id of the next publish; `None` while those of QoS 2 are used up.
@@ -128,12 +136,12 @@ impl Flights {
         if self.is_exact {
             // The two kinds of acknowledgement of QoS 2 have no order between them.
             let earlier = self.waiting.range_mut(..place);
-            for (_, waiting) in earlier.filter(|(_, it)| it.flight.awaits == kind) {
+            for (_, waiting) in earlier.filter(|(_, waiting)| waiting.flight.awaits == kind) {
                 waiting.overtaken_at.get_or_insert(now);
             }
         } else {
             let earlier = self.waiting.range_mut(..place).rev();
-            for (_, waiting) in earlier.take_while(|(_, it)| it.overtaken_at.is_none()) {
+            for (_, waiting) in earlier.take_while(|(_, waiting)| waiting.overtaken_at.is_none()) {
                 waiting.overtaken_at = Some(now);
             }
         }

@@ -14,7 +14,7 @@ use crate::metrics::Skip;
 const PUBLISH: u8 = 3;
 /// The largest packet of any other type.
 const CONTROL_BYTES_MAX: usize = 256 << 10;
-/// What is kept of a skipped message's topic, for the log.
+/// The length of a skipped message's topic that is kept for the log.
 const SHOWN_TOPIC_BYTES: usize = 200;
 
 #[derive(Debug, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub(super) enum Incoming {
 }
 
 pub(super) struct Frames {
-    /// What is read and not decoded.
+    /// The bytes that are read and not decoded.
     pub(super) buffer: BytesMut,
     version: Version,
     publish_bytes_max: usize,

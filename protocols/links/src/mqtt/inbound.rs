@@ -1,6 +1,6 @@
 //! Stores what the remote sends, in its order, and says what may be acknowledged (I-LINK-3).
 
-use std::{collections::BTreeSet, time::Duration};
+use std::time::Duration;
 
 use mainstem_broker::{
     AppendOrder, Publish, PublishError, QoS, Rejection, Sender, USER_PROPERTIES_MAX,
@@ -13,7 +13,12 @@ use mainstem_mqtt::{
 };
 use tokio::sync::mpsc;
 
-use super::{login::version, rename, two_way::Contests};
+use super::{
+    conflicts::{self, Restored},
+    login::version,
+    rename,
+    two_way::Contests,
+};
 use crate::{
     failure::Failure,
     loops::{MARK_PROPERTY, Passed, Way},
@@ -28,17 +33,17 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// After this long without storing one, the link shows the error and connects again.
 const RETRY_FOR: Duration = Duration::from_secs(20);
 
-/// What is due once a message is stored or skipped.
+/// The acknowledgement that is due once a message is stored or skipped.
 #[derive(Clone, Copy)]
 pub(super) struct Receipt {
     pub(super) ack: Option<(AckKind, PacketId)>,
-    /// What the message took in memory.
+    /// The memory that the message took.
     pub(super) bytes: usize,
 }
 
 pub(super) enum Content {
     Message(Publish),
-    /// Why a message to this topic is not stored.
+    /// The reason for which a message to this topic is not stored.
     Skipped(Skip, String),
     /// The remote has returned a message of the link.
     Echo,
@@ -47,15 +52,10 @@ pub(super) enum Content {
 pub(super) struct Arrival {
     pub(super) receipt: Receipt,
     pub(super) content: Content,
-    pub(super) contest: Option<Contest>,
-}
-
-/// A retained message on a two-way topic, of which it is not yet known whether the site has a newer one.
-pub(super) struct Contest {
-    /// From [`Contests::begin`].
-    pub(super) begun: u64,
-    /// Whether a subscription has brought it, and not a publish at the remote.
-    pub(super) is_copy: bool,
+    /// The result of [`Contests::begin`] for a retained message on a two-way topic, until its conflict is resolved.
+    pub(super) contest: Option<u64>,
+    /// The site's last value, which is stored again behind the message.
+    pub(super) restore: Option<Box<Publish>>,
 }
 
 impl Arrival {
@@ -74,6 +74,7 @@ impl Arrival {
             receipt: Receipt { ack, bytes },
             content,
             contest: None,
+            restore: None,
         }
     }
 
@@ -101,7 +102,9 @@ impl Arrival {
             return;
         };
         // The remote's session may have subscriptions that the link does not.
-        let is_wanted = filters.iter().any(|it| topic::matches(it, &publish.topic));
+        let is_wanted = filters
+            .iter()
+            .any(|filter| topic::matches(filter, &publish.topic));
         let local = rename(&publish.topic, &spec.remote_prefix, &spec.local_prefix);
         if !is_wanted || !topic::is_safe_name(&local) || topic::is_reserved(&local) {
             self.content = Content::Skipped(Skip::Invalid, std::mem::take(&mut publish.topic));
@@ -133,6 +136,7 @@ fn name_of(topic: &str) -> String {
 pub(super) async fn store(
     link: &Running,
     contests: &Contests,
+    restored: &Restored,
     mut arrivals: mpsc::Receiver<Arrival>,
     receipts: mpsc::Sender<Receipt>,
 ) -> Failure {
@@ -145,17 +149,24 @@ pub(super) async fn store(
         while !batch.is_empty() {
             if admitted == 0 {
                 link.pace.ready().await;
-                let sizes = batch.iter().map(|it| it.receipt.bytes);
+                let sizes = batch.iter().map(|arrival| arrival.receipt.bytes);
                 admitted = sizes.take_while(|bytes| link.pace.admit(*bytes)).count();
                 progress_at = env.now();
+            }
+            let part = &mut batch[..admitted];
+            let resolved = Box::pin(conflicts::resolve(link, contests, restored, part)).await;
+            // The other addresses must get a deletion even if this node fails right after its acknowledgement.
+            if matches!(resolved, Ok(true))
+                && let Err(failure) = Box::pin(link.save()).await
+            {
+                return failure;
             }
             let guard = match link.admit_appends().await {
                 Ok(guard) => guard,
                 Err(failure) => return failure,
             };
-            let part = &mut batch[..admitted];
-            let (done, error) = match Box::pin(skip_stale(link, contests, part)).await {
-                Ok(()) => Box::pin(append(link, guard.as_ref(), part)).await,
+            let (done, error) = match resolved {
+                Ok(_) => Box::pin(append(link, guard.as_ref(), part)).await,
                 Err(error) => (0, Some(error)),
             };
             admitted -= done;
@@ -189,43 +200,6 @@ pub(super) async fn store(
     Failure::retry("the connection has ended")
 }
 
-/// Finds the remote's retained messages that the site is going to replace there, or has replaced since they
-/// arrived. Retaining one would leave each side with the other's value. So a subscription's copy is skipped, and
-/// a live message is stored without RETAIN.
-async fn skip_stale(
-    link: &Running,
-    contests: &Contests,
-    batch: &mut [Arrival],
-) -> Result<(), PublishError> {
-    let is_contested = batch.iter().any(|arrival| arrival.contest.is_some());
-    let Some(view) = link.selection.view.as_ref().filter(|_| is_contested) else {
-        return Ok(());
-    };
-    // The site's message moves from the log to the outbox to the remote, so it is looked for in that order.
-    let mut unsent = BTreeSet::new();
-    for arrival in batch.iter().filter(|arrival| arrival.contest.is_some()) {
-        if let Content::Message(Publish { topic, .. }) = &arrival.content
-            && let Some(place) = view.retained_place(topic).await?
-            && (link.feeds.owes_retained(topic, place) || link.outbox.is_held(topic))
-        {
-            unsent.insert(topic.clone());
-        }
-    }
-    unsent.append(&mut link.outbox.open_retained());
-    for arrival in batch {
-        if let Content::Message(Publish { topic, retain, .. }) = &mut arrival.content
-            && let Some(Contest { begun, is_copy }) = arrival.contest.take()
-            && (contests.end(topic, begun) || unsent.contains(topic))
-        {
-            *retain = false;
-            if is_copy {
-                arrival.content = Content::Skipped(Skip::Stale, topic.clone());
-            }
-        }
-    }
-    Ok(())
-}
-
 /// Appends `batch` and waits for all of it. Returns how many at its front are done, and why the next is not.
 async fn append(
     link: &Running,
@@ -239,10 +213,14 @@ async fn append(
         must_keep_retain: true,
     };
     let (mut order, mut tickets, mut failed) = (AppendOrder::default(), Vec::new(), None);
+    let mut publishes = Vec::new();
     for (index, arrival) in batch.iter().enumerate() {
-        let Content::Message(publish) = &arrival.content else {
-            continue;
-        };
+        if let Content::Message(publish) = &arrival.content {
+            publishes.push((index, publish));
+            publishes.extend(arrival.restore.as_deref().map(|restore| (index, restore)));
+        }
+    }
+    for (index, publish) in publishes {
         let publisher = link.broker.mqtt().publisher();
         match publisher
             .append_guarded(guard, &mut order, sender, publish.clone())

@@ -24,7 +24,7 @@ use crate::{
 
 const KEEP_ALIVE_S: u16 = 30;
 const INFLIGHT: u16 = 100;
-/// How long the remote has for CONNACK.
+/// The time that the remote has for CONNACK.
 const CONNACK_WAIT: Duration = Duration::from_secs(15);
 /// The room in the buffer for one read.
 pub(super) const READ_BYTES: usize = 32 << 10;
@@ -33,7 +33,7 @@ const UNKNOWN_LEVEL: ReasonCode = ReasonCode(1);
 /// The session expiry of a link without `--in`, whose session only shows that the remote has kept its state.
 const OUTBOUND_SESSION_S: u32 = 7 * 86_400;
 
-/// What holds for one connection.
+/// The negotiated limits and features of one connection.
 #[derive(Clone, Copy)]
 pub(super) struct Terms {
     pub(super) peer: Peer,
@@ -263,7 +263,7 @@ fn terms(spec: &LinkSpec, connack: &ConnAck, has_echoes: bool) -> Result<Terms, 
     let window = granted.u16(PropertyId::ReceiveMaximum).unwrap_or(u16::MAX);
     let keep_alive = granted
         .u16(PropertyId::ServerKeepAlive)
-        .filter(|it| *it > 0);
+        .filter(|seconds| *seconds > 0);
     let keep_alive = keep_alive.or(spec.keep_alive).unwrap_or(KEEP_ALIVE_S);
     Ok(Terms {
         peer: Peer {
@@ -320,7 +320,9 @@ pub(crate) async fn probe(
     let (stream, mut bytes) = (&mut session.stream, BytesMut::new());
     let is_new = |filter: &String| !(session.terms.session_present && known.contains(filter));
     let filters = wanted(&remote.spec).into_keys().filter(is_new);
-    let filters: Vec<_> = filters.map(|it| (it, RetainHandling::DoNotSend)).collect();
+    let filters: Vec<_> = filters
+        .map(|filter| (filter, RetainHandling::DoNotSend))
+        .collect();
     let mut requests = Requests::send(&remote.spec, &filters, &mut bytes)?;
     send(stream, &bytes.split()).await?;
     while !requests.is_empty() {
@@ -330,8 +332,8 @@ pub(crate) async fn probe(
                     return Err(denial);
                 }
             }
-            Incoming::Packet(ServerPacket::Disconnect(it)) => {
-                return Err(lost(explain(it.reason, &it.properties)));
+            Incoming::Packet(ServerPacket::Disconnect(disconnect)) => {
+                return Err(lost(explain(disconnect.reason, &disconnect.properties)));
             }
             _ => {}
         }

@@ -6,10 +6,12 @@
 //!   subscriptions.rs  `--in` at the remote                flights.rs   packet ids and deadlines
 //!   connection.rs     the loop of one connection          throttle.rs  the rate that the remote takes
 //!   inbound.rs        storing what the remote sends       encode.rs    topics and properties
-//!   two_way.rs        echoes and stale copies             aliases.rs   topic aliases
+//!   two_way.rs        echoes and crossing messages        aliases.rs   topic aliases
+//!   conflicts.rs      whose retained message stays
 //! ```
 
 mod aliases;
+mod conflicts;
 mod connection;
 mod encode;
 mod flights;
@@ -22,13 +24,14 @@ mod throttle;
 mod two_way;
 mod window;
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use tokio::sync::mpsc;
 
 pub use self::frames::fuzz;
 pub(crate) use self::login::probe;
 use self::{
+    conflicts::Restored,
     connection::Connection,
     login::{Login, Session},
     outbound::Caution,
@@ -36,14 +39,15 @@ use self::{
 };
 use crate::{failure::Failure, running::Running};
 
-/// How often a link that is at a later address tries its first one.
+/// The interval at which a link that is at a later address tries its first one.
 const RETURN_EVERY: Duration = Duration::from_secs(10);
 
-/// What a link remembers between its connections.
+/// The state that a link keeps between its connections.
 #[derive(Debug, Default)]
 pub(crate) struct Memory {
     caution: Caution,
     echoes: Echoes,
+    restored: Arc<Restored>,
     /// The connections in a row that the remote has closed at a SUBSCRIBE.
     subscribe_closes: u32,
 }
@@ -83,11 +87,12 @@ async fn serve(
     let (arrived, arrivals) = mpsc::channel(inbound::QUEUE_MAX);
     let (stored, receipts) = mpsc::channel(inbound::QUEUE_MAX);
     let contests = Contests::default();
+    let restored = memory.restored.clone();
     let mut connection = Connection::new(link, session, memory, &contests, arrived, receipts);
     let ended = tokio::select! {
         biased;
         Err(failure) = connection.run() => Err(failure),
-        failure = inbound::store(link, &contests, arrivals, stored) => Err(failure),
+        failure = inbound::store(link, &contests, &restored, arrivals, stored) => Err(failure),
         session = returned, if is_at_standby => Ok(session),
     };
     connection.finish().await;

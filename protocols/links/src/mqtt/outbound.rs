@@ -15,9 +15,12 @@ use super::{
     window::Window,
 };
 use crate::{
+    condition::{TRANSIT_BYTES_MIN, Transit},
     failure::Failure,
     metrics::Skip,
     outbox::{Body, Outgoing},
+    refill::{NO_OFFSET, may_delete},
+    remote::slow_line_time,
     running::Running,
     spec::sets_aside,
 };
@@ -29,7 +32,7 @@ const OWN_FAILURES_MAX: u32 = 6;
 /// One call encodes messages until they have this many bytes.
 const WRITE_BYTES: usize = 1 << 20;
 
-/// What a link remembers between connections of how the remote takes messages.
+/// The remote's throttling and closes, which a link keeps track of between connections.
 #[derive(Debug, Default)]
 pub(super) struct Caution {
     /// The first message that was in flight at the last close, and at how many closes it was.
@@ -51,8 +54,10 @@ pub(super) struct Outbound<'a> {
     releasing: usize,
     /// Whether the publish to the state topic takes a place of the remote's Receive Maximum.
     pub(super) awaits_state: bool,
-    /// Of QoS 0: what counts as sent once it is written.
+    /// The messages of QoS 0, which count as sent once they are written.
     unwritten: Vec<Arc<Outgoing>>,
+    /// The time at which `unwritten` was encoded.
+    unwritten_since: Duration,
     /// The attempts up to this number are not counted as overtaking again.
     counted_attempts: u64,
 }
@@ -106,6 +111,7 @@ impl<'a> Outbound<'a> {
             releasing,
             awaits_state: false,
             unwritten: Vec::new(),
+            unwritten_since: Duration::ZERO,
             counted_attempts: 0,
         }
     }
@@ -123,7 +129,7 @@ impl<'a> Outbound<'a> {
             && self.link.outbox.first_sequence() < self.caution.single_until
     }
 
-    /// How many more messages may be in flight.
+    /// The number of further messages that may be in flight.
     fn free_places(&self) -> usize {
         if self.is_releasing() || self.flights.free_id().is_none() {
             return 0;
@@ -136,7 +142,7 @@ impl<'a> Outbound<'a> {
         window.saturating_sub(self.flights.len() + usize::from(self.awaits_state))
     }
 
-    /// How many more records may be taken from the outbox.
+    /// The number of further records that may be taken from the outbox.
     pub(super) fn room(&self) -> usize {
         self.free_places().saturating_sub(self.window.due_count())
     }
@@ -185,6 +191,7 @@ impl<'a> Outbound<'a> {
             if packet_id.is_none() {
                 alias.inspect(|definition| self.encoder.aliases.confirm(*definition));
                 self.unwritten.push(record);
+                self.unwritten_since = now;
                 continue;
             }
             let is_exact = self.terms.qos == QoS::ExactlyOnce;
@@ -203,6 +210,37 @@ impl<'a> Outbound<'a> {
         }
     }
 
+    /// The large transfer for which the oldest message in flight waits. That is the message itself, or an inbound
+    /// packet ahead of its acknowledgement, of which `arrived_bytes` are read. `moved_at` is the last time at which
+    /// the socket took or gave a part of a large packet.
+    pub(super) fn transit(&self, moved_at: Duration, arrived_bytes: usize) -> Option<Transit> {
+        let (sequence, bytes, began_at, since) = match self.unwritten.first() {
+            Some(first) => {
+                let sizes = self
+                    .unwritten
+                    .iter()
+                    .map(|record| record.body.queued_bytes());
+                let since = self.unwritten_since;
+                (first.sequence, sizes.sum(), since, since)
+            }
+            None => {
+                let (flight, since) = self.flights.oldest_unread()?;
+                (
+                    flight.attempt.sequence,
+                    flight.bytes,
+                    flight.sample.sent_at,
+                    since,
+                )
+            }
+        };
+        let bytes = arrived_bytes.max(bytes);
+        (bytes >= TRANSIT_BYTES_MIN).then(|| Transit {
+            sequence,
+            began_at,
+            ends_by: since.max(moved_at) + slow_line_time(bytes),
+        })
+    }
+
     /// All that was published is written.
     pub(super) fn written(&mut self) {
         for record in std::mem::take(&mut self.unwritten) {
@@ -217,9 +255,17 @@ impl<'a> Outbound<'a> {
     }
 
     fn confirm(&self, records: &[Arc<Outgoing>]) {
-        let messages = records.iter().filter_map(|record| message_of(record));
-        for message in messages.filter(|message| message.retain) {
+        for record in records {
+            let Some(message) = message_of(record).filter(|message| message.retain) else {
+                continue;
+            };
             self.contests.note_confirmed(&message.topic);
+            // The other addresses have had a refill's deletion, or have it on their lists.
+            if record.source.offset != NO_OFFSET
+                && may_delete(&message.payload, &message.properties)
+            {
+                self.link.feeds.refill.note_deletion(&message.topic);
+            }
         }
         let sequences = records.iter().map(|record| record.sequence);
         self.link.outbox.confirm(sequences);

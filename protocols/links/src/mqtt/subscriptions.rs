@@ -19,7 +19,7 @@ use crate::{
 
 /// The filters of one packet. AWS IoT closes the connection at more.
 const FILTERS_MAX: usize = 8;
-/// How long the remote has for a SUBACK or an UNSUBACK, while it sends no message.
+/// The time that the remote has for a SUBACK or an UNSUBACK, while it sends no message.
 const ANSWER_WAIT: Duration = Duration::from_secs(30);
 /// The pause before a denied filter is asked for again.
 const DENIED_PAUSE: Duration = Duration::from_secs(30);
@@ -39,6 +39,8 @@ pub(super) struct Subscriptions<'a> {
     /// The number of unanswered UNSUBSCRIBEs.
     unsubscribing: usize,
     denied: Vec<Filter>,
+    /// The filters that are asked for only at this time, so that the session's queued messages arrive first.
+    postponed: Option<(Duration, Vec<Filter>)>,
     /// The deadline of the answers, or else the time to ask for the denied filters again.
     due_at: Option<Duration>,
     /// The connections in a row that the remote has closed at a SUBSCRIBE.
@@ -100,12 +102,6 @@ impl Requests {
         self.0.is_empty()
     }
 
-    /// Whether the SUBSCRIBE that a SUBACK answers has asked for retained messages.
-    fn brings_retained(&self, suback: &SubAck, is_v5: bool) -> bool {
-        let mut filters = self.0.get(&suback.packet_id.get()).into_iter().flatten();
-        filters.any(|(_, retained)| !is_v5 || *retained == RetainHandling::Send)
-    }
-
     /// Returns the filters that a SUBACK denies, each with the failure to show.
     pub(super) fn answer(&mut self, suback: &SubAck) -> Result<Vec<(Filter, Failure)>, Failure> {
         let filters = self.0.remove(&suback.packet_id.get());
@@ -134,6 +130,7 @@ impl<'a> Subscriptions<'a> {
             requests: Requests::default(),
             unsubscribing: 0,
             denied: Vec::new(),
+            postponed: None,
             due_at: None,
             closes,
         }
@@ -163,10 +160,13 @@ impl<'a> Subscriptions<'a> {
             };
             missing.push((filter.clone(), retained));
         }
+        let live_until = link.feeds.refill.live_until();
         if *self.closes >= CLOSES_MAX && !missing.is_empty() && !link.remote.spec.out.is_empty() {
             let text = "the remote closes the connection at the subscriptions of --in";
             link.note_denial(Some(Failure::blocked(text)));
             self.denied = missing;
+        } else if link.remote.env.now() < live_until {
+            self.postponed = Some((live_until, missing));
         } else {
             self.requests = Requests::send(&link.remote.spec, &missing, out)?;
         }
@@ -198,21 +198,19 @@ impl<'a> Subscriptions<'a> {
             return;
         }
         let mut granted = wanted(&self.link.remote.spec);
-        for (filter, _) in &self.denied {
+        let postponed = self.postponed.iter().flat_map(|(_, filters)| filters);
+        for (filter, _) in self.denied.iter().chain(postponed) {
             granted.insert(filter.clone(), QOS_UNKNOWN);
         }
         self.link.set_subscribed(granted);
         self.due_at = (!self.denied.is_empty()).then_some(now + DENIED_PAUSE);
-        if self.denied.is_empty() {
+        if self.denied.is_empty() && self.postponed.is_none() {
             *self.closes = 0;
             self.link.note_denial(None);
         }
     }
 
-    /// Returns whether the remote's retained messages follow.
-    pub(super) fn subscribed(&mut self, suback: &SubAck) -> Result<bool, Failure> {
-        let is_v5 = version(&self.link.remote.spec).is_v5();
-        let brings_retained = self.requests.brings_retained(suback, is_v5);
+    pub(super) fn subscribed(&mut self, suback: &SubAck) -> Result<(), Failure> {
         for (filter, denial) in self.requests.answer(suback)? {
             if self.denied.is_empty() {
                 self.link.note_denial(Some(denial));
@@ -220,7 +218,7 @@ impl<'a> Subscriptions<'a> {
             self.denied.push(filter);
         }
         self.note_change();
-        Ok(brings_retained)
+        Ok(())
     }
 
     pub(super) fn unsubscribed(&mut self) -> Result<(), Failure> {
@@ -253,11 +251,16 @@ impl<'a> Subscriptions<'a> {
     }
 
     pub(super) fn due_at(&self) -> Option<Duration> {
-        self.due_at
+        let postponed = self.postponed.as_ref().map(|(until, _)| *until);
+        self.due_at.into_iter().chain(postponed).min()
     }
 
     /// Does what is due by `now`.
     pub(super) fn wake(&mut self, now: Duration, out: &mut BytesMut) -> Result<(), Failure> {
+        if let Some((_, filters)) = self.postponed.take_if(|(until, _)| *until <= now) {
+            self.requests = Requests::send(&self.link.remote.spec, &filters, out)?;
+            self.note_change();
+        }
         if self.due_at.is_none_or(|at| now < at) {
             return Ok(());
         }

@@ -5,14 +5,14 @@
 
 use std::time::Duration;
 
-/// What is left of the rate after a cut.
+/// The share of the rate that is left after a cut.
 const CUT_TO: f64 = 0.7;
 /// The lowest rate, in messages a second.
 const RATE_MIN: f64 = 0.5;
 /// Fewer accepted messages in a second say nothing about the remote's limit.
 const MEASURABLE_FROM: f64 = 20.0;
-/// What an acknowledgement adds to the rate, which so grows by 5 % in a second. While the limit is not known, it
-/// adds 1.
+/// An acknowledgement adds this to the rate, which so grows by 5 % in a second. While the limit is not known, each
+/// acknowledgement adds 1.
 const RAISE: f64 = 0.05;
 /// The rate meets an unchanged limit again within this time, so after it the limit is not known.
 const SEARCH_AFTER: Duration = Duration::from_secs(15);

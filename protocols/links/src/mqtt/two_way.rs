@@ -13,23 +13,13 @@ use crate::loops::fold;
 /// An echo that has not come by then is not expected any more, since it would hide an equal message.
 const ECHO_WAIT: Duration = Duration::from_secs(60);
 const ECHOES_MAX: usize = 100_000;
-/// The retained messages of a subscription have ended when none has come for this long.
-const COPIES_WAIT: Duration = Duration::from_secs(5);
-
-/// Tells the remote's retained copies, which follow a SUBSCRIBE, from live messages. Both have RETAIN.
-#[derive(Default)]
-pub(super) struct Copies {
-    /// The local topics that have had their copy, as hashes.
-    seen: BTreeSet<u64>,
-    expected_until: Option<Duration>,
-}
 
 /// The messages that a remote of MQTT 3.1.1 without the bridge bit is going to return.
 #[derive(Debug, Default)]
 pub(super) struct Echoes {
     /// The hash of each message's local topic and payload, with its number.
     expected: BTreeSet<(u64, u64)>,
-    /// By number, the hash and the time of sending.
+    /// The hash and the time of sending of each message, by its number.
     by_age: BTreeMap<u64, (u64, Duration)>,
     next_number: u64,
     /// An echo of an earlier connection may have waited in the remote's session until then.
@@ -43,40 +33,6 @@ pub(super) struct Contests(Mutex<BTreeMap<String, (usize, u64)>>);
 
 fn hash(topic: &str, payload: &[u8]) -> u64 {
     fold(fold(0, topic.as_bytes()), payload)
-}
-
-// === impl Copies ===
-
-impl Copies {
-    /// The remote has granted a subscription that brings its retained messages.
-    pub(super) fn expect(&mut self, now: Duration) {
-        self.expected_until = Some(now + COPIES_WAIT);
-    }
-
-    /// Further copies may be on their way while the link is busy with a message.
-    pub(super) fn wait_longer(&mut self, now: Duration) {
-        if let Some(until) = &mut self.expected_until {
-            *until = now + COPIES_WAIT;
-        }
-    }
-
-    /// Returns whether a retained message that arrives now is a copy.
-    pub(super) fn take(&mut self, topic: &str, now: Duration) -> bool {
-        if self.expected_until.is_none_or(|until| now > until) {
-            *self = Self::default();
-            return false;
-        }
-        let is_first = self.seen.insert(hash(topic, &[]));
-        if is_first {
-            self.expect(now);
-        }
-        is_first
-    }
-
-    /// Ends the wait, if it is over.
-    pub(super) fn look(&mut self, now: Duration) {
-        self.expected_until.take_if(|until| now > *until);
-    }
 }
 
 // === impl Echoes ===

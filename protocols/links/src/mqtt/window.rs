@@ -39,7 +39,7 @@ struct Entry {
 #[derive(Default)]
 struct Lane {
     sequences: VecDeque<u64>,
-    /// The message that goes alone. Those behind it wait until it has ended.
+    /// The message that goes alone. Later messages of the topic wait until this one has ended.
     blocker: Option<u64>,
 }
 
@@ -172,7 +172,11 @@ impl Window {
             self.resting
                 .insert((now + rest.min(REST_MAX), record.sequence));
         }
-        for sequence in lane.sequences.iter().filter(|it| **it >= record.sequence) {
+        for sequence in lane
+            .sequences
+            .iter()
+            .filter(|sequence| **sequence >= record.sequence)
+        {
             if let Some(entry) = self.entries.get_mut(sequence) {
                 entry.stage = Stage::Waiting;
             }

@@ -1,6 +1,6 @@
 //! The records between the log and the remote's acknowledgement.
 //!
-//! They stand in one [`queue`], in the order in which they are sent. The reader of the log fills it, the
+//! The records stand in one [`queue`], in the order of sending. The reader of the log fills the queue, the
 //! transport takes from it and reports what the remote has answered, and `set_aside/` takes the rejected ones.
 
 mod queue;
@@ -181,7 +181,11 @@ impl Outbox {
 
     /// The remote has acknowledged these.
     pub(crate) fn confirm(&self, sequences: impl IntoIterator<Item = u64>) {
-        self.change(|queue| sequences.into_iter().for_each(|it| queue.settle(it, None)));
+        self.change(|queue| {
+            sequences
+                .into_iter()
+                .for_each(|sequence| queue.settle(sequence, None))
+        });
         self.emptied.notify_one();
     }
 
@@ -199,7 +203,10 @@ impl Outbox {
     /// The open record whose source is called `name`.
     pub(crate) fn find(&self, name: &str) -> Option<u64> {
         let queue = self.queue.lock();
-        let mut open = queue.entries.iter().filter_map(|(_, it)| it.open());
+        let mut open = queue
+            .entries
+            .iter()
+            .filter_map(|(_, outcome)| outcome.open());
         let found = open.find(|record| record.source.to_string() == name);
         found.map(|record| record.sequence)
     }
@@ -223,7 +230,10 @@ impl Outbox {
     /// The local topics with an open retained message, or an open deletion of one.
     pub(crate) fn open_retained(&self) -> BTreeSet<String> {
         let queue = self.queue.lock();
-        let open = queue.entries.iter().filter_map(|(_, it)| it.open());
+        let open = queue
+            .entries
+            .iter()
+            .filter_map(|(_, outcome)| outcome.open());
         let topics = open.filter_map(|record| match &record.body {
             Body::Message(message) if message.retain => Some(message.topic.clone()),
             _ => None,
@@ -259,7 +269,7 @@ impl Outbox {
         }
     }
 
-    /// How many records are unacknowledged, and the timestamp of the first. A retained message counts as
+    /// The number of unacknowledged records, and the timestamp of the first. A retained message counts as
     /// of `created_ms`.
     pub(crate) fn backlog(&self, created_ms: i64) -> (u64, Option<i64>) {
         let queue = self.queue.lock();
@@ -365,7 +375,7 @@ impl Outbox {
         });
     }
 
-    /// What has become of retried records since the last call.
+    /// The outcomes of retried records since the last call.
     pub(crate) fn take_retries(&self) -> Vec<(Arc<Outgoing>, Retry)> {
         std::mem::take(&mut self.queue.lock().retries)
     }

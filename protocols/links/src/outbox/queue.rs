@@ -31,7 +31,7 @@ pub(super) struct Gate {
     pub(super) until: Duration,
 }
 
-/// What is added to the queue.
+/// An addition to the queue.
 pub(crate) enum Item {
     /// A record of the log, with its timestamp.
     Record(Source, i64, Body),
@@ -45,7 +45,7 @@ pub(crate) enum Item {
     Reached(Progress),
 }
 
-/// What is sent once an entry and all before it are.
+/// The position that is reached once an entry and all earlier entries have ended.
 pub(crate) enum Progress {
     Log(PartitionId, Offset),
     Retained(RetainedSent),
@@ -54,7 +54,7 @@ pub(crate) enum Progress {
     None,
 }
 
-/// What has become of an [`Item::Retried`].
+/// The outcome of an [`Item::Retried`].
 pub(crate) enum Retry {
     /// It is acknowledged or skipped.
     Ended,
@@ -329,7 +329,10 @@ mod tests {
         for (sequence, skip, position) in steps {
             queue.settle(sequence, skip);
             queue.advance(&counters);
-            assert_eq!(queue.sent.offsets.get(&partition).map(|it| it.0), position);
+            assert_eq!(
+                queue.sent.offsets.get(&partition).map(|next| next.0),
+                position
+            );
         }
         assert_eq!(
             (counters.sent.get(), counters.skipped()["too_large"]),

@@ -6,10 +6,10 @@ use bytes::Bytes;
 use mainstem_broker::Message;
 use mainstem_record::{EncodedRecord, Offset, PartitionId};
 
-/// What a record costs in memory besides its content.
+/// The memory that a record takes besides its content.
 const OVERHEAD_BYTES: usize = 128;
 
-/// Where a record is stored.
+/// The place at which a record is stored.
 #[derive(Debug, Clone)]
 pub(crate) struct Source {
     pub(crate) topic: Arc<str>,
@@ -21,9 +21,9 @@ pub(crate) struct Source {
 #[derive(Debug, Clone)]
 pub(crate) struct Record {
     pub(crate) key: Option<Bytes>,
-    /// With the link's mark.
+    /// The record, with the link's mark.
     pub(crate) encoded: EncodedRecord,
-    /// Of its key, value and own headers.
+    /// The size of the record's key, value and own headers.
     pub(crate) content_bytes: usize,
 }
 
@@ -65,11 +65,13 @@ impl Body {
         }
     }
 
-    /// What it costs in memory.
+    /// The memory that the record takes in the queue.
     pub(crate) fn queued_bytes(&self) -> usize {
         let bytes = match self {
             Self::Message(_) => self.content_bytes(),
-            Self::Record(it) => it.encoded.size_bytes() + it.key.as_ref().map_or(0, Bytes::len),
+            Self::Record(record) => {
+                record.encoded.size_bytes() + record.key.as_ref().map_or(0, Bytes::len)
+            }
         };
         bytes + OVERHEAD_BYTES
     }

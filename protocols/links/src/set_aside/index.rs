@@ -6,7 +6,7 @@ use mainstem_record::Offset;
 
 use crate::api::SetAsideTopic;
 
-/// What a message counts against the link's bound beside its value. This bounds the index too.
+/// The bytes that a message counts against the link's bound beside its value. This bounds the index too.
 pub(super) const OVERHEAD_BYTES: usize = 128;
 /// The most topics in a link's status.
 const TOPICS_SHOWN_MAX: usize = 100;
@@ -15,14 +15,14 @@ const TOPICS_SHOWN_MAX: usize = 100;
 pub(super) struct Stored {
     pub(super) number: u64,
     pub(super) offset: Offset,
-    /// With [`OVERHEAD_BYTES`].
+    /// The size of the message, including [`OVERHEAD_BYTES`].
     pub(super) bytes: usize,
 }
 
 /// The messages of one order key, by rising number. It is never empty.
 struct Group {
     messages: VecDeque<Stored>,
-    /// Why the remote has last rejected one.
+    /// The reason of the remote's last rejection.
     reason: String,
 }
 
@@ -53,7 +53,9 @@ impl Index {
         let Some(group) = self.groups.get_mut(key) else {
             return;
         };
-        let place = group.messages.binary_search_by_key(&number, |it| it.number);
+        let place = group
+            .messages
+            .binary_search_by_key(&number, |message| message.number);
         if let Some(removed) = place.ok().and_then(|place| group.messages.remove(place)) {
             self.count -= 1;
             self.bytes -= removed.bytes;
@@ -77,7 +79,7 @@ impl Index {
 
     pub(super) fn messages(&self, key: &str) -> impl ExactSizeIterator<Item = &Stored> {
         let group = self.groups.get(key);
-        group.map(|it| it.messages.iter()).unwrap_or_default()
+        group.map(|group| group.messages.iter()).unwrap_or_default()
     }
 
     pub(super) fn last_number_of(&self, key: &str) -> Option<u64> {
@@ -88,7 +90,7 @@ impl Index {
     pub(super) fn is_retried(&self, key: &str, number: u64, offset: Offset) -> bool {
         let group = self.groups.get(key).filter(|_| self.retried.contains(key));
         group.is_some_and(|Group { messages, .. }| {
-            let place = messages.binary_search_by_key(&number, |it| it.number);
+            let place = messages.binary_search_by_key(&number, |message| message.number);
             place.is_ok_and(|place| messages[place].offset == offset)
         })
     }

@@ -57,7 +57,7 @@ pub(crate) struct SetAside {
     index: Mutex<Index>,
     /// Held for each change of the store, so that the index has the store's order.
     turn: tokio::sync::Mutex<Retries>,
-    /// Why a parked record cannot be set aside.
+    /// The reason for which a parked record cannot be set aside.
     obstacle: Mutex<Option<Failure>>,
     /// Cancelled once the index is loaded.
     loaded: CancellationToken,
@@ -178,7 +178,7 @@ impl SetAside {
             match message {
                 _ if key.link_id != self.link.id => obsolete.push(key),
                 Some((order_key, reason, stored)) => {
-                    // The rejected message has passed or was skipped, so a retry was under way.
+                    // The rejected message has passed or was skipped, so a retry had begun.
                     if reason == FOLLOWS_REJECTED && index.last_number_of(&order_key).is_none() {
                         index.retried.insert(order_key.clone());
                     }
@@ -227,7 +227,11 @@ impl SetAside {
                 Retry::Withdrawn => {}
             }
         }
-        let keys: Vec<_> = retries.ended.iter().map(|it| self.key(it.1)).collect();
+        let keys: Vec<_> = retries
+            .ended
+            .iter()
+            .map(|ended| self.key(ended.1))
+            .collect();
         let guard = self.ownership.guard()?;
         self.store.delete(guard.as_ref(), &keys).await?;
         let mut index = self.index.lock();
@@ -281,7 +285,7 @@ impl SetAside {
             };
             index.add(&key, reason, stored);
         }
-        self.outbox.pass_parked(batch.iter().map(|it| &*it.2));
+        self.outbox.pass_parked(batch.iter().map(|entry| &*entry.2));
         Ok(obstacle)
     }
 
@@ -294,7 +298,8 @@ impl SetAside {
         let mut found = Vec::new();
         let mut visit = |stored: Key, offset: Offset, value: Option<&[u8]>| {
             let value = value.filter(|_| stored.link_id == self.link.id);
-            if let Some((record, _)) = value.and_then(|it| records::decode(stored.number, it)) {
+            if let Some((record, _)) = value.and_then(|value| records::decode(stored.number, value))
+            {
                 found.push((offset, record));
             }
         };
@@ -331,14 +336,16 @@ impl SetAside {
     }
 }
 
-/// What operators ask for.
+/// The requests of operators.
 impl SetAside {
     /// Begins to send the messages of one order key, or of all. Returns their number.
     pub(crate) async fn retry(&self, key: Option<&str>) -> usize {
         self.loaded().await;
         let _turn = self.turn.lock().await;
         let mut index = self.index.lock();
-        let keys = index.keys().filter(|it| key.is_none_or(|key| key == it));
+        let keys = index
+            .keys()
+            .filter(|held| key.is_none_or(|key| key == held));
         let keys: Vec<String> = keys.collect();
         let count = keys.iter().map(|key| index.messages(key).len()).sum();
         index.retried.extend(keys);
@@ -357,7 +364,7 @@ impl SetAside {
             index
                 .messages(key)
                 .take(count)
-                .map(|it| it.number)
+                .map(|message| message.number)
                 .collect()
         };
         if !numbers.is_empty() {

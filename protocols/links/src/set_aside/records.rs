@@ -7,7 +7,7 @@
 //!        1, and a Kafka record: key, the size of its content, the encoded record
 //! ```
 //!
-//! A link numbers its messages from 1, in their order. Its tombstone with the number 0 marks where a run begins.
+//! A link numbers its messages in order, from 1. The tombstone with the number 0 marks where a run begins.
 
 use std::sync::Arc;
 

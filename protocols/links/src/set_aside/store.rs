@@ -97,7 +97,7 @@ impl Store {
         read.map_err(failed)
     }
 
-    /// What `describe` makes of each message of a link of this name.
+    /// The result of `describe` for each message of a link of this name.
     pub(super) async fn read_all<T: Send>(
         &self,
         mut describe: impl FnMut(Key, Offset, &[u8]) -> T + Send,

@@ -5,6 +5,8 @@ use std::{
     sync::Arc,
 };
 
+use mainstem_record::murmur2;
+
 use crate::{
     Place,
     limits::{RETAINED_DELETIONS_BYTES_MAX, RETAINED_DELETIONS_MAX},
@@ -12,7 +14,8 @@ use crate::{
 
 #[derive(Debug, Default)]
 pub(super) struct Deletions {
-    places: HashMap<Arc<str>, Place>,
+    /// The place of each topic's deletion, and a hash of its publisher's client id.
+    places: HashMap<Arc<str>, (Place, i32)>,
     /// Oldest first. A topic that was deleted several times appears that often.
     order: VecDeque<(Arc<str>, Place)>,
     /// The bytes of the topics in `order`.
@@ -25,12 +28,19 @@ pub(super) struct Deletions {
 
 impl Deletions {
     pub(super) fn get(&self, topic: &str) -> Option<Place> {
-        self.places.get(topic).copied()
+        self.places.get(topic).map(|(place, _)| *place)
     }
 
-    pub(super) fn insert(&mut self, topic: &str, place: Place) {
+    pub(super) fn is_by(&self, topic: &str, client_id: &str) -> bool {
+        let found = self.places.get(topic);
+        found.is_some_and(|(_, publisher)| *publisher == murmur2(client_id.as_bytes()))
+    }
+
+    pub(super) fn insert(&mut self, topic: &str, place: Place, publisher: &str) {
         let topic = Arc::<str>::from(topic);
-        if self.places.insert(topic.clone(), place) == Some(place) {
+        let deletion = (place, murmur2(publisher.as_bytes()));
+        let former = self.places.insert(topic.clone(), deletion);
+        if former.is_some_and(|(former, _)| former == place) {
             return;
         }
         self.bytes += topic.len();

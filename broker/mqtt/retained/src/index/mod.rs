@@ -129,6 +129,15 @@ impl Index {
         place.or_else(|| self.deletions.get(topic))
     }
 
+    /// The place of a client's recent deletion of a topic, and whether that client is `client_id`.
+    pub(super) fn deletion(&self, topic: &str, client_id: &str) -> Option<(Place, bool)> {
+        let place = self
+            .deletions
+            .get(topic)
+            .filter(|place| !place.is_removal())?;
+        Some((place, self.deletions.is_by(topic, client_id)))
+    }
+
     /// The number of the next deletion.
     pub(super) fn deletions_end(&self) -> usize {
         self.deletions.end()
@@ -205,7 +214,7 @@ impl Index {
         }
         if entry.is_deletion() {
             self.slots.remove(topic.as_bytes());
-            self.deletions.insert(topic, place);
+            self.deletions.insert(topic, place, entry.publisher);
             return true;
         }
         let slot = Slot {
