@@ -11,6 +11,9 @@ const STALLED_AFTER: Duration = Duration::from_secs(60);
 
 /// The time that the remote has to acknowledge a record after its [`Transit`].
 const ANSWER_WAIT: Duration = Duration::from_secs(5);
+/// The longest time for which buffers can explain a socket that takes no bytes. A dead line therefore shows as a
+/// stall within two minutes.
+const BUFFERED_WAIT_MAX: Duration = Duration::from_secs(105);
 /// A transfer of fewer bytes is no [`Transit`].
 pub(crate) const TRANSIT_BYTES_MIN: usize = 4 << 10;
 
@@ -39,6 +42,10 @@ pub(crate) struct StallWatch {
     waiting: Option<(u64, Duration)>,
     /// A [`Transit`] explains the wait until this time.
     excused_until: Duration,
+    /// The latest [`Transit::ends_by`], which changes whenever the socket takes bytes.
+    transit_ends_by: Duration,
+    /// The time at which `transit_ends_by` last changed.
+    transit_moved_at: Duration,
 }
 
 #[derive(Default)]
@@ -71,7 +78,14 @@ impl StallWatch {
     /// does not count, or a message that is sent again and again would hide a stall.
     pub(crate) fn excuse(&mut self, transit: Transit, now: Duration) {
         let is_timely = |(_, since)| transit.began_at < since + STALLED_AFTER;
-        if now < transit.ends_by && self.waiting.is_some_and(is_timely) {
+        if transit.ends_by != self.transit_ends_by {
+            self.transit_ends_by = transit.ends_by;
+            self.transit_moved_at = now;
+        }
+        let ends_by = transit
+            .ends_by
+            .min(self.transit_moved_at + BUFFERED_WAIT_MAX);
+        if now < ends_by && self.waiting.is_some_and(is_timely) {
             self.excused_until = now + ANSWER_WAIT;
         }
     }
@@ -170,7 +184,9 @@ mod tests {
     #[test]
     fn a_transfer_postpones_a_stall_unless_it_is_overdue_or_a_late_repeat() {
         let at = Duration::from_secs;
-        for (began, ends_by, stalled_from) in [(0, 200, 204), (0, 30, 60), (61, 200, 60)] {
+        for (began, ends_by, stalled_from) in
+            [(0, 90, 94), (0, 200, 109), (0, 30, 60), (61, 200, 60)]
+        {
             let (mut watch, mut stalled) = (StallWatch::default(), Vec::new());
             let transit = Transit {
                 sequence: 4,
