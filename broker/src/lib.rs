@@ -21,6 +21,7 @@
 
 mod api;
 pub mod backup;
+mod links;
 mod metrics;
 mod operator;
 mod topic_traffic;
@@ -73,6 +74,7 @@ pub use mainstem_metadata::{FeatureLevel, Image, Topic};
 
 pub use crate::{
     api::Tunnels,
+    links::{LinkCalls, LinkNode, LinkResponder},
     operator::{Operator, api as operator_api},
 };
 

@@ -2,17 +2,13 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use mainstem_broker::{Broker, Caller, Core, FeatureLevel, Image, TopicError, leader_of, op};
-use mainstem_broker_core::query::{
-    common::Error,
-    fanout::{self, Responder},
-};
+use mainstem_broker::{Broker, Caller, FeatureLevel, Image, LinkResponder, leader_of, op};
+use mainstem_broker_core::query::common::Error;
 use mainstem_env::BoxFuture;
 use mainstem_metadata::{
-    Command, TopicOrigin,
+    TopicOrigin,
     links::{AlterLink, LINKS_MAX, Link, RemoteStart},
 };
-use mainstem_peers::Service;
 use mainstem_record::{BrokerId, Offset, PartitionId, TimestampMs};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -71,18 +67,13 @@ pub(crate) enum Answer {
     Count(usize),
 }
 
-impl Responder for Supervisor {
-    const SERVICE: Service = Service::LINKS;
+impl LinkResponder for Supervisor {
     type Request = Request;
     type Answer = Answer;
 
-    fn core(&self) -> &Arc<Core> {
-        self.broker.core()
-    }
-
     fn answer(self: Arc<Self>, request: Request) -> BoxFuture<'static, Result<Answer, Error>> {
         Box::pin(async move {
-            let env = &self.core().env;
+            let env = self.node.env();
             let deadline = env.now() + START_WAIT;
             match request {
                 Request::Status(links) => {
@@ -103,7 +94,7 @@ impl Responder for Supervisor {
                 }
                 Request::Probe(name, spec, known) => probe(&self, &name, &spec, &known).await,
                 Request::SetAside(order) => order.carry_out(&self).await,
-                Request::Ends(name, spec) => remote_starts::answer(self.core(), &name, &spec).await,
+                Request::Ends(name, spec) => remote_starts::answer(&self.node, &name, &spec).await,
             }
         })
     }
@@ -115,26 +106,26 @@ async fn probe(
     spec: &LinkSpec,
     known: &[String],
 ) -> Result<Answer, Error> {
-    let core = supervisor.core();
+    let node = &supervisor.node;
     // The check creates a session, after which the link could not tell that the remote had lost one.
     let on_new_session = || {
         if let Some(link) = supervisor.running_now(name) {
             link.note_lost_session();
         }
     };
-    let remote = Remote::new(core, name, spec);
+    let remote = Remote::new(node, name, spec);
     let probe: BoxFuture<'_, _> = match Kind::of(spec) {
         Kind::Mqtt => Box::pin(mqtt::probe(&remote, known, on_new_session)),
         Kind::Kafka => Box::pin(kafka::probe(&remote)),
     };
-    let reason = match core.env.timeout(PROBE_WAIT, probe).await {
+    let reason = match node.env().timeout(PROBE_WAIT, probe).await {
         Ok(Ok(())) => return Ok(Answer::Reachable),
         Ok(Err(failure)) => failure.reason,
         Err(_) => format!("{} did not answer within {PROBE_WAIT:?}", spec.url),
     };
-    let node = core.node_id().0;
+    let node_id = node.node_id().0;
     Err(Error::Invalid(format!(
-        "{reason} (tried from node {node}; --no-check skips this test)"
+        "{reason} (tried from node {node_id}; --no-check skips this test)"
     )))
 }
 
@@ -150,7 +141,7 @@ impl Links {
     /// The metrics cannot be registered.
     pub fn start(broker: Broker) -> prometheus::Result<Self> {
         let supervisor = Supervisor::start(broker)?;
-        fanout::serve(&supervisor);
+        supervisor.calls.serve();
         Ok(Self(supervisor))
     }
 
@@ -191,7 +182,7 @@ impl Links {
             }
             // The name has a record's key behind the topic.
             let topic = held.topic.split('/').next().unwrap_or_default();
-            broker.core().rights(caller).topic(op::Read, topic).is_ok()
+            self.0.node.rights(caller).topic(op::Read, topic).is_ok()
         });
         link
     }
@@ -218,7 +209,7 @@ impl Links {
     ) -> BoxFuture<'a, Result<LinkInfo, Error>> {
         Box::pin(async move {
             let image = self.permit(caller).await?;
-            let env = &self.0.core().env;
+            let env = self.0.node.env();
             if image.links.contains_key(name) {
                 return Err(Error::Conflict(format!("link {name} already exists")));
             }
@@ -363,7 +354,7 @@ impl Links {
     /// The newest image, for a caller who may change links: one can send any topic anywhere.
     async fn permit(&self, caller: &Caller) -> Result<Arc<Image>, Error> {
         let broker = &self.0.broker;
-        let permit = broker.core().rights(caller).cluster(op::Alter);
+        let permit = self.0.node.rights(caller).cluster(op::Alter);
         permit.map_err(|code| Error::Denied(code.to_string()))?;
         if let Some(security) = broker.security()
             && !security.authorizer().is_super_user(&caller.principal)
@@ -412,18 +403,18 @@ impl Links {
     }
 
     async fn start_of(&self, id: PartitionId, from: Option<Start>) -> Result<Offset, Error> {
-        let core = self.0.core();
-        let found = match (core.leader_ends(id).await, from) {
+        let node = &self.0.node;
+        let found = match (node.leader_ends(id).await, from) {
             (Err(_), _) => None,
             (Ok(ends), None) => Some(ends.stable_end),
             (Ok(ends), Some(Start::Earliest)) => Some(ends.log_start),
             (Ok(ends), Some(Start::Time(ms))) => {
-                let found = core.leader_offset_at(id, TimestampMs(ms)).await;
+                let found = node.leader_offset_at(id, TimestampMs(ms)).await;
                 found.map(|offset| offset.min(ends.stable_end))
             }
         };
         found.ok_or_else(|| {
-            let partition = core.partition_name(id);
+            let partition = node.partition_name(id);
             Error::Unavailable(format!("partition {partition} has no leader; try again"))
         })
     }
@@ -431,9 +422,9 @@ impl Links {
     /// A note on the time that an outage may last before retention deletes unsent records.
     fn retention_note(&self, selection: &Selection, spec: &LinkSpec) -> Option<String> {
         spec.out.first()?;
-        let core = self.0.core();
+        let node = &self.0.node;
         let image = self.0.broker.image();
-        let mqtt = &core.config.mqtt;
+        let mqtt = &node.config().mqtt;
         let span = |ms: i64| match ms {
             ..0 => "any time".to_owned(),
             0..7_200_000 => format!("{} seconds", ms / 1000),
@@ -447,7 +438,7 @@ impl Links {
             mqtt.created_topics_disk_percent
         );
         let topics = selection.partitions(&image).into_iter();
-        let kept = topics.map(|(_, topic, _)| (core.topic_config(topic).retention_ms, topic));
+        let kept = topics.map(|(_, topic, _)| (node.topic_config(topic).retention_ms, topic));
         let limited = kept.filter(|(ms, topic)| {
             let is_usual =
                 topic.origin == TopicOrigin::Mqtt && *ms == mqtt.created_topic_retention_ms;
@@ -470,13 +461,12 @@ impl Links {
         let options = link
             .as_ref()
             .and_then(|link| serde_json::to_string(&link.spec).ok());
-        let command = Command::AlterLink(AlterLink {
+        let change = AlterLink {
             name: name.to_owned(),
             expected: old.map(|old| (old.id, old.revision)),
             link,
-        });
-        let proposed = self.0.core().metadata.propose(command).await;
-        proposed.map_err(TopicError::from)?;
+        };
+        self.0.node.alter_link(change).await?;
         let resource = format!("{name} {}", options.unwrap_or_default());
         self.audit(caller, operation, resource.trim_end());
         Ok(())
@@ -496,7 +486,7 @@ impl Links {
     async fn ask(&self, name: &str, request: Request) -> Result<Answer, Error> {
         let leaderless = || Error::Unavailable(format!("no node can run link {name} now"));
         let node = self.node_of(name).ok_or_else(leaderless)?;
-        Ok(fanout::ask(&self.0, node, request).await?)
+        Ok(self.0.calls.ask(node, request).await?)
     }
 
     async fn info(&self, name: &str, link: Arc<Link>, notes: Vec<String>) -> LinkInfo {
@@ -522,7 +512,7 @@ impl Links {
             .map(|(node, all)| (node, Request::Status(all)));
         let requests = requests.collect();
         let mut known = BTreeMap::new();
-        for (_, answer) in fanout::ask_each(&self.0, requests).await.answered {
+        for (_, answer) in self.0.calls.ask_each(requests).await.answered {
             if let Answer::Status(all) = answer {
                 known.extend(all);
             }

@@ -102,7 +102,7 @@ impl<'a> Decoder<'a> {
 
     /// `None` if the batch cannot be read to its end.
     fn batch(&mut self, header: &BatchHeader, bytes: &Bytes) -> Option<()> {
-        let storage = &self.selection.core.config.storage;
+        let storage = &self.selection.node.config().storage;
         let opened = records(bytes, storage.decompressed_batch_bytes_max).ok()?;
         for record in opened.iter() {
             let record = record.ok()?;

@@ -136,7 +136,7 @@ impl Feeds {
         counters: Counters,
         checkpoint: &Checkpoint,
     ) -> Self {
-        let image = selection.core.image();
+        let image = selection.node.image();
         for (id, backlog) in &checkpoint.backlogs {
             if image.topic_by_id(*id).is_none() {
                 let topic = format!("topic {}", backlog.name);
@@ -180,7 +180,7 @@ impl Feeds {
 
     /// The offsets that are not read yet; `None` if the end of a partition is not known.
     pub(crate) fn unread(&self) -> Option<u64> {
-        let image = self.selection.core.image();
+        let image = self.selection.node.image();
         let state = self.state.lock();
         let counts = state
             .feeds
@@ -196,8 +196,8 @@ impl Feeds {
 
     /// Never returns.
     pub(crate) async fn run(&self, outbox: &Outbox) {
-        let core = &self.selection.core;
-        let refresh = || self.refresh(&core.image());
+        let node = &self.selection.node;
+        let refresh = || self.refresh(&node.image());
         Box::pin(send_initial(
             &self.selection,
             &self.link.starts,
@@ -206,13 +206,18 @@ impl Feeds {
         ))
         .await;
         self.has_read_initial.store(true, Ordering::Relaxed);
-        let mut changes = core.metadata.changes();
-        let mut opened = core.opened_partitions();
+        let mut changes = node.image_changes();
+        let mut opened = node.opened_partitions();
         let mut may_rest = false;
         loop {
             changes.borrow_and_update();
             opened.borrow_and_update();
-            if outbox.has_room() && self.refill.due_at().is_some_and(|at| at <= core.env.now()) {
+            if outbox.has_room()
+                && self
+                    .refill
+                    .due_at()
+                    .is_some_and(|at| at <= node.env().now())
+            {
                 refresh();
                 let positions = self.positions();
                 let page = self.refill.read_page(&self.selection, &positions, outbox);
@@ -221,7 +226,7 @@ impl Feeds {
                 }
                 tokio::task::yield_now().await;
             }
-            let image = core.image();
+            let image = node.image();
             self.refresh(&image);
             let has_room = outbox.has_room();
             let next = if has_room {
@@ -240,11 +245,11 @@ impl Feeds {
             };
             drop(image);
             let refill_at = self.refill.due_at().filter(|_| has_room);
-            if refill_at.is_some_and(|at| at <= core.env.now()) {
+            if refill_at.is_some_and(|at| at <= node.env().now()) {
                 continue;
             }
             if std::mem::take(&mut may_rest) && has_room {
-                core.env.sleep(REST).await;
+                node.env().sleep(REST).await;
                 continue;
             }
             tokio::select! {
@@ -253,7 +258,7 @@ impl Feeds {
                 () = self.readable.notified(), if has_room => {}
                 Ok(()) = changes.changed() => {}
                 Ok(()) = opened.changed() => {}
-                () = async { core.env.sleep(RETRY_PAUSE).await }, if is_held || refill_at.is_some() => {}
+                () = async { node.env().sleep(RETRY_PAUSE).await }, if is_held || refill_at.is_some() => {}
             }
         }
     }
@@ -266,7 +271,7 @@ impl Feeds {
     }
 
     /// Whether the link has yet to read a record from the log.
-    pub(crate) fn is_unread(&self, (id, offset): (PartitionId, Offset)) -> bool {
+    pub(crate) fn is_unread(&self, id: PartitionId, offset: Offset) -> bool {
         let next = self.state.lock().follower.position(id);
         next.is_none_or(|next| offset >= next)
     }
@@ -318,7 +323,7 @@ impl Feeds {
                     .is_none_or(|reader| !reader.0.is_current())
             {
                 feed.drop_reader();
-                feed.reader = self.selection.core.reader(*id).ok().map(|reader| {
+                feed.reader = self.selection.node.reader(*id).ok().map(|reader| {
                     let subscription: Box<dyn Send> = Box::new(reader.subscribe(&self.readable));
                     (reader, subscription)
                 });
@@ -377,7 +382,7 @@ impl Feeds {
         let State {
             feeds, follower, ..
         } = &mut *self.state.lock();
-        let now = self.selection.core.env.now();
+        let now = self.selection.node.env().now();
         let mut is_blind = false;
         for (id, feed) in &*feeds {
             let Some((reader, _)) = &feed.reader else {
@@ -462,7 +467,7 @@ impl Feeds {
             None => {
                 // The replica may have been replaced.
                 feed.drop_reader();
-                let until = self.selection.core.env.now() + RETRY_PAUSE;
+                let until = self.selection.node.env().now() + RETRY_PAUSE;
                 state.follower.pause(id, until);
             }
         }

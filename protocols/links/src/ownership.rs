@@ -8,7 +8,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use mainstem_broker::{Broker, Core, FeatureLevel, LINK_CLIENT_PREFIX, LinkStore};
+use mainstem_broker::{Broker, FeatureLevel, LINK_CLIENT_PREFIX, LinkNode, LinkStore};
 use mainstem_broker_core::routing::wire::{Claim, Guard, GuardKind};
 use mainstem_record::LeaderEpoch;
 use parking_lot::Mutex;
@@ -19,7 +19,7 @@ use crate::failure::Failure;
 const FENCED_PAUSE: Duration = Duration::from_millis(20);
 
 pub(crate) struct Ownership {
-    core: Arc<Core>,
+    node: LinkNode,
     store: LinkStore,
     name: String,
     /// This node has led the partition of the link's checkpoint without a break since this epoch.
@@ -29,7 +29,7 @@ pub(crate) struct Ownership {
 impl Ownership {
     pub(crate) fn new(broker: &Broker, name: &str, since: LeaderEpoch) -> Self {
         Self {
-            core: broker.core().clone(),
+            node: broker.link_node(),
             store: broker.mqtt().link_store(),
             name: name.to_owned(),
             since: Mutex::new(since),
@@ -46,13 +46,13 @@ impl Ownership {
 
     /// Whether [`Ownership::check`] would succeed at once.
     pub(crate) fn is_certain(&self) -> bool {
-        !self.core.may_be_fenced() && self.epoch().is_ok()
+        !self.node.may_be_fenced() && self.epoch().is_ok()
     }
 
     /// Returns once this node owns the link as far as it can know without asking.
     pub(crate) async fn check(&self) -> Result<(), Failure> {
-        while self.core.may_be_fenced() {
-            self.core.env.sleep(FENCED_PAUSE).await;
+        while self.node.may_be_fenced() {
+            self.node.env().sleep(FENCED_PAUSE).await;
         }
         self.epoch().map(drop)
     }
@@ -60,7 +60,7 @@ impl Ownership {
     /// As [`Ownership::check`], with the newest metadata of the quorum.
     pub(crate) async fn confirm(&self) -> Result<(), Failure> {
         if self.may_move() {
-            self.core.newest_image().await.map_err(|error| {
+            self.node.newest_image().await.map_err(|error| {
                 Failure::retry(format!(
                     "failed to confirm that this node runs the link: {error}"
                 ))
@@ -71,16 +71,16 @@ impl Ownership {
 
     /// Whether the cluster has another node that could run the link.
     fn may_move(&self) -> bool {
-        self.core.image().brokers.len() > 1
+        self.node.image().brokers.len() > 1
     }
 
     /// The condition of the link's next local appends; `None` below feature level 4.
     pub(crate) fn guard(&self) -> Result<Option<Guard>, Failure> {
         let claim = Claim {
             term: self.epoch()?.0.cast_unsigned(),
-            owner: self.core.me(),
+            owner: self.node.me(),
         };
-        let is_understood = self.core.image().feature_level >= FeatureLevel::V4;
+        let is_understood = self.node.image().feature_level >= FeatureLevel::V4;
         Ok(is_understood.then(|| Guard {
             client: format!("{LINK_CLIENT_PREFIX}{}", self.name).into(),
             claim: Some(claim),

@@ -128,7 +128,7 @@ async fn deletions_of(
     view: &LinkView,
     topics: Vec<String>,
 ) -> Option<Vec<(Option<Source>, Arc<Message>)>> {
-    let image = selection.core.image();
+    let image = selection.node.image();
     let mut deletions = Vec::new();
     for name in topics {
         let latest = view.latest_retained(&name).await.ok()?;
@@ -145,7 +145,7 @@ async fn deletions_of(
         });
         let flags = (QoS::AtLeastOnce, true);
         let properties = MessageProperties::default();
-        let now_ms = selection.core.env.wall_ms();
+        let now_ms = selection.node.env().wall_ms();
         let message = Message::new(name, Bytes::new(), flags, properties, now_ms);
         deletions.push((source, Arc::new(message)));
     }
@@ -168,7 +168,8 @@ pub(crate) async fn send_initial(
     outbox: &Outbox,
     refresh: impl Fn(),
 ) {
-    let (core, Some(view)) = (&selection.core, &selection.view) else {
+    let node = &selection.node;
+    let Some(view) = &selection.view else {
         return;
     };
     let mut after = match outbox.sent().retained {
@@ -178,19 +179,24 @@ pub(crate) async fn send_initial(
     };
     let partitions: Vec<_> = starts.iter().map(|(id, _)| *id).collect();
     while !partitions.is_empty() && !view.knows_retained(partitions.clone()).await {
-        core.env.sleep(RETRY_PAUSE).await;
+        node.env().sleep(RETRY_PAUSE).await;
     }
     let mut is_left = !partitions.is_empty();
     while is_left {
         refresh();
-        if core.env.timeout(RETRY_PAUSE, outbox.room()).await.is_err() {
+        if node
+            .env()
+            .timeout(RETRY_PAUSE, outbox.room())
+            .await
+            .is_err()
+        {
             continue;
         }
         let Some(page) = view.retained(after.clone()).await else {
-            core.env.sleep(RETRY_PAUSE).await;
+            node.env().sleep(RETRY_PAUSE).await;
             continue;
         };
-        let image = core.image();
+        let image = node.image();
         let items = page.records.into_iter().filter_map(|record| {
             let place = partitions.binary_search(&record.partition).ok()?;
             let source =
@@ -492,14 +498,14 @@ impl Refill {
             Some((page, inbound, deletions_of(selection, view, missed).await?))
         };
         let read = read.await;
-        let image = selection.core.image();
+        let image = selection.node.image();
         let state = &mut *self.state.lock();
         if state.pass != pass {
             return 0;
         }
         let Some((page, inbound, deletions)) = read else {
             state.cursor = Some(Cursor {
-                not_before: selection.core.env.now() + UNKNOWN_PAUSE,
+                not_before: selection.node.env().now() + UNKNOWN_PAUSE,
                 ..cursor
             });
             return 0;

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use mainstem_broker::Core;
+use mainstem_broker::LinkNode;
 use mainstem_env::{Env, Stream};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -52,16 +52,16 @@ pub(crate) struct Remote {
 }
 
 impl Remote {
-    pub(crate) fn new(core: &Core, name: &str, spec: &LinkSpec) -> Self {
+    pub(crate) fn new(node: &LinkNode, name: &str, spec: &LinkSpec) -> Self {
         let url = Url::parse(&spec.url).ok();
-        let own_id = || format!("mainstem-{}-{name}", core.image().cluster_id);
+        let own_id = || format!("mainstem-{}-{name}", node.image().cluster_id);
         Self {
-            env: core.env.clone(),
+            env: node.env().clone(),
             spec: spec.clone(),
             has_tls: url.as_ref().is_none_or(|url| url.has_tls),
             hosts: url.map(|url| url.hosts).unwrap_or_default(),
             client_id: spec.client_id.clone().unwrap_or_else(own_id),
-            secrets_dir: core.config.link_secrets_dir(),
+            secrets_dir: node.config().link_secrets_dir(),
             turn: AtomicUsize::new(0),
         }
     }

@@ -72,7 +72,8 @@ impl Running {
     ) -> Self {
         let selection = Arc::new(Selection::new(broker, name, &link.spec));
         let sent = checkpoint.sent.clone();
-        let remote = Remote::new(broker.core(), name, &link.spec);
+        let node = broker.link_node();
+        let remote = Remote::new(&node, name, &link.spec);
         let received = checkpoint.received.clone();
         // The subscriptions of a session keep the bridge bit with which they were made.
         let bit = if link.spec.no_bridge_bit {
@@ -86,7 +87,7 @@ impl Running {
         Self {
             name: name.to_owned(),
             set_aside: SetAside::new(
-                broker.core(),
+                &node,
                 name,
                 link.clone(),
                 ownership.clone(),
@@ -96,7 +97,7 @@ impl Running {
             ownership,
             producer: Mutex::new(checkpoint.producer.clone()),
             remote,
-            pace: Pace::new(&broker.core().env, &link.spec),
+            pace: Pace::new(node.env(), &link.spec),
             broker: broker.clone(),
             caller: selection.caller.clone(),
             marker: selection.marker.clone(),

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, net::Ipv4Addr, sync::Arc};
 
 use mainstem_broker::{
-    Broker, Caller, Core, Image, LINK_CLIENT_PREFIX, LinkView, Principal, Protocol, Topic,
+    Broker, Caller, Image, LINK_CLIENT_PREFIX, LinkNode, LinkView, Principal, Protocol, Topic,
     security::{Operation, Resource},
 };
 use mainstem_record::{Offset, PartitionId, PartitionIndex};
@@ -23,7 +23,7 @@ pub(crate) struct Selection {
     broker: Broker,
     /// False for a link that was added without security, and without `--as`.
     has_user: bool,
-    pub(crate) core: Arc<Core>,
+    pub(crate) node: LinkNode,
     /// The link's user, with the client id of the messages that it stores.
     pub(crate) caller: Caller,
     pub(crate) marker: Marker,
@@ -37,7 +37,7 @@ pub(crate) struct Selection {
 
 impl Selection {
     pub(crate) fn new(broker: &Broker, name: &str, spec: &LinkSpec) -> Self {
-        let core = broker.core().clone();
+        let node = broker.link_node();
         let kind = Kind::of(spec);
         let user = spec.local_user.as_deref();
         let caller = Caller {
@@ -63,8 +63,8 @@ impl Selection {
         Self {
             broker: broker.clone(),
             has_user: user.is_some(),
-            marker: Marker::new(&core.image().cluster_id, name),
-            core,
+            marker: Marker::new(&node.image().cluster_id, name),
+            node,
             caller,
             view,
             topics,
@@ -113,7 +113,7 @@ impl Selection {
         }
         let user = &self.caller.principal;
         let is_built_in =
-            user.is_anonymous() || user.name() == self.core.config.security.bootstrap_user;
+            user.is_anonymous() || user.name() == self.node.config().security.bootstrap_user;
         if !is_built_in && security.users().id_of(user.name()).is_none() {
             return Err(Failure::blocked(format!("the local {user} does not exist")));
         }
@@ -132,7 +132,7 @@ impl Selection {
         let Some(security) = self.broker.security() else {
             return std::future::pending().await;
         };
-        let mut bans = self.core.metadata.changes();
+        let mut bans = self.node.image_changes();
         let mut users = security.users().changes();
         loop {
             bans.borrow_and_update();
@@ -155,7 +155,7 @@ impl Selection {
         if let Some(view) = &self.view {
             view.may_read(None).map_err(Failure::blocked)?;
         }
-        let rights = self.core.rights(&self.caller);
+        let rights = self.node.rights(&self.caller);
         let mut topics = self.topics.iter();
         match topics.find(|name| !rights.allows(Operation::Read, Resource::Topic(name))) {
             Some(name) => Err(Failure::blocked(format!(

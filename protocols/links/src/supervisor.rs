@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use mainstem_broker::{Broker, Image, LinkStore};
+use mainstem_broker::{Broker, Image, LinkCalls, LinkNode, LinkStore};
 use mainstem_metadata::links::Link;
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
@@ -29,6 +29,8 @@ struct Task {
 
 pub(crate) struct Supervisor {
     pub(crate) broker: Broker,
+    pub(crate) node: LinkNode,
+    pub(crate) calls: LinkCalls<Self>,
     pub(crate) store: LinkStore,
     metrics: Metrics,
     /// The links that have loaded their checkpoint.
@@ -40,16 +42,19 @@ pub(crate) struct Supervisor {
 
 impl Supervisor {
     pub(crate) fn start(broker: Broker) -> prometheus::Result<Arc<Self>> {
-        let core = broker.core().clone();
-        let supervisor = Arc::new(Self {
+        let node = broker.link_node();
+        let metrics = Metrics::new(node.registry())?;
+        let supervisor = Arc::new_cyclic(|supervisor| Self {
+            node: node.clone(),
+            calls: LinkCalls::new(&node, supervisor.clone()),
             store: broker.mqtt().link_store(),
-            metrics: Metrics::new(&core.registry)?,
+            metrics,
             running: watch::channel(BTreeMap::new()).0,
-            stop: core.stop.child_token(),
+            stop: node.stop_token(),
             ended: CancellationToken::new(),
             broker,
         });
-        core.spawn("links", supervisor.clone().supervise());
+        node.spawn("links", supervisor.clone().supervise());
         Ok(supervisor)
     }
 
@@ -77,15 +82,15 @@ impl Supervisor {
     /// restore has yet to write the checkpoints.
     fn is_active(&self, image: &Image) -> bool {
         !self.stop.is_cancelled()
-            && !self.broker.core().may_be_fenced()
+            && !self.node.may_be_fenced()
             && image.restore.is_none_or(|restore| restore.is_finished)
     }
 
     async fn supervise(self: Arc<Self>) {
-        let core = self.broker.core();
+        let node = &self.node;
         let _ended = self.ended.clone().drop_guard();
-        let mut changes = core.metadata.changes();
-        let mut led = core.led_changes();
+        let mut changes = node.image_changes();
+        let mut led = node.led_changes();
         let mut tasks = BTreeMap::new();
         let mut before = None::<Arc<Image>>;
         loop {
@@ -96,7 +101,7 @@ impl Supervisor {
             if is_stopped {
                 return;
             }
-            let image = core.image();
+            let image = node.image();
             if let Some(before) = before.take() {
                 self.log_deletions(&before, &image, &tasks);
             }
@@ -111,7 +116,7 @@ impl Supervisor {
                 () = self.stop.cancelled() => {}
                 Ok(()) = changes.changed() => {}
                 Ok(()) = led.changed() => {}
-                () = async { core.env.sleep(CHECK_INTERVAL).await }, if !is_idle => {}
+                () = async { node.env().sleep(CHECK_INTERVAL).await }, if !is_idle => {}
             }
         }
     }
@@ -181,7 +186,7 @@ impl Supervisor {
                 link: link.clone(),
                 ownership,
                 stop,
-                ended: self.broker.core().env.start("link", Box::pin(run)),
+                ended: self.node.env().start("link", Box::pin(run)),
             };
             tasks.insert(name.clone(), task);
         }
@@ -189,7 +194,7 @@ impl Supervisor {
 
     /// Deletes the set-aside messages and the checkpoints of removed links.
     async fn delete_orphans(&self, image: &Image, tasks: &BTreeMap<String, Task>) {
-        let core = self.broker.core();
+        let node = &self.node;
         for name in self.store.names() {
             let is_used = image.links.contains_key(&name) || tasks.contains_key(&name);
             let Some(since) = self.store.term(&name, None).filter(|_| !is_used) else {
@@ -197,11 +202,11 @@ impl Supervisor {
             };
             let deleted = async {
                 let guard = Ownership::new(&self.broker, &name, since).guard().ok()?;
-                set_aside::clear(core, &name, guard.as_ref()).await.ok()?;
+                set_aside::clear(node, &name, guard.as_ref()).await.ok()?;
                 self.store.save(&name, None).await.ok()
             };
             // It is tried again for as long as the checkpoint is there.
-            let _ = core.env.timeout(DELETE_WAIT, Box::pin(deleted)).await;
+            let _ = node.env().timeout(DELETE_WAIT, Box::pin(deleted)).await;
         }
     }
 
@@ -253,7 +258,7 @@ let state = status.state.name();
                 Ok(stored) => break stored,
                 Err(code) => tracing::debug!(link = %name, %code, "failed to load link checkpoint"),
             }
-            self.broker.core().env.sleep(pause).await;
+            self.node.env().sleep(pause).await;
             pause = CHECK_INTERVAL.min(pause * 2);
         };
         let decoded = stored.as_deref().map(Checkpoint::decode);

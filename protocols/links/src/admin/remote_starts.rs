@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use mainstem_broker::Core;
+use mainstem_broker::LinkNode;
 use mainstem_broker_core::query::common::Error;
 use mainstem_metadata::links::{Link, RemoteStart};
 
@@ -59,10 +59,10 @@ pub(super) fn note_of_change(spec: &LinkSpec, old: &LinkSpec) -> Option<String> 
     }
 }
 
-pub(super) async fn answer(core: &Core, name: &str, spec: &LinkSpec) -> Result<Answer, Error> {
-    let remote = Remote::new(core, name, spec);
+pub(super) async fn answer(node: &LinkNode, name: &str, spec: &LinkSpec) -> Result<Answer, Error> {
+    let remote = Remote::new(node, name, spec);
     let ends = Box::pin(kafka::ends(&remote));
-    let reason = match core.env.timeout(PROBE_WAIT, ends).await {
+    let reason = match node.env().timeout(PROBE_WAIT, ends).await {
         Ok(Ok(ends)) => return Ok(Answer::Ends(ends)),
         Ok(Err(failure)) => failure.reason,
         Err(_) => format!("no answer within {PROBE_WAIT:?}"),

@@ -42,7 +42,7 @@ impl Order {
                 Action::SkipAll(topic) => link.set_aside.discard(topic, usize::MAX).await,
             })
         };
-        let env = &supervisor.broker.core().env;
+        let env = supervisor.node.env();
         match env.timeout(ORDER_WAIT, Box::pin(carried_out)).await {
             Ok(Some(Ok(count))) => Ok(Answer::Count(count)),
             Ok(Some(Err(failure))) => Err(Error::Unavailable(failure.reason)),

@@ -26,7 +26,7 @@ pub(super) async fn begin(
     fresh: (ProducerId, ProducerEpoch),
 ) -> Result<(ProducerId, ProducerEpoch), Failure> {
     let image = link.broker.image();
-    let me = link.broker.core().me();
+    let me = link.selection.node.me();
     if image.feature_level < FeatureLevel::V4 {
         link.ownership.confirm().await?;
         return Ok(fresh);

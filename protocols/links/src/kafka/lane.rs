@@ -63,7 +63,7 @@ fn size_bytes(outgoing: &Outgoing) -> usize {
 }
 
 impl Lane {
-    pub(super) fn new((producer_id, epoch): (ProducerId, ProducerEpoch)) -> Self {
+    pub(super) fn new(producer_id: ProducerId, epoch: ProducerEpoch) -> Self {
         Self {
             producer_id,
             epoch,

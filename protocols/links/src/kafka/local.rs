@@ -42,12 +42,12 @@ pub(super) struct LocalTopic<'a> {
 impl<'a> LocalTopic<'a> {
     /// Checks the right to write, and creates a missing topic as for a producer.
     pub(super) async fn open(link: &'a Running, name: &str) -> Result<Self, Failure> {
-        let core = link.broker.core();
+        let node = &link.selection.node;
         let blocked = |why: &str| Failure::blocked(format!("local topic {name}: {why}"));
-        if core.rights(&link.caller).topic(op::Write, name).is_err() {
+        if node.rights(&link.caller).topic(op::Write, name).is_err() {
             return Err(blocked("the user of --as lacks the right Write"));
         }
-        let found = core.image().topic(name).cloned();
+        let found = node.image().topic(name).cloned();
         let topic = match found {
             Some(topic) => topic,
             None => {
@@ -61,7 +61,7 @@ impl<'a> LocalTopic<'a> {
         if topic.is_brokers_own() {
             return Err(blocked("it is internal"));
         }
-        let config = core.topic_config(&topic);
+        let config = node.topic_config(&topic);
         let now = link.remote.env.wall_ms();
         Ok(Self {
             link,
@@ -150,7 +150,7 @@ impl<'a> LocalTopic<'a> {
                 topic: topic.id,
                 index,
             };
-            let writer = link.broker.core().queued_writer(id);
+            let writer = link.selection.node.queued_writer(id);
             let writer = writer.map_err(|code| failed(index, code.to_string()))?;
             let ticket = writer
                 .append_guarded(Append::Records { records, ack }, || guard.clone())

@@ -275,7 +275,8 @@ impl<'a> Producer<'a> {
                 None => source.partition.index.0 % count,
             };
             let lane = self.lanes.entry((place, partition));
-            lane.or_insert_with(|| Lane::new(self.id)).push(outgoing);
+            lane.or_insert_with(|| Lane::new(self.id.0, self.id.1))
+                .push(outgoing);
         }
         Ok(())
     }
@@ -309,7 +310,7 @@ impl<'a> Producer<'a> {
                 continue;
             };
             let leader = session.leaders[place].get(partition as usize);
-            let gone = || Failure::retry(format!("{} is gone", self.name((place, partition))));
+            let gone = || Failure::retry(format!("{} is gone", self.name(place, partition)));
             let leader = *leader.ok_or_else(gone)?;
             if session.in_flight.get(&leader).map_or(0, VecDeque::len) < IN_FLIGHT_MAX {
                 let (keys, total) = ready.entry(leader).or_default();
@@ -395,7 +396,10 @@ impl<'a> Producer<'a> {
             let result = results.get(&(self.names[key.0].as_str(), key.1)).copied();
             let settled = match result {
                 Some(result) => self.settle_batch(key, epoch, result),
-                None => Err(Failure::retry(format!("no result for {}", self.name(key)))),
+                None => Err(Failure::retry(format!(
+                    "no result for {}",
+                    self.name(key.0, key.1)
+                ))),
             };
             outcome = outcome.and(settled);
         }
@@ -416,7 +420,7 @@ impl<'a> Producer<'a> {
         let error = ResponseError::try_from_code(result.error_code);
         let link = self.link;
         let message = result.error_message.as_ref();
-        let name = error.map(|_| self.name(key)).unwrap_or_default();
+        let name = error.map(|_| self.name(key.0, key.1)).unwrap_or_default();
         // A batch of an earlier epoch was behind a rejected one, and its records wait again.
         let Some(lane) = self.lanes.get_mut(&key).filter(|lane| lane.epoch == epoch) else {
             return Ok(());
@@ -476,7 +480,7 @@ impl<'a> Producer<'a> {
         Ok(())
     }
 
-    fn name(&self, (place, partition): Key) -> String {
+    fn name(&self, place: usize, partition: i32) -> String {
         format!("remote partition {}-{partition}", self.names[place])
     }
 }

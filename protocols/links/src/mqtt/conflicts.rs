@@ -43,7 +43,7 @@ pub(super) async fn resolve(
     let refill = &link.feeds.refill;
     let open = link.outbox.open_retained();
     let restored = &mut *restored.0.lock();
-    restored.retain(|_, place| link.feeds.is_unread(*place));
+    restored.retain(|_, (partition, offset)| link.feeds.is_unread(*partition, *offset));
     let mut must_save = false;
     for arrival in batch {
         let (Content::Message(publish), Some(begun)) =
@@ -111,7 +111,7 @@ fn is_unsent(
 ) -> bool {
     let feeds = &link.feeds;
     if let Some((record, false)) = latest
-        && (feeds.is_unread((record.partition, record.offset)) || link.outbox.is_held(topic))
+        && (feeds.is_unread(record.partition, record.offset) || link.outbox.is_held(topic))
     {
         return true;
     }

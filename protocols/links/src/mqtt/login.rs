@@ -114,7 +114,7 @@ impl<'a> Login<'a> {
         Self {
             remote: &link.remote,
             link: Some(link),
-            publish_bytes_max: link.broker.core().config.mqtt.packet_bytes_max,
+            publish_bytes_max: link.selection.node.config().mqtt.packet_bytes_max,
         }
     }
 

@@ -108,7 +108,7 @@ impl Outbox {
 
     /// Waits for the next records, at least one and at most `max`. Cancelling it loses nothing.
     pub(crate) async fn take(&self, max: usize) -> Result<Vec<Arc<Outgoing>>, Failure> {
-        let env = &self.selection.core.env;
+        let env = self.selection.node.env();
         loop {
             let now = env.now();
             let (taken, is_paced, ready_at) = self.change(|queue| {
@@ -340,7 +340,7 @@ impl Outbox {
 
     /// Adds set-aside records for another try. They include the last ones of the order keys in `ending`.
     pub(crate) fn push_retried(&self, records: Vec<Outgoing>, ending: BTreeSet<String>) {
-        let until = self.selection.core.env.now() + GATE_WAIT;
+        let until = self.selection.node.env().now() + GATE_WAIT;
         self.change(|queue| {
             for record in records {
                 queue.push(Item::Retried(record));

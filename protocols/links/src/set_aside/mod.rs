@@ -19,7 +19,7 @@ mod store;
 
 use std::{sync::Arc, time::Duration};
 
-use mainstem_broker::Core;
+use mainstem_broker::LinkNode;
 use mainstem_broker_core::routing::wire::Guard;
 use mainstem_metadata::links::Link;
 use mainstem_record::Offset;
@@ -48,7 +48,7 @@ const FAILURES_SHOWN_FROM: u32 = 10;
 const VALUE_BYTES_MAX: usize = mainstem_config::BATCH_BYTES_MAX - 4096;
 
 pub(crate) struct SetAside {
-    core: Arc<Core>,
+    node: LinkNode,
     store: Store,
     link: Arc<Link>,
     ownership: Arc<Ownership>,
@@ -74,11 +74,11 @@ struct Retries {
 
 /// Deletes the messages of a removed link.
 pub(crate) async fn clear(
-    core: &Arc<Core>,
+    node: &LinkNode,
     link: &str,
     guard: Option<&Guard>,
 ) -> Result<(), Failure> {
-    let store = Store::new(core, link);
+    let store = Store::new(node, link);
     if !store.exists() {
         return Ok(());
     }
@@ -88,7 +88,7 @@ pub(crate) async fn clear(
 
 impl SetAside {
     pub(crate) fn new(
-        core: &Arc<Core>,
+        node: &LinkNode,
         name: &str,
         link: Arc<Link>,
         ownership: Arc<Ownership>,
@@ -96,8 +96,8 @@ impl SetAside {
         counters: Counters,
     ) -> Self {
         Self {
-            core: core.clone(),
-            store: Store::new(core, name),
+            node: node.clone(),
+            store: Store::new(node, name),
             link,
             ownership,
             outbox,
@@ -150,7 +150,7 @@ impl SetAside {
                     if failures >= FAILURES_SHOWN_FROM {
                         *self.obstacle.lock() = Some(failure);
                     }
-                    self.core.env.sleep(RETRY_PAUSE).await;
+                    self.node.env().sleep(RETRY_PAUSE).await;
                 }
             }
         }
@@ -258,7 +258,8 @@ impl SetAside {
         for (number, (record, reason)) in (last_number + 1..).zip(self.outbox.parked()) {
             let value = records::encode(&record, &reason);
             bytes += value.len() + OVERHEAD_BYTES;
-            if bytes > self.core.config.link.set_aside_bytes_max || value.len() > VALUE_BYTES_MAX {
+            if bytes > self.node.config().link.set_aside_bytes_max || value.len() > VALUE_BYTES_MAX
+            {
                 obstacle = Some(no_room(&record, &reason));
                 break;
             }

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, fmt::Display, sync::Arc};
 
 use bytes::Bytes;
-use mainstem_broker::{Core, SET_ASIDE_PARTITIONS, SET_ASIDE_TOPIC};
+use mainstem_broker::{LinkNode, SET_ASIDE_TOPIC};
 use mainstem_broker_core::{
     coordinator::{InternalTopic, KeyValue, ReplayRecord},
     routing::wire::Guard,
@@ -21,7 +21,7 @@ const TOMBSTONES_MAX: usize = 4096;
 type Visitor<'a> = dyn FnMut(Key, Offset, Option<&[u8]>) + Send + 'a;
 
 pub(super) struct Store {
-    core: Arc<Core>,
+    node: LinkNode,
     link: String,
 }
 
@@ -30,9 +30,9 @@ fn failed(why: impl Display) -> Failure {
 }
 
 impl Store {
-    pub(super) fn new(core: &Arc<Core>, link: &str) -> Self {
+    pub(super) fn new(node: &LinkNode, link: &str) -> Self {
         Self {
-            core: core.clone(),
+            node: node.clone(),
             link: link.to_owned(),
         }
     }
@@ -43,7 +43,7 @@ impl Store {
     }
 
     fn topic(&self) -> Result<InternalTopic, Failure> {
-        let topic = InternalTopic::find(&self.core, SET_ASIDE_TOPIC);
+        let topic = self.node.set_aside_topic();
         topic.ok_or_else(|| failed("it does not exist"))
     }
 
@@ -59,12 +59,12 @@ impl Store {
         });
         let records: Vec<_> = records.collect();
         if !self.exists() {
-            let created = InternalTopic::create(&self.core, SET_ASIDE_TOPIC, SET_ASIDE_PARTITIONS);
+            let created = self.node.create_set_aside_topic();
             created.await.map_err(failed)?;
         }
         let topic = self.topic()?;
         let id = topic.partition_id(topic.partition_of(self.link.as_bytes()));
-        let writer = self.core.queued_writer(id).map_err(failed)?;
+        let writer = self.node.queued_writer(id).map_err(failed)?;
         let append = topic.append_of(&records, Ack::Durable);
         let ticket = writer.append_guarded(append, || guard.cloned()).await;
         let appended = ticket.map_err(failed)?.await.map_err(failed)?;

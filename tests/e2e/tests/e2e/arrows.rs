@@ -169,7 +169,6 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "mainstem-record",
             "mainstem-config",
             "mainstem-log",
-            "mainstem-peers",
             "mainstem-metadata",
             "mainstem-broker-core",
             "mainstem-broker-mapping",
@@ -498,6 +497,7 @@ fn protocols_do_not_reach_through_the_facade() {
     let mut paths = vec![
         workspace_root().join("protocols/kafka/src"),
         workspace_root().join("protocols/kafka/server/src"),
+        workspace_root().join("protocols/links/src"),
         workspace_root().join("protocols/mqtt/src"),
     ];
     while let Some(path) = paths.pop() {

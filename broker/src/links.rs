@@ -1,0 +1,236 @@
+//! The services of a node that links need.
+//!
+//! A link is a task inside the node, so it needs more than a client's requests offer: the node's
+//! environment, its fencing state, and partitions of any leader. [`LinkNode`] offers these services
+//! and no other part of [`Core`]. [`LinkCalls`] carries requests to the node that runs a link.
+
+use std::sync::{Arc, Weak};
+
+use mainstem_broker_core::{
+    coordinator::InternalTopic,
+    query::{
+        common::Error,
+        fanout::{self, Answers, Failure, Responder},
+    },
+    routing::{PartitionAccess, Reader},
+};
+use mainstem_config::{Config, TopicConfig};
+use mainstem_env::{BoxFuture, Env};
+use mainstem_log::Ends;
+use mainstem_metadata::{Command, links::AlterLink};
+use mainstem_peers::Service;
+use mainstem_record::{BrokerId, Member, Offset, PartitionId, PartitionName, TimestampMs};
+use serde::{Serialize, de::DeserializeOwned};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    Broker, Caller, Core, ErrorCode, Image, Rights, SET_ASIDE_PARTITIONS, SET_ASIDE_TOPIC, Topic,
+    TopicError,
+};
+
+/// The node on which links run. No method checks rights: a link checks [`Self::rights`] itself.
+/// Cheap to clone.
+#[derive(Clone)]
+pub struct LinkNode(Arc<Core>);
+
+/// Answers the requests about the links of one node.
+pub trait LinkResponder: Send + Sync + 'static {
+    /// The request to one node.
+    type Request: Clone + Serialize + DeserializeOwned + Send + Sync + 'static;
+    /// The answer of one node.
+    type Answer: Serialize + DeserializeOwned + Send + 'static;
+
+    /// Computes this node's answer to a request.
+    fn answer(
+        self: Arc<Self>,
+        request: Self::Request,
+    ) -> BoxFuture<'static, Result<Self::Answer, Error>>;
+}
+
+/// Carries requests between the [`LinkResponder`]s of all nodes. The responder owns this handle.
+pub struct LinkCalls<R>(Arc<LinkEndpoint<R>>);
+
+struct LinkEndpoint<R> {
+    core: Arc<Core>,
+    responder: Weak<R>,
+}
+
+impl Broker {
+    /// The services of this node that links need.
+    pub fn link_node(&self) -> LinkNode {
+        LinkNode(self.core.clone())
+    }
+}
+
+// === impl LinkNode ===
+
+impl LinkNode {
+    /// The node's files, network, time, randomness and tasks.
+    pub fn env(&self) -> &Env {
+        &self.0.env
+    }
+
+    /// The node's configuration.
+    pub fn config(&self) -> &Config {
+        &self.0.config
+    }
+
+    /// The registry of the node's metrics.
+    pub fn registry(&self) -> &prometheus::Registry {
+        &self.0.registry
+    }
+
+    /// Returns a new token that is cancelled when the node stops.
+    pub fn stop_token(&self) -> CancellationToken {
+        self.0.stop.child_token()
+    }
+
+    /// See [`Core::spawn`].
+    pub fn spawn(&self, name: &'static str, future: impl Future<Output = ()> + Send + 'static) {
+        self.0.spawn(name, future)
+    }
+
+    /// The node's id and incarnation.
+    pub fn me(&self) -> Member {
+        self.0.me()
+    }
+
+    /// See [`Core::node_id`].
+    pub fn node_id(&self) -> BrokerId {
+        self.0.node_id()
+    }
+
+    /// See [`Core::may_be_fenced`].
+    pub fn may_be_fenced(&self) -> bool {
+        self.0.may_be_fenced()
+    }
+
+    /// See [`Core::rights`].
+    pub fn rights<'a>(&'a self, caller: &'a Caller) -> Rights<'a> {
+        self.0.rights(caller)
+    }
+
+    /// The metadata that this node has applied.
+    pub fn image(&self) -> Arc<Image> {
+        self.0.image()
+    }
+
+    /// See [`Core::newest_image`].
+    pub async fn newest_image(&self) -> Result<Arc<Image>, TopicError> {
+        self.0.newest_image().await
+    }
+
+    /// Returns a receiver that is notified when [`Self::image`] changes.
+    pub fn image_changes(&self) -> watch::Receiver<u64> {
+        self.0.metadata.changes()
+    }
+
+    /// See [`Core::led_changes`].
+    pub fn led_changes(&self) -> watch::Receiver<u64> {
+        self.0.led_changes()
+    }
+
+    /// See [`Core::opened_partitions`].
+    pub fn opened_partitions(&self) -> watch::Receiver<u64> {
+        self.0.opened_partitions()
+    }
+
+    /// Commits the addition, change or removal of a link to the metadata.
+    pub async fn alter_link(&self, change: AlterLink) -> Result<(), TopicError> {
+        self.0.metadata.propose(Command::AlterLink(change)).await?;
+        Ok(())
+    }
+
+    /// See [`Core::topic_config`].
+    pub fn topic_config(&self, topic: &Topic) -> Arc<TopicConfig> {
+        self.0.topic_config(topic)
+    }
+
+    /// See [`Core::partition_name`].
+    pub fn partition_name(&self, id: PartitionId) -> PartitionName {
+        self.0.partition_name(id)
+    }
+
+    /// See [`Core::leader_ends`].
+    pub fn leader_ends(&self, id: PartitionId) -> BoxFuture<'_, Result<Ends, ErrorCode>> {
+        self.0.leader_ends(id)
+    }
+
+    /// See [`Core::leader_offset_at`].
+    pub fn leader_offset_at(
+        &self,
+        id: PartitionId,
+        at_least: TimestampMs,
+    ) -> BoxFuture<'_, Option<Offset>> {
+        self.0.leader_offset_at(id, at_least)
+    }
+
+    /// See [`Core::reader`].
+    pub fn reader(&self, id: PartitionId) -> Result<Reader, ErrorCode> {
+        self.0.reader(id)
+    }
+
+    /// See [`Core::queued_writer`].
+    pub fn queued_writer(&self, id: PartitionId) -> Result<PartitionAccess, ErrorCode> {
+        self.0.queued_writer(id)
+    }
+
+    /// Returns [`SET_ASIDE_TOPIC`], or `None` if no link has created that topic yet.
+    pub fn set_aside_topic(&self) -> Option<InternalTopic> {
+        InternalTopic::find(&self.0, SET_ASIDE_TOPIC)
+    }
+
+    /// Creates [`SET_ASIDE_TOPIC`].
+    pub fn create_set_aside_topic(&self) -> BoxFuture<'_, Result<Arc<Topic>, TopicError>> {
+        InternalTopic::create(&self.0, SET_ASIDE_TOPIC, SET_ASIDE_PARTITIONS)
+    }
+}
+
+// === impl LinkCalls ===
+
+impl<R: LinkResponder> LinkCalls<R> {
+    /// Creates the handle. Other nodes get no answer before [`Self::serve`].
+    pub fn new(node: &LinkNode, responder: Weak<R>) -> Self {
+        let core = node.0.clone();
+        Self(Arc::new(LinkEndpoint { core, responder }))
+    }
+
+    /// Answers other nodes for as long as this handle lives.
+    pub fn serve(&self) {
+        fanout::serve(&self.0);
+    }
+
+    /// Asks one node, which may be this node.
+    pub async fn ask(&self, node: BrokerId, request: R::Request) -> Result<R::Answer, Failure> {
+        fanout::ask(&self.0, node, request).await
+    }
+
+    /// Sends the requests concurrently, and waits for the answers or their timeout.
+    pub async fn ask_each(&self, requests: Vec<(BrokerId, R::Request)>) -> Answers<R::Answer> {
+        fanout::ask_each(&self.0, requests).await
+    }
+}
+
+impl<R: LinkResponder> Responder for LinkEndpoint<R> {
+    const SERVICE: Service = Service::LINKS;
+    type Request = R::Request;
+    type Answer = R::Answer;
+
+    fn core(&self) -> &Arc<Core> {
+        &self.core
+    }
+
+    fn answer(
+        self: Arc<Self>,
+        request: R::Request,
+    ) -> BoxFuture<'static, Result<R::Answer, Error>> {
+        match self.responder.upgrade() {
+            Some(responder) => responder.answer(request),
+            None => {
+                let stopping = Error::Unavailable("the node is shutting down".to_owned());
+                Box::pin(async { Err(stopping) })
+            }
+        }
+    }
+}
