@@ -206,8 +206,8 @@ impl LinkView {
         is_readable(&self.core, topic)
     }
 
-    /// The labels by which the log's index finds the link's records in a topic. `None` if every record is
-    /// to be read.
+    /// Returns the labels by which the log's index finds the link's records in a topic, or `None`
+    /// if the link must read every record.
     pub fn labels(&self, topic: &Topic) -> Option<&mainstem_log::LabelFilters> {
         self.read_filters.labels(topic)
     }
@@ -234,8 +234,8 @@ impl LinkView {
         self.retained.retains_last_values(topic)
     }
 
-    /// Waits, within limits, until this node knows the acknowledged last values of some MQTT topics. Returns
-    /// whether it does.
+    /// Waits for a limited time until this node knows the acknowledged last values of the given
+    /// MQTT topics. Returns `false` if the wait fails or times out.
     pub fn knows_last_values<'a>(&'a self, topics: &'a [&'a str]) -> BoxFuture<'a, bool> {
         Box::pin(self.retained.join_last_values(topics, |_| true))
     }
@@ -250,8 +250,8 @@ impl LinkView {
         })
     }
 
-    /// The retained message of one MQTT topic, and whether a link of this name has stored it. A recent deletion
-    /// is returned as a message without a payload.
+    /// Returns the retained message of one MQTT topic, and whether a link of this name stored the
+    /// message. A recent deletion is returned as a message without a payload.
     ///
     /// # Errors
     /// The message cannot be read now.
@@ -286,7 +286,8 @@ impl LinkView {
         Box::pin(async move { Some(self.retained_and_inbound(after).await?.0) })
     }
 
-    /// Returns the page of [`LinkView::retained`], and the messages of the link that this page leaves out.
+    /// Returns the page of [`LinkView::retained`], and the link's inbound messages that the page
+    /// leaves out.
     pub fn retained_and_inbound(
         &self,
         after: Option<Arc<str>>,

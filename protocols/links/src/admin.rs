@@ -1,4 +1,6 @@
-//! An operator's changes of links, and questions about them. Any broker or gateway serves them.
+//! The operator's commands for links. Any broker or gateway serves these commands: a change is
+//! committed to the metadata, and a status query or a connection test is forwarded to the node that
+//! runs the link.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -26,34 +28,34 @@ use crate::{
 mod remote_starts;
 mod set_aside;
 
-/// The timeout of the check of a remote. The node that asks waits 10 s.
+/// The timeout of a connection test. The asking node waits 10 s.
 const PROBE_WAIT: Duration = Duration::from_secs(9);
-/// The time that a node waits for a link to start in the revision that it is asked about.
+/// The time that a node waits for a link to start in the requested revision.
 const START_WAIT: Duration = Duration::from_secs(4);
 
 /// The options of `link add` that are not part of the link's definition.
 #[derive(Debug, Clone, Copy)]
 pub struct AddOptions {
-    /// Whether it waits for `resume`.
+    /// Whether the new link stays paused until `resume`.
     pub paused: bool,
-    /// Whether its connection is tried first.
+    /// Whether the connection is tested before the link is added.
     pub check: bool,
 }
 
-/// The links of a cluster, as one node serves them. Cheap to clone.
+/// One node's handle on the links of the cluster. Cheap to clone.
 #[derive(Clone)]
 pub struct Links(Arc<Supervisor>);
 
-/// A request to the node that runs a link. A link is named with its id and revision.
+/// A request to the node that runs a link. A link is identified by name, id and revision.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) enum Request {
     Status(Vec<(String, u64, u64)>),
     Skip(String, u64, u64),
-    /// Checks a remote. The list holds the remote filters that the link has already.
+    /// Tests the connection to a remote. The list holds the link's existing remote filters.
     Probe(String, Box<LinkSpec>, Vec<String>),
-    /// The ends of the remote topics of `--in`.
+    /// Asks for the end offsets of the remote topics of `--in`.
     Ends(String, Box<LinkSpec>),
-    /// From feature level 4.
+    /// Retries or skips set-aside messages. Needs feature level 4.
     SetAside(set_aside::Order),
 }
 
@@ -107,7 +109,8 @@ async fn probe(
     known: &[String],
 ) -> Result<Answer, Error> {
     let node = &supervisor.node;
-    // The check creates a session, after which the link could not tell that the remote had lost one.
+    // The test creates a session, after which the link could not detect that the remote had lost
+    // the previous session.
     let on_new_session = || {
         if let Some(link) = supervisor.running_now(name) {
             link.note_lost_session();
@@ -135,7 +138,7 @@ fn link_of(image: &Image, name: &str) -> Result<Arc<Link>, Error> {
 }
 
 impl Links {
-    /// Runs the links that fall to this node, and answers other nodes.
+    /// Starts the links that are assigned to this node, and answers the requests of other nodes.
     ///
     /// # Errors
     /// The metrics cannot be registered.
@@ -145,17 +148,18 @@ impl Links {
         Ok(Self(supervisor))
     }
 
-    /// Stops the links of this node, which store their positions.
+    /// Stops the links of this node. Each link stores a last checkpoint.
     pub fn close(&self) -> BoxFuture<'_, ()> {
         Box::pin(self.0.close())
     }
 
-    /// A line for each link of this node that has records and makes no progress.
+    /// Describes each link of this node that has records and makes no progress.
     pub fn faults(&self) -> Vec<String> {
         self.0.faults()
     }
 
-    /// All links, by name. The caller has checked the right to describe the cluster.
+    /// Returns all links, ordered by name. The caller has checked the right to describe the
+    /// cluster.
     pub fn list(&self) -> BoxFuture<'_, Vec<LinkInfo>> {
         Box::pin(async move {
             let links = self.0.broker.image().links.clone();
@@ -163,8 +167,8 @@ impl Links {
         })
     }
 
-    /// A link as `caller` may see it: without the MQTT topic of a rejected message, unless the caller may
-    /// describe that topic.
+    /// Removes from `link` the topic names of rejected and set-aside messages that `caller` may not
+    /// see.
     pub fn shown_to(&self, caller: &Caller, mut link: LinkInfo) -> LinkInfo {
         let status = &mut link.status;
         if let Some(topic) = status.named_topic.take()
@@ -180,26 +184,28 @@ impl Links {
             if is_mqtt {
                 return broker.mqtt().admin().may_describe(caller, &held.topic);
             }
-            // The name has a record's key behind the topic.
+            // The name consists of the topic, a slash and the record's key.
             let topic = held.topic.split('/').next().unwrap_or_default();
             self.0.node.rights(caller).topic(op::Read, topic).is_ok()
         });
         link
     }
 
-    /// One link. The caller has checked the right to describe the cluster.
+    /// Returns one link, or fails if the link does not exist. The caller has checked the right to
+    /// describe the cluster.
     pub fn show<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<LinkInfo, Error>> {
         Box::pin(async move {
             let link = match link_of(&self.0.broker.image(), name) {
                 Ok(link) => link,
-                // It may just have been added at another node.
+                // Another node may just have added the link.
                 Err(_) => link_of(&*self.0.broker.newest_image().await?, name)?,
             };
             Ok(self.info(name, link, Vec::new()).await)
         })
     }
 
-    /// Adds a link. With `from` now, it sends all that is published after this returns.
+    /// Adds a link. With `from` set to `now`, the link sends every record that is published after
+    /// this call returns.
     pub fn add<'a>(
         &'a self,
         caller: &'a Caller,
@@ -251,8 +257,8 @@ impl Links {
         })
     }
 
-    /// Changes some options, given as in JSON. The link keeps its positions, and begins at the present end
-    /// of the partitions that are new to it.
+    /// Changes the options in `changes`, which have their JSON form. The link keeps its positions,
+    /// and begins at the current end of each newly selected partition.
     pub fn alter<'a>(
         &'a self,
         caller: &'a Caller,
@@ -298,7 +304,7 @@ impl Links {
         })
     }
 
-    /// Pauses or resumes a link. Either way it starts again, without a back-off.
+    /// Pauses or resumes a link. In both cases the link restarts without a back-off.
     pub fn set_paused<'a>(
         &'a self,
         caller: &'a Caller,
@@ -332,7 +338,7 @@ impl Links {
         })
     }
 
-    /// Passes the record at which a link is blocked.
+    /// Skips the record at which a link is blocked. Fails if the link is not blocked at a record.
     pub fn skip<'a>(
         &'a self,
         caller: &'a Caller,
@@ -351,7 +357,8 @@ impl Links {
         })
     }
 
-    /// The newest image, for a caller who may change links: one can send any topic anywhere.
+    /// Checks that the caller may change links, and returns the newest image. Only a super user
+    /// may, because a link can send any topic anywhere.
     async fn permit(&self, caller: &Caller) -> Result<Arc<Image>, Error> {
         let broker = &self.0.broker;
         let permit = self.0.node.rights(caller).cluster(op::Alter);
@@ -372,7 +379,8 @@ impl Links {
         Ok(image)
     }
 
-    /// Checks the options, and with `tries` the local rights and the remote.
+    /// Validates the options. If `tries` is true, also checks the local rights and tests the
+    /// remote.
     async fn check(
         &self,
         name: &str,
@@ -497,7 +505,7 @@ impl Links {
         }
     }
 
-    /// One for each of `links`.
+    /// Returns one description for each of `links`, in the same order.
     async fn describe(&self, links: Vec<(String, Arc<Link>)>) -> Vec<LinkInfo> {
         let nodes: Vec<_> = links.iter().map(|(name, _)| self.node_of(name)).collect();
         let mut asked: BTreeMap<BrokerId, Vec<_>> = BTreeMap::new();

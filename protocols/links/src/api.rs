@@ -1,4 +1,4 @@
-//! What operators see of a link, as the admin API has it.
+//! The types in which the admin API reports a link to operators.
 
 use std::collections::BTreeMap;
 
@@ -10,16 +10,16 @@ use crate::LinkSpec;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum State {
-    /// It is logged in at the remote.
+    /// The link is logged in at the remote.
     Connected,
-    /// It is trying to connect.
+    /// The link is trying to connect.
     #[default]
     Connecting,
-    /// An operator has paused it.
+    /// An operator has paused the link.
     Paused,
-    /// It retries something that an operator has to fix.
+    /// The link keeps retrying after an error that an operator has to fix.
     Blocked,
-    /// It is logged in and has records, but its position has stood still for a minute.
+    /// The link is logged in and has records, but the link's position has not moved for a minute.
     Stalled,
 }
 
@@ -34,11 +34,10 @@ pub struct SetAsideTopic {
     pub reason: String,
 }
 
-/// The status of a link at the node that runs the link. The figures are `None` if that node did not answer,
-/// and a lag also if that node does not know it.
+/// The status of a link, as reported by the node that runs the link. The figures are `None` if that
+/// node did not answer. A lag is also `None` if the node does not know the lag.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Status {
-    /// The link's state.
     pub state: State,
     /// The error that ended the link's last attempt.
     pub last_error: Option<String>,
@@ -53,36 +52,33 @@ pub struct Status {
     pub lag_seconds: Option<u64>,
     /// The records that the remote has acknowledged since the link came to this node.
     pub sent: Option<u64>,
-    /// The records that it has stored here in that time.
+    /// The records that the link has stored here since the link came to this node.
     pub received: Option<u64>,
     /// The number of skipped records, by reason.
     pub skipped: BTreeMap<String, u64>,
     /// The host and port at which the link is logged in.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
-    /// For how long the link has had records without getting on, from a minute on.
+    /// The time for which the link has had records without progress. `None` below a minute.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stalled_seconds: Option<u64>,
     /// The number of messages that are set aside, if there are any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub set_aside: Option<u64>,
-    /// The first 100 topics of those messages.
+    /// The first 100 topics of the set-aside messages.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub set_aside_topics: Vec<SetAsideTopic>,
 }
 
-/// A link.
+/// A link's definition and status.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct LinkInfo {
-    /// The link's name.
     pub name: String,
     /// `mqtt` or `kafka`.
     pub kind: String,
-    /// The link's options.
     pub options: LinkSpec,
-    /// The node that runs it.
+    /// The id of the node that runs the link. `None` if no node can run the link now.
     pub node: Option<i32>,
-    /// Its state and figures.
     #[serde(flatten)]
     pub status: Status,
     /// Notes for the operator after a change.
@@ -91,7 +87,7 @@ pub struct LinkInfo {
 }
 
 impl State {
-    /// As in JSON.
+    /// Returns the state's name as in JSON.
     pub fn name(self) -> &'static str {
         match self {
             Self::Connected => "connected",

@@ -1,4 +1,5 @@
-//! What a link stores of its progress. Pure.
+//! The stored progress of a link. A node that takes a link over resumes from the link's checkpoint.
+//! This module defines the checkpoint's format and does no I/O.
 //!
 //! ```text
 //! format 1, the link's id, per partition the next offset to send, how far the retained messages are
@@ -19,17 +20,19 @@ use mainstem_record::{BrokerId, Incarnation, Member, Offset, PartitionId, TopicI
 use uuid::Uuid;
 
 const FORMAT: u8 = 1;
-/// Further topics are stored without their names, which keeps a checkpoint small.
+/// The most topics that are stored with a name. The limit keeps a checkpoint small.
 const NAMES_MAX: usize = 1000;
 /// The QoS of a filter that the session may or may not have.
 pub(crate) const QOS_UNKNOWN: u8 = u8::MAX;
 
-/// A local topic of the link. If it is gone when the link next starts, this says what was lost with it.
+/// The unsent part of one local topic. If the topic is deleted before the link's next start, the
+/// backlog tells how many records were lost.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Backlog {
     pub(crate) name: Arc<str>,
     pub(crate) unsent: u64,
-    /// False once the link has only records of it in memory.
+    /// False once the link no longer reads the topic, and only holds records of the topic in
+    /// memory.
     pub(crate) is_read: bool,
 }
 
@@ -45,7 +48,7 @@ pub(crate) struct Sent {
 pub(crate) enum RetainedSent {
     #[default]
     Nothing,
-    /// Up to this topic.
+    /// The messages up to and including this topic are sent.
     Through(Arc<str>),
     All,
 }
@@ -67,18 +70,18 @@ pub(crate) struct Source {
     cluster: u32,
 }
 
-/// The inbound side.
+/// The link's inbound progress.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Received {
     /// The positions, by remote topic and partition.
     pub(crate) positions: BTreeMap<(String, i32), RemotePosition>,
     /// The filters of the session at the remote, with their QoS.
     pub(crate) subscribed: BTreeMap<String, u8>,
-    /// A hash of that session's URL and client id.
+    /// A hash of the URL and client id of the session at the remote.
     session: u32,
 }
 
-/// The part of the site's retained state that an MQTT remote has got.
+/// The part of the site's retained state that an MQTT remote has received.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct RemoteCopies {
     /// A hash of the host and port of the last login; `None` before the first.
@@ -86,20 +89,22 @@ pub(crate) struct RemoteCopies {
     /// A hash of each filter whose retained messages are sent, with the prefixes.
     pub(crate) filters: BTreeSet<u32>,
     pub(crate) inbound: InboundValues,
-    /// The key is the hash of an address that has had a login. The value has the local topics whose message was
-    /// deleted while the link was at another address. `None` if they were too many to keep.
+    /// The local topics whose retained message was deleted while the link was at another address,
+    /// by the hash of each address that has had a login. `None` if the topics were too many to
+    /// keep.
     pub(crate) missed: BTreeMap<u32, Option<BTreeSet<String>>>,
 }
 
 /// The treatment that an unfinished refill gives to the retained messages that came in by the link.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum InboundValues {
-    /// The remote has them.
+    /// The messages are not sent, because the remote has them.
     #[default]
     Omitted,
-    /// They are sent for the topics of which the remote sends no retained message.
+    /// A message is sent only if the remote sends no retained message for the topic.
     Offered,
-    /// They replace the remote's copies, which date from the link's last stay at this address.
+    /// The messages replace the remote's copies, which date from the link's last stay at this
+    /// address.
     Enforced,
 }
 
@@ -109,7 +114,8 @@ pub(crate) struct SharedProducer {
     /// A hash of the ids of this cluster and of the remote one.
     pub(crate) clusters: u32,
     pub(crate) id: i64,
-    /// No owner uses this epoch or a higher one before it has raised this.
+    /// The lowest unreserved epoch. An owner raises this bound before using this epoch or a higher
+    /// one.
     pub(crate) unused_epoch: u16,
     /// The nodes that have used the id, and may still run.
     pub(crate) owners: Vec<Member>,
@@ -135,8 +141,9 @@ impl Source {
         }
     }
 
-    /// Whether an operator has moved the link. A new cluster under the same URL has lost its topics.
-    pub(crate) fn is_elsewhere(self, other: Self) -> bool {
+    /// Whether an operator has moved the link to another remote. In contrast, a new cluster under
+    /// the same URL counts as having lost the topics.
+    pub(crate) fn is_another_remote(self, other: Self) -> bool {
         self.url != other.url && self.cluster != other.cluster
     }
 
@@ -149,7 +156,8 @@ impl Source {
 // === impl Received ===
 
 impl Received {
-    /// Another URL or client id may lead to another session, whose subscriptions are not known.
+    /// Records the session's URL and client id. A change of either may lead to another session, so
+    /// the subscriptions become unknown.
     pub(crate) fn in_session(mut self, url: &str, client_id: &str) -> Self {
         let session = murmur2(format!("{url} {client_id}").as_bytes()).cast_unsigned();
         if std::mem::replace(&mut self.session, session) != session {

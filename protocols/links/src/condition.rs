@@ -1,30 +1,32 @@
-//! The state of a link for operators, from what its attempts and its transport report. Pure.
+//! The state that operators see of a link. A slow line must not look like a stall, and a dead line
+//! must not look connected. This module derives the state from the reports of the link's attempts
+//! and transport, and does no I/O.
 
 use std::time::Duration;
 
 use crate::{api::State, failure::Failure};
 
-/// A connection that lasts this long has worked, even if it had nothing to copy.
+/// A connection that lasts this long counts as working, even with nothing to copy.
 const PROVEN_AFTER: Duration = Duration::from_secs(10);
 /// A link that has records, and whose position stands still for this long, is stalled.
 const STALLED_AFTER: Duration = Duration::from_secs(60);
 
 /// The time that the remote has to acknowledge a record after its [`Transit`].
 const ANSWER_WAIT: Duration = Duration::from_secs(5);
-/// The longest time for which buffers can explain a socket that takes no bytes. A dead line therefore shows as a
-/// stall within two minutes.
+/// The longest time for which buffers can explain a socket that takes no bytes. A dead line
+/// therefore shows as a stall within two minutes.
 const BUFFERED_WAIT_MAX: Duration = Duration::from_secs(105);
-/// A transfer of fewer bytes is no [`Transit`].
+/// The smallest transfer that counts as a [`Transit`].
 pub(crate) const TRANSIT_BYTES_MIN: usize = 4 << 10;
 
 /// A large transfer that the remote has not provably completed, and for which a record waits.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Transit {
-    /// The record's place in the outbox.
+    /// The record's sequence in the outbox.
     pub(crate) sequence: u64,
     pub(crate) began_at: Duration,
-    /// Buffers hide the line from the link. A slow line has emptied them by this time, which moves on while the
-    /// socket takes bytes.
+    /// The time by which a slow line has emptied the buffers that hide the line from the link. This
+    /// time advances while the socket takes bytes.
     pub(crate) ends_by: Duration,
 }
 
@@ -38,7 +40,8 @@ pub(crate) struct Moment {
 /// Measures for how long one direction has waited at the same position.
 #[derive(Default)]
 pub(crate) struct StallWatch {
-    /// The position, and when it was first seen. `None` while nothing waits.
+    /// The position, and the time at which the position was first seen. `None` while no record
+    /// waits.
     waiting: Option<(u64, Duration)>,
     /// A [`Transit`] explains the wait until this time.
     excused_until: Duration,
@@ -50,14 +53,15 @@ pub(crate) struct StallWatch {
 
 #[derive(Default)]
 pub(crate) struct Condition {
-    /// When the present connection began.
+    /// The start of the current connection. `None` while disconnected.
     pub(crate) connected: Option<Moment>,
     /// The host and port of the present connection.
     pub(crate) address: Option<String>,
     pub(crate) last_failure: Option<Failure>,
     /// The reason for which the remote withholds `--in`, while `--out` goes on.
     pub(crate) denial: Option<Failure>,
-    /// The oldest open message that the present connection has had to send again, by its sequence, and why.
+    /// The sequence of the oldest unacknowledged message that the current connection has had to
+    /// resend, and the cause.
     pub(crate) delay: Option<(u64, Failure)>,
     pub(crate) transit: Option<Transit>,
     pub(crate) outbound: StallWatch,
@@ -67,15 +71,16 @@ pub(crate) struct Condition {
 // === impl StallWatch ===
 
 impl StallWatch {
-    /// `position` is `None` if no record waits.
+    /// Records the current position, which is `None` if no record waits.
     pub(crate) fn observe(&mut self, position: Option<u64>, now: Duration) {
         if position != self.waiting.map(|(known, _)| known) {
             self.waiting = position.map(|position| (position, now));
         }
     }
 
-    /// Counts a transfer for the record at the position as progress. One that begins after a minute of waiting
-    /// does not count, or a message that is sent again and again would hide a stall.
+    /// Counts a transfer for the record at the position as progress. A transfer that begins after a
+    /// minute of waiting does not count, or else a message that is resent endlessly would hide a
+    /// stall.
     pub(crate) fn excuse(&mut self, transit: Transit, now: Duration) {
         let is_timely = |(_, since)| transit.began_at < since + STALLED_AFTER;
         if transit.ends_by != self.transit_ends_by {
@@ -109,7 +114,8 @@ impl Condition {
             .is_some_and(|began| at.copied > began.copied || at.now >= began.now + PROVEN_AFTER)
     }
 
-    /// The rejection that holds the link up. That of a record outlasts the next login.
+    /// Returns the rejection that blocks the link. The rejection of a record outlasts the next
+    /// login.
     pub(crate) fn blocked_by(&self, at: Moment) -> Option<&Failure> {
         self.last_failure.as_ref().filter(|failure| {
             let is_retried = failure.record.is_some() && !self.has_worked(at);
@@ -123,7 +129,7 @@ impl Condition {
             .max(self.inbound.stalled_for(now))
     }
 
-    /// The state of a link that is not paused, and the failure that explains it.
+    /// Returns the state of a link that is not paused, and the failure that explains the state.
     pub(crate) fn state(&self, at: Moment) -> (State, Option<&Failure>) {
         if let Some(failure) = self.blocked_by(at) {
             return (State::Blocked, Some(failure));

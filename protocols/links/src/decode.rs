@@ -1,4 +1,5 @@
-//! From a read of the log to the items of the outbox. It leaves out what the link has stored itself (I-LINK-4).
+//! Decodes a read of the log into items for the outbox. Records that the link has stored itself are
+//! left out (I-LINK-4).
 
 use std::{ops::Range, sync::Arc};
 
@@ -17,7 +18,7 @@ use crate::{
     selection::Selection,
 };
 
-/// A read is decoded until its records have this many bytes. A compressed batch may have many more.
+/// Decoding of a read stops at this many bytes of records. A compressed batch may hold many more.
 const DECODED_BYTES_MAX: usize = 4 << 20;
 
 /// Decodes one read.
@@ -37,7 +38,7 @@ pub(crate) struct Decoder<'a> {
 }
 
 impl<'a> Decoder<'a> {
-    /// For the offsets from `from` to `end`.
+    /// Creates a decoder for the offsets from `from` up to `end`.
     pub(crate) fn new(
         selection: &'a Selection,
         image: &'a Image,
@@ -59,7 +60,7 @@ impl<'a> Decoder<'a> {
         }
     }
 
-    /// The items of `chunk`, and the offset at which to go on.
+    /// Returns the items of `chunk`, and the offset of the next read.
     pub(crate) fn decode(mut self, chunk: &Chunk) -> (Vec<Item>, Offset) {
         for batch in chunk.batches.iter().cloned().flat_map(Batches::new) {
             let Ok((header, bytes)) = batch else {
@@ -100,7 +101,7 @@ impl<'a> Decoder<'a> {
         }
     }
 
-    /// `None` if the batch cannot be read to its end.
+    /// Decodes one batch. Returns `None` if the batch cannot be read to the end.
     fn batch(&mut self, header: &BatchHeader, bytes: &Bytes) -> Option<()> {
         let storage = &self.selection.node.config().storage;
         let opened = records(bytes, storage.decompressed_batch_bytes_max).ok()?;
@@ -124,7 +125,8 @@ impl<'a> Decoder<'a> {
         Some(())
     }
 
-    /// `None` if the record is not for the link. The body is a copy, so it keeps no read in memory.
+    /// Returns the body to send, or `None` if the record is not for the link. The body is a copy,
+    /// and so keeps no read in memory.
     fn body(&mut self, record: &RecordView<'_>, is_mqtt: bool) -> Option<Body> {
         let topic_of = TopicOf {
             kafka_topic: &self.topic,

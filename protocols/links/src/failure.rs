@@ -1,15 +1,16 @@
-//! Why an attempt of a link has ended.
+//! The failure that ends a link's connection attempt. A failure is either transient, or blocks the
+//! link until an operator acts.
 
 use std::fmt::Display;
 
-/// The longest reason, in bytes. It may quote the remote.
+/// The longest reason, in bytes. A reason may quote the remote.
 const REASON_BYTES_MAX: usize = 1000;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Failure {
-    /// For the operator.
+    /// The text that the operator sees.
     pub(crate) reason: String,
-    /// Whether it lasts until an operator acts.
+    /// Whether the failure lasts until an operator acts.
     pub(crate) is_blocked: bool,
     /// The record that `link skip` would pass.
     pub(crate) record: Option<String>,
@@ -18,7 +19,7 @@ pub(crate) struct Failure {
 }
 
 impl Failure {
-    /// A failure that may pass by itself.
+    /// A transient failure.
     pub(crate) fn retry(reason: impl Display) -> Self {
         let mut reason = reason.to_string();
         reason.truncate(reason.floor_char_boundary(REASON_BYTES_MAX));
@@ -38,7 +39,8 @@ impl Failure {
         }
     }
 
-    /// Notes that it names the local MQTT topic of a message, which not every operator may see.
+    /// Records that the failure names a message's local MQTT topic, which not every operator may
+    /// see.
     pub(crate) fn naming(self, topic: &str) -> Self {
         Self {
             topic: Some(topic.to_owned()),

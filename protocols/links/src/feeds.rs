@@ -1,8 +1,10 @@
-//! Reads the log into the outbox: first the retained messages from before the link's start, then its
-//! partitions in turns. It runs whether or not the link is connected, as far as the outbox has room.
+//! Reads the log into the outbox: first the retained messages from before the link's start, then
+//! the link's partitions in turn. Reading continues while the link is disconnected, as long as the
+//! outbox has room.
 //!
-//! A link follows the log as a session does, but needs whole records and no dispatcher's messages. So it moves
-//! the partitions' tails itself, and the follower reads every record that the tails pass.
+//! A link follows the log as a session does, but needs whole records instead of a dispatcher's
+//! messages. So this module moves the partitions' tails, and the follower reads every record that
+//! the tails pass.
 
 use std::{
     collections::BTreeMap,
@@ -35,25 +37,27 @@ use crate::{
 const READ_BYTES: usize = 256 << 10;
 /// The pause after a read that has failed.
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(500);
-/// A Kafka link that has caught up reads nothing for this long. Each read becomes a request, which costs
-/// both clusters far more than a record does.
+/// The pause of a Kafka link that has caught up. Each read becomes a request, which costs both
+/// clusters far more than a record does.
 const REST: Duration = Duration::from_millis(15);
 
-/// An MQTT link that is fewer records behind than this reads them all, and so needs no index.
+/// The lag in records from which an MQTT link uses the index. With less lag, the link reads every
+/// record.
 const INDEXED_FROM_RECORDS: i64 = 4096;
 
-/// One partition.
+/// The read state of one partition.
 struct Feed {
     topic: Arc<str>,
-    /// At the last stable offset that the link has seen.
+    /// The tail, which stands at the last stable offset that the link has seen.
     tail: Arc<TailPosition>,
-    /// The end that its last reader knew.
+    /// The committed end that the partition's last reader knew.
     end: Offset,
-    /// `None` while the partition cannot be read. The second part wakes the loop.
+    /// The reader, and the subscription that wakes the loop. `None` while the partition cannot be
+    /// read.
     reader: Option<(Reader, Box<dyn Send>)>,
 }
 
-struct State {
+struct FeedsState {
     feeds: BTreeMap<PartitionId, Feed>,
     follower: LogFollower,
     /// The image that `feeds` follows.
@@ -70,14 +74,14 @@ pub(crate) struct Feeds {
     selection: Arc<Selection>,
     link: Arc<Link>,
     counters: Counters,
-    state: Mutex<State>,
+    state: Mutex<FeedsState>,
     readable: Arc<Notify>,
     pub(crate) refill: Refill,
     /// Whether the retained messages from before the link's start are in the outbox, or sent.
     has_read_initial: AtomicBool,
 }
 
-/// The records from `from` to `next` cannot be had.
+/// Returns the item that skips the unavailable records from `from` up to `next`.
 fn lose(image: &Image, from: Source, next: Offset, why: Skip) -> Item {
     match image
         .count_offsets(from.partition, from.offset..next)
@@ -101,14 +105,14 @@ impl Feed {
     }
 }
 
-impl State {
+impl FeedsState {
     /// The offsets of a partition from the link's position up to `end`.
     fn count_unread(&self, image: &Image, id: PartitionId, end: Offset) -> u64 {
         let next = self.follower.position(id).unwrap_or(end);
         image.count_offsets(id, next..end.max(next)).unsigned_abs()
     }
 
-    /// For the topic of each of `feeds`, what is known to be unread.
+    /// Returns the known unread offsets of each topic in `feeds`.
     fn backlogs(
         &self,
         image: &Image,
@@ -129,7 +133,7 @@ impl State {
 }
 
 impl Feeds {
-    /// Counts what was lost with the topics that have been deleted since `checkpoint`.
+    /// Resumes from `checkpoint`, and counts the records of topics that were deleted since as lost.
     pub(crate) fn new(
         selection: Arc<Selection>,
         link: Arc<Link>,
@@ -160,7 +164,7 @@ impl Feeds {
             selection,
             link,
             counters,
-            state: Mutex::new(State {
+            state: Mutex::new(FeedsState {
                 feeds: BTreeMap::new(),
                 follower,
                 image: None,
@@ -171,7 +175,7 @@ impl Feeds {
         feeds
     }
 
-    /// The link's topics, each with what is known to be unread.
+    /// Returns the known unread offsets of each of the link's topics.
     pub(crate) fn backlogs(&self) -> BTreeMap<TopicId, Backlog> {
         let state = self.state.lock();
         let image = state.image.as_ref();
@@ -194,7 +198,7 @@ impl Feeds {
         found.map_or(Offset::ZERO, |at| self.link.starts[at].1)
     }
 
-    /// Never returns.
+    /// Fills the outbox forever.
     pub(crate) async fn run(&self, outbox: &Outbox) {
         let node = &self.selection.node;
         let refresh = || self.refresh(&node.image());
@@ -287,7 +291,7 @@ impl Feeds {
         self.readable.notify_one();
     }
 
-    /// Follows the partitions of `image`, each by the way in which it can be read now.
+    /// Follows the link's partitions in `image`, and replaces outdated readers.
     fn refresh(&self, image: &Arc<Image>) {
         let state = &mut *self.state.lock();
         let before = state.image.replace(image.clone());
@@ -331,11 +335,11 @@ impl Feeds {
         }
     }
 
-    /// Follows all partitions of one topic, each with the first offset that may be for the link. The feeds
-    /// that it has already are taken from `former`.
+    /// Follows all partitions of one topic, each from the first offset that may be for the link.
+    /// Existing feeds are moved out of `former`.
     fn follow(
         &self,
-        state: &mut State,
+        state: &mut FeedsState,
         former: &mut BTreeMap<PartitionId, Feed>,
         partitions: &[(PartitionId, &mainstem_metadata::Topic, Offset)],
     ) {
@@ -377,16 +381,17 @@ impl Feeds {
         }
     }
 
-    /// The next read. Without one: whether a feed waits for something that wakes nobody.
+    /// Returns the next read. If there is none, the error tells whether the loop must poll, because
+    /// no notification ends a feed's wait.
     fn next(&self, image: &Image) -> Result<Fetch, bool> {
-        let State {
+        let FeedsState {
             feeds, follower, ..
         } = &mut *self.state.lock();
         let now = self.selection.node.env().now();
         let mut is_blind = false;
         for (id, feed) in &*feeds {
             let Some((reader, _)) = &feed.reader else {
-                // Other partitions may have to wait for any number of its records.
+                // Other partitions may have to wait for any number of this partition's records.
                 feed.tail.set_known_end(Offset(i64::MAX));
                 is_blind = true;
                 continue;

@@ -1,7 +1,8 @@
 //! Links: store-and-forward to another MQTT broker, or to a Kafka cluster.
 //!
-//! A link's buffer is the log, and its state is a position in each partition. Its definition is in the
-//! metadata. One node runs it: the leader of the `__mqtt_sessions` partition that holds its checkpoint.
+//! A link's buffer is the log, and a link's state is a position in each partition. The definition
+//! is in the metadata. The leader of the `__mqtt_sessions` partition that holds a link's checkpoint
+//! runs that link.
 //!
 //! ```text
 //!   admin.rs       an operator's changes and questions      spec.rs    the options and their checks
@@ -19,8 +20,9 @@
 //!   or that are skipped and counted (`outbox.rs`).
 //! - I-LINK-2: each connection sends from the first unacknowledged record on, in the order of each partition.
 //! - I-LINK-3: an inbound message is acknowledged only when it is durable here (`mqtt/inbound.rs`).
-//! - I-LINK-4: what a link has stored never leaves by it (`decode.rs`).
-//! - I-LINK-5: nothing of a former owner is stored behind something of a later one (`ownership.rs`).
+//! - I-LINK-4: a record that a link has stored never leaves by the same link (`decode.rs`).
+//! - I-LINK-5: no record of a former owner is stored after a record of a later owner
+//!   (`ownership.rs`).
 //! - I-LINK-6: a message is confirmed only after all earlier ones of its MQTT topic, so the remote's last
 //!   message of a topic is the newest (`mqtt/window.rs`, `set_aside/`).
 

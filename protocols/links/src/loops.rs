@@ -1,7 +1,8 @@
-//! Links that copy in a circle. Pure.
+//! Keeps links from copying records in a loop. This module does no I/O.
 //!
-//! Two links of one cluster are checked when one is added. Any other circle ends by the marks that links
-//! leave on their copies: no record passes a link twice in the same direction and topic.
+//! A loop of two links of one cluster is rejected when the second link is added. Any other loop is
+//! ended by the marks that links leave on copies: no record passes a link twice in the same
+//! direction and topic.
 
 use std::fmt::Write as _;
 
@@ -18,7 +19,8 @@ use crate::{
 pub(crate) const MARK_HEADER: &[u8] = b"mqtt.link";
 /// The user property of an MQTT link's mark.
 pub(crate) const MARK_PROPERTY: &str = "mainstem-link";
-/// Prefixes can give a message another topic in each round. It passes one link at most this often.
+/// The most times that a message may pass one link. Prefixes can give a message another topic in
+/// each round.
 const PASSES_MAX: usize = 8;
 /// The hexadecimal digits of the content's hash, and of the topic's.
 const CONTENT_DIGITS: usize = 16;
@@ -34,8 +36,9 @@ pub(crate) enum Way {
 #[derive(Clone)]
 pub(crate) struct Marker(String);
 
-/// `CLUSTER/LINK/`, a hash of the content, a hash of the local topic, and the direction. Applications copy
-/// headers to records of their own, which the hashes tell from the marked one.
+/// The mark on a copied record: `CLUSTER/LINK/`, a hash of the content, a hash of the local topic,
+/// and the direction. Applications copy headers to new records, and the hashes distinguish such
+/// records from the marked one.
 pub(crate) struct Mark(String);
 
 /// Whether a record has passed the link before.
@@ -46,7 +49,7 @@ pub(crate) enum Passed {
     SameWay,
 }
 
-/// Stored marks depend on it, so it must not change.
+/// Folds `bytes` into a hash. Stored marks depend on this function, so the result must not change.
 pub(crate) fn fold(state: u64, bytes: &[u8]) -> u64 {
     let mix = |state: u64, word: u64| {
         let product = (state ^ word).wrapping_mul(0x9E37_79B9_7F4A_7C15);
@@ -116,7 +119,7 @@ impl Mark {
     }
 }
 
-/// Checks that a link forms no circle with one of `others`, by a host that both name.
+/// Checks that a link forms no loop with any of `others` through a host that both links name.
 ///
 /// # Errors
 /// The first circle, for the operator.
@@ -146,7 +149,7 @@ pub fn check_loops<'a>(
     Ok(())
 }
 
-/// The local topics that `sender` sends and `receiver` brings back, again and again. A Kafka topic
+/// Returns the local topics that `sender` sends and `receiver` brings back endlessly. A Kafka topic
 /// behaves as a filter of one level.
 fn circle(sender: &LinkSpec, receiver: &LinkSpec) -> Option<String> {
     let mut pairs = (sender.out.iter())

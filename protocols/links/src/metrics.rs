@@ -1,4 +1,4 @@
-//! The metrics of links. A link has them only at the node that runs it.
+//! The metrics of links. Only the node that runs a link exports that link's samples.
 
 use std::{collections::BTreeMap, fmt::Display, sync::Arc};
 
@@ -11,19 +11,19 @@ use crate::api::{State, Status};
 /// The reason for which a record is not copied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Skip {
-    /// It was deleted before the link had read it.
+    /// The record was deleted before the link could read it.
     Retention,
-    /// It cannot be read.
+    /// The record cannot be decoded.
     Corrupt,
     TooLarge,
     /// The other side takes no such topic or payload.
     Invalid,
     Expired,
-    /// The ACLs of the link's user withhold it.
+    /// The ACLs of the link's user deny the record.
     NotAuthorized,
     /// An operator has run `link skip`.
     Operator,
-    /// It has passed the link before.
+    /// The record has passed the link before.
     Loop,
 }
 
@@ -53,7 +53,7 @@ pub(crate) struct Counters {
 }
 
 impl Skip {
-    /// In the order of the variants.
+    /// The metric labels, in the order of the variants.
     const LABELS: [&str; 8] = [
         "retention",
         "corrupt",
@@ -146,7 +146,7 @@ impl Metrics {
         }
     }
 
-    /// A figure that is not known has no sample.
+    /// Sets the gauges of a link. An unknown figure gets no sample.
     pub(crate) fn show(&self, link: &str, status: &Status) {
         let is = |state| Some(u64::from(status.state == state));
         let values = [
@@ -166,7 +166,7 @@ impl Metrics {
         }
     }
 
-    /// The link no longer runs here. Some of its samples may not exist.
+    /// Removes the samples of a link that no longer runs here. Some samples may not exist.
     pub(crate) fn forget(&self, link: &str) {
         for gauge in &self.gauges {
             let _ = gauge.remove_label_values(&[link]);
@@ -195,24 +195,24 @@ impl Counters {
         tracing::warn!(link = %self.link, reason, count, %record, "link skipped records");
     }
 
-    /// `count` messages were in flight behind `record`, which the remote has rejected.
+    /// Reports `count` messages that were in flight after `record`, which the remote has rejected.
     pub(crate) fn overtaking(&self, count: u64, record: &dyn Display) {
         self.overtaking.inc_by(count);
         tracing::warn!(link = %self.link, count, %record, "messages may have overtaken a rejected one");
     }
 
-    /// `record` is the first of its topic that is set aside.
+    /// Logs `record` as the first set-aside record of a topic.
     pub(crate) fn set_aside(&self, record: &dyn Display, reason: &str) {
         tracing::warn!(link = %self.link, %record, reason, "link set a rejected message aside");
     }
 
-    /// A topic that the link reads is deleted.
+    /// Reports the deletion of a topic that the link reads.
     pub(crate) fn deleted(&self, topic: &str) {
         self.deleted_topics.inc();
         tracing::warn!(link = %self.link, topic, "a topic that the link reads was deleted");
     }
 
-    /// A deleted topic had `unsent` records when the link last saw its end.
+    /// Counts the `unsent` records that a deleted topic had when the link last saw the topic's end.
     pub(crate) fn lost_with(&self, topic: &str, unsent: u64) {
         let how = match unsent {
             0 => String::new(),
@@ -225,7 +225,7 @@ impl Counters {
         *self.deletion.lock() = Some(text);
     }
 
-    /// The link cannot send all retained deletions that `remote` has missed.
+    /// Reports that the link cannot send all retained deletions that `remote` has missed.
     pub(crate) fn missed_deletions(&self, remote: &str) {
         tracing::warn!(link = %self.link, remote, "link cannot send all retained deletions that its remote has missed");
         let text = format!(
@@ -241,14 +241,14 @@ impl Counters {
         texts.into_iter().flatten()
     }
 
-    /// The reasons that have occurred.
+    /// Returns the number of skipped records for each reason that has occurred.
     pub(crate) fn skipped(&self) -> BTreeMap<String, u64> {
         let all = Skip::LABELS.iter().zip(&self.skipped);
         let all = all.map(|(reason, counter)| ((*reason).to_owned(), counter.get()));
         all.filter(|(_, count)| *count > 0).collect()
     }
 
-    /// Rises whenever the link gets on.
+    /// Returns a count that rises whenever the link copies a record.
     pub(crate) fn progress(&self) -> u64 {
         self.sent.get() + self.received.get()
     }

@@ -1,10 +1,11 @@
-//! Whether this node may still act for a link (I-LINK-5).
+//! Keeps a former owner of a link from acting for the link (I-LINK-5).
 //!
-//! A node that stalls can wake with records in hand after another has taken its link. Three checks keep it from
-//! sending or storing them. Before each write to the remote, the node checks the metadata and the session with the
-//! controller. Before each MQTT login it asks the metadata quorum, because that login would take the session at
-//! the remote away from the new owner. And each local append carries a [`Guard`], which the partition's leader
-//! checks. A Kafka remote fences by producer epochs (`kafka/epochs.rs`).
+//! A paused node can wake with records in hand after another node has taken the link over. Three
+//! checks keep the former owner from sending or storing these records. Before each write to the
+//! remote, the node checks the metadata and the session with the controller. Before each MQTT login
+//! the node asks the metadata quorum, because that login would take the remote session away from
+//! the new owner. And each local append carries a [`Guard`], which the partition's leader checks. A
+//! Kafka remote fences by producer epochs (`kafka/epochs.rs`).
 
 use std::{sync::Arc, time::Duration};
 
@@ -49,7 +50,8 @@ impl Ownership {
         !self.node.may_be_fenced() && self.epoch().is_ok()
     }
 
-    /// Returns once this node owns the link as far as it can know without asking.
+    /// Waits while this node may be fenced, and then fails if the local metadata shows another
+    /// owner.
     pub(crate) async fn check(&self) -> Result<(), Failure> {
         while self.node.may_be_fenced() {
             self.node.env().sleep(FENCED_PAUSE).await;

@@ -1,4 +1,4 @@
-//! The rates of a link, which each direction has to itself.
+//! The rate limits of a link, which apply to each direction separately.
 
 use std::time::Duration;
 
@@ -7,12 +7,12 @@ use parking_lot::Mutex;
 
 use crate::LinkSpec;
 
-/// After an idle time, a paced link copies this much of its rate at once.
+/// After an idle time, a paced link may copy the records of this duration at once.
 const BURST: Duration = Duration::from_millis(100);
 /// The size that is assumed of a record that is not fetched yet.
 const RECORD_BYTES: u64 = 256;
 
-/// Messages and bytes in a second.
+/// The limits on messages and on bytes per second. `None` means unlimited.
 pub(crate) struct Rates([Option<u64>; 2]);
 
 /// Paces the inbound records.
@@ -27,7 +27,8 @@ impl Rates {
         Self([spec.max_messages_per_second, spec.max_bytes_per_second])
     }
 
-    /// When the next record may follow one of `bytes`, which was allowed from `ready_at` on.
+    /// Returns the earliest time for the next record, after a record of `bytes` that was allowed
+    /// from `ready_at` on.
     pub(crate) fn after(&self, ready_at: Duration, bytes: usize, now: Duration) -> Duration {
         let amounts = [1, bytes].into_iter().zip(self.0);
         let costs = amounts.filter_map(|(amount, rate)| Some(amount as f64 / rate?.max(1) as f64));
@@ -70,7 +71,8 @@ impl Pace {
         }
     }
 
-    /// About what passes in a second, and at most `max`.
+    /// Returns the size of a fetch: about the bytes that the limits allow in a second, and at most
+    /// `max`.
     pub(crate) fn fetch_bytes(&self, max: usize) -> usize {
         let [messages, bytes] = self.rates.0;
         let limits = [

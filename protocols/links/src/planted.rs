@@ -1,11 +1,12 @@
-//! The bug that the simulation plants, to show that it would be found. It exists only with debug assertions.
+//! A bug that the simulation plants, to prove that the checks find such a bug. The bug exists only
+//! with debug assertions.
 
 #[cfg(debug_assertions)]
 thread_local! {
     static IS_PLANTED: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
 }
 
-/// Makes the links of this thread advance their positions before the remote has acknowledged.
+/// Makes the links of this thread advance positions before the remote has acknowledged the records.
 #[cfg(debug_assertions)]
 pub fn advance_before_acknowledgement(is_planted: bool) {
     IS_PLANTED.set(is_planted);

@@ -1,12 +1,14 @@
 //! The retained messages that an MQTT link sends besides the log.
 //!
-//! A new link first sends the messages from before its start. The link repeats that for a filter that `alter` has
-//! added, and for all filters when the remote has lost its session or has another address. Such a refill leaves
-//! out a message whose record the link has not read yet, since that comes with the log, in its order.
+//! A new link first sends the messages from before the link's start. The link repeats that for a
+//! filter that `alter` has added, and for all filters when the remote has lost the session or has
+//! another address. Such a refill leaves out a message whose record the link has not read yet,
+//! since that message is sent in log order.
 //!
-//! The addresses of a link may be independent brokers, of which each misses what happens while the link is at
-//! another. The site's retained messages do not show a deletion. So the checkpoint lists the deleted topics for each
-//! address that the link has left, and the refill after a return ends with these deletions.
+//! The addresses of a link may be independent brokers, each of which misses the changes made while
+//! the link is at another address. The site's retained messages do not show a deletion. So the
+//! checkpoint lists the deleted topics for each address that the link has left, and the refill
+//! after a return ends with these deletions.
 //!
 //! The addresses may also be nodes of one cluster, whose session holds messages that are newer than the site's. So a
 //! link that returns to its session takes the queued messages first, and only then subscribes, which brings the
@@ -33,10 +35,12 @@ use crate::{
 /// The pause of a refill while the retained messages are not known. The log is read meanwhile.
 const UNKNOWN_PAUSE: Duration = Duration::from_secs(5);
 
-/// The time that the remote has to send its own retained messages of two-way topics, where these win over the site's.
+/// The time that the remote has to send retained messages of two-way topics, when the remote's
+/// messages win over the site's.
 const YIELD_FOR: Duration = Duration::from_secs(3);
 
-/// The bound on the topics in [`RemoteCopies::missed`], for all addresses together. Each checkpoint repeats them.
+/// The bound on the bytes of the topics in [`RemoteCopies::missed`], for all addresses together.
+/// Each checkpoint repeats these topics.
 const MISSED_BYTES_MAX: usize = 32 << 10;
 
 /// The offset in the source of a deletion that a refill sends, and that has no record of its own.
@@ -44,11 +48,11 @@ pub(crate) const NO_OFFSET: Offset = Offset(-1);
 
 /// The reason for which all retained messages are sent again.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Cause {
-    /// The remote has had the messages. One that the remote still has is the same, or newer.
+enum RefillCause {
+    /// The remote has received the messages before, so any copy that remains is the same or newer.
     LostSession,
     NewAddress,
-    /// The link is back at an address that it has left.
+    /// The link is back at an earlier address.
     Return,
 }
 
@@ -60,26 +64,26 @@ pub(crate) struct LoginEffects {
     pub(crate) lacks_deletions: bool,
 }
 
-/// Decides which retained messages the remote lacks, and reads them page by page.
+/// Decides which retained messages the remote lacks, and reads the messages page by page.
 pub(crate) struct Refill {
-    /// The link's local filters, each with its hash in [`RemoteCopies::filters`].
+    /// The link's local filters, each with the hash for [`RemoteCopies::filters`].
     filters: Vec<(Arc<str>, u32)>,
     is_two_way: bool,
     keeps_retain: bool,
-    state: Mutex<State>,
+    state: Mutex<RefillState>,
 }
 
-struct State {
+struct RefillState {
     copies: RemoteCopies,
     /// The bytes of the topics in [`RemoteCopies::missed`].
     missed_bytes: usize,
-    /// Counts the passes over the retained messages. Only the last one counts.
+    /// The number of the current pass over the retained messages. Earlier passes are void.
     pass: u64,
-    /// `None` once all of the last pass is in the outbox.
-    cursor: Option<Cursor>,
-    /// Whether the remote's retained messages win over those of the last pass.
+    /// The position of the current pass. `None` once the whole pass is in the outbox.
+    cursor: Option<RefillCursor>,
+    /// Whether the remote's retained messages win over the messages of the current pass.
     yields: bool,
-    /// The earliest time for the values that came in by the link. `None` while they wait for a login.
+    /// The earliest time to send the values that came in by the link. `None` until the next login.
     inbound_at: Option<Duration>,
     /// The link does not subscribe before this time, so that only live messages arrive.
     live_until: Duration,
@@ -87,10 +91,11 @@ struct State {
     replaced: BTreeSet<u64>,
 }
 
-/// A pass goes through the site's own values, and then a second time through those that came in by the link. The
-/// first round must not wait with the second, since the remote's live messages lose against it until it has ended.
+/// The position of a pass. A first round sends the site's own values, and a second round sends the
+/// values that came in by the link. The first round must not wait for the second, since the
+/// remote's live messages lose conflicts until the first round has ended.
 #[derive(Clone, Default)]
-struct Cursor {
+struct RefillCursor {
     /// True in the second round.
     is_inbound: bool,
     /// The last topic of the previous page.
@@ -102,7 +107,7 @@ fn address_hash(address: &str) -> u32 {
     murmur2(address.as_bytes()).cast_unsigned()
 }
 
-/// Whether a retained message leaves its topic without a value, at once or when it expires.
+/// Whether a retained message removes the topic's value, at once or by expiring.
 pub(crate) fn may_delete(payload: &[u8], properties: &MessageProperties) -> bool {
     payload.is_empty() || properties.expiry_s.is_some()
 }
@@ -121,8 +126,8 @@ fn unmarked(selection: &Selection, message: &Message) -> Arc<Message> {
     ))
 }
 
-/// The deletions for those of `topics` that have no retained message; `None` if that is not known now. A deletion
-/// has no source if no Kafka topic holds its MQTT topic.
+/// Returns a deletion for each of `topics` that has no retained message, or `None` if the retained
+/// messages cannot be read now. A deletion has no source if no Kafka topic holds the MQTT topic.
 async fn deletions_of(
     selection: &Selection,
     view: &LinkView,
@@ -217,7 +222,7 @@ pub(crate) async fn send_initial(
 
 // === impl State ===
 
-impl State {
+impl RefillState {
     /// The deletions that the present address has missed.
     fn missed_here(&self) -> Option<&BTreeSet<String>> {
         self.copies.missed.get(&self.copies.address?)?.as_ref()
@@ -262,7 +267,8 @@ impl State {
 // === impl Refill ===
 
 impl Refill {
-    /// Without `stored` copies, the remote is taken to have what the link has sent.
+    /// Resumes from the `stored` copies. If there are none, the remote is assumed to have every
+    /// message that the link has sent.
     pub(crate) fn new(
         view: Option<&LinkView>,
         spec: &LinkSpec,
@@ -288,8 +294,8 @@ impl Refill {
             .unwrap_or_default();
         let hosts: BTreeSet<u32> = hosts.iter().map(|host| address_hash(host)).collect();
         copies.missed.retain(|address, _| hosts.contains(address));
-        let mut state = State {
-            cursor: (copies.filters != all).then(Cursor::default),
+        let mut state = RefillState {
+            cursor: (copies.filters != all).then(RefillCursor::default),
             inbound_at: None,
             missed_bytes: 0,
             pass: 1,
@@ -318,11 +324,11 @@ impl Refill {
         let hash = address_hash(address);
         let has_moved = state.copies.address.is_some_and(|former| former != hash);
         if has_moved && state.copies.missed.contains_key(&hash) {
-            self.begin(state, Cause::Return, now);
+            self.begin(state, RefillCause::Return, now);
         } else if has_moved {
-            self.begin(state, Cause::NewAddress, now);
+            self.begin(state, RefillCause::NewAddress, now);
         } else if !has_session {
-            self.begin(state, Cause::LostSession, now);
+            self.begin(state, RefillCause::LostSession, now);
         }
         if state.inbound_at.is_none() && state.cursor.is_some() {
             let is_enforced = state.copies.inbound == InboundValues::Enforced;
@@ -344,9 +350,10 @@ impl Refill {
         }
     }
 
-    /// A check has found that the remote has no session of the link.
+    /// Begins a refill, because a connection test has found that the remote has no session of the
+    /// link.
     pub(crate) fn note_lost_session(&self, now: Duration) {
-        self.begin(&mut self.state.lock(), Cause::LostSession, now);
+        self.begin(&mut self.state.lock(), RefillCause::LostSession, now);
     }
 
     pub(crate) fn was_last_login(&self, address: &str) -> bool {
@@ -354,26 +361,27 @@ impl Refill {
     }
 
     /// Begins a refill for all filters, unless the link has never been connected.
-    fn begin(&self, state: &mut State, cause: Cause, now: Duration) {
+    fn begin(&self, state: &mut RefillState, cause: RefillCause, now: Duration) {
         if state.copies.address.is_none() || self.filters.is_empty() {
             return;
         }
         state.copies.filters.clear();
         state.pass += 1;
-        state.yields = cause == Cause::LostSession && (state.yields || state.cursor.is_none());
+        state.yields =
+            cause == RefillCause::LostSession && (state.yields || state.cursor.is_none());
         state.copies.inbound = match cause {
             _ if !self.is_two_way || !self.keeps_retain => InboundValues::Omitted,
-            Cause::LostSession => state.copies.inbound.max(InboundValues::Offered),
-            Cause::NewAddress => InboundValues::Offered,
-            Cause::Return => InboundValues::Enforced,
+            RefillCause::LostSession => state.copies.inbound.max(InboundValues::Offered),
+            RefillCause::NewAddress => InboundValues::Offered,
+            RefillCause::Return => InboundValues::Enforced,
         };
         state.live_until = Duration::ZERO;
         state.replaced.clear();
         state.inbound_at = None;
         let waits = state.yields && self.is_two_way;
-        state.cursor = Some(Cursor {
+        state.cursor = Some(RefillCursor {
             not_before: if waits { now + YIELD_FOR } else { now },
-            ..Cursor::default()
+            ..RefillCursor::default()
         });
     }
 
@@ -382,21 +390,21 @@ impl Refill {
         self.state.lock().live_until
     }
 
-    /// The remote has acknowledged or sent a retained message that [may delete](may_delete) the value of a local
-    /// topic. Returns whether the checkpoint has changed.
+    /// Records that the remote has acknowledged or sent a retained message that [may
+    /// delete](may_delete) the value of a local topic. Returns whether the checkpoint has changed.
     pub(crate) fn note_deletion(&self, name: &str) -> bool {
         self.keeps_retain && self.state.lock().note_deletion(name)
     }
 
-    /// The remote's retained message is going to replace the site's, so the refill leaves the topic out.
-    /// `had_value` is true if the refill could have sent a message of this topic.
+    /// Leaves a topic out of the refill, because the remote's retained message is going to replace
+    /// the site's. `had_value` is true if the refill could have sent a message of this topic.
     pub(crate) fn note_replaced(&self, name: &str, had_value: bool, now: Duration) {
         let state = &mut *self.state.lock();
         if state.cursor.is_none() {
             return;
         }
         let is_first = state.replaced.insert(fold(0, name.as_bytes()));
-        // Further copies may be on their way. Each of the site's topics prolongs the wait only once.
+        // Further copies may be in flight. Each of the site's topics prolongs the wait only once.
         if is_first && had_value && state.copies.inbound == InboundValues::Offered {
             state.inbound_at = state.inbound_at.map(|at| at.max(now + YIELD_FOR));
         }
@@ -440,8 +448,8 @@ impl Refill {
     }
 
     /// Whether the refill has yet to put the retained message of a local topic into the outbox.
-    fn owes(&self, state: &State, name: &str, is_inbound: bool) -> bool {
-        let is_ahead = |cursor: &Cursor| {
+    fn owes(&self, state: &RefillState, name: &str, is_inbound: bool) -> bool {
+        let is_ahead = |cursor: &RefillCursor| {
             if cursor.is_inbound != is_inbound {
                 return is_inbound;
             }
@@ -455,7 +463,8 @@ impl Refill {
             })
     }
 
-    /// The time at which the next page may be read; `None` without a refill, and while it waits for a login.
+    /// Returns the earliest time for the next page. `None` if no refill is running, or the refill
+    /// waits for a login.
     pub(crate) fn due_at(&self) -> Option<Duration> {
         let state = self.state.lock();
         let cursor = state.cursor.as_ref()?;
@@ -504,7 +513,7 @@ impl Refill {
             return 0;
         }
         let Some((page, inbound, deletions)) = read else {
-            state.cursor = Some(Cursor {
+            state.cursor = Some(RefillCursor {
                 not_before: selection.node.env().now() + UNKNOWN_PAUSE,
                 ..cursor
             });
@@ -535,13 +544,13 @@ impl Refill {
         let item = |(source, message)| Item::Retained(source, message, Progress::None);
         let mut items: Vec<_> = messages.into_iter().map(item).collect();
         state.cursor = match page.next {
-            Some(after) => Some(Cursor {
+            Some(after) => Some(RefillCursor {
                 after: Some(after),
                 ..cursor
             }),
-            None => (!is_last_round).then(|| Cursor {
+            None => (!is_last_round).then(|| RefillCursor {
                 is_inbound: true,
-                ..Cursor::default()
+                ..RefillCursor::default()
             }),
         };
         if state.cursor.is_none() {

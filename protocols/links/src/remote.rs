@@ -1,4 +1,5 @@
-//! The way to a link's remote: names, TCP, TLS, and the secrets that a login needs.
+//! Connects to a link's remote. This module resolves names, opens TCP and TLS, and reads the
+//! secrets that a login needs.
 
 mod tls;
 
@@ -34,7 +35,7 @@ pub(crate) fn slow_line_time(bytes: usize) -> Duration {
     Duration::from_millis(bytes as u64 / SLOW_BYTES_PER_MS)
 }
 
-/// A connection, with or without TLS. What is written leaves only once it is flushed.
+/// A connection, with or without TLS. Written bytes are sent only after a flush.
 pub(crate) trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
@@ -42,13 +43,13 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 pub(crate) struct Remote {
     pub(crate) env: Env,
     pub(crate) spec: LinkSpec,
-    /// Each as `host:port`.
+    /// The URL's hosts, each as `host:port`.
     pub(crate) hosts: Vec<String>,
     pub(crate) client_id: String,
     has_tls: bool,
     secrets_dir: PathBuf,
-    /// The place of the host behind that of the last login, where `--round-robin` goes on.
-    turn: AtomicUsize,
+    /// The index after the host of the last login, where `--round-robin` continues.
+    next_host: AtomicUsize,
 }
 
 impl Remote {
@@ -62,24 +63,25 @@ impl Remote {
             hosts: url.map(|url| url.hosts).unwrap_or_default(),
             client_id: spec.client_id.clone().unwrap_or_else(own_id),
             secrets_dir: node.config().link_secrets_dir(),
-            turn: AtomicUsize::new(0),
+            next_host: AtomicUsize::new(0),
         }
     }
 
-    /// The places of the URL's hosts, in the order in which the next login tries them.
+    /// Returns the indexes of the URL's hosts, in the order in which the next login tries the
+    /// hosts.
     pub(crate) fn next_order(&self) -> impl Iterator<Item = usize> + use<> {
         let count = self.hosts.len();
         let first = if self.spec.round_robin {
-            self.turn.load(Ordering::Relaxed)
+            self.next_host.load(Ordering::Relaxed)
         } else {
             0
         };
         (first..first + count).map(move |place| place % count)
     }
 
-    /// A login at the host in this place has succeeded.
+    /// Records a successful login at the host with this index.
     pub(crate) fn note_login(&self, place: usize) {
-        self.turn.store(place + 1, Ordering::Relaxed);
+        self.next_host.store(place + 1, Ordering::Relaxed);
     }
 
     /// Connects to `host:port`, with TLS if the URL says so.
@@ -120,7 +122,8 @@ impl Remote {
             .map_err(|error| Failure::retry(format!("failed to connect to {address}: {error}")))
     }
 
-    /// The first line of the password file. Files are read for each connection, so they can be rotated.
+    /// Returns the first line of the password file. The file is read for each connection, which
+    /// allows rotation.
     pub(crate) async fn password(&self) -> Result<Option<Vec<u8>>, Failure> {
         let Some(file) = &self.spec.password_file else {
             return Ok(None);
@@ -156,7 +159,7 @@ impl Remote {
         read.map_err(|error| Failure::blocked(format!("failed to read {name}: {error}")))
     }
 
-    /// No error quotes the file.
+    /// Reads the certificates of a PEM file. No error quotes the file's content.
     async fn certificates(&self, file: &str) -> Result<Vec<CertificateDer<'static>>, Failure> {
         let pem = self.secret(file).await?;
         let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem).collect();
@@ -164,7 +167,7 @@ impl Remote {
         all.ok_or_else(|| Failure::blocked(format!("{file} holds no certificate in PEM")))
     }
 
-    /// The link's own certificate chain and key, if it has them.
+    /// Reads the link's own certificate chain and key, if configured.
     async fn identity(&self) -> Result<Option<Identity>, Failure> {
         let Some((cert, key)) = self.spec.cert.as_ref().zip(self.spec.key.as_ref()) else {
             return Ok(None);

@@ -1,4 +1,5 @@
-//! One link at the node that runs it, with the attempts to connect, the checkpoints and the state.
+//! One link on the node that runs the link. [`Running`] reads the log, reconnects with a back-off,
+//! stores checkpoints and reports the status, all in one task.
 
 use std::{collections::BTreeMap, fmt::Display, sync::Arc, time::Duration};
 
@@ -30,7 +31,8 @@ pub(crate) use crate::{checkpoint::RemotePosition, spec::Start};
 
 pub(crate) const BACK_OFF_MIN: Duration = Duration::from_secs(1);
 pub(crate) const BACK_OFF_MAX: Duration = Duration::from_secs(60);
-/// The interval at which changed positions are stored. A failover repeats what was acknowledged since.
+/// The interval at which changed positions are stored. A failover resends the records that were
+/// acknowledged after the last checkpoint.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) struct Running {
@@ -55,7 +57,7 @@ pub(crate) struct Running {
     condition: Mutex<Condition>,
     /// The inbound record that an operator has skipped.
     inbound_skip: Mutex<Option<String>>,
-    /// The records that a Kafka remote has for the link, while it fetches.
+    /// The unread records at a Kafka remote. `None` unless the link is fetching.
     inbound_lag: Mutex<Option<u64>>,
     /// Ends the back-off.
     retry: Notify,
@@ -75,7 +77,7 @@ impl Running {
         let node = broker.link_node();
         let remote = Remote::new(&node, name, &link.spec);
         let received = checkpoint.received.clone();
-        // The subscriptions of a session keep the bridge bit with which they were made.
+        // A session's subscriptions keep the bridge bit of the connection that created them.
         let bit = if link.spec.no_bridge_bit {
             " without the bridge bit"
         } else {
@@ -120,7 +122,7 @@ impl Running {
         }
     }
 
-    /// Never returns.
+    /// Runs the link until the future is dropped.
     pub(crate) async fn run(&self, metrics: &Metrics) {
         let env = &self.remote.env;
         let checkpoints = async {
@@ -151,7 +153,7 @@ impl Running {
     async fn attempt_forever(&self) {
         let env = &self.remote.env;
         let mut back_off = BACK_OFF_MIN;
-        let mut memory = mqtt::Memory::default();
+        let mut memory = mqtt::ReconnectState::default();
         self.set_aside.loaded().await;
         loop {
             let failure = tokio::select! {
@@ -160,11 +162,12 @@ impl Running {
                 failure = self.attempt(&mut memory) => failure,
             };
             self.outbox.rewind();
-            // An attempt without a user does not reach the remote, so it needs no back-off.
+            // An attempt without a user does not reach the remote, and so needs no back-off.
             if self.note(failure) || self.selection.check_user().is_err() {
                 back_off = BACK_OFF_MIN;
             }
-            // Up to a quarter less, so that the links of many sites do not return at once.
+            // The pause is up to a quarter shorter, so that the links of many sites do not
+            // reconnect at once.
             let pause = back_off.mul_f64(1.0 - (env.random_u64() % 256) as f64 / 1024.0);
             back_off = if self.rest(pause).await {
                 BACK_OFF_MIN
@@ -174,7 +177,7 @@ impl Running {
         }
     }
 
-    async fn attempt(&self, memory: &mut mqtt::Memory) -> Failure {
+    async fn attempt(&self, memory: &mut mqtt::ReconnectState) -> Failure {
         match (self.selection.check(), Kind::of(&self.link.spec)) {
             (Err(failure), _) => failure,
             (Ok(()), Kind::Mqtt) => Box::pin(mqtt::run(self, memory)).await,
@@ -189,7 +192,7 @@ impl Running {
         }
     }
 
-    /// Records the end of an attempt. Returns whether its connection had worked.
+    /// Records the end of an attempt. Returns whether the attempt's connection had worked.
     fn note(&self, failure: Failure) -> bool {
         let mut condition = self.condition.lock();
         let has_worked = condition.has_worked(self.moment());
@@ -208,7 +211,7 @@ impl Running {
         has_worked
     }
 
-    /// Notes whether each direction has records, and how far it has got.
+    /// Updates the stall watches with the position of each direction that has records.
     fn watch_progress(&self) {
         let now = self.remote.env.now();
         let has_records = self.outbox.backlog(0).0 > 0 || self.feeds.unread() > Some(0);
@@ -233,7 +236,7 @@ impl Running {
         }
     }
 
-    /// The link's state, and the failure that explains it.
+    /// Returns the link's state, and the failure that explains the state.
     fn state(&self) -> (State, Option<Failure>) {
         if self.link.paused {
             return (State::Paused, None);
@@ -260,7 +263,7 @@ impl Running {
         let inbound = match Kind::of(spec) {
             _ if spec.inbound.is_empty() => Some(0),
             Kind::Kafka => *self.inbound_lag.lock(),
-            // MQTT does not tell what the remote holds, so the lag is that of `--out`.
+            // MQTT does not report the remote's backlog, so the lag covers only `--out`.
             Kind::Mqtt => (!spec.out.is_empty()).then_some(0),
         };
         let lags = unread.zip(inbound);
@@ -304,7 +307,7 @@ impl Running {
         }
     }
 
-    /// Passes the record at which the link is blocked or stalled, and returns its name.
+    /// Skips the record at which the link is blocked or stalled, and returns the record's name.
     pub(crate) fn skip(&self) -> Option<String> {
         let record = self.state().1?.record?;
         match self.outbox.find(&record) {
@@ -322,7 +325,7 @@ impl Running {
         Some(record)
     }
 
-    /// Stores the positions, if they have changed.
+    /// Stores a checkpoint if the progress has changed.
     pub(crate) async fn save(&self) -> Result<(), Failure> {
         let mut stored = self.stored.lock().await;
         let image = self.broker.image();
@@ -331,7 +334,8 @@ impl Running {
         let mut backlogs = self.feeds.backlogs();
         self.outbox.add_unsent(&mut backlogs);
         let is_level_4 = image.feature_level >= FeatureLevel::V4;
-        // The positions are taken first, so that they pass no deletion that the copies do not list.
+        // The positions are read first, so that no position passes a deletion that the copies do
+        // not list.
         let copies = self.feeds.refill.copies(&self.outbox);
         let checkpoint = Checkpoint {
             copies: is_level_4.then_some(copies),
@@ -342,7 +346,8 @@ impl Running {
             received: self.received.lock().clone(),
         };
         if checkpoint != *stored {
-            // A node that has got the partition back must not overwrite what another has stored meanwhile.
+            // A node that has regained the partition must not overwrite another node's later
+            // checkpoint.
             self.ownership.epoch()?;
             let store = self.broker.mqtt().link_store();
             let saved = store.save(&self.name, Some(checkpoint.encode())).await;
@@ -355,7 +360,7 @@ impl Running {
 
 /// The methods that the transports call.
 impl Running {
-    /// The remote at `address` has accepted the login.
+    /// Records that the remote at `address` has accepted the login.
     pub(crate) fn connected(&self, address: &str) {
         let mut condition = self.condition.lock();
         let moment = self.moment();
@@ -367,7 +372,7 @@ impl Running {
         }
     }
 
-    /// An MQTT remote has accepted a login, with or without the link's session.
+    /// Records a login at an MQTT remote, and whether the remote had the link's session.
     pub(crate) fn note_session(&self, address: &str, is_present: bool) {
         let now = self.remote.env.now();
         let effects = self.feeds.refill.note_login(address, is_present, now);
@@ -380,21 +385,22 @@ impl Running {
         self.feeds.wake();
     }
 
-    /// A check has found that the remote has no session of the link, and so perhaps none of its retained messages.
+    /// Records that a connection test has found no session of the link. The remote may also have
+    /// lost the retained messages.
     pub(crate) fn note_lost_session(&self) {
         self.received.lock().doubt_subscriptions();
         self.feeds.refill.note_lost_session(self.remote.env.now());
         self.feeds.wake();
     }
 
-    /// An MQTT remote may have begun a new session without saying so.
+    /// Records a login without CONNACK, at which an MQTT remote may have begun a new session.
     pub(crate) fn note_unanswered_login(&self, address: &str) {
         if self.feeds.refill.was_last_login(address) {
             self.received.lock().doubt_subscriptions();
         }
     }
 
-    /// Checks that the link may store inbound records now. Returns the guard of their appends.
+    /// Checks that the link may store inbound records now. Returns the guard for the appends.
     pub(crate) async fn admit_appends(&self) -> Result<Option<Guard>, Failure> {
         self.ownership.check().await?;
         self.selection.check_user()?;
@@ -407,7 +413,7 @@ impl Running {
         skipped.await.is_ok()
     }
 
-    /// The remote denies a part of `--in`, or with `None` no longer does.
+    /// Records that the remote denies a part of `--in`. `None` clears the denial.
     pub(crate) fn note_denial(&self, denial: Option<Failure>) {
         let mut condition = self.condition.lock();
         if let Some(Failure { reason, .. }) = denial.as_ref().filter(|_| denial != condition.denial)
@@ -417,7 +423,7 @@ impl Running {
         condition.denial = denial;
     }
 
-    /// The message of this sequence has to be sent again on the same connection.
+    /// Records that the message with this sequence has to be resent on the same connection.
     pub(crate) fn note_delay(&self, sequence: u64, failure: Failure) {
         let first = self.outbox.first_sequence();
         let delay = &mut self.condition.lock().delay;
@@ -434,17 +440,17 @@ impl Running {
         self.condition.lock().transit = transit;
     }
 
-    /// Further bytes of an incomplete Fetch response have arrived.
+    /// Counts further bytes of an incomplete Fetch response as progress.
     pub(crate) fn note_inbound_bytes(&self) {
         self.condition.lock().inbound.restart(self.remote.env.now());
     }
 
-    /// Inbound records are durable here.
+    /// Counts inbound records that are durable here.
     pub(crate) fn received(&self, count: u64) {
         self.counters.received.inc_by(count);
     }
 
-    /// Inbound records are left out.
+    /// Counts and logs skipped inbound records.
     pub(crate) fn skipped(&self, why: Skip, count: u64, record: &dyn Display) {
         self.counters.skip(why, count, record);
     }
@@ -455,12 +461,13 @@ impl Running {
         skip.take_if(|skipped| *skipped == *record).is_some()
     }
 
-    /// The records that the remote has for this link, if that is known.
+    /// Sets the number of unread records at the remote. `None` means unknown.
     pub(crate) fn inbound_lag(&self, records: Option<u64>) {
         *self.inbound_lag.lock() = records;
     }
 
-    /// A position has moved by this many offsets since the last [`Running::inbound_lag`].
+    /// Reduces the lag by the offsets that a position has passed since the last
+    /// [`Running::inbound_lag`].
     pub(crate) fn inbound_passed(&self, offsets: u64) {
         let mut lag = self.inbound_lag.lock();
         *lag = lag.map(|lag| lag.saturating_sub(offsets));
@@ -471,7 +478,7 @@ impl Running {
         self.received.lock().positions.get(&key).copied()
     }
 
-    /// The records below `next` are durable here.
+    /// Records that a remote partition's records below `next` are durable here.
     pub(crate) fn set_remote_position(&self, topic: &str, partition: i32, next: RemotePosition) {
         let key = (topic.to_owned(), partition);
         self.received.lock().positions.insert(key, next);

@@ -24,7 +24,7 @@ pub(crate) struct Selection {
     /// False for a link that was added without security, and without `--as`.
     has_user: bool,
     pub(crate) node: LinkNode,
-    /// The link's user, with the client id of the messages that it stores.
+    /// The link's user, with the client id of the link's inbound messages.
     pub(crate) caller: Caller,
     pub(crate) marker: Marker,
     /// The filters of an MQTT link.
@@ -72,7 +72,8 @@ impl Selection {
         }
     }
 
-    /// The partitions that may have records for the link, each with the first offset of those.
+    /// Returns the partitions that may have records for the link, each with the first offset of
+    /// such records.
     pub(crate) fn partitions<'i>(&self, image: &'i Image) -> Vec<(PartitionId, &'i Topic, Offset)> {
         let mut found = Vec::new();
         for topic in image.topics_by_id.values().filter(|topic| !topic.internal) {
@@ -92,7 +93,7 @@ impl Selection {
         found
     }
 
-    /// Whether `mqtt.access` leaves a topic to the link.
+    /// Whether `mqtt.access` lets the link read a topic.
     pub(crate) fn is_open(&self, topic: &Topic) -> bool {
         self.view
             .as_ref()
@@ -107,7 +108,7 @@ impl Selection {
         if !self.has_user {
             return Err(Failure::blocked(NEEDS_USER));
         }
-        // Until then, an ACL that denies a role misses the link.
+        // Until the users are loaded, an ACL that denies a role would not apply to the link.
         if !security.users().is_loaded() {
             return Err(Failure::retry("the users of this node are not loaded yet"));
         }
@@ -166,7 +167,8 @@ impl Selection {
         }
     }
 
-    /// Whether `--out` names a record. One that was set aside before an `alter` may no longer match.
+    /// Whether `--out` matches a record. A record that was set aside before an `alter` may no
+    /// longer match.
     pub(crate) fn names(&self, record: &Outgoing) -> bool {
         match &record.body {
             Body::Message(message) => self.sends(&message.topic),
@@ -181,7 +183,7 @@ impl Selection {
         filters.any(|filter| mainstem_broker_mapping::topic::matches(filter, name))
     }
 
-    /// After [`Selection::check`]: whether the user may read this record.
+    /// Whether the user may read this record. The caller has called [`Selection::check`].
     pub(crate) fn allows(&self, record: &Outgoing) -> Result<bool, Failure> {
         match (&self.view, &record.body) {
             (Some(view), Body::Message(message)) => {

@@ -1,4 +1,4 @@
-//! The options of a link: their meaning and their checks. Pure.
+//! Parses and validates the options of a link. This module does no I/O.
 
 use std::{
     net::Ipv6Addr,
@@ -11,11 +11,11 @@ use serde_json::{Map, Value};
 
 use crate::LinkSpec;
 
-/// Characters of a link's name.
+/// The longest name of a link.
 const NAME_BYTES_MAX: usize = 64;
-/// Filters or topics in each direction, hosts, and ALPN protocols.
+/// The most values of a list option: filters or topics in one direction, hosts, or ALPN protocols.
 const ITEMS_MAX: usize = 256;
-/// Bytes of each text among the options.
+/// The longest text value of an option.
 const TEXT_BYTES_MAX: usize = 1024;
 /// The highest `max_inflight`.
 const INFLIGHT_MAX: u16 = 10_000;
@@ -37,7 +37,7 @@ pub(crate) enum Kind {
 pub(crate) struct Url {
     pub(crate) kind: Kind,
     pub(crate) has_tls: bool,
-    /// Each as `host:port`.
+    /// The hosts, each as `host:port`.
     pub(crate) hosts: Vec<String>,
 }
 
@@ -45,7 +45,7 @@ pub(crate) struct Url {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Start {
     Earliest,
-    /// In milliseconds since the Unix epoch.
+    /// A timestamp in milliseconds since the Unix epoch.
     Time(i64),
 }
 
@@ -67,7 +67,7 @@ impl Kind {
 }
 
 impl Url {
-    /// An error does not quote the URL, which may hold a password.
+    /// Parses a link's URL. An error does not quote the URL, which may hold a password.
     pub(crate) fn parse(url: &str) -> Result<Self, String> {
         let (scheme, hosts) = url.split_once("://").unwrap_or_default();
         let (kind, has_tls, port) = match scheme {
@@ -124,7 +124,7 @@ pub(crate) fn start(spec: &LinkSpec) -> Result<Option<Start>, String> {
     }
 }
 
-/// `spec` with the options of `changes`, where null stands for the default.
+/// Returns `spec` with the options of `changes` applied. A null value restores the default.
 pub(crate) fn merged(
     spec: &LinkSpec,
     changes: Map<String, Value>,
@@ -140,7 +140,7 @@ pub(crate) fn sets_aside(spec: &LinkSpec) -> bool {
     spec.on_reject.as_deref() == Some("set-aside")
 }
 
-/// Whether an MQTT link receives a topic that it also sends.
+/// Whether any topic of an MQTT link matches both `--in` and `--out`.
 pub(crate) fn is_two_way(spec: &LinkSpec) -> bool {
     let out = prefixed(&spec.remote_prefix, &spec.out);
     let inbound = prefixed(&spec.remote_prefix, &spec.inbound);
@@ -149,7 +149,7 @@ pub(crate) fn is_two_way(spec: &LinkSpec) -> bool {
         .any(|sent| inbound.iter().any(|received| overlaps(sent, received)))
 }
 
-/// `names` as one side calls them.
+/// Returns `names` with one side's prefix.
 pub(crate) fn prefixed(prefix: &str, names: &[String]) -> Vec<String> {
     names.iter().map(|name| format!("{prefix}{name}")).collect()
 }

@@ -1,4 +1,6 @@
-//! Which links run at this node: those whose partition of `__mqtt_sessions` it leads.
+//! Starts and stops the links of this node. Each link must run on exactly one node: the leader of
+//! the `__mqtt_sessions` partition that holds the link's checkpoint. The supervisor compares the
+//! running links with the metadata after each change.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -12,15 +14,16 @@ use crate::{
     selection::Selection, set_aside,
 };
 
-/// The interval at which a node with links checks that it is not fenced, and retries a load.
+/// The interval at which a node with links checks for fencing, and the longest pause before a load
+/// is retried.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The time that a stopping link waits for its last checkpoint.
+/// The time that a stopping link waits for the last checkpoint to be stored.
 const SAVE_WAIT: Duration = Duration::from_secs(2);
 /// The time that one attempt to clean up after a removed link may take.
 const DELETE_WAIT: Duration = Duration::from_secs(10);
 
 /// A link that has been started here.
-struct Task {
+struct LinkTask {
     link: Arc<Link>,
     ownership: Arc<Ownership>,
     stop: CancellationToken,
@@ -33,7 +36,7 @@ pub(crate) struct Supervisor {
     pub(crate) calls: LinkCalls<Self>,
     pub(crate) store: LinkStore,
     metrics: Metrics,
-    /// The links that have loaded their checkpoint.
+    /// The links whose checkpoint is loaded.
     running: watch::Sender<BTreeMap<String, Arc<Running>>>,
     stop: CancellationToken,
     /// Cancelled when all links have stopped.
@@ -58,13 +61,14 @@ impl Supervisor {
         Ok(supervisor)
     }
 
-    /// Stops all links, which store their positions.
+    /// Stops all links, and waits for the last checkpoints.
     pub(crate) async fn close(&self) {
         self.stop.cancel();
         self.ended.cancelled().await;
     }
 
-    /// The link with this id, once it runs here in this revision or a later one.
+    /// Waits until the link with this id runs here in this revision or a later one, and returns the
+    /// link.
     pub(crate) async fn running(&self, name: &str, id: u64, revision: u64) -> Option<Arc<Running>> {
         let mut all = self.running.subscribe();
         loop {
@@ -78,8 +82,8 @@ impl Supervisor {
         }
     }
 
-    /// Whether this node may act on links. A fenced one may have a successor without knowing it, and a
-    /// restore has yet to write the checkpoints.
+    /// Whether this node may act on links. A fenced node may unknowingly have a successor, and an
+    /// unfinished restore has yet to write the checkpoints.
     fn is_active(&self, image: &Image) -> bool {
         !self.stop.is_cancelled()
             && !self.node.may_be_fenced()
@@ -121,8 +125,9 @@ impl Supervisor {
         }
     }
 
-    /// While a link changes its node, a topic can come and go that the link never sees.
-    fn log_deletions(&self, before: &Image, image: &Image, tasks: &BTreeMap<String, Task>) {
+    /// Logs the deleted topics of links that do not run here. While a link moves between nodes, a
+    /// topic can be created and deleted without the link noticing.
+    fn log_deletions(&self, before: &Image, image: &Image, tasks: &BTreeMap<String, LinkTask>) {
         let is_gone = |id| image.topic_by_id(id).is_none();
         if before.version == image.version || !before.topics_by_id.keys().any(|id| is_gone(*id)) {
             return;
@@ -141,7 +146,7 @@ impl Supervisor {
         }
     }
 
-    async fn end_outdated(&self, tasks: &mut BTreeMap<String, Task>) {
+    async fn end_outdated(&self, tasks: &mut BTreeMap<String, LinkTask>) {
         let image = self.broker.image();
         let mut ending = Vec::new();
         for (name, task) in std::mem::take(tasks) {
@@ -162,7 +167,7 @@ impl Supervisor {
             }
         }
         for (name, ended, stays) in ending {
-            // It has ended either way.
+            // The task has ended, whether or not the channel reports an error.
             let _ = ended.await;
             self.running.send_modify(|all| drop(all.remove(&name)));
             if !stays {
@@ -171,7 +176,7 @@ impl Supervisor {
         }
     }
 
-    fn begin_missing(self: &Arc<Self>, image: &Image, tasks: &mut BTreeMap<String, Task>) {
+    fn begin_missing(self: &Arc<Self>, image: &Image, tasks: &mut BTreeMap<String, LinkTask>) {
         for (name, link) in &image.links {
             let term = self.store.term(name, None);
             let Some(since) = term.filter(|_| !tasks.contains_key(name)) else {
@@ -182,7 +187,7 @@ impl Supervisor {
             let run = self
                 .clone()
                 .run(name.clone(), link.clone(), ownership.clone(), stop.clone());
-            let task = Task {
+            let task = LinkTask {
                 link: link.clone(),
                 ownership,
                 stop,
@@ -193,7 +198,7 @@ impl Supervisor {
     }
 
     /// Deletes the set-aside messages and the checkpoints of removed links.
-    async fn delete_orphans(&self, image: &Image, tasks: &BTreeMap<String, Task>) {
+    async fn delete_orphans(&self, image: &Image, tasks: &BTreeMap<String, LinkTask>) {
         let node = &self.node;
         for name in self.store.names() {
             let is_used = image.links.contains_key(&name) || tasks.contains_key(&name);
@@ -205,17 +210,17 @@ impl Supervisor {
                 set_aside::clear(node, &name, guard.as_ref()).await.ok()?;
                 self.store.save(&name, None).await.ok()
             };
-            // It is tried again for as long as the checkpoint is there.
+            // The deletion is retried for as long as the checkpoint exists.
             let _ = node.env().timeout(DELETE_WAIT, Box::pin(deleted)).await;
         }
     }
 
-    /// The link of this name, if it runs here.
+    /// Returns the link of this name if the link runs here.
     pub(crate) fn running_now(&self, name: &str) -> Option<Arc<Running>> {
         self.running.borrow().get(name).cloned()
     }
 
-    /// A line for each link of this node that has records and makes no progress.
+    /// Describes each link of this node that has records and makes no progress.
     pub(crate) fn faults(&self) -> Vec<String> {
         let all: Vec<_> = self.running.borrow().values().cloned().collect();
         let faults = all.iter().filter_map(|link| {
@@ -247,7 +252,8 @@ let state = status.state.name();
             .send_modify(|all| drop(all.insert(name, running.clone())));
         let run = Box::pin(running.run(&self.metrics));
         stop.run_until_cancelled(run).await;
-        // Without it, the next run repeats what was acknowledged since the last one.
+        // If this save fails, the next run resends the records that were acknowledged after the
+        // last checkpoint.
         let _ = running.remote.env.timeout(SAVE_WAIT, running.save()).await;
     }
 

@@ -1,4 +1,5 @@
-//! The logins that the login service decides, and an operator's test of a login.
+//! Logins of users that the cluster does not store. An external HTTP service decides each such
+//! login, and may restrict the client's rights. This module also lets an operator test a login.
 
 use std::sync::Arc;
 
@@ -17,20 +18,22 @@ use crate::{super_users::is_super_user, users::check_name};
 const OVERRIDE_IS_OFF: &str = "the login service returned a clientid_override, which needs \
                                mainstem.auth.http.nameless=true";
 
-/// What a test of a login has found.
+/// The result of an operator's test of a login.
 #[derive(Debug)]
 pub struct LoginTest {
     /// Whether the login service was asked.
     pub is_of_service: bool,
-    /// The login; or what its client would be told, and the reason for people.
+    /// The successful login, or else the error that a client would get and the reason for the
+    /// operator.
     pub outcome: Result<Login, (LoginError, String)>,
 }
 
 // === impl Authenticator ===
 
 impl Authenticator {
-    /// Tries a password as [`Self::password`] does, but asks the login service anew, and says why it has
-    /// failed. Of any other password it tells no more than a client learns.
+    /// Checks a password as [`Self::password`] does, but bypasses the login service's cached
+    /// answers and reports why the service rejected the login. For a password that the service does
+    /// not check, the result reveals no more than a client learns.
     pub fn test<'a>(
         &'a self,
         caller: &'a Caller,
@@ -72,7 +75,7 @@ impl Authenticator {
         })
     }
 
-    /// A password as SASL PLAIN checks it, which takes none for a token.
+    /// Checks a password as SASL PLAIN does, which never treats a password as a token.
     async fn plain(
         &self,
         caller: &Caller,
@@ -92,13 +95,14 @@ impl Authenticator {
         self.finish(&caller, "PLAIN", login, began).await
     }
 
-    /// The login service, if it decides on this name. It cannot impersonate a user that the cluster knows.
+    /// Returns the login service if the service decides logins of this name. The service cannot
+    /// impersonate a user that the cluster knows.
     pub(super) fn service_of(&self, caller: &Caller, name: &str) -> Option<&Service> {
         let is_asked = |_: &&Service| caller.protocol != Protocol::Admin && self.is_free(name);
         self.0.service.as_ref().filter(is_asked)
     }
 
-    /// Whether a name is legal, and known to be no stored user's and no super user's.
+    /// Whether a name is legal and is known to belong to neither a stored user nor a super user.
     fn is_free(&self, name: &str) -> bool {
         let users = &self.0.users;
         check_name(name).is_ok()
@@ -131,15 +135,17 @@ impl Authenticator {
         self.login_by(attempt.name, answer)
     }
 
-    /// Whether the service gives an MQTT client another client id, although this node replaces none. The client
-    /// would keep the id that it has chosen, and so gain that id's session and its rights under `${clientid}`.
+    /// Whether the service assigns an MQTT client another client id although this node does not
+    /// replace client ids. The client would keep its self-chosen id, and so gain that id's session
+    /// and rights under `${clientid}`.
     fn has_unusable_override(&self, caller: &Caller, answer: &Answer) -> bool {
         !self.0.core.config.security.http_nameless
             && caller.protocol == Protocol::Mqtt
             && matches!(answer, Answer::Allow { client_id: Some(id), .. } if **id != *caller.client_id)
     }
 
-    /// An empty `name` is the anonymous user, with the rights of the answer.
+    /// Converts the service's answer into a login. An empty `name` means the anonymous user, with
+    /// the rights of the answer.
     fn login_by(&self, name: &str, answer: Answer) -> Result<Login, Failure> {
         let Answer::Allow {
             rights,
@@ -152,7 +158,7 @@ impl Authenticator {
         if expires_at_ms.is_some_and(|end| end <= self.0.core.env.host_wall_ms()) {
             return Err(Failure::Expired);
         }
-        // It may have been stored during the call.
+        // A user of this name may have been stored during the call to the service.
         if !name.is_empty() && !self.is_free(name) {
             return Err(Failure::CredentialChanged);
         }
@@ -180,7 +186,8 @@ impl Authenticator {
         })
     }
 
-    /// A node of an earlier release would drop the rights of a session, and with them their denials.
+    /// Rejects login rights below feature level 3, where a node of an earlier release would drop a
+    /// session's rights, including the denials.
     pub(super) fn storable(
         &self,
         rights: Option<Arc<LoginRights>>,

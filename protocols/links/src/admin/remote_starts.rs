@@ -1,4 +1,5 @@
-//! Where a Kafka link begins in the remote topics that `add` or `alter` gives it.
+//! The start offsets of a Kafka link in newly added remote topics. `add` and `alter` ask the remote
+//! for the current end offsets and store these in the link's definition.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +29,7 @@ fn added(spec: &LinkSpec, old: Option<&Link>) -> Vec<String> {
     all
 }
 
-/// Names the new topics whose ends are not known.
+/// Returns a note that lists the new topics whose end offsets are unknown.
 pub(super) fn note(link: &Link, old: Option<&Link>) -> Option<String> {
     let mut names = added(&link.spec, old);
     names.retain(|name| {
@@ -73,9 +74,10 @@ pub(super) async fn answer(node: &LinkNode, name: &str, spec: &LinkSpec) -> Resu
 }
 
 impl Links {
-    /// The starts of `old` that stay, and with `tries` the present ends of the new topics. A topic whose ends
-    /// are not known is read from its start, since any later place might skip a record. Under another URL,
-    /// noted ends stay only where the remote shows the same topic.
+    /// Returns the starts of `old` that still apply and, if `tries` is true, the current ends of
+    /// the new topics. A topic with unknown ends is read from the beginning, since any later offset
+    /// might skip a record. After a change of the URL, stored ends stay only if the remote reports
+    /// the same topic id.
     pub(super) async fn remote_starts(
         &self,
         name: &str,

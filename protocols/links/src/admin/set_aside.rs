@@ -1,4 +1,4 @@
-//! An operator's orders about the messages that a link has set aside.
+//! The operator's commands that retry or skip the messages that a link has set aside.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::{Answer, Links, Request, link_of};
 use crate::{api::LinkInfo, supervisor::Supervisor};
 
-/// The time that the link's node has for an order. The node that asks waits 10 s.
+/// The time that the link's node has to carry out an order. The asking node waits 10 s.
 const ORDER_WAIT: Duration = Duration::from_secs(9);
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -55,8 +55,8 @@ impl Order {
 }
 
 impl Links {
-    /// Begins to send the set-aside messages of one topic, or of all. A topic's live messages resume once the
-    /// remote has taken them.
+    /// Starts resending the set-aside messages of one topic, or of all topics. A topic's live
+    /// messages resume once the remote has accepted the set-aside ones.
     pub fn retry<'a>(
         &'a self,
         caller: &'a Caller,
@@ -66,7 +66,8 @@ impl Links {
         Box::pin(self.order(caller, name, Action::Retry(topic)))
     }
 
-    /// Deletes the first set-aside message of a topic and retries the others, or deletes `all` of them.
+    /// Deletes the first set-aside message of a topic and retries the others. If `all` is true,
+    /// deletes every set-aside message of the topic.
     pub fn skip_set_aside<'a>(
         &'a self,
         caller: &'a Caller,

@@ -21,20 +21,21 @@ use mainstem_kafka::client::Call;
 use super::{accepted, connection::Connection, remote_names, topic_name};
 use crate::{checkpoint::Source, failure::Failure, remote::Remote};
 
-/// The partitions of one direction.
+/// The most partitions in one direction.
 const PARTITIONS_MAX: usize = 10_000;
-/// The brokers that lead them.
+/// The most leaders in one direction.
 const LEADERS_MAX: usize = 200;
 const HOST_BYTES_MAX: usize = 255;
-/// Incomplete responses of all leaders together.
+/// The most bytes of incomplete responses, for all leaders together.
 const BUFFERED_BYTES_MAX: usize = 64 << 20;
-/// Metadata shows new partitions, and that an idle remote is still there.
+/// The interval of Metadata requests, which reveal new partitions and prove that an idle remote is
+/// alive.
 const REFRESH_EVERY: Duration = Duration::from_secs(30);
 /// The first version of Fetch with topic ids, and of Metadata with the user's rights.
 const FETCH_IDS_FROM: i16 = 13;
 const OPERATIONS_FROM: i16 = 8;
 const CREATE_TIMEOUT_MS: i32 = 15_000;
-/// A new topic takes a moment to appear in the metadata of every broker.
+/// The most polls for a new topic, which takes a moment to appear in every broker's metadata.
 const CREATED_LOOKS: u32 = 40;
 const CREATED_LOOK_EVERY: Duration = Duration::from_millis(250);
 
@@ -55,11 +56,12 @@ pub(super) enum Right {
 
 #[derive(PartialEq, Eq)]
 pub(super) struct Topic {
-    /// 0 where the remote has no topic ids.
+    /// The topic id; 0 if the remote has no topic ids.
     pub(super) id: u128,
     /// The leader of each partition; never empty.
     pub(super) leaders: Vec<i32>,
-    /// A bit for each operation that the user may do; not positive if the remote does not say.
+    /// A bit for each operation that the user may do. Not positive if the remote does not report
+    /// operations.
     operations: i32,
 }
 
@@ -74,7 +76,8 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    /// `known` are the leaders of the session before, which serve if the URL's hosts are down.
+    /// Connects to the leaders of the topics `names`. `known` holds the previous session's leaders,
+    /// which serve for bootstrapping if the URL's hosts are down.
     pub(super) async fn open(
         remote: &Remote,
         mut names: BTreeSet<String>,
@@ -147,7 +150,8 @@ impl Cluster {
         has_ids
     }
 
-    /// The name of a topic in a Fetch response, which has that name or the topic's id.
+    /// Returns the name of a topic in a Fetch response, which carries either the name or the topic
+    /// id.
     pub(super) fn name_of(&self, fetched: &FetchableTopicResponse) -> String {
         let id = fetched.topic_id.as_u128();
         let found = self
@@ -162,8 +166,8 @@ impl Cluster {
         connection.ok_or_else(|| Failure::retry(format!("no connection to broker {id}")))
     }
 
-    /// The next response of any leader, all of whose requests are `R`. It is cancel-safe, and fails also
-    /// when the partitions or their leaders have changed.
+    /// Waits for the next response of any leader. All requests in flight must be of type `R`. The
+    /// future is cancel-safe, and also fails when the partitions or leaders have changed.
     pub(super) fn next<R: Call>(
         &mut self,
     ) -> impl Future<Output = Result<(i32, R::Response), Failure>> + Send + '_ {
@@ -200,7 +204,7 @@ impl Cluster {
     }
 }
 
-/// The first host that answers. If none does, the failure is that of the first.
+/// Connects to the first host that answers. If none does, returns the first host's failure.
 async fn bootstrap(
     remote: &Remote,
     names: &BTreeSet<String>,
@@ -282,7 +286,7 @@ async fn create(
     Ok(())
 }
 
-/// The topics that `request` names, each with all of its partitions.
+/// Returns the topics that `request` names, with the leaders of all partitions.
 pub(super) fn topics_of(
     metadata: &MetadataResponse,
     request: &MetadataRequest,

@@ -1,11 +1,12 @@
-//! The batches of a `read_committed` Fetch response, and which of them count. Sans I/O.
+//! Splits a `read_committed` Fetch response into batches, and marks control batches and aborted
+//! transactions as hidden. This module does no I/O.
 
 use std::collections::BTreeSet;
 
 use kafka_protocol::messages::fetch_response::PartitionData;
 use mainstem_record::{BatchError, BatchHeader, Batches, Marker, check_stored};
 
-/// The records of one batch, decompressed.
+/// The most bytes of one batch's decompressed records.
 pub(super) const DECOMPRESSED_BYTES_MAX: usize = 64 << 20;
 
 pub(super) enum Fetched {
@@ -13,11 +14,12 @@ pub(super) enum Fetched {
     Records(BatchHeader, bytes::Bytes),
     /// A marker, or records of an aborted transaction.
     Hidden(BatchHeader),
-    /// Its checksum or its header is wrong.
+    /// A batch with a wrong checksum or header.
     Corrupt(BatchHeader, BatchError),
 }
 
-/// Ends at a batch that the response has cut off. An error is a batch whose end is unknown.
+/// An iterator over the batches of one partition, which ends at a truncated batch. An error means a
+/// batch whose end is unknown.
 pub(super) struct Committed {
     batches: Batches,
     /// The first offset and the producer of the aborted transactions that have not begun, the next one last.

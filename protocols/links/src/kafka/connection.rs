@@ -28,15 +28,15 @@ use crate::{
 /// The time for which a broker that owes a response may send nothing, besides the request's [`slow_line_time`].
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(20);
 const THROTTLE_MAX: Duration = Duration::from_secs(600);
-/// A Fetch response holds at least one whole batch.
+/// The largest Fetch response, which holds at least one whole batch.
 const FETCH_BYTES_MAX: usize = 32 << 20;
 const RESPONSE_BYTES_MAX: usize = 4 << 20;
 const READ_BYTES_MIN: usize = 4 << 10;
 const READ_BYTES_MAX: usize = 256 << 10;
-/// More API keys than Kafka will have.
+/// The most API keys that are kept, which is more than Kafka will have.
 const APIS_MAX: usize = 256;
 
-/// A request that waits for its response.
+/// A request whose response is outstanding.
 struct Awaited {
     correlation_id: i32,
     version: i16,
@@ -56,7 +56,7 @@ pub(super) struct Connection {
     awaited: VecDeque<Awaited>,
     /// The time since which the broker has been silent. A throttle moves this time into the future.
     silent_since: Duration,
-    /// The time at which the oldest request or its response last moved through the socket.
+    /// The time at which bytes of the oldest request or response last moved through the socket.
     moved_at: Duration,
     timer: Option<BoxFuture<'static, ()>>,
 }
@@ -116,14 +116,14 @@ impl Connection {
         }
     }
 
-    /// Enqueues a request. It is written while the connection is polled.
+    /// Enqueues a request. The request is written while the connection is polled.
     pub(super) fn send<R: Call>(&mut self, request: &R) -> Result<(), Failure> {
         let version = self.version::<R>()?;
         self.correlation_id = self.correlation_id.wrapping_add(1);
         let frame = client::encode(request, version, self.correlation_id, &self.client_id);
         let frame = frame.map_err(Failure::blocked)?;
         if self.awaited.is_empty() {
-            self.note_life(Duration::ZERO);
+            self.note_activity(Duration::ZERO);
         }
         self.awaited.push_back(Awaited {
             correlation_id: self.correlation_id,
@@ -134,7 +134,7 @@ impl Connection {
         Ok(())
     }
 
-    /// No other request may be in flight.
+    /// Sends a request and waits for the response. No other request may be in flight.
     pub(super) async fn call<R: Call>(&mut self, request: &R) -> Result<R::Response, Failure> {
         self.send(request)?;
         poll_fn(|context| self.poll_response::<R>(context)).await
@@ -149,13 +149,14 @@ impl Connection {
         self.input.len()
     }
 
-    /// A broker that enforces a quota reads nothing for this long.
+    /// Extends the limit on silence, because a broker that enforces a quota reads nothing for
+    /// `throttle_ms`.
     pub(super) fn throttled(&mut self, throttle_ms: i32) {
         let throttle = Duration::from_millis(u64::try_from(throttle_ms).unwrap_or(0));
-        self.note_life(throttle.min(THROTTLE_MAX));
+        self.note_activity(throttle.min(THROTTLE_MAX));
     }
 
-    fn note_life(&mut self, after: Duration) {
+    fn note_activity(&mut self, after: Duration) {
         self.moved_at = self.env.now();
         self.silent_since = self.silent_since.max(self.moved_at + after);
     }
@@ -166,7 +167,8 @@ impl Connection {
         (bytes >= TRANSIT_BYTES_MIN).then(|| self.moved_at + slow_line_time(bytes))
     }
 
-    /// The response to the oldest request, which is an `R`. An idle connection reports its end too.
+    /// Polls for the response to the oldest request, which must be an `R`. Also fails if the broker
+    /// closes an idle connection.
     pub(super) fn poll_response<R: Call>(
         &mut self,
         context: &mut Context<'_>,
@@ -196,7 +198,7 @@ impl Connection {
                 frame.advance(4);
                 return Poll::Ready(Ok(frame));
             }
-            // Memory grows with what arrives, not with what is announced.
+            // The buffer grows with the bytes that arrive, not with the announced length.
             let room = missing.clamp(READ_BYTES_MIN, READ_BYTES_MAX);
             self.input.reserve(room);
             let mut input = (&mut self.input).limit(missing);
@@ -205,7 +207,7 @@ impl Connection {
                 Poll::Ready(0) => {
                     return Poll::Ready(Err(io::Error::other("the broker closed the connection")));
                 }
-                Poll::Ready(_) => self.note_life(Duration::ZERO),
+                Poll::Ready(_) => self.note_activity(Duration::ZERO),
                 Poll::Pending => return self.poll_silence(context).map(Err),
             }
         }
@@ -221,8 +223,8 @@ impl Connection {
             if frame.is_empty() {
                 self.output.pop_front();
             } else if self.output.len() == self.awaited.len() {
-                // The broker cannot answer before it has read the oldest request.
-                self.note_life(Duration::ZERO);
+                // The broker cannot answer before reading the whole oldest request.
+                self.note_activity(Duration::ZERO);
             }
             self.must_flush = true;
         }
@@ -241,7 +243,7 @@ impl Connection {
                 let text = format!("no response within {} s", limit.as_secs());
                 return Poll::Ready(io::Error::other(text));
             }
-            // One timer serves many requests, so it is never set further than the shortest limit.
+            // One timer serves many requests, so the timer never exceeds the shortest limit.
             let env = &self.env;
             let timer = self
                 .timer

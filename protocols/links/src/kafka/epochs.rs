@@ -1,8 +1,9 @@
 //! The producer id and the epochs of a Kafka link, by which the remote rejects a former owner (I-LINK-5).
 //!
-//! The owners of a link share one producer id. Each stores in the checkpoint how far it may raise the epoch, and
-//! the next one begins above that. A former owner cannot store a checkpoint, so it stays below. Unlike a
-//! transactional id, this needs no further right at the remote.
+//! The owners of a link share one producer id. Each owner reserves a range of epochs in the
+//! checkpoint, and the next owner begins above that range. A former owner cannot store a
+//! checkpoint, and so stays at lower epochs. Unlike a transactional id, this scheme needs no
+//! further right at the remote.
 
 use mainstem_broker::FeatureLevel;
 use mainstem_record::{Member, ProducerEpoch, ProducerId, murmur2};
@@ -15,11 +16,12 @@ use crate::{
 
 /// The epochs of one reservation. An attempt needs one more for each batch that the remote rejects.
 const RESERVED: u16 = 64;
-/// From this epoch on, an owner that follows itself takes a new id.
+/// The epoch from which a node that was also the previous owner takes a new producer id.
 const RENEW_FROM: u16 = 16_384;
 const EPOCH_MAX: u16 = i16::MAX as u16;
 
-/// Returns the id and the first epoch of an attempt. `fresh` is what the remote has just given out.
+/// Returns the producer id and the first epoch of an attempt. `fresh` is the pair that the remote
+/// has just assigned.
 pub(super) async fn begin(
     link: &Running,
     remote: Source,

@@ -1,7 +1,8 @@
-//! Tells a recreated topic from the old one at a remote that has no topic ids. Pure.
+//! Detects a recreated topic at a remote that has no topic ids. This module does no I/O.
 //!
-//! A position then holds a hash of the timestamp of the record before it, in place of a leader epoch. A new
-//! session first fetches that record again. If its timestamp differs, the log is another one.
+//! At such a remote, a position holds a hash of the preceding record's timestamp in place of a
+//! leader epoch. A new session first fetches that record again. A different timestamp means a
+//! different log.
 
 use kafka_protocol::messages::fetch_response::PartitionData;
 use mainstem_record::{Batches, TimestampMs, murmur2, records};
@@ -13,14 +14,14 @@ use crate::running::RemotePosition;
 pub(super) const NO_EPOCH: i32 = -1;
 
 pub(super) enum Verdict {
-    /// The record is the same, or compaction has removed it.
+    /// The record is the same, or compaction has removed the record.
     Same,
     Another,
     /// The response does not reach the record.
     Open,
 }
 
-/// A number below [`NO_EPOCH`].
+/// Returns the fingerprint of a timestamp, which is a number below [`NO_EPOCH`].
 pub(super) fn of(timestamp: TimestampMs) -> i32 {
     (murmur2(&timestamp.0.to_be_bytes()) | i32::MIN).min(NO_EPOCH - 1)
 }

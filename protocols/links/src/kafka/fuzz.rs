@@ -1,4 +1,5 @@
-//! What a Kafka link does with a remote's bytes, without a connection: the entry points of fuzzing.
+//! The fuzzing entry points, which decode a remote's bytes as a Kafka link does, without a
+//! connection.
 
 use bytes::Bytes;
 use kafka_protocol::messages::{self as m, metadata_request::MetadataRequestTopic};

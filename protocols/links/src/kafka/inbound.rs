@@ -1,4 +1,5 @@
-//! From all partitions of the remote's topics to local topics, as a `read_committed` consumer without a group.
+//! Copies all partitions of the remote's topics to local topics, as a `read_committed` consumer
+//! without a group.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,7 +21,7 @@ use mainstem_record::{BatchError, BatchHeader, RecordView, TimestampMs, records}
 use uuid::Uuid;
 
 use super::{
-    Patience, TRANSIT_LOOK, accepted,
+    RetryWindow, TRANSIT_LOOK, accepted,
     cluster::{Cluster, Missing},
     committed::{Committed, DECOMPRESSED_BYTES_MAX, Fetched},
     connection::Connection,
@@ -40,7 +41,7 @@ use crate::{
 /// The pause of a blocked `--in`, while `--out` goes on.
 const BLOCKED_PAUSE: Duration = Duration::from_secs(15);
 const FETCH_WAIT_MS: i32 = 5_000;
-/// After a response without records, in case the remote does not wait.
+/// The pause after a response without records, in case the remote does not delay an empty fetch.
 const IDLE_PAUSE: Duration = Duration::from_millis(10);
 /// The size of a fetch from one leader, and of the fetches from all leaders together.
 const FETCH_BYTES_MAX: usize = 1 << 20;
@@ -49,11 +50,12 @@ const ALL_FETCHES_BYTES_MAX: usize = 16 << 20;
 struct Consumer<'a> {
     link: &'a Running,
     cluster: Cluster,
-    /// Counts each leader's fetches. Another partition comes first in each, so that none starves.
+    /// The number of fetches sent to each leader. The count rotates the partitions, so that none
+    /// starves.
     turns: BTreeMap<i32, usize>,
-    /// The offsets that each partition has left, where there are any.
+    /// The unread offsets of each partition that has any.
     lags: BTreeMap<(String, i32), u64>,
-    /// The leaders whose last response had the ends of all their partitions.
+    /// The leaders whose last response reported the end of every partition.
     measured: BTreeSet<i32>,
     /// Whether the session fetches by topic id.
     has_ids: bool,
@@ -70,16 +72,17 @@ struct Copier<'a> {
     /// The topic goes both ways, so the link's own records come back.
     has_echoes: bool,
     has_ids: bool,
-    /// Behind the records that are pushed to `local`.
+    /// The position after the records that were pushed to `local`.
     position: RemotePosition,
 }
 
-/// Calls `opened` once every partition has a position.
+/// Copies inbound records until a lasting failure. Calls `opened` once every partition has a
+/// position.
 pub(super) async fn run(
     link: &Running,
     opened: impl FnOnce(Option<&str>),
 ) -> Result<Infallible, Failure> {
-    let mut patience = Patience::new(&link.remote.env);
+    let mut retry_window = RetryWindow::new(&link.remote.env);
     let mut known = Vec::new();
     let mut opened = Some(opened);
     loop {
@@ -87,15 +90,15 @@ pub(super) async fn run(
             Ok(consumer) => {
                 if let Some(opened) = opened.take() {
                     opened(Some(&consumer.cluster.control.address));
-                    patience.works();
+                    retry_window.note_success();
                 }
-                consumer.serve(&mut patience).await
+                consumer.serve(&mut retry_window).await
             }
             Err(failure) => Err(failure),
         };
         link.inbound_lag(None);
         if !failure.is_blocked || link.remote.spec.out.is_empty() {
-            patience.endure(failure).await?;
+            retry_window.wait_to_retry(failure).await?;
             continue;
         }
         link.note_denial(Some(failure));
@@ -134,14 +137,15 @@ impl<'a> Consumer<'a> {
         Ok(consumer)
     }
 
-    /// Gives the partitions without a position one. Only a topic that the link has never read begins at
-    /// its noted ends or `--from`: all records of an added partition, or of a recreated topic, are new.
+    /// Assigns a position to each partition of a topic that has none, and returns whether there was
+    /// such a partition. Only a topic that the link has never read begins at the stored ends or at
+    /// `--from`: all records of an added partition or a recreated topic are new.
     async fn place(&mut self, name: &str) -> Result<bool, Failure> {
         let link = self.link;
         let topic = &self.cluster.topics[name];
         let topic_id = topic.id;
         let source = self.cluster.source;
-        // A remote gains or loses its topic ids with a change of its version.
+        // An upgrade or downgrade can make a remote gain or lose topic ids.
         let is_same = |known: &RemotePosition| match (known.topic_id, topic_id) {
             (0, _) | (_, 0) => known.source.cluster() == source.cluster(),
             (known_id, _) => known_id == topic_id,
@@ -182,7 +186,8 @@ impl<'a> Consumer<'a> {
             let found = match start {
                 Start::Earliest => list_offsets(connection, name, &partitions, EARLIEST).await?,
                 Start::Time(time) => {
-                    // The ends first: a record that arrives between the two requests is then not passed.
+                    // The ends are listed first, so that a record that arrives between the two
+                    // requests is not skipped.
                     let ends = list_offsets(connection, name, &partitions, LATEST).await?;
                     let timed = list_offsets(connection, name, &partitions, time.max(0)).await?;
                     let earlier = |(end, at): (i64, i64)| if at < 0 { end } else { at.min(end) };
@@ -203,14 +208,15 @@ impl<'a> Consumer<'a> {
         let known_id = known.map(|known| known.topic_id).or(noted_id);
         let is_another =
             !is_known && known_id.is_some_and(|id| known.is_some() || (id != 0 && id != topic_id));
-        if is_another && known.is_some_and(|known| known.source.is_elsewhere(source)) {
+        if is_another && known.is_some_and(|known| known.source.is_another_remote(source)) {
             tracing::info!(link = %link.name, topic = name, "link reads another cluster's topic from its start");
         } else if is_another {
             let topic = format!("remote topic {name}");
             link.counters.deleted(&topic);
             link.counters.lost_with(&topic, 0);
         }
-        // Partition 0 last, since its position says that all have one.
+        // Partition 0 comes last, because a position for partition 0 implies one for every
+        // partition.
         for (&index, &offset) in offsets.iter().rev() {
             let position = RemotePosition {
                 offset,
@@ -223,14 +229,14 @@ impl<'a> Consumer<'a> {
         Ok(!offsets.is_empty())
     }
 
-    async fn serve(mut self, patience: &mut Patience) -> Result<Infallible, Failure> {
+    async fn serve(mut self, retry_window: &mut RetryWindow) -> Result<Infallible, Failure> {
         let mut unanswered: BTreeSet<i32> = self.cluster.leaders.keys().copied().collect();
         for leader in &unanswered {
             self.fetch(*leader, 0)?;
         }
         loop {
             let (leader, response) = self.next_response().await?;
-            // Also before the copy, which may block the link.
+            // The lag is also reported before the copy, which may block the link.
             self.report_lag(leader, &response);
             let has_advanced = self.take(leader, &response).await?;
             self.report_lag(leader, &response);
@@ -238,15 +244,15 @@ impl<'a> Consumer<'a> {
                 self.link.remote.env.sleep(IDLE_PAUSE).await;
             }
             if unanswered.remove(&leader) && unanswered.is_empty() {
-                patience.works();
+                retry_window.note_success();
                 self.link.note_denial(None);
             }
             self.fetch(leader, FETCH_WAIT_MS)?;
         }
     }
 
-    /// Waits for the next response of any leader. On a thin line that can take minutes, so its bytes count as
-    /// progress.
+    /// Waits for the next response of any leader. On a slow line a response can take minutes, so
+    /// arriving bytes count as progress.
     async fn next_response(&mut self) -> Result<(i32, FetchResponse), Failure> {
         let env = &self.link.remote.env;
         let mut known_bytes = 0;
@@ -338,7 +344,7 @@ impl<'a> Consumer<'a> {
         self.cluster.leader(leader)?.send(&request)
     }
 
-    /// Returns whether a position has advanced.
+    /// Copies the records of a response. Returns whether a position has advanced.
     async fn take(&mut self, leader: i32, response: &FetchResponse) -> Result<bool, Failure> {
         let connection = self.cluster.leader(leader)?;
         connection.throttled(response.throttle_time_ms);
@@ -361,7 +367,8 @@ impl<'a> Consumer<'a> {
         Ok(has_advanced)
     }
 
-    /// Returns the position behind what is durable here.
+    /// Copies the records of one partition. Returns the position after the records that are durable
+    /// here.
     async fn take_partition(
         &mut self,
         leader: i32,
@@ -484,7 +491,7 @@ impl Copier<'_> {
         Ok(self.position)
     }
 
-    /// The inner error is a batch that cannot be read.
+    /// Copies the records of one batch. The inner error means that the batch cannot be read.
     async fn copy_batch(
         &mut self,
         header: &BatchHeader,
@@ -550,7 +557,8 @@ impl Copier<'_> {
         }
     }
 
-    /// Blocks the link at `count` records from `offset`, unless the operator has skipped them.
+    /// Blocks the link at `count` records from `offset`, unless the operator has skipped these
+    /// records.
     async fn block(&mut self, offset: i64, count: u64, why: String) -> Result<(), Failure> {
         self.flush().await?;
         let name = self.record_name(offset);
@@ -561,7 +569,8 @@ impl Copier<'_> {
         Ok(())
     }
 
-    /// `timestamp` is that of the record before `offset`, if it is known.
+    /// Moves the position forward to `offset`. `timestamp` belongs to the record before `offset`,
+    /// if known.
     fn advance(&mut self, header: &BatchHeader, offset: i64, timestamp: Option<TimestampMs>) {
         if offset > self.position.offset {
             self.position.offset = offset;

@@ -28,7 +28,8 @@ pub(super) enum Unfit {
     Invalid(String),
 }
 
-/// One append of each partition is in flight at a time, so a failure lets no record overtake another.
+/// A writer to one local topic. Only one append per partition is in flight at a time, so a failure
+/// lets no record overtake another.
 pub(super) struct LocalTopic<'a> {
     link: &'a Running,
     topic: Arc<Topic>,
@@ -86,7 +87,8 @@ impl<'a> LocalTopic<'a> {
         self.link.marker.mark(Way::In, &self.topic.name, key, value)
     }
 
-    /// The record with the link's mark, which keeps it from leaving by the same link.
+    /// Encodes the record with the link's mark, which keeps the record from leaving by the same
+    /// link.
     pub(super) fn encode(
         &self,
         record: &RecordView<'_>,
@@ -121,7 +123,8 @@ impl<'a> LocalTopic<'a> {
         bytes > PENDING_BYTES_MAX.min(self.batch_bytes_max)
     }
 
-    /// Records without a key stay in the order of their remote partition, `from`.
+    /// Adds a record to the pending append. Records without a key stay in the order of the remote
+    /// partition `from`.
     pub(super) fn push(&mut self, from: i32, record: &RecordView<'_>, encoded: EncodedRecord) {
         let count = self.topic.partitions.len().max(1) as i32;
         let index = match record.key {
@@ -133,7 +136,7 @@ impl<'a> LocalTopic<'a> {
         pending.push((encoded, record.timestamp));
     }
 
-    /// Returns when everything that was pushed is durable.
+    /// Appends the pending records and waits until all are durable.
     pub(super) async fn flush(&mut self) -> Result<(), Failure> {
         let link = self.link;
         let topic = &self.topic;

@@ -1,8 +1,9 @@
 //! Kafka links: an idempotent producer, and a consumer without a group.
 //!
-//! Each direction has its own connections ([`cluster`]), and works in sessions. A session ends at the first
-//! error, also at a change of leaders. The next one follows at once and repeats the unacknowledged batches
-//! with their sequences, so the remote stores them once. Only a failure that lasts ends the attempt.
+//! Each direction has separate connections ([`cluster`]), and works in sessions. A session ends at
+//! the first error or change of leaders. The next session follows at once and resends the
+//! unacknowledged batches with the same sequences, so the remote stores each batch once. Only a
+//! lasting failure ends the attempt.
 
 mod cluster;
 mod committed;
@@ -11,9 +12,9 @@ mod epochs;
 mod fingerprint;
 pub mod fuzz;
 mod inbound;
-mod lane;
 mod local;
 mod outbound;
+mod queue;
 mod sasl;
 mod start;
 
@@ -33,19 +34,20 @@ const TRANSIT_LOOK: Duration = Duration::from_secs(2);
 const PATIENCE: Duration = Duration::from_secs(10);
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
-/// Characters of a remote's text that an error repeats.
+/// The most characters of a remote's text that an error quotes.
 const QUOTED_CHARS_MAX: usize = 200;
 
 /// Decides whether another session follows one that has failed.
-struct Patience {
+struct RetryWindow {
     env: Env,
-    /// When the attempt ends; `None` while the link works.
+    /// The time at which a failure ends the attempt; `None` while the link works.
     until: Option<Duration>,
     failed_at: Duration,
     pause: Duration,
 }
 
-/// Logs in at every leader, and checks the topics and the rights to them.
+/// Logs in at every leader, and checks that the topics exist and that the user has the needed
+/// rights.
 pub(crate) async fn probe(remote: &Remote) -> Result<(), Failure> {
     let spec = &remote.spec;
     for (names, right) in [(&spec.out, Right::Write), (&spec.inbound, Right::Read)] {
@@ -62,7 +64,7 @@ pub(crate) async fn probe(remote: &Remote) -> Result<(), Failure> {
     Ok(())
 }
 
-/// One attempt, in both directions.
+/// Runs one attempt in both directions, and returns the failure that ends the attempt.
 pub(crate) async fn run(link: &Running) -> Failure {
     let spec = &link.remote.spec;
     let directions = usize::from(!spec.out.is_empty()) + usize::from(!spec.inbound.is_empty());
@@ -106,7 +108,7 @@ fn topic_name(name: &str) -> TopicName {
     TopicName(StrBytes::from_string(name.to_owned()))
 }
 
-/// A remote's text, fit for a log line.
+/// Shortens a remote's text and blanks control characters, for a log line.
 fn quoted(text: &str) -> String {
     let shown = text.chars().take(QUOTED_CHARS_MAX);
     shown
@@ -134,7 +136,7 @@ fn described(code: i16, message: Option<&StrBytes>) -> String {
     }
 }
 
-/// An error code as a failure, which blocks the link unless it passes by itself.
+/// Converts an error code into a failure, which blocks the link unless the error is transient.
 fn accepted(what: &dyn Display, code: i16, message: Option<&StrBytes>) -> Result<(), Failure> {
     use ResponseError::{
         BrokerNotAvailable, InvalidProducerEpoch, OutOfOrderSequenceNumber, UnknownProducerId,
@@ -159,8 +161,9 @@ fn accepted(what: &dyn Display, code: i16, message: Option<&StrBytes>) -> Result
 
 // === impl Patience ===
 
-impl Patience {
-    /// It has none until the link has worked, so that a remote that is down shows at once.
+impl RetryWindow {
+    /// The window stays closed until the link has worked, so that an unreachable remote shows at
+    /// once.
     fn new(env: &Env) -> Self {
         Self {
             env: env.clone(),
@@ -174,12 +177,13 @@ impl Patience {
         self.until.is_some()
     }
 
-    fn works(&mut self) {
+    fn note_success(&mut self) {
         self.until = None;
     }
 
-    /// Waits for the next session, or gives `failure` back.
-    async fn endure(&mut self, failure: Failure) -> Result<(), Failure> {
+    /// Waits before the next session. Returns `failure` instead if the link is blocked or the
+    /// window has ended.
+    async fn wait_to_retry(&mut self, failure: Failure) -> Result<(), Failure> {
         let now = self.env.now();
         if failure.is_blocked || now >= *self.until.get_or_insert(now + PATIENCE) {
             return Err(failure);

@@ -1,4 +1,5 @@
-//! From the outbox to the remote's partitions, as an idempotent producer with `acks=all`.
+//! Sends the outbox's records to the remote's partitions, as an idempotent producer with
+//! `acks=all`.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -19,20 +20,20 @@ use mainstem_env::{BoxFuture, charge_work};
 use mainstem_record::{Codec, ProducerEpoch, ProducerId, partition_for_key};
 
 use super::{
-    Patience, TRANSIT_LOOK, accepted,
+    RetryWindow, TRANSIT_LOOK, accepted,
     cluster::{Cluster, Missing},
     connection::{Connection, SILENCE_MAX},
-    described, epochs,
-    lane::{CODECS, IN_FLIGHT_MAX, Lane, record_of},
-    local_name, remote_names, topic_name,
+    described, epochs, local_name,
+    queue::{CODECS, IN_FLIGHT_MAX, PartitionQueue, record_of},
+    remote_names, topic_name,
 };
 use crate::{
     condition::Transit, failure::Failure, metrics::Skip, outbox::Outgoing, running::Running,
     spec::sets_aside,
 };
 
-/// Requests begin small, and grow to what the line takes in [`QUICK`], so that a slow line makes progress
-/// between two cuts. Both sizes are before compression.
+/// The bounds on a request's size before compression. Requests begin small and grow to the bytes
+/// that the line carries in [`QUICK`], so that a slow line makes progress between two disconnects.
 const REQUEST_BYTES_MIN: usize = 32 << 10;
 const REQUEST_BYTES_MAX: usize = 512 << 10;
 const QUICK: Duration = Duration::from_secs(2);
@@ -43,29 +44,31 @@ const TAKE_MAX: usize = 4096;
 /// The first version of Produce that takes zstd.
 const ZSTD_FROM: i16 = 7;
 
-/// A remote topic, by its place in [`Producer::names`], and a partition of it.
-type Key = (usize, i32);
+/// The index of a remote topic in [`Producer::names`], and a partition of that topic.
+type RemotePartition = (usize, i32);
 
-/// Lanes, each behind the sequence of its oldest record, and the bytes that wait in them.
-type Ready = (Vec<(u64, Key)>, usize);
+/// The ready partitions, each with the sequence of its oldest record, and the total of the waiting
+/// bytes.
+type Ready = (Vec<(u64, RemotePartition)>, usize);
 
 struct Producer<'a> {
     link: &'a Running,
     id: (ProducerId, ProducerEpoch),
-    /// The highest epoch that a lane has, and the highest that is known to be reserved.
+    /// The highest epoch of any queue. `reserved_epoch` is the highest that is known to be
+    /// reserved.
     highest_epoch: ProducerEpoch,
     reserved_epoch: ProducerEpoch,
     codec: Codec,
     /// The remote topics.
     names: Vec<String>,
-    /// The place in `names` for each local topic.
+    /// The index in `names` for each local topic.
     places: BTreeMap<String, usize>,
-    lanes: BTreeMap<Key, Lane>,
+    queues: BTreeMap<RemotePartition, PartitionQueue>,
 }
 
 /// A request in flight.
-struct Sent {
-    batches: Vec<(Key, ProducerEpoch)>,
+struct InFlightRequest {
+    batches: Vec<(RemotePartition, ProducerEpoch)>,
     /// The outbox's sequence of the request's oldest record.
     sequence: u64,
     bytes: usize,
@@ -76,7 +79,7 @@ struct Session {
     cluster: Cluster,
     /// The leaders of each topic of [`Producer::names`].
     leaders: Vec<Vec<i32>>,
-    in_flight: BTreeMap<i32, VecDeque<Sent>>,
+    in_flight: BTreeMap<i32, VecDeque<InFlightRequest>>,
     request_bytes: usize,
     linger: Option<BoxFuture<'static, ()>>,
 }
@@ -85,13 +88,13 @@ enum Event {
     Response(i32, ProduceResponse),
     Records(Vec<Arc<Outgoing>>),
     Lingered,
-    /// A large request is still in flight, and its progress is to be reported.
+    /// A large request is still in flight, and a progress report is due.
     InTransit,
     /// The requests are written, and nothing else has happened.
     Idle,
 }
 
-/// Calls `opened` once the remote has let the producer in.
+/// Sends records until a lasting failure. Calls `opened` once the remote has accepted the producer.
 pub(super) async fn run(
     link: &Running,
     opened: impl FnOnce(Option<&str>),
@@ -104,11 +107,11 @@ pub(super) async fn run(
     let id = Box::pin(epochs::begin(link, cluster.source, fresh)).await?;
     let mut producer = Producer::new(link, id, &cluster);
     opened(Some(&cluster.control.address));
-    let mut patience = Patience::new(&remote.env);
+    let mut retry_window = RetryWindow::new(&remote.env);
     let mut next = Ok(cluster);
     loop {
         let Err(failure) = match next {
-            Ok(cluster) => producer.serve(cluster, &mut patience).await,
+            Ok(cluster) => producer.serve(cluster, &mut retry_window).await,
             Err(failure) => Err(failure),
         };
         link.note_transit(None);
@@ -116,8 +119,11 @@ pub(super) async fn run(
         if producer.reserved_epoch < producer.highest_epoch {
             return Err(failure);
         }
-        patience.endure(failure).await?;
-        producer.lanes.values_mut().for_each(Lane::rewind);
+        retry_window.wait_to_retry(failure).await?;
+        producer
+            .queues
+            .values_mut()
+            .for_each(PartitionQueue::rewind);
         next = Cluster::open(remote, names.clone(), Missing::Create, &mut known).await;
     }
 }
@@ -125,7 +131,7 @@ pub(super) async fn run(
 pub(super) async fn producer_id(
     cluster: &mut Cluster,
 ) -> Result<(ProducerId, ProducerEpoch), Failure> {
-    /// A broker that has just started fetches its first ids on demand.
+    /// The most retries. A broker that has just started fetches producer ids on demand.
     const LOOKS: u32 = 20;
     const LOOK_EVERY: Duration = Duration::from_millis(250);
     let request = InitProducerIdRequest::default()
@@ -152,7 +158,7 @@ pub(super) async fn producer_id(
 // === impl Session ===
 
 impl Session {
-    /// The transfer of the oldest record in flight, if its request is large.
+    /// Returns the transfer of the oldest record in flight, if that record's request is large.
     fn transit(&self) -> Option<Transit> {
         let requests = self.in_flight.iter();
         let oldest = requests.filter_map(|(leader, sent)| Some((leader, sent.front()?)));
@@ -184,14 +190,14 @@ impl<'a> Producer<'a> {
             codec: if takes_zstd { Codec::Zstd } else { Codec::Gzip },
             places: names.iter().map(local).zip(0..).collect(),
             names,
-            lanes: BTreeMap::new(),
+            queues: BTreeMap::new(),
         }
     }
 
     async fn serve(
         &mut self,
         cluster: Cluster,
-        patience: &mut Patience,
+        retry_window: &mut RetryWindow,
     ) -> Result<Infallible, Failure> {
         let mut session = Session {
             leaders: cluster
@@ -205,8 +211,8 @@ impl<'a> Producer<'a> {
             linger: None,
         };
         loop {
-            if patience.is_failing() && !self.lanes.values().any(Lane::is_behind) {
-                patience.works();
+            if retry_window.is_failing() && !self.queues.values().any(PartitionQueue::is_behind) {
+                retry_window.note_success();
             }
             if self.reserved_epoch < self.highest_epoch {
                 Box::pin(epochs::reserve(self.link, self.id.0, self.highest_epoch)).await?;
@@ -215,7 +221,7 @@ impl<'a> Producer<'a> {
             self.link.ownership.check().await?;
             let sent_bytes = self.send(&mut session)?;
             charge_work(sent_bytes).await;
-            let has_work = sent_bytes > 0 || self.lane_ahead(&session).is_some();
+            let has_work = sent_bytes > 0 || self.queue_to_seal(&session).is_some();
             let transit = session.transit();
             self.link.note_transit(transit);
             let env = &self.link.remote.env;
@@ -244,8 +250,8 @@ impl<'a> Producer<'a> {
                 Event::InTransit => {}
                 Event::Idle => {
                     let codec = self.codec;
-                    if let Some(lane) = self.lane_ahead(&session).filter(|_| sent_bytes == 0) {
-                        lane.seal(REQUEST_BYTES_MAX, codec)?;
+                    if let Some(queue) = self.queue_to_seal(&session).filter(|_| sent_bytes == 0) {
+                        queue.seal(REQUEST_BYTES_MAX, codec)?;
                         charge_work(REQUEST_BYTES_MAX).await;
                     }
                 }
@@ -253,16 +259,18 @@ impl<'a> Producer<'a> {
         }
     }
 
-    /// A lane whose next batch can be compressed while the window is full, so that it leaves at once.
-    fn lane_ahead(&mut self, session: &Session) -> Option<&mut Lane> {
+    /// Returns a queue whose next batch can be compressed while the window is full, so that the
+    /// batch is ready to send.
+    fn queue_to_seal(&mut self, session: &Session) -> Option<&mut PartitionQueue> {
         if session.request_bytes < REQUEST_BYTES_MAX {
             return None;
         }
-        let mut lanes = self.lanes.values_mut();
-        lanes.find(|lane| lane.may_seal_ahead(REQUEST_BYTES_MAX))
+        let mut queues = self.queues.values_mut();
+        queues.find(|queue| queue.may_seal_ahead(REQUEST_BYTES_MAX))
     }
 
-    /// Records without a key stay in the order of their local partition.
+    /// Assigns records to remote partitions. Records without a key stay in the order of the local
+    /// partition.
     fn enqueue(&mut self, session: &Session, records: Vec<Arc<Outgoing>>) -> Result<(), Failure> {
         for outgoing in records {
             let source = &outgoing.source;
@@ -274,14 +282,15 @@ impl<'a> Producer<'a> {
                 Some(key) => partition_for_key(key, count).0,
                 None => source.partition.index.0 % count,
             };
-            let lane = self.lanes.entry((place, partition));
-            lane.or_insert_with(|| Lane::new(self.id.0, self.id.1))
+            let queue = self.queues.entry((place, partition));
+            queue
+                .or_insert_with(|| PartitionQueue::new(self.id.0, self.id.1))
                 .push(outgoing);
         }
         Ok(())
     }
 
-    /// Enqueues a request to each leader that has room. Returns the bytes that it has encoded.
+    /// Enqueues a request to each leader that has room. Returns the number of encoded bytes.
     fn send(&mut self, session: &mut Session) -> Result<usize, Failure> {
         let env = &self.link.remote.env;
         let mut sent_bytes = 0;
@@ -290,7 +299,7 @@ impl<'a> Producer<'a> {
             let is_full = bytes >= session.request_bytes;
             if is_full || session.linger.is_none() {
                 has_sent_part |= !is_full;
-                // The oldest records first, so that no partition starves.
+                // The oldest records go first, so that no partition starves.
                 keys.sort_unstable();
                 sent_bytes += self.request(session, leader, &keys)?;
             }
@@ -301,12 +310,12 @@ impl<'a> Producer<'a> {
         Ok(sent_bytes)
     }
 
-    /// The lanes that are ready, for each leader that has room in its window.
+    /// Returns the ready partitions of each leader whose window has room.
     fn ready(&self, session: &Session) -> Result<BTreeMap<i32, Ready>, Failure> {
         let mut ready = BTreeMap::<i32, Ready>::new();
         let now = self.link.remote.env.now();
-        for (&(place, partition), lane) in &self.lanes {
-            let Some((sequence, bytes)) = lane.ready(now) else {
+        for (&(place, partition), queue) in &self.queues {
+            let Some((sequence, bytes)) = queue.ready(now) else {
                 continue;
             };
             let leader = session.leaders[place].get(partition as usize);
@@ -325,17 +334,17 @@ impl<'a> Producer<'a> {
         &mut self,
         session: &mut Session,
         leader: i32,
-        keys: &[(u64, Key)],
+        keys: &[(u64, RemotePartition)],
     ) -> Result<usize, Failure> {
         let mut topics = BTreeMap::<_, Vec<_>>::new();
         let mut batches = Vec::new();
         let mut bytes = 0;
         for (_, key) in keys {
-            let Some(lane) = self.lanes.get_mut(key) else {
+            let Some(queue) = self.queues.get_mut(key) else {
                 continue;
             };
-            batches.push((*key, lane.epoch));
-            let batch = lane.send(session.request_bytes, self.codec)?;
+            batches.push((*key, queue.epoch));
+            let batch = queue.send(session.request_bytes, self.codec)?;
             let data = PartitionProduceData::default()
                 .with_index(key.1)
                 .with_records(Some(batch.encoded.clone()));
@@ -359,7 +368,7 @@ impl<'a> Producer<'a> {
         let at = self.link.remote.env.now();
         let in_flight = session.in_flight.entry(leader).or_default();
         let sequence = keys.first().map_or(u64::MAX, |(sequence, _)| *sequence);
-        in_flight.push_back(Sent {
+        in_flight.push_back(InFlightRequest {
             batches,
             sequence,
             bytes,
@@ -368,7 +377,8 @@ impl<'a> Producer<'a> {
         Ok(bytes)
     }
 
-    /// Confirms every batch that the response acknowledges, and then reports its first error.
+    /// Confirms every batch that the response acknowledges, and then returns the response's first
+    /// error.
     fn settle(
         &mut self,
         session: &mut Session,
@@ -408,7 +418,7 @@ impl<'a> Producer<'a> {
 
     fn settle_batch(
         &mut self,
-        key: Key,
+        key: RemotePartition,
         epoch: ProducerEpoch,
         result: &PartitionProduceResponse,
     ) -> Result<(), Failure> {
@@ -421,21 +431,26 @@ impl<'a> Producer<'a> {
         let link = self.link;
         let message = result.error_message.as_ref();
         let name = error.map(|_| self.name(key.0, key.1)).unwrap_or_default();
-        // A batch of an earlier epoch was behind a rejected one, and its records wait again.
-        let Some(lane) = self.lanes.get_mut(&key).filter(|lane| lane.epoch == epoch) else {
+        // A batch of an earlier epoch followed a rejected batch, so the records are already waiting
+        // again.
+        let Some(queue) = self
+            .queues
+            .get_mut(&key)
+            .filter(|queue| queue.epoch == epoch)
+        else {
             return Ok(());
         };
         let outbox = &link.outbox;
         let sets_aside = sets_aside(&link.remote.spec);
         let why = || format!("{name}: {}", described(result.error_code, message));
-        let codec = lane.oldest().map_or(Codec::None, |batch| batch.codec);
+        let codec = queue.oldest().map_or(Codec::None, |batch| batch.codec);
         let mut rejected = Vec::new();
         match error {
             None | Some(DuplicateSequenceNumber) => {
-                let records = lane.acknowledged(link.remote.env.now());
+                let records = queue.acknowledged(link.remote.env.now());
                 outbox.confirm(records.iter().map(|outgoing| outgoing.sequence));
             }
-            // Event Hubs gives the second of these for a codec.
+            // Event Hubs rejects a codec with the second of these errors.
             Some(UnsupportedCompressionType | UnsupportedForMessageFormat)
                 if codec != Codec::None =>
             {
@@ -443,29 +458,31 @@ impl<'a> Producer<'a> {
                     let mut later = CODECS.into_iter().skip_while(|tried| *tried != codec);
                     self.codec = later.nth(1).unwrap_or(Codec::None);
                 }
-                lane.unseal()?;
+                queue.unseal()?;
             }
             Some(TopicAuthorizationFailed) if sets_aside => {
                 rejected.extend(
-                    lane.oldest()
+                    queue
+                        .oldest()
                         .into_iter()
                         .flat_map(|batch| batch.records.clone()),
                 );
-                lane.unseal()?;
+                queue.unseal()?;
             }
             Some(MessageTooLarge | RecordListTooLarge | InvalidRecord | InvalidTimestamp)
                 if sets_aside =>
             {
-                rejected.extend(lane.rejected()?);
+                rejected.extend(queue.rejected()?);
             }
             Some(MessageTooLarge | RecordListTooLarge) => {
-                if let Some(outgoing) = lane.rejected()? {
+                if let Some(outgoing) = queue.rejected()? {
                     outbox.skip(outgoing.sequence, Skip::TooLarge);
                 }
             }
-            // A topic's config causes these, and may reject every record, so the operator decides.
+            // A topic's config causes these errors and may reject every record, so the operator
+            // decides.
             Some(InvalidRecord | InvalidTimestamp) => {
-                if let Some(outgoing) = lane.rejected()? {
+                if let Some(outgoing) = queue.rejected()? {
                     return Err(Failure::blocked_at(&outgoing.source, why()));
                 }
             }
@@ -474,9 +491,9 @@ impl<'a> Producer<'a> {
         if !rejected.is_empty() {
             let sequences: Vec<_> = rejected.iter().map(|outgoing| outgoing.sequence).collect();
             outbox.reject(&sequences, &why());
-            lane.retain(|outgoing| outbox.is_pending(outgoing.sequence));
+            queue.retain(|outgoing| outbox.is_pending(outgoing.sequence));
         }
-        self.highest_epoch = self.highest_epoch.max(lane.epoch);
+        self.highest_epoch = self.highest_epoch.max(queue.epoch);
         Ok(())
     }
 

@@ -14,7 +14,8 @@ use ring::{hmac, pbkdf2};
 use super::{accepted, connection::Connection, quoted};
 use crate::{failure::Failure, remote::Remote, spec::OAUTHBEARER};
 
-/// Fewer iterations would make the proof cheap to crack, and more would occupy a thread.
+/// The accepted iteration counts. Fewer would make the proof cheap to crack, and more would occupy
+/// a thread.
 const ITERATIONS: std::ops::RangeInclusive<u32> = 4096..=100_000;
 const MESSAGE_BYTES_MAX: usize = 8192;
 
@@ -34,13 +35,13 @@ pub(super) struct Challenge {
     iterations: NonZeroU32,
 }
 
-/// The client's last message, and what the server must answer.
+/// The client's last message, and the signature with which the server must answer.
 struct Proof {
     message: String,
     signature: String,
 }
 
-/// Does nothing for a link without a user or a token.
+/// Logs in with the link's mechanism. Does nothing for a link without a user or a token.
 pub(super) async fn log_in(remote: &Remote, connection: &mut Connection) -> Result<(), Failure> {
     if remote.spec.sasl_mechanism.as_deref() == Some(OAUTHBEARER) {
         return present_token(remote, connection).await;
@@ -87,7 +88,7 @@ async fn present_token(remote: &Remote, connection: &mut Connection) -> Result<(
     if answer.is_empty() {
         return Ok(());
     }
-    // The answer is not shown, since it may repeat the token.
+    // The answer may repeat the token, and so is not shown.
     let address = &connection.address;
     Err(Failure::blocked(format!(
         "login at {address} failed: the broker rejects the token"
@@ -119,7 +120,7 @@ async fn authenticate(connection: &mut Connection, message: Vec<u8>) -> Result<B
     let request = SaslAuthenticateRequest::default().with_auth_bytes(message.into());
     let response = connection.call(&request).await?;
     let what = format!("login at {} failed", connection.address);
-    // Without the broker's message, which may repeat what it was sent.
+    // The broker's message may repeat the credentials, and so is left out.
     accepted(&what, response.error_code, None)?;
     Ok(response.auth_bytes)
 }
@@ -127,7 +128,7 @@ async fn authenticate(connection: &mut Connection, message: Vec<u8>) -> Result<B
 // === impl Scram ===
 
 impl Scram {
-    /// `None` for another mechanism.
+    /// Starts an exchange. Returns `None` if `mechanism` is not a SCRAM mechanism.
     pub(super) fn new(mechanism: &str, user: &str, nonce: String) -> Option<Self> {
         let (hmac, pbkdf2) = match mechanism {
             "SCRAM-SHA-256" => (hmac::HMAC_SHA256, pbkdf2::PBKDF2_HMAC_SHA256),
@@ -161,7 +162,7 @@ impl Scram {
         })
     }
 
-    /// Slow. As in Kafka, the password is not normalised.
+    /// Computes the client's proof, which is slow. As in Kafka, the password is not normalised.
     fn prove(&self, challenge: &Challenge, password: &[u8]) -> Proof {
         let digest = self.hmac.digest_algorithm();
         let sign = |key: &[u8], bytes: &[u8]| hmac::sign(&hmac::Key::new(self.hmac, key), bytes);

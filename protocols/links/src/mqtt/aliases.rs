@@ -1,8 +1,8 @@
-//! The topic aliases of one connection. Pure.
+//! The topic aliases of one connection. This module does no I/O.
 //!
-//! A remote that discards a publish does not learn its alias. So an alias stands for its topic only once a
-//! publish with both is acknowledged. A topic keeps its alias while it is in use, since replacing the least
-//! recently used one would serve none of many topics that take turns.
+//! A remote that discards a publish does not learn the alias in that publish. So an alias replaces
+//! a topic only once a publish with both is acknowledged. A topic in use keeps its alias, since
+//! evicting the least recently used alias would serve none of many topics that take turns.
 
 use std::{collections::BTreeMap, num::NonZeroU16, ops::RangeInclusive, time::Duration};
 
@@ -31,7 +31,7 @@ pub(super) struct Aliases {
     max: usize,
     slots: Vec<Slot>,
     places: BTreeMap<String, usize>,
-    /// The slot that is looked at next when a topic has none.
+    /// The slot that was last considered for eviction, as in a clock algorithm.
     hand: usize,
 }
 
@@ -45,7 +45,8 @@ impl Aliases {
         }
     }
 
-    /// The alias of a topic, with a definition while the publish has to name the topic too.
+    /// Returns the alias of a topic, with a definition as long as a publish must also name the
+    /// topic.
     pub(super) fn of(
         &mut self,
         topic: &str,
@@ -89,7 +90,7 @@ impl Aliases {
         Some(place)
     }
 
-    /// The remote has taken the publish with this definition.
+    /// Records that the remote has accepted the publish with this definition.
     pub(super) fn confirm(&mut self, definition: Definition) {
         let slot = &mut self.slots[definition.place];
         slot.is_known |= slot.generation == definition.generation;

@@ -1,6 +1,7 @@
-//! A retained message from the remote can cross one that the site has yet to send. If the site retained it, each
-//! side would end with the other's value. MQTT does not tell a subscription's stale copy from a live message, so the
-//! link cannot skip the message either.
+//! A retained message from the remote can cross one that the site has yet to send. If the site
+//! retained the remote's message, each side would end with the other's value. MQTT does not
+//! distinguish a subscription's stale copy from a live message, so the link cannot skip the message
+//! either.
 //!
 //! So the link stores such a message without RETAIN. In a topic of last values every record counts as retained, and
 //! there the link stores the site's value again behind the message.
@@ -17,16 +18,16 @@ use super::{
 };
 use crate::{refill::may_delete, running::Running};
 
-/// The last values that the link has stored again while their original records are unread, each with the place of
-/// that record. The retained index shows such a value as the link's own.
+/// The last values that the link has stored again while the original records are unread, each with
+/// the original's position. The retained index shows such a value as the link's own.
 #[derive(Debug, Default)]
 pub(super) struct Restored(Mutex<BTreeMap<String, (PartitionId, Offset)>>);
 
-/// The site's retained message or deletion of a topic, and whether it came in by the link.
+/// The site's retained message or deletion of a topic, and whether the link stored that record.
 type Latest = Option<(RetainedRecord, bool)>;
 
-/// Decides for each retained message of `batch` on a two-way topic whether it replaces the site's value. Returns
-/// whether the checkpoint has to be stored before the batch is.
+/// Decides for each retained message of `batch` on a two-way topic whether the message replaces the
+/// site's value. Returns whether the checkpoint has to be stored before the batch.
 pub(super) async fn resolve(
     link: &Running,
     contests: &Contests,

@@ -1,4 +1,5 @@
-//! The loop of one connection. It reads while it writes, so neither side waits for the other.
+//! The event loop of one MQTT connection. The loop reads while writing, so neither side waits for
+//! the other.
 
 use std::{future::poll_fn, io, pin::Pin, task::Poll, time::Duration};
 
@@ -15,7 +16,7 @@ use tokio::{
 };
 
 use super::{
-    Memory,
+    ReconnectState,
     flights::FIRST_SETUP_ID,
     frames::{Frames, Incoming},
     inbound::{Arrival, Content, QUEUE_MAX, Receipt},
@@ -34,9 +35,9 @@ use crate::{
     spec::prefixed,
 };
 
-/// Nothing is read while inbound messages of this many bytes wait to be stored,
+/// Reading pauses while this many bytes of inbound messages wait to be stored.
 const ARRIVED_BYTES_MAX: usize = 8 << 20;
-/// or while this many bytes of answers wait for a remote that does not read.
+/// Reading pauses while this many bytes of answers wait for a remote that does not read.
 const ANSWER_BYTES_MAX: usize = 256 << 10;
 /// The remote may be silent for this many halves of the keep alive, besides the oldest publish's [`slow_line_time`].
 const SILENT_TICKS_MAX: u32 = 3;
@@ -44,7 +45,7 @@ const SILENT_TICKS_MAX: u32 = 3;
 const RELEASE_WAIT: Duration = Duration::from_secs(30);
 /// The time that the last acknowledgements may take to leave.
 const FINISH_WAIT: Duration = Duration::from_secs(1);
-/// Other tasks run after this many turns of the loop.
+/// The loop yields to other tasks after this many iterations.
 const TURNS_MAX: u32 = 32;
 
 pub(super) struct Connection<'a> {
@@ -61,10 +62,10 @@ pub(super) struct Connection<'a> {
     answers: BytesMut,
     arrived: mpsc::Sender<Arrival>,
     receipts: mpsc::Receiver<Receipt>,
-    /// The arrivals without a receipt, and their bytes.
+    /// The number and the bytes of the arrivals that have no receipt yet.
     storing: (usize, usize),
     subscriptions: Subscriptions<'a>,
-    /// The filters of `--in` as the remote has them.
+    /// The filters of `--in`, with the remote's prefix.
     filters: Vec<String>,
     echoes: &'a mut Echoes,
     contests: &'a Contests,
@@ -72,7 +73,7 @@ pub(super) struct Connection<'a> {
     /// Whether the remote has answered the first subscriptions. Nothing is published before that.
     is_set_up: bool,
     silent_ticks: u32,
-    /// When the last packet other than PINGRESP arrived, or a part of one.
+    /// The arrival time of the last packet other than PINGRESP, or of a part of a packet.
     progress_at: Duration,
     /// The last time at which the socket took or gave a part of a large packet.
     moved_at: Duration,
@@ -101,8 +102,8 @@ impl Alarm {
     }
 }
 
-/// Writes some of `out`, or flushes if it is empty, while this node owns the link (I-LINK-5). Returns whether it
-/// has flushed.
+/// Writes a part of `out`, or flushes if `out` is empty, provided that this node owns the link
+/// (I-LINK-5). Returns true after a flush.
 async fn write_some(
     ownership: &Ownership,
     writer: &mut WriteHalf<Box<dyn Io>>,
@@ -136,7 +137,7 @@ impl<'a> Connection<'a> {
     pub(super) fn new(
         link: &'a Running,
         session: Session,
-        memory: &'a mut Memory,
+        memory: &'a mut ReconnectState,
         contests: &'a Contests,
         arrived: mpsc::Sender<Arrival>,
         receipts: mpsc::Receiver<Receipt>,
@@ -152,7 +153,7 @@ impl<'a> Connection<'a> {
             reader,
             writer,
             frames: session.frames,
-            outbound: Outbound::new(link, terms, &mut memory.caution, contests, &mut answers),
+            outbound: Outbound::new(link, terms, &mut memory.limits, contests, &mut answers),
             out: BytesMut::new(),
             is_writing: false,
             answers,
@@ -188,7 +189,7 @@ impl<'a> Connection<'a> {
         loop {
             let now = link.remote.env.now();
             if !may_read {
-                self.outbound.flights.was_deaf(now);
+                self.outbound.flights.note_read_pause(now);
                 self.note_progress(now);
             }
             self.decode()?;
@@ -215,12 +216,13 @@ impl<'a> Connection<'a> {
                     Ok(_) => self.note_read(),
                     Err(error) => return Err(self.closed(None, lost(error))),
                 },
-                // Behind the read, so that an acknowledgement that has arrived is not taken for overdue.
+                // The alarm comes after the read, so that an acknowledgement that has arrived does
+                // not count as overdue.
                 () = alarm.ring() => self.wake(may_read)?,
             }
             turns = (turns + 1) % TURNS_MAX;
             if turns == 0 {
-                // A steady flow would otherwise keep the alarm from being heard.
+                // A steady flow would otherwise starve the alarm.
                 self.decode()?;
                 self.wake(may_read)?;
                 tokio::task::yield_now().await;
@@ -228,7 +230,8 @@ impl<'a> Connection<'a> {
         }
     }
 
-    /// Acknowledges what is stored, if the connection still takes that, so that it does not come again.
+    /// Acknowledges the stored messages if the connection still works, so that the remote does not
+    /// resend them.
     pub(super) async fn finish(&mut self) {
         if let Ok(receipt) = self.receipts.try_recv() {
             self.answer(receipt);
@@ -242,7 +245,8 @@ impl<'a> Connection<'a> {
             self.writer.write_all(&self.out).await?;
             self.writer.write_all(&self.answers).await?;
             self.writer.shutdown().await?;
-            // Closing with unread bytes would reset the connection, and might discard these.
+            // Closing with unread bytes would reset the connection, which might discard the
+            // acknowledgements.
             tokio::io::copy(&mut self.reader, &mut tokio::io::sink()).await
         };
         let _ = link.remote.env.timeout(FINISH_WAIT, last).await;
@@ -256,7 +260,8 @@ impl<'a> Connection<'a> {
         !self.is_storage_full() && self.answers.len() < ANSWER_BYTES_MAX
     }
 
-    /// Tells the remote's state topic that the link is connected. The will says the opposite.
+    /// Publishes to the remote's state topic that the link is connected. The will publishes the
+    /// opposite.
     fn publish_state(&mut self) -> Result<(), Failure> {
         let Some(topic) = &self.link.remote.spec.state_topic else {
             return Ok(());
@@ -319,7 +324,7 @@ impl<'a> Connection<'a> {
         (self.outbound.is_releasing()).then_some(self.progress_at + RELEASE_WAIT)
     }
 
-    /// The next time at which something is to be done without an event.
+    /// Returns the connection's earliest deadline.
     fn due_at(&self, may_publish: bool) -> Option<Duration> {
         let times = [
             self.outbound.publish_at().filter(|_| may_publish),
@@ -334,7 +339,7 @@ impl<'a> Connection<'a> {
     fn wake(&mut self, could_read: bool) -> Result<(), Failure> {
         let now = self.link.remote.env.now();
         if !could_read {
-            self.outbound.flights.was_deaf(now);
+            self.outbound.flights.note_read_pause(now);
             self.note_progress(now);
         }
         if self.release_deadline().is_some_and(|at| at <= now) {
@@ -373,7 +378,8 @@ impl<'a> Connection<'a> {
         self.outbound.flights.ping();
     }
 
-    /// Twice in each keep alive.
+    /// Sends a ping, or fails if the remote has been silent for too long. Called twice per keep
+    /// alive.
     fn keep_alive(&mut self) -> Result<(), Failure> {
         // While this node does not read, the remote cannot be heard.
         self.silent_ticks += u32::from(!self.is_storage_full());

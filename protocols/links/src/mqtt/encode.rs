@@ -1,4 +1,5 @@
-//! From a message of the log to its PUBLISH: the remote's topic, the link's properties, and an alias.
+//! Encodes a message of the log as a PUBLISH, with the remote's topic, the link's properties and an
+//! alias.
 
 use bytes::BytesMut;
 use mainstem_broker::{Message, USER_PROPERTIES_MAX};
@@ -22,7 +23,7 @@ use crate::{
 
 /// The user property with a message's timestamp.
 const ORIGIN_TIME: &str = "origin-time-ms";
-/// The properties of a message, by their names in `--drop-properties`.
+/// The properties that `--drop-properties` can name.
 const DROPPABLE: [(&str, PropertyId); 6] = [
     ("user", PropertyId::UserProperty),
     ("content-type", PropertyId::ContentType),
@@ -57,7 +58,8 @@ impl<'a> Encoder<'a> {
         }
     }
 
-    /// Appends the PUBLISH of a message to `out`. Returns the alias that it defines, if it defines one.
+    /// Appends the PUBLISH of a message to `out`. Returns the alias that the packet defines, if
+    /// any.
     pub(super) fn encode(
         &mut self,
         message: &Message,
@@ -117,7 +119,7 @@ impl<'a> Encoder<'a> {
         if self.dropped & PropertyId::UserProperty.bit() != 0 {
             user = &[];
         }
-        // A message that has come by another link keeps its first time.
+        // A message that arrived by another link keeps the original timestamp.
         let adds_time = self.adds_time && !user.iter().any(|(name, _)| name == ORIGIN_TIME);
         let time = message.timestamp_ms.to_string();
         let own = [

@@ -1,11 +1,14 @@
-//! The publishes that wait for an acknowledgement: their packet ids and their deadlines. Pure.
+//! The packet ids and deadlines of the publishes that wait for an acknowledgement. This module does
+//! no I/O.
 //!
-//! On a thin line a message can spend minutes in buffers that the link cannot see. So a deadline begins only
-//! with proof that the remote has read the message: an answer to a later publish, or to a ping behind it.
+//! On a slow line a message can spend minutes in buffers that the link cannot see. So a deadline
+//! begins only with proof that the remote has read the message: an answer to a later publish or a
+//! later ping.
 //!
-//! A new connection publishes what is unacknowledged as new messages. At QoS 2 the remote's session may still
-//! hold packet ids of the last one, and would take a new message under such an id for a repeat. So these ids
-//! rise from 1 and begin again only when none is in flight, and a new connection first releases them all.
+//! A new connection publishes the unacknowledged messages as new messages. At QoS 2 the remote's
+//! session may still hold packet ids of the previous connection, and would mistake a new message
+//! under such an id for a duplicate. So these ids rise from 1 and restart only when none is in
+//! flight, and a new connection first releases all QoS 2 ids.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -22,7 +25,7 @@ pub(super) const EXACT_IDS: RangeInclusive<u16> = 1..=1024;
 const PLAIN_IDS: RangeInclusive<u16> = 1025..=65_000;
 /// The packet ids from here on are for subscriptions and the state topic.
 pub(super) const FIRST_SETUP_ID: u16 = 65_001;
-/// The most ids of publishes that were never answered. None is used again on its connection.
+/// The most ids of unanswered publishes. A connection never reuses such an id.
 const ABANDONED_MAX: usize = 40_000;
 /// The time that an acknowledgement may take after the acknowledgement of a later publish.
 const OVERTAKEN_WAIT: Duration = Duration::from_secs(2);
@@ -46,22 +49,22 @@ pub(super) struct Flight {
 struct Waiting {
     flight: Flight,
     overtaken_at: Option<Duration>,
-    /// When a ping behind it was answered.
+    /// The time at which a later ping was answered.
     read_at: Option<Duration>,
 }
 
 pub(super) struct Flights {
-    /// The flights, by their places in the stream to the remote.
+    /// The flights, by position in the stream to the remote.
     waiting: BTreeMap<u64, Waiting>,
     places: BTreeMap<u16, u64>,
     next_place: u64,
     is_exact: bool,
     next_id: u16,
     abandoned: BTreeSet<u16>,
-    /// For each unanswered ping, the place behind it.
+    /// The stream position of each unanswered ping.
     pings: VecDeque<u64>,
     acknowledged_at: Duration,
-    /// The connection has read without a break since then.
+    /// The time since which the connection has read without a pause.
     listens_since: Duration,
     patience: u32,
 }
@@ -90,7 +93,8 @@ impl Flights {
         self.waiting.values().map(|waiting| &waiting.flight)
     }
 
-    /// The oldest publish, unless the remote has provably read it, and the time from which it has had the line.
+    /// Returns the oldest publish and the time at which the line became free for that publish.
+    /// Returns `None` if the remote has provably read the publish.
     pub(super) fn oldest_unread(&self) -> Option<(&Flight, Duration)> {
         let (_, oldest) = self.waiting.first_key_value()?;
         let since = oldest.flight.sample.sent_at.max(self.acknowledged_at);
@@ -98,7 +102,7 @@ impl Flights {
         (!is_read).then_some((&oldest.flight, since))
     }
 
-    /// The packet id of the next publish; `None` while those of QoS 2 are used up.
+    /// Returns the packet id of the next publish, or `None` while the QoS 2 ids are used up.
     pub(super) fn free_id(&self) -> Option<u16> {
         if self.is_exact {
             let first = self.waiting.is_empty().then_some(*EXACT_IDS.start());
@@ -134,7 +138,7 @@ impl Flights {
         self.places.remove(&id);
         self.acknowledged_at = now;
         if self.is_exact {
-            // The two kinds of acknowledgement of QoS 2 have no order between them.
+            // PUBREC and PUBCOMP are not ordered relative to each other.
             let earlier = self.waiting.range_mut(..place);
             for (_, waiting) in earlier.filter(|(_, waiting)| waiting.flight.awaits == kind) {
                 waiting.overtaken_at.get_or_insert(now);
@@ -148,7 +152,8 @@ impl Flights {
         self.waiting.remove(&place).map(|waiting| waiting.flight)
     }
 
-    /// Returns whether `id` was given up, in which case its deadline was too short.
+    /// Returns whether `id` was abandoned. In that case the deadline was too short, and later
+    /// deadlines are extended.
     pub(super) fn answer_late(&mut self, id: u16) -> bool {
         let is_being_released = self.is_exact && self.places.contains_key(&id);
         let was_abandoned = is_being_released || self.abandoned.remove(&id);
@@ -169,12 +174,13 @@ impl Flights {
         }
     }
 
-    /// The connection has not read until `now`, so it could not hear an acknowledgement.
-    pub(super) fn was_deaf(&mut self, now: Duration) {
+    /// Records that the connection did not read until `now`, and so could not receive an
+    /// acknowledgement.
+    pub(super) fn note_read_pause(&mut self, now: Duration) {
         self.listens_since = now;
     }
 
-    /// When a ping is to find out whether the remote has read the oldest publish.
+    /// Returns the time for a ping that tests whether the remote has read the oldest publish.
     pub(super) fn ping_at(&self) -> Option<Duration> {
         let (_, oldest) = self.waiting.first_key_value()?;
         let since = oldest.flight.sample.sent_at.max(self.acknowledged_at);
@@ -190,8 +196,8 @@ impl Flights {
         overtaken.into_iter().chain(read).min()
     }
 
-    /// Gives up the oldest publish, if its deadline has passed. At QoS 2 the caller releases its id, since
-    /// the remote may hold the message and would deliver it behind its successors.
+    /// Abandons the oldest publish if the deadline has passed. At QoS 2 the caller releases the
+    /// packet id, since the remote may hold the message and would deliver it after later messages.
     pub(super) fn take_overdue(&mut self, now: Duration) -> Option<Flight> {
         self.deadline().filter(|deadline| *deadline <= now)?;
         let (_, Waiting { flight, .. }) = self.waiting.pop_first()?;
@@ -202,7 +208,7 @@ impl Flights {
         Some(flight)
     }
 
-    /// Whether only a new connection can go on: too many ids are given up, or a release of QoS 2 is.
+    /// Whether the link must reconnect, because too many ids or a QoS 2 release were abandoned.
     pub(super) fn needs_reconnect(&self) -> bool {
         self.abandoned.len() > if self.is_exact { 0 } else { ABANDONED_MAX }
     }

@@ -1,7 +1,7 @@
-//! From the remote's bytes to packets. Pure.
+//! Decodes the remote's bytes into packets. This module does no I/O.
 //!
-//! A PUBLISH that is too large or illegal is read past, without being held. Closing the connection for it
-//! would not help: the remote's session sends it again for ever.
+//! A PUBLISH that is too large or illegal is skipped without being buffered. Closing the connection
+//! would not help, because the remote's session would resend the message forever.
 
 use bytes::{Buf as _, BytesMut};
 use mainstem_mqtt::codec::{
@@ -38,7 +38,8 @@ pub(super) struct Frames {
     discard: usize,
 }
 
-/// A PUBLISH by its beginning; `None` if `body` ends before its packet id does.
+/// Decodes the header of a PUBLISH that cannot be stored. Returns `None` if `body` ends before the
+/// packet id.
 fn unfit(first: u8, body: &[u8], why: Skip) -> Option<Result<Incoming, DecodeError>> {
     let Some(qos) = QoS::from_bits((first >> 1) & 0b11) else {
         return Some(Err(DecodeError::malformed("invalid QoS 3 in PUBLISH")));
@@ -71,7 +72,7 @@ impl Frames {
         }
     }
 
-    /// The next packet in the buffer; `None` if it needs more bytes.
+    /// Returns the next packet in the buffer, or `None` if the packet is incomplete.
     pub(super) fn next(&mut self) -> Result<Option<Incoming>, DecodeError> {
         let discarded = self.discard.min(self.buffer.len());
         self.buffer.advance(discarded);
@@ -111,8 +112,8 @@ impl Frames {
     }
 }
 
-/// Decodes `input` as a remote's bytes in both versions, whole and in pieces. Returns what came of it, for
-/// the fuzzer to tell inputs apart.
+/// Decodes `input` as a remote's bytes in both versions, whole and in pieces. Returns a summary of
+/// the outcome, by which the fuzzer distinguishes inputs.
 ///
 /// # Panics
 /// If the pieces give other packets than the whole, or too much is held.

@@ -1,4 +1,5 @@
-//! Stores what the remote sends, in its order, and says what may be acknowledged (I-LINK-3).
+//! Stores the remote's messages in order of arrival, and issues a receipt for each message that may
+//! be acknowledged (I-LINK-3).
 
 use std::time::Duration;
 
@@ -26,11 +27,11 @@ use crate::{
     running::Running,
 };
 
-/// The messages that are read and not yet acknowledged.
+/// The most messages that are read and not yet acknowledged.
 pub(super) const QUEUE_MAX: usize = 1024;
 /// The pause before messages are appended again.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
-/// After this long without storing one, the link shows the error and connects again.
+/// After this long without storing a message, the link reports the error and reconnects.
 const RETRY_FOR: Duration = Duration::from_secs(20);
 
 /// The acknowledgement that is due once a message is stored or skipped.
@@ -52,7 +53,8 @@ pub(super) enum Content {
 pub(super) struct Arrival {
     pub(super) receipt: Receipt,
     pub(super) content: Content,
-    /// The result of [`Contests::begin`] for a retained message on a two-way topic, until its conflict is resolved.
+    /// The result of [`Contests::begin`] for a retained message on a two-way topic, until the
+    /// conflict is resolved.
     pub(super) contest: Option<u64>,
     /// The site's last value, which is stored again behind the message.
     pub(super) restore: Option<Box<Publish>>,
@@ -96,7 +98,7 @@ impl Arrival {
         )
     }
 
-    /// Gives the message its local topic, and in MQTT 5 the link's mark.
+    /// Renames the message to the local topic, and in MQTT 5 adds the link's mark.
     pub(super) fn localize(&mut self, link: &Running, filters: &[String]) {
         let (Content::Message(publish), spec) = (&mut self.content, &link.remote.spec) else {
             return;
@@ -132,7 +134,7 @@ fn name_of(topic: &str) -> String {
     format!("the inbound message to {topic}")
 }
 
-/// Runs until a message cannot be stored.
+/// Stores arriving messages until one cannot be stored.
 pub(super) async fn store(
     link: &Running,
     contests: &Contests,
@@ -144,7 +146,7 @@ pub(super) async fn store(
     let mut batch: Vec<Arrival> = Vec::new();
     while arrivals.recv_many(&mut batch, QUEUE_MAX).await > 0 {
         let mut progress_at = env.now();
-        // How many at the front of `batch` the rates have allowed.
+        // This counts the messages at the front of `batch` that the rate limits have admitted.
         let mut admitted = 0;
         while !batch.is_empty() {
             if admitted == 0 {
@@ -155,7 +157,8 @@ pub(super) async fn store(
             }
             let part = &mut batch[..admitted];
             let resolved = Box::pin(conflicts::resolve(link, contests, restored, part)).await;
-            // The other addresses must get a deletion even if this node fails right after its acknowledgement.
+            // The other addresses must get a deletion even if this node fails right after
+            // acknowledging the deletion.
             if matches!(resolved, Ok(true))
                 && let Err(failure) = Box::pin(link.save()).await
             {
@@ -179,7 +182,7 @@ pub(super) async fn store(
                     Content::Skipped(why, topic) => link.skipped(why, 1, &name_of(&topic)),
                     Content::Echo => {}
                 }
-                // There is room for each arrival, and without the connection nobody needs it.
+                // The channel has room for each arrival, and a closed connection needs no receipt.
                 let _ = receipts.try_send(receipt);
                 progress_at = env.now();
             }
@@ -200,7 +203,8 @@ pub(super) async fn store(
     Failure::retry("the connection has ended")
 }
 
-/// Appends `batch` and waits for all of it. Returns how many at its front are done, and why the next is not.
+/// Appends `batch` and waits for every append. Returns the number of leading messages that are
+/// done, and the error of the next one.
 async fn append(
     link: &Running,
     guard: Option<&Guard>,
@@ -245,7 +249,8 @@ async fn append(
     failed.map_or((batch.len(), None), |(index, error)| (index, Some(error)))
 }
 
-/// Marks a rejected message as skipped, unless an operator can fix the cause and the remote sends it again.
+/// Marks a rejected message as skipped. Fails instead if an operator can fix the cause and the
+/// remote will resend the message.
 fn reject(link: &Running, arrival: &mut Arrival, rejection: Rejection) -> Result<(), Failure> {
     let Content::Message(Publish { topic, qos, .. }) = &arrival.content else {
         return Ok(());

@@ -1,4 +1,5 @@
-//! The choice of an address, CONNECT, and what the remote grants.
+//! The login at an MQTT remote. This module chooses an address, sends CONNECT, and derives the
+//! connection's limits from CONNACK.
 
 use std::{fmt::Display, time::Duration};
 
@@ -30,7 +31,8 @@ const CONNACK_WAIT: Duration = Duration::from_secs(15);
 pub(super) const READ_BYTES: usize = 32 << 10;
 /// The return code of MQTT 3 for a protocol level that the server does not know.
 const UNKNOWN_LEVEL: ReasonCode = ReasonCode(1);
-/// The session expiry of a link without `--in`, whose session only shows that the remote has kept its state.
+/// The session expiry of a link without `--in`. Such a session only shows that the remote has not
+/// lost state.
 const OUTBOUND_SESSION_S: u32 = 7 * 86_400;
 
 /// The negotiated limits and features of one connection.
@@ -52,14 +54,14 @@ pub(super) struct Session {
     pub(super) stream: Box<dyn Io>,
     pub(super) frames: Frames,
     pub(super) terms: Terms,
-    /// The place of its host in the URL.
+    /// The index of the session's host in the URL.
     pub(super) place: usize,
 }
 
-/// Logs in for a link, or for the check of one.
+/// Logs in for a running link, or for a connection test.
 pub(super) struct Login<'a> {
     remote: &'a Remote,
-    /// `None` for a check, which leaves no will.
+    /// The running link. `None` for a connection test, which leaves no will.
     link: Option<&'a Running>,
     /// The largest inbound PUBLISH.
     publish_bytes_max: usize,
@@ -85,7 +87,7 @@ pub(super) fn malformed(error: impl Display) -> Failure {
     Failure::retry(format!("the remote violates MQTT: {error}"))
 }
 
-/// A reason code of MQTT 5 in words, with the remote's own.
+/// Describes an MQTT 5 reason code, followed by the remote's reason string.
 pub(super) fn explain(reason: ReasonCode, properties: &Properties) -> String {
     let words = match reason {
         ReasonCode::UNSUPPORTED_PROTOCOL_VERSION => "unsupported version; try another --protocol",
@@ -106,7 +108,7 @@ pub(super) fn explain(reason: ReasonCode, properties: &Properties) -> String {
     format!("{words} (0x{:02X}){own}", reason.0)
 }
 
-/// A connection, and what became of its CONNECT.
+/// A connection, and the outcome of the CONNECT on that connection.
 type Greeted = (Box<dyn Io>, Frames, Result<ConnAck, Failure>);
 
 impl<'a> Login<'a> {
@@ -118,7 +120,8 @@ impl<'a> Login<'a> {
         }
     }
 
-    /// Logs in at the first host that allows it. If none does, the failure is that of the first.
+    /// Logs in at the first host that accepts the login. If none does, returns the first host's
+    /// failure.
     pub(super) async fn at_any(&self) -> Result<Session, Failure> {
         let mut first = None;
         for place in self.remote.next_order() {
@@ -130,7 +133,7 @@ impl<'a> Login<'a> {
         Err(first.unwrap_or_else(|| Failure::blocked("the URL has no host")))
     }
 
-    /// Logs in at the host in this place of the URL.
+    /// Logs in at the host with this index in the URL.
     pub(super) async fn at(&self, place: usize) -> Result<Session, Failure> {
         let spec = &self.remote.spec;
         let address = &self.remote.hosts[place];
@@ -138,7 +141,7 @@ impl<'a> Login<'a> {
         // In 3.1.1 only the bridge bit keeps the remote from sending the link's own messages back.
         let mut is_bridge = is_v3_inbound && !spec.no_bridge_bit;
         let mut greeted = self.greet(address, is_bridge).await?;
-        let is_bit_refused = match &mut greeted.2 {
+        let is_bit_rejected = match &mut greeted.2 {
             Ok(connack) => is_bridge && connack.reason == UNKNOWN_LEVEL,
             // A close may be a fault of the line, and the session would then have no echoes to expect.
             Err(failure) if is_bridge && is_two_way(spec) => {
@@ -147,7 +150,7 @@ impl<'a> Login<'a> {
             }
             Err(_) => is_bridge,
         };
-        if is_bit_refused {
+        if is_bit_rejected {
             drop(greeted);
             is_bridge = false;
             greeted = self.greet(address, is_bridge).await?;
@@ -203,7 +206,7 @@ impl<'a> Login<'a> {
         if spec.inbound.is_empty() {
             properties.u32(PropertyId::SessionExpiryInterval, OUTBOUND_SESSION_S);
         } else {
-            // The session keeps what the remote has for the link during an outage.
+            // The session queues the remote's messages for the link during an outage.
             properties.u32(PropertyId::SessionExpiryInterval, u32::MAX);
             properties.u16(
                 PropertyId::ReceiveMaximum,
@@ -301,9 +304,9 @@ async fn receive(stream: &mut Box<dyn Io>, frames: &mut Frames) -> Result<Incomi
     }
 }
 
-/// Logs in and subscribes as the link will, so the remote keeps its messages from now on. What arrives is
-/// not acknowledged, and comes again. The `known` filters of a session are left alone, since 3.1.1 would
-/// send their retained messages again.
+/// Logs in and subscribes as the link will, so that the remote queues messages from now on.
+/// Arriving messages are not acknowledged, and so come again. A session's `known` filters are left
+/// alone, since 3.1.1 would resend the retained messages.
 pub(crate) async fn probe(
     remote: &Remote,
     known: &[String],

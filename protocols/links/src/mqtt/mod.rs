@@ -34,26 +34,27 @@ use self::{
     conflicts::Restored,
     connection::Connection,
     login::{Login, Session},
-    outbound::Caution,
+    outbound::SendLimits,
     two_way::{Contests, Echoes},
 };
 use crate::{failure::Failure, running::Running};
 
-/// The interval at which a link that is at a later address tries its first one.
+/// The interval at which a link at a standby address tries the first address.
 const RETURN_EVERY: Duration = Duration::from_secs(10);
 
-/// The state that a link keeps between its connections.
+/// The state that a link keeps across reconnects.
 #[derive(Debug, Default)]
-pub(crate) struct Memory {
-    caution: Caution,
+pub(crate) struct ReconnectState {
+    limits: SendLimits,
     echoes: Echoes,
     restored: Arc<Restored>,
     /// The connections in a row that the remote has closed at a SUBSCRIBE.
     subscribe_closes: u32,
 }
 
-/// One attempt, until it fails. It may move from a later address to the first one.
-pub(crate) async fn run(link: &Running, memory: &mut Memory) -> Failure {
+/// Runs one attempt until a failure. The attempt may move from a standby address to the first
+/// address.
+pub(crate) async fn run(link: &Running, memory: &mut ReconnectState) -> Failure {
     let login = Login::of_link(link);
     let mut next = Box::pin(login.at_any()).await;
     loop {
@@ -65,12 +66,12 @@ pub(crate) async fn run(link: &Running, memory: &mut Memory) -> Failure {
     }
 }
 
-/// Runs one connection until it fails, or until the link has a session at its first address.
+/// Runs one connection until a failure, or until the link has a session at the first address.
 async fn serve(
     link: &Running,
     login: &Login<'_>,
     session: Session,
-    memory: &mut Memory,
+    memory: &mut ReconnectState,
 ) -> Result<Session, Failure> {
     let is_at_standby = session.place > 0 && !link.remote.spec.round_robin;
     let returned = async {

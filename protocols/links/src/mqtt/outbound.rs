@@ -1,4 +1,5 @@
-//! The publishes of one connection, and what follows from each answer of the remote.
+//! Publishes the outbox's messages on one connection. Depending on the remote's answer, each
+//! message is confirmed, resent, skipped or set aside, or blocks the link.
 
 use std::{sync::Arc, time::Duration};
 
@@ -29,13 +30,15 @@ use crate::{
 const CLOSES_MAX: u32 = 3;
 /// A message that is throttled or discarded this often while others pass counts as rejected.
 const OWN_FAILURES_MAX: u32 = 6;
-/// One call encodes messages until they have this many bytes.
+/// The bytes after which one call stops encoding messages.
 const WRITE_BYTES: usize = 1 << 20;
 
-/// The remote's throttling and closes, which a link keeps track of between connections.
+/// The limits on sending that a link has learnt from the remote's throttling and closes. The limits
+/// outlast a connection.
 #[derive(Debug, Default)]
-pub(super) struct Caution {
-    /// The first message that was in flight at the last close, and at how many closes it was.
+pub(super) struct SendLimits {
+    /// The sequence of the first message in flight at the last close, and the number of closes at
+    /// that message.
     suspect: (u64, u32),
     /// The messages below this sequence are sent one at a time.
     single_until: u64,
@@ -45,7 +48,7 @@ pub(super) struct Caution {
 pub(super) struct Outbound<'a> {
     link: &'a Running,
     terms: Terms,
-    caution: &'a mut Caution,
+    limits: &'a mut SendLimits,
     contests: &'a Contests,
     encoder: Encoder<'a>,
     window: Window,
@@ -54,7 +57,7 @@ pub(super) struct Outbound<'a> {
     releasing: usize,
     /// Whether the publish to the state topic takes a place of the remote's Receive Maximum.
     pub(super) awaits_state: bool,
-    /// The messages of QoS 0, which count as sent once they are written.
+    /// The QoS 0 messages that are not written yet. Each counts as sent once written.
     unwritten: Vec<Arc<Outgoing>>,
     /// The time at which `unwritten` was encoded.
     unwritten_since: Duration,
@@ -79,16 +82,17 @@ fn is_throttling(reason: ReasonCode) -> bool {
 }
 
 pub(super) fn acknowledge(kind: AckKind, id: PacketId, terms: &Terms, out: &mut BytesMut) {
-    // Only a Maximum Packet Size below 4 bytes fails it, and then nothing can be sent.
+    // Encoding fails only with a Maximum Packet Size below 4 bytes, and then nothing can be sent.
     let _ = Ack::new(id, ReasonCode::SUCCESS).encode(kind, &terms.peer, out);
 }
 
 impl<'a> Outbound<'a> {
-    /// Appends to `out` what a resumed session needs first.
+    /// Creates the sender, and appends to `out` the releases that a resumed QoS 2 session needs
+    /// first.
     pub(super) fn new(
         link: &'a Running,
         terms: Terms,
-        caution: &'a mut Caution,
+        limits: &'a mut SendLimits,
         contests: &'a Contests,
         out: &mut BytesMut,
     ) -> Self {
@@ -103,7 +107,7 @@ impl<'a> Outbound<'a> {
         Self {
             link,
             terms,
-            caution,
+            limits,
             contests,
             encoder: Encoder::new(link, terms),
             window: Window::default(),
@@ -125,8 +129,7 @@ impl<'a> Outbound<'a> {
     }
 
     fn is_single(&self) -> bool {
-        self.caution.single_until > 0
-            && self.link.outbox.first_sequence() < self.caution.single_until
+        self.limits.single_until > 0 && self.link.outbox.first_sequence() < self.limits.single_until
     }
 
     /// The number of further messages that may be in flight.
@@ -153,10 +156,11 @@ impl<'a> Outbound<'a> {
         }
     }
 
-    /// When the throttle allows the next message, if one waits and has a place.
+    /// Returns the time at which the throttle allows the next message, if one waits and the window
+    /// has room.
     pub(super) fn publish_at(&self) -> Option<Duration> {
         let may_send = self.window.due_count() > 0 && self.free_places() > 0;
-        may_send.then(|| self.caution.throttle.ready_at())
+        may_send.then(|| self.limits.throttle.ready_at())
     }
 
     /// Appends the PUBLISH of the messages that are due to `out`, and calls `on_sent` with each.
@@ -188,7 +192,7 @@ impl<'a> Outbound<'a> {
                 }
             };
             on_sent(message);
-            let sample = self.caution.throttle.send(now);
+            let sample = self.limits.throttle.send(now);
             if packet_id.is_none() {
                 alias.inspect(|definition| self.encoder.aliases.confirm(*definition));
                 self.unwritten.push(record);
@@ -211,9 +215,10 @@ impl<'a> Outbound<'a> {
         }
     }
 
-    /// The large transfer for which the oldest message in flight waits. That is the message itself, or an inbound
-    /// packet ahead of its acknowledgement, of which `arrived_bytes` are read. `moved_at` is the last time at which
-    /// the socket took or gave a part of a large packet.
+    /// Returns the large transfer for which the oldest message in flight waits. The transfer is
+    /// either the message itself, or an inbound packet ahead of the acknowledgement, of which
+    /// `arrived_bytes` are read. `moved_at` is the last time at which a part of a large packet
+    /// moved through the socket.
     pub(super) fn transit(&self, moved_at: Duration, arrived_bytes: usize) -> Option<Transit> {
         let (sequence, bytes, began_at, since) = match self.unwritten.first() {
             Some(first) => {
@@ -242,7 +247,7 @@ impl<'a> Outbound<'a> {
         })
     }
 
-    /// All that was published is written.
+    /// Confirms the QoS 0 messages, once all encoded bytes are written.
     pub(super) fn written(&mut self) {
         for record in std::mem::take(&mut self.unwritten) {
             self.accept(&record);
@@ -250,7 +255,7 @@ impl<'a> Outbound<'a> {
     }
 
     fn accept(&mut self, record: &Outgoing) {
-        self.caution.throttle.accept(self.link.remote.env.now());
+        self.limits.throttle.accept(self.link.remote.env.now());
         let confirmed = self.window.accept(record);
         self.confirm(&confirmed);
     }
@@ -261,7 +266,7 @@ impl<'a> Outbound<'a> {
                 continue;
             };
             self.contests.note_confirmed(&message.topic);
-            // The other addresses have had a refill's deletion, or have it on their lists.
+            // The other addresses have already received or listed a refill's deletion.
             if record.source.offset != NO_OFFSET
                 && may_delete(&message.payload, &message.properties)
             {
@@ -283,7 +288,8 @@ impl<'a> Outbound<'a> {
         self.forget(record);
     }
 
-    /// `how` completes the words "the remote".
+    /// Sets a message aside, with the later messages of the same topic. `how` completes the words
+    /// "the remote".
     fn set_aside(&mut self, record: &Outgoing, how: &str) {
         let outbox = &self.link.outbox;
         outbox.reject(&[record.sequence], &format!("the remote {how}"));
@@ -294,7 +300,7 @@ impl<'a> Outbound<'a> {
         }
     }
 
-    /// The remote can never take a message as it is.
+    /// Sets aside or skips a message that the remote can never accept.
     fn give_up(&mut self, record: &Outgoing, why: Skip, how: &str) {
         if sets_aside(&self.link.remote.spec) {
             self.set_aside(record, how);
@@ -317,12 +323,12 @@ impl<'a> Outbound<'a> {
 
     fn slow_down(&mut self, sample: Sample) {
         let now = self.now();
-        if let Some(rate) = self.caution.throttle.slow_down(sample, now) {
+        if let Some(rate) = self.limits.throttle.slow_down(sample, now) {
             tracing::debug!(link = %self.link.name, rate, "link slows down for its remote");
         }
     }
 
-    /// Takes a PUBACK, PUBREC or PUBCOMP. A PUBREL goes to `out`.
+    /// Handles a PUBACK, PUBREC or PUBCOMP. A resulting PUBREL is appended to `out`.
     pub(super) fn acknowledged(
         &mut self,
         kind: AckKind,
@@ -366,15 +372,15 @@ impl<'a> Outbound<'a> {
         } else if sets_aside(&self.link.remote.spec) {
             self.set_aside(&record, &how);
         } else {
-            // Nothing behind it is sent again and again while it is retried.
-            self.caution.single_until = self.caution.single_until.max(record.sequence + 1);
+            // The message is retried alone, so that later messages are not resent with each retry.
+            self.limits.single_until = self.limits.single_until.max(record.sequence + 1);
             self.count_overtaking(&record);
             return Err(rejected(&record, &how));
         }
         Ok(())
     }
 
-    /// MQTT cannot recall what is in flight behind a rejected message.
+    /// Counts the messages in flight after a rejected message, which MQTT cannot recall.
     fn count_overtaking(&mut self, rejected: &Outgoing) {
         let mut count = 0;
         let counted = self.counted_attempts;
@@ -399,13 +405,13 @@ impl<'a> Outbound<'a> {
         flights.filter_map(|flight| self.window.record_of(flight.attempt))
     }
 
-    /// When [`Outbound::wake`] has something to do.
+    /// Returns the time at which [`Outbound::wake`] has work.
     pub(super) fn due_at(&self) -> Option<Duration> {
         let times = [self.flights.deadline(), self.window.next_rest_end()];
         times.into_iter().flatten().min()
     }
 
-    /// Ends the rests and the flights whose time is over. A PUBREL goes to `out`.
+    /// Ends the expired pauses and the overdue flights. A resulting PUBREL is appended to `out`.
     pub(super) fn wake(&mut self, now: Duration, out: &mut BytesMut) -> Result<(), Failure> {
         self.window.end_rests(now);
         while let Some(flight) = self.flights.take_overdue(now) {
@@ -428,7 +434,8 @@ impl<'a> Outbound<'a> {
         Ok(())
     }
 
-    /// The remote has closed the connection, perhaps to reject a message in flight. Returns the failure to show.
+    /// Handles a close by the remote, which may be the rejection of a message in flight. Returns
+    /// the failure to show.
     pub(super) fn closed(&mut self, reason: Option<ReasonCode>, failure: Failure) -> Failure {
         if reason.is_some_and(is_throttling) {
             let newest = self.flights.iter().last().map(|flight| flight.sample);
@@ -443,18 +450,18 @@ impl<'a> Outbound<'a> {
         let Some((first, last)) = first.zip(last) else {
             return failure;
         };
-        let (suspect, closes) = self.caution.suspect;
+        let (suspect, closes) = self.limits.suspect;
         let closes = if suspect == first.sequence {
             closes.saturating_add(1)
         } else {
             1
         };
-        self.caution.suspect = (first.sequence, closes);
+        self.limits.suspect = (first.sequence, closes);
         if !self.is_single() {
             let names_message =
                 |code| code == ReasonCode::NOT_AUTHORIZED || is_final(code).is_some();
             if closes >= CLOSES_MAX || reason.is_some_and(names_message) {
-                self.caution.single_until = last + 1;
+                self.limits.single_until = last + 1;
             }
             return failure;
         }

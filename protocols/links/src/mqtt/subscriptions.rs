@@ -1,5 +1,5 @@
-//! Brings the subscriptions of the remote's session up to `--in`. A denied filter is asked for again later, and
-//! `--out` goes on meanwhile.
+//! Makes the subscriptions of the remote's session match `--in`. A denied filter is requested again
+//! later, and `--out` continues meanwhile.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -17,16 +17,16 @@ use crate::{
     LinkSpec, checkpoint::QOS_UNKNOWN, failure::Failure, running::Running, spec::prefixed,
 };
 
-/// The filters of one packet. AWS IoT closes the connection at more.
+/// The most filters in one packet. AWS IoT closes the connection at more.
 const FILTERS_MAX: usize = 8;
-/// The time that the remote has for a SUBACK or an UNSUBACK, while it sends no message.
+/// The time that a remote that sends no messages has for a SUBACK or an UNSUBACK.
 const ANSWER_WAIT: Duration = Duration::from_secs(30);
 /// The pause before a denied filter is asked for again.
 const DENIED_PAUSE: Duration = Duration::from_secs(30);
-/// A remote that closes the connection at a SUBSCRIBE this often in a row denies it.
+/// The number of consecutive closes at a SUBSCRIBE that counts as a denial.
 const CLOSES_MAX: u32 = 3;
 
-/// A filter at the remote, and when the remote is to send its retained messages.
+/// A filter at the remote, with the filter's Retain Handling option.
 pub(super) type Filter = (String, RetainHandling);
 
 /// The SUBSCRIBEs that are not answered, by packet id.
@@ -39,7 +39,8 @@ pub(super) struct Subscriptions<'a> {
     /// The number of unanswered UNSUBSCRIBEs.
     unsubscribing: usize,
     denied: Vec<Filter>,
-    /// The filters that are asked for only at this time, so that the session's queued messages arrive first.
+    /// A time, and the filters that are requested only then, so that the session's queued messages
+    /// arrive first.
     postponed: Option<(Duration, Vec<Filter>)>,
     /// The deadline of the answers, or else the time to ask for the denied filters again.
     due_at: Option<Duration>,
@@ -47,7 +48,7 @@ pub(super) struct Subscriptions<'a> {
     closes: &'a mut u32,
 }
 
-/// The filters of `--in` as the remote has them, with their QoS.
+/// Returns the QoS of each filter of `--in`, with the remote's prefix.
 pub(super) fn wanted(spec: &LinkSpec) -> BTreeMap<String, u8> {
     let filters = prefixed(&spec.remote_prefix, &spec.inbound).into_iter();
     filters.map(|filter| (filter, qos(spec).bits())).collect()
@@ -58,7 +59,7 @@ fn topic_filter(filter: &str) -> Result<TopicFilter, Failure> {
     TopicFilter::parse(text).map_err(Failure::blocked)
 }
 
-/// The packet ids for subscriptions. The one before them is that of the state topic.
+/// The packet ids for subscriptions. The preceding id belongs to the state topic.
 fn packet_ids() -> impl DoubleEndedIterator<Item = PacketId> {
     (FIRST_SETUP_ID + 1..=u16::MAX).filter_map(PacketId::new)
 }
@@ -137,7 +138,7 @@ impl<'a> Subscriptions<'a> {
         }
     }
 
-    /// Appends to `out` what a new connection has to change in the session.
+    /// Appends to `out` the SUBSCRIBEs and UNSUBSCRIBEs that a new connection needs.
     pub(super) fn begin(&mut self, terms: &Terms, out: &mut BytesMut) -> Result<(), Failure> {
         let link = self.link;
         let version = terms.peer.version;
@@ -157,7 +158,7 @@ impl<'a> Subscriptions<'a> {
             // Each SUBSCRIBE of 3.1.1 brings the retained messages again.
             let retained = match known.get(filter) {
                 Some(old) if old == qos && !version.is_v5() => continue,
-                // The check of a new remote has subscribed there, without its retained messages.
+                // The connection test may have subscribed without requesting the retained messages.
                 None | Some(&QOS_UNKNOWN) => RetainHandling::Send,
                 Some(_) => RetainHandling::SendIfNew,
             };
@@ -231,7 +232,7 @@ impl<'a> Subscriptions<'a> {
         Ok(())
     }
 
-    /// Whether the remote sends the link its messages of a topic there.
+    /// Whether a granted filter matches a remote topic.
     pub(super) fn covers(&self, wanted: &[String], topic: &str) -> bool {
         let is_denied = |filter| self.denied.iter().any(|(denied, _)| denied == filter);
         let matches = |filter: &&String| mainstem_broker_mapping::topic::matches(filter, topic);
@@ -241,14 +242,15 @@ impl<'a> Subscriptions<'a> {
             .any(|filter| !is_denied(filter))
     }
 
-    /// The answers may be behind messages that are arriving, or that the link cannot read yet.
+    /// Extends the deadline, because the answers may follow messages that are arriving or that the
+    /// link cannot read yet.
     pub(super) fn note_progress(&mut self) {
         if !self.is_settled() {
             self.note_change();
         }
     }
 
-    /// The remote has closed the connection.
+    /// Counts a close by the remote if a SUBSCRIBE is unanswered.
     pub(super) fn note_close(&mut self) {
         *self.closes += u32::from(!self.requests.is_empty());
     }
@@ -258,7 +260,7 @@ impl<'a> Subscriptions<'a> {
         self.due_at.into_iter().chain(postponed).min()
     }
 
-    /// Does what is due by `now`.
+    /// Requests the postponed and denied filters that are due. Fails if an answer is overdue.
     pub(super) fn wake(&mut self, now: Duration, out: &mut BytesMut) -> Result<(), Failure> {
         if let Some((_, filters)) = self.postponed.take_if(|(until, _)| *until <= now) {
             self.requests = Requests::send(&self.link.remote.spec, &filters, out)?;

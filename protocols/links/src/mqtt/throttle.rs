@@ -1,7 +1,7 @@
-//! The rate at which a remote takes messages, learnt from its rejections and its silences. Pure.
+//! Learns the rate at which a remote accepts messages. This module does no I/O.
 //!
-//! There is no limit until the first of those. Each one cuts the rate to below what the remote has accepted, and
-//! each acknowledgement raises it a little.
+//! There is no limit until the remote throttles or discards a message. Each such event cuts the
+//! rate to below the accepted rate, and each acknowledgement raises the rate a little.
 
 use std::time::Duration;
 
@@ -14,12 +14,13 @@ const MEASURABLE_FROM: f64 = 20.0;
 /// An acknowledgement adds this to the rate, which so grows by 5 % in a second. While the limit is not known, each
 /// acknowledgement adds 1.
 const RAISE: f64 = 0.05;
-/// The rate meets an unchanged limit again within this time, so after it the limit is not known.
+/// The time after a cut from which the limit counts as unknown. The rate would have met an
+/// unchanged limit again by then.
 const SEARCH_AFTER: Duration = Duration::from_secs(15);
-/// After an idle time, the link sends this much of its rate at once.
+/// After an idle time, the link may send the messages of this duration at once.
 const BURST: Duration = Duration::from_millis(20);
 
-/// When a message was sent, and how many the remote accepted in a second then.
+/// The send time of a message, and the messages per second that the remote accepted at that time.
 #[derive(Clone, Copy)]
 pub(super) struct Sample {
     pub(super) sent_at: Duration,
@@ -32,13 +33,13 @@ pub(super) struct Throttle {
     is_searching: bool,
     ready_at: Duration,
     cut_at: Option<Duration>,
-    /// The present second, and the acknowledgements in it and in the one before.
+    /// The current second. `counts` holds the acknowledgements of this second and the previous one.
     second: u64,
     counts: [u32; 2],
 }
 
 impl Throttle {
-    /// When the next message may be sent.
+    /// Returns the earliest time for the next message.
     pub(super) fn ready_at(&self) -> Duration {
         self.ready_at
     }
@@ -73,8 +74,8 @@ impl Throttle {
         }
     }
 
-    /// The remote has not taken the message of `sample`. Returns the new rate, unless a cut since its sending
-    /// has answered that already.
+    /// Cuts the rate because the remote did not accept the message of `sample`. Returns the new
+    /// rate, or `None` if the rate was already cut after that message was sent.
     pub(super) fn slow_down(&mut self, sample: Sample, now: Duration) -> Option<f64> {
         if self.cut_at.is_some_and(|at| sample.sent_at <= at) {
             return None;

@@ -1,5 +1,6 @@
-//! What a topic needs that is in both `--in` and `--out`: a remote without No Local returns the link's own
-//! messages, and any remote may return a retained message that is older than the site's. Pure.
+//! The state for topics that are in both `--in` and `--out`. A remote without No Local returns the
+//! link's own messages, which [`Echoes`] recognises. Any remote may return a retained message that
+//! is older than the site's, which [`Contests`] detects. This module does no I/O.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,24 +11,26 @@ use parking_lot::Mutex;
 
 use crate::loops::fold;
 
-/// An echo that has not come by then is not expected any more, since it would hide an equal message.
+/// The time for which an echo is expected. An expectation that stayed would hide an equal message.
 const ECHO_WAIT: Duration = Duration::from_secs(60);
 const ECHOES_MAX: usize = 100_000;
 
 /// The messages that a remote of MQTT 3.1.1 without the bridge bit is going to return.
 #[derive(Debug, Default)]
 pub(super) struct Echoes {
-    /// The hash of each message's local topic and payload, with its number.
+    /// The hash of each message's local topic and payload, with the message's number.
     expected: BTreeSet<(u64, u64)>,
-    /// The hash and the time of sending of each message, by its number.
+    /// The hash and the send time of each message, by number.
     by_age: BTreeMap<u64, (u64, Duration)>,
     next_number: u64,
-    /// An echo of an earlier connection may have waited in the remote's session until then.
+    /// The start of the current connection. An earlier echo may have waited in the remote's session
+    /// until this time.
     connected_at: Duration,
 }
 
-/// The local topics whose retained message has arrived from the remote, and waits to be stored. Each has the
-/// number of such arrivals, and of the site's retained messages that the remote has confirmed meanwhile.
+/// The local topics whose retained message has arrived from the remote and waits to be stored. Each
+/// topic has the number of such arrivals, and the number of the site's retained messages that the
+/// remote has confirmed meanwhile.
 #[derive(Default)]
 pub(super) struct Contests(Mutex<BTreeMap<String, (usize, u64)>>);
 
@@ -50,7 +53,7 @@ impl Echoes {
         self.next_number += 1;
     }
 
-    /// Returns whether a message was expected as an echo, which it then no longer is.
+    /// Returns whether a message was expected as an echo, and removes the expectation.
     pub(super) fn take(&mut self, topic: &str, payload: &[u8], now: Duration) -> bool {
         self.forget_old(now);
         if self.expected.is_empty() {
@@ -78,7 +81,7 @@ impl Echoes {
 // === impl Contests ===
 
 impl Contests {
-    /// A retained message has arrived. The result is for [`Contests::end`].
+    /// Records the arrival of a retained message. Returns the argument for [`Contests::end`].
     pub(super) fn begin(&self, topic: &str) -> u64 {
         let mut all = self.0.lock();
         let (arrivals, confirmed) = all.entry(topic.to_owned()).or_default();
@@ -86,14 +89,14 @@ impl Contests {
         *confirmed
     }
 
-    /// The remote has confirmed a retained message of the site.
+    /// Records that the remote has confirmed a retained message of the site.
     pub(super) fn note_confirmed(&self, topic: &str) {
         if let Some((_, confirmed)) = self.0.lock().get_mut(topic) {
             *confirmed += 1;
         }
     }
 
-    /// Returns whether the site has replaced the remote's message since that arrived.
+    /// Returns whether the site has replaced the remote's message since the message arrived.
     pub(super) fn end(&self, topic: &str, begun: u64) -> bool {
         let mut all = self.0.lock();
         let Some((arrivals, confirmed)) = all.get_mut(topic) else {

@@ -1,8 +1,9 @@
-//! The messages that a connection has taken and the remote has not confirmed, by topic. Pure.
+//! The unconfirmed messages of one connection, by topic. This module does no I/O.
 //!
-//! The window stays full, so later messages of a topic are in flight when the remote rejects or discards one.
-//! Then that message and all later ones of its topic are sent again, and none is confirmed before it (I-LINK-6).
-//! A message that fails repeatedly rests and then goes alone, while other topics go on.
+//! The window stays full, so later messages of a topic are in flight when the remote rejects or
+//! discards a message. The failed message and all later ones of the topic are then resent, and are
+//! confirmed in order (I-LINK-6). A message that fails repeatedly is resent alone after a pause,
+//! while other topics continue.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -12,7 +13,7 @@ use std::{
 
 use crate::outbox::Outgoing;
 
-/// The rest of a message after its second failure. It doubles with each further one.
+/// The pause after a message's second failure. The pause doubles with each further failure.
 const REST_MIN: Duration = Duration::from_millis(250);
 const REST_MAX: Duration = Duration::from_secs(4);
 
@@ -21,7 +22,7 @@ enum Stage {
     Waiting,
     /// In flight, as the attempt of this number.
     Sent(u64),
-    /// Acknowledged, while an earlier message of its topic is not.
+    /// The message is acknowledged, but an earlier message of the topic is not.
     Accepted,
 }
 
@@ -37,7 +38,7 @@ struct Entry {
 
 /// The entries of one topic.
 #[derive(Default)]
-struct Lane {
+struct TopicOrder {
     sequences: VecDeque<u64>,
     /// The message that goes alone. Later messages of the topic wait until this one has ended.
     blocker: Option<u64>,
@@ -53,10 +54,10 @@ pub(super) struct Attempt {
 #[derive(Default)]
 pub(super) struct Window {
     entries: BTreeMap<u64, Entry>,
-    lanes: BTreeMap<String, Lane>,
+    topics: BTreeMap<String, TopicOrder>,
     /// The waiting messages that may be sent.
     due: BTreeSet<u64>,
-    /// The blockers, each behind the end of its rest.
+    /// The end of each blocker's pause, with the blocker's sequence.
     resting: BTreeSet<(Duration, u64)>,
     attempts: u64,
     /// The number of acknowledgements so far.
@@ -66,9 +67,9 @@ pub(super) struct Window {
 impl Window {
     pub(super) fn push(&mut self, record: Arc<Outgoing>) {
         let sequence = record.sequence;
-        let lane = self.lanes.entry(record.order_key().into()).or_default();
-        lane.sequences.push_back(sequence);
-        if lane.blocker.is_none() {
+        let order = self.topics.entry(record.order_key().into()).or_default();
+        order.sequences.push_back(sequence);
+        if order.blocker.is_none() {
             self.due.insert(sequence);
         }
         let entry = Entry {
@@ -85,7 +86,7 @@ impl Window {
         self.due.len()
     }
 
-    /// The oldest message that may be sent. It counts as in flight from now on.
+    /// Returns the oldest message that may be sent, and counts the message as in flight.
     pub(super) fn send_next(&mut self) -> Option<(Attempt, Arc<Outgoing>)> {
         let sequence = self.due.pop_first()?;
         let entry = self.entries.get_mut(&sequence)?;
@@ -95,13 +96,14 @@ impl Window {
         Some((Attempt { sequence, number }, entry.record.clone()))
     }
 
-    /// The message of an attempt, unless the window has gone back behind that attempt.
+    /// Returns the message of an attempt, or `None` if the attempt is outdated.
     pub(super) fn record_of(&self, attempt: Attempt) -> Option<Arc<Outgoing>> {
         let entry = self.entries.get(&attempt.sequence)?;
         (entry.stage == Stage::Sent(attempt.number)).then(|| entry.record.clone())
     }
 
-    /// The remote has acknowledged a message. Returns the messages that are confirmed by this.
+    /// Records the remote's acknowledgement of a message. Returns the messages that are now
+    /// confirmed.
     pub(super) fn accept(&mut self, record: &Outgoing) -> Vec<Arc<Outgoing>> {
         self.accepted += 1;
         if let Some(entry) = self.entries.get_mut(&record.sequence) {
@@ -110,14 +112,14 @@ impl Window {
         self.pass(record)
     }
 
-    /// A message will not be sent any more. Returns the messages that are confirmed by this.
+    /// Removes a message that will not be sent again. Returns the messages that are now confirmed.
     pub(super) fn remove(&mut self, record: &Outgoing) -> Vec<Arc<Outgoing>> {
         self.entries.remove(&record.sequence);
         self.due.remove(&record.sequence);
-        if let Some(lane) = self.lanes.get_mut(&*record.order_key())
-            && let Ok(place) = lane.sequences.binary_search(&record.sequence)
+        if let Some(order) = self.topics.get_mut(&*record.order_key())
+            && let Ok(place) = order.sequences.binary_search(&record.sequence)
         {
-            lane.sequences.remove(place);
+            order.sequences.remove(place);
         }
         self.pass(record)
     }
@@ -125,42 +127,42 @@ impl Window {
     fn pass(&mut self, ended: &Outgoing) -> Vec<Arc<Outgoing>> {
         let topic = ended.order_key();
         let mut confirmed = Vec::new();
-        let Some(lane) = self.lanes.get_mut(&*topic) else {
+        let Some(order) = self.topics.get_mut(&*topic) else {
             return confirmed;
         };
-        if lane.blocker == Some(ended.sequence) {
-            lane.blocker = None;
-            let sequences = lane.sequences.iter();
+        if order.blocker == Some(ended.sequence) {
+            order.blocker = None;
+            let sequences = order.sequences.iter();
             self.due
                 .extend(sequences.filter(|later| **later > ended.sequence));
         }
-        while let Some(first) = lane.sequences.front()
+        while let Some(first) = order.sequences.front()
             && self.entries[first].stage == Stage::Accepted
         {
             confirmed.extend(self.entries.remove(first).map(|entry| entry.record));
-            lane.sequences.pop_front();
+            order.sequences.pop_front();
         }
-        if lane.sequences.is_empty() {
-            self.lanes.remove(&*topic);
+        if order.sequences.is_empty() {
+            self.topics.remove(&*topic);
         }
         confirmed
     }
 
-    /// A message and the later ones of its topic.
+    /// Returns a message and the later messages of the same topic.
     pub(super) fn from(&self, record: &Outgoing) -> Vec<Arc<Outgoing>> {
-        let lane = self.lanes.get(&*record.order_key());
-        let sequences = lane.into_iter().flat_map(|lane| &lane.sequences);
+        let order = self.topics.get(&*record.order_key());
+        let sequences = order.into_iter().flat_map(|order| &order.sequences);
         let later = sequences.filter(|sequence| **sequence >= record.sequence);
         later
             .map(|sequence| self.entries[sequence].record.clone())
             .collect()
     }
 
-    /// Has a failed message sent again, with the later ones of its topic. Returns how often it has failed while
-    /// other messages passed.
+    /// Schedules a failed message and the later messages of the same topic to be resent. Returns
+    /// how often the message has failed while other messages passed.
     pub(super) fn go_back(&mut self, record: &Outgoing, now: Duration) -> u32 {
-        let lane = self.lanes.get_mut(&*record.order_key());
-        let Some((lane, failed)) = lane.zip(self.entries.get_mut(&record.sequence)) else {
+        let order = self.topics.get_mut(&*record.order_key());
+        let Some((order, failed)) = order.zip(self.entries.get_mut(&record.sequence)) else {
             return 0;
         };
         failed.failures += 1;
@@ -168,13 +170,13 @@ impl Window {
         failed.accepted_then = self.accepted;
         let failures = failed.failures;
         let own_failures = failed.own_failures;
-        lane.blocker = (failures > 1).then_some(record.sequence);
-        if lane.blocker.is_some() {
+        order.blocker = (failures > 1).then_some(record.sequence);
+        if order.blocker.is_some() {
             let rest = REST_MIN.saturating_mul(2u32.saturating_pow(failures - 2));
             self.resting
                 .insert((now + rest.min(REST_MAX), record.sequence));
         }
-        for sequence in lane
+        for sequence in order
             .sequences
             .iter()
             .filter(|sequence| **sequence >= record.sequence)
@@ -182,7 +184,7 @@ impl Window {
             if let Some(entry) = self.entries.get_mut(sequence) {
                 entry.stage = Stage::Waiting;
             }
-            if lane.blocker.is_some() {
+            if order.blocker.is_some() {
                 self.due.remove(sequence);
             } else {
                 self.due.insert(*sequence);
@@ -202,8 +204,8 @@ impl Window {
         {
             let entry = self.entries.get(&sequence);
             let waiting = entry.filter(|entry| entry.stage == Stage::Waiting);
-            let lane = waiting.and_then(|entry| self.lanes.get(&*entry.record.order_key()));
-            if lane.is_some_and(|lane| lane.blocker == Some(sequence)) {
+            let order = waiting.and_then(|entry| self.topics.get(&*entry.record.order_key()));
+            if order.is_some_and(|order| order.blocker == Some(sequence)) {
                 self.due.insert(sequence);
             }
         }

@@ -1,7 +1,8 @@
 //! The records between the log and the remote's acknowledgement.
 //!
-//! The records stand in one [`queue`], in the order of sending. The reader of the log fills the queue, the
-//! transport takes from it and reports what the remote has answered, and `set_aside/` takes the rejected ones.
+//! The records stand in one [`queue`], in the order of sending. The reader of the log fills the
+//! queue, the transport takes records and reports the remote's answers, and `set_aside/` takes the
+//! rejected records.
 
 mod queue;
 mod record;
@@ -31,13 +32,13 @@ use crate::{
     selection::Selection,
 };
 
-/// The log is not read while the queue has this many entries,
+/// Reading of the log pauses while the queue has this many entries.
 const ENTRIES_MAX: usize = 65_536;
-/// or this many bytes of unacknowledged records,
+/// Reading pauses while the queue has this many bytes of unacknowledged records.
 const BYTES_MAX: usize = 16 << 20;
-/// or this many bytes of records that the transport has not taken.
+/// Reading pauses while the queue has this many bytes of records that the transport has not taken.
 const READ_AHEAD_BYTES: usize = 512 << 10;
-/// One call takes records until they have this many bytes.
+/// The bytes after which one call stops taking records.
 const TAKE_BYTES: usize = 1 << 20;
 /// The longest time for which the end of a retry holds up other records.
 const GATE_WAIT: Duration = Duration::from_secs(3);
@@ -106,7 +107,7 @@ impl Outbox {
         self.filled.notify_one();
     }
 
-    /// Waits for the next records, at least one and at most `max`. Cancelling it loses nothing.
+    /// Waits for the next records, at least one and at most `max`. The future is cancel-safe.
     pub(crate) async fn take(&self, max: usize) -> Result<Vec<Arc<Outgoing>>, Failure> {
         let env = self.selection.node.env();
         loop {
@@ -180,7 +181,7 @@ impl Outbox {
         Ok(taken)
     }
 
-    /// The remote has acknowledged these.
+    /// Records that the remote has acknowledged the records with these sequences.
     pub(crate) fn confirm(&self, sequences: impl IntoIterator<Item = u64>) {
         self.change(|queue| {
             sequences
@@ -190,7 +191,7 @@ impl Outbox {
         self.emptied.notify_one();
     }
 
-    /// This record can never pass.
+    /// Skips a record that can never be copied.
     pub(crate) fn skip(&self, sequence: u64, why: Skip) {
         self.change(|queue| queue.settle(sequence, Some(why)));
         self.emptied.notify_one();
@@ -212,12 +213,12 @@ impl Outbox {
         found.map(|record| record.sequence)
     }
 
-    /// A connection has ended: the next one takes all that is unacknowledged again (I-LINK-2).
+    /// Makes the next connection take all unacknowledged records again (I-LINK-2).
     pub(crate) fn rewind(&self) {
         self.queue.lock().rewind();
     }
 
-    /// Whether only the link's rates keep it from sending.
+    /// Whether only the rate limits keep the link from sending.
     pub(crate) fn is_paced(&self, now: Duration) -> bool {
         let queue = self.queue.lock();
         queue.next == queue.first && queue.ready_at > now
@@ -242,7 +243,7 @@ impl Outbox {
         topics.collect()
     }
 
-    /// All records below this sequence have ended.
+    /// Returns the sequence below which all records have ended.
     pub(crate) fn first_sequence(&self) -> u64 {
         self.queue.lock().first
     }
@@ -270,8 +271,8 @@ impl Outbox {
         }
     }
 
-    /// The number of unacknowledged records, and the timestamp of the first. A retained message counts as
-    /// of `created_ms`.
+    /// Returns the number of unacknowledged records, and the timestamp of the first. A retained
+    /// message counts with the timestamp `created_ms`.
     pub(crate) fn backlog(&self, created_ms: i64) -> (u64, Option<i64>) {
         let queue = self.queue.lock();
         let since = match queue.entries.front() {
@@ -285,13 +286,14 @@ impl Outbox {
 
 /// The records that are set aside.
 impl Outbox {
-    /// The remote has rejected records. They are to be set aside, with the later ones of their order keys (I-LINK-6).
+    /// Parks records that the remote has rejected, and the later records of the same order keys, to
+    /// be set aside (I-LINK-6).
     pub(crate) fn reject(&self, sequences: &[u64], reason: &str) {
         self.change(|queue| queue.reject(sequences, reason));
         self.emptied.notify_one();
     }
 
-    /// The first parked records with their reasons, up to about [`TAKE_BYTES`].
+    /// Returns the first parked records, each with a reason, up to about [`TAKE_BYTES`].
     pub(crate) fn parked(&self) -> Vec<(Arc<Outgoing>, Arc<str>)> {
         let queue = self.queue.lock();
         let mut bytes = 0;
@@ -306,7 +308,7 @@ impl Outbox {
         parked.collect()
     }
 
-    /// These parked records are set aside durably, so the position may pass them.
+    /// Lets the position pass parked records that are now set aside durably.
     pub(crate) fn pass_parked<'a>(&self, records: impl Iterator<Item = &'a Outgoing>) {
         self.change(|queue| {
             for record in records {
@@ -318,13 +320,13 @@ impl Outbox {
         self.emptied.notify_one();
     }
 
-    /// Records of these order keys were set aside by an earlier run of the link.
+    /// Holds the order keys whose records an earlier run of the link has set aside.
     pub(crate) fn hold(&self, keys: impl Iterator<Item = String>) {
         self.queue.lock().held.extend(keys);
     }
 
-    /// Lets the records of `keys` go to the remote again, of which none is set aside any more. Returns the keys
-    /// that stay held, because one of their records is parked.
+    /// Stops holding `keys`, which have no set-aside records left. Returns the keys that stay held
+    /// because of a parked record.
     pub(crate) fn release(&self, keys: BTreeSet<String>) -> BTreeSet<String> {
         let mut queue = self.queue.lock();
         let mut kept = BTreeSet::new();
@@ -338,7 +340,8 @@ impl Outbox {
         kept
     }
 
-    /// Adds set-aside records for another try. They include the last ones of the order keys in `ending`.
+    /// Adds set-aside records for another try. `ending` holds the order keys whose last set-aside
+    /// record is among `records`.
     pub(crate) fn push_retried(&self, records: Vec<Outgoing>, ending: BTreeSet<String>) {
         let until = self.selection.node.env().now() + GATE_WAIT;
         self.change(|queue| {
@@ -355,7 +358,7 @@ impl Outbox {
         self.filled.notify_one();
     }
 
-    /// The retried records have ended, so no live record waits for them.
+    /// Releases the live records that waited for the retried records to end.
     pub(crate) fn open_gate(&self) {
         self.queue.lock().gate = Gate::default();
         self.filled.notify_one();

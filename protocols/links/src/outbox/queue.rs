@@ -1,7 +1,7 @@
-//! The queue of an outbox. Pure.
+//! The queue of an outbox. This module does no I/O.
 //!
-//! Positions move as entries leave its front, so they pass nothing that is still open (I-LINK-1), whatever order
-//! the acknowledgements have.
+//! Positions advance only as entries leave the front of the queue. A position therefore never
+//! passes an open record (I-LINK-1), in whatever order the acknowledgements arrive.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -21,12 +21,13 @@ use crate::{
 /// The reason of a record that the remote has not rejected itself.
 pub(crate) const FOLLOWS_REJECTED: &str = "an earlier message of its topic is set aside";
 
-/// Keeps the transport from taking the next live record of some order keys, while their last set-aside records
-/// are in flight. A busy key would otherwise always have a new record set aside, and never go live.
+/// Keeps the transport from taking the next live record of some order keys while the last set-aside
+/// records of these keys are in flight. A busy key would otherwise always have a new record set
+/// aside, and never go live.
 #[derive(Default)]
 pub(super) struct Gate {
     pub(super) keys: BTreeSet<String>,
-    /// The sequence behind those last records.
+    /// The sequence after the last set-aside records.
     pub(super) from: u64,
     pub(super) until: Duration,
 }
@@ -37,11 +38,12 @@ pub(crate) enum Item {
     Record(Source, i64, Body),
     /// A retained message, which is sent besides the log.
     Retained(Source, Arc<Message>, Progress),
-    /// A record that was set aside, for another try. The queue gives it its sequence.
+    /// A set-aside record for another try. The queue assigns the sequence.
     Retried(Outgoing),
-    /// This many records from the source on cannot be sent. The log goes on at the offset.
+    /// A run of records that cannot be sent: the first record, the next offset to read, the reason
+    /// and the count.
     Lost(Source, Offset, Skip, u64),
-    /// Nothing is left to send below this.
+    /// A position below which nothing is left to send.
     Reached(Progress),
 }
 
@@ -56,17 +58,17 @@ pub(crate) enum Progress {
 
 /// The outcome of an [`Item::Retried`].
 pub(crate) enum Retry {
-    /// It is acknowledged or skipped.
+    /// The record is acknowledged or skipped.
     Ended,
-    /// The remote has rejected it again, for this reason.
+    /// The remote has rejected the record again, for this reason.
     Rejected(Arc<str>),
-    /// It is not sent, because of an earlier record or an operator.
+    /// The record is not sent, because of an earlier record or an operator.
     Withdrawn,
 }
 
 pub(super) enum Outcome {
     Pending(Arc<Outgoing>),
-    /// It is to be set aside for this reason, and is not durable there yet.
+    /// The record is to be set aside for this reason, and is not stored durably yet.
     Parked(Arc<Outgoing>, Arc<str>),
     Sent,
     Skipped(Source, Skip, u64),
@@ -88,19 +90,20 @@ pub(super) struct Queue {
     pub(super) sent: Sent,
     /// The number of the last refill that the remote has acknowledged.
     pub(super) refilled: u64,
-    /// When the rates allow the next record.
+    /// The time at which the rate limits allow the next record.
     pub(super) ready_at: Duration,
     /// The sequences of the parked records.
     pub(super) parked: BTreeSet<u64>,
-    /// The order keys that have parked or set-aside records. Later records of these are parked too.
+    /// The order keys that have parked or set-aside records. Later records of these keys are parked
+    /// too.
     pub(super) held: BTreeSet<String>,
     pub(super) gate: Gate,
-    /// The retried records that have left the queue's care, and the parked ones that an operator has skipped.
+    /// The outcomes of retried records, and of parked records that an operator has skipped.
     pub(super) retries: Vec<(Arc<Outgoing>, Retry)>,
 }
 
 impl Outcome {
-    /// The record, while the position must not pass it.
+    /// Returns the record as long as the position must not pass the record.
     pub(super) fn open(&self) -> Option<&Arc<Outgoing>> {
         match self {
             Self::Pending(record) | Self::Parked(record, _) => Some(record),
@@ -166,7 +169,7 @@ impl Queue {
         }
     }
 
-    /// Gives an open record its next outcome.
+    /// Replaces the outcome of an open record.
     pub(super) fn replace(&mut self, record: &Outgoing, outcome: Outcome) {
         let sequence = record.sequence;
         let bytes = record.body.queued_bytes();
@@ -182,7 +185,8 @@ impl Queue {
         self.entries[(sequence - self.first) as usize].1 = outcome;
     }
 
-    /// Ends a record. Without a reason to skip it, it is acknowledged, which ends no parked one.
+    /// Ends a record as skipped, or as acknowledged if `skip` is `None`. An acknowledgement does
+    /// not end a parked record.
     pub(super) fn settle(&mut self, sequence: u64, skip: Option<Skip>) {
         let record = match skip {
             Some(_) => self.outcome_at(sequence).and_then(Outcome::open),
@@ -199,7 +203,7 @@ impl Queue {
         }
     }
 
-    /// Parks a pending record, or returns it to those that are set aside.
+    /// Parks a pending record. A retried record instead goes back to the set-aside messages.
     pub(super) fn park(&mut self, record: Arc<Outgoing>, reason: Option<Arc<str>>) {
         if record.set_aside_as.is_some() {
             self.replace(&record, Outcome::Nothing);
@@ -223,8 +227,9 @@ impl Queue {
         matching.cloned().collect()
     }
 
-    /// Parks rejected records, which are sorted, and the later ones of their order keys that the transport has
-    /// taken. The others follow when it takes them.
+    /// Parks the rejected records, and the later records of the same order keys that the transport
+    /// has taken. The other records of these keys are parked when taken. `sequences` must be
+    /// sorted.
     pub(super) fn reject(&mut self, sequences: &[u64], reason: &str) {
         let reason = Arc::<str>::from(reason);
         let mut keys = BTreeSet::new();
@@ -258,7 +263,7 @@ impl Queue {
         now < *until && self.next >= *from && self.pending_at(self.next).is_some_and(waits)
     }
 
-    /// The next connection takes all pending records again.
+    /// Makes the next connection take all pending records again.
     pub(super) fn rewind(&mut self) {
         let parked = self.parked.iter();
         let parked = parked.filter_map(|sequence| self.outcome_at(*sequence)?.open());

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use mainstem_broker::Message;
 use mainstem_record::{EncodedRecord, Offset, PartitionId};
 
-/// The memory that a record takes besides its content.
+/// The memory that a record takes besides the content.
 const OVERHEAD_BYTES: usize = 128;
 
 /// The place at which a record is stored.
@@ -36,12 +36,13 @@ pub(crate) enum Body {
 /// A record to send.
 #[derive(Debug)]
 pub(crate) struct Outgoing {
-    /// Its place in the queue.
+    /// The record's position in the queue.
     pub(crate) sequence: u64,
     pub(crate) source: Source,
     pub(crate) timestamp_ms: i64,
     pub(crate) body: Body,
-    /// Its number among the messages that are set aside, if `link retry` has taken it from there.
+    /// The record's number among the set-aside messages. `None` unless `link retry` has enqueued
+    /// the record.
     pub(crate) set_aside_as: Option<u64>,
 }
 
@@ -56,7 +57,7 @@ impl fmt::Display for Source {
 // === impl Body ===
 
 impl Body {
-    /// The bytes of its content, which `max_bytes_per_second` limits.
+    /// The size of the content, which `max_bytes_per_second` limits.
     pub(super) fn content_bytes(&self) -> usize {
         match self {
             Self::Message(message) => {
@@ -81,8 +82,8 @@ impl Body {
 // === impl Outgoing ===
 
 impl Outgoing {
-    /// The name under which records keep their order when one of them is rejected: the MQTT topic, or the
-    /// Kafka topic with a slash and the key.
+    /// Returns the key within which records stay in order after a rejection: the MQTT topic, or the
+    /// Kafka topic with a slash and the record's key.
     pub(crate) fn order_key(&self) -> Cow<'_, str> {
         match &self.body {
             Body::Message(message) => Cow::Borrowed(&message.topic),
@@ -94,8 +95,8 @@ impl Outgoing {
         }
     }
 
-    /// Whether it waits behind a rejected record of its [`Outgoing::order_key`]. A Kafka record without a key
-    /// replaces no earlier one, so it does not.
+    /// Whether this record must wait for a rejected record of the same [`Outgoing::order_key`]. A
+    /// Kafka record without a key replaces no earlier record, and so does not wait.
     pub(crate) fn follows_rejected(&self) -> bool {
         !matches!(self.body, Body::Record(Record { key: None, .. }))
     }

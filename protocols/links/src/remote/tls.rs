@@ -55,7 +55,7 @@ impl TlsClient {
         Ok(Self::Rustls(TlsConnector::from(Arc::new(config))))
     }
 
-    /// This blocks.
+    /// Builds an OpenSSL client. This call blocks.
     pub(super) fn openssl(
         authorities: &[CertificateDer<'static>],
         identity: Option<&Identity>,

@@ -1,4 +1,5 @@
-//! Which messages of a link are set aside, by order key, and where their records are. Pure.
+//! The in-memory index of a link's set-aside messages. The index groups the messages by order key,
+//! and holds the offset of each message's record.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -6,7 +7,8 @@ use mainstem_record::Offset;
 
 use crate::api::SetAsideTopic;
 
-/// The bytes that a message counts against the link's bound beside its value. This bounds the index too.
+/// The bytes that a message counts against the link's bound besides the value. The overhead also
+/// bounds the index.
 pub(super) const OVERHEAD_BYTES: usize = 128;
 /// The most topics in a link's status.
 const TOPICS_SHOWN_MAX: usize = 100;
@@ -19,7 +21,7 @@ pub(super) struct Stored {
     pub(super) bytes: usize,
 }
 
-/// The messages of one order key, by rising number. It is never empty.
+/// The messages of one order key, by rising number. A group is never empty.
 struct Group {
     messages: VecDeque<Stored>,
     /// The reason of the remote's last rejection.
@@ -29,7 +31,8 @@ struct Group {
 #[derive(Default)]
 pub(super) struct Index {
     groups: BTreeMap<String, Group>,
-    /// The order keys that `link retry` is sending. One leaves when it is rejected again or goes live.
+    /// The order keys that `link retry` is sending. A key is removed when rejected again or when
+    /// the key goes live.
     pub(super) retried: BTreeSet<String>,
     pub(super) count: u64,
     pub(super) bytes: usize,
@@ -65,7 +68,7 @@ impl Index {
         }
     }
 
-    /// The remote has rejected a retried message again, so the retry of its order key ends.
+    /// Ends the retry of an order key, because the remote has rejected a retried message again.
     pub(super) fn reject(&mut self, key: &str, reason: &str) {
         if let Some(group) = self.groups.get_mut(key) {
             reason.clone_into(&mut group.reason);
@@ -95,7 +98,7 @@ impl Index {
         })
     }
 
-    /// The oldest message that is being retried, with its order key.
+    /// Returns the order key and the position of the oldest message that is being retried.
     pub(super) fn first_retried(&self) -> Option<(String, Stored)> {
         let firsts = self.retried.iter();
         let firsts = firsts.filter_map(|key| Some((key, *self.messages(key).next()?)));

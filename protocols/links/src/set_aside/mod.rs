@@ -1,17 +1,18 @@
 //! The messages that the remote has rejected, with `--on-reject set-aside`.
 //!
-//! One rejected message must not hold up a site, and the later messages of its topic must not overtake it
-//! (I-LINK-6). So the outbox parks it and holds its order key. This task writes parked records to
-//! `__link_set_aside`, and only then lets the position pass them.
+//! One rejected message must not hold up a site, and later messages of the same topic must not
+//! overtake the rejected one (I-LINK-6). So the outbox parks the message and holds the order key.
+//! This task writes parked records to `__link_set_aside`, and only then lets the position pass the
+//! records.
 //!
 //! ```text
 //! live ──rejected──► held ──link retry──► retried ──none is left──► live
 //!                      ▲──rejected again────┘
 //! ```
 //!
-//! A retry puts one read at a time back into the outbox, and deletes what the remote has acknowledged. New
-//! messages of the topic are set aside meanwhile. The topic goes live when its last deletion is durable, so no
-//! later owner can send an older message again.
+//! A retry puts one read at a time back into the outbox, and deletes the messages that the remote
+//! has acknowledged. New messages of the topic are set aside meanwhile. The topic goes live when
+//! the last deletion is durable, so no later owner can resend an older message.
 
 mod index;
 mod records;
@@ -55,8 +56,9 @@ pub(crate) struct SetAside {
     outbox: Arc<Outbox>,
     counters: Counters,
     index: Mutex<Index>,
-    /// Held for each change of the store, so that the index has the store's order.
-    turn: tokio::sync::Mutex<Retries>,
+    /// The progress of retries. The lock is held for each change of the store, so that the index
+    /// has the store's order.
+    retries: tokio::sync::Mutex<Retries>,
     /// The reason for which a parked record cannot be set aside.
     obstacle: Mutex<Option<Failure>>,
     /// Cancelled once the index is loaded.
@@ -103,7 +105,7 @@ impl SetAside {
             outbox,
             counters,
             index: Mutex::default(),
-            turn: tokio::sync::Mutex::default(),
+            retries: tokio::sync::Mutex::default(),
             obstacle: Mutex::default(),
             loaded: CancellationToken::new(),
         }
@@ -118,7 +120,7 @@ impl SetAside {
         self.obstacle.lock().clone()
     }
 
-    /// The number of messages, and their first topics.
+    /// Returns the number of set-aside messages, and the first topics.
     pub(crate) fn summary(&self) -> (u64, Vec<SetAsideTopic>) {
         let index = self.index.lock();
         (index.count, index.topics())
@@ -129,7 +131,7 @@ impl SetAside {
         Key { link_id, number }
     }
 
-    /// Never returns.
+    /// Loads the index, and then stores parked records and runs retries forever.
     pub(crate) async fn run(&self) {
         let mut failures = 0;
         loop {
@@ -161,7 +163,8 @@ impl SetAside {
         if !may_have_any || !self.store.exists() {
             return Ok(());
         }
-        // What an earlier run still has in flight is stored before this tombstone, or never.
+        // An earlier run's appends that are still in flight are stored before this tombstone, or
+        // never.
         let guard = self.ownership.guard()?;
         self.store.delete(guard.as_ref(), &[self.key(0)]).await?;
         let found = self.store.read_all(|key, offset, value| {
@@ -198,9 +201,10 @@ impl SetAside {
         Ok(())
     }
 
-    /// Does all that is due. Returns why a parked record cannot be set aside, if one cannot.
+    /// Deletes ended messages, stores parked records and continues retries. Returns the failure of
+    /// a parked record that cannot be set aside, if any.
     async fn step(&self) -> Result<Option<Failure>, Failure> {
-        let retries = &mut *self.turn.lock().await;
+        let retries = &mut *self.retries.lock().await;
         self.delete_ended(retries).await?;
         let obstacle = self.store_parked().await?;
         let drained = self.index.lock().drained();
@@ -293,8 +297,8 @@ impl SetAside {
         Ok(obstacle)
     }
 
-    /// Puts the next retried messages into the outbox. The read begins at the oldest, so each order key gets its
-    /// first ones.
+    /// Puts the next retried messages into the outbox. The read begins at the oldest message, so
+    /// each order key is retried in order.
     async fn read_retried(&self, retries: &mut Retries) -> Result<(), Failure> {
         let Some((key, first)) = self.index.lock().first_retried() else {
             return Ok(());
@@ -342,10 +346,11 @@ impl SetAside {
 
 /// The requests of operators.
 impl SetAside {
-    /// Begins to send the messages of one order key, or of all. Returns their number.
+    /// Starts resending the messages of one order key, or of all keys. Returns the number of
+    /// messages.
     pub(crate) async fn retry(&self, key: Option<&str>) -> usize {
         self.loaded().await;
-        let _turn = self.turn.lock().await;
+        let _retries = self.retries.lock().await;
         let mut index = self.index.lock();
         let keys = index
             .keys()
@@ -357,10 +362,11 @@ impl SetAside {
         count
     }
 
-    /// Deletes the first `count` messages of an order key, and retries the others. Returns how many it has deleted.
+    /// Deletes the first `count` messages of an order key, and retries the others. Returns the
+    /// number of deleted messages.
     pub(crate) async fn discard(&self, key: &str, count: usize) -> Result<usize, Failure> {
         self.loaded().await;
-        let retries = &mut *self.turn.lock().await;
+        let retries = &mut *self.retries.lock().await;
         self.outbox.withdraw(key);
         self.delete_ended(retries).await?;
         let numbers: Vec<u64> = {

@@ -1,4 +1,4 @@
-//! The records of `__link_set_aside`, from feature level 4. Pure.
+//! The record formats of `__link_set_aside`, from feature level 4.
 //!
 //! ```text
 //! key    format 1, the link's name, its id, the message's number
@@ -7,7 +7,8 @@
 //!        1, and a Kafka record: key, the size of its content, the encoded record
 //! ```
 //!
-//! A link numbers its messages in order, from 1. The tombstone with the number 0 marks where a run begins.
+//! Each link numbers messages in order, from 1. The tombstone with the number 0 marks the start of
+//! a run.
 
 use std::sync::Arc;
 
@@ -20,7 +21,7 @@ use crate::outbox::{Body, Outgoing, Record, Source};
 
 const FORMAT: u8 = 1;
 
-/// Identifies a message among those of the links of one name.
+/// The identity of a message among all links that have had the same name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Key {
     pub(super) link_id: u64,
@@ -34,7 +35,7 @@ impl Key {
         writer.finish()
     }
 
-    /// `None` for the key of another link.
+    /// Decodes a key. Returns `None` if the key is malformed or belongs to another link.
     pub(super) fn decode(bytes: &[u8], link: &str) -> Option<Self> {
         let mut reader = Reader::versioned(bytes, FORMAT)?;
         reader.text().filter(|name| *name == link)?;
@@ -71,7 +72,7 @@ pub(super) fn encode(record: &Outgoing, reason: &str) -> Bytes {
     writer.finish()
 }
 
-/// The message with the number `number`, and the reason why it is set aside.
+/// Decodes the message with the number `number`, and the reason for setting the message aside.
 pub(super) fn decode(number: u64, value: &[u8]) -> Option<(Outgoing, &str)> {
     let mut reader = Reader::versioned(value, FORMAT)?;
     let owned = |reader: &mut Reader<'_>| reader.bytes().map(Bytes::copy_from_slice);

@@ -1,4 +1,5 @@
-//! One link's part of the compacted topic `__link_set_aside`: appends under its owner's guard, and reads.
+//! Reads and appends one link's records in the compacted topic `__link_set_aside`. Each append
+//! carries the guard of the link's owner.
 
 use std::{collections::BTreeMap, fmt::Display, sync::Arc};
 
@@ -47,7 +48,7 @@ impl Store {
         topic.ok_or_else(|| failed("it does not exist"))
     }
 
-    /// Appends `records` in one batch, and returns the offset of the first once they are durable.
+    /// Appends `records` in one batch, and returns the first offset once the batch is durable.
     pub(super) async fn append(
         &self,
         guard: Option<&Guard>,

@@ -1,8 +1,8 @@
-//! What waits for one remote partition, and its producer state. Sans I/O.
+//! The send queue and producer state of one remote partition. This module does no I/O.
 //!
-//! The remote's check of sequences keeps the order: a rejected batch causes the rejection of later ones. But
-//! the remote accepts any sequence of an unknown producer, so batches are pipelined only shortly after
-//! an acknowledgement.
+//! The remote's check of sequences keeps the order: a rejected batch causes the rejection of later
+//! ones. But the remote accepts any sequence of an unknown producer, so batches are pipelined only
+//! shortly after an acknowledgement.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -19,9 +19,10 @@ use crate::{
 
 /// Kafka recognises a repeat of one of a producer's last five batches.
 pub(super) const IN_FLIGHT_MAX: usize = 5;
-/// Far below the time for which Kafka keeps an idle producer.
+/// The time after an acknowledgement during which the remote surely knows the producer. Kafka keeps
+/// an idle producer far longer.
 const KNOWN_FOR: Duration = Duration::from_secs(60);
-/// The lengths and deltas of a record: an estimate.
+/// An estimate of the bytes of a record's lengths and deltas.
 const RECORD_OVERHEAD_BYTES: usize = 10;
 /// The codecs that a link tries, in this order. Level 1 takes far less time than the default, for a slightly
 /// larger result.
@@ -31,22 +32,23 @@ const LEVEL: i32 = 1;
 pub(super) struct Batch {
     pub(super) records: Vec<Arc<Outgoing>>,
     pub(super) encoded: Bytes,
-    /// Before compression.
+    /// The size before compression.
     pub(super) bytes: usize,
     pub(super) codec: Codec,
     is_repeated: bool,
 }
 
-pub(super) struct Lane {
+pub(super) struct PartitionQueue {
     producer_id: ProducerId,
     pub(super) epoch: ProducerEpoch,
     next_sequence: Sequence,
     waiting: VecDeque<Arc<Outgoing>>,
     waiting_bytes: usize,
-    /// Not acknowledged yet. The first `sent` are in flight.
+    /// The encoded, unacknowledged batches. The first `sent` batches are in flight.
     sealed: VecDeque<Batch>,
     sent: usize,
-    /// Halved by each rejection of a batch, which finds the remote's limit or the record at fault.
+    /// The bound on a batch's size. Each rejection halves the bound, which finds the remote's limit
+    /// or the record at fault.
     batch_bytes_max: usize,
     acknowledged_at: Option<Duration>,
 }
@@ -62,7 +64,7 @@ fn size_bytes(outgoing: &Outgoing) -> usize {
     RECORD_OVERHEAD_BYTES + record_of(outgoing).content_bytes
 }
 
-impl Lane {
+impl PartitionQueue {
     pub(super) fn new(producer_id: ProducerId, epoch: ProducerEpoch) -> Self {
         Self {
             producer_id,
@@ -82,7 +84,8 @@ impl Lane {
         self.waiting.push_back(outgoing);
     }
 
-    /// If a batch may be sent now: the outbox's sequence of its first record, and the bytes that wait.
+    /// If a batch may be sent now, returns the outbox sequence of the batch's first record and the
+    /// waiting bytes.
     pub(super) fn ready(&self, now: Duration) -> Option<(u64, usize)> {
         let is_known = self.acknowledged_at.is_some_and(|at| now < at + KNOWN_FOR);
         if self.sent >= if is_known { IN_FLIGHT_MAX } else { 1 } {
@@ -97,7 +100,7 @@ impl Lane {
         }
     }
 
-    /// The next batch of a lane that is ready. It is in flight from now on.
+    /// Returns the next batch of a ready queue, and counts the batch as in flight.
     pub(super) fn send(&mut self, bytes_max: usize, codec: Codec) -> Result<&Batch, Failure> {
         if self.sent == self.sealed.len() {
             self.seal(bytes_max, codec)?;
@@ -156,7 +159,7 @@ impl Lane {
         Ok(())
     }
 
-    /// The remote has stored the oldest batch. Returns its records.
+    /// Removes the oldest batch, which the remote has stored, and returns the batch's records.
     pub(super) fn acknowledged(&mut self, now: Duration) -> Vec<Arc<Outgoing>> {
         self.acknowledged_at = Some(now);
         self.sent = self.sent.saturating_sub(1);
@@ -168,8 +171,8 @@ impl Lane {
         self.sealed.front()
     }
 
-    /// The remote will never take the oldest batch. All records wait again, except one that was alone in it,
-    /// which is returned.
+    /// Handles a permanent rejection of the oldest batch. A record that was alone in the batch is
+    /// returned, and all other records wait again.
     pub(super) fn rejected(&mut self) -> Result<Option<Arc<Outgoing>>, Failure> {
         let mut culprit = None;
         match self.sealed.front() {
@@ -186,8 +189,8 @@ impl Lane {
         Ok(culprit)
     }
 
-    /// Has all records wait again. The new epoch keeps the remote from taking a new batch for a repeat of an old
-    /// one.
+    /// Returns all encoded records to the waiting list. The new epoch keeps the remote from
+    /// mistaking a new batch for a duplicate.
     pub(super) fn unseal(&mut self) -> Result<(), Failure> {
         let epoch = self.epoch.0.checked_add(1);
         self.epoch.0 =
@@ -212,7 +215,7 @@ impl Lane {
             .sum();
     }
 
-    /// The connection is gone: what was in flight is sent again, unchanged.
+    /// Marks the batches in flight to be resent unchanged, after the connection was lost.
     pub(super) fn rewind(&mut self) {
         (self.sent, self.acknowledged_at) = (0, None);
         for batch in &mut self.sealed {
