@@ -15,7 +15,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use mainstem_broker_core::{Core, TopicError};
+use mainstem_broker_core::Core;
 use mainstem_log::{CHUNK_BYTES, SegmentHasher};
 use mainstem_metadata::{Image, PartitionRecord, SegmentRecord};
 use mainstem_record::{
@@ -28,8 +28,8 @@ use mainstem_tier::{
 use uuid::Uuid;
 
 use super::{
+    BackupError,
     cut::PartitionCut,
-    failed, invalid,
     jobs::Job,
     source::{Lookup, Source},
 };
@@ -173,7 +173,7 @@ impl Copier<'_> {
         id: PartitionId,
         cut: &PartitionCut,
         listing: Listing,
-    ) -> Result<Copied, TopicError> {
+    ) -> Result<Copied, BackupError> {
         let record = self.before.partition(id).map(|record| &**record);
         let newest = self.newest(&listing).await?;
         let mut entries = newest
@@ -265,7 +265,7 @@ impl Copier<'_> {
     async fn newest(
         &self,
         listing: &Listing,
-    ) -> Result<Option<(Key, Offset, Vec<Entry>)>, TopicError> {
+    ) -> Result<Option<(Key, Offset, Vec<Entry>)>, BackupError> {
         let Some(key) = listing.newest_manifests().pop() else {
             return Ok(None);
         };
@@ -277,7 +277,7 @@ impl Copier<'_> {
         match load.await {
             Ok(found) => Ok(Some(found)),
             Err(ObjectError::Damaged { .. }) => Ok(None),
-            Err(error) => Err(failed(error)),
+            Err(error) => Err(error.into()),
         }
     }
 
@@ -314,7 +314,7 @@ impl Copier<'_> {
         id: PartitionId,
         cut: &PartitionCut,
         entries: &mut Vec<Entry>,
-    ) -> Result<(), TopicError> {
+    ) -> Result<(), BackupError> {
         let kept = entries.len() - small_at_end(entries);
         let Some((first, last)) = entries.get(kept).zip(entries.last()) else {
             return Ok(());
@@ -338,7 +338,7 @@ impl Copier<'_> {
         id: PartitionId,
         cut: &PartitionCut,
         entries: &mut Vec<Entry>,
-    ) -> Result<Vec<Range<Offset>>, TopicError> {
+    ) -> Result<Vec<Range<Offset>>, BackupError> {
         let mut corrupt = Vec::new();
         let mut previous_end = Offset::ZERO;
         for (index, entry) in entries.iter().enumerate() {
@@ -363,7 +363,7 @@ impl Copier<'_> {
         id: PartitionId,
         cut: &PartitionCut,
         entry: &Entry,
-    ) -> Result<bool, TopicError> {
+    ) -> Result<bool, BackupError> {
         let found = Source::batch_at(self.core, id, cut, entry.end.plus(-1)).await?;
         let (header, bytes) = match found {
             Lookup::Found(batch) => batch,
@@ -377,11 +377,11 @@ impl Copier<'_> {
         let key = entry.pack.to_string();
         let end = entry.log_range().end;
         let range = end.saturating_sub(bytes.len() as u64)..end;
-        let stored = self.data.get(&key, range).await.map_err(failed)?;
+        let stored = self.data.get(&key, range).await?;
         Ok(stored == expected.batches)
     }
 
-    async fn put_pack(&self, id: PartitionId, seq: u64, pack: Pack) -> Result<Entry, TopicError> {
+    async fn put_pack(&self, id: PartitionId, seq: u64, pack: Pack) -> Result<Entry, BackupError> {
         let env = &self.core.env;
         let key = Key::random(env, id, seq, Kind::Pack);
         let batches = Bytes::from(pack.batches);
@@ -402,21 +402,18 @@ impl Copier<'_> {
             pack: key,
             position: 0,
             bytes: batches.len() as u64,
-            digest: digest.ok_or_else(|| invalid("the node is stopping"))?,
+            digest: digest.ok_or(BackupError::Stopping)?,
             index: Part::of(&[]),
             dictionary: Part::of(&[]),
         };
-        let mut upload = self.data.upload(&key.to_string()).await.map_err(failed)?;
-        upload.write(entry.header()).await.map_err(failed)?;
+        let mut upload = self.data.upload(&key.to_string()).await?;
+        upload.write(entry.header()).await?;
         for piece in batches.chunks(CHUNK_BYTES as usize) {
             self.throttle.take(piece.len()).await;
-            upload
-                .write(batches.slice_ref(piece))
-                .await
-                .map_err(failed)?;
+            upload.write(batches.slice_ref(piece)).await?;
             self.job.update(|status| status.bytes += piece.len() as u64);
         }
-        upload.finish().await.map_err(failed)?;
+        upload.finish().await?;
         self.has_packs.store(true, atomic::Ordering::Relaxed);
         Ok(entry)
     }
@@ -427,15 +424,13 @@ impl Copier<'_> {
         seq: u64,
         entries: &[Entry],
         log_start: Offset,
-    ) -> Result<Key, TopicError> {
+    ) -> Result<Key, BackupError> {
         let mut manifest = Manifest::new(id, TopicDescription::default());
-        manifest.trim(log_start, self.data).await.map_err(failed)?;
+        manifest.trim(log_start, self.data).await?;
         if let Some(last) = entries.last() {
-            manifest
-                .append(entries, last.end, last.epoch)
-                .map_err(failed)?;
+            manifest.append(entries, last.end, last.epoch)?;
         }
         let written = manifest.write(&self.core.env, self.data, seq, Origin::default());
-        Ok(written.await.map_err(failed)?.key)
+        Ok(written.await?.key)
     }
 }

@@ -14,7 +14,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use mainstem_broker_core::{
-    Core, TopicError,
+    Core,
     coordinator::{BatchKind, InternalTopic, ReplayRecord},
     transaction::STATE_TOPIC,
 };
@@ -23,9 +23,9 @@ use mainstem_metadata::Image;
 use mainstem_record::{ControlType, Offset, PartitionId, PartitionIndex, ProducerId, TopicId};
 
 use super::{
-    Chunk, Newest, RETRY_BACKOFF, Store, add_ends,
+    BackupError, Chunk, Newest, RETRY_BACKOFF, Store, add_ends,
     causes::{Causes, hold},
-    ends_of, invalid,
+    ends_of,
     records::{Entry, read_page},
 };
 
@@ -74,7 +74,7 @@ struct Offsets {
 
 impl Cut {
     /// Takes a cut that covers everything acknowledged or committed before the call.
-    pub(super) async fn take(core: &Arc<Core>) -> Result<Self, TopicError> {
+    pub(super) async fn take(core: &Arc<Core>) -> Result<Self, BackupError> {
         let mut deadline = None;
         loop {
             if let Some(cut) = Box::pin(Self::attempt(core, &mut deadline)).await? {
@@ -88,7 +88,7 @@ impl Cut {
     async fn attempt(
         core: &Arc<Core>,
         deadline: &mut Option<Duration>,
-    ) -> Result<Option<Self>, TopicError> {
+    ) -> Result<Option<Self>, BackupError> {
         let mut states = Followed::new(STATE_TOPIC);
         let mut commits = Commits::default();
         let mut groups = Followed::new(Store::Offsets.topic_name());
@@ -160,15 +160,11 @@ fn topic_id(core: &Core, name: &str) -> Option<TopicId> {
     core.image().topics.get(name).copied()
 }
 
-fn check_time(core: &Core, deadline: Duration) -> Result<(), TopicError> {
+fn check_time(core: &Core, deadline: Duration) -> Result<(), BackupError> {
     if core.env.now() < deadline {
         return Ok(());
     }
-    Err(invalid(
-        "found no point at which every transaction is whole; a commit is waiting for a partition, or \
-         commits never pause while they span over 256 partitions or the feature level is below 3 \
-         (upgrade all nodes, and remove mainstem.feature.level.max where it is set)",
-    ))
+    Err(BackupError::NoCut)
 }
 
 fn is_compacted_above(image: &Image, id: PartitionId, offset: Offset) -> bool {
@@ -179,7 +175,7 @@ fn is_compacted_above(image: &Image, id: PartitionId, offset: Offset) -> bool {
 }
 
 /// Returns the ends of all partitions of non-internal topics.
-async fn ends(core: &Arc<Core>) -> Result<BTreeMap<PartitionId, PartitionCut>, TopicError> {
+async fn ends(core: &Arc<Core>) -> Result<BTreeMap<PartitionId, PartitionCut>, BackupError> {
     let image = core.newest_image().await?;
     let mut ends = BTreeMap::new();
     add_ends(core, &image, &mut ends).await?;
@@ -226,7 +222,7 @@ impl Followed {
         &mut self,
         core: &Arc<Core>,
         each: &mut (dyn FnMut(PartitionId, ReplayRecord<'_>) + Send),
-    ) -> Result<(), TopicError> {
+    ) -> Result<(), BackupError> {
         // Another node may have just created the topic.
         core.newest_image().await?;
         let Some(topic) = InternalTopic::find(core, self.name) else {
@@ -242,7 +238,7 @@ impl Followed {
                     *next = record.offset.next();
                     each(id, record);
                 };
-                page = read_page(&topic, (id.index, from), &mut note).await?;
+                page = read_page(&topic, id.index, from, &mut note).await?;
             }
             *next = end.max(*next);
         }
@@ -256,7 +252,7 @@ impl Followed {
         core: &Arc<Core>,
         commits: &mut Commits,
         deadline: Duration,
-    ) -> Result<Option<Vec<(String, CommitSpans)>>, TopicError> {
+    ) -> Result<Option<Vec<(String, CommitSpans)>>, BackupError> {
         self.read_commits(core, commits).await?;
         commits.await_decided();
         while commits.is_waiting() {
@@ -271,7 +267,7 @@ impl Followed {
         &mut self,
         core: &Arc<Core>,
         commits: &mut Commits,
-    ) -> Result<(), TopicError> {
+    ) -> Result<(), BackupError> {
         self.read(core, &mut |_, record| {
             commits.apply(record.key, record.value)
         })

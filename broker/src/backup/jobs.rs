@@ -4,13 +4,13 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures_util::FutureExt;
-use mainstem_broker_core::{Caller, ErrorCode, TopicError};
+use mainstem_broker_core::{Caller, TopicError};
 use mainstem_env::BoxFuture;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{Archive, BackupInfo, RestoreFrom, invalid, take::Wanted};
+use super::{Archive, BackupError, BackupInfo, RestoreFrom, take::Wanted};
 use crate::Broker;
 
 /// The maximum number of warnings kept for the caller. All warnings are logged.
@@ -133,13 +133,7 @@ impl Broker {
         url: &str,
         topics: BTreeSet<String>,
     ) -> Result<JobStatus, TopicError> {
-        self.check_super_user(caller)?;
-        let wanted = Wanted {
-            topics,
-            scheduled: false,
-            takes_over: false,
-        };
-        self.spawn_backup(Some(url), wanted)
+        self.spawn_asked_backup(caller, url, topics, false)
     }
 
     /// Like [`Broker::start_backup`], even if another machine with this cluster's id has written to
@@ -153,20 +147,30 @@ impl Broker {
         url: &str,
         topics: BTreeSet<String>,
     ) -> Result<JobStatus, TopicError> {
+        self.spawn_asked_backup(caller, url, topics, true)
+    }
+
+    fn spawn_asked_backup(
+        &self,
+        caller: &Caller,
+        url: &str,
+        topics: BTreeSet<String>,
+        takes_over: bool,
+    ) -> Result<JobStatus, TopicError> {
         self.check_super_user(caller)?;
         let wanted = Wanted {
             topics,
             scheduled: false,
-            takes_over: true,
+            takes_over,
         };
-        self.spawn_backup(Some(url), wanted)
+        Ok(self.spawn_backup(Some(url), wanted)?)
     }
 
     pub(super) fn spawn_backup(
         &self,
         url: Option<&str>,
         wanted: Wanted,
-    ) -> Result<JobStatus, TopicError> {
+    ) -> Result<JobStatus, BackupError> {
         let broker = self.clone();
         let archive = self.archive(url)?;
         let is_scheduled = wanted.scheduled;
@@ -192,7 +196,7 @@ impl Broker {
                 .restore_from(&caller, &archive, &asked, &broker.job)
                 .await
         };
-        self.spawn_job("restore", false, work.boxed())
+        Ok(self.spawn_job("restore", false, work.boxed())?)
     }
 
     /// Returns the latest job that a caller started at this node, or else the latest scheduled job.
@@ -213,19 +217,19 @@ impl Broker {
         Some(NewestJob { status, age })
     }
 
-    pub(super) fn archive(&self, url: Option<&str>) -> Result<Archive, TopicError> {
+    pub(super) fn archive(&self, url: Option<&str>) -> Result<Archive, BackupError> {
         if self.core.is_gateway() {
-            return Err(invalid("this node is a gateway; ask a broker"));
+            return Err(BackupError::Gateway);
         }
-        Archive::open(&self.core.env, &self.core.config, url).map_err(invalid)
+        Archive::open(&self.core.env, &self.core.config, url).map_err(BackupError::StoreConfig)
     }
 
     fn spawn_job(
         &self,
         operation: &'static str,
         is_scheduled: bool,
-        work: BoxFuture<'static, Result<BackupInfo, TopicError>>,
-    ) -> Result<JobStatus, TopicError> {
+        work: BoxFuture<'static, Result<BackupInfo, BackupError>>,
+    ) -> Result<JobStatus, BackupError> {
         let status = JobStatus {
             id: Uuid::from_bytes(self.core.env.random_uuid()),
             step: Some("opening the store".to_owned()),
@@ -234,8 +238,7 @@ impl Broker {
         {
             let mut latest = self.job.0.lock();
             if latest.running().is_some() {
-                let message = "a backup or restore is already running at this node";
-                return Err(TopicError::new(ErrorCode::DuplicateResource, message));
+                return Err(BackupError::JobRunning);
             }
             if is_scheduled {
                 latest.scheduled = Some(status.clone());
@@ -250,20 +253,20 @@ impl Broker {
         let stop = self.core.stop.clone();
         self.core.spawn(operation, async move {
             let result = stop.run_until_cancelled(work).await;
-            let result = result.unwrap_or_else(|| Err(invalid("the node is stopping")));
+            let result = result.unwrap_or(Err(BackupError::Stopping));
             match &result {
                 Ok(BackupInfo { id, missing, .. }) if !missing.is_empty() => tracing::error!(
                     backup = %id, ranges = missing.len(), first = %missing[0],
                     "{operation} finished without some records"
                 ),
                 Ok(backup) => tracing::info!(backup = %backup.id, "{operation} finished"),
-                Err(error) => tracing::warn!(error = %error.message, "{operation} failed"),
+                Err(error) => tracing::warn!(%error, "{operation} failed"),
             }
             job.update(|status| {
                 status.step = None;
                 match result {
                     Ok(backup) => status.backup = Some(backup),
-                    Err(error) => status.error = Some(error.message),
+                    Err(error) => status.error = Some(error.to_string()),
                 }
             });
         });

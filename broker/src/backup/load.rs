@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
-use mainstem_broker_core::{Caller, TopicError};
+use mainstem_broker_core::Caller;
 use mainstem_metadata::{Command, FeatureLevel, RestoredSegment, SegmentCopy, SegmentRecord};
 use mainstem_record::{BrokerId, PartitionId};
 use mainstem_tier::{Entry, ObjectError, Store};
@@ -15,11 +15,11 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::{
-    Archive, ArchiveError, BackupInfo, Begin, Catalog, Descriptor, Line, PARTITIONS_AT_ONCE,
-    Restored,
+    Archive, ArchiveError, BackupError, BackupInfo, Begin, Catalog, Descriptor, Line,
+    PARTITIONS_AT_ONCE, Restored,
     archive::{Exclusions, Partitions, Stored, Verified},
     copy::PACK_OFFSETS_MAX,
-    failed, invalid,
+    error::Ambiguity,
     jobs::Job,
     writer::{DISPUTE_WARNING, disputed_sequence},
 };
@@ -77,50 +77,46 @@ impl Stored {
 }
 
 /// Returns the backup `id`, or else the newest backup if that choice is unambiguous.
-async fn choose(archive: &Archive, id: Option<Uuid>) -> Result<Descriptor, TopicError> {
-    const CHOOSE: &str = "choose a backup with --backup; `mainstem backup list` shows them";
-    let (mut backups, damage) = archive.list(None, id).await.map_err(failed)?;
+async fn choose(archive: &Archive, id: Option<Uuid>) -> Result<Descriptor, BackupError> {
+    let (mut backups, damage) = archive.list(None, id).await?;
     if let Some(error) = damage.first() {
-        return Err(invalid(format!("{error}; {CHOOSE}")));
+        return Err(Ambiguity::Unreadable(error.clone()).into());
     }
     let newest = backups.pop();
-    let newest = newest.ok_or_else(|| invalid("the store has no such backup"))?;
+    let newest = newest.ok_or(BackupError::UnknownBackup)?;
     if backups
         .iter()
         .any(|backup| backup.info.cluster_id != newest.info.cluster_id)
     {
-        return Err(invalid(format!(
-            "the store has backups of several clusters; {CHOOSE}"
-        )));
+        return Err(Ambiguity::SeveralClusters.into());
     }
     if !newest.info.topics.is_empty() && !backups.is_empty() {
-        return Err(invalid(format!(
-            "the newest backup holds only some topics; {CHOOSE}"
-        )));
+        return Err(Ambiguity::SomeTopics.into());
     }
     let complete = backups
         .iter()
         .rev()
         .find(|backup| backup.info.is_complete());
     if let Some(complete) = complete.filter(|_| !newest.info.is_complete()) {
-        return Err(invalid(format!(
-            "the newest backup, {}, lacks corrupt records, and the newest complete one is {}; {CHOOSE}",
-            newest.info.id, complete.info.id
-        )));
+        return Err(Ambiguity::Incomplete {
+            newest: newest.info.id,
+            complete: complete.info.id,
+        }
+        .into());
     }
     Ok(newest)
 }
 
 /// Builds the error for a backup that fails verification, with advice.
-fn unverified(error: &ArchiveError, backup: &Descriptor) -> TopicError {
-    let advice = match error {
+fn unverified(error: ArchiveError, backup: &Descriptor) -> BackupError {
+    let advice = match &error {
         ArchiveError::Unavailable(_) => "",
         ArchiveError::Damaged { key, .. } if key.ends_with(&backup.state) => {
             "; choose another backup with --backup"
         }
         ArchiveError::Damaged { .. } => "; restore the rest with --skip-damaged or --skip-topics",
     };
-    invalid(format!("{error}; nothing was restored{advice}"))
+    BackupError::Unverified { error, advice }
 }
 
 impl Broker {
@@ -130,7 +126,7 @@ impl Broker {
         archive: &Archive,
         asked: &RestoreFrom,
         job: &Job,
-    ) -> Result<BackupInfo, TopicError> {
+    ) -> Result<BackupInfo, BackupError> {
         // A resumed restore uses the original backup, because the store may have received a newer
         // backup since the interruption.
         let begun = self.core.newest_image().await?.restore;
@@ -155,10 +151,10 @@ impl Broker {
             mut catalog,
             partitions,
             left_out,
-        } = read.map_err(|error| unverified(&error, &backup))?;
+        } = read.map_err(|error| unverified(error, &backup))?;
         let is_known = |name: &&String| catalog.topics.iter().any(|topic| topic.name == **name);
         if let Some(name) = asked.skip_topics.iter().find(|name| !is_known(name)) {
-            return Err(invalid(format!("the backup has no topic {name}")));
+            return Err(BackupError::TopicNotInBackup(name.clone()));
         }
         if resumed.is_some_and(|state| state.backup == catalog.id) {
             self.check_same_records(&catalog, &partitions)?;
@@ -180,21 +176,19 @@ impl Broker {
             self.load_all(archive, &backup, &partitions, job).await?;
             job.begin_step("restoring users, sessions and offsets", 0);
             let mut state = archive.state(&backup);
-            while let Some(line) = state.next_line().await.map_err(failed)? {
+            while let Some(line) = state.next_line().await? {
                 if let Line::Records(chunk) = line {
                     self.restore_chunk(caller, run, chunk).await?;
                 }
             }
             // A second pass reloads any segment whose only replica was lost in the meantime.
             self.load_all(archive, &backup, &partitions, job).await?;
-            self.finish_restore(caller, run).await
+            self.finish_restore(caller, run).await?;
+            Ok::<_, BackupError>(())
         };
-        Box::pin(rest).await.map_err(|error| {
-            invalid(format!(
-                "{}; repeat the restore with --resume",
-                error.message
-            ))
-        })?;
+        Box::pin(rest)
+            .await
+            .map_err(|error| BackupError::Interrupted(Box::new(error)))?;
         let mut restored = backup.info;
         restored.missing.extend(left_out);
         Ok(restored)
@@ -206,7 +200,7 @@ impl Broker {
         &self,
         catalog: &Catalog,
         partitions: &Partitions,
-    ) -> Result<(), TopicError> {
+    ) -> Result<(), BackupError> {
         let image = self.core.image();
         for id in catalog.partitions(&BTreeSet::new()) {
             let Some(record) = image
@@ -234,11 +228,7 @@ impl Broker {
             let has_left_out = (entries.iter())
                 .any(|entry| entry.end > removed_below && !named.contains(&entry.id));
             if awaits_other || has_left_out {
-                return Err(invalid(format!(
-                    "the interrupted restore has other records of partition {}; resume it with the same \
-                     --skip-topics and --skip-damaged, or restore into a new, empty cluster",
-                    self.core.partition_name(id)
-                )));
+                return Err(BackupError::OtherRecords(self.core.partition_name(id)));
             }
         }
         Ok(())
@@ -292,7 +282,7 @@ impl Broker {
         backup: &Descriptor,
         partitions: &Partitions,
         job: &Job,
-    ) -> Result<(), TopicError> {
+    ) -> Result<(), BackupError> {
         job.begin_step("restoring records", partitions.len());
         let data = archive.data(&backup.info.cluster_id);
         let mut loads = Vec::new();
@@ -306,7 +296,7 @@ impl Broker {
                     }
                 }
                 job.update(|status| status.done += 1);
-                Ok::<_, TopicError>(())
+                Ok::<_, BackupError>(())
             };
             loads.push(load.boxed());
         }
@@ -337,36 +327,32 @@ impl Broker {
         id: PartitionId,
         entry: &Entry,
         sealed: SegmentRecord,
-    ) -> Result<(), TopicError> {
+    ) -> Result<(), BackupError> {
         let core = &self.core;
         if !sealed.replicas.contains(&core.node_id()) {
-            return Err(invalid(
-                "another node has begun this restore, and must resume it",
-            ));
+            return Err(BackupError::OtherNode);
         }
         let batches = data.get(&entry.pack.to_string(), entry.log_range()).await;
-        let batches = batches
-            .map_err(|error| failed(backup.failed(ObjectError::of_request(entry.pack, error))))?;
-        let why = match core.replication.import(id, &sealed, batches).await {
-            Ok(()) => {
-                let copies = vec![SegmentCopy::of(&core.image(), id, &sealed, core.me())];
-                let added = Command::AddComplete {
-                    copies: copies.clone(),
-                };
-                core.metadata.propose(added).await?;
-                core.metadata
-                    .propose(Command::MarkDurable { copies })
-                    .await?;
-                "the metadata has not recorded a segment".to_owned()
-            }
-            Err(error) => error.to_string(),
-        };
-        match self.lacking(id, entry) {
-            Some(_) => Err(invalid(format!(
-                "partition {}: {why}",
-                core.partition_name(id)
-            ))),
-            None => Ok(()),
+        let batches =
+            batches.map_err(|error| backup.failed(ObjectError::of_request(entry.pack, error)))?;
+        let imported = core.replication.import(id, &sealed, batches).await;
+        if imported.is_ok() {
+            let copies = vec![SegmentCopy::of(&core.image(), id, &sealed, core.me())];
+            let added = Command::AddComplete {
+                copies: copies.clone(),
+            };
+            core.metadata.propose(added).await?;
+            core.metadata
+                .propose(Command::MarkDurable { copies })
+                .await?;
         }
+        if self.lacking(id, entry).is_none() {
+            return Ok(());
+        }
+        let partition = core.partition_name(id);
+        Err(match imported {
+            Ok(()) => BackupError::NotRecorded(partition),
+            Err(error) => BackupError::NotImported { partition, error },
+        })
     }
 }

@@ -14,6 +14,7 @@ mod archive;
 mod causes;
 mod copy;
 mod cut;
+mod error;
 mod file;
 mod jobs;
 mod load;
@@ -35,7 +36,7 @@ use std::{
 };
 
 use futures_util::{FutureExt, StreamExt, stream};
-use mainstem_broker_core::{Caller, ErrorCode, TopicError, query::bounded};
+use mainstem_broker_core::{Caller, TopicError, query::bounded, tier::RetentionLimits};
 use mainstem_config::TopicConfig;
 use mainstem_log::Ends;
 use mainstem_metadata::{
@@ -46,6 +47,7 @@ use mainstem_record::{LeaderEpoch, Offset, PartitionId, PartitionIndex, TopicId}
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use self::error::{BackupError, unavailable};
 pub use self::{
     archive::{Archive, ArchiveError, BackupInfo, Descriptor, MissingRange},
     file::{LINE_BYTES_MAX, Line, Lines},
@@ -131,20 +133,16 @@ struct Retention {
     compact: bool,
 }
 
-fn invalid(message: impl Into<String>) -> TopicError {
-    TopicError::new(ErrorCode::InvalidRequest, message)
-}
-
-fn failed(error: impl std::fmt::Display) -> TopicError {
-    invalid(error.to_string())
-}
-
 // === impl Catalog ===
 
 impl Catalog {
     /// Whether the backed-up cluster had the topic of `store`.
     pub fn has(&self, store: Store) -> bool {
         self.stores.get(&store).is_some_and(|count| *count > 0)
+    }
+
+    fn has_topic(&self, id: TopicId) -> bool {
+        self.topics.iter().any(|topic| topic.id == id)
     }
 
     /// Builds the missing range for `offsets` of a partition.
@@ -186,11 +184,19 @@ impl CatalogTopic {
 
 impl Retention {
     fn of(config: &TopicConfig) -> Self {
+        let RetentionLimits { ms, bytes } = RetentionLimits::of(config);
         Self {
-            ms: config.retention_ms.max(-1),
-            bytes: config.retention_bytes.max(-1),
+            ms,
+            bytes,
             delete: config.cleanup.delete,
             compact: config.cleanup.compact,
+        }
+    }
+
+    fn limits(self) -> RetentionLimits {
+        RetentionLimits {
+            ms: self.ms,
+            bytes: self.bytes,
         }
     }
 
@@ -207,13 +213,9 @@ impl Retention {
             };
             overrides.push(("cleanup.policy", policy.to_owned()));
         }
-        for (name, old, new) in [
-            ("retention.ms", self.ms, new.ms),
-            ("retention.bytes", self.bytes, new.bytes),
-        ] {
-            if self.delete && new >= 0 && (old < 0 || new < old) {
-                overrides.push((name, old.to_string()));
-            }
+        if self.delete {
+            let lowered = self.limits().lowered_by(new.limits());
+            overrides.extend(lowered.map(|limit| (limit.name, limit.old.to_string())));
         }
         overrides
     }
@@ -224,25 +226,19 @@ impl Retention {
 impl Broker {
     /// Requires a super user, because a backup holds every credential and retained message, and a
     /// restore can create any user.
-    fn check_super_user(&self, caller: &Caller) -> Result<(), TopicError> {
+    fn check_super_user(&self, caller: &Caller) -> Result<(), BackupError> {
         let authorizer = self.security().map(|enabled| enabled.authorizer());
         if authorizer.is_none_or(|rules| rules.is_super_user(&caller.principal)) {
             return Ok(());
         }
-        let message = "only a super user may back up or restore a cluster";
-        Err(TopicError::new(
-            ErrorCode::ClusterAuthorizationFailed,
-            message,
-        ))
+        Err(BackupError::NotSuperUser)
     }
 
     /// Returns the newest metadata. Fails while a restore is in progress.
-    async fn image_for_backup(&self) -> Result<Arc<Image>, TopicError> {
+    async fn image_for_backup(&self) -> Result<Arc<Image>, BackupError> {
         let image = self.newest_image().await?;
         if image.is_restoring() {
-            return Err(invalid(
-                "a restore is in progress, so a backup would be incomplete; finish the restore first",
-            ));
+            return Err(BackupError::Restoring);
         }
         Ok(image)
     }
@@ -263,7 +259,7 @@ impl Broker {
         Ok(catalog)
     }
 
-    async fn catalog(&self) -> Result<Catalog, TopicError> {
+    async fn catalog(&self) -> Result<Catalog, BackupError> {
         let mut ends = BTreeMap::new();
         let image = loop {
             let image = self.image_for_backup().await?;
@@ -326,7 +322,7 @@ async fn add_ends(
     core: &Arc<mainstem_broker_core::Core>,
     image: &Image,
     known: &mut BTreeMap<PartitionId, Ends>,
-) -> Result<bool, TopicError> {
+) -> Result<bool, BackupError> {
     let mut asked = Vec::new();
     for (id, topic, _) in image.partitions() {
         if !topic.internal && !known.contains_key(&id) {
@@ -349,25 +345,15 @@ async fn add_ends(
 async fn ends_of(
     core: Arc<mainstem_broker_core::Core>,
     id: PartitionId,
-) -> Result<Ends, TopicError> {
+) -> Result<Ends, BackupError> {
     let deadline = core.env.now() + LEADER_WAIT_MAX;
     loop {
         match core.leader_ends(id).await {
             Ok(ends) => return Ok(ends),
             Err(code) if core.env.now() >= deadline || core.image().partition(id).is_none() => {
-                return Err(unavailable(&core, id, &code));
+                return Err(unavailable(&core, id, code));
             }
             Err(_) => core.env.sleep(RETRY_BACKOFF).await,
         }
     }
-}
-
-fn unavailable(
-    core: &mainstem_broker_core::Core,
-    id: PartitionId,
-    why: &dyn std::fmt::Display,
-) -> TopicError {
-    let partition = core.partition_name(id);
-    let message = format!("partition {partition} is unavailable; try again later: {why}");
-    TopicError::new(ErrorCode::LeaderNotAvailable, message)
 }

@@ -19,15 +19,14 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use mainstem_broker_core::{Core, TopicError};
+use mainstem_broker_core::Core;
 use mainstem_metadata::FeatureLevel;
 use mainstem_record::Member;
 use mainstem_tier::{Key, Store};
 
 use super::{
-    Archive, BackupInfo, Descriptor,
+    Archive, BackupError, BackupInfo, Descriptor,
     archive::{INDEX, PENDING, STATE, keys, pending},
-    failed, invalid,
     writer::disputed_sequence,
 };
 
@@ -63,13 +62,10 @@ impl<'a> Lock<'a> {
         }
     }
 
-    pub(super) async fn acquire(&self) -> Result<(), TopicError> {
+    pub(super) async fn acquire(&self) -> Result<(), BackupError> {
         let store = &*self.archive.store;
-        store
-            .put(&self.key, Bytes::from_static(b"\n"))
-            .await
-            .map_err(failed)?;
-        let mut others = keys(store, &self.prefix).await.map_err(failed)?;
+        store.put(&self.key, Bytes::from_static(b"\n")).await?;
+        let mut others = keys(store, &self.prefix).await?;
         others.retain(|key| *key != self.key);
         let image = self.core.newest_image().await?;
         for key in others {
@@ -80,33 +76,30 @@ impl<'a> Lock<'a> {
                 member.is_some_and(|member| key.starts_with(&prefix_of(&self.prefix, member)))
             });
             if let Some(node) = holder.map(|broker| broker.id) {
-                return Err(invalid(format!(
-                    "node {node} is writing a backup to this store; try again when it has ended"
-                )));
+                return Err(BackupError::Locked(node));
             }
-            store.delete(&key).await.map_err(failed)?;
+            store.delete(&key).await?;
         }
         Ok(())
     }
 
     /// Fails unless the lock is still held.
-    async fn check(&self) -> Result<(), TopicError> {
+    async fn check(&self) -> Result<(), BackupError> {
         let found = self.archive.store.get(&self.key, 0..1).await;
-        let lost = |error| invalid(format!("failed to find this backup's lock: {error}"));
-        found.map(drop).map_err(lost)
+        found.map(drop).map_err(BackupError::LockLost)
     }
 
     /// Commits a backup whose data has been written, by storing the descriptor.
-    pub(super) async fn commit(&self, backup: &Descriptor) -> Result<(), TopicError> {
+    pub(super) async fn commit(&self, backup: &Descriptor) -> Result<(), BackupError> {
         let store = &*self.archive.store;
         let key = backup.key();
         let marker = format!("{}{PENDING}", key.trim_end_matches(".json"));
         let empty = Bytes::from_static(b"\n");
-        let bytes = backup.encode().map_err(failed)?;
-        store.put(&marker, empty).await.map_err(failed)?;
-        store.put(&key, bytes).await.map_err(failed)?;
+        let bytes = backup.encode()?;
+        store.put(&marker, empty).await?;
+        store.put(&key, bytes).await?;
         self.check().await?;
-        store.delete(&marker).await.map_err(failed)?;
+        store.delete(&marker).await?;
         // Another holder may have seen the marker and deleted the descriptor.
         self.check().await
     }
@@ -131,9 +124,9 @@ impl<'a> Lock<'a> {
     }
 
     /// Finishes the deletions that an earlier holder began. Must run before a backup.
-    pub(super) async fn finish_pruning(&self) -> Result<(), TopicError> {
+    pub(super) async fn finish_pruning(&self) -> Result<(), BackupError> {
         let prefix = format!("{NOTICES}{}/", self.core.image().cluster_id);
-        let notices = keys(&*self.archive.store, &prefix).await.map_err(failed)?;
+        let notices = keys(&*self.archive.store, &prefix).await?;
         if notices.is_empty() {
             return Ok(());
         }
@@ -142,10 +135,9 @@ impl<'a> Lock<'a> {
 
     /// Returns the sequence number of the next backup. Below feature level 4, the result is 0
     /// unless the store already has numbered backups.
-    pub(super) async fn next_sequence(&self) -> Result<u64, TopicError> {
+    pub(super) async fn next_sequence(&self) -> Result<u64, BackupError> {
         let image = self.core.image();
-        let listed = self.archive.list(Some(&image.cluster_id), None).await;
-        let (backups, _) = listed.map_err(failed)?;
+        let (backups, _) = self.archive.list(Some(&image.cluster_id), None).await?;
         let last = backups.last().map_or(0, |newest| newest.sequence);
         let is_numbered = last > 0 || image.feature_level >= FeatureLevel::V4;
         Ok(last + u64::from(is_numbered))
@@ -158,10 +150,10 @@ impl<'a> Lock<'a> {
         &self,
         states: &[String],
         has_added_packs: bool,
-    ) -> Result<(), TopicError> {
+    ) -> Result<(), BackupError> {
         let data = self.archive.data(&self.core.image().cluster_id);
         for state in states {
-            data.delete(state).await.map_err(failed)?;
+            data.delete(state).await?;
         }
         if has_added_packs {
             return Ok(());
@@ -174,22 +166,21 @@ impl<'a> Lock<'a> {
     /// If `newest` is scheduled, the scheduled backups beyond `mainstem.backup.keep` are deleted
     /// first, except the newest complete backup and the backups that a dispute protects. No data is deleted while the descriptor or a
     /// manifest of any remaining backup is unreadable.
-    pub(super) async fn prune(&self, newest: Option<&BackupInfo>) -> Result<(), TopicError> {
+    pub(super) async fn prune(&self, newest: Option<&BackupInfo>) -> Result<(), BackupError> {
         let archive = self.archive;
         let cluster_id = self.core.image().cluster_id.clone();
         let cluster_id = cluster_id.as_str();
         let prefix = format!("{NOTICES}{cluster_id}/");
-        let mut notices = keys(&*archive.store, &prefix).await.map_err(failed)?;
+        let mut notices = keys(&*archive.store, &prefix).await?;
         let index = format!("{INDEX}{cluster_id}/");
-        let found = keys(&*archive.store, &index).await.map_err(failed)?;
+        let found = keys(&*archive.store, &index).await?;
         for key in pending(&found) {
             self.check().await?;
-            archive.store.delete(&key).await.map_err(failed)?;
+            archive.store.delete(&key).await?;
         }
-        let listed = archive.list(Some(cluster_id), None).await;
-        let (backups, damage) = listed.map_err(failed)?;
+        let (backups, damage) = archive.list(Some(cluster_id), None).await?;
         if newest.is_some_and(|newest| !backups.iter().any(|backup| backup.info.id == newest.id)) {
-            return Err(invalid("the store does not list the new backup"));
+            return Err(BackupError::NotListed);
         }
         let complete = backups
             .iter()
@@ -208,29 +199,29 @@ impl<'a> Lock<'a> {
                     && Some(backup.info.id) != newest_complete
                     && disputed.is_none_or(|sequence| backup.sequence > sequence)
                 {
-                    archive.store.delete(&backup.key()).await.map_err(failed)?;
+                    archive.store.delete(&backup.key()).await?;
                     continue;
                 }
             }
             kept.push(backup);
         }
         if let Some(error) = damage.first() {
-            return Err(failed(error));
+            return Err(error.clone().into());
         }
-        let data = archive.data(cluster_id);
-        let (data, mut needed): (&dyn Store, _) = (&data, BTreeSet::new());
+        let data: &dyn Store = &archive.data(cluster_id);
+        let mut needed = BTreeSet::new();
         for backup in &kept {
             needed.insert(backup.state.clone());
             for name in &backup.manifests {
                 if needed.insert(name.clone()) {
-                    let manifest = backup.manifest(data, name).await.map_err(failed)?;
+                    let manifest = backup.manifest(data, name).await?;
                     let named = manifest.keys(data).await;
-                    let named = named.map_err(|error| failed(backup.failed(error)))?;
+                    let named = named.map_err(|error| backup.failed(error))?;
                     needed.extend(named.iter().map(Key::to_string));
                 }
             }
         }
-        let mut unneeded = keys(data, "").await.map_err(failed)?;
+        let mut unneeded = keys(data, "").await?;
         unneeded.retain(|key| {
             let parsed = Key::parse(key).or_else(|| Key::parse_temporary(key));
             (parsed.is_some() || key.starts_with(STATE)) && !needed.contains(key)
@@ -241,17 +232,17 @@ impl<'a> Lock<'a> {
         } else {
             let notice = format!("{prefix}{}", self.core.env.random_u64());
             let empty = Bytes::from_static(b"\n");
-            archive.store.put(&notice, empty).await.map_err(failed)?;
+            archive.store.put(&notice, empty).await?;
             notices.push(notice);
         }
         for some in unneeded.chunks(DELETIONS_PER_CHECK) {
             self.check().await?;
             for key in some {
-                data.delete(key).await.map_err(failed)?;
+                data.delete(key).await?;
             }
         }
         for notice in notices {
-            archive.store.delete(&notice).await.map_err(failed)?;
+            archive.store.delete(&notice).await?;
         }
         Ok(())
     }

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use mainstem_broker_core::{
-    Caller, Core, ErrorCode, TopicError,
+    Caller, Core, TopicError,
     coordinator::{BatchKind, InternalTopic, ReplayRecord},
     share::STATE_TOPIC,
 };
@@ -14,7 +14,7 @@ use mainstem_broker_security::{USERS_TOPIC, Users};
 use mainstem_record::{ControlType, Offset, PartitionId, PartitionIndex};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::{MissingRange, cut::PartitionCut, invalid, source::Source, unavailable};
+use super::{BackupError, MissingRange, cut::PartitionCut, source::Source, unavailable};
 use crate::Broker;
 
 /// The size at which a chunk is full.
@@ -257,20 +257,21 @@ impl Chunk {
 // === impl Broker ===
 
 impl Broker {
-    /// Reads a page of an internal partition, starting at `from`. The pages continue to the log end
-    /// as of each read, so that a concurrent compaction hides no key.
+    /// Reads a page of an internal `partition`, named by its store and index, starting at `from`. The
+    /// pages continue to the log end as of each read, so that a concurrent compaction hides no key.
     ///
     /// # Errors
     /// The caller is not a super user, a restore is in progress, or the partition is unavailable.
     pub async fn backup_page(
         &self,
         caller: &Caller,
-        (store, partition): (Store, i32),
+        partition: (Store, i32),
         from: i64,
     ) -> Result<Page, TopicError> {
         self.check_super_user(caller)?;
         self.image_for_backup().await?;
-        self.page((store, partition), from).await
+        let (store, index) = partition;
+        Ok(self.page(store, index, from).await?)
     }
 
     /// Reads a whole internal partition, and returns the chunks for a backup.
@@ -278,18 +279,18 @@ impl Broker {
         &self,
         store: Store,
         partition: i32,
-    ) -> Result<Vec<Chunk>, TopicError> {
+    ) -> Result<Vec<Chunk>, BackupError> {
         let mut newest = Newest::default();
         let mut next = Some(0);
         while let Some(from) = next {
-            let page = self.page((store, partition), from).await?;
+            let page = self.page(store, partition, from).await?;
             next = page.next;
             newest.add(page);
         }
         Ok(newest.into_chunks(store, partition))
     }
 
-    async fn page(&self, (store, partition): (Store, i32), from: i64) -> Result<Page, TopicError> {
+    async fn page(&self, store: Store, partition: i32, from: i64) -> Result<Page, BackupError> {
         let mut page = Page {
             partitions: store.partition_count(&self.core),
             next: None,
@@ -299,16 +300,16 @@ impl Broker {
             return Ok(page);
         };
         if !(0..page.partitions).contains(&partition) || from < 0 {
-            return Err(invalid("no such partition or offset"));
+            return Err(BackupError::UnknownPage);
         }
         let mut each = |record: ReplayRecord<'_>| page.entries.extend(store.entry(&record));
-        let next = read_page(&topic, (PartitionIndex(partition), Offset(from)), &mut each).await?;
+        let next = read_page(&topic, PartitionIndex(partition), Offset(from), &mut each).await?;
         page.next = next.map(|next| next.0);
         self.mark_removed_users(store, &mut page).await?;
         Ok(page)
     }
 
-    async fn mark_removed_users(&self, store: Store, page: &mut Page) -> Result<(), TopicError> {
+    async fn mark_removed_users(&self, store: Store, page: &mut Page) -> Result<(), BackupError> {
         let names_users = !matches!(store, Store::Users | Store::Offsets);
         let Some(users) = self
             .security()
@@ -322,7 +323,7 @@ impl Broker {
             let current = (self.core.env).timeout(PAGE_WAIT_MAX, Box::pin(users.catch_up()));
             current
                 .await
-                .map_err(|late| unavailable(&self.core, id, &late))?;
+                .map_err(|late| unavailable(&self.core, id, late))?;
         }
         for entry in &mut page.entries {
             if let Entry::Record(key, Some(value), _) = entry
@@ -337,9 +338,6 @@ impl Broker {
         Ok(())
     }
 }
-
-/// The error code for a corrupt internal partition, which a retry cannot read either.
-pub(super) const CORRUPT: ErrorCode = ErrorCode::KafkaStorageError;
 
 /// Whether this node has failed to replay a partition, or the partition has records at or after
 /// `from` without any intact replica.
@@ -359,24 +357,20 @@ async fn is_corrupt(core: &Arc<Core>, id: PartitionId, from: Offset) -> bool {
 /// Like [`InternalTopic::read_page`], with a timeout.
 pub(super) async fn read_page(
     topic: &InternalTopic,
-    (index, from): (PartitionIndex, Offset),
+    index: PartitionIndex,
+    from: Offset,
     each: &mut (dyn FnMut(ReplayRecord<'_>) + Send),
-) -> Result<Option<Offset>, TopicError> {
+) -> Result<Option<Offset>, BackupError> {
     let core = &topic.core;
     let id = topic.partition_id(index);
     let read = Box::pin(topic.read_page((index, from), each));
     let read = core.env.timeout(PAGE_WAIT_MAX, read).await;
-    let error = match read.map_err(|late| unavailable(core, id, &late))? {
+    let error = match read.map_err(|late| unavailable(core, id, late))? {
         Ok(next) => return Ok(next),
         Err(error) => error,
     };
     if !is_corrupt(core, id, from).await {
-        return Err(unavailable(core, id, &error));
+        return Err(unavailable(core, id, error));
     }
-    let message = format!(
-        "partition {} is corrupt, and `mainstem cluster health` names the file; put a sound copy of \
-         that file back, or restore a backup into a new cluster",
-        core.partition_name(id)
-    );
-    Err(TopicError::new(CORRUPT, message))
+    Err(BackupError::Corrupt(core.partition_name(id)))
 }

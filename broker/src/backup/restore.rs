@@ -9,29 +9,26 @@ use bytes::Bytes;
 use mainstem_broker_core::{
     Caller, TopicError,
     coordinator::{InternalTopic, KeyValue},
-    tier::check_restorable,
-    topics::{History, restored_base, restored_epoch},
+    tier::{Continuation, restored_replicas},
+    topics::History,
 };
-use mainstem_broker_mapping::loses_topics;
 use mainstem_broker_mqtt::backup as mqtt;
 use mainstem_metadata::{
     ApplyError, Command, FeatureLevel, Image, RestoreState, RestoredTopic, RouteTarget,
     security::QuotaChange,
 };
-use mainstem_record::{LeaderEpoch, Offset, PartitionIndex};
+use mainstem_record::{Offset, PartitionIndex};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::{
-    Catalog, CatalogTopic, Chunk, Retention, Store, archive::Partitions, invalid,
-    routes::check_order, unavailable,
+    BackupError, Catalog, CatalogTopic, Chunk, Retention, Store, archive::Partitions,
+    error::ClusterUse, routes::check_routes, unavailable,
 };
 use crate::Broker;
 
 /// The maximum number of ACLs, quotas or bans in one metadata command.
 const ITEMS_PER_COMMAND: usize = 1_000;
-/// The jump in producer ids, which skips any ids assigned after the backup.
-const PRODUCER_ID_GAP: i64 = 1 << 32;
 
 /// The request for the first step of a restore.
 #[derive(Serialize, Deserialize)]
@@ -54,26 +51,13 @@ pub struct Restored {
     pub warnings: Vec<String>,
 }
 
-fn not_empty(what: &str) -> TopicError {
-    invalid(format!(
-        "this cluster is in use: {what}; restore into a new, empty cluster"
-    ))
-}
-
-fn base_above(catalog: &Catalog, now_ms: i64) -> Offset {
-    let ends = catalog.topics.iter().flat_map(|topic| &topic.ends);
-    let highest = ends.map(|&(end, _)| end).max();
-    restored_base(highest.unwrap_or(Offset::ZERO), catalog.time_ms, now_ms)
-}
-
-fn epoch_above(catalog: &Catalog, now_ms: i64) -> LeaderEpoch {
-    let ends = catalog.topics.iter().flat_map(|topic| &topic.ends);
-    let highest = ends.map(|&(_, epoch)| epoch).max();
-    restored_epoch(
-        highest.unwrap_or(LeaderEpoch::NONE),
-        catalog.time_ms,
-        now_ms,
-    )
+/// Returns the values from which all partitions of `catalog` continue in the cluster of `image`.
+fn continuation(catalog: &Catalog, image: &Image, now_ms: i64) -> Continuation {
+    let ends = catalog.topics.iter().flat_map(|topic| &topic.ends).copied();
+    let mut planned = Continuation::above(ends, catalog.next_producer_id, catalog.time_ms, now_ms);
+    // After `mainstem tier restore`, the floor also covers earlier restores, which the store records.
+    planned.base = planned.base.max(image.offset_floor.unwrap_or(Offset::ZERO));
+    planned
 }
 
 // === impl Broker ===
@@ -89,7 +73,7 @@ impl Broker {
         caller: &Caller,
         begin: &Begin,
     ) -> Result<Restored, TopicError> {
-        self.begin_with(caller, begin, &Partitions::new()).await
+        Ok(self.begin_with(caller, begin, &Partitions::new()).await?)
     }
 
     /// Like [`Self::begin_restore`], but also creates the segments for `stored`, which this node
@@ -99,31 +83,19 @@ impl Broker {
         caller: &Caller,
         begin: &Begin,
         stored: &Partitions,
-    ) -> Result<Restored, TopicError> {
+    ) -> Result<Restored, BackupError> {
         self.check_super_user(caller)?;
         let image = self.newest_image().await?;
         let catalog = &begin.catalog;
         match image.restore {
             None => {
                 self.check_empty(&image, catalog).await?;
-                for route in &catalog.mqtt_routes {
-                    check_restorable(&image, route, loses_topics, |_| true)?;
-                }
-                check_order(&image, catalog)?;
+                check_routes(&image, catalog)?;
             }
-            Some(state) if state.is_finished => return Err(not_empty("it has been restored")),
+            Some(state) if state.is_finished => return Err(ClusterUse::Restored.into()),
             Some(state) if begin.resume && state.backup == catalog.id => {}
-            Some(_) if begin.resume => {
-                return Err(invalid(
-                    "the restore in progress is of another backup; resume it with that one",
-                ));
-            }
-            Some(_) => {
-                return Err(invalid(
-                    "another restore is in progress; wait for it, or if it has stopped, repeat it \
-                     with the same backup and --resume",
-                ));
-            }
+            Some(_) if begin.resume => return Err(BackupError::OtherBackup),
+            Some(_) => return Err(BackupError::OtherRestore),
         }
         self.check_fits(&image, begin)?;
         let expected = image.restore;
@@ -133,16 +105,13 @@ impl Broker {
             run,
             is_finished: false,
         };
-        let base = base_above(catalog, self.core.env.wall_ms());
-        // After `mainstem tier restore`, the floor also covers earlier restores, which the store records.
-        let base = base.max(image.offset_floor.unwrap_or(Offset::ZERO));
-        let epoch = epoch_above(catalog, self.core.env.wall_ms());
+        let continuation = continuation(catalog, &image, self.core.env.wall_ms());
         let metadata = &self.core.metadata;
         metadata
             .propose(Command::SetRestore {
                 expected,
                 state,
-                offset_floor: Some(base),
+                offset_floor: Some(continuation.base),
             })
             .await?;
         // The broker defaults precede the topics, because a different default retention would
@@ -169,10 +138,12 @@ impl Broker {
             .filter(|topic| image.topic(&topic.name).is_none())
         {
             let restored = self
-                .restore_backed_up(topic, begin, base, epoch, stored, &mut warnings)
+                .restore_backed_up(topic, continuation, stored, &mut warnings)
                 .await;
-            restored
-                .map_err(|error| invalid(format!("topic {}: {}", topic.name, error.message)))?;
+            restored.map_err(|error| BackupError::TopicNotCreated {
+                name: topic.name.clone(),
+                error,
+            })?;
         }
         for command in commands(catalog, self.core.env.wall_ms()) {
             metadata.propose(command).await?;
@@ -190,64 +161,61 @@ impl Broker {
 
     /// Creates the topic of `store` with the backup's partition count, because the records of a
     /// group or a link are located by partition.
-    async fn create_store(&self, catalog: &Catalog, store: Store) -> Result<(), TopicError> {
-        match catalog.stores.get(&store) {
-            Some(count) => InternalTopic::create(&self.core, store.topic_name(), *count)
-                .await
-                .map(drop),
-            None => Ok(()),
+    async fn create_store(&self, catalog: &Catalog, store: Store) -> Result<(), BackupError> {
+        if let Some(count) = catalog.stores.get(&store) {
+            InternalTopic::create(&self.core, store.topic_name(), *count).await?;
         }
+        Ok(())
     }
 
     /// Deletes the presence topic that this cluster created at startup, if the backup has a
     /// different one. The restored positions of sessions and groups refer to the backup's topic.
     /// Returns the updated metadata.
-    async fn make_room_for_presence(&self, catalog: &Catalog) -> Result<Arc<Image>, TopicError> {
+    async fn make_room_for_presence(&self, catalog: &Catalog) -> Result<Arc<Image>, BackupError> {
         if let Some(own) = self.core.image().presence_topic()
             && (catalog.topics.iter()).any(|topic| topic.name == own.name && topic.id != own.id)
         {
             let delete = Command::DeleteTopic { id: own.id };
             self.core.metadata.propose(delete).await?;
         }
-        self.newest_image().await
+        Ok(self.newest_image().await?)
     }
 
-    async fn check_empty(&self, image: &Image, catalog: &Catalog) -> Result<(), TopicError> {
+    async fn check_empty(&self, image: &Image, catalog: &Catalog) -> Result<(), BackupError> {
         if image.cluster_id == catalog.cluster_id {
-            return Err(not_empty("the backup was taken of it"));
+            return Err(ClusterUse::SameCluster.into());
         }
         // Tiered topics are allowed, because `mainstem tier restore` runs first.
         let mut topics = image
             .topics_by_id
             .values()
             .filter(|topic| !topic.is_brokers_own());
-        let is_known = |id| catalog.topics.iter().any(|topic| topic.id == id);
-        if let Some(topic) = topics.find(|topic| !topic.may_have_objects() && !is_known(topic.id)) {
-            return Err(not_empty(&format!("it has the topic {}", topic.name)));
+        if let Some(topic) =
+            topics.find(|topic| !topic.may_have_objects() && !catalog.has_topic(topic.id))
+        {
+            return Err(ClusterUse::Topic(topic.name.clone()).into());
         }
         for store in [Store::Offsets, Store::Sessions] {
             for partition in 0..store.partition_count(&self.core) {
                 let chunks = self.chunks(store, partition).await?;
                 if chunks.iter().any(|chunk| chunk.count() > 0) {
-                    return Err(not_empty("it has group offsets or MQTT sessions"));
+                    return Err(ClusterUse::OffsetsOrSessions.into());
                 }
             }
         }
         Ok(())
     }
 
-    fn check_fits(&self, image: &Image, begin: &Begin) -> Result<(), TopicError> {
+    fn check_fits(&self, image: &Image, begin: &Begin) -> Result<(), BackupError> {
         let catalog = &begin.catalog;
         let required = FeatureLevel::V3.max(catalog.feature_level.unwrap_or_default());
         let current = image.feature_level;
         if current < required {
             let too_low = ApplyError::FeatureLevelTooLow { required, current };
-            return Err(invalid(too_low.to_string()));
+            return Err(BackupError::FeatureLevel(too_low));
         }
         if catalog.security.was_enabled && self.security().is_none() {
-            return Err(invalid(
-                "the backup has users and ACLs; start this cluster with mainstem.security.enable",
-            ));
+            return Err(BackupError::NeedsSecurity);
         }
         for (store, key) in [
             (Store::Offsets, "offsets.topic.num.partitions"),
@@ -256,7 +224,7 @@ impl Broker {
         ] {
             let count = catalog.stores.get(&store).copied().unwrap_or(0);
             if count != store.partition_count(&self.core) {
-                return Err(invalid(format!("create this cluster with {key}={count}")));
+                return Err(BackupError::PartitionCount { key, count });
             }
         }
         let present = Store::Shares.partition_count(&self.core);
@@ -266,7 +234,7 @@ impl Broker {
                 .get(&Store::Shares)
                 .is_some_and(|count| *count != present)
         {
-            return Err(not_empty("it has had share groups"));
+            return Err(ClusterUse::ShareGroups.into());
         }
         for topic in &catalog.topics {
             let name = &topic.name;
@@ -275,15 +243,12 @@ impl Broker {
                 .topic(name)
                 .is_some_and(|existing| existing.is_presence());
             if present.is_some_and(|id| *id != topic.id) && !is_replaced {
-                return Err(not_empty(&format!("it has another topic {name}")));
+                return Err(ClusterUse::NameTaken(name.clone()).into());
             }
             // An empty topic with the same id would cause the tiered objects to be deleted as
             // orphans.
             if topic.is_tiered && present.is_none() && !begin.without_tier {
-                return Err(invalid(format!(
-                    "topic {name} is tiered; run `mainstem tier restore` first, or give its \
-                     history up with --without-tier"
-                )));
+                return Err(BackupError::NeedsTierRestore(name.clone()));
             }
         }
         Ok(())
@@ -292,9 +257,7 @@ impl Broker {
     async fn restore_backed_up(
         &self,
         topic: &CatalogTopic,
-        begin: &Begin,
-        base: Offset,
-        epoch: LeaderEpoch,
+        continuation: Continuation,
         stored: &Partitions,
         warnings: &mut Vec<String>,
     ) -> Result<(), TopicError> {
@@ -305,12 +268,12 @@ impl Broker {
             .values()
             .filter(|broker| broker.stays())
             .count();
-        let brokers = i16::try_from(brokers).unwrap_or(i16::MAX);
+        let replicas = restored_replicas(topic.replication_factor, brokers);
         let name = topic.name.clone();
         let mut configs = topic.configs.clone();
-        if brokers < topic.replication_factor {
+        if replicas < topic.replication_factor {
             warnings.push(format!(
-                "topic {name}: lowered the replication factor to {brokers}"
+                "topic {name}: lowered the replication factor to {replicas}"
             ));
         }
         if topic.is_tiered {
@@ -333,8 +296,8 @@ impl Broker {
         let histories = topic.partitions().map(|id| {
             let stored = stored.get(&id);
             History {
-                base,
-                epoch,
+                base: continuation.base,
+                epoch: continuation.epoch,
                 // Without records, every old position continues at the first new offset, without a
                 // reset.
                 log_start: stored.map_or(Offset::ZERO, |records| records.log_start),
@@ -349,24 +312,21 @@ impl Broker {
             id: topic.id,
             name,
             origin: topic.origin,
-            replication_factor: topic.replication_factor.min(brokers),
+            replication_factor: replicas,
             configs,
             partitions: Vec::new(),
             overflow_levels: Vec::new(),
-            first_producer_id: begin
-                .catalog
-                .next_producer_id
-                .saturating_add(PRODUCER_ID_GAP),
+            first_producer_id: continuation.first_producer_id,
         };
         let created = self.core.restore_topic(restored, histories).await;
         created.map(drop)
     }
 
-    async fn check_run(&self, caller: &Caller, run: Uuid) -> Result<RestoreState, TopicError> {
+    async fn check_run(&self, caller: &Caller, run: Uuid) -> Result<RestoreState, BackupError> {
         self.check_super_user(caller)?;
         let state = self.newest_image().await?.restore;
         let state = state.filter(|restore| restore.run == run && !restore.is_finished);
-        state.ok_or_else(|| invalid("another operator has taken this restore over"))
+        state.ok_or(BackupError::TakenOver)
     }
 
     /// Restores the next records.
@@ -413,15 +373,15 @@ impl Broker {
         let records: Option<Vec<KeyValue>> = records.collect();
         let records = records.filter(|records| !records.is_empty());
         let topic = InternalTopic::find(&self.core, chunk.store.topic_name());
-        let (topic, records) = topic
-            .zip(records)
-            .ok_or_else(|| invalid("invalid records"))?;
+        let (topic, records) = topic.zip(records).ok_or(BackupError::InvalidRecords)?;
         let index = PartitionIndex(chunk.partition);
-        let failed =
-            |why: &dyn std::fmt::Display| unavailable(&self.core, topic.partition_id(index), why);
+        let id = topic.partition_id(index);
         let ticket = topic.append_anywhere(index, records).await;
-        let stored = ticket.map_err(|code| failed(&code))?.await;
-        stored.map(drop).map_err(|error| failed(&error))
+        let stored = ticket
+            .map_err(|code| unavailable(&self.core, id, code))?
+            .await;
+        stored.map_err(|error| unavailable(&self.core, id, error))?;
+        Ok(())
     }
 
     /// Ends a restore, after which the cluster serves clients.
@@ -479,8 +439,7 @@ fn commands(catalog: &Catalog, now_ms: i64) -> Vec<Command> {
     for (level, route) in &catalog.levels {
         let level = level.clone();
         let target = route.target;
-        let is_known = |id| catalog.topics.iter().any(|topic| topic.id == id);
-        if !matches!(target, RouteTarget::OwnTopic(id) if !is_known(id)) {
+        if !matches!(target, RouteTarget::OwnTopic(id) if !catalog.has_topic(id)) {
             commands.push(Command::DecideRoute { level, target });
         }
     }

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use mainstem_broker_core::{TopicError, gauges::count};
+use mainstem_broker_core::gauges::count;
 use mainstem_config::TierUrl;
 use mainstem_metadata::Image;
 use mainstem_record::BrokerId;
@@ -11,7 +11,7 @@ use prometheus::IntGauge;
 use uuid::Uuid;
 
 use super::{
-    Archive, JobStatus, failed,
+    Archive, BackupError, JobStatus,
     take::Wanted,
     writer::{Standing, Writer},
 };
@@ -100,14 +100,11 @@ impl Schedule {
                 self.failing.set(newest.error.is_some().into());
             }
             let failure = self.look().await.err().map(|error| {
-                tracing::warn!(error = %error.message, "failed to start the scheduled backup");
+                tracing::warn!(%error, "failed to start the scheduled backup");
                 self.failing.set(1);
                 JobStatus {
                     id: Uuid::from_bytes(core.env.random_uuid()),
-                    error: Some(format!(
-                        "failed to start the scheduled backup: {}",
-                        error.message
-                    )),
+                    error: Some(format!("failed to start the scheduled backup: {error}")),
                     ..JobStatus::default()
                 }
             });
@@ -131,7 +128,7 @@ impl Schedule {
                 .any(|topic| !topic.is_brokers_own())
     }
 
-    async fn look(&mut self) -> Result<(), TopicError> {
+    async fn look(&mut self) -> Result<(), BackupError> {
         let core = &self.broker.core;
         let image = self.broker.core.image();
         // This is read before the listing, because a job that ends during the listing may be
@@ -148,8 +145,7 @@ impl Schedule {
             Standing::Foreign => return writer.check().await,
             standing => standing == Standing::Usurped,
         };
-        let listed = archive.list(Some(&image.cluster_id), None).await;
-        let (backups, _) = listed.map_err(failed)?;
+        let (backups, _) = archive.list(Some(&image.cluster_id), None).await?;
         let newest = backups
             .iter()
             .rev()

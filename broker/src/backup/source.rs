@@ -4,13 +4,13 @@
 use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use mainstem_broker_core::{Core, Isolation, TopicError, routing::Reader};
+use mainstem_broker_core::{Core, ErrorCode, Isolation, routing::Reader};
 use mainstem_log::{Chunk, Read, ReadError};
 use mainstem_record::{
     BatchError, BatchHeader, Batches, Marker, Offset, PartitionId, ProducerId, check_stored, clip,
 };
 
-use super::{RETRY_BACKOFF, cut::PartitionCut, unavailable};
+use super::{BackupError, RETRY_BACKOFF, cut::PartitionCut, unavailable};
 
 /// The size of one read.
 const READ_BYTES: usize = 1 << 20;
@@ -35,10 +35,14 @@ pub(super) struct Source<'a> {
 }
 
 /// The reason why a read returned nothing.
+#[derive(Debug, thiserror::Error)]
 enum Unread {
-    /// No replica is intact up to this offset.
-    CorruptUntil(Offset),
-    Unavailable(String),
+    #[error(transparent)]
+    NotOpen(#[from] ErrorCode),
+    #[error(transparent)]
+    Failed(#[from] ReadError),
+    #[error("offset {0} cannot be read yet")]
+    NotYet(Offset),
 }
 
 /// The result of looking up one batch.
@@ -67,7 +71,7 @@ impl<'a> Source<'a> {
         id: PartitionId,
         cut: &'a PartitionCut,
         offset: Offset,
-    ) -> Result<Lookup, TopicError> {
+    ) -> Result<Lookup, BackupError> {
         let mut source = Self::new(core, id, cut, offset);
         let batches = source.read(cut.end(), Isolation::ReadUncommitted).await?;
         if source.corrupt.iter().any(|range| range.contains(&offset)) {
@@ -85,7 +89,7 @@ impl<'a> Source<'a> {
         id: PartitionId,
         cut: &'a PartitionCut,
         offsets: Range<Offset>,
-    ) -> Result<(Vec<Range<Offset>>, bool), TopicError> {
+    ) -> Result<(Vec<Range<Offset>>, bool), BackupError> {
         let mut source = Self::new(core, id, cut, offsets.start);
         let mut has_records = false;
         while source.next < offsets.end {
@@ -104,7 +108,7 @@ impl<'a> Source<'a> {
         id: PartitionId,
         cut: &'a PartitionCut,
         from: Offset,
-    ) -> Result<Self, TopicError> {
+    ) -> Result<Self, BackupError> {
         let mut source = Self::new(core, id, cut, cut.stable);
         let end = cut.end();
         let mut open = BTreeMap::new();
@@ -131,7 +135,7 @@ impl<'a> Source<'a> {
     }
 
     /// Returns the next batches, or `None` at the cut.
-    pub(super) async fn next_batches(&mut self) -> Result<Option<Vec<Batch>>, TopicError> {
+    pub(super) async fn next_batches(&mut self) -> Result<Option<Vec<Batch>>, BackupError> {
         let stable = self.cut.stable;
         let end = self.cut.end();
         let (offsets, isolation) = match self.next {
@@ -154,14 +158,14 @@ impl<'a> Source<'a> {
 
     /// Clips a batch to `offsets`. Repacking may have merged a batch across the cut, or across the
     /// end of the records that are already copied.
-    fn confine(&self, batch: &mut Batch, offsets: &Range<Offset>) -> Result<(), TopicError> {
+    fn confine(&self, batch: &mut Batch, offsets: &Range<Offset>) -> Result<(), BackupError> {
         let (header, bytes) = batch;
         let is_within = offsets.start <= header.base_offset && header.next_offset() <= offsets.end;
         if is_within || !header.attributes.is_mqtt() {
             return Ok(());
         }
         let limit = self.core.config.storage.decompressed_batch_bytes_max;
-        let failed = |error: BatchError| unavailable(self.core, self.id, &error);
+        let failed = |error: BatchError| unavailable(self.core, self.id, error);
         *bytes = clip(bytes, offsets.clone(), limit)
             .map_err(failed)?
             .freeze();
@@ -180,7 +184,7 @@ impl<'a> Source<'a> {
 
     /// Reads and verifies the next batches below `end`, omitting batches that are known to be
     /// aborted. Deleted and corrupt offsets are skipped.
-    async fn read(&mut self, end: Offset, isolation: Isolation) -> Result<Vec<Batch>, TopicError> {
+    async fn read(&mut self, end: Offset, isolation: Isolation) -> Result<Vec<Batch>, BackupError> {
         let core = self.core;
         let id = self.id;
         let deadline = core.env.now() + READ_WAIT_MAX;
@@ -201,16 +205,17 @@ impl<'a> Source<'a> {
             };
             let why = match Box::pin(self.read_once(read, isolation)).await {
                 Ok(chunk) if chunk.next > from => break (from, chunk),
-                Ok(_) => format!("offset {from} cannot be read yet"),
-                Err(Unread::CorruptUntil(sound)) => {
+                Ok(_) => Unread::NotYet(from),
+                // No replica is intact below `sound`.
+                Err(Unread::Failed(ReadError::Damaged { end: sound, .. })) => {
                     self.next = sound.clamp(from.next(), end);
                     self.note_corrupt(from..self.next);
                     return Ok(Vec::new());
                 }
-                Err(Unread::Unavailable(why)) => why,
+                Err(why) => why,
             };
             if core.env.now() >= deadline {
-                return Err(unavailable(core, id, &why));
+                return Err(unavailable(core, id, why));
             }
             core.env.sleep(RETRY_BACKOFF).await;
         };
@@ -252,16 +257,9 @@ impl<'a> Source<'a> {
     async fn read_once(&mut self, read: Read, isolation: Isolation) -> Result<Chunk, Unread> {
         let reader = match self.reader.take().filter(Reader::is_current) {
             Some(reader) => reader,
-            None => {
-                let opened = self.core.reader_when_open(self.id).await;
-                opened.map_err(|code| Unread::Unavailable(code.to_string()))?
-            }
+            None => self.core.reader_when_open(self.id).await?,
         };
-        let chunk = reader.read_isolated(read, isolation).await;
-        let chunk = chunk.map_err(|error| match error {
-            ReadError::Damaged { end, .. } => Unread::CorruptUntil(end),
-            error => Unread::Unavailable(error.to_string()),
-        })?;
+        let chunk = reader.read_isolated(read, isolation).await?;
         self.reader = Some(reader);
         Ok(chunk)
     }

@@ -9,7 +9,6 @@ use std::{
 };
 
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
-use mainstem_broker_core::TopicError;
 use mainstem_metadata::FeatureLevel;
 use mainstem_record::{PartitionId, TopicId};
 use mainstem_replication::Throttle;
@@ -17,14 +16,13 @@ use mainstem_tier::{Key, Store as ObjectStore, Upload, list_partitions};
 use uuid::Uuid;
 
 use super::{
-    Archive, BackupInfo, Catalog, Descriptor, Line, Lines, MissingRange, PARTITIONS_AT_ONCE, Store,
+    Archive, BackupError, BackupInfo, Catalog, Descriptor, Line, Lines, MissingRange,
+    PARTITIONS_AT_ONCE, Store,
     archive::STATE,
     copy::{Copied, Copier},
     cut::{Cut, PartitionCut},
-    failed, invalid,
     jobs::Job,
     prune::Lock,
-    records::CORRUPT,
     writer::{DISPUTE_WARNING, Writer, disputed_sequence},
 };
 use crate::Broker;
@@ -33,7 +31,7 @@ use crate::Broker;
 const ROUNDS_MAX: usize = 20;
 /// The maximum number of packs per topic. A restore lists all of a topic's packs in one metadata
 /// command.
-const TOPIC_PACKS_MAX: usize = 30_000;
+pub(super) const TOPIC_PACKS_MAX: usize = 30_000;
 
 /// The number of corrupt ranges per partition that are listed individually. One further range
 /// covers the rest.
@@ -65,31 +63,28 @@ struct StateWriter {
 }
 
 impl StateWriter {
-    async fn write(&mut self, line: Line) -> Result<(), TopicError> {
-        let bytes = self.lines.encode(&line).map_err(failed)?;
-        self.upload.write(bytes.into()).await.map_err(failed)
+    async fn write(&mut self, line: Line) -> Result<(), BackupError> {
+        let bytes = self.lines.encode(&line)?;
+        Ok(self.upload.write(bytes.into()).await?)
     }
 }
 
 /// Fails unless a restore can create every topic.
-fn check_size(catalog: &Catalog, copied: &[Copied]) -> Result<(), TopicError> {
+fn check_size(catalog: &Catalog, copied: &[Copied]) -> Result<(), BackupError> {
     let mut packs: BTreeMap<TopicId, usize> = BTreeMap::new();
     for partition in copied {
         *packs.entry(partition.id.topic).or_default() += partition.packs;
     }
     let mut topics = catalog.topics.iter();
     match topics.find(|topic| packs.get(&topic.id) > Some(&TOPIC_PACKS_MAX)) {
-        Some(topic) => Err(invalid(format!(
-            "topic {} needs more than {TOPIC_PACKS_MAX} packs; leave it out with --topics",
-            topic.name
-        ))),
+        Some(topic) => Err(BackupError::TooManyPacks(topic.name.clone())),
         None => Ok(()),
     }
 }
 
 /// Lists the corrupt ranges that were left out. Below feature level 4 any such range is an error,
 /// because release 0.3.0 would restore the backup as if complete.
-fn missing_ranges(catalog: &Catalog, copied: &[Copied]) -> Result<Vec<MissingRange>, TopicError> {
+fn missing_ranges(catalog: &Catalog, copied: &[Copied]) -> Result<Vec<MissingRange>, BackupError> {
     let mut missing = Vec::new();
     for partition in copied {
         let (first, rest) =
@@ -102,9 +97,9 @@ fn missing_ranges(catalog: &Catalog, copied: &[Copied]) -> Result<Vec<MissingRan
         missing.extend(ranges.map(|offsets| catalog.missing(partition.id, offsets)));
     }
     match missing.first() {
-        Some(range) if catalog.feature_level < Some(FeatureLevel::V4) => Err(invalid(format!(
-            "{range} are corrupt; leave that topic out with --topics"
-        ))),
+        Some(range) if catalog.feature_level < Some(FeatureLevel::V4) => {
+            Err(BackupError::CorruptRecords(range.clone()))
+        }
         _ => Ok(missing),
     }
 }
@@ -116,14 +111,14 @@ impl Broker {
         archive: &Archive,
         wanted: &Wanted,
         job: &Job,
-    ) -> Result<BackupInfo, TopicError> {
+    ) -> Result<BackupInfo, BackupError> {
         let image = self.image_for_backup().await?;
         if let Some(name) = wanted
             .topics
             .iter()
             .find(|name| image.topic(name).is_none_or(|topic| topic.internal))
         {
-            return Err(invalid(format!("there is no topic {name}")));
+            return Err(BackupError::UnknownTopic(name.clone()));
         }
         let writer = Writer::new(&self.core, archive);
         // The writer is checked before locking, because a clone would mistake the writer's lock for
@@ -150,8 +145,7 @@ impl Broker {
                     .await
             {
                 job.warn(format!(
-                    "failed to delete what this attempt has left: {}",
-                    error.message
+                    "failed to delete what this attempt has left: {error}"
                 ));
             }
             let mut backup = taken?;
@@ -160,9 +154,9 @@ impl Broker {
             lock.commit(&backup).await?;
             job.begin_step("pruning", 0);
             if let Err(error) = lock.prune(Some(&backup.info)).await {
-                job.warn(format!("failed to prune backups: {}", error.message));
+                job.warn(format!("failed to prune backups: {error}"));
             }
-            Ok::<_, TopicError>(backup.info)
+            Ok::<_, BackupError>(backup.info)
         };
         let result = Box::pin(locked).await;
         lock.release().await;
@@ -175,7 +169,7 @@ impl Broker {
         wanted: &Wanted,
         job: &Job,
         written: &mut Written,
-    ) -> Result<Descriptor, TopicError> {
+    ) -> Result<Descriptor, BackupError> {
         let core = &self.core;
         let data = archive.data(&core.image().cluster_id);
         let throttle = Throttle::new(&core.env, core.config.backup.bytes_per_second);
@@ -198,7 +192,7 @@ impl Broker {
                 .await?;
             let checksum = writer.lines.checksum();
             writer.write(checksum).await?;
-            writer.upload.finish().await.map_err(failed)?;
+            writer.upload.finish().await?;
             let copier = Copier {
                 core,
                 data: &data,
@@ -232,9 +226,7 @@ impl Broker {
                 manifests: manifests.map(|key| key.to_string()).collect(),
             });
         }
-        Err(invalid(
-            "compaction has kept overtaking the backup; raise mainstem.backup.bytes.per.second",
-        ))
+        Err(BackupError::Overtaken)
     }
 
     /// Writes the records that must not be ahead of the cut, such as session cursors and the start
@@ -248,9 +240,9 @@ impl Broker {
         data: &dyn ObjectStore,
         key: &str,
         job: &Job,
-    ) -> Result<StateWriter, TopicError> {
+    ) -> Result<StateWriter, BackupError> {
         let mut writer = StateWriter {
-            upload: data.upload(key).await.map_err(failed)?,
+            upload: data.upload(key).await?,
             lines: Lines::default(),
             missing: Vec::new(),
         };
@@ -269,8 +261,8 @@ impl Broker {
                 store != Store::Users && self.core.image().feature_level >= FeatureLevel::V4;
             for partition in 0..store.partition_count(&self.core) {
                 let chunks = match self.chunks(store, partition).await {
-                    Err(error) if error.code == CORRUPT && may_lack => {
-                        job.warn(error.message);
+                    Err(error @ BackupError::Corrupt(_)) if may_lack => {
+                        job.warn(error.to_string());
                         writer.missing.push(store.missing(&self.core, partition));
                         continue;
                     }
@@ -289,10 +281,9 @@ async fn copy_all(
     copier: &Copier<'_>,
     ids: Vec<PartitionId>,
     cuts: &BTreeMap<PartitionId, PartitionCut>,
-) -> Result<Vec<Copied>, TopicError> {
+) -> Result<Vec<Copied>, BackupError> {
     copier.job.begin_step("copying records", ids.len());
-    let listed = list_partitions(copier.data, Key::TOPICS_PREFIX).await;
-    let mut listed = listed.map_err(failed)?;
+    let mut listed = list_partitions(copier.data, Key::TOPICS_PREFIX).await?;
     let empty = PartitionCut::EMPTY;
     let mut copies = Vec::new();
     for id in ids {

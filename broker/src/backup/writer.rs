@@ -14,13 +14,13 @@
 
 use std::sync::Arc;
 
-use mainstem_broker_core::{Core, TopicError};
+use mainstem_broker_core::Core;
 use mainstem_metadata::{Command, FeatureLevel, Image};
 use mainstem_tier::StoreError;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{Archive, failed, invalid};
+use super::{Archive, BackupError};
 
 /// The maximum number of processes that the store lists.
 const PROCESSES_MAX: usize = 32;
@@ -61,25 +61,25 @@ impl<'a> Writer<'a> {
         Self { core, archive }
     }
 
-    pub(super) async fn standing(&self) -> Result<Standing, TopicError> {
+    pub(super) async fn standing(&self) -> Result<Standing, BackupError> {
         Ok(self.read().await?.1)
     }
 
     /// Fails if another machine writes the backups, and records the dispute.
-    pub(super) async fn check(&self) -> Result<(), TopicError> {
+    pub(super) async fn check(&self) -> Result<(), BackupError> {
         match self.standing().await? {
             Standing::Foreign => {
                 if let Err(error) = self.record_dispute().await {
-                    tracing::warn!(error = %error.message, "failed to record a dispute over the backups");
+                    tracing::warn!(%error, "failed to record a dispute over the backups");
                 }
-                Err(foreign())
+                Err(BackupError::ForeignWriter)
             }
             Standing::Writer | Standing::Usurped => Ok(()),
         }
     }
 
     /// Stores the sequence of the newest backup, unless a dispute is recorded already.
-    async fn record_dispute(&self) -> Result<(), TopicError> {
+    async fn record_dispute(&self) -> Result<(), BackupError> {
         let cluster_id = self.core.image().cluster_id.clone();
         if disputed_sequence(self.archive, &cluster_id)
             .await?
@@ -87,21 +87,16 @@ impl<'a> Writer<'a> {
         {
             return Ok(());
         }
-        let listed = self.archive.list(Some(&cluster_id), None).await;
-        let (backups, _) = listed.map_err(failed)?;
+        let (backups, _) = self.archive.list(Some(&cluster_id), None).await?;
         let sequence = backups.last().map_or(0, |newest| newest.sequence);
         let key = dispute_key(&cluster_id);
         let text = format!("{sequence}\n");
-        self.archive
-            .store
-            .put(&key, text.into())
-            .await
-            .map_err(failed)
+        Ok(self.archive.store.put(&key, text.into()).await?)
     }
 
     /// Replaces the token. The caller must hold the store's lock. Without `takes_over`, fails like
     /// [`Self::check`].
-    pub(super) async fn claim(&self, takes_over: bool) -> Result<(), TopicError> {
+    pub(super) async fn claim(&self, takes_over: bool) -> Result<(), BackupError> {
         if self.core.image().feature_level < FeatureLevel::V4 {
             return Ok(());
         }
@@ -111,7 +106,7 @@ impl<'a> Writer<'a> {
         let mut processes = found.unwrap_or_default().processes;
         match standing {
             Standing::Writer => processes.retain(|other| *other != process),
-            Standing::Foreign if !takes_over => return Err(foreign()),
+            Standing::Foreign if !takes_over => return Err(BackupError::ForeignWriter),
             Standing::Foreign | Standing::Usurped => {
                 tracing::warn!(
                     "taking the backups back from another machine with this cluster's id; \
@@ -128,17 +123,16 @@ impl<'a> Writer<'a> {
             next: token,
         };
         self.core.metadata.propose(command).await?;
-        let bytes = serde_json::to_vec(&WriterObject { token, processes }).map_err(failed)?;
-        let written = self.archive.store.put(&self.key(), bytes.into()).await;
-        written.map_err(failed)?;
+        let bytes = serde_json::to_vec(&WriterObject { token, processes })?;
+        self.archive.store.put(&self.key(), bytes.into()).await?;
         if takes_over {
             let key = dispute_key(&self.core.image().cluster_id);
-            self.archive.store.delete(&key).await.map_err(failed)?;
+            self.archive.store.delete(&key).await?;
         }
         Ok(())
     }
 
-    async fn read(&self) -> Result<(Option<WriterObject>, Standing), TopicError> {
+    async fn read(&self) -> Result<(Option<WriterObject>, Standing), BackupError> {
         if self.core.image().feature_level < FeatureLevel::V4 {
             return Ok((None, Standing::Writer));
         }
@@ -149,7 +143,7 @@ impl<'a> Writer<'a> {
             .await
         {
             Err(StoreError::NotFound) => return Ok((None, Standing::Writer)),
-            read => read.map_err(failed)?,
+            read => read?,
         };
         // A corrupt object names no writer, so an operator must decide who writes.
         let object: WriterObject = serde_json::from_slice(&bytes).unwrap_or_default();
@@ -190,20 +184,12 @@ fn dispute_key(cluster_id: &str) -> String {
 pub(super) async fn disputed_sequence(
     archive: &Archive,
     cluster_id: &str,
-) -> Result<Option<u64>, TopicError> {
+) -> Result<Option<u64>, BackupError> {
     let key = dispute_key(cluster_id);
     let bytes = match archive.store.get(&key, 0..OBJECT_BYTES_MAX).await {
         Err(StoreError::NotFound) => return Ok(None),
-        read => read.map_err(failed)?,
+        read => read?,
     };
     // A corrupt object protects every backup.
     Ok(Some(serde_json::from_slice(&bytes).unwrap_or(u64::MAX)))
-}
-
-fn foreign() -> TopicError {
-    invalid(
-        "another machine with this cluster's id writes the backups in this store, or this cluster was \
-         put back from a snapshot; give a clone a store of its own, or make this cluster the writer \
-         with `mainstem backup --to URL --take-over`",
-    )
 }

@@ -7,6 +7,8 @@ use mainstem_metadata::{Image, RouteTarget, Topic, TopicOrigin, mqtt_routes::Mqt
 use mainstem_tier::{Origin, TopicDescription};
 use serde::{Deserialize, Serialize};
 
+use super::RetentionLimits;
+
 /// The content of [`TopicDescription::details`]. Unknown fields are ignored, so a later version may
 /// add fields.
 #[derive(Debug, Serialize, Deserialize)]
@@ -22,23 +24,7 @@ pub(super) struct Details {
     /// The effective retention, which may come from the brokers' defaults. A restore does not bring
     /// those defaults back.
     #[serde(default)]
-    pub(super) retention: Option<Retention>,
-}
-
-/// The effective `retention.*`. A value of -1 means no limit.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Retention {
-    pub(super) ms: i64,
-    pub(super) bytes: i64,
-}
-
-impl Retention {
-    pub(super) fn of(config: &TopicConfig) -> Self {
-        Self {
-            ms: config.retention_ms.max(-1),
-            bytes: config.retention_bytes.max(-1),
-        }
-    }
+    pub(super) retention: Option<RetentionLimits>,
 }
 
 /// Returns the description of a topic. A partition whose manifest has a different description
@@ -55,7 +41,7 @@ pub(crate) fn describe(image: &Image, topic: &Topic, config: &TopicConfig) -> To
         origin: topic.origin,
         routes: routes.collect(),
         overflow_levels: Vec::new(),
-        retention: Some(Retention::of(config)),
+        retention: Some(RetentionLimits::of(config)),
     };
     if topic.name == OVERFLOW_TOPIC {
         let levels = image.routes.iter();

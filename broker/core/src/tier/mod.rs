@@ -34,7 +34,12 @@ pub use self::{
     health::TierDown,
     open::open_store,
     restore::{
-        LosesTopics, RestoreStatus, SourceTopic, TopicOutcome, check_restorable, check_route_order,
+        RestoreStatus, TopicOutcome,
+        planner::{
+            Continuation, LosesTopics, LoweredLimit, RetentionLimits, RouteAction, RouteConflict,
+            RoutePlanner, RouteSource, SourceTopic, check_restorable, check_route_fits,
+            check_route_order, restored_replicas,
+        },
         restore_status, start_restore,
     },
     status::{TierStatus, tier_status},

@@ -85,7 +85,8 @@ impl Tally {
                     count: group.count,
                     last_ms: group.last_ms,
                     value,
-                    decoded: found.and_then(|found| decoded(&found, KEPT_BYTES_MAX)),
+                    decoded: found
+                        .and_then(|(encoding, value)| decoded(encoding, &value, KEPT_BYTES_MAX)),
                     numbers: group.numbers,
                 });
             }

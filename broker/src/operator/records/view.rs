@@ -58,9 +58,9 @@ pub(super) fn excerpt(whole: &[u8], bytes_max: usize) -> Excerpt {
 }
 
 /// Renders a binary payload as JSON. Returns `None` for a JSON payload, which needs no second copy.
-pub(super) fn decoded((encoding, value): &(Encoding, Value), bytes_max: usize) -> Option<Decoded> {
-    (*encoding != Encoding::Json).then(|| Decoded {
-        encoding: *encoding,
+pub(super) fn decoded(encoding: Encoding, value: &Value, bytes_max: usize) -> Option<Decoded> {
+    (encoding != Encoding::Json).then(|| Decoded {
+        encoding,
         json: excerpt(value.to_string().as_bytes(), bytes_max),
     })
 }
@@ -129,7 +129,7 @@ impl Viewer {
         });
         let shown = found.as_ref().filter(|_| encoding.is_some());
         (
-            shown.and_then(|found| decoded(found, self.bytes_max)),
+            shown.and_then(|(encoding, value)| decoded(*encoding, value, self.bytes_max)),
             fields.collect(),
         )
     }

@@ -4,26 +4,21 @@ use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use mainstem_metadata::{
     Command, FeatureLevel, Hole, Image, ManifestRef, RestoredTopic, TIER_HOLES_MAX, TierRecord,
     Topic,
-    mqtt_routes::{
-        MqttRoute, RestoreStep, RouteChange, restore_order, restore_place, topics_digest,
-    },
+    mqtt_routes::{MqttRoute, restore_order, topics_digest},
 };
-use mainstem_record::{LeaderEpoch, Offset, TopicId};
+use mainstem_record::{Offset, TopicId};
 use mainstem_tier::{Key, Marker, Origin, Recovered, TopicDescription};
 
 use super::{
-    PARTITIONS_AT_ONCE, Restore, SEQ_GAP, TopicOutcome, check_restorable,
-    order::{SourceTopic, check_route_order, needs_offsets},
+    PARTITIONS_AT_ONCE, Restore, RestoreError, SEQ_GAP, TopicOutcome,
     plan::{RestorePlan, StoredTopic},
-    rejected,
+    planner::{
+        Continuation, LoweredLimit, RetentionLimits, RouteAction, RouteConflict, RoutePlanner,
+        RouteSource, SourceTopic, check_route_fits, needs_offsets, restored_replicas,
+    },
     routes::{self, TopicRoutes},
-    store_failed,
 };
-use crate::{
-    cluster::brokers::data_brokers,
-    tier::describe::{self, Retention},
-    topics::{History, TopicError},
-};
+use crate::{cluster::brokers::data_brokers, tier::describe, topics::History};
 
 fn outcome(topic: &Topic, restored: bool) -> TopicOutcome {
     let tiers = topic.partitions.iter().flat_map(|record| &record.tier);
@@ -58,26 +53,35 @@ fn is_restored(plan: &RestorePlan, route: &MqttRoute) -> bool {
     !plan.is_partial || topics.any(|topic| topic.description.name == route.topic)
 }
 
-/// Runs [`check_route_order`] on the routes that `topics` record. The first topic is the newest.
+fn planner(routes: &[MqttRoute]) -> RoutePlanner<'_> {
+    RoutePlanner {
+        source: RouteSource::TierStore,
+        routes,
+    }
+}
+
+/// Checks the order of the routes that `topics` record. The first topic is the newest.
 fn check_versions(
     topics: &[&StoredTopic],
     image: &Image,
     is_partial: bool,
-) -> Result<(), TopicError> {
-    let table = &image.mqtt_routes;
+) -> Result<(), RouteConflict> {
     let wanted = routes_of(topics.iter().copied());
-    let existing = |at: usize| routes::existing(&wanted, at, table.of_same_kind(wanted.get(at)?));
     let topics = topics.iter().map(|topic| SourceTopic {
         name: &topic.description.name,
         id: topic.id,
         ends: ends_of(topic),
     });
     let topics: Vec<_> = topics.collect();
-    check_route_order(image, &wanted, &topics, existing, is_partial)
+    planner(&wanted).check_order(image, &topics, is_partial)
 }
 
 /// Fails if subscribers could not determine the order of the route changes after this restore.
-fn check_order(plan: &RestorePlan, wanted: &[MqttRoute], image: &Image) -> Result<(), TopicError> {
+fn check_order(
+    plan: &RestorePlan,
+    wanted: &[MqttRoute],
+    image: &Image,
+) -> Result<(), RestoreError> {
     let mut topics: Vec<&StoredTopic> = plan.topics.iter().collect();
     check_versions(&topics, image, plan.is_partial)?;
     if !topics.is_empty() && !plan.left_out.is_empty() {
@@ -92,12 +96,10 @@ fn check_order(plan: &RestorePlan, wanted: &[MqttRoute], image: &Image) -> Resul
         !is_restored(plan, route) && !routes::keeps_offsets(wanted, route, table.all())
     });
     match left_out.find(|route| needs_offsets(wanted, route)) {
-        Some(route) => Err(rejected(format!(
-            "route {} has taken MQTT topics from the selected topics, and their order would be lost; \
-             add --topic {}, or restore without --topic",
-            route.pattern.filter(),
-            route.topic
-        ))),
+        Some(route) => Err(RestoreError::RouteLeftOut {
+            filter: route.pattern.filter().to_owned(),
+            topic: route.topic.clone(),
+        }),
         None => Ok(()),
     }
 }
@@ -105,7 +107,7 @@ fn check_order(plan: &RestorePlan, wanted: &[MqttRoute], image: &Image) -> Resul
 impl Restore {
     /// Fails if a route would take MQTT topics from a Kafka topic of this cluster, or if the order
     /// of route changes would be lost.
-    pub(super) fn check_routes(&self, plan: &RestorePlan) -> Result<(), TopicError> {
+    pub(super) fn check_routes(&self, plan: &RestorePlan) -> Result<(), RestoreError> {
         let image = self.core.image();
         let mut wanted = routes_of(&plan.topics);
         if image.feature_level >= FeatureLevel::V3 {
@@ -113,28 +115,31 @@ impl Restore {
         }
         wanted.retain(|route| is_restored(plan, route));
         for route in &wanted {
-            check_restorable(&image, route, self.loses_topics, |_| true)?;
+            check_route_fits(&image, route, self.loses_topics, |_| true)?;
         }
         Ok(())
     }
 
     /// Writes `store.json`, after which the old cluster drops no more segments.
-    pub(super) async fn take_over(&self) -> Result<(), TopicError> {
+    pub(super) async fn take_over(&self) -> Result<(), RestoreError> {
         let marker = Marker::new(&self.core.image().cluster_id);
-        marker.write(self.store()).await.map_err(store_failed)?;
+        marker
+            .write(self.store())
+            .await
+            .map_err(RestoreError::store)?;
         self.audit("take-over-store", Marker::KEY);
         Ok(())
     }
 
     /// Restores the routes and topics of `plan`. Returns the selected topics, whether restored or
     /// already present.
-    pub(super) async fn commit(&self, plan: RestorePlan) -> Result<Vec<TopicId>, TopicError> {
+    pub(super) async fn commit(&self, plan: RestorePlan) -> Result<Vec<TopicId>, RestoreError> {
         let total = plan.topics.iter().map(|topic| topic.partitions.len()).sum();
         self.begin_step("restoring partitions", total);
         if !self.core.image().tier.store_marked {
             self.core.metadata.propose(Command::MarkTierStore).await?;
         }
-        self.tier.check().await.map_err(store_failed)?;
+        self.tier.check().await.map_err(RestoreError::store)?;
         // The routes come before the topics, because a record's MQTT topic and each new manifest
         // depend on the routes.
         self.restore_routes(&plan).await?;
@@ -145,16 +150,15 @@ impl Restore {
         for topic in plan.topics {
             ids.push(topic.id);
             let name = topic.description.name.clone();
-            let restored = self
-                .restore_topic(topic, plan.first_producer_id, plan.base, plan.epoch)
-                .await;
-            restored.map_err(|error| rejected(format!("topic {name}: {}", error.message)))?;
+            let restored = self.restore_topic(topic, plan.continuation).await;
+            restored.map_err(|error| error.of_topic(&name))?;
         }
         Ok(ids)
     }
 
-    async fn restore_routes(&self, plan: &RestorePlan) -> Result<(), TopicError> {
+    async fn restore_routes(&self, plan: &RestorePlan) -> Result<(), RestoreError> {
         let wanted = routes_of(&plan.topics);
+        let planner = planner(&wanted);
         let first = self.core.image();
         let mut order = restore_order(&first, &wanted);
         order.retain(|(_, route, _)| {
@@ -163,48 +167,35 @@ impl Restore {
         });
         for (at, route, step) in order {
             let image = self.core.image();
-            let table = &image.mqtt_routes;
-            let known = table.of_same_kind(route);
-            let existing = routes::existing(&wanted, at, known);
-            if step == RestoreStep::Removal {
-                if let Some(route) = existing {
-                    let change = RouteChange::RestoreRemoval { route };
+            let described = format!("route {} to {}", route.pattern.filter(), route.topic);
+            match planner.action(&image, at, step) {
+                RouteAction::Skip => {}
+                RouteAction::FilterTaken => {
+                    self.warn(format!("skipped {described}: another route has its filter"));
+                }
+                RouteAction::Amend(change) => {
                     let command = Command::AlterMqttRoutes { change };
                     self.core.metadata.propose(command).await?;
                 }
-                continue;
-            }
-            let described = format!("route {} to {}", route.pattern.filter(), route.topic);
-            let is_taken = || {
-                let mut active = known.iter().filter(|other| other.is_active());
-                active.any(|other| other.pattern.plain() == route.pattern.plain())
-            };
-            if existing.is_none() && route.is_active() && is_taken() {
-                self.warn(format!("skipped {described}: another route has its filter"));
-                continue;
-            }
-            let mut latest = image.clone();
-            loop {
-                // Clients may have created topics since the first check, and operators may have added routes.
-                check_restorable(&latest, route, self.loses_topics, |_| true)?;
-                let topics = topics_digest(&latest);
-                let change = RouteChange::Restore {
-                    expected: table.version(),
-                    route: Box::new(route.clone()),
-                    existing,
-                    before: restore_place(&image, &wanted, at),
-                    topics,
-                };
-                let command = Command::AlterMqttRoutes { change };
-                let Err(error) = self.core.metadata.propose(command).await else {
-                    break;
-                };
-                latest = self.core.image();
-                if topics_digest(&latest) == topics {
-                    return Err(error.into());
+                RouteAction::Restore => {
+                    let mut latest = image.clone();
+                    loop {
+                        // Clients may have created topics since the first check, and operators may have added routes.
+                        check_route_fits(&latest, route, self.loses_topics, |_| true)?;
+                        let topics = topics_digest(&latest);
+                        let change = planner.restore(&image, at, topics);
+                        let command = Command::AlterMqttRoutes { change };
+                        let Err(error) = self.core.metadata.propose(command).await else {
+                            break;
+                        };
+                        latest = self.core.image();
+                        if topics_digest(&latest) == topics {
+                            return Err(error.into());
+                        }
+                    }
+                    self.audit("restore-route", &described);
                 }
             }
-            self.audit("restore-route", &described);
         }
         Ok(())
     }
@@ -212,10 +203,9 @@ impl Restore {
     async fn restore_topic(
         &self,
         topic: StoredTopic,
-        first_producer_id: i64,
-        base: Offset,
-        epoch: LeaderEpoch,
-    ) -> Result<(), TopicError> {
+        continuation: Continuation,
+    ) -> Result<(), RestoreError> {
+        let first_producer_id = continuation.first_producer_id;
         let image = self.core.image();
         let mut description = topic.description;
         self.keep_retention(&mut description, topic.details.retention);
@@ -225,25 +215,25 @@ impl Restore {
         };
         let writes = topic.partitions.into_iter();
         let writes = writes.map(|partition| {
-            self.write_manifest(partition, &description, origin.clone(), base, epoch)
+            self.write_manifest(partition, &description, origin.clone(), continuation)
                 .boxed()
         });
         let writes = stream::iter(writes.collect::<Vec<_>>()).buffered(PARTITIONS_AT_ONCE);
         let histories: Vec<History> = writes.try_collect().await?;
         let name = description.name;
         let wanted = description.replication_factor;
-        let brokers = i16::try_from(data_brokers(&image).count()).unwrap_or(i16::MAX);
-        if brokers < wanted {
+        let replicas = restored_replicas(wanted, data_brokers(&image).count());
+        if replicas < wanted {
             self.warn(format!(
                 "topic {name}: lowered the replication factor from {wanted} to the number of \
-                 brokers, {brokers}"
+                 brokers, {replicas}"
             ));
         }
         let restored = RestoredTopic {
             id: topic.id,
             name,
             origin: topic.details.origin,
-            replication_factor: wanted.min(brokers).max(1),
+            replication_factor: replicas.max(1),
             configs: description.configs,
             partitions: Vec::new(),
             overflow_levels: topic.details.overflow_levels,
@@ -258,21 +248,16 @@ impl Restore {
 
     /// Sets the retention that a topic had from the old cluster's defaults, if this cluster's
     /// defaults are shorter. The shorter defaults would delete the topic's history at once.
-    fn keep_retention(&self, topic: &mut TopicDescription, old: Option<Retention>) {
+    fn keep_retention(&self, topic: &mut TopicDescription, old: Option<RetentionLimits>) {
         let Some(old) = old else { return };
-        let new = Retention::of(&self.core.resolve_topic_config(&topic.configs, false));
-        for (name, old, new) in [
-            ("retention.ms", old.ms, new.ms),
-            ("retention.bytes", old.bytes, new.bytes),
-        ] {
-            if new >= 0 && (old < 0 || new < old) {
-                topic.configs.insert(name.to_owned(), old.to_string());
-                self.warn(format!(
-                    "topic {}: set {name}={old} as in the old cluster, because this cluster's \
-                     default of {new} would delete records",
-                    topic.name
-                ));
-            }
+        let new = RetentionLimits::of(&self.core.resolve_topic_config(&topic.configs, false));
+        for LoweredLimit { name, old, new } in old.lowered_by(new) {
+            topic.configs.insert(name.to_owned(), old.to_string());
+            self.warn(format!(
+                "topic {}: set {name}={old} as in the old cluster, because this cluster's \
+                 default of {new} would delete records",
+                topic.name
+            ));
         }
     }
 
@@ -283,9 +268,9 @@ impl Restore {
         recovered: Recovered,
         description: &TopicDescription,
         origin: Origin,
-        base: Offset,
-        epoch: LeaderEpoch,
-    ) -> Result<History, TopicError> {
+        continuation: Continuation,
+    ) -> Result<History, RestoreError> {
+        let Continuation { base, epoch, .. } = continuation;
         let mut manifest = recovered.manifest;
         for flaw in recovered.flaws {
             self.warn(format!("topic {}: damage {flaw}", description.name));
@@ -298,10 +283,9 @@ impl Restore {
             .log_start()
             .max(first.map_or(Offset::ZERO, |gap| gap.1.base));
         (manifest.topic, manifest.restored_base) = (description.clone(), base);
-        let raised = manifest.append(&[], end, epoch);
-        raised.map_err(|error| rejected(error.to_string()))?;
+        manifest.append(&[], end, epoch)?;
         let written = manifest.write(&self.core.env, self.store(), seq, origin);
-        let written = written.await.map_err(store_failed)?;
+        let written = written.await.map_err(RestoreError::store)?;
         self.count_done();
         let holes = gaps.map(|(start, next)| Hole {
             start,
@@ -365,7 +349,7 @@ mod tests {
         TopicOrigin,
         mqtt_routes::{Boundary, RoutePattern},
     };
-    use mainstem_record::{PartitionId, PartitionIndex};
+    use mainstem_record::{LeaderEpoch, PartitionId, PartitionIndex};
     use mainstem_tier::Manifest;
     use uuid::Uuid;
 
@@ -431,11 +415,9 @@ mod tests {
                 topics: vec![stored("b", 1, [2, 4])],
                 left_out: vec![stored("a", 2, in_a)],
                 present: Vec::new(),
-                first_producer_id: 0,
-                base: Offset::ZERO,
-                epoch: LeaderEpoch::NONE,
+                continuation: Continuation::above(std::iter::empty(), 0, 0, 0),
             };
-            check_order(&plan, &routes_of(&plan.topics), &image).map_err(|error| error.message)
+            check_order(&plan, &routes_of(&plan.topics), &image).map_err(|error| error.to_string())
         };
         assert_eq!(check([5, 5]), Ok(()));
         assert!(check([5, 3]).is_err_and(|message| message.contains("all topics at once")));

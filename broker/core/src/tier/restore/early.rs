@@ -6,8 +6,8 @@
 
 use mainstem_metadata::{FeatureLevel, Image, Topic};
 
-use super::{Restore, plan::RestorePlan, rejected};
-use crate::topics::{OFFSET_GAP, TopicError};
+use super::{Restore, RestoreError, plan::RestorePlan};
+use crate::topics::OFFSET_GAP;
 
 fn lacks_gap(topic: &Topic) -> bool {
     let mut newest = topic
@@ -18,18 +18,18 @@ fn lacks_gap(topic: &Topic) -> bool {
 }
 
 /// Returns the names of the topics that lack a restore's offset gap, or `None` if there are none.
-fn early_topics(image: &Image, counts: impl Fn(&Topic) -> bool) -> Option<String> {
+fn early_topics(image: &Image, counts: impl Fn(&Topic) -> bool) -> Option<Vec<String>> {
     let topics = image.topics_by_id.values();
     let early = topics.filter(|topic| lacks_gap(topic) && counts(topic));
-    let mut names: Vec<&str> = early.map(|topic| topic.name.as_str()).collect();
+    let mut names: Vec<String> = early.map(|topic| topic.name.clone()).collect();
     names.sort_unstable();
-    (!names.is_empty()).then(|| names.join(", "))
+    (!names.is_empty()).then_some(names)
 }
 
 impl Restore {
     /// Rejects a take-over of all topics if early topics exist that would get the offset gap if
     /// created after the restore.
-    pub(super) fn check_no_early_topics(&self, plan: &RestorePlan) -> Result<(), TopicError> {
+    pub(super) fn check_no_early_topics(&self, plan: &RestorePlan) -> Result<(), RestoreError> {
         let image = self.core.image();
         let applies =
             !plan.is_partial && !plan.topics.is_empty() && image.feature_level >= FeatureLevel::V3;
@@ -37,12 +37,7 @@ impl Restore {
         // that topic.
         match early_topics(&image, |topic| !topic.is_presence()).filter(|_| applies) {
             None => Ok(()),
-            Some(names) => Err(rejected(format!(
-                "these topics may use offsets that the old cluster has used, so its consumers would \
-                 skip records: {names}; delete them and create them after the restore, or keep \
-                 them with --topic or with --force, which does not check that the old cluster has \
-                 stopped"
-            ))),
+            Some(names) => Err(RestoreError::EarlyTopics(names)),
         }
     }
 
@@ -56,6 +51,7 @@ impl Restore {
             );
         }
         if let Some(names) = early_topics(&image, |_| true) {
+            let names = names.join(", ");
             self.warn(format!(
                 "these topics have no gap in their offsets: {names}; if the old cluster had topics \
                  with these names, reset their consumers"

@@ -1,7 +1,7 @@
 //! `mainstem tier restore`: creates the topics that the store has and the cluster lacks (decision 0069).
 //!
-//! 1. [`plan`] reads the store, and runs the checks of [`early`] and [`in_use`]. This step changes
-//!    nothing.
+//! 1. [`plan`] reads the store, and runs the checks of [`early`] and of the [`planner`], which
+//!    the restore of a backup shares. This step changes nothing.
 //! 2. [`owner`] watches the store, and rejects the restore if the owning cluster still runs.
 //! 3. [`commit`] takes over `store.json`, plans again, and restores the MQTT [`routes`] and each
 //!    topic.
@@ -12,10 +12,10 @@
 
 mod commit;
 mod early;
-mod in_use;
-mod order;
+mod error;
 mod owner;
 mod plan;
+pub(super) mod planner;
 mod routes;
 mod serve;
 
@@ -27,10 +27,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 pub(super) use self::owner::answer_probes;
-pub use self::{
-    in_use::{LosesTopics, check_restorable},
-    order::{SourceTopic, check_route_order},
-};
+use self::{error::RestoreError, planner::LosesTopics};
 use super::Tier;
 use crate::{
     core::Core,
@@ -112,8 +109,10 @@ pub fn start_restore(
     force: bool,
     loses_topics: LosesTopics,
 ) -> Result<RestoreStatus, TopicError> {
-    let off = || rejected("remote.log.storage.system.enable is false at this node");
-    let tier = core.tier().ok_or_else(off)?;
+    let Some(tier) = core.tier() else {
+        let message = "remote.log.storage.system.enable is false at this node";
+        return Err(TopicError::new(ErrorCode::InvalidRequest, message));
+    };
     let mut latest = tier.restore.0.lock();
     if latest.as_ref().is_some_and(|status| status.step.is_some()) {
         let message = "a restore is already running at this node";
@@ -133,7 +132,7 @@ pub fn start_restore(
     core.spawn("tier restore", async move {
         let run = Box::pin(restore.run(&names, force));
         let result = restore.core.stop.run_until_cancelled(run).await;
-        restore.end(result.unwrap_or_else(|| Err(rejected("the node is stopping"))));
+        restore.end(result.unwrap_or(Err(RestoreError::Stopping)));
     });
     Ok(status.clone())
 }
@@ -143,18 +142,10 @@ pub fn restore_status(core: &Core) -> Option<RestoreStatus> {
     core.tier()?.restore.0.lock().clone()
 }
 
-fn rejected(message: impl Into<String>) -> TopicError {
-    TopicError::new(ErrorCode::InvalidRequest, message)
-}
-
-fn store_failed(error: impl std::fmt::Display) -> TopicError {
-    rejected(format!("the store failed: {error}"))
-}
-
 // === impl Restore ===
 
 impl Restore {
-    async fn run(&self, names: &BTreeSet<String>, force: bool) -> Result<(), TopicError> {
+    async fn run(&self, names: &BTreeSet<String>, force: bool) -> Result<(), RestoreError> {
         let checked = async {
             let plan = self.plan(names).await?;
             if let Some(before) = plan.of_owner.as_ref().filter(|_| !force) {
@@ -164,12 +155,11 @@ impl Restore {
                 self.check_no_early_topics(&plan)?;
             }
             self.check_routes(&plan)?;
-            Ok::<_, TopicError>(plan)
+            Ok::<_, RestoreError>(plan)
         };
-        let mut plan = checked.await.map_err(|mut error| {
-            error.message.push_str("; nothing was changed");
-            error
-        })?;
+        let mut plan = checked
+            .await
+            .map_err(|error| RestoreError::BeforeChanges(error.into()))?;
         let committed = async {
             if plan.takes_over {
                 self.take_over().await?;
@@ -187,10 +177,9 @@ impl Restore {
             }
             self.wait_until_served(&topics).await
         };
-        committed.await.map_err(|mut error| {
-            error.message.push_str("; the restore may be repeated");
-            error
-        })
+        committed
+            .await
+            .map_err(|error| RestoreError::Unfinished(error.into()))
     }
 
     fn store(&self) -> &dyn Store {
@@ -229,8 +218,8 @@ impl Restore {
         (self.audit)(operation, resource);
     }
 
-    fn end(&self, result: Result<(), TopicError>) {
-        let error = result.err().map(|error| error.message);
+    fn end(&self, result: Result<(), RestoreError>) {
+        let error = result.err().map(|error| error.to_string());
         if let Some(error) = &error {
             tracing::warn!(%error, "restore from the store failed");
         }

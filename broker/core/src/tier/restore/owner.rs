@@ -10,11 +10,10 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use mainstem_record::PartitionId;
 use mainstem_tier::{Key, Listing, Marker, MarkerError, StoreError, list_partitions};
 
-use super::{Restore, rejected, store_failed};
+use super::{Restore, RestoreError};
 use crate::{
     core::Core,
     tier::{Tier, TierDown},
-    topics::TopicError,
 };
 
 /// The time that a restore waits for a sign of the owner.
@@ -82,10 +81,12 @@ async fn answer(core: &Core, tier: &Tier) -> Result<(), StoreError> {
 
 impl Restore {
     /// Fails if the owner of the store answers a probe, or has added an object since `before` was listed.
-    pub(super) async fn check_owner_gone(&self, before: &NewestKeys) -> Result<(), TopicError> {
+    pub(super) async fn check_owner_gone(&self, before: &NewestKeys) -> Result<(), RestoreError> {
         self.begin_step("watching the store for a running owner", 0);
         let ours = Marker::new(&self.core.image().cluster_id);
-        ours.write_probe(self.store()).await.map_err(store_failed)?;
+        ours.write_probe(self.store())
+            .await
+            .map_err(RestoreError::store)?;
         let watched = self.is_owner_seen(&ours, before).await;
         // A restore at another node of this cluster may have taken over meanwhile.
         if watched.as_ref().is_ok_and(|is_seen| !is_seen)
@@ -96,23 +97,24 @@ impl Restore {
         // If this fails, the store's owner deletes the probe.
         let _ = self.store().delete(Marker::PROBE_KEY).await;
         watched?;
-        Err(rejected(
-            "the store belongs to a cluster that is still running, which would lose its tiered \
-             records for good: stop that cluster, restore from a copy of the store, or pass --force",
-        ))
+        Err(RestoreError::OwnerRunning)
     }
 
-    async fn is_owner_seen(&self, ours: &Marker, before: &NewestKeys) -> Result<bool, TopicError> {
+    async fn is_owner_seen(
+        &self,
+        ours: &Marker,
+        before: &NewestKeys,
+    ) -> Result<bool, RestoreError> {
         let env = &self.core.env;
         let end = env.now().saturating_add(WATCH);
         while env.now() < end {
             env.sleep(WATCH_PAUSE).await;
             let probe = Marker::read_probe(self.store()).await;
-            if probe.map_err(store_failed)?.as_ref() != Some(ours) {
+            if probe.map_err(RestoreError::store)?.as_ref() != Some(ours) {
                 return Ok(true);
             }
         }
         let listed = list_partitions(self.store(), Key::TOPICS_PREFIX).await;
-        Ok(newest_keys(&listed.map_err(store_failed)?) != *before)
+        Ok(newest_keys(&listed.map_err(RestoreError::store)?) != *before)
     }
 }

@@ -4,27 +4,23 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use mainstem_metadata::{Command, Image, apply::PARTITIONS_PER_TOPIC_MAX};
-use mainstem_record::{LeaderEpoch, Offset, PartitionId, PartitionIndex, TopicId};
+use mainstem_record::{PartitionId, PartitionIndex, TopicId};
 use mainstem_tier::{
     Key, Listing, Manifest, Marker, MarkerError, Origin, Recovered, TopicDescription,
     list_partitions, recover_partition,
 };
 
 use super::{
-    PARTITIONS_AT_ONCE, Restore,
+    PARTITIONS_AT_ONCE, Restore, RestoreError,
     owner::{NewestKeys, newest_keys},
-    rejected, store_failed,
+    planner::Continuation,
 };
 use crate::{
     cluster::brokers::data_brokers,
     core::is_legal_topic_name,
     tier::describe::Details,
-    topics::{TopicError, configs::validate, limits, restored_base, restored_epoch},
+    topics::{configs::validate, limits},
 };
-
-/// The jump of producer ids in a restore. The old cluster may have assigned more ids since its last
-/// manifest.
-const PRODUCER_ID_GAP: i64 = 1 << 32;
 
 type Listings = BTreeMap<PartitionId, Listing>;
 
@@ -43,10 +39,7 @@ pub(super) struct RestorePlan {
     pub(super) left_out: Vec<StoredTopic>,
     /// The selected topics that the cluster has already.
     pub(super) present: Vec<TopicId>,
-    pub(super) first_producer_id: i64,
-    /// The offset at which the restored partitions continue.
-    pub(super) base: Offset,
-    pub(super) epoch: LeaderEpoch,
+    pub(super) continuation: Continuation,
 }
 
 /// A topic that only the store has.
@@ -89,16 +82,13 @@ fn drop_replaced(topics: &mut Vec<StoredTopic>, is_restored: impl Fn(&str) -> bo
 
 /// Rejects a cluster whose own topics another cluster has continued in the store. Such a cluster
 /// has been replaced.
-fn check_not_replaced(image: &Image, listings: &Listings) -> Result<(), TopicError> {
+fn check_not_replaced(image: &Image, listings: &Listings) -> Result<(), RestoreError> {
     for (id, listing) in listings {
         let next = image
             .partition(*id)
             .map(|record| record.tier_seq().saturating_add(1));
         if next.is_some() && listing.newest_seq() > next {
-            return Err(rejected(format!(
-                "another cluster has continued partition {} in the store: restore into a new cluster",
-                image.partition_name(*id)
-            )));
+            return Err(RestoreError::Replaced(image.partition_name(*id)));
         }
     }
     Ok(())
@@ -106,7 +96,7 @@ fn check_not_replaced(image: &Image, listings: &Listings) -> Result<(), TopicErr
 
 /// Rejects a store that has none of the cluster's own manifests. If that store got a marker, all
 /// tiered history would count as corrupt, and MQTT sessions would skip the history.
-fn check_not_mistaken(image: &Image, listings: &Listings) -> Result<(), TopicError> {
+fn check_not_mistaken(image: &Image, listings: &Listings) -> Result<(), RestoreError> {
     let records = image
         .topics_by_id
         .values()
@@ -120,43 +110,35 @@ fn check_not_mistaken(image: &Image, listings: &Listings) -> Result<(), TopicErr
     if keys.is_empty() || keys.iter().any(is_listed) {
         return Ok(());
     }
-    Err(rejected(
-        "the store has nothing of this cluster's tiered topics: check mainstem.tier.url, or turn \
-         their tiering off first if their store is lost",
-    ))
+    Err(RestoreError::WrongStore)
 }
 
-/// The offset and the leader epoch at which all partitions continue.
-fn start_above(topics: &[StoredTopic], now_ms: i64) -> (Offset, LeaderEpoch) {
+/// Returns the values from which all partitions of `topics` continue.
+fn continuation(topics: &[StoredTopic], now_ms: i64) -> Continuation {
     let partitions = || topics.iter().flat_map(|topic| &topic.partitions);
-    let offset = partitions().map(|partition| partition.reached).max();
-    let epoch = partitions()
-        .map(|partition| partition.manifest.epoch())
-        .max();
+    let ends = partitions().map(|partition| (partition.reached, partition.manifest.epoch()));
+    let producer_ids = partitions().map(|partition| partition.manifest.origin.next_producer_id);
+    let next_producer_id = producer_ids.max().unwrap_or(0);
     let written_ms = topics.iter().map(|topic| topic.origin.wall_ms).max();
-    let written_ms = written_ms.unwrap_or(now_ms);
-    (
-        restored_base(offset.unwrap_or(Offset::ZERO), written_ms, now_ms),
-        restored_epoch(epoch.unwrap_or(LeaderEpoch::NONE), written_ms, now_ms),
-    )
+    Continuation::above(ends, next_producer_id, written_ms.unwrap_or(now_ms), now_ms)
 }
 
 // === impl Restore ===
 
 impl Restore {
-    pub(super) async fn plan(&self, names: &BTreeSet<String>) -> Result<RestorePlan, TopicError> {
+    pub(super) async fn plan(&self, names: &BTreeSet<String>) -> Result<RestorePlan, RestoreError> {
         let marker = match Marker::read(self.store()).await {
             Err(MarkerError::Corrupt) => None,
-            marker => marker.map_err(store_failed)?,
+            marker => marker.map_err(RestoreError::store)?,
         };
         let listed = list_partitions(self.store(), Key::TOPICS_PREFIX).await;
-        let mut listings = listed.map_err(store_failed)?;
+        let mut listings = listed.map_err(RestoreError::store)?;
         // The barrier follows the listing, so that the image has every commit of this cluster that
         // precedes the listing.
         self.core.metadata.barrier().await?;
         let image = self.core.image();
         if Command::MarkTierStore.feature_level() > image.feature_level {
-            return Err(rejected("a restore needs all nodes to be upgraded"));
+            return Err(RestoreError::NotUpgraded);
         }
         let takes_over = marker
             .as_ref()
@@ -180,11 +162,7 @@ impl Restore {
             image.topic_by_id(id.topic).is_none() && !image.tier.deleted_topics.contains(&id.topic)
         });
         let topics = self.read_topics(listings).await?;
-        let manifests = topics.iter().flat_map(|topic| &topic.partitions);
-        let assigned = manifests
-            .map(|partition| partition.manifest.origin.next_producer_id)
-            .max();
-        let (base, epoch) = start_above(&topics, self.core.env.wall_ms());
+        let continuation = continuation(&topics, self.core.env.wall_ms());
         let (topics, mut left_out): (Vec<_>, Vec<_>) = topics
             .into_iter()
             .partition(|topic| is_selected(&topic.description.name));
@@ -198,7 +176,7 @@ impl Restore {
             topics.iter().map(|topic| &topic.description.name).collect();
         let is_unknown = |name: &&String| !stored.contains(name) && !present.contains_key(*name);
         if let Some(name) = names.iter().find(is_unknown) {
-            return Err(rejected(format!("the store has no topic named {name}")));
+            return Err(RestoreError::UnknownTopic(name.clone()));
         }
         self.check(&image, &topics)?;
         Ok(RestorePlan {
@@ -208,14 +186,12 @@ impl Restore {
             topics,
             left_out,
             present: present.into_values().collect(),
-            first_producer_id: assigned.unwrap_or(0).saturating_add(PRODUCER_ID_GAP),
-            base,
-            epoch,
+            continuation,
         })
     }
 
     /// Reads the topics that have a readable manifest.
-    async fn read_topics(&self, mut listings: Listings) -> Result<Vec<StoredTopic>, TopicError> {
+    async fn read_topics(&self, mut listings: Listings) -> Result<Vec<StoredTopic>, RestoreError> {
         // A topic's deletion removes the manifests first.
         let with_manifest = listings
             .iter()
@@ -255,10 +231,10 @@ impl Restore {
         &self,
         id: PartitionId,
         listing: Listing,
-    ) -> Result<Recovered, TopicError> {
+    ) -> Result<Recovered, RestoreError> {
         let recovered = recover_partition(&self.core.env, self.store(), id, &listing).await;
         self.count_done();
-        recovered.map_err(store_failed)
+        recovered.map_err(RestoreError::store)
     }
 
     /// Keeps the newest topic of each name. A name is in the store twice if a topic was deleted and
@@ -290,32 +266,30 @@ impl Restore {
         topics
     }
 
-    fn check(&self, image: &Image, topics: &[StoredTopic]) -> Result<(), TopicError> {
+    fn check(&self, image: &Image, topics: &[StoredTopic]) -> Result<(), RestoreError> {
         let names = topics.iter().map(|topic| topic.description.name.as_str());
         let taken: BTreeSet<&str> = names.filter(|name| image.topic(name).is_some()).collect();
         if !taken.is_empty() {
-            return Err(rejected(format!(
-                "the cluster has other topics with these names: {}; delete them, or select topics \
-                 with --topic",
-                Vec::from_iter(taken).join(", ")
-            )));
+            return Err(RestoreError::NamesTaken(
+                taken.into_iter().map(str::to_owned).collect(),
+            ));
         }
         for topic in topics {
             let TopicDescription { name, configs, .. } = &topic.description;
             if !is_legal_topic_name(name) {
-                return Err(rejected(format!("invalid topic name in the store: {name}")));
+                return Err(RestoreError::InvalidName(name.clone()));
             }
             let checked = validate::check_values(configs);
-            checked.map_err(|error| rejected(format!("topic {name}: {}", error.message)))?;
+            checked.map_err(|error| RestoreError::from(error).of_topic(name))?;
         }
         if !topics.is_empty() && data_brokers(image).next().is_none() {
-            return Err(rejected("the cluster has no broker"));
+            return Err(RestoreError::NoBroker);
         }
         let counted = topics.iter();
         let counted = counted.filter(|topic| limits::is_counted(&topic.description.name, false));
         match counted.map(|topic| topic.partitions.len()).sum() {
             0 => Ok(()),
-            added => self.core.check_cluster_partitions(image, added),
+            added => Ok(self.core.check_cluster_partitions(image, added)?),
         }
     }
 }

@@ -9,30 +9,14 @@ use std::sync::Arc;
 use mainstem_metadata::mqtt_routes::{Boundary, CLOSURE_TOPIC, MqttRoute};
 use mainstem_record::{Offset, TopicId};
 
+use super::planner::{counterpart, is_same};
+
 /// The routes that a topic's newest manifest records.
 pub(super) struct TopicRoutes<'a> {
     pub(super) id: TopicId,
     pub(super) routes: &'a [MqttRoute],
     /// The tier end of each partition.
     pub(super) ends: Vec<Offset>,
-}
-
-fn is_same(one: &MqttRoute, other: &MqttRoute) -> bool {
-    one.pattern == other.pattern && one.topic == other.topic
-}
-
-/// Returns the route of `table` that corresponds to `wanted[at]`. A route may have been removed and
-/// added again.
-fn counterpart<'a>(
-    wanted: &[MqttRoute],
-    at: usize,
-    table: impl Iterator<Item = &'a MqttRoute>,
-) -> Option<&'a MqttRoute> {
-    let route = wanted.get(at)?;
-    let earlier = wanted.iter().take(at).filter(|other| is_same(other, route));
-    table
-        .filter(|other| is_same(other, route))
-        .nth(earlier.count())
 }
 
 /// Builds one route table with the offsets of all `topics`. The first topic is the newest.
@@ -49,19 +33,6 @@ pub(super) fn merged(topics: &[TopicRoutes<'_>]) -> Vec<MqttRoute> {
         }
     }
     table
-}
-
-/// Returns the version of the cluster's route that corresponds to `wanted[at]`, if an earlier
-/// restore or the operator has added that route.
-pub(super) fn existing(wanted: &[MqttRoute], at: usize, table: &[Arc<MqttRoute>]) -> Option<u64> {
-    let is_active = wanted.get(at)?.is_active();
-    let mut table = table.iter().map(|route| &**route);
-    let found = if is_active {
-        table.find(|route| route.is_active() && wanted.get(at).is_some_and(|w| is_same(route, w)))
-    } else {
-        counterpart(wanted, at, table.filter(|route| !route.is_active()))
-    };
-    found.map(|route| route.added.version)
 }
 
 /// Whether a partial restore keeps the selected topics' offsets in `route`, which leads into
@@ -104,10 +75,11 @@ impl TopicRoutes<'_> {
 
 #[cfg(test)]
 mod tests {
-    use mainstem_metadata::mqtt_routes::RoutePattern;
+    use mainstem_metadata::mqtt_routes::{RoutePattern, RouteTable};
     use uuid::Uuid;
 
     use super::*;
+    use crate::tier::{RoutePlanner, RouteSource};
 
     const NEW: TopicId = TopicId(Uuid::from_u128(1));
     const OLD: TopicId = TopicId(Uuid::from_u128(2));
@@ -144,8 +116,12 @@ mod tests {
         assert_eq!(offsets(&table[1].added), [3, 99]);
         assert!(table[1].is_active());
 
-        let cluster = [Arc::new(route("a/#", NEW, 0, None))];
-        assert_eq!(existing(&table, 0, &cluster), None);
-        assert_eq!(existing(&table, 1, &cluster), Some(7));
+        let cluster = RouteTable::from(vec![Arc::new(route("a/#", NEW, 0, None))]);
+        let planner = RoutePlanner {
+            source: RouteSource::TierStore,
+            routes: &table,
+        };
+        assert_eq!(planner.existing(&cluster, 0), None);
+        assert_eq!(planner.existing(&cluster, 1), Some(7));
     }
 }

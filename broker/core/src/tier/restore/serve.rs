@@ -6,18 +6,15 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use mainstem_record::{BrokerId, PartitionId, TopicId};
 
-use super::{Restore, rejected};
-use crate::{
-    tier::peers,
-    topics::{TopicError, partition_ids},
-};
+use super::{Restore, RestoreError};
+use crate::{tier::peers, topics::partition_ids};
 
 /// The time that each partition has to get a leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
 const LEADER_PAUSE: Duration = Duration::from_millis(50);
 
 impl Restore {
-    pub(super) async fn wait_until_served(&self, topics: &[TopicId]) -> Result<(), TopicError> {
+    pub(super) async fn wait_until_served(&self, topics: &[TopicId]) -> Result<(), RestoreError> {
         let image = self.core.image();
         let topics = topics.iter().filter_map(|id| image.topic_by_id(*id));
         let partitions = topics.flat_map(|topic| {
@@ -38,8 +35,7 @@ impl Restore {
                 }
             };
             if self.core.env.timeout(LEADER_TIMEOUT, led).await.is_err() {
-                let name = image.partition_name(id);
-                return Err(rejected(format!("partition {name} has no leader yet")));
+                return Err(RestoreError::NoLeader(image.partition_name(id)));
             }
             self.count_done();
         }

@@ -10,7 +10,7 @@ use mainstem_metadata::{
     mqtt_routes::{CLOSURE_TOPIC, MqttRoute},
 };
 
-use super::rejected;
+use super::RouteConflict;
 use crate::topics::TopicError;
 
 /// A test of whether adding a route may take MQTT topics from a Kafka topic.
@@ -32,7 +32,7 @@ fn loser<'i>(
     found.map(|topic| topic.name.as_str())
 }
 
-fn add_command(route: &MqttRoute) -> String {
+pub(super) fn add_command(route: &MqttRoute) -> String {
     let filter = route.pattern.filter();
     let topic = &route.topic;
     let key = route.pattern.key_template();
@@ -46,18 +46,17 @@ fn add_command(route: &MqttRoute) -> String {
 ///
 /// # Errors
 /// The message names the topic or the change, and tells the operator how to proceed.
-pub fn check_restorable(
+pub fn check_route_fits(
     image: &Image,
     route: &MqttRoute,
     loses_topics: LosesTopics,
     counts: impl Fn(&Topic) -> bool,
-) -> Result<(), TopicError> {
+) -> Result<(), RouteConflict> {
     let unsettled = image.mqtt_routes.unsettled().first();
     if let Some(older) = unsettled.filter(|_| image.feature_level >= FeatureLevel::V3) {
-        return Err(rejected(format!(
-            "the change of route {} must complete first; repeat the restore after that",
-            older.pattern.filter()
-        )));
+        return Err(RouteConflict::Unsettled {
+            filter: older.pattern.filter().to_owned(),
+        });
     }
     let mut active = image.mqtt_routes.active();
     if active.any(|other| other.pattern.plain() == route.pattern.plain()) {
@@ -66,13 +65,20 @@ pub fn check_restorable(
     let Some(loser) = loser(image, route, loses_topics, counts) else {
         return Ok(());
     };
-    let filter = route.pattern.filter();
-    let topic = &route.topic;
-    let add = add_command(route);
-    Err(rejected(format!(
-        "route {filter} may take MQTT topics from the topic {loser}; stop the route's publishers, \
-         run {add}, delete the topic {topic} if that has created it, and repeat the restore"
-    )))
+    Err(RouteConflict::TakesTopics {
+        route: Box::new(route.clone()),
+        loser: loser.to_owned(),
+    })
+}
+
+/// Like [`check_route_fits`], with the conflict as INVALID_REQUEST.
+pub fn check_restorable(
+    image: &Image,
+    route: &MqttRoute,
+    loses_topics: LosesTopics,
+    counts: impl Fn(&Topic) -> bool,
+) -> Result<(), TopicError> {
+    Ok(check_route_fits(image, route, loses_topics, counts)?)
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use mainstem_metadata::{
 };
 use mainstem_record::{Offset, TopicId};
 
-use super::rejected;
+use super::RouteConflict;
 use crate::topics::TopicError;
 
 /// A Kafka topic of the cluster that a restore comes from.
@@ -40,6 +40,17 @@ pub fn check_route_order(
     existing: impl Fn(usize) -> Option<u64>,
     is_partial: bool,
 ) -> Result<(), TopicError> {
+    Ok(check(image, source, topics, existing, is_partial)?)
+}
+
+/// Like [`check_route_order`], but returns the conflict itself.
+pub(super) fn check(
+    image: &Image,
+    source: &[MqttRoute],
+    topics: &[SourceTopic<'_>],
+    existing: impl Fn(usize) -> Option<u64>,
+    is_partial: bool,
+) -> Result<(), RouteConflict> {
     if image.feature_level < FeatureLevel::V3 {
         return Ok(());
     }
@@ -64,12 +75,10 @@ pub fn check_route_order(
             .find_map(|topic| crossing(source, &steps, topic))
     };
     match leading_back(source).or_else(crossed) {
-        Some(route) => Err(rejected(format!(
-            "the changes around the route {} to {} keep their order only if all routes come back \
-             together; restore all topics at once, into a new cluster that has no routes",
-            route.pattern.filter(),
-            route.topic
-        ))),
+        Some(route) => Err(RouteConflict::OrderLost {
+            filter: route.pattern.filter().to_owned(),
+            topic: route.topic.clone(),
+        }),
         None => Ok(()),
     }
 }
@@ -175,7 +184,7 @@ fn overlap(one: &MqttRoute, other: &MqttRoute) -> bool {
 /// Whether the active `route` needs its offsets from the old cluster, because the route's topic has
 /// lost MQTT topics since. With the later offsets that an operator's route gets, the two changes
 /// could block each other.
-pub(super) fn needs_offsets(wanted: &[MqttRoute], route: &MqttRoute) -> bool {
+pub(in crate::tier::restore) fn needs_offsets(wanted: &[MqttRoute], route: &MqttRoute) -> bool {
     let later = route.added.version.saturating_add(1)..u64::MAX;
     !route.added.offsets.is_empty() && has_lost(wanted, &route.topic, later)
 }

@@ -1,0 +1,89 @@
+//! The failures of a restore from the tier store. Each text is shown to the operator.
+
+use mainstem_metadata::ProposeError;
+use mainstem_record::PartitionName;
+use mainstem_tier::Overlap;
+
+use super::planner::RouteConflict;
+use crate::topics::TopicError;
+
+/// The reason why a running restore has failed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum RestoreError {
+    #[error("{0}; nothing was changed")]
+    BeforeChanges(Box<Self>),
+    #[error("{0}; the restore may be repeated")]
+    Unfinished(Box<Self>),
+    #[error("topic {name}: {error}")]
+    OfTopic { name: String, error: Box<Self> },
+
+    #[error("the store failed: {0}")]
+    Store(Box<dyn std::error::Error + Send + Sync>),
+    #[error(transparent)]
+    Manifest(#[from] Overlap),
+    #[error(transparent)]
+    Metadata(#[from] ProposeError),
+    #[error(transparent)]
+    Route(#[from] RouteConflict),
+    /// Topic administration has rejected a config, a partition count or a creation.
+    #[error("{}", .0.message)]
+    Rejected(#[from] TopicError),
+
+    #[error("the node is stopping")]
+    Stopping,
+    #[error("a restore needs all nodes to be upgraded")]
+    NotUpgraded,
+    #[error("the cluster has no broker")]
+    NoBroker,
+    #[error("partition {0} has no leader yet")]
+    NoLeader(PartitionName),
+    #[error("another cluster has continued partition {0} in the store: restore into a new cluster")]
+    Replaced(PartitionName),
+    #[error(
+        "the store has nothing of this cluster's tiered topics: check mainstem.tier.url, or turn \
+         their tiering off first if their store is lost"
+    )]
+    WrongStore,
+    #[error(
+        "the store belongs to a cluster that is still running, which would lose its tiered \
+         records for good: stop that cluster, restore from a copy of the store, or pass --force"
+    )]
+    OwnerRunning,
+    #[error("the store has no topic named {0}")]
+    UnknownTopic(String),
+    #[error("invalid topic name in the store: {0}")]
+    InvalidName(String),
+    #[error(
+        "the cluster has other topics with these names: {}; delete them, or select topics with --topic",
+        .0.join(", ")
+    )]
+    NamesTaken(Vec<String>),
+    #[error(
+        "these topics may use offsets that the old cluster has used, so its consumers would \
+         skip records: {}; delete them and create them after the restore, or keep \
+         them with --topic or with --force, which does not check that the old cluster has \
+         stopped",
+        .0.join(", ")
+    )]
+    EarlyTopics(Vec<String>),
+    #[error(
+        "route {filter} has taken MQTT topics from the selected topics, and their order would be lost; \
+         add --topic {topic}, or restore without --topic"
+    )]
+    RouteLeftOut { filter: String, topic: String },
+}
+
+impl RestoreError {
+    /// Wraps the error of any request to the store.
+    pub(super) fn store(error: impl std::error::Error + Send + Sync + 'static) -> Self {
+        Self::Store(Box::new(error))
+    }
+
+    /// Names the topic that this error concerns.
+    pub(super) fn of_topic(self, name: &str) -> Self {
+        Self::OfTopic {
+            name: name.to_owned(),
+            error: Box::new(self),
+        }
+    }
+}
