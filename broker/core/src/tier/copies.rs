@@ -9,20 +9,46 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures_util::TryFutureExt as _;
 use mainstem_env::BoxFuture;
-use mainstem_metadata::{PartitionRecord, SegmentRecord};
+use mainstem_metadata::{PartitionRecord, ProposeError, SegmentRecord};
 use mainstem_record::{PartitionId, SegmentId};
 use mainstem_replication::{TieredCopies, TieredCopy};
 use mainstem_tier::{
     Entry, Key, Kind, Manifest, ObjectError, Store, list_partitions, read_entries, verify_pack,
 };
 
-use super::Tier;
+use super::{Tier, TierDown};
 use crate::core::Core;
 
 /// The maximum number of packs, newest first, that are searched for a segment that no manifest
 /// lists.
 const PACKS_MAX: usize = 1024;
+
+/// The reason why a segment's copy in the store cannot be used. Replication gets only the text.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum CopyError {
+    #[error("the node is stopping")]
+    Stopping,
+    #[error("tiered storage is off")]
+    TierOff,
+    #[error("the manifest does not list the segment")]
+    Unlisted,
+    #[error("the manifest was replaced")]
+    ManifestReplaced,
+    #[error(transparent)]
+    Down(#[from] TierDown),
+    #[error(transparent)]
+    Object(#[from] ObjectError),
+    #[error(transparent)]
+    Metadata(#[from] ProposeError),
+}
+
+impl From<CopyError> for String {
+    fn from(error: CopyError) -> Self {
+        error.to_string()
+    }
+}
 
 /// Finds and reads the segments in packs.
 pub(super) struct PackCopies(pub(super) Weak<Core>);
@@ -96,25 +122,22 @@ async fn locate(
 }
 
 impl PackCopies {
-    fn core(&self) -> Result<Arc<Core>, String> {
-        let stopping = || "the node is stopping".to_owned();
-        self.0.upgrade().ok_or_else(stopping)
+    fn core(&self) -> Result<Arc<Core>, CopyError> {
+        self.0.upgrade().ok_or(CopyError::Stopping)
     }
 
-    fn tier(&self) -> Result<Arc<Tier>, String> {
-        let off = || "tiered storage is off".to_owned();
-        self.core()?.tier().cloned().ok_or_else(off)
+    fn tier(&self) -> Result<Arc<Tier>, CopyError> {
+        self.core()?.tier().cloned().ok_or(CopyError::TierOff)
     }
 
-    async fn verify_entry(&self, id: PartitionId, segment: SegmentId) -> Result<(), String> {
+    async fn verify_entry(&self, id: PartitionId, segment: SegmentId) -> Result<(), CopyError> {
         let core = self.core()?;
         let tier = self.tier()?;
-        let store = &**tier.store().map_err(|down| down.to_string())?;
+        let store = &**tier.store()?;
         let image = core.image();
-        let unlisted = || "the manifest does not list the segment".to_owned();
-        let record = image.partition(id).ok_or_else(unlisted)?;
+        let record = image.partition(id).ok_or(CopyError::Unlisted)?;
         let sealed = record.segments.iter().find(|sealed| sealed.id == segment);
-        let base = sealed.ok_or_else(unlisted)?.base;
+        let base = sealed.ok_or(CopyError::Unlisted)?.base;
         let listed = async {
             match load_manifest(store, record).await? {
                 Some(manifest) => manifest.at(base, store).await,
@@ -123,16 +146,16 @@ impl PackCopies {
         };
         let verified = match listed.await {
             Ok(Some(entry)) if entry.id == segment => verify_pack(&core.env, store, &[entry]).await,
-            Ok(_) => return Err(unlisted()),
+            Ok(_) => return Err(CopyError::Unlisted),
             Err(error) => Err(error),
         };
         if let Err(ObjectError::Damaged { key, .. }) = &verified {
             core.report_tier_damage(*key);
         }
-        verified.map_err(|error| error.to_string())
+        Ok(verified?)
     }
 
-    async fn entries(&self, id: PartitionId, segment: SegmentId) -> Result<Vec<Entry>, String> {
+    async fn entries(&self, id: PartitionId, segment: SegmentId) -> Result<Vec<Entry>, CopyError> {
         let tier = self.tier()?;
         let image = tier.metadata.image();
         let topic = image.topic_by_id(id.topic);
@@ -143,9 +166,8 @@ impl PackCopies {
         let Some(sealed) = record.segments.iter().find(|sealed| sealed.id == segment) else {
             return Ok(Vec::new());
         };
-        let store = &**tier.store().map_err(|down| down.to_string())?;
-        let located = locate(store, id, record, sealed).await;
-        located.map_err(|error| error.to_string())
+        let store = &**tier.store()?;
+        Ok(locate(store, id, record, sealed).await?)
     }
 }
 
@@ -167,13 +189,13 @@ impl TieredCopies for PackCopies {
     }
 
     fn verify(&self, id: PartitionId, segment: SegmentId) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(self.verify_entry(id, segment))
+        Box::pin(self.verify_entry(id, segment).err_into())
     }
 
     fn read<'a>(&'a self, key: &'a str, range: Range<u64>) -> BoxFuture<'a, Result<Bytes, String>> {
         Box::pin(async move {
             let tier = self.tier()?;
-            let store = tier.store().map_err(|down| down.to_string())?;
+            let store = tier.store().map_err(CopyError::Down)?;
             let read = store.get(key, range).await;
             read.map_err(|error| format!("{key}: {error}"))
         })

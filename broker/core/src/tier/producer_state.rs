@@ -10,7 +10,10 @@ use mainstem_record::PartitionId;
 use mainstem_replication::TieredIndexes;
 use mainstem_tier::{ObjectError, Store};
 
-use super::{Tier, copies::load_manifest};
+use super::{
+    Tier,
+    copies::{CopyError, load_manifest},
+};
 
 /// Reads the index of a partition's newest tiered segment.
 pub(super) struct NewestIndexes(pub(super) Weak<Tier>);
@@ -22,8 +25,8 @@ impl TieredIndexes for NewestIndexes {
         record: &'a PartitionRecord,
     ) -> BoxFuture<'a, Result<Option<Bytes>, String>> {
         Box::pin(async move {
-            let tier = self.0.upgrade().ok_or("the node is stopping")?;
-            newest(&tier, id, record).await
+            let tier = self.0.upgrade().ok_or(CopyError::Stopping)?;
+            Ok(newest(&tier, id, record).await?)
         })
     }
 }
@@ -35,23 +38,22 @@ async fn newest(
     tier: &Arc<Tier>,
     id: PartitionId,
     record: &PartitionRecord,
-) -> Result<Option<Bytes>, String> {
-    let store = &**tier.store().map_err(|down| down.to_string())?;
+) -> Result<Option<Bytes>, CopyError> {
+    let store = &**tier.store()?;
     let mut read = read_index(store, record).await;
     if matches!(read, Err(ObjectError::Damaged { .. })) {
         read = read_index(store, record).await;
     }
     let (key, flaw) = match read {
         Ok(index) => return Ok(index),
-        Err(ObjectError::Unavailable(why)) => return Err(why),
+        Err(error @ ObjectError::Unavailable(_)) => return Err(error.into()),
         Err(ObjectError::Damaged { key, flaw }) => (key, flaw),
     };
-    tier.check().await.map_err(|down| down.to_string())?;
-    let barrier = tier.metadata.propose(Command::Barrier).await;
-    barrier.map_err(|error| error.to_string())?;
+    tier.check().await?;
+    tier.metadata.propose(Command::Barrier).await?;
     let image = tier.metadata.image();
     if image.partition(id).map(|now| now.tier_seq()) != Some(record.tier_seq()) {
-        return Err("the manifest was replaced".to_owned());
+        return Err(CopyError::ManifestReplaced);
     }
     tier.metrics.damaged.inc();
     let partition = image.partition_name(id);

@@ -55,7 +55,7 @@ impl Authenticator {
             let failed = |failure: Failure| (failure.error(), failure.label().to_owned());
             let outcome = async {
                 let answer = service.ask_anew(attempt.request().map_err(failed)?).await;
-                let answer = answer.map_err(|why| (LoginError::Unavailable, why))?;
+                let answer = answer.map_err(|why| (LoginError::Unavailable, why.to_string()))?;
                 self.login_by(name, answer).map_err(failed)
             };
             LoginTest {

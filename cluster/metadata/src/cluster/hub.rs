@@ -6,6 +6,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use futures_util::TryFutureExt as _;
 use mainstem_env::{BoxFuture, Env};
 use parking_lot::Mutex;
 use tokio::sync::SetOnce;
@@ -21,7 +22,7 @@ use crate::{
     identity::random_cluster_id,
     raft::{
         JoinAnswer, JoinRequest, NodeId, PublishedImage, QuorumCallError, QuorumConnections,
-        QuorumNode, RaftLog, broker,
+        QuorumNode, RaftLog, ServeError, broker,
         wire::{self, Kind, Request},
     },
     store::{Store, on_store},
@@ -34,6 +35,21 @@ const ASK_MAX: Duration = Duration::from_secs(3);
 const ROUND_PAUSE: Duration = Duration::from_millis(200);
 /// The number of rounds between two log lines that report the reason for waiting.
 const ROUNDS_PER_LINE: u64 = 25;
+
+/// The reason why a request of another node was rejected.
+#[derive(Debug, thiserror::Error)]
+enum RequestError {
+    #[error(transparent)]
+    Wire(#[from] wire::WireError),
+    #[error(transparent)]
+    Raft(#[from] ServeError),
+    #[error("the node is starting")]
+    Starting,
+    #[error(
+        "cluster id mismatch: a node of cluster {ours} received a request from cluster {theirs}"
+    )]
+    OtherCluster { ours: String, theirs: String },
+}
 
 /// The dependencies and settings of a [`Hub`].
 pub(crate) struct HubOptions {
@@ -399,7 +415,7 @@ impl Hub {
 
     async fn found(&self, promise: Promise) -> FoundAnswer {
         if let Err(why) = promise.check() {
-            return FoundAnswer::Refused(why);
+            return FoundAnswer::Refused(why.to_string());
         }
         let standing = self.promise.lock().await.clone();
         match standing {
@@ -436,34 +452,28 @@ impl Hub {
         }
     }
 
-    async fn serve(&self, from: PeerName, body: Bytes) -> Result<Bytes, String> {
-        let text = |error: wire::WireError| error.to_string();
-        let request = Request::decode(body).map_err(text)?;
+    async fn serve(&self, from: PeerName, body: Bytes) -> Result<Bytes, RequestError> {
+        let request = Request::decode(body)?;
         if !request.kind.is_open() {
-            let log = self.log().ok_or("the node is starting")?;
-            return log
-                .serve(from.node, request)
-                .await
-                .map_err(|error| error.to_string());
+            let log = self.log().ok_or(RequestError::Starting)?;
+            return Ok(log.serve(from.node, request).await?);
         }
         let ours = self.links.cluster_id();
         let theirs = &request.cluster_id;
         let is_hello = request.kind == Kind::Hello;
         // A hello from another cluster is answered, so that the sender can report the mismatch.
         if !is_hello && !theirs.is_empty() && !ours.is_empty() && *theirs != ours {
-            return Err(format!(
-                "cluster id mismatch: a node of cluster {ours} received a request from cluster \
-                 {theirs}"
-            ));
+            let theirs = theirs.clone();
+            return Err(RequestError::OtherCluster { ours, theirs });
         }
         let answer = match request.kind {
             Kind::Hello => wire::answer(&self.hello()),
             Kind::Found => {
-                let answer = self.found(request.value().map_err(text)?).await;
+                let answer = self.found(request.value()?).await;
                 wire::answer(&answer)
             }
             _ => {
-                let asked: JoinRequest = request.value().map_err(text)?;
+                let asked: JoinRequest = request.value()?;
                 let is_own =
                     broker(asked.node) == from.node && asked.me.directory_id == from.directory_id;
                 let answer = match self.log() {
@@ -478,12 +488,12 @@ impl Hub {
                 wire::answer(&answer)
             }
         };
-        answer.map_err(text)
+        Ok(answer?)
     }
 }
 
 impl Handler for Hub {
     fn call(&self, from: PeerName, body: Bytes) -> BoxFuture<'_, Result<Bytes, String>> {
-        Box::pin(self.serve(from, body))
+        Box::pin(self.serve(from, body).map_err(|error| error.to_string()))
     }
 }

@@ -112,6 +112,15 @@ enum FoundAnswer {
     Refused(String),
 }
 
+/// The reason why a [`Promise`] cannot be used.
+#[derive(Debug, thiserror::Error)]
+enum InvalidPromise {
+    #[error("unsupported format {0}; this build supports format {PROMISE_FORMAT}")]
+    Format(u16),
+    #[error("invalid cluster id, or too many initial voters")]
+    Content,
+}
+
 // === impl Promise ===
 
 impl Promise {
@@ -144,15 +153,12 @@ impl Promise {
     }
 
     /// Checks that this build supports the promise's format and that the content is valid.
-    fn check(&self) -> Result<(), String> {
+    fn check(&self) -> Result<(), InvalidPromise> {
         if self.format != PROMISE_FORMAT {
-            let found = self.format;
-            return Err(format!(
-                "unsupported format {found}; this build supports format {PROMISE_FORMAT}"
-            ));
+            return Err(InvalidPromise::Format(self.format));
         }
         if !is_cluster_id(&self.cluster_id) || self.founders.len() > FOUNDERS_MAX {
-            return Err("invalid cluster id, or too many initial voters".to_owned());
+            return Err(InvalidPromise::Content);
         }
         Ok(())
     }

@@ -17,7 +17,7 @@ use uuid::Uuid;
 
 use super::{
     JoinAnswer, JoinRequest, NodeId, QuorumNode, RaftLog,
-    members::nodes_of,
+    members::{MembershipError, nodes_of},
     network::broker,
     node::{PROPOSE_MAX, Proposed},
 };
@@ -125,9 +125,9 @@ impl RaftLog {
         &self,
         node: NodeId,
         known: Option<&QuorumNode>,
-    ) -> Result<(), String> {
+    ) -> Result<(), MembershipError> {
         if self.members().get(&node) != known {
-            return Err("the quorum membership has just changed".to_owned());
+            return Err(MembershipError::Outdated);
         }
         if !known.is_some_and(|known| known.gateway) {
             return Ok(());
@@ -193,7 +193,7 @@ impl RaftLog {
     async fn remove_learners(
         &self,
         mut learners: BTreeMap<NodeId, QuorumNode>,
-    ) -> Result<(), String> {
+    ) -> Result<(), MembershipError> {
         if learners.is_empty() {
             return Ok(());
         }

@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use mainstem_env::Elapsed;
 use mainstem_record::BrokerId;
 use openraft::{
     ChangeMembers, ServerState,
@@ -40,6 +41,30 @@ const LAG_MAX: u64 = 100;
 pub(super) const HELLO_MAX: Duration = Duration::from_secs(1);
 /// The timeout of a membership change.
 const CHANGE_MAX: Duration = Duration::from_secs(5);
+
+/// The reason why the quorum's membership was not changed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum MembershipError {
+    #[error("no metadata leader is known")]
+    NoLeader,
+    #[error("the node is the metadata leader")]
+    IsLeader,
+    #[error("this node has left the metadata quorum")]
+    Left,
+    #[error("the quorum membership has just changed")]
+    Outdated,
+    #[error("another quorum membership change is in flight")]
+    InFlight,
+    #[error(transparent)]
+    TimedOut(#[from] Elapsed),
+    #[error(transparent)]
+    Raft(Box<RaftError<NodeId, ClientWriteError<NodeId, QuorumNode>>>),
+    #[error(transparent)]
+    Call(#[from] QuorumCallError),
+    /// The leader has answered with this text.
+    #[error("{0}")]
+    AtLeader(String),
+}
 
 /// A node's request to join the quorum, or to change its address.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -181,12 +206,12 @@ impl RaftLog {
                     return answer;
                 }
                 if let Err(why) = self.vacate(request.node, known).await {
-                    return JoinAnswer::Later(why);
+                    return JoinAnswer::Later(why.to_string());
                 }
                 let changed = BTreeMap::from([(request.node, request.me)]);
                 nodes.extend(changed.clone());
                 if let Err(why) = self.change(ChangeMembers::SetNodes(changed)).await {
-                    return JoinAnswer::Later(why);
+                    return JoinAnswer::Later(why.to_string());
                 }
             }
         }
@@ -284,24 +309,25 @@ impl RaftLog {
 
     /// Removes a node from the quorum through the leader, because a voter that never returns would
     /// count in every majority. A removed node that is still running joins again.
-    pub(super) async fn remove(&self, node: NodeId) -> Result<(), String> {
+    pub(super) async fn remove(&self, node: NodeId) -> Result<(), MembershipError> {
         let metrics = self.raft().metrics().borrow().clone();
         match metrics.current_leader {
             Some(leader) if leader != self.node => {
                 let asked = self.links.call(leader, Kind::Remove, &node, CHANGE_MAX);
-                asked.await.unwrap_or_else(|error| Err(error.to_string()))
+                let answer: Result<(), String> = asked.await?;
+                answer.map_err(MembershipError::AtLeader)
             }
             _ => self.remove_here(node).await,
         }
     }
 
     /// Removes a node from the quorum. Fails unless this node is the leader.
-    pub(super) async fn remove_here(&self, node: NodeId) -> Result<(), String> {
+    pub(super) async fn remove_here(&self, node: NodeId) -> Result<(), MembershipError> {
         // Raft takes one change at a time, and many gateways may stop at once.
         let _admission = self.admission.lock().await;
         let metrics = self.raft().metrics().borrow().clone();
         if !self.is_heard(&metrics) {
-            return Err("no metadata leader is known".to_owned());
+            return Err(MembershipError::NoLeader);
         }
         let image = self.published.image();
         let is_removed = image
@@ -310,7 +336,7 @@ impl RaftLog {
             .is_some_and(|known| known.removed);
         // A leader that removes itself steps down once that is committed.
         if node == self.node && !is_removed {
-            return Err("the node is the metadata leader".to_owned());
+            return Err(MembershipError::IsLeader);
         }
         let membership = &metrics.membership_config;
         let ids = BTreeSet::from([node]);
@@ -326,7 +352,7 @@ impl RaftLog {
     pub(super) async fn change(
         &self,
         change: ChangeMembers<NodeId, QuorumNode>,
-    ) -> Result<(), String> {
+    ) -> Result<(), MembershipError> {
         let changed = async {
             // A leader that has removed itself leads a little longer. Raft must not get a change in
             // that time, neither a new one nor a second step that another call has already done.
@@ -340,13 +366,12 @@ impl RaftLog {
             Some(changed.await)
         };
         let changed = self.env.timeout(CHANGE_MAX, changed).await.transpose();
-        match changed.ok_or("this node has left the metadata quorum")? {
-            Ok(Ok(_)) => Ok(()),
-            Ok(Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(
+        match changed.ok_or(MembershipError::Left)?? {
+            Ok(_) => Ok(()),
+            Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(
                 ChangeMembershipError::InProgress(_),
-            )))) => Err("another quorum membership change is in flight".to_owned()),
-            Ok(Err(error)) => Err(error.to_string()),
-            Err(elapsed) => Err(elapsed.to_string()),
+            ))) => Err(MembershipError::InFlight),
+            Err(error) => Err(MembershipError::Raft(Box::new(error))),
         }
     }
 

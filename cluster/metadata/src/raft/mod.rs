@@ -40,6 +40,7 @@ pub(crate) use self::{
     network::{QuorumCallError, QuorumConnections, broker},
     node::{RaftBootstrap, RaftLog, RaftOptions},
     recover::Replayed,
+    server::ServeError,
     state_machine::PublishedImage,
 };
 use crate::{

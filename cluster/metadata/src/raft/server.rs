@@ -97,7 +97,10 @@ impl RaftLog {
             }
             Kind::Propose => wire::answer(&self.propose_for(request.value()?).await),
             Kind::ReadIndex => wire::answer(&self.read_index().await),
-            Kind::Remove => wire::answer(&self.remove_here(request.value()?).await),
+            Kind::Remove => {
+                let removed = self.remove_here(request.value()?).await;
+                wire::answer(&removed.map_err(|error| error.to_string()))
+            }
             Kind::Hello | Kind::Found | Kind::Join => return Err(ServeError::NotRaft),
         };
         Ok(answer?)

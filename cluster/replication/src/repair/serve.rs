@@ -106,9 +106,9 @@ impl<H: RepairHost> CopyService<H> {
                     return Err(not_here());
                 }
                 let staged = Repair { inner }.stage(partition, segment, order);
-                let staged = staged.map_err(|text| Rejection {
+                let staged = staged.map_err(|error| Rejection {
                     code: NOT_COPIED,
-                    text,
+                    text: error.to_string(),
                 })?;
                 Ok(CopyAnswer::Staged(staged).encode())
             }

@@ -43,7 +43,7 @@ pub(super) struct Staged {
 enum StageState {
     Copying,
     Whole,
-    Failed(String),
+    Failed(NotCopied),
 }
 
 impl<H: RepairHost> Repair<H> {
@@ -58,19 +58,18 @@ impl<H: RepairHost> Repair<H> {
         partition: PartitionId,
         segment: SegmentId,
         order: Compacted,
-    ) -> Result<Option<Member>, String> {
+    ) -> Result<Option<Member>, NotCopied> {
         let image = self.inner.host.image();
         let me = self.inner.host.me();
         let mut staged = self.inner.staged.lock();
         match staged.get(&segment).map(|known| &known.state) {
             Some(StageState::Whole) => return Ok(Some(me)),
             Some(StageState::Copying) => return Ok(None),
-            Some(StageState::Failed(why)) => {
-                let failed = why.clone();
-                staged.remove(&segment);
-                return Err(failed);
-            }
-            None => {}
+            Some(StageState::Failed(_)) | None => {}
+        }
+        if let Some(StageState::Failed(error)) = staged.remove(&segment).map(|failed| failed.state)
+        {
+            return Err(error);
         }
         let known = image.partition(partition);
         let old = known.and_then(|record| replaced_by(record, &order));
@@ -106,7 +105,7 @@ impl<H: RepairHost> Repair<H> {
                         "failed to copy compacted segment"
                     );
                     inner.discard(place, &order).await;
-                    StageState::Failed(error.to_string())
+                    StageState::Failed(error)
                 }
             };
             if let Some(staged) = inner.staged.lock().get_mut(&segment) {

@@ -46,6 +46,7 @@ use self::{follower::Followers, leader::Leaders, metrics::Metrics};
 use crate::{
     host::{Following, NotAppended},
     machine::leader::FollowRejection,
+    wire::WireError,
 };
 
 /// The maximum bytes of Append frames in flight from one leader to a follower.
@@ -62,6 +63,26 @@ const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 /// The largest producer state that is sent to a follower.
 const PRODUCER_STATE_BYTES_MAX: usize = 96 << 20;
+
+/// A violation of the protocol by the other node, which ends the stream.
+#[derive(Debug, thiserror::Error)]
+enum Violation {
+    #[error(transparent)]
+    Malformed(#[from] WireError),
+    #[error("leader exceeded its flow control credit")]
+    CreditExceeded,
+    #[error("append for partition {partition}, segment {segment} has no valid record batches")]
+    NoBatches {
+        partition: PartitionName,
+        segment: SegmentId,
+    },
+    #[error("producer state of partition {0} exceeds {PRODUCER_STATE_BYTES_MAX} bytes")]
+    ProducerStateTooLarge(PartitionName),
+    #[error("too many pending follower requests")]
+    TooManyRequests,
+    #[error("follower returned more flow control credit than was used")]
+    CreditNotUsed,
+}
 
 /// The host of this node's partitions, as the streams use it. All methods except `append` return at
 /// once.

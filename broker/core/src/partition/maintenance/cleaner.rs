@@ -13,9 +13,10 @@ use mainstem_log::{
     CompactError, CompactOptions, Compaction, Partition, ReadError, Replacement, SegmentInfo,
 };
 use mainstem_metadata::{
-    Command, FeatureLevel, Image, PartitionRecord, ProposeError, ReplacementSegment,
+    ApplyError, Command, FeatureLevel, Image, PartitionRecord, ProposeError, ReplacementSegment,
 };
 use mainstem_record::{Member, Offset, PartitionId, SegmentId};
+use mainstem_replication::TooFewCopies;
 
 use super::{age_ms, dated, disk_share::DiskShare, metrics::CleanerMetrics, repack::Repacker};
 use crate::core::Core;
@@ -26,6 +27,17 @@ const POSTPONED_MIN: Duration = Duration::from_secs(30);
 const POSTPONED_MAX: Duration = Duration::from_secs(3600);
 /// The pause before a metadata command is proposed again.
 const PAUSE: Duration = Duration::from_secs(1);
+
+/// The reason why a rewritten segment was not committed.
+#[derive(Debug, thiserror::Error)]
+enum NotCommitted {
+    #[error("this node is not a complete replica of the compacted segments")]
+    NotComplete,
+    #[error(transparent)]
+    TooFewCopies(#[from] TooFewCopies),
+    #[error(transparent)]
+    Rejected(ApplyError),
+}
 
 /// Waits for `log.cleaner.backoff.ms`, which may change meanwhile. Returns early if an upload waits
 /// for a repack, or the disk share waits for a trim. Returns false if the node stops.
@@ -410,12 +422,12 @@ impl Core {
         let new = done.new;
         let committed = async {
             let observed = self.observed(before, id, done)?;
-            let complete = self.replication.spread(id, done).await;
-            let complete = complete.map_err(|too_few| too_few.to_string())?;
+            let complete = self.replication.spread(id, done).await?;
             self.propose_replacement(id, done, complete, observed).await
         };
         let committed = committed.await;
-        if let Err(reason) = committed {
+        if let Err(error) = committed {
+            let reason = error.to_string();
             tracing::info!(partition = %self.partition_name(id), reason, "compaction aborted");
             partition.discard_replacement(new).await;
             self.replication.take_back(id, new.id);
@@ -441,7 +453,7 @@ impl Core {
         before: &Image,
         id: PartitionId,
         done: &Replacement,
-    ) -> Result<Option<u64>, String> {
+    ) -> Result<Option<u64>, NotCommitted> {
         if before.feature_level < FeatureLevel::V2 {
             return Ok(None);
         }
@@ -461,7 +473,7 @@ impl Core {
         if held.len() == done.old.len() {
             Ok(Some(ReplacementSegment::versions_of(held.into_iter())))
         } else {
-            Err("this node is not a complete replica of the compacted segments".to_owned())
+            Err(NotCommitted::NotComplete)
         }
     }
 
@@ -473,7 +485,7 @@ impl Core {
         done: &Replacement,
         complete: Vec<Member>,
         observed: Option<u64>,
-    ) -> Result<(), String> {
+    ) -> Result<(), NotCommitted> {
         let new = done.new;
         let command = Command::ReplaceSegments {
             partition,
@@ -502,7 +514,7 @@ impl Core {
                         let mut segments = record.segments.iter();
                         segments.any(|segment| segment.id == new.id)
                     });
-                    return is_there.then_some(()).ok_or_else(|| error.to_string());
+                    return is_there.then_some(()).ok_or(NotCommitted::Rejected(error));
                 }
                 Err(error) => {
                     tracing::debug!(

@@ -45,6 +45,21 @@ const DURATION_BUCKETS_S: [f64; 10] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5,
 pub type HttpsPost =
     Arc<dyn Fn(Bytes) -> BoxFuture<'static, Result<(u16, Bytes), String>> + Send + Sync>;
 
+/// The reason why a call to the login service has no answer.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ServiceError {
+    #[error("{}", .0.error())]
+    NoTurn(Failure),
+    #[error("no response within {0:?}")]
+    TimedOut(Duration),
+    /// The text comes from [`HttpsPost`].
+    #[error("{0}")]
+    Request(String),
+    /// The text tells the service's operator what is wrong with the response.
+    #[error("{0}")]
+    Response(String),
+}
+
 /// The names in a verified client certificate.
 #[derive(Debug, Clone, Copy, Serialize)]
 pub struct CertificateNames<'a> {
@@ -225,10 +240,10 @@ impl Service {
         answer.await.unwrap_or(Err(Failure::ServiceSlow))
     }
 
-    /// Makes one call that neither reads nor fills the cache. The error is human-readable.
-    pub(super) async fn ask_anew(&self, request: Bytes) -> Result<Answer, String> {
+    /// Makes one call that neither reads nor fills the cache.
+    pub(super) async fn ask_anew(&self, request: Bytes) -> Result<Answer, ServiceError> {
         let turn = self.turn(request.len()).await;
-        let _turn = turn.map_err(|failure| failure.error().to_string())?;
+        let _turn = turn.map_err(ServiceError::NoTurn)?;
         Ok(self.call(request).await?.0)
     }
 
@@ -243,16 +258,18 @@ impl Service {
     }
 
     /// Calls the service. Returns the answer, and the number of bytes to charge to the cache.
-    async fn call(&self, request: Bytes) -> Result<(Answer, usize), String> {
+    async fn call(&self, request: Bytes) -> Result<(Answer, usize), ServiceError> {
         let LoginServiceShared { core, metrics, .. } = &*self.0;
         let config = &core.config.security;
         let began = core.env.now();
         let timeout = Duration::from_millis(config.http_timeout_ms);
         let response = core.env.timeout(timeout, (self.0.post)(request)).await;
         let failure = if response.is_ok() { "error" } else { "timeout" };
-        let response = response.unwrap_or_else(|_| Err(format!("no response within {timeout:?}")));
+        let response = response.map_err(|_| ServiceError::TimedOut(timeout));
+        let response = response.and_then(|posted| posted.map_err(ServiceError::Request));
         let answer = response.and_then(|(status, body)| {
-            let answer = Answer::parse(config.http_response, status, &body)?;
+            let answer = Answer::parse(config.http_response, status, &body)
+                .map_err(ServiceError::Response)?;
             let Answer::Allow {
                 rights: Some(rights),
                 ..
@@ -267,7 +284,7 @@ impl Service {
                 );
                 return Ok((answer, if has_client_id { body.len() } else { 0 }));
             };
-            check_prefixes(rights, &core.config)?;
+            check_prefixes(rights, &core.config).map_err(ServiceError::Response)?;
             Ok((answer, body.len()))
         });
         let result = match &answer {

@@ -19,7 +19,7 @@ use mainstem_record::{LeaderEpoch, Offset, PartitionId, SegmentId};
 
 use super::session::Session;
 use crate::{
-    stream::{CREDIT_BYTES, REJECTED_RETRY, Replicas, until, when},
+    stream::{CREDIT_BYTES, REJECTED_RETRY, Replicas, Violation, until, when},
     wire::{AckOf, FollowOf, FollowerSays, ReadersOf, SEGMENTS_MAX, WantOf},
 };
 
@@ -133,7 +133,7 @@ impl<'a, R: Replicas> FollowerStream<'a, R> {
         &mut self,
         receiver: &mut StreamReceiver,
         ids: &mut BTreeSet<PartitionId>,
-    ) -> Option<String> {
+    ) -> Option<Violation> {
         self.look_again(ids);
         loop {
             self.request_producer_state();

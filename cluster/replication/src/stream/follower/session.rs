@@ -76,7 +76,7 @@ impl<R: Replicas> Session<R> {
         let mut link = FollowerStream::new(self, &sender);
         let failed = link.run(&mut receiver, ids).await;
         match (failed, receiver.end()) {
-            (Some(why), _) => why,
+            (Some(violation), _) => violation.to_string(),
             (None, Some(StreamEnd::Rejected(rejection)))
                 if rejection.code == leader::WRONG_INCARNATION =>
             {

@@ -8,7 +8,7 @@ use mainstem_record::{Member, PartitionId, SegmentId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::super::Replicas;
+use super::super::{Replicas, Violation};
 use crate::{
     machine::leader::FollowRejection,
     wire::{AckOf, FollowOf, FollowerHello, FollowerSays, ReadersOf, SEGMENTS_MAX, WantOf},
@@ -69,10 +69,9 @@ impl Inbox {
         &self,
         replicas: &R,
         receiver: &mut StreamReceiver,
-    ) -> Result<(), String> {
+    ) -> Result<(), Violation> {
         while let Some(message) = receiver.recv().await {
-            let says = FollowerSays::decode(message).map_err(|error| error.to_string())?;
-            match says {
+            match FollowerSays::decode(message)? {
                 FollowerSays::Ack { credit, acks } => self.acks(replicas, credit, &acks)?,
                 FollowerSays::Follow(all) => {
                     self.ask(all.into_iter().map(FollowerRequest::Follow))?
@@ -89,11 +88,11 @@ impl Inbox {
         Ok(())
     }
 
-    fn ask(&self, asks: impl Iterator<Item = FollowerRequest>) -> Result<(), String> {
+    fn ask(&self, asks: impl Iterator<Item = FollowerRequest>) -> Result<(), Violation> {
         let mut state = self.state.lock();
         state.asks.extend(asks);
         if state.asks.len() > ASKS_MAX {
-            return Err("too many pending follower requests".to_owned());
+            return Err(Violation::TooManyRequests);
         }
         self.notify.notify_one();
         Ok(())
@@ -101,13 +100,18 @@ impl Inbox {
 
     /// Counts acks for the incarnation that opened the stream (R10). Acks of segments that are no
     /// longer sent are late, and are ignored.
-    fn acks<R: Replicas>(&self, replicas: &R, credit: u32, acks: &[AckOf]) -> Result<(), String> {
+    fn acks<R: Replicas>(
+        &self,
+        replicas: &R,
+        credit: u32,
+        acks: &[AckOf],
+    ) -> Result<(), Violation> {
         let mut sent = Vec::with_capacity(acks.len());
         {
             let mut state = self.state.lock();
             state.credit += i64::from(credit);
             if state.credit > self.credit_max {
-                return Err("follower returned more flow control credit than was used".to_owned());
+                return Err(Violation::CreditNotUsed);
             }
             sent.extend(acks.iter().filter_map(|ack| {
                 let id = state.sent.get(&ack.segment)?;

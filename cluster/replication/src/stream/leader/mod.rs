@@ -94,7 +94,9 @@ impl<R: Replicas> Leaders<R> {
         let ended = tokio::select! {
             biased;
             () = replaced.cancelled() => Ok(()),
-            ended = inbox.receive(&self.replicas, &mut receiver) => ended,
+            ended = inbox.receive(&self.replicas, &mut receiver) => {
+                ended.map_err(|violation| violation.to_string())
+            }
             ended = sending.run(&sender) => Err(ended.to_string()),
         };
         match ended {

@@ -7,15 +7,16 @@ use mainstem_record::{Offset, PartitionId, SegmentId};
 use super::{FollowerStream, InFlightItem};
 use crate::{
     host::NotAppended,
-    stream::{CREDIT_BYTES, REJECTED_RETRY, ROLE_RETRY, Replicas, follower::batches::end_of},
+    stream::{
+        CREDIT_BYTES, REJECTED_RETRY, ROLE_RETRY, Replicas, Violation, follower::batches::end_of,
+    },
     wire::{AppendOf, LeaderSays, RejectedOf},
 };
 
 impl<R: Replicas> FollowerStream<'_, R> {
-    pub(super) async fn take(&mut self, message: Bytes) -> Result<(), String> {
+    pub(super) async fn take(&mut self, message: Bytes) -> Result<(), Violation> {
         let bytes = message.len();
-        let says = LeaderSays::decode(message).map_err(|error| error.to_string())?;
-        match says {
+        match LeaderSays::decode(message)? {
             LeaderSays::Append(appends) => self.appends(bytes, appends).await,
             LeaderSays::Exposed(exposed) => {
                 for exposed in exposed {
@@ -35,9 +36,9 @@ impl<R: Replicas> FollowerStream<'_, R> {
         }
     }
 
-    async fn appends(&mut self, bytes: usize, appends: Vec<AppendOf>) -> Result<(), String> {
+    async fn appends(&mut self, bytes: usize, appends: Vec<AppendOf>) -> Result<(), Violation> {
         if self.outstanding >= u64::from(CREDIT_BYTES) {
-            return Err("leader exceeded its flow control credit".to_owned());
+            return Err(Violation::CreditExceeded);
         }
         self.outstanding += bytes as u64;
         for append in appends {
@@ -50,17 +51,15 @@ impl<R: Replicas> FollowerStream<'_, R> {
         Ok(())
     }
 
-    async fn append(&mut self, append: AppendOf) -> Result<(), String> {
+    async fn append(&mut self, append: AppendOf) -> Result<(), Violation> {
         let segment = append.segment;
         let Some(id) = self.by_segment.get(&segment).copied() else {
             // The append has crossed this node's Unfollow.
             return Ok(());
         };
         let Some(end) = end_of(&append.batches) else {
-            let name = self.session.replicas.partition_name(id);
-            return Err(format!(
-                "append for partition {name}, segment {segment} has no valid record batches"
-            ));
+            let partition = self.session.replicas.partition_name(id);
+            return Err(Violation::NoBatches { partition, segment });
         };
         self.exposed(segment, append.high_watermark);
         let Some(followed) = self.followed.get_mut(&id) else {
