@@ -38,7 +38,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use mainstem_env::Env;
 use mainstem_log::{AppendTicket, Moved, Partition};
-use mainstem_peers::{Peers, Service};
+use mainstem_peers::{Peers, Service, StreamEnd};
 use mainstem_record::{LeaderEpoch, Member, Offset, PartitionId, PartitionName, SegmentId};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
@@ -64,9 +64,12 @@ const BACKOFF_MAX: Duration = Duration::from_millis(500);
 /// The largest producer state that is sent to a follower.
 const PRODUCER_STATE_BYTES_MAX: usize = 96 << 20;
 
-/// A violation of the protocol by the other node, which ends the stream.
+/// The reason why this node ends a stream: a send has failed, or the other node has violated the
+/// protocol.
 #[derive(Debug, thiserror::Error)]
-enum Violation {
+enum StreamError {
+    #[error(transparent)]
+    NotSent(StreamEnd),
     #[error(transparent)]
     Malformed(#[from] WireError),
     #[error("leader exceeded its flow control credit")]

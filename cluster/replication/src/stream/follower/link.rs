@@ -19,7 +19,7 @@ use mainstem_record::{LeaderEpoch, Offset, PartitionId, SegmentId};
 
 use super::session::Session;
 use crate::{
-    stream::{CREDIT_BYTES, REJECTED_RETRY, Replicas, Violation, until, when},
+    stream::{CREDIT_BYTES, REJECTED_RETRY, Replicas, StreamError, until, when},
     wire::{AckOf, FollowOf, FollowerSays, ReadersOf, SEGMENTS_MAX, WantOf},
 };
 
@@ -128,17 +128,17 @@ impl<'a, R: Replicas> FollowerStream<'a, R> {
     }
 
     /// Follows `ids`, and any partitions that the session adds, until the stream ends. Returns the
-    /// reason if the leader violates the protocol.
+    /// reason if a send fails or the leader violates the protocol.
     pub(super) async fn run(
         &mut self,
         receiver: &mut StreamReceiver,
         ids: &mut BTreeSet<PartitionId>,
-    ) -> Option<Violation> {
+    ) -> Option<StreamError> {
         self.look_again(ids);
         loop {
             self.request_producer_state();
             if let Err(end) = self.send_pending().await {
-                return (end != StreamEnd::Finished).then(|| end.to_string());
+                return (end != StreamEnd::Finished).then_some(StreamError::NotSent(end));
             }
             self.pass_frames();
             tokio::select! {

@@ -8,7 +8,7 @@ use mainstem_record::{Member, PartitionId, SegmentId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::super::{Replicas, Violation};
+use super::super::{Replicas, StreamError};
 use crate::{
     machine::leader::FollowRejection,
     wire::{AckOf, FollowOf, FollowerHello, FollowerSays, ReadersOf, SEGMENTS_MAX, WantOf},
@@ -69,7 +69,7 @@ impl Inbox {
         &self,
         replicas: &R,
         receiver: &mut StreamReceiver,
-    ) -> Result<(), Violation> {
+    ) -> Result<(), StreamError> {
         while let Some(message) = receiver.recv().await {
             match FollowerSays::decode(message)? {
                 FollowerSays::Ack { credit, acks } => self.acks(replicas, credit, &acks)?,
@@ -88,11 +88,11 @@ impl Inbox {
         Ok(())
     }
 
-    fn ask(&self, asks: impl Iterator<Item = FollowerRequest>) -> Result<(), Violation> {
+    fn ask(&self, asks: impl Iterator<Item = FollowerRequest>) -> Result<(), StreamError> {
         let mut state = self.state.lock();
         state.asks.extend(asks);
         if state.asks.len() > ASKS_MAX {
-            return Err(Violation::TooManyRequests);
+            return Err(StreamError::TooManyRequests);
         }
         self.notify.notify_one();
         Ok(())
@@ -105,13 +105,13 @@ impl Inbox {
         replicas: &R,
         credit: u32,
         acks: &[AckOf],
-    ) -> Result<(), Violation> {
+    ) -> Result<(), StreamError> {
         let mut sent = Vec::with_capacity(acks.len());
         {
             let mut state = self.state.lock();
             state.credit += i64::from(credit);
             if state.credit > self.credit_max {
-                return Err(Violation::CreditNotUsed);
+                return Err(StreamError::CreditNotUsed);
             }
             sent.extend(acks.iter().filter_map(|ack| {
                 let id = state.sent.get(&ack.segment)?;

@@ -5,7 +5,7 @@ use bytes::BytesMut;
 
 use super::{FollowerStream, IncomingProducerState, Installed};
 use crate::{
-    stream::{PRODUCER_STATE_BYTES_MAX, REJECTED_RETRY, Replicas, Violation},
+    stream::{PRODUCER_STATE_BYTES_MAX, REJECTED_RETRY, Replicas, StreamError},
     wire::{ProducerStateOf, WantOf},
 };
 
@@ -38,7 +38,7 @@ impl<R: Replicas> FollowerStream<'_, R> {
     pub(super) fn receive_producer_state(
         &mut self,
         producer_state: &ProducerStateOf,
-    ) -> Result<(), Violation> {
+    ) -> Result<(), StreamError> {
         let Some(incoming) = self.incoming.as_mut() else {
             return Ok(());
         };
@@ -47,7 +47,7 @@ impl<R: Replicas> FollowerStream<'_, R> {
         }
         if incoming.bytes.len() + producer_state.bytes.len() > PRODUCER_STATE_BYTES_MAX {
             let name = self.session.replicas.partition_name(incoming.id);
-            return Err(Violation::ProducerStateTooLarge(name));
+            return Err(StreamError::ProducerStateTooLarge(name));
         }
         incoming.bytes.extend_from_slice(&producer_state.bytes);
         if !producer_state.is_last {

@@ -8,13 +8,13 @@ use super::{FollowerStream, InFlightItem};
 use crate::{
     host::NotAppended,
     stream::{
-        CREDIT_BYTES, REJECTED_RETRY, ROLE_RETRY, Replicas, Violation, follower::batches::end_of,
+        CREDIT_BYTES, REJECTED_RETRY, ROLE_RETRY, Replicas, StreamError, follower::batches::end_of,
     },
     wire::{AppendOf, LeaderSays, RejectedOf},
 };
 
 impl<R: Replicas> FollowerStream<'_, R> {
-    pub(super) async fn take(&mut self, message: Bytes) -> Result<(), Violation> {
+    pub(super) async fn take(&mut self, message: Bytes) -> Result<(), StreamError> {
         let bytes = message.len();
         match LeaderSays::decode(message)? {
             LeaderSays::Append(appends) => self.appends(bytes, appends).await,
@@ -36,9 +36,9 @@ impl<R: Replicas> FollowerStream<'_, R> {
         }
     }
 
-    async fn appends(&mut self, bytes: usize, appends: Vec<AppendOf>) -> Result<(), Violation> {
+    async fn appends(&mut self, bytes: usize, appends: Vec<AppendOf>) -> Result<(), StreamError> {
         if self.outstanding >= u64::from(CREDIT_BYTES) {
-            return Err(Violation::CreditExceeded);
+            return Err(StreamError::CreditExceeded);
         }
         self.outstanding += bytes as u64;
         for append in appends {
@@ -51,7 +51,7 @@ impl<R: Replicas> FollowerStream<'_, R> {
         Ok(())
     }
 
-    async fn append(&mut self, append: AppendOf) -> Result<(), Violation> {
+    async fn append(&mut self, append: AppendOf) -> Result<(), StreamError> {
         let segment = append.segment;
         let Some(id) = self.by_segment.get(&segment).copied() else {
             // The append has crossed this node's Unfollow.
@@ -59,7 +59,7 @@ impl<R: Replicas> FollowerStream<'_, R> {
         };
         let Some(end) = end_of(&append.batches) else {
             let partition = self.session.replicas.partition_name(id);
-            return Err(Violation::NoBatches { partition, segment });
+            return Err(StreamError::NoBatches { partition, segment });
         };
         self.exposed(segment, append.high_watermark);
         let Some(followed) = self.followed.get_mut(&id) else {
