@@ -1,0 +1,116 @@
+"""The command line of `make bench`."""
+
+import os
+import sys
+from argparse import ArgumentParser, ArgumentTypeError, Namespace
+from collections.abc import Callable
+from pathlib import Path
+
+from ..footprint import build, latency, standing
+from ..footprint.sections import SECTIONS
+from ..harness import pages
+from ..harness.context import Context
+from ..harness.results import Section
+from ..harness.run import Suite, main
+from ..harness.targets import Fleet
+from . import chart, report, rounds
+from .rows import ROWS
+
+PAGE = pages.DOCS / "reference" / "benchmarks.md"
+NAMES = tuple(row.name for row in ROWS)
+FLEET = tuple(row.name for row in ROWS if row.reference.kind.startswith("bridged"))
+RETURN = "fleet-return"
+ROUND_S_MAX = 30
+# Fewer give no median that is worth publishing.
+PAGE_ROUNDS_MIN = 3
+
+Work = Callable[[Context, Namespace], None]
+
+
+def round_seconds(text: str) -> float:
+    if not 0.1 <= float(text) <= ROUND_S_MAX:
+        raise ArgumentTypeError(f"expected 0.1 to {ROUND_S_MAX}")
+    return float(text)
+
+
+def scale(text: str) -> float:
+    if not 0.01 <= float(text) <= 1:
+        raise ArgumentTypeError("expected 0.01 to 1")
+    return float(text)
+
+
+def extend(parser: ArgumentParser) -> None:
+    parser.add_argument("--no-peers", action="store_true", help="measure only Mainstem, and BENCH_BASELINE if set")
+    parser.add_argument("--seconds", type=round_seconds, help=f"the length of a round (default {rounds.ROUND_S})")
+    parser.add_argument("--scale", type=scale, help="the share of the full work (default 1; 0.1 with --quick)")
+    parser.add_argument("--perf", type=Path, metavar="FILE", help="record Mainstem's last round with perf")
+    parser.add_argument("--build-log", metavar="FILE", help="the output of `make build`, for its time")
+
+
+def with_fleet(work: Callable[[Context], None]) -> Work:
+    """For the sections of CASE=footprint, which share one broker of each kind."""
+
+    def run(context: Context, options: Namespace) -> None:
+        if context.fleet is None:
+            context.fleet = Fleet(context.work, None if options.no_peers else os.environ.get("BENCH_PEERS"))
+            context.results.facts["versions"] = context.fleet.versions
+        work(context)
+
+    return run
+
+
+def tables(context: Context, options: Namespace) -> str:
+    """The report."""
+    results = context.results
+    parts = [results.markdown([name for name in options.names if name not in NAMES])]
+    lines = report.lines_of(results, options.names)
+    if lines:
+        parts += [report.details(results, NAMES), report.table(lines)]
+    if any(line.baseline for line in lines):
+        parts.append(report.baseline_table(lines))
+    if context.rounds >= PAGE_ROUNDS_MIN and not (options.quick or options.seconds or options.scale or options.perf):
+        write_page(context)
+    return "\n\n".join(parts)
+
+
+def write_page(context: Context) -> None:
+    """Rewrites each table of the manual whose rows all ran in full."""
+    conditions = pages.conditions("make bench", context.results)
+    fleet = report.lines_of(context.results, FLEET)
+    if all(line.is_whole(context.rounds) for line in fleet):
+        pages.write(context, PAGE, "make bench, fleet", report.fleet_table(fleet), conditions)
+    returns = report.lines_of(context.results, [RETURN])
+    if all(line.is_whole(context.rounds) for line in returns):
+        pages.write(context, PAGE, f"make bench, {RETURN}", report.plain_table(returns), conditions)
+    others = report.lines_of(context.results, [name for name in NAMES if name not in (*FLEET, RETURN)])
+    if all(line.is_whole(context.rounds) for line in others):
+        if pages.write(context, PAGE, "make bench", report.main_table(others), conditions):
+            PAGE.with_name(report.CHART).write_text(chart.svg(others))
+
+
+SUITE = Suite(
+    program="scripts/bench",
+    description="Mainstem beside its peers",
+    sections=(*(Section(name, name, (), (), "") for name in NAMES), *SECTIONS),
+    work={
+        **dict.fromkeys(NAMES, rounds.run),
+        "start": with_fleet(standing.start),
+        "memory": with_fleet(standing.memory),
+        "latency": with_fleet(latency.run),
+        "build": lambda context, options: build.run(context, options.build_log),
+    },
+    free_bytes_min=lambda names: (8 if "cluster-produce" in names else 4) << 30,
+    minutes=29,
+    extend=extend,
+    defaults=NAMES,
+    aliases={
+        "fleet-all": FLEET,
+        "mqtt-cost": ("mqtt-qos0", "mqtt-qos1", "mqtt-qos2", "mqtt-defaults"),
+        "kafka-cost": ("kafka-produce", "kafka-consume", "kafka-defaults"),
+        "share": ("share-1", "share-16"),
+        "footprint": tuple(section.name for section in SECTIONS),
+    },
+    tables=tables,
+)
+
+sys.exit(main(SUITE))
