@@ -18,8 +18,7 @@ use mainstem_tier::{
     Entry, Key, Kind, Manifest, ObjectError, Store, list_partitions, read_entries, verify_pack,
 };
 
-use super::{Tier, TierDown};
-use crate::core::Core;
+use super::{Tier, TierDown, Tiering};
 
 /// The maximum number of packs, newest first, that are searched for a segment that no manifest
 /// lists.
@@ -51,7 +50,7 @@ impl From<CopyError> for String {
 }
 
 /// Finds and reads the segments in packs.
-pub(super) struct PackCopies(pub(super) Weak<Core>);
+pub(super) struct PackCopies(pub(super) Weak<Tiering>);
 
 /// Loads the committed manifest, or returns `None` if the metadata names none.
 pub(super) async fn load_manifest(
@@ -122,19 +121,19 @@ async fn locate(
 }
 
 impl PackCopies {
-    fn core(&self) -> Result<Arc<Core>, CopyError> {
+    fn tiering(&self) -> Result<Arc<Tiering>, CopyError> {
         self.0.upgrade().ok_or(CopyError::Stopping)
     }
 
     fn tier(&self) -> Result<Arc<Tier>, CopyError> {
-        self.core()?.tier().cloned().ok_or(CopyError::TierOff)
+        self.tiering()?.tier().cloned().ok_or(CopyError::TierOff)
     }
 
     async fn verify_entry(&self, id: PartitionId, segment: SegmentId) -> Result<(), CopyError> {
-        let core = self.core()?;
+        let tiering = self.tiering()?;
         let tier = self.tier()?;
         let store = &**tier.store()?;
-        let image = core.image();
+        let image = tiering.node.image();
         let record = image.partition(id).ok_or(CopyError::Unlisted)?;
         let sealed = record.segments.iter().find(|sealed| sealed.id == segment);
         let base = sealed.ok_or(CopyError::Unlisted)?.base;
@@ -145,12 +144,14 @@ impl PackCopies {
             }
         };
         let verified = match listed.await {
-            Ok(Some(entry)) if entry.id == segment => verify_pack(&core.env, store, &[entry]).await,
+            Ok(Some(entry)) if entry.id == segment => {
+                verify_pack(&tiering.node.env, store, &[entry]).await
+            }
             Ok(_) => return Err(CopyError::Unlisted),
             Err(error) => Err(error),
         };
         if let Err(ObjectError::Damaged { key, .. }) = &verified {
-            core.report_tier_damage(*key);
+            tiering.report_tier_damage(*key);
         }
         Ok(verified?)
     }
