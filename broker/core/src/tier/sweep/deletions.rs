@@ -6,11 +6,15 @@ use std::{
 };
 
 use futures_util::future::try_join_all;
+use mainstem_env::Env;
 use mainstem_record::Offset;
 use mainstem_tier::{Key, Kind, Store, StoreError};
 
 use super::survey::{ORPHANS_MAX, ObjectName};
-use crate::tier::upload::{DutyError, NextRun, PartitionView, UploadWorker};
+use crate::tier::{
+    Tier,
+    upload::{DutyError, NextRun, PartitionView},
+};
 
 /// The maximum number of objects that are deleted concurrently.
 const BATCH_MAX: usize = 16;
@@ -93,35 +97,30 @@ impl Deletions {
             }
         }
     }
-}
 
-// === impl UploadWorker ===
-
-impl UploadWorker {
     /// Deletes one batch of the objects that are due.
     pub(in crate::tier) async fn delete_due(
         &mut self,
+        env: &Env,
+        tier: &Tier,
+        store: &dyn Store,
         view: &PartitionView,
     ) -> Result<NextRun, DutyError> {
         let reached = view.record.tier_end().max(view.record.log_start);
-        self.deletions.release_held(reached);
-        let now = self.tiering.node.env.now();
-        let due = self
-            .deletions
-            .by_time
-            .iter()
-            .take_while(|(due, _)| *due <= now);
+        self.release_held(reached);
+        let now = env.now();
+        let due = self.by_time.iter().take_while(|(due, _)| *due <= now);
         let batch = batch(due.map(|(_, name)| name));
         if batch.is_empty() {
-            let first = self.deletions.by_time.iter().next();
+            let first = self.by_time.iter().next();
             return Ok(first.map_or(NextRun::Round, |(due, _)| {
                 NextRun::After(due.saturating_sub(now))
             }));
         }
-        let _turn = self.tier.turn().await;
-        self.tier.check().await?;
-        delete(&*self.store, &batch).await?;
-        self.deletions.remove_first(batch.len());
+        let _turn = tier.turn().await;
+        tier.check().await?;
+        delete(store, &batch).await?;
+        self.remove_first(batch.len());
         Ok(NextRun::Now)
     }
 }

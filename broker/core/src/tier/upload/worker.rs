@@ -259,7 +259,12 @@ impl UploadWorker {
         let catalog = self.catalog_of(&view)?;
         let turn = match duty {
             Duty::Sweep => self.sweep_if_due(&view, &catalog).boxed(),
-            Duty::Delete => self.delete_due(&view).boxed(),
+            Duty::Delete => {
+                let env = &self.tiering.node.env;
+                let store = &*self.store;
+                let deletions = &mut self.deletions;
+                deletions.delete_due(env, &self.tier, store, &view).boxed()
+            }
             _ if !view.topic.is_tiered() => return Ok(NextRun::Round),
             Duty::Repair => self.repair(&view, &catalog).boxed(),
             Duty::Drop => self.apply_local_retention(&view, &catalog).boxed(),
