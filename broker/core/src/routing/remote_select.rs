@@ -19,16 +19,13 @@ use mainstem_peers::{CallError, Service};
 use mainstem_record::{BrokerId, Offset, PartitionId};
 
 use super::{
-    CALL_TIMEOUT, Reader, Routing,
-    read_wire::Answer,
-    serve_reads::READ_BYTES_MAX,
-    wire::{VERSION, open},
+    CALL_TIMEOUT, Reader, Routing, read_wire::Answer, serve_reads::READ_BYTES_MAX, wire::VERSION,
 };
 use crate::{
     Isolation,
     calls::{Code, Reply},
     cluster::brokers::is_reachable,
-    codec::Writer,
+    codec::{self, Input, Output, Writer},
     tier::stored::{holders, segment_at},
 };
 
@@ -58,17 +55,14 @@ impl SelectRequest {
         writer.u8(QUESTION).partition(self.partition);
         writer.offset(self.read.from).offset(self.read.end);
         writer.u32(bytes_max);
-        writer.u8(u8::from(self.isolation == Isolation::ReadCommitted));
-        writer.u64(self.fingerprint).varint(filters.len() as u64);
-        for filter in filters {
-            writer.text(filter);
-        }
+        writer.put(&(self.isolation == Isolation::ReadCommitted));
+        writer.put(&self.fingerprint).put(filters);
         Some(writer.finish())
     }
 
     /// Decodes the question. Returns `None` if the FETCH call asks a different question.
     pub(super) fn decode(body: &[u8]) -> Option<Self> {
-        let mut reader = open(body)?;
+        let mut reader = codec::Reader::versioned(body, VERSION)?;
         reader.u8().filter(|question| *question == QUESTION)?;
         Some(Self {
             partition: reader.partition()?,
@@ -84,7 +78,7 @@ impl SelectRequest {
                 Isolation::ReadUncommitted
             },
             fingerprint: reader.u64()?,
-            filters: LabelFilters::new(reader.list(|reader| reader.text())?),
+            filters: LabelFilters::new(reader.get::<Vec<&str>>()?),
         })
     }
 
@@ -175,4 +169,35 @@ fn candidates(image: &Image, id: PartitionId, from: Offset) -> Option<Vec<Broker
     let followers = segment.replicas.iter().copied();
     let followers = followers.filter(|node| *node != segment.leader);
     Some(std::iter::once(segment.leader).chain(followers).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstem_peers::golden::{Golden, PARTITION};
+
+    use super::*;
+
+    #[test]
+    fn golden_select() {
+        let mut golden = Golden::default();
+        for isolation in [Isolation::ReadUncommitted, Isolation::ReadCommitted] {
+            let question = SelectRequest {
+                partition: PARTITION,
+                read: Read {
+                    from: Offset(1),
+                    end: Offset(2),
+                    bytes_max: 3,
+                    at_least_one_batch: true,
+                },
+                isolation,
+                fingerprint: 4,
+                filters: LabelFilters::new(["a/b", "c/d"]),
+            };
+            let encode = |question: &SelectRequest| question.encode().unwrap_or_default();
+            golden.pin("question", &question, encode, |body| {
+                SelectRequest::decode(body)
+            });
+        }
+        golden.check(env!("CARGO_MANIFEST_DIR"), "select");
+    }
 }

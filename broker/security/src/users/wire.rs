@@ -6,7 +6,7 @@
 //! ```
 
 use bytes::Bytes;
-use mainstem_broker_core::codec::{Reader, Writer};
+use mainstem_broker_core::codec::{self, Reader, Writer, layout};
 use mainstem_record::Offset;
 
 const VERSION: u8 = 1;
@@ -28,36 +28,20 @@ pub(super) struct Response {
     pub(super) stored: Vec<bool>,
 }
 
-fn reader(body: &[u8]) -> Option<Reader<'_>> {
-    let mut reader = Reader::new(body);
-    (reader.u8()? == VERSION).then_some(reader)
+layout! {
+    struct Request { seen, writes }
+    struct Response { end, stored }
 }
 
 // === impl Request ===
 
 impl Request {
     pub(super) fn encode(&self) -> Bytes {
-        let mut writer = Writer::new(VERSION);
-        writer.offset(self.seen).varint(self.writes.len() as u64);
-        for (name, value) in &self.writes {
-            writer
-                .text(name)
-                .optional(value.as_deref(), |writer, value| {
-                    writer.bytes(value);
-                });
-        }
-        writer.finish()
+        codec::encode(VERSION, self)
     }
 
     pub(super) fn decode(body: &Bytes) -> Option<Self> {
-        let mut reader = reader(body)?;
-        let seen = reader.offset()?;
-        let writes = reader.list(|reader| {
-            let name = reader.text()?.to_owned();
-            let value = reader.optional(Reader::bytes)?;
-            Some((name, value.map(|value| body.slice_ref(value))))
-        })?;
-        Some(Self { seen, writes })
+        codec::decode_shared(VERSION, body)
     }
 }
 
@@ -65,25 +49,18 @@ impl Request {
 
 impl Response {
     pub(super) fn encode(&self) -> Bytes {
-        let mut writer = Writer::new(VERSION);
-        writer.offset(self.end).varint(self.stored.len() as u64);
-        for is_stored in &self.stored {
-            writer.u8(u8::from(*is_stored));
-        }
-        writer.finish()
+        codec::encode(VERSION, self)
     }
 
     pub(super) fn decode(body: &[u8]) -> Option<Self> {
-        let mut reader = reader(body)?;
-        Some(Self {
-            end: reader.offset()?,
-            stored: reader.list(Reader::bool)?,
-        })
+        codec::decode(VERSION, body)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use mainstem_peers::golden::Golden;
+
     use super::*;
 
     #[test]
@@ -101,5 +78,26 @@ mod tests {
             stored: vec![true, false],
         };
         assert_eq!(Response::decode(&response.encode()), Some(response));
+    }
+
+    #[test]
+    fn golden_users() {
+        let request = Request {
+            seen: Offset(300),
+            writes: vec![
+                ("a".to_owned(), Some("value".into())),
+                ("b".to_owned(), None),
+            ],
+        };
+        let response = Response {
+            end: Offset(302),
+            stored: vec![true, false],
+        };
+        let mut golden = Golden::default();
+        golden.pin("request", &request, Request::encode, Request::decode);
+        golden.pin("response", &response, Response::encode, |body| {
+            Response::decode(body)
+        });
+        golden.check(env!("CARGO_MANIFEST_DIR"), "users");
     }
 }

@@ -25,14 +25,12 @@ use tokio::sync::Notify;
 use super::round;
 use crate::{
     calls::{Endpoint, Incoming, Reply, malformed},
-    codec::{Reader, Writer},
+    codec::{self, Decode, Encode, Reader, Writer, layout},
     leader_of,
     tier::{Tier, Tiering},
 };
 
 const VERSION: u8 = 1;
-const KIND_DAMAGED: u8 = 1;
-const KIND_RELEASE: u8 = 2;
 
 /// The maximum number of unsent notices.
 const NOTICES_MAX: usize = 4096;
@@ -110,29 +108,24 @@ fn deliver(tier: &Tier, notices: Vec<(PartitionId, Notice)>) {
     }
 }
 
-fn encode(notices: &[(PartitionId, Notice)]) -> Bytes {
-    let mut out = Writer::new(VERSION);
-    out.varint(notices.len() as u64);
-    for (id, notice) in notices {
-        match notice {
-            Notice::Damaged(key) => out.partition(*id).u8(KIND_DAMAGED).text(&key.to_string()),
-            Notice::Release(through) => out.partition(*id).u8(KIND_RELEASE).offset(*through),
-        };
+layout! {
+    enum Notice {
+        1 => Damaged(key),
+        2 => Release(through),
     }
-    out.finish()
+}
+
+codec::values! {
+    key, writer, reader;
+    Key => writer.text(&key.to_string()), Self::parse(reader.text()?);
+}
+
+fn encode(notices: &[(PartitionId, Notice)]) -> Bytes {
+    codec::encode(VERSION, notices)
 }
 
 fn decode(body: &[u8]) -> Option<Vec<(PartitionId, Notice)>> {
-    let mut reader = Reader::versioned(body, VERSION)?;
-    reader.list(|reader| {
-        let id = reader.partition()?;
-        let notice = match reader.u8()? {
-            KIND_DAMAGED => Notice::Damaged(Key::parse(reader.text()?)?),
-            KIND_RELEASE => Notice::Release(reader.offset()?),
-            _ => return None,
-        };
-        Some((id, notice))
-    })
+    codec::decode(VERSION, body)
 }
 
 // === impl Tiering ===
@@ -164,6 +157,7 @@ impl Tiering {
 #[cfg(test)]
 mod tests {
     use mainstem_env::Env;
+    use mainstem_peers::golden::{Golden, PARTITION};
     use mainstem_record::{PartitionIndex, TopicId};
     use mainstem_tier::Kind;
     use uuid::Uuid;
@@ -181,5 +175,27 @@ mod tests {
         for length in 0..body.len() {
             assert_eq!(decode(&body[..length]), None);
         }
+    }
+
+    #[test]
+    fn golden_notices() {
+        let key = Key {
+            partition: PARTITION,
+            seq: 7,
+            id: Uuid::from_u128(8),
+            kind: Kind::Pack,
+        };
+        let notices = vec![
+            (PARTITION, Notice::Damaged(key)),
+            (PARTITION, Notice::Release(Offset(9))),
+        ];
+        let mut golden = Golden::default();
+        golden.pin(
+            "notices",
+            &notices,
+            |notices| encode(notices),
+            |body| decode(body),
+        );
+        golden.check(env!("CARGO_MANIFEST_DIR"), "tier_upload");
     }
 }
