@@ -62,7 +62,7 @@ impl Authenticator {
             let failed = |failure: Failure| (failure.error(), failure.label().to_owned());
             let outcome = async {
                 let answer = service.ask_anew(attempt.request().map_err(failed)?).await;
-                let answer = answer.map_err(|why| (LoginError::Unavailable, why))?;
+                let answer = answer.map_err(|why| (LoginError::Unavailable, why.to_string()))?;
                 if self.has_unusable_override(caller, &answer) {
                     return Err((LoginError::Unavailable, OVERRIDE_IS_OFF.to_owned()));
                 }
