@@ -7,7 +7,7 @@
 //! the new owner. And each local append carries a [`Guard`], which the partition's leader checks. A
 //! Kafka remote fences by producer epochs (`kafka/epochs.rs`).
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use mainstem_broker::{Broker, FeatureLevel, LINK_CLIENT_PREFIX, LinkNode, LinkStore};
 use mainstem_broker_core::routing::wire::{Claim, Guard, GuardKind};

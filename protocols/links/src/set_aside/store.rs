@@ -1,7 +1,7 @@
 //! Reads and appends one link's records in the compacted topic `__link_set_aside`. Each append
 //! carries the guard of the link's owner.
 
-use std::{collections::BTreeMap, fmt::Display, sync::Arc};
+use std::{collections::BTreeMap, fmt::Display};
 
 use bytes::Bytes;
 use mainstem_broker::{LinkNode, SET_ASIDE_TOPIC};
