@@ -10,7 +10,7 @@ use mainstem_broker::Broker;
 use mainstem_env::Env;
 use mainstem_net::{COHORTS, Listening};
 
-/// The interval between checks.
+/// The interval at which the node checks whether its clients must move to other nodes.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The running client listeners of a node.

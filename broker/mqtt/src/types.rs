@@ -63,7 +63,7 @@ pub enum ConnectError {
     /// The session's state cannot be stored now (v5 0x88).
     #[error("session storage is temporarily unavailable")]
     Unavailable,
-    /// The node is stopping (v5 0x8B).
+    /// The CONNECT is rejected because the node is stopping (v5 0x8B).
     #[error("the server is shutting down")]
     ShuttingDown,
 }

@@ -48,8 +48,8 @@ const UNCOMPACTED: u128 = 0;
 /// The tag of a pack that is never reused, because the pack may lack a transaction that commits
 /// later.
 const PROVISIONAL: u128 = u128::MAX;
-/// Like [`UNCOMPACTED`], for the batch that follows corrupt records. Each backup checks the corrupt
-/// records again.
+/// The tag of the batch that follows corrupt records, in offsets that were never compacted. Each
+/// backup checks the corrupt records again.
 const BEHIND_CORRUPT: u128 = u128::MAX - 1;
 
 /// The context that all partitions of one round share.

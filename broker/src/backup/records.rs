@@ -170,7 +170,8 @@ impl Store {
 // === impl Newest ===
 
 impl Newest {
-    /// Applies the next page of the partition.
+    /// Applies the partition's next page of records, keeping the newest committed value of each
+    /// key.
     pub fn add(&mut self, page: Page) {
         for entry in page.entries {
             self.apply(entry);

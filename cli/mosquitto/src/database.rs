@@ -113,7 +113,7 @@ struct ChunkReader<'a>(&'a [u8]);
 #[derive(Default)]
 struct LastUser {
     name: String,
-    /// Whether the previous session had the swapped length.
+    /// True if the length of the previous session's user name had its two bytes swapped.
     was_swapped: bool,
 }
 

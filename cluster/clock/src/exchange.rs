@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 use crate::{ClusterClock, agreement::Reading};
 
 const VERSION: u8 = 1;
-/// The most nodes that one node asks. Voters come first.
+/// The most nodes that one node asks, unless there are more voters. Every voter is asked.
 const ASKED_MAX: usize = 7;
 const ANSWER_WAIT: Duration = Duration::from_secs(10);
 /// The wait for the remaining nodes once a majority of the voters has answered.

@@ -82,7 +82,7 @@ pub struct Header {
     /// The number of leading payload bytes that the checksum covers. Only a [`Kind::Data`] may
     /// cover less than the whole payload.
     pub covered_bytes: usize,
-    /// The CRC-32C of the covered bytes.
+    /// The CRC-32C of the first `covered_bytes` bytes of the frame's payload.
     pub covered_crc: u32,
 }
 

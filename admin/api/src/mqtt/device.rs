@@ -23,7 +23,8 @@ pub struct Described {
     pub client_id: String,
     #[serde(flatten)]
     pub device: Device,
-    /// `None` without security, without a session, or while the node has not loaded the users.
+    /// The rights of the device's user. `None` without security, without an MQTT session, or while
+    /// the node has not loaded the users.
     pub rights: Option<Rights>,
     /// Whether the cluster has `mqtt.presence`, so that `/mqtt/presence` may have a record.
     #[serde(default)]

@@ -13,7 +13,7 @@ use mainstem_replication::machine::placement;
 use super::{ClusterAdmin, check_upgraded, reassign::Reassignment, rpc, unclean};
 use crate::{ErrorCode, TopicError, cluster::brokers::data_brokers, leader_of};
 
-/// The pause before a retry for the partitions whose leader has not changed.
+/// The pause before an election is retried for the partitions whose leader has not changed.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The maximum number of partitions that one call asks a leader to hand over.
 const TRANSFERS_PER_CALL: usize = 64;

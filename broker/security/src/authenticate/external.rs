@@ -111,7 +111,8 @@ impl Authenticator {
             && users.id_of(name).is_none()
     }
 
-    /// With `mainstem.auth.http.nameless`, the service decides on an MQTT client without a user name.
+    /// Asks the login service about an MQTT client without a user name, if
+    /// `mainstem.auth.http.nameless` is set.
     pub(super) async fn ask_nameless(&self, attempt: Attempt<'_>) -> Result<Login, Failure> {
         let is_asked =
             self.0.core.config.security.http_nameless && attempt.caller.protocol == Protocol::Mqtt;

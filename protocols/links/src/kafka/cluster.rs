@@ -31,8 +31,9 @@ const BUFFERED_BYTES_MAX: usize = 64 << 20;
 /// The interval of Metadata requests, which reveal new partitions and prove that an idle remote is
 /// alive.
 const REFRESH_EVERY: Duration = Duration::from_secs(30);
-/// The first version of Fetch with topic ids, and of Metadata with the user's rights.
+/// The first version of Fetch with topic ids.
 const FETCH_IDS_FROM: i16 = 13;
+/// The first version of Metadata with the user's rights.
 const OPERATIONS_FROM: i16 = 8;
 const CREATE_TIMEOUT_MS: i32 = 15_000;
 /// The most polls for a new topic, which takes a moment to appear in every broker's metadata.

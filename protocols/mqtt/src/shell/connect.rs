@@ -78,7 +78,7 @@ pub(crate) struct LoopStart {
     pub(crate) inbound_qos2: Vec<u16>,
     pub(crate) outbound: Vec<mainstem_broker::Resume>,
     pub(crate) meter: Meter,
-    /// `None` without security.
+    /// The guard of the connection's login. `None` without security.
     pub(crate) guard: Option<Box<Guard>>,
 }
 

@@ -55,7 +55,7 @@ impl EvictedMessages {
         self.references.shrink_to_fit();
     }
 
-    /// Each entry's record and QoS, in order.
+    /// The partition, offset and QoS of each queued message that was evicted from memory, in order.
     pub(super) fn records(&self) -> impl Iterator<Item = ((PartitionId, Offset), QoS)> {
         self.references.iter().map(|(offset, index)| {
             let grant = &self.grants[*index];

@@ -59,7 +59,8 @@ impl SequenceGapGuard {
         }
     }
 
-    /// Arms the guard, after a retriable append failure or on becoming the leader.
+    /// Begins to reject batches that may overtake a missed batch of their producer. The writer
+    /// calls this after a retriable append failure, and on becoming the leader.
     pub(super) fn arm(&mut self, now: Duration) {
         self.may_have_missed = true;
         self.until = now + GUARD_WINDOW;
