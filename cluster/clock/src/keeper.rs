@@ -234,12 +234,19 @@ impl TimekeeperTask {
         let mut changes = self.metadata.changes();
         let mut next_comparison = self.host.now() + COMPARE_INTERVAL;
         loop {
+            if self.is_record_due() {
+                self.record(None, self.clock.wall_ms()).await;
+            }
             let mut look = self.host.sleep(LOOK_INTERVAL);
             while !self.take_recorded_steps() {
                 tokio::select! {
                     biased;
                     () = &mut look => break,
                     changed = changes.changed() => if changed.is_err() { return },
+                }
+                // Until the first record, a start could not notice any jump of the clock.
+                if self.metadata.image().clock.seen_ms.is_none() && self.is_record_due() {
+                    break;
                 }
             }
             if self.skew_ms().is_some() || self.host.now() >= next_comparison {
@@ -248,9 +255,6 @@ impl TimekeeperTask {
             }
             self.report_skew();
             self.confirm_jump_if_due();
-            if self.is_record_due() {
-                self.record(None, self.clock.wall_ms()).await;
-            }
         }
     }
 
@@ -291,6 +295,8 @@ impl TimekeeperTask {
             to_ms: target_ms.saturating_add(monotonic_ms),
         };
         if can_record {
+            // The step itself follows at the next comparison.
+            let step = self.undone_jump(step).unwrap_or(step);
             self.record(Some(step.from_ms), step.to_ms).await;
             self.take_recorded_steps();
             return;
@@ -301,6 +307,17 @@ impl TimekeeperTask {
         self.unrecorded.push(step);
         self.step_to(target_ms, &self.metadata.image());
         self.report_step(step);
+    }
+
+    /// Returns the part of the unconfirmed jump at the start that the step `back` shows to be wrong.
+    /// That part must be recorded as a step, or it would age data after a later step forward.
+    fn undone_jump(&self, back: ClockStep) -> Option<ClockStep> {
+        let jump = self.clock.unconfirmed_jump()?;
+        let back_ms = back.from_ms.saturating_sub(back.to_ms);
+        (back_ms > 0).then(|| ClockStep {
+            from_ms: jump.to_ms.saturating_sub(back_ms).max(jump.from_ms),
+            to_ms: jump.to_ms,
+        })
     }
 
     async fn record(&self, stepped_from_ms: Option<i64>, now_ms: i64) {

@@ -193,10 +193,34 @@ fn a_start_with_a_clock_that_is_ahead_deletes_nothing_before_its_correction() {
             }
             set_clocks(-30);
             world.clock().sleep(5 * CHECKS).await;
+            // The corrected jump does not count when the clock is ahead again.
+            site.kill_all();
+            set_clocks(30);
+            site.start_all().await;
+            world.clock().sleep(5 * CHECKS).await;
             let left = site.left().await;
             assert!(left.record && left.offset && left.session, "{left:?}");
         });
     }
+}
+
+#[test]
+fn a_node_that_has_run_for_a_moment_distrusts_a_start_with_a_clock_that_is_ahead() {
+    mainstem_simulation::run(3, |world| async move {
+        let mut nodes = Nodes::new(&world, vec![node::config(&[])]);
+        let moment = Duration::from_millis(100);
+        for days in [0, 30] {
+            world.host_clock(ONE).jump(days * DAY_MS);
+            nodes.start(ONE);
+            while nodes.living().is_empty() {
+                world.clock().sleep(moment).await;
+            }
+            world.clock().sleep(moment).await;
+            let time = nodes.living()[0].2.env.deletion_timeline();
+            assert_eq!(time.steps().as_slice().len(), usize::from(days > 0));
+            nodes.kill(ONE);
+        }
+    });
 }
 
 #[test]
