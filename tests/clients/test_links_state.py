@@ -8,7 +8,7 @@ import pytest
 from harness.api import Api
 from harness.bad_line import BadLine
 from harness.command_line import CommandLine
-from harness.device import Device
+from harness.device import Device, Message
 from harness.kafka_remote import Side
 from harness.mqtt_link import (
     LIMIT_S,
@@ -227,6 +227,48 @@ def test_the_remotes_messages_do_not_undo_what_the_link_has_yet_to_read(broker, 
         cli.run("link", "alter", name, "--reset", "max-messages-per-second", "--no-check")
         wait_retained(remote, valve, expected)
         assert retained(broker, valve) == expected
+
+
+@pytest.mark.parametrize("value", ["new", ""], ids=["value", "deletion"])
+def test_an_unread_last_value_outlasts_messages_without_retain_and_a_restart(broker, cli, tmp_path, value):
+    name = f"restarted-{len(value)}"
+    valve, filters = f"{name}/valve", ("--out", f"{name}/#", "--in", f"{name}/#")
+    expected = {valve: value} if value else {}
+    Side(broker.librdkafka()).create(name, config={"mqtt.retained": "last-value"})
+    with mosquitto(tmp_path) as remote:
+        cli.run("link", "add", name, "--url", url(remote), *filters, "--max-messages-per-second", 1)
+        wait_retained(broker, valve, retain(remote, {valve: "old"}))
+        for payload in ("superseded", value):
+            publish_all(broker, f"{name}/backlog", ["x" * 10_000] * 150)
+            retain(broker, {valve: payload})
+        publish_all(remote, valve, ["plain"])
+        wait_link(broker, name, "the plain message is stored", lambda link: link["received"] >= 2)
+        assert retained(broker, valve) == expected
+        # The link starts anew, and so forgets that it has stored the site's value again.
+        cli.run("link", "alter", name, "--max-messages-per-second", 2, "--no-check")
+        with device(broker) as here:
+            here.subscribe(valve, retainHandling=2)
+            retain(remote, {valve: "crossing"})
+            until(lambda: here.received, "the crossing message is stored", LIMIT_S)
+            cli.run("link", "alter", name, "--reset", "max-messages-per-second", "--no-check")
+            wait_drained(broker, name)
+            wait_retained(remote, valve, expected)
+            wait_retained(broker, valve, expected)
+            assert b"superseded" not in [message.payload for message in here.settled()]
+
+
+def test_values_that_both_sides_publish_at_once_end_the_same_on_both(broker, cli, tmp_path):
+    with mosquitto(tmp_path) as remote:
+        cli.run("link", "add", "race", "--url", url(remote), "--out", "race/#", "--in", "race/#")
+        wait_retained(broker, "race/#", retain(remote, {"race/first": "subscribed"}))
+        with device(broker) as here, device(remote) as there:
+            for number in range(300):
+                handle = there.send(Message(f"race/{number}", b"theirs", 1, True))
+                let_pass(number % 10 / 5000, "the messages cross at different points")
+                here.publish(f"race/{number}", b"ours", retain=True)
+                handle.wait_for_publish(LIMIT_S)
+        wait_link(broker, "race", "all have crossed", lambda link: link["received"] > 300 and link["sent"] >= 300)
+        wait_retained(broker, "race/#", retained(remote, "race/#"))
 
 
 def test_a_value_behind_the_remotes_own_deletion_is_retained_during_a_backlog(broker, cli, tmp_path):

@@ -27,14 +27,17 @@ use tokio::sync::Notify;
 use crate::{
     checkpoint::{Backlog, Checkpoint},
     decode::Decoder,
+    failure::Failure,
     metrics::{Counters, Skip},
-    outbox::{Item, Outbox, Progress, Source},
+    mqtt::SiteValues,
+    outbox::{Item, Progress, Source},
     refill::{Refill, send_initial},
+    running::Running,
     selection::Selection,
 };
 
 /// The bytes of one read.
-const READ_BYTES: usize = 256 << 10;
+pub(crate) const READ_BYTES: usize = 256 << 10;
 /// The pause after a read that has failed.
 pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// The pause of a Kafka link that has caught up. Each read becomes a request, which costs both
@@ -199,7 +202,8 @@ impl Feeds {
     }
 
     /// Fills the outbox forever.
-    pub(crate) async fn run(&self, outbox: &Outbox) {
+    pub(crate) async fn run(&self, link: &Running) {
+        let outbox = &*link.outbox;
         let node = &self.selection.node;
         let refresh = || self.refresh(&node.image());
         Box::pin(send_initial(
@@ -240,7 +244,7 @@ impl Feeds {
             };
             let is_held = match next {
                 Ok(fetch) => {
-                    Box::pin(self.read(&image, fetch, outbox)).await;
+                    Box::pin(self.read(&image, fetch, link)).await;
                     tokio::task::yield_now().await;
                     may_rest = self.selection.view.is_none();
                     continue;
@@ -427,7 +431,7 @@ impl Feeds {
         }
     }
 
-    async fn read(&self, image: &Image, Fetch { from, end, reader }: Fetch, outbox: &Outbox) {
+    async fn read(&self, image: &Image, Fetch { from, end, reader }: Fetch, link: &Running) {
         let id = from.partition;
         let offset = from.offset;
         let read = Read {
@@ -460,14 +464,22 @@ impl Feeds {
             Err(ReadError::Damaged { end, .. }) => lost(end.max(offset.next()), Skip::Corrupt),
             _ => None,
         };
+        let mut values = SiteValues::default();
+        if let Some((items, _)) = &decoded {
+            values.add_items(link, items);
+        }
+        let reclaimed = Box::pin(values.reclaim(link)).await;
+        if let Err(Failure { reason, .. }) = &reclaimed {
+            tracing::warn!(link = %link.name, %reason, "link cannot check its two-way topics; retrying");
+        }
         let state = &mut *self.state.lock();
         let Some(feed) = state.feeds.get_mut(&id) else {
             return;
         };
-        match decoded {
+        match decoded.filter(|_| reclaimed.is_ok()) {
             Some((items, next)) => {
                 state.follower.seek(id, next);
-                outbox.push(items);
+                link.outbox.push(items);
             }
             None => {
                 // The replica may have been replaced.

@@ -50,6 +50,7 @@ pub(crate) struct Running {
     pub(crate) selection: Arc<Selection>,
     pub(crate) feeds: Feeds,
     pub(crate) counters: Counters,
+    pub(crate) conflicts: tokio::sync::Mutex<mqtt::Conflicts>,
     received: Mutex<Received>,
     /// The last checkpoint that is known to be durable. Held during a write.
     stored: tokio::sync::Mutex<Checkpoint>,
@@ -113,6 +114,7 @@ impl Running {
             link,
             selection,
             counters,
+            conflicts: tokio::sync::Mutex::default(),
             received: Mutex::new(received),
             stored: tokio::sync::Mutex::new(checkpoint),
             condition: Mutex::default(),
@@ -142,8 +144,8 @@ impl Running {
         };
         tokio::select! {
             biased;
-            () = self.feeds.run(&self.outbox) => {}
-            () = self.set_aside.run() => {}
+            () = self.feeds.run(self) => {}
+            () = self.set_aside.run(self) => {}
             () = self.attempt_forever(), if !self.link.paused => {}
             () = checkpoints => {}
             () = gauges => {}
@@ -207,6 +209,9 @@ impl Running {
             }
         }
         self.inbound_lag(None);
+        if has_worked || condition.down_since.is_none() {
+            condition.down_since = Some(self.remote.env.now());
+        }
         condition.end(failure);
         has_worked
     }
@@ -305,6 +310,35 @@ impl Running {
             set_aside: Some(set_aside).filter(|count| *count > 0),
             set_aside_topics,
         }
+    }
+
+    /// Describes the trouble of a link that needs an operator. The text begins with `link NAME `,
+    /// and names no topic, because its reader may lack the right to that topic.
+    pub(crate) fn fault(&self) -> Option<String> {
+        let now = self.remote.env.now();
+        let (state, cause) = self.state();
+        let (set_aside, _) = self.set_aside.summary();
+        let condition = self.condition.lock();
+        let trouble = if let Some(stalled) = condition.stalled_for(now) {
+            let seconds = stalled.as_secs();
+            let state = state.name();
+            format!("has records and has made no progress for {seconds} s; its state is {state}")
+        } else if state == State::Blocked {
+            "is blocked".to_owned()
+        } else if let Some(down) = condition.down_for(now) {
+            format!("has been disconnected for {} s", down.as_secs())
+        } else if set_aside > 0 {
+            format!("has set aside {set_aside} of its messages, which the remote has rejected")
+        } else {
+            return None;
+        };
+        let last_failure = condition.last_failure.as_ref();
+        let cause =
+            (cause.as_ref()).or_else(|| last_failure.filter(|_| state == State::Connecting));
+        Some(match cause.filter(|cause| cause.topic.is_none()) {
+            Some(cause) => format!("link {} {trouble}: {}", self.name, cause.reason),
+            None => format!("link {} {trouble}", self.name),
+        })
     }
 
     /// Skips the record at which the link is blocked or stalled, and returns the record's name.

@@ -183,6 +183,20 @@ impl Selection {
         filters.any(|filter| mainstem_broker_mapping::topic::matches(filter, name))
     }
 
+    /// Whether a local MQTT topic matches `--in`.
+    pub(crate) fn receives(&self, name: &str) -> bool {
+        let mut filters = self.inbound.iter();
+        filters.any(|filter| mainstem_broker_mapping::topic::matches(filter, name))
+    }
+
+    /// Whether every message to a local MQTT topic counts as retained, with or without RETAIN.
+    pub(crate) fn is_last_value(&self, name: &str) -> bool {
+        self.view.as_ref().is_some_and(|view| {
+            let stored_in = view.kafka_topic_of(&self.node.image(), name);
+            stored_in.is_some_and(|topic| view.retains_last_values(&topic))
+        })
+    }
+
     /// Whether the user may read this record. The caller has called [`Selection::check`].
     pub(crate) fn allows(&self, record: &Outgoing) -> Result<bool, Failure> {
         match (&self.view, &record.body) {

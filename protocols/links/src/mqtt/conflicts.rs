@@ -4,24 +4,47 @@
 //! either.
 //!
 //! So the link stores such a message without RETAIN. In a topic of last values every record counts as retained, and
-//! there the link stores the site's value again behind the message.
+//! there the link stores the site's value again behind the message. [`super::overwritten`] repairs
+//! the conflicts that the retained index does not show.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
-use mainstem_broker::{LinkView, Publish, PublishError, RetainedRecord};
+use mainstem_broker::{LinkView, Message, Publish, PublishError, QoS, RetainedRecord};
 use mainstem_record::{Offset, PartitionId};
-use parking_lot::Mutex;
 
 use super::{
     inbound::{Arrival, Content},
     two_way::Contests,
 };
-use crate::{refill::may_delete, running::Running};
+use crate::{outbox::Source, refill::may_delete, running::Running};
 
-/// The last values that the link has stored again while the original records are unread, each with
-/// the original's position. The retained index shows such a value as the link's own.
+/// The state of a link's two-way topics. The link holds the lock around this state from each
+/// decision until the decision has taken effect.
 #[derive(Debug, Default)]
-pub(super) struct Restored(Mutex<BTreeMap<String, (PartitionId, Offset)>>);
+pub(crate) struct Conflicts {
+    /// The values that the link has stored again while the original records are unread or set
+    /// aside, each with the original's position. The retained index shows such a value as the
+    /// link's own.
+    restored: BTreeMap<String, (PartitionId, Offset)>,
+    /// The partitions of which the retained index has every record that the link has stored.
+    pub(super) indexed: BTreeSet<PartitionId>,
+}
+
+impl Conflicts {
+    pub(super) fn note_restored(&mut self, topic: String, partition: PartitionId, offset: Offset) {
+        self.restored.insert(topic, (partition, offset));
+    }
+
+    /// Whether the link has stored the site's record at `source` again, or a later value.
+    pub(super) fn has_restored(&self, topic: &str, source: &Source) -> bool {
+        self.restored.get(topic).is_some_and(|(partition, offset)| {
+            *partition == source.partition && *offset >= source.offset
+        })
+    }
+}
 
 /// The site's retained message or deletion of a topic, and whether the link stored that record.
 type Latest = Option<(RetainedRecord, bool)>;
@@ -31,7 +54,7 @@ type Latest = Option<(RetainedRecord, bool)>;
 pub(super) async fn resolve(
     link: &Running,
     contests: &Contests,
-    restored: &Restored,
+    conflicts: &mut Conflicts,
     batch: &mut [Arrival],
 ) -> Result<bool, PublishError> {
     let is_contested = batch.iter().any(|arrival| arrival.contest.is_some());
@@ -43,8 +66,10 @@ pub(super) async fn resolve(
     let now = link.remote.env.now();
     let refill = &link.feeds.refill;
     let open = link.outbox.open_retained();
-    let restored = &mut *restored.0.lock();
-    restored.retain(|_, (partition, offset)| link.feeds.is_unread(*partition, *offset));
+    conflicts.indexed.clear();
+    conflicts.restored.retain(|topic, (partition, offset)| {
+        link.feeds.is_unread(*partition, *offset) || link.outbox.is_held(topic)
+    });
     let mut must_save = false;
     for arrival in batch {
         let (Content::Message(publish), Some(begun)) =
@@ -56,22 +81,23 @@ pub(super) async fn resolve(
         let latest = latest.get(topic).and_then(Option::as_ref);
         let is_outdated = contests.end(topic, begun)
             || open.contains(topic)
-            || restored.contains_key(topic)
+            || conflicts.restored.contains_key(topic)
             || is_unsent(link, topic, latest, now);
         if !is_outdated {
             refill.note_replaced(topic, latest.is_some(), now);
+            // A restart must not send the site's value again, which would undo the remote's message.
+            must_save |= matches!(latest, Some((_, false)));
             if may_delete(&publish.payload, &publish.properties) {
                 must_save |= refill.note_deletion(topic);
             }
             continue;
         }
-        let stored_in = view.kafka_topic_of(&link.broker.image(), topic);
-        if stored_in.is_some_and(|stored_in| view.retains_last_values(&stored_in)) {
+        if link.selection.is_last_value(topic) {
             if let Some((record, false)) = latest {
-                restored.insert(topic.clone(), (record.partition, record.offset));
+                conflicts.note_restored(topic.clone(), record.partition, record.offset);
             }
-            let value = latest.map(|(record, _)| record);
-            arrival.restore = Some(Box::new(restoration(link, publish, value)));
+            let value = latest.map(|(record, _)| &*record.message);
+            arrival.restore = Some(Box::new(restoration(link, topic, value)));
         }
         publish.retain = false;
     }
@@ -125,17 +151,17 @@ fn is_unsent(
     }
 }
 
-/// The publish that brings back the site's last value behind `inbound`, or deletes the value if the site has none.
-fn restoration(link: &Running, inbound: &Publish, value: Option<&RetainedRecord>) -> Publish {
+/// The publish that brings back the site's value of `topic`, or deletes the value if the site has none.
+pub(super) fn restoration(link: &Running, topic: &str, value: Option<&Message>) -> Publish {
     let mut publish = Publish {
-        topic: inbound.topic.clone(),
+        topic: topic.to_owned(),
         payload: Default::default(),
-        qos: inbound.qos,
+        qos: QoS::AtLeastOnce,
         retain: false,
         packet_id: 0,
         properties: Default::default(),
     };
-    if let Some(RetainedRecord { message, .. }) = value {
+    if let Some(message) = value {
         publish.payload = message.payload.clone();
         publish.properties = message.properties.clone();
         publish.properties.expiry_s = message.seconds_left(&link.remote.env.timeline());

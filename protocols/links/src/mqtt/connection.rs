@@ -461,10 +461,10 @@ impl<'a> Connection<'a> {
         {
             let now = self.link.remote.env.now();
             // An echo of MQTT 3 has no RETAIN.
-            if publish.retain {
-                arrival.contest = Some(self.contests.begin(&publish.topic));
-            } else if self.echoes.take(&publish.topic, &publish.payload, now) {
+            if !publish.retain && self.echoes.take(&publish.topic, &publish.payload, now) {
                 arrival.content = Content::Echo;
+            } else if publish.retain || self.link.selection.is_last_value(&publish.topic) {
+                arrival.contest = Some(self.contests.begin(&publish.topic));
             }
         }
         self.storing = (self.storing.0 + 1, self.storing.1 + arrival.receipt.bytes);

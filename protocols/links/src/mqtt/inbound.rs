@@ -14,12 +14,7 @@ use mainstem_mqtt::{
 };
 use tokio::sync::mpsc;
 
-use super::{
-    conflicts::{self, Restored},
-    login::version,
-    rename,
-    two_way::Contests,
-};
+use super::{conflicts, login::version, rename, two_way::Contests};
 use crate::{
     failure::Failure,
     loops::{MARK_PROPERTY, Passed, Way},
@@ -53,8 +48,8 @@ pub(super) enum Content {
 pub(super) struct Arrival {
     pub(super) receipt: Receipt,
     pub(super) content: Content,
-    /// The result of [`Contests::begin`] for a retained message on a two-way topic, until the
-    /// conflict is resolved.
+    /// The result of [`Contests::begin`] for a retained message or a last value on a two-way topic,
+    /// until the conflict is resolved.
     pub(super) contest: Option<u64>,
     /// The site's last value, which is stored again behind the message.
     pub(super) restore: Option<Box<Publish>>,
@@ -138,7 +133,6 @@ fn name_of(topic: &str) -> String {
 pub(super) async fn store(
     link: &Running,
     contests: &Contests,
-    restored: &Restored,
     mut arrivals: mpsc::Receiver<Arrival>,
     receipts: mpsc::Sender<Receipt>,
 ) -> Failure {
@@ -148,15 +142,24 @@ pub(super) async fn store(
         let mut progress_at = env.now();
         // This counts the messages at the front of `batch` that the rate limits have admitted.
         let mut admitted = 0;
+        // This holds the lock on two-way topics until the admitted messages are stored.
+        let mut two_way = None;
         while !batch.is_empty() {
             if admitted == 0 {
+                two_way = None;
                 link.pace.ready().await;
                 let sizes = batch.iter().map(|arrival| arrival.receipt.bytes);
                 admitted = sizes.take_while(|bytes| link.pace.admit(*bytes)).count();
                 progress_at = env.now();
             }
             let part = &mut batch[..admitted];
-            let resolved = Box::pin(conflicts::resolve(link, contests, restored, part)).await;
+            if two_way.is_none() && part.iter().any(|arrival| arrival.contest.is_some()) {
+                two_way = Some(link.conflicts.lock().await);
+            }
+            let resolved = match &mut two_way {
+                Some(state) => Box::pin(conflicts::resolve(link, contests, state, part)).await,
+                None => Ok(false),
+            };
             // The other addresses must get a deletion even if this node fails right after
             // acknowledging the deletion.
             if matches!(resolved, Ok(true))
@@ -205,7 +208,7 @@ pub(super) async fn store(
 
 /// Appends `batch` and waits for every append. Returns the number of leading messages that are
 /// done, and the error of the next one.
-async fn append(
+pub(super) async fn append(
     link: &Running,
     guard: Option<&Guard>,
     batch: &[Arrival],

@@ -7,7 +7,7 @@
 //!   connection.rs     the loop of one connection          throttle.rs  the rate that the remote takes
 //!   inbound.rs        storing what the remote sends       encode.rs    topics and properties
 //!   two_way.rs        echoes and crossing messages        aliases.rs   topic aliases
-//!   conflicts.rs      whose retained message stays
+//!   conflicts.rs      whose retained message stays        overwritten.rs  values to store again
 //! ```
 
 mod aliases;
@@ -19,19 +19,19 @@ mod frames;
 mod inbound;
 mod login;
 mod outbound;
+mod overwritten;
 mod subscriptions;
 mod throttle;
 mod two_way;
 mod window;
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use tokio::sync::mpsc;
 
 pub use self::frames::fuzz;
-pub(crate) use self::login::probe;
+pub(crate) use self::{conflicts::Conflicts, login::probe, overwritten::SiteValues};
 use self::{
-    conflicts::Restored,
     connection::Connection,
     login::{Login, Session},
     outbound::SendLimits,
@@ -47,7 +47,6 @@ const RETURN_EVERY: Duration = Duration::from_secs(10);
 pub(crate) struct ReconnectState {
     limits: SendLimits,
     echoes: Echoes,
-    restored: Arc<Restored>,
     /// The connections in a row that the remote has closed at a SUBSCRIBE.
     subscribe_closes: u32,
 }
@@ -88,12 +87,11 @@ async fn serve(
     let (arrived, arrivals) = mpsc::channel(inbound::QUEUE_MAX);
     let (stored, receipts) = mpsc::channel(inbound::QUEUE_MAX);
     let contests = Contests::default();
-    let restored = memory.restored.clone();
     let mut connection = Connection::new(link, session, memory, &contests, arrived, receipts);
     let ended = tokio::select! {
         biased;
         Err(failure) = connection.run() => Err(failure),
-        failure = inbound::store(link, &contests, &restored, arrivals, stored) => Err(failure),
+        failure = inbound::store(link, &contests, arrivals, stored) => Err(failure),
         session = returned, if is_at_standby => Ok(session),
     };
     connection.finish().await;

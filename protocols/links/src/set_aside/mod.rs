@@ -36,8 +36,10 @@ use crate::{
     api::SetAsideTopic,
     failure::Failure,
     metrics::{Counters, Skip},
+    mqtt::SiteValues,
     outbox::{Body, FOLLOWS_REJECTED, Outbox, Outgoing, Retry},
     ownership::Ownership,
+    running::Running,
     spec,
 };
 
@@ -132,11 +134,11 @@ impl SetAside {
     }
 
     /// Loads the index, and then stores parked records and runs retries forever.
-    pub(crate) async fn run(&self) {
+    pub(crate) async fn run(&self, link: &Running) {
         let mut failures = 0;
         loop {
             let stepped = if self.loaded.is_cancelled() {
-                Box::pin(self.step()).await
+                Box::pin(self.step(link)).await
             } else {
                 Box::pin(self.load()).await.map(|()| None)
             };
@@ -203,7 +205,7 @@ impl SetAside {
 
     /// Deletes ended messages, stores parked records and continues retries. Returns the failure of
     /// a parked record that cannot be set aside, if any.
-    async fn step(&self) -> Result<Option<Failure>, Failure> {
+    async fn step(&self, link: &Running) -> Result<Option<Failure>, Failure> {
         let retries = &mut *self.retries.lock().await;
         self.delete_ended(retries).await?;
         let obstacle = self.store_parked().await?;
@@ -214,7 +216,7 @@ impl SetAside {
             retried.retain(|key| !drained.contains(key) || kept.contains(key));
         }
         if retries.in_outbox == 0 {
-            self.read_retried(retries).await?;
+            self.read_retried(link, retries).await?;
         }
         if retries.in_outbox == 0 {
             self.outbox.open_gate();
@@ -299,7 +301,7 @@ impl SetAside {
 
     /// Puts the next retried messages into the outbox. The read begins at the oldest message, so
     /// each order key is retried in order.
-    async fn read_retried(&self, retries: &mut Retries) -> Result<(), Failure> {
+    async fn read_retried(&self, link: &Running, retries: &mut Retries) -> Result<(), Failure> {
         let Some((key, first)) = self.index.lock().first_retried() else {
             return Ok(());
         };
@@ -312,14 +314,17 @@ impl SetAside {
             }
         };
         let next = self.store.read(first.offset, &mut visit).await?;
-        let index = self.index.lock();
         found.retain(|(offset, record)| {
-            index.is_retried(
-                &record.order_key(),
-                record.set_aside_as.unwrap_or(0),
-                *offset,
-            )
+            let number = record.set_aside_as.unwrap_or(0);
+            let index = self.index.lock();
+            index.is_retried(&record.order_key(), number, *offset)
         });
+        let mut values = SiteValues::default();
+        for (_, record) in &found {
+            values.add(link, &record.source, &record.body);
+        }
+        let _two_way = Box::pin(values.reclaim(link)).await?;
+        let index = self.index.lock();
         if found
             .first()
             .is_some_and(|(offset, _)| *offset == first.offset)
