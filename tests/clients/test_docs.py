@@ -15,6 +15,31 @@ PAGES = sorted(
 MANUAL = [page for page in PAGES if page.parent.name != "decisions"]
 SETTINGS = {"num.partitions": "1"}
 FENCED = re.compile(r"^ *```.*?^ *```", re.S | re.M)
+USER_WORDS_MAX = 50_000
+# The headings that the alert rules of release 0.3.0 link to. Those rules stay installed after an upgrade.
+RELEASED_ANCHORS = {
+    "reference/alerts.md": [
+        "consumer-lag",
+        "disk-space",
+        "dropped-messages",
+        "early-deletion",
+        "failed-logins",
+        "leaderless-partitions",
+        "links",
+        "no-controller",
+        "node-down",
+        "tier-backlog",
+        "torn-transactions",
+        "unclean-recovery",
+        "under-replicated-partitions",
+    ],
+    "reference/failures.md": ["corrupt-or-missing-files", "disk-faults", "failed-fsync"],
+    "reference/tiering.md": ["faults", "verify"],
+    "tasks/backups.md": ["scheduled-backups"],
+    "tasks/login-service.md": ["when-the-service-fails"],
+    "tasks/recovery.md": ["full-or-slow-disk"],
+    "tasks/security.md": ["tls"],
+}
 
 
 def code(page):
@@ -43,6 +68,18 @@ def test_links_resolve(page):
         target = page.parent / path if path else page
         assert target.exists(), link
         assert not anchor or anchor in anchors(target), link
+
+
+@pytest.mark.parametrize("page", RELEASED_ANCHORS)
+def test_the_links_of_released_alerts_resolve(page):
+    assert set(RELEASED_ANCHORS[page]) <= anchors(ROOT / "docs" / page)
+
+
+def test_the_user_pages_stay_short():
+    pages = [ROOT / "README.md", ROOT / "docs" / "README.md"]
+    pages += [page for page in PAGES if page.parent.name in ("start", "concepts", "tasks", "reference")]
+    words = sum(len(page.read_text().split()) for page in pages)
+    assert words <= USER_WORDS_MAX, "move corner cases to docs/internals/details"
 
 
 def test_the_readme_tour_runs_as_written(broker):

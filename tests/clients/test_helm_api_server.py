@@ -124,7 +124,7 @@ def test_a_release_of_the_earlier_chart_upgrades_and_changes_its_strategy(server
     assert upgraded("rolling", "--set=brokers.updateStrategy=OnDelete") == ("OnDelete", 340)
     assert upgraded("rolling", "--set=brokers.updateStrategy=RollingUpdate") == ("RollingUpdate", 340)
 
-    (patch,) = re.findall(r"kubectl patch .* -p '(.*)'", (ROOT / "docs" / "tasks" / "upgrading.md").read_text())
+    (patch,) = re.findall(r"kubectl patch .* -p '(.*)'", (ROOT / "CHANGELOG.md").read_text())
     server.call("PATCH", f"{sets}/manual-mainstem-broker", json.loads(patch))
     assert upgraded("manual", "--set=brokers.updateStrategy=OnDelete") == ("OnDelete", 340)
 

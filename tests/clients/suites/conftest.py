@@ -1,6 +1,6 @@
 """Writes a suite's result into a table in the docs, when `scripts/suites` has run it whole.
 
-The table is in docs/reference/kafka.md, unless the suite's module names another page as DOCUMENT.
+The table is in docs/internals/details/kafka.md, unless the suite's module names another page as DOCUMENT.
 """
 
 import importlib
@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-DOCS = Path(__file__).resolve().parents[3] / "docs" / "reference"
+DOCS = Path(__file__).resolve().parents[3] / "docs" / "internals" / "details"
 ROWS = re.compile(r"(?<=\| Suite \| Software \| Checks \| Result \|\n\|---\|---\|---\|---\|\n)(\|.*\n)*")
 
 outcomes: Counter[str] = Counter()

@@ -1,0 +1,234 @@
+"""What each page of the manual assumes, and which of its blocks cannot run in a test."""
+
+from .shell import Page
+
+BUILD = "needs a build"
+CLUSTER = "needs a cluster on several machines"
+KUBERNETES = "needs Kubernetes"
+ROOT_RIGHTS = "needs root, and test_packages.py runs it"
+
+BACKUPS = Page(
+    given="""
+export MAINSTEM_REMOTE_LOG_STORAGE_SYSTEM_ENABLE=true
+serve
+mkdir store
+mainstem topic create events -c remote.storage.enable=true
+mainstem topic produce events --value backed-up
+""",
+    before={"mainstem restore": "serve --data-dir new"},
+    then="mainstem topic consume events",
+    edits={"s3://bucket/prod": "store"},
+    prints=["^backed-up$"],
+)
+
+CHANGING = Page(
+    given="""
+serve
+seq 2000 | mainstem topic produce sensors
+mainstem topic produce orders --value paid
+mainstem topic produce refunds --value paid
+mainstem group reset billing --to earliest --topic orders --yes
+mainstem group reset billing --to earliest --topic refunds --yes
+""",
+    before={"topic protect": "mainstem topic create sensors"},
+    exempt={"--replication-factor 3": CLUSTER},
+    prints=[r"\b1500\b"],
+)
+
+DEVICES = Page(
+    given="""
+serve
+mosquitto_pub -q 1 -r -t lamps/hall -m on
+mosquitto_sub -i pump-2 -c -q 1 -t commands/pump-2 -E
+mosquitto_pub -q 1 -t commands/pump-2 -m stop
+mosquitto_sub -i pump-1 -c -q 1 -t commands/pump-1 -v >device &
+eventually pump-1 mainstem mqtt subscriptions
+""",
+    before={"mqtt kick": "eventually start cat device\ncat device"},
+    edits={"mainstem mqtt trace": "follow tracing mainstem mqtt trace"},
+    prints=["^commands/pump-1 start$"],
+)
+
+FROM_EMQX = Page(
+    given="""
+secure --set mqtt.emqx.topics=true
+digest=$(printf secretsalt | sha256sum | cut -c -64)
+printf 'user_id,password_hash,salt\\npump-1,%s,salt\\n' "$digest" >users.csv
+echo '[{"user_id":"pump-2","password_hash":"$2b$04$abcdefghijklmnopqrstuujydOTSfIH/d5oUHpsygqV5X9xJLQc6e"}]' >users.json
+""",
+    then="echo 'correct horse' | mainstem user test pump-2",
+    prints=["topic=lamps/hall", "^allowed"],
+)
+
+LINKS = Page(
+    given="""
+secure
+init remote
+start --config remote/mainstem.toml
+at_remote() { mainstem "$@" --config remote/mainstem.toml; }
+cp remote/ca.pem centre-ca.pem
+cp remote/ca.pem company-ca.pem
+at_remote user add berlin >centre.password
+at_remote user add mainstem >company.password
+at_remote acl add --principal User:berlin --allow read,write --mqtt 'sites/berlin/#'
+at_remote acl add --principal User:berlin --deny write --mqtt sites/berlin/telemetry/camera
+at_remote acl add --principal User:mainstem --allow write --topic sensors
+at_remote acl add --principal User:mainstem --allow read --topic commands
+at_remote topic create sensors
+at_remote topic create commands
+""",
+    before={
+        "link list": """
+eventually state=connected mainstem link show centre
+eventually state=connected mainstem link show company
+mainstem mqtt publish telemetry/boiler --message 70 --qos 1
+mainstem mqtt publish telemetry/camera --message picture --qos 1
+mainstem mqtt publish sensors/hall --message 21 --qos 1
+at_remote mqtt publish sites/berlin/commands/boiler --message by-mqtt --qos 1
+at_remote topic produce commands --key boiler --value by-kafka
+eventually telemetry/camera mainstem link show centre
+""",
+    },
+    then="""
+eventually '^70$' at_remote topic consume sites
+eventually '^21$' at_remote topic consume sensors
+eventually by-mqtt mainstem topic consume commands
+eventually by-kafka mainstem topic consume commands
+""",
+    edits={
+        "centre.example.com": "$REMOTE_MQTT",
+        "kafka-1.example.com:9093,kafka-2.example.com:9093": "$REMOTE_KAFKA",
+    },
+)
+
+LOGIN_SERVICE = Page(
+    given="""
+$PYTHON - <<'END' &
+import http.server, os
+
+class Service(http.server.BaseHTTPRequestHandler):
+    def do_POST(self):
+        body = self.rfile.read(int(self.headers["Content-Length"]))
+        self.send_response(204 if b'"secret"' in body else 401)
+        self.end_headers()
+
+http.server.HTTPServer(("127.0.0.1", int(os.environ["SERVICE_PORT"])), Service).serve_forever()
+END
+eventually 501 curl -s "127.0.0.1:$SERVICE_PORT"
+secure --set "mainstem.auth.http.url=http://127.0.0.1:$SERVICE_PORT/login"
+PASSWORD=secret
+""",
+    prints=[r"^allowed \(the node asked the login service\)$"],
+)
+
+MONITORING = Page(
+    given="secure",
+    then='curl -fsS --cacert ca.pem -u "prometheus:$(cat prometheus.password)" https://localhost:9404/metrics',
+    edits={"sudo ": "", "/etc/mainstem": "node"},
+    exempt={"promtool check": "needs Prometheus, and test_monitoring_files.py checks its configuration"},
+    prints=["^mainstem_uptime_seconds"],
+)
+
+PRESENCE = Page(
+    given="""
+serve
+mosquitto_sub -i pump-7 -t commands/pump-7 &
+""",
+    before={"acl add": "secure --set mqtt.presence.enable=true"},
+    then="""
+login=$(mainstem user add fleet)
+follow CONNACK stdbuf -oL mosquitto_sub -d -h localhost -p 8883 --cafile node/ca.pem \\
+  -u fleet -P "$login" -i app -t '$presence/#'
+kcat -b localhost:9092 -X security.protocol=SASL_SSL -X ssl.ca.location=node/ca.pem -X sasl.mechanism=SCRAM-SHA-256 \\
+  -X sasl.username=fleet -X sasl.password="$login" -X auto.offset.reset=earliest \\
+  -G fleet -c 1 -f 'read %k\\n' mqtt.presence
+""",
+    edits={
+        "mainstem topic consume": "follow connected mainstem topic consume",
+        "mosquitto_sub -t '$presence/#'": "follow connected mosquitto_sub -t '$presence/#'",
+    },
+    prints=[r'^\$presence/pump-7 \{"event":"connected"', "^read app$"],
+)
+
+SHARE_GROUPS = Page(
+    before={
+        "share.delivery.count.limit": "follow picture $PYTHON -u program.py",
+        "acl add": "secure",
+    },
+    prints=["camera-1.*picture", "type=share"],
+)
+
+TELEMETRY = Page(
+    given="""
+serve
+mosquitto_pub -q 1 -t sensors/kitchen -m '{"celsius": 31.5, "battery": {"volts": 3.1}}'
+mosquitto_pub -q 1 -t sensors/cellar -m '{"celsius": 12, "battery": {"volts": 2.2}}'
+mainstem topic produce orders --value 'a seal for pump-7'
+""",
+    then="cat orders.jsonl sensors.csv",
+    prints=[r"battery\.volts=3\.1", "a seal for pump-7", r"sensors/cellar.*,12\b"],
+)
+
+TROUBLESHOOTING = Page(
+    given="""
+secure
+mainstem acl add --principal User:pump-1 --allow write --mqtt 'sensors/%u/#'
+mainstem mqtt publish sensors/pump-1/temp --message 21.5
+""",
+    edits={"mainstem mqtt trace": "follow tracing mainstem mqtt trace", "journalctl -u mainstem": "cat node-*.log"},
+    prints=[r"\bhealthy\b", r"^21\.5$", "^wrote file="],
+)
+
+# A page that is not listed runs on a new node without security.
+PAGES = {
+    "README.md": Page(
+        edits={"make -s print-binary": "command -v mainstem"},
+        exempt={"make run": BUILD},
+        prints=[r"^kitchen/temp 21\.5$", "^sensors/attic/temp 14$", "^mainstem_uptime_seconds"],
+    ),
+    "docs/concepts/durability.md": Page(given="serve\nmainstem topic create orders"),
+    "docs/concepts/sessions.md": Page(
+        given="serve\nmosquitto_pub -q 1 -t sensors/hall/temp -m 19",
+        edits={"mosquitto_sub -v -t '$replay": "follow temp mosquitto_sub -v -t '$replay"},
+        prints=["^start$", "^sensors/hall/temp 19$", "^lamps/hall on$"],
+    ),
+    "docs/concepts/topics.md": Page(prints=["topic=telemetry key=pump"]),
+    "docs/tasks/backups.md": BACKUPS,
+    "docs/tasks/changing.md": CHANGING,
+    "docs/tasks/devices.md": DEVICES,
+    "docs/tasks/from-emqx.md": FROM_EMQX,
+    "docs/tasks/gateways.md": Page(exempt={"process.roles=gateway": CLUSTER}),
+    "docs/tasks/links.md": LINKS,
+    "docs/tasks/login-service.md": LOGIN_SERVICE,
+    "docs/tasks/monitoring.md": MONITORING,
+    "docs/tasks/presence.md": PRESENCE,
+    "docs/tasks/recovery.md": Page(
+        given="serve\nmainstem topic create sensors",
+        exempt={"cluster remove": CLUSTER, "cluster recover": CLUSTER},
+    ),
+    "docs/tasks/routine.md": Page(
+        given="serve\nmainstem topic create sensors",
+        exempt={
+            "cluster drain": CLUSTER,
+            "cluster remove": CLUSTER,
+            "--timeout 0": KUBERNETES,
+            "kubectl delete pod": KUBERNETES,
+        },
+        prints=[r"\bhealthy\b"],
+    ),
+    "docs/tasks/security.md": Page(given="", exempt={"systemctl restart": ROOT_RIGHTS}, prints=[r"^21\.5$"]),
+    "docs/tasks/setup.md": Page(
+        given="",
+        edits={"/var/lib/mainstem": "data"},
+        exempt={
+            "mainstem init": CLUSTER,
+            "MAINSTEM_CLUSTER_SECRET": CLUSTER,
+            "# healthy": CLUSTER,
+            "kubectl exec": KUBERNETES,
+        },
+    ),
+    "docs/tasks/share-groups.md": SHARE_GROUPS,
+    "docs/tasks/telemetry.md": TELEMETRY,
+    "docs/tasks/tiering.md": Page(given="", prints=["^topic=events partition=0 "]),
+    "docs/tasks/troubleshooting.md": TROUBLESHOOTING,
+}
