@@ -197,22 +197,23 @@ impl Broker {
         ) -> Vec<CommitTopicAnswer>;
     }
 
-    /// See [`Core::is_isolated`].
+    /// Whether this node has lost contact with the rest of the cluster. See [`Core::is_isolated`].
     pub fn is_isolated(&self) -> bool {
         self.core.is_isolated()
     }
 
-    /// See [`Core::is_decommissioning`].
+    /// Whether an operator has started a drain of this node. See [`Core::is_decommissioning`].
     pub fn is_decommissioning(&self) -> bool {
         self.core.is_decommissioning()
     }
 
+    /// Returns the address of another node to which an MQTT client of `listener` can be redirected.
     /// See [`Core::server_reference`].
     pub fn server_reference(&self, listener: &str, turn: u64) -> Option<String> {
         self.core.server_reference(listener, turn)
     }
 
-    /// See [`Core::wants_presence`].
+    /// Whether `mqtt.presence.enable` is on for this node. See [`Core::wants_presence`].
     pub fn wants_presence(&self) -> bool {
         self.core.wants_presence()
     }

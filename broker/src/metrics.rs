@@ -18,11 +18,12 @@ use prometheus::{GaugeVec, IntGauge, IntGaugeVec, Opts};
 
 use crate::topic_traffic::Sampler;
 
-/// The maximum number of concurrent requests for the end of a partition.
+/// The maximum number of concurrent requests to other nodes while the consumer lag gauges are
+/// refreshed.
 const END_REQUESTS_MAX: usize = 16;
 
-/// The time that each request adds to the refresh interval of consumer lag, which limits the
-/// average to 500 requests per second.
+/// The time that each request to another node adds to the refresh interval of consumer lag, which
+/// limits the average to 500 requests per second.
 const END_REQUEST_PAUSE: Duration = Duration::from_millis(2);
 
 /// The maximum number of pairs of group and topic that get a lag series.
@@ -48,20 +49,20 @@ struct Gauges {
     gateways: GatewayGauges,
 }
 
-/// The file system of the data directory.
+/// The gauges of the size and free space of the data directory's file system.
 struct DiskGauges {
     available: IntGauge,
     size: IntGauge,
 }
 
-/// This node's role, and the cluster's gateways.
+/// The gauges that say whether this node is a gateway, and count the cluster's gateways.
 struct GatewayGauges {
     is_gateway: IntGauge,
     registered: IntGauge,
     live: IntGauge,
 }
 
-/// Registers the gauges and starts refreshing them.
+/// Registers the node's gauges of the log, the metadata and the groups, and starts refreshing them.
 pub(crate) fn start(core: &Arc<Core>, groups: Option<&Groups>) -> Result<(), prometheus::Error> {
     let gauges = Gauges::register(&core.registry)?;
     if let Some(groups) = groups {
@@ -187,8 +188,8 @@ impl DiskGauges {
         })
     }
 
-    /// Updates the gauges. If the space cannot be read, the last values stay, and the log warns
-    /// about the failure.
+    /// Updates the gauges of disk space. If the space cannot be read, the last values stay, and the
+    /// log warns about the failure.
     fn refresh(&self, core: &Core) {
         if let Ok(space) = core.env.fs.space(&core.config.data_dir) {
             self.available.set(count(space.available));

@@ -11,7 +11,8 @@ use mainstem_metadata::Image;
 use mainstem_record::{Offset, PartitionId, TopicId};
 use prometheus::{IntCounterVec, Opts, Registry};
 
-/// The number of refreshes that a rate covers, which is one minute.
+/// The number of gauge refreshes over which a topic's traffic rates are averaged, which is one
+/// minute.
 const WINDOW: usize = 12;
 /// The values of the label `direction`.
 const DIRECTIONS: [&str; 2] = ["in", "out"];
@@ -24,7 +25,7 @@ struct TrafficDelta {
     bytes: [u64; 2],
 }
 
-/// The position up to which a partition has been counted.
+/// The offset and size up to which a partition's appended traffic has been counted.
 #[derive(Clone, Copy)]
 struct CountedPosition {
     end: Offset,
@@ -36,12 +37,14 @@ struct CountedPosition {
 pub(crate) struct Sampler {
     records: IntCounterVec,
     bytes: IntCounterVec,
-    /// The topics that have series.
+    /// The topics that currently have their own traffic series in the metrics, with their names.
     labelled: HashMap<TopicId, String>,
     marks: HashMap<PartitionId, CountedPosition>,
-    /// The time of each refresh in the window, and of the refresh before the window.
+    /// The times of the recent traffic samples over which rates are averaged, and of the one sample
+    /// before those.
     times: VecDeque<Duration>,
-    /// The amounts of each topic with traffic in the window, oldest first.
+    /// The recent traffic samples of each topic that has had traffic in the last minute, oldest
+    /// first.
     recent: HashMap<TopicId, VecDeque<TrafficDelta>>,
 }
 
@@ -156,7 +159,8 @@ impl Sampler {
         added
     }
 
-    /// Updates the series of the first topics by name, and removes the series of all other topics.
+    /// Adds the new traffic to the metrics of the first topics by name, and removes the series of
+    /// all other topics.
     fn count(&mut self, image: &Image, added: &BTreeMap<TopicId, TrafficDelta>) {
         let first = image.topics.iter().take(TOPIC_LABELS_MAX);
         let first: HashMap<_, _> = first.map(|(name, id)| (*id, name.clone())).collect();

@@ -36,26 +36,29 @@ pub fn is_presence_entry(image: &Image, value: &[u8]) -> bool {
     topic.is_some_and(|topic| kafka_topic_of(value) == Some(topic.id))
 }
 
-/// Whether `key` is the key of a session's own record.
+/// Whether a key of `__mqtt_sessions` belongs to a session's main record, rather than to a
+/// subscription, position, claim or other record.
 pub fn is_session(key: &[u8]) -> bool {
     matches!(Key::decode(key), Some(Key::Session { .. }))
 }
 
-/// The user that a record of `__mqtt_sessions` names.
+/// Returns the user who owns the MQTT session in a record of `__mqtt_sessions`. Returns `None` for
+/// an anonymous session, and for any other kind of record.
 pub fn user_of_session(key: &[u8], value: &[u8]) -> Option<User> {
     let session = is_session(key).then(|| SessionRecord::decode(value))??;
     Some(session.user?.0)
 }
 
-/// The user that a value of `__mqtt_retained` names.
+/// Returns the user who published the retained message in a value of `__mqtt_retained`, if the
+/// value names one.
 pub fn user_of_retained(value: &[u8]) -> Option<User> {
     let mut found = None;
     with_user(value, |user| found = Some(user.clone()));
     found
 }
 
-/// Returns the keys of one partition that outlast a connection. Each key comes after the keys that
-/// it refers to.
+/// Selects the keys to back up from one partition of `__mqtt_sessions`, leaving out the records of
+/// sessions that end with the connection. Each key comes after the keys that it refers to.
 pub fn persistent<'a>(records: impl Iterator<Item = (&'a [u8], &'a [u8])> + Clone) -> Vec<Vec<u8>> {
     let sessions = records
         .clone()

@@ -23,7 +23,8 @@ pub(crate) struct Subscribers {
     pub(crate) groups: Arc<GroupTrie>,
 }
 
-/// The memory that one dispatcher reuses for every round.
+/// The buffers in which one dispatcher collects the deliveries to sessions and share groups. The
+/// dispatcher reuses the buffers for every batch of records.
 struct Plans {
     subscribers: Subscribers,
     topic: String,

@@ -12,7 +12,8 @@ use mainstem_log::{Indexer, Label, Labeller, Labels};
 use mainstem_metadata::{FeatureLevel, Image};
 use mainstem_record::{BatchHeader, Offset, PartitionId, RecordView};
 
-/// Labels the partitions whose records MQTT clients may read.
+/// Tells the log the MQTT topic of each record, so that the log can index the partitions that MQTT
+/// clients may read.
 pub(crate) struct TopicLabels {
     core: Weak<Core>,
 }
@@ -34,7 +35,8 @@ impl TopicLabels {
         }
     }
 
-    /// Returns the labeller of a partition, or `None` if MQTT clients cannot read the partition.
+    /// Returns the helper that derives the MQTT topic of each record in a partition, or `None` if
+    /// MQTT clients cannot read the partition.
     fn of_topic(&self, partition: PartitionId) -> Option<OfTopic> {
         let core = self.core.upgrade()?;
         let image = core.image();

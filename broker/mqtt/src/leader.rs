@@ -27,7 +27,8 @@ use crate::{
     session::store::{Sessions, admission::Admission, fence::Fence},
 };
 
-/// Handles the appends from the forwarding queues, and this node's own session records.
+/// Checks and appends MQTT publishes and session records on the partition's leader. The appends
+/// come from the forwarding queues, or are this node's own session records.
 pub(crate) struct LeaderAppends {
     pub(crate) core: Arc<Core>,
     pub(crate) metrics: Arc<MqttMetrics>,
@@ -87,7 +88,8 @@ impl LeaderAppends {
         Some((partition, Some(admission.ok()?)))
     }
 
-    /// Enqueues an item of `__mqtt_sessions`.
+    /// Appends session records to a partition of `__mqtt_sessions`, after checking that the sender
+    /// owns the session.
     async fn enqueue_records(
         &self,
         partition: &Partition,
@@ -190,7 +192,8 @@ impl Appender for LeaderAppends {
     }
 }
 
-/// Returns the follow-up that delays the answer to a retained publish until the entry is durable.
+/// Returns the step after the append of a retained publish, which delays the answer until the entry
+/// in `__mqtt_retained` is durable.
 fn store_entry(pending: Pending) -> FollowUp {
     Box::new(|appended| {
         Box::pin(async move {

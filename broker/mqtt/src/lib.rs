@@ -123,7 +123,8 @@ impl Mqtt {
         })
     }
 
-    /// Returns the operator's interface.
+    /// Returns the interface by which operators list and manage MQTT clients, sessions and retained
+    /// messages.
     #[inline]
     pub fn admin(&self) -> &MqttAdmin {
         &self.admin
@@ -181,7 +182,8 @@ impl Mqtt {
         &self.connections.publisher
     }
 
-    /// Returns the store for the checkpoints of links.
+    /// Returns the durable store in which links to other brokers keep their replication
+    /// checkpoints.
     pub fn link_store(&self) -> LinkStore {
         LinkStore(Arc::new(LinkStoreParts {
             core: self.connections.core.clone(),
@@ -203,7 +205,8 @@ impl Mqtt {
         )
     }
 
-    /// The routes, for operators.
+    /// Returns the interface by which operators list, add and remove the routes from MQTT topic
+    /// filters to Kafka topics.
     pub fn routes(&self) -> Routes {
         self.connections
             .router
@@ -229,7 +232,8 @@ impl Mqtt {
         self.connections.sessions.online.len()
     }
 
-    /// Returns the current totals. The call visits every partition that the node leads.
+    /// Returns this node's cumulative MQTT counters. The call visits every partition that the node
+    /// leads.
     pub fn totals(&self) -> MqttTotals {
         MqttTotals::of(&self.connections.core, &self.connections.metrics)
     }

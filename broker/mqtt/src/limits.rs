@@ -9,17 +9,19 @@ use std::time::Duration;
 /// little memory.
 pub(crate) const CATCH_UP_READ_BYTES: usize = 256 << 10;
 
-/// The number of deliveries after which a dispatcher hands over a round.
+/// The number of deliveries to subscribers that a dispatcher collects before pushing the batch to
+/// the subscribers' queues.
 pub(crate) const ROUND_DELIVERIES: usize = 32_768;
 
-/// The minimum number of records in a round, so that writes to many subscribers are worth their
-/// system calls.
+/// The minimum number of records that a dispatcher matches before pushing deliveries to
+/// subscribers, so that writes to many subscribers are worth their system calls.
 pub(crate) const ROUND_RECORDS_MIN: usize = 64;
 
 /// The longest time that a dispatcher waits for the woken connections to get a thread.
 pub(crate) const WAKEUP_WAIT: Duration = Duration::from_secs(2);
 
-/// The bytes that a connection gets at once until the client has shown that it reads.
+/// The bytes of messages that a subscriber's connection is given in one batch, until the client has
+/// shown that it reads the socket.
 pub(crate) const FIRST_BATCH_BYTES: usize = 16 << 10;
 
 /// Messages that may be in flight before a client's first acknowledgement, even if the node's budget
@@ -29,14 +31,16 @@ pub(crate) const UNACKNOWLEDGED_WINDOW_MIN: usize = 32;
 /// The estimated memory of a message in flight, in bytes. The payload is not kept.
 pub(crate) const FLIGHT_BYTES: usize = 256;
 
-/// Bytes that are queued for one replay.
+/// The maximum bytes of messages that are queued in memory for one `$replay` subscription.
 pub(crate) const REPLAY_QUEUE_BYTES: usize = 1 << 20;
 
-/// A follower with more filters than this reads all records, because looking up each filter would cost more.
+/// The maximum number of a subscriber's topic filters that are looked up in the log's index. A
+/// subscriber with more filters reads all records, because the lookups would cost more.
 pub(crate) const INDEXED_FILTERS_MAX: usize = 4096;
 
-/// The number of topics whose live messages a session tracks during the retained phase. If half of
-/// these topics have replaced a retained message, further live messages wait in the log.
+/// The maximum number of topics for which a session remembers a live message while a new
+/// subscription's retained messages are being sent. If half of these topics have replaced a
+/// retained message, further live messages wait in the log.
 pub(crate) const RETAINED_OVERTAKERS_MAX: usize = 16_384;
 
 /// The maximum unanswered QoS 2 publishes of one connection. This is half of the sequences that a
@@ -44,8 +48,9 @@ pub(crate) const RETAINED_OVERTAKERS_MAX: usize = 16_384;
 /// intent is not marked as stored (`session/connection/inbound.rs`).
 pub const QOS2_UNANSWERED_MAX: usize = 64;
 
-/// The maximum unreleased QoS 2 publishes of one session while some node cannot read the marks of
-/// intents. This equals the sequences that a partition's producer state holds per session.
+/// The maximum number of QoS 2 publishes of one session that may await PUBREL, while some node's
+/// release cannot read which of those publishes are marked as stored. This equals the sequences
+/// that a partition's producer state holds per session.
 pub(crate) const UNMARKED_QOS2_MAX: u16 = 128;
 
 /// The maximum difference between the clocks of two nodes. The search for a resent QoS 2 publish
@@ -68,7 +73,8 @@ pub(crate) const FILTER_LEVEL_BYTES: usize = 256;
 /// Bytes of subscription records that are appended as one batch.
 pub(crate) const SUBSCRIPTION_BATCH_BYTES: usize = 256 << 10;
 
-/// The number of filters of one packet that are handled in one step. Other tasks run between steps.
+/// The number of topic filters of one SUBSCRIBE or UNSUBSCRIBE that are handled before yielding to
+/// other tasks.
 pub(crate) const FILTERS_PER_STEP: usize = 256;
 
 /// Messages of QoS 0 that one call of [`crate::Session::next`] returns at most.
@@ -81,9 +87,9 @@ pub(crate) const BROADCAST_RESERVE: usize = 128;
 /// Wills that are published at once; more wait.
 pub(crate) const WILLS_AT_ONCE: usize = 1024;
 
-/// The time for which a will holds back all publishes of the client's next connection. Longer than
-/// a failover takes. After that the will is overdue, and holds back only the publishes to the
-/// will's own partition.
+/// The time for which a client's unpublished will holds back all publishes of the client's next
+/// connection. Longer than a failover takes. After that the will is overdue, and holds back only
+/// the publishes to the will's own partition.
 pub(crate) const WILL_RETRY_FOR: Duration = Duration::from_secs(30);
 
 /// The number of unstored wills of one client beyond which the client cannot connect with another
@@ -111,23 +117,25 @@ pub(crate) const RELEASES_AT_ONCE: usize = 64;
 /// The number of attempts to claim a session before the client is told to retry.
 pub(crate) const CLAIM_ATTEMPTS_MAX: u32 = 10;
 
-/// The pause before a rejected claim is repeated, if the winning claim is not committed yet.
+/// The pause before a node repeats a rejected claim on an MQTT session, if the other node's winning
+/// claim is not committed yet.
 pub(crate) const CLAIM_PAUSE: Duration = Duration::from_millis(50);
 
 /// The pause before a partition's leader asks again for the end of a partition of `__mqtt_sessions`.
 pub(crate) const CATCH_UP_PAUSE: Duration = Duration::from_millis(10);
 
-/// The time for which a node does not reuse the term of a lost claim. Longer than the node retries
-/// an append.
+/// The time for which a node does not reuse the ownership term of a session claim that failed.
+/// Longer than the node retries an append.
 pub(crate) const LOST_CLAIM_KEPT_FOR: Duration = Duration::from_secs(60);
 
-/// The interval between searches for parked sessions that have expired.
+/// The interval between searches for expired offline sessions that exist only as stored records.
 pub(crate) const ADOPT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The interval between searches for sessions without an owner and for unused offset vectors.
 pub(crate) const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Sessions that a node claims at once without a CONNECT.
+/// The maximum number of ownerless MQTT sessions that a node claims concurrently in the background,
+/// without a CONNECT.
 pub(crate) const ADOPTIONS_AT_ONCE: u32 = 256;
 
 /// The maximum number of share groups in the cluster. A subscription to a further group is
@@ -150,19 +158,20 @@ pub(crate) const SHARE_FRAME_BYTES: usize = 1 << 20;
 /// The bytes of read messages that a share group keeps until members have credit.
 pub(crate) const SHARE_PREFETCH_BYTES: usize = 256 << 10;
 
-/// The time that a take of QoS 2 messages waits for an answer before asking for the outcome.
+/// The time for which a member's request to take QoS 2 messages from a share group waits for the
+/// coordinator's answer, before the member asks for the outcome.
 pub(crate) const SHARE_ANSWER_WAIT: Duration = Duration::from_secs(5);
 
-/// The time for which a share group keeps the last take of a client that is not a persistent
-/// subscriber.
+/// The time for which a share group remembers the QoS 2 messages that a client took last, if the
+/// client is not a persistent subscriber.
 pub(crate) const SHARE_TAKE_KEPT_FOR: Duration = Duration::from_secs(120);
 
-/// The longest time that a SUBACK or a take waits for the coordinator of a share group. Longer than
-/// a failover takes.
+/// The longest time that a SUBACK, or a member's request to take QoS 2 messages, waits for the
+/// coordinator of a share group. Longer than a failover takes.
 pub(crate) const SHARE_JOIN_WAIT: Duration = Duration::from_secs(20);
 
-/// The longest time that a subscription waits for the ends of the partitions that its MQTT topics
-/// are not published to.
+/// The longest time that a new subscription waits for the end offsets of partitions that no MQTT
+/// publish matching the filter is routed to.
 pub(crate) const OTHER_PARTITIONS_WAIT: Duration = Duration::from_millis(500);
 
 /// The maximum number of open transactions that a new subscription or share group lists, counted
@@ -188,7 +197,8 @@ pub(crate) const SHARE_REJOIN_WAIT: Duration = Duration::from_secs(300);
 /// The interval at which share groups are measured, and groups without members are looked for.
 pub(crate) const SHARE_SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The longest time that delivery waits for subscriptions to follow a change of rules.
+/// The longest time that delivery waits, after a change of ACLs, for subscriptions to be checked
+/// against the new ACLs.
 pub(crate) const GRANT_WAIT: Duration = Duration::from_millis(100);
 
 /// The shortest pause between two searches for the offline sessions of removed and banned users.
@@ -201,7 +211,8 @@ pub(crate) const REVOKE_PAUSE_FACTOR: u32 = 9;
 /// number, the cache is cleared.
 pub(crate) const AUTHOR_RIGHTS_MAX: usize = 16_384;
 
-/// The sessions that begin to resume in one round of the scheduler.
+/// The maximum number of persistent sessions that begin to resume before the other tasks of the
+/// runtime get to run.
 pub(crate) const RESUMES_PER_ROUND: usize = 16;
 
 /// The longest time that a due will makes the CONNECTs of other client ids wait.

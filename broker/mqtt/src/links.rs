@@ -33,17 +33,19 @@ use crate::{
 /// The prefix of the client id of a link's inbound messages. No client may have such an id.
 pub const LINK_CLIENT_PREFIX: &str = "$link/";
 
-/// The internal topic of the messages that links have set aside. From feature level 4.
+/// The internal Kafka topic that keeps the messages that a link to another broker has set aside
+/// after a rejection. From feature level 4.
 pub const SET_ASIDE_TOPIC: &str = "__link_set_aside";
 /// The partition count of [`SET_ASIDE_TOPIC`]. A link's name decides the partition.
 pub const SET_ASIDE_PARTITIONS: i32 = 4;
 
-/// The kind of a checkpoint's key.
+/// The first byte of a key in `__mqtt_sessions` whose value is the checkpoint of a link.
 const CHECKPOINT: u8 = 20;
-/// The retained messages of one page.
+/// The maximum number of retained messages that a link reads in one page.
 const RETAINED_PAGE: usize = 256;
 
-/// The committed checkpoints, by link.
+/// The last committed checkpoint of each link to another broker, by link name, as replayed from
+/// `__mqtt_sessions`.
 #[derive(Default)]
 pub(crate) struct LinkCheckpoints(Mutex<BTreeMap<String, Bytes>>);
 
@@ -68,7 +70,8 @@ pub struct LinkView {
     filters: Vec<Arc<str>>,
     read_filters: ReadFilters,
     caller: Caller,
-    /// The cached rights, which allow reading at least a part of each filter.
+    /// The compiled ACL rights of the link's user. Only rights that allow reading at least a part
+    /// of each filter are cached.
     rights: Mutex<Option<MqttRights>>,
 }
 
@@ -115,7 +118,7 @@ impl LinkCheckpoints {
 // === impl LinkStore ===
 
 impl LinkStore {
-    /// The partition of a link's checkpoint.
+    /// Returns the partition of `__mqtt_sessions` that stores the checkpoint of the link `name`.
     pub fn partition(&self, name: &str) -> PartitionId {
         let store = &self.0.sessions.store;
         store.partition_id(store.partition_of(name.as_bytes()))
@@ -186,7 +189,7 @@ impl LinkView {
         }
     }
 
-    /// Returns the filters that the view is limited to.
+    /// Returns the MQTT topic filters that select the messages that the link reads.
     pub fn filters(&self) -> &[Arc<str>] {
         &self.filters
     }
@@ -212,8 +215,8 @@ impl LinkView {
         self.read_filters.labels(topic)
     }
 
-    /// Whether the metadata of version `known` has every route change that precedes the records
-    /// just read from a partition.
+    /// Whether this node's metadata of version `known` has every change of MQTT routes that
+    /// precedes the records just read from a partition. If not, the link must repeat the read.
     pub fn knows_routes(&self, id: PartitionId, known: u64) -> BoxFuture<'_, bool> {
         Box::pin(self.router.knows_changes(id, known))
     }
@@ -286,8 +289,8 @@ impl LinkView {
         Box::pin(async move { Some(self.retained_and_inbound(after).await?.0) })
     }
 
-    /// Returns the page of [`LinkView::retained`], and the link's inbound messages that the page
-    /// leaves out.
+    /// Returns a page of retained messages as [`LinkView::retained`] does, and separately the
+    /// retained messages in the page's range that the link itself imported from the remote broker.
     pub fn retained_and_inbound(
         &self,
         after: Option<Arc<str>>,

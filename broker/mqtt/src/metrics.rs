@@ -13,20 +13,22 @@ pub(crate) struct MqttMetrics {
     pub(crate) sessions_online: IntGauge,
     pub(crate) sessions_offline: IntGauge,
     pub(crate) sessions_expired: IntCounter,
-    /// The sessions that are not parked.
+    /// The number of MQTT sessions that are fully in memory, rather than reduced to their stored
+    /// records.
     pub(crate) sessions_loaded: IntGauge,
     pub(crate) offset_vectors: IntGauge,
     pub(crate) subscriptions: IntGauge,
     pub(crate) inflight: IntGauge,
     /// Offsets between the last stable offset and the high watermark that delivery waits for.
     pub(crate) held_back: IntGauge,
-    /// Replays that have not caught up.
+    /// The number of `$replay` subscriptions that are still reading history from the log.
     pub(crate) replays: IntGauge,
-    /// The records that lagging followers have examined.
+    /// The number of log records that were read for subscribers that are catching up.
     pub(crate) catch_up_scanned: IntCounter,
-    /// The messages that lagging followers have found and queued.
+    /// The number of messages that catching-up subscribers have found in the log and queued for
+    /// delivery.
     pub(crate) catch_up_delivered: IntCounter,
-    /// The reads of lagging followers that wait for a turn.
+    /// The number of catching-up subscribers that wait for a permit to read the log.
     pub(crate) catch_up_waiting: IntGauge,
     pub(crate) progress_records: IntCounter,
     pub(crate) received: [IntCounter; 3],

@@ -22,12 +22,14 @@ use crate::{
     share::coordinator::Coordinator,
 };
 
-/// The properties of a topic that matter to subscribers.
+/// The properties of a Kafka topic whose changes make MQTT subscribers start or stop reading the
+/// topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct TopicState {
     partitions: usize,
     is_readable: bool,
-    /// True if the publishes of the topic's first level go to the overflow topic.
+    /// True if the Kafka topic is closed to MQTT, so that publishes to its first MQTT level go to
+    /// the overflow topic.
     is_closed: bool,
     isolation: Isolation,
     /// The metadata version at which the last route into the topic was added.
@@ -137,8 +139,8 @@ impl TopicChanges {
         }
     }
 
-    /// Applies changes of topics. `before` and `now` have the topics that may have changed, and
-    /// `all` has every current topic.
+    /// Makes sessions and share groups start or stop reading Kafka topics after a metadata change.
+    /// `before` and `now` have the topics that may have changed, and `all` has every current topic.
     fn topics_changed(
         self: &Arc<Self>,
         image: &Image,
@@ -212,8 +214,8 @@ impl TopicChanges {
         self.delivery.note_reopened(&reopened);
     }
 
-    /// Makes the connected subscribers of `levels`, which were just closed, follow the overflow
-    /// topic.
+    /// Makes the connected subscribers of the first MQTT `levels` read the overflow topic, because
+    /// those levels' Kafka topics were just closed to MQTT.
     fn follow_closed(self: &Arc<Self>, image: &Image, levels: &[String]) {
         let Some(overflow) = image.topic(OVERFLOW_TOPIC) else {
             return;

@@ -4,17 +4,17 @@ use mainstem_broker_core::Core;
 
 use crate::metrics::MqttMetrics;
 
-/// Totals of this node.
+/// The MQTT and storage totals of this node that `$SYS` reports.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct MqttTotals {
-    /// Sessions that have expired since the start.
+    /// The number of MQTT sessions that have expired since the node started.
     pub sessions_expired: u64,
-    /// Messages dropped since the start.
+    /// The number of MQTT messages that were dropped since the node started.
     pub messages_dropped: u64,
     /// The number of offsets in the partitions that the node leads, excluding internal topics.
     /// Because of compaction and transaction markers, this exceeds the number of readable records.
     pub stored_records: u64,
-    /// The total size of the partitions that `stored_records` covers.
+    /// The total bytes of the partitions that the node leads, excluding internal topics.
     pub stored_bytes: u64,
 }
 

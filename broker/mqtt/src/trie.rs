@@ -10,13 +10,14 @@
 
 use std::collections::HashMap;
 
-/// The node that the first level hangs from.
+/// The index of the subscription trie's root node, whose children are the first topic levels.
 const ROOT: usize = 0;
 
-/// The number of values above which a node indexes its values, so that removal needs no search.
+/// The number of subscriptions to one filter above which the trie's node indexes them by id, so
+/// that removal needs no search.
 const INDEX_AT_VALUES: usize = 32;
 
-/// The number of free nodes below which the slab is not worth shrinking.
+/// The minimum number of free trie nodes for which the trie's storage is shrunk.
 const SHRINK_FREE_MIN: usize = 1024;
 
 /// A map from topic filters to values. Each value has an id that is unique per filter.
@@ -25,20 +26,21 @@ pub(crate) struct Trie<T> {
     nodes: Vec<Node<T>>,
     free: Vec<usize>,
     len: usize,
-    /// The number of nodes that must be free before the slab is checked for shrinking again.
+    /// The number of trie nodes that must be free before the node storage is checked for shrinking
+    /// again.
     shrink_at: usize,
 }
 
 #[derive(Debug)]
 struct Node<T> {
     parent: usize,
-    /// The level by which `parent` leads here.
+    /// The topic filter level that leads from the `parent` node of the trie to this node.
     level: Box<str>,
     children: HashMap<Box<str>, usize>,
     plus: Option<usize>,
-    /// Values whose filter ends here.
+    /// The subscriptions whose topic filter ends exactly at this node of the trie.
     here: Values<T>,
-    /// Values whose filter ends with `#` below this node.
+    /// The subscriptions whose topic filter ends with `#` directly below this node of the trie.
     hash: Values<T>,
 }
 
@@ -163,7 +165,8 @@ impl<T> Trie<T> {
         }
     }
 
-    /// Returns a prefix that every matching topic begins with.
+    /// Returns the leading literal levels that all filters in the trie share, so that every
+    /// matching topic begins with this prefix.
     pub(crate) fn common_prefix(&self) -> String {
         let mut node = &self.nodes[ROOT];
         let mut levels = Vec::new();

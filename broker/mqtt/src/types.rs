@@ -17,8 +17,8 @@ pub struct ConnectRequest {
     pub session_expiry_s: u32,
     /// Whether the client speaks MQTT 5.
     pub v5: bool,
-    /// True if the connection answers [`crate::Session::superseded`]. Otherwise a takeover does not
-    /// wait for the connection.
+    /// True if the connection finishes its received packets when [`crate::Session::superseded`]
+    /// announces a takeover. Otherwise a takeover does not wait for the connection.
     pub hands_over: bool,
     /// The message to publish if the connection is lost.
     pub will: Option<Will>,
@@ -33,8 +33,8 @@ pub struct Will {
     pub payload: Bytes,
     pub qos: QoS,
     pub retain: bool,
-    /// The seconds to wait after the connection was lost. The end of the session cuts the wait
-    /// short.
+    /// The Will Delay Interval: the seconds between losing the connection and publishing the will.
+    /// The end of the session cuts the wait short.
     pub delay_s: u32,
     pub properties: MessageProperties,
 }
@@ -60,7 +60,7 @@ pub enum ConnectError {
     /// The node has reached the limit on sessions (v5 0x97).
     #[error("too many sessions")]
     TooManySessions,
-    /// The session's state cannot be stored now (v5 0x88).
+    /// The CONNECT is rejected because the session's state cannot be stored now (v5 0x88).
     #[error("session storage is temporarily unavailable")]
     Unavailable,
     /// The CONNECT is rejected because the node is stopping (v5 0x8B).
@@ -72,7 +72,7 @@ pub enum ConnectError {
 /// which is not 2, and neither is retained.
 #[derive(Debug)]
 pub struct Follower<'a> {
-    /// The topic name, aliases resolved.
+    /// The MQTT topic name of the PUBLISH, with any topic alias resolved.
     pub topic: &'a str,
     pub payload: &'a [u8],
     pub properties: MessageProperties,
@@ -88,7 +88,8 @@ pub enum SubscriptionIds {
     Many(Arc<[u32]>),
 }
 
-/// The way in which a connection ends.
+/// The effects of a connection's end on the session: whether the will is published, and any new
+/// expiry interval.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Disconnect {
     /// True to publish the will, which applies to every end except a DISCONNECT with reason 0x00.
@@ -97,7 +98,8 @@ pub struct Disconnect {
     pub session_expiry_s: Option<u32>,
 }
 
-/// Gauges for `/status`.
+/// The current counts of MQTT sessions, subscriptions and retained messages at this node, for
+/// `/status`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct MqttStats {
     /// Sessions with a connection.
@@ -131,7 +133,8 @@ impl SubscriptionIds {
         }
     }
 
-    /// Appends `id`, if there is one.
+    /// Adds the Subscription Identifier of another matching subscription, if that subscription has
+    /// one.
     pub(crate) fn add(&mut self, id: Option<u32>) {
         let Some(id) = id else { return };
         *self = match self {

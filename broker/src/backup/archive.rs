@@ -33,17 +33,20 @@ use super::{
     file::{LINE_BYTES_MAX, Line, Lines, newer_format},
 };
 
-/// The format version of descriptors and of the layout.
+/// The format version of backup descriptors and of the layout of backups in the object store.
 const FORMAT: u32 = 1;
-/// The maximum size of a descriptor that is read. A descriptor has about 120 bytes per partition.
+/// The maximum size of a backup's descriptor object that is read. A descriptor has about 120 bytes
+/// per partition.
 const DESCRIPTOR_BYTES_MAX: u64 = 64 << 20;
-/// The size of each read of the backup file.
+/// The size of each ranged read of a backup's state file from the object store.
 const READ_BYTES: u64 = 4 << 20;
 
 pub(super) const INDEX: &str = "backups/index/";
-/// The suffix of a pending marker's key, in place of the descriptor's `.json`.
+/// The key suffix of the marker object that says that a backup is not committed yet. The suffix
+/// replaces the `.json` of the backup's descriptor.
 pub(super) const PENDING: &str = ".pending";
-/// The prefix of backup files within a cluster's data.
+/// The key prefix, within a cluster's backup data, of the state files that hold metadata, users,
+/// sessions and offsets.
 pub(super) const STATE: &str = "state/";
 
 /// An object store that holds backups.
@@ -55,13 +58,13 @@ pub struct Archive {
 /// The error for a backup that cannot be read or written.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ArchiveError {
-    /// The store failed, so the state of the backup is unknown.
+    /// The object store failed, so the state of the backup is unknown.
     #[error("the store of backups failed: {0}")]
     Unavailable(String),
-    /// An object is missing, truncated, corrupt or of a newer format.
+    /// An object of the backup is missing, truncated, corrupt or of a newer format.
     #[error("{key}: {problem}")]
     Damaged {
-        /// The object's key.
+        /// The key of the backup's damaged object in the object store.
         key: String,
         problem: String,
     },
@@ -79,9 +82,9 @@ pub struct BackupInfo {
     pub scheduled: bool,
     /// The topics whose records are included. Empty means all topics.
     pub topics: BTreeSet<String>,
-    /// The size of the included records.
+    /// The total bytes of the topic records that the backup includes.
     pub bytes: u64,
-    /// The ranges that the backup omits because the records were corrupt. In the result of a
+    /// The offset ranges that the backup omits because the records were corrupt. In the result of a
     /// restore, all ranges that were left out.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub missing: Vec<MissingRange>,
@@ -105,7 +108,8 @@ pub(super) struct Exclusions {
     pub(super) damaged: bool,
 }
 
-/// A backup that has been read and checked.
+/// The contents of a backup whose checksums have been verified: the metadata, the stored records of
+/// each partition, and the ranges left out.
 pub(super) struct Verified {
     pub(super) catalog: Catalog,
     pub(super) partitions: Partitions,
@@ -122,13 +126,16 @@ pub struct Descriptor {
     /// that is ordered only by time.
     #[serde(default, skip_serializing_if = "is_unnumbered")]
     pub(super) sequence: u64,
-    /// The key of the backup file.
+    /// The object key of the backup's state file, which holds the metadata, users, sessions and
+    /// offsets.
     pub(super) state: String,
-    /// The key of a manifest for each partition with records.
+    /// The object keys of the backup's manifests. Each manifest lists the stored data of one
+    /// partition with records.
     pub(super) manifests: Vec<String>,
 }
 
-/// The records of a partition in a backup.
+/// The list of the objects that hold one partition's records in a backup, with the partition's log
+/// start.
 pub(super) struct Stored {
     pub(super) log_start: Offset,
     pub(super) entries: Vec<Entry>,
@@ -138,7 +145,8 @@ pub(super) struct Stored {
 
 pub(super) type Partitions = BTreeMap<PartitionId, Stored>;
 
-/// Reads the backup file line by line from the store.
+/// Reads a backup's state file, which holds metadata, users, sessions and offsets, line by line
+/// from the object store.
 pub(super) struct StateReader<'a> {
     backup: &'a Descriptor,
     data: PrefixedStore,
@@ -164,8 +172,8 @@ fn is_unnumbered(sequence: &u64) -> bool {
     *sequence == 0
 }
 
-/// Sorts by time, except that the backups of one cluster stay in sequence order even if that
-/// cluster's clock went backwards.
+/// Sorts backups by time, except that the backups of one cluster stay in sequence order even if
+/// that cluster's clock went backwards.
 fn oldest_first(mut backups: Vec<Descriptor>) -> Vec<Descriptor> {
     backups.sort_by_key(|backup| (backup.sequence, backup.info.time_ms));
     let mut latest_ms = BTreeMap::new();
@@ -184,7 +192,8 @@ fn data_prefix(cluster_id: &str) -> String {
     format!("backups/data/{cluster_id}/")
 }
 
-/// Returns the keys of the descriptors that have a pending marker in `keys`.
+/// Returns the descriptor keys of the backups that are not committed yet, as shown by a pending
+/// marker among `keys`.
 pub(super) fn pending(keys: &[String]) -> Vec<String> {
     let stems = keys.iter().filter_map(|key| key.strip_suffix(PENDING));
     stems.map(|stem| format!("{stem}.json")).collect()
@@ -277,7 +286,7 @@ impl Descriptor {
         loaded.map_err(|error| self.failed(error))
     }
 
-    /// Loads the list of packs from the manifest `name`.
+    /// Loads the list of a partition's backed-up data objects (packs) from the manifest `name`.
     async fn stored(&self, data: &dyn Store, name: &str) -> Result<Stored, ArchiveError> {
         let manifest = self.manifest(data, name).await?;
         let entries = manifest.all_entries(data).await;
@@ -356,7 +365,9 @@ impl Archive {
             .map(drop)
     }
 
-    /// Like [`Self::verify`], but applies `exclusions` and returns the backup's contents.
+    /// Reads a whole backup and verifies the digests, leaving out the topics and damaged objects
+    /// that `exclusions` allows. Returns the backup's metadata and the stored data of each
+    /// partition.
     pub(super) async fn read_verified(
         &self,
         backup: &Descriptor,
@@ -445,7 +456,7 @@ impl Archive {
 // === impl StateReader ===
 
 impl StateReader<'_> {
-    /// Returns the next line, or `None` at the end of an intact file.
+    /// Returns the next line of the backup's state file, or `None` at the end of an intact file.
     pub(super) async fn next_line(&mut self) -> Result<Option<Line>, ArchiveError> {
         let backup = self.backup;
         let length = loop {

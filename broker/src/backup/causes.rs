@@ -14,13 +14,17 @@ use mainstem_record::{Offset, PartitionId, PartitionIndex, ProducerId, TopicId};
 
 use super::cut::PartitionCut;
 
-/// Follows the transactions in `__consumer_offsets`.
+/// Finds the committed transactions that a backup must add, because an included transaction
+/// consumed their records or follows them. The dependencies come from the transactional offset
+/// commits in `__consumer_offsets`.
 #[derive(Default)]
 pub(super) struct Causes {
     open: BTreeMap<(PartitionId, ProducerId), Vec<Sent>>,
-    /// The finished transactions, by partition and first offset.
+    /// The records that each finished transaction wrote to `__consumer_offsets`, by partition and
+    /// first offset.
     ended: BTreeMap<(PartitionId, Offset), Vec<Sent>>,
-    /// The commits that the backup does not include so far, each with the transactional id.
+    /// The committed transactions that the backup does not include so far, each with the
+    /// transactional id.
     left_out: Vec<(String, CommitSpans)>,
 }
 
@@ -33,7 +37,8 @@ struct Sent {
     read: Option<(String, PartitionIndex, Offset)>,
 }
 
-/// Adds a commit to the cut.
+/// Extends a backup's end in each partition to include one committed transaction, whose offsets are
+/// `spans`.
 pub(super) fn hold(cuts: &mut BTreeMap<PartitionId, PartitionCut>, spans: CommitSpans) {
     for (id, span) in spans {
         let cut = cuts.entry(id).or_insert(PartitionCut::EMPTY);
@@ -42,7 +47,8 @@ pub(super) fn hold(cuts: &mut BTreeMap<PartitionId, PartitionCut>, spans: Commit
 }
 
 impl Causes {
-    /// Applies the next record of a partition.
+    /// Tracks the next record of a partition of `__consumer_offsets`, collecting the offset commits
+    /// of each transaction.
     pub(super) fn apply(&mut self, id: PartitionId, record: &ReplayRecord<'_>) {
         match record.batch {
             BatchKind::Plain => {}
@@ -62,13 +68,15 @@ impl Causes {
         }
     }
 
-    /// Forgets the finished transactions, which lie below the cut.
+    /// Forgets the finished transactions of `__consumer_offsets`, which the backup includes anyway
+    /// because they lie below its end.
     pub(super) fn forget_ended(&mut self) {
         self.ended.clear();
     }
 
-    /// Takes the commits of one more window, and adds to `cuts` each commit on which an included
-    /// commit directly depends. Returns whether any commit was added.
+    /// Takes the transactions that committed in one more observation `window`, and extends the
+    /// backup's ends `cuts` by each committed transaction on which an included one directly
+    /// depends. Returns whether any transaction was added.
     pub(super) fn add(
         &mut self,
         window: Vec<(String, CommitSpans)>,

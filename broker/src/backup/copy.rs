@@ -34,59 +34,68 @@ use super::{
     source::{Lookup, Source},
 };
 
-/// The size at which a pack is full. A pack is built in memory.
+/// The size at which a pack, which is one object of a partition's backed-up batches, is full. A
+/// pack is built in memory.
 const PACK_BYTES: usize = 32 << 20;
-/// The maximum number of offsets in a pack, and in a gap between two packs that a restore joins. A
-/// segment can span twice as many.
+/// The maximum number of offsets in one backup object (pack), and in a gap between two packs that a
+/// restore joins. A segment can span twice as many.
 pub(super) const PACK_OFFSETS_MAX: i64 = (1 << 31) - 1;
-/// The number of packs after which a manifest is written. An interrupted backup resumes from that
-/// manifest.
+/// The number of data objects (packs) that a backup uploads for a partition before writing a
+/// manifest that lists them. An interrupted backup resumes from that manifest.
 const PACKS_PER_MANIFEST: usize = 4;
 
-/// The tag of offsets that were never compacted.
+/// The source tag of a backup object (pack) whose offsets were never compacted. The tag is mixed
+/// into the pack's segment id, and tells a later backup whether the pack can be reused.
 const UNCOMPACTED: u128 = 0;
-/// The tag of a pack that is never reused, because the pack may lack a transaction that commits
-/// later.
+/// The source tag of a backup object (pack) that later backups must not reuse, because the pack may
+/// lack a transaction that commits later.
 const PROVISIONAL: u128 = u128::MAX;
-/// The tag of the batch that follows corrupt records, in offsets that were never compacted. Each
-/// backup checks the corrupt records again.
+/// The source tag of a backup object (pack) that begins after corrupt records, in offsets that were
+/// never compacted. The tag makes each later backup check whether the corrupt records have been
+/// repaired.
 const BEHIND_CORRUPT: u128 = u128::MAX - 1;
 
-/// The context that all partitions of one round share.
+/// Copies the records of partitions to the backup's object store, during one pass over all
+/// partitions.
 pub(super) struct Copier<'a> {
     pub(super) core: &'a Arc<Core>,
     pub(super) data: &'a dyn Store,
     pub(super) throttle: &'a Throttle,
     pub(super) job: &'a Job,
-    /// Set once a pack has been stored.
+    /// Set once this backup attempt has uploaded an object with records (a pack).
     pub(super) has_packs: &'a AtomicBool,
-    /// The metadata from before the cut.
+    /// The cluster metadata from before the backup chose its end offsets, against which later
+    /// compactions are detected.
     pub(super) before: &'a Image,
-    /// Only the first round replaces outdated packs. A later round keeps the first round's packs,
-    /// regardless of compaction since.
+    /// True in the backup's first pass over the partitions, which alone replaces the outdated
+    /// objects of earlier backups. A later pass keeps the first pass's objects, regardless of
+    /// compaction since.
     pub(super) is_first_round: bool,
 }
 
-/// The result of copying one partition.
+/// The result of copying one partition's records into a backup.
 pub(super) struct Copied {
     pub(super) id: PartitionId,
-    /// `None` if the partition has no records.
+    /// The key of the manifest that lists the partition's objects in the backup. `None` if the
+    /// partition has no records.
     pub(super) manifest: Option<Key>,
     pub(super) packs: usize,
     pub(super) bytes: u64,
-    /// True if the topic was deleted, or a compaction may have removed an unread record in favour
-    /// of a record above the cut.
+    /// True if the backup must be repeated with later end offsets, because the topic was deleted,
+    /// or a compaction may have removed an uncopied record in favour of one beyond the backup's
+    /// end.
     pub(super) needs_later_cut: bool,
     /// The offset ranges that were left out because the records are corrupt.
     pub(super) corrupt: Vec<Range<Offset>>,
 }
 
-/// A pack that is being filled.
+/// A backup object that is being filled in memory with consecutive batches of one partition.
 struct Pack {
     tag: u128,
     base: Offset,
     end: Offset,
-    /// The pack's leader epoch. Like a segment, each pack has a distinct epoch.
+    /// The leader epoch that is stamped on the batches of this backup object. Like a segment, each
+    /// such object has a distinct epoch.
     epoch: LeaderEpoch,
     max_timestamp: TimestampMs,
     batches: Vec<u8>,
@@ -114,8 +123,9 @@ fn tag_at(record: Option<&PartitionRecord>, offset: Offset) -> u128 {
     compacted.map_or(UNCOMPACTED, |segment| segment.id.0.as_u128())
 }
 
-/// Returns the number of trailing small packs to merge by copying again. Like the carry in a binary
-/// counter, merging keeps the number of small packs logarithmic in the number of backups.
+/// Returns the number of small objects (packs) at the end of a partition's backup to merge by
+/// copying their records again. Like the carry in a binary counter, merging keeps the number of
+/// small packs logarithmic in the number of backups.
 fn small_at_end(entries: &[Entry]) -> usize {
     let mut count = 0;
     let mut bytes = 0;
@@ -166,8 +176,8 @@ impl Pack {
 // === impl Copier ===
 
 impl Copier<'_> {
-    /// Copies one partition up to `cut`. `listing` lists the partition's existing objects in the
-    /// store.
+    /// Copies one partition into the backup up to the end `cut`, reusing the objects of earlier
+    /// backups where possible. `listing` lists the partition's existing objects in the store.
     pub(super) async fn partition(
         &self,
         id: PartitionId,
@@ -260,8 +270,9 @@ impl Copier<'_> {
         })
     }
 
-    /// Loads the newest manifest, even of an unfinished backup, and returns the key, the log start
-    /// and the entries.
+    /// Loads a partition's newest manifest from the backup store, even of an unfinished backup.
+    /// Returns the manifest's key, the log start and the listed objects, or `None` if there is no
+    /// sound manifest.
     async fn newest(
         &self,
         listing: &Listing,
@@ -281,7 +292,8 @@ impl Copier<'_> {
         }
     }
 
-    /// Keeps the entries from the log start up to the first entry that must be copied again.
+    /// Trims `entries`, a partition's objects from earlier backups, to those that this backup can
+    /// reuse: from the log start up to the first object that must be copied again.
     fn keep_reusable(
         &self,
         entries: &mut Vec<Entry>,
@@ -307,8 +319,9 @@ impl Copier<'_> {
         entries.truncate(count);
     }
 
-    /// Drops the trailing small packs if there are new records to merge in. The packs are kept if
-    /// the same records have become corrupt in the log.
+    /// Drops the small objects at the end of a partition's earlier backup from `entries`, so that
+    /// their records are copied again and merged with new ones. The objects are kept if there are
+    /// no new records, or if the same records have become corrupt in the log.
     async fn drop_small_if_sound(
         &self,
         id: PartitionId,
@@ -331,8 +344,9 @@ impl Copier<'_> {
         Ok(())
     }
 
-    /// Returns the corrupt ranges between reused packs. If a range has been repaired, all packs
-    /// from that range on are dropped.
+    /// Returns the offset ranges between a partition's reused backup objects that are still corrupt
+    /// in the log. If a range has been repaired, all objects from that range on are dropped from
+    /// `entries` and copied again.
     async fn still_corrupt(
         &self,
         id: PartitionId,
@@ -356,8 +370,9 @@ impl Copier<'_> {
         Ok(corrupt)
     }
 
-    /// Whether the partition still has the pack's last batch. An unclean recovery may have lost the
-    /// batch, or a rollback to a snapshot may have put other records at the same offsets.
+    /// Whether the partition's log still has the last batch of the backup object `entry`, so that
+    /// the object may be reused. An unclean recovery may have lost the batch, or a rollback to a
+    /// snapshot may have put other records at the same offsets.
     async fn is_in_log(
         &self,
         id: PartitionId,

@@ -29,16 +29,16 @@ use super::{
     records::{Entry, read_page},
 };
 
-/// The time limit for trying windows and waiting for commits.
+/// The longest time that a backup tries to find end offsets at which every transaction is whole.
 const CUT_WAIT_MAX: Duration = Duration::from_secs(60);
-/// The polling interval while a commit's markers are being written.
+/// The interval at which a backup polls for a decided transaction's commit markers to be written.
 const COMMIT_PAUSE: Duration = Duration::from_millis(5);
 
 /// The end of a backup in all partitions.
 pub(super) struct Cut {
-    /// The cut of each partition. A partition without an entry had no records.
+    /// The backup's end in each partition. A partition without an entry had no records.
     pub(super) partitions: BTreeMap<PartitionId, PartitionCut>,
-    /// The offsets that groups have committed.
+    /// The consumer groups' committed offsets that are consistent with the backup's end.
     pub(super) offsets: Vec<Chunk>,
 }
 
@@ -49,23 +49,25 @@ pub(super) struct PartitionCut {
     pub(super) stable: Offset,
     /// The backup holds the commits whose markers are below this offset.
     pub(super) committed: Offset,
-    /// Further commits that the backup holds, each as the offset of the first record and the offset
-    /// after the last.
+    /// The committed transactions that the backup holds although their markers lie beyond
+    /// `committed`, each as the offset of the first record and the offset after the last.
     pub(super) late: BTreeMap<Offset, Offset>,
 }
 
-/// An internal topic that is repeatedly read up to the current end.
+/// A backup's reader of an internal topic, which remembers its position in each partition and
+/// repeatedly reads up to the current end.
 #[derive(Clone)]
 struct Followed {
     name: &'static str,
     next: BTreeMap<PartitionId, Offset>,
 }
 
-/// The committed offsets as of one position in each partition.
+/// Collects the consumer groups' committed offsets for a backup, by replaying `__consumer_offsets`.
 #[derive(Default)]
 struct Offsets {
     newest: BTreeMap<PartitionIndex, Newest>,
-    /// The first offset of each open transaction.
+    /// The first offset of each open transaction in `__consumer_offsets`, by partition and
+    /// producer.
     open: BTreeMap<(PartitionId, ProducerId), Offset>,
     causes: Causes,
 }
@@ -73,7 +75,8 @@ struct Offsets {
 // === impl Cut ===
 
 impl Cut {
-    /// Takes a cut that covers everything acknowledged or committed before the call.
+    /// Chooses a backup's end offset in every partition, so that each transaction is included whole
+    /// or not at all. The ends cover everything acknowledged or committed before the call.
     pub(super) async fn take(core: &Arc<Core>) -> Result<Self, BackupError> {
         let mut deadline = None;
         loop {
@@ -83,8 +86,9 @@ impl Cut {
         }
     }
 
-    /// Tries to take a cut. Returns `None` if a compaction may have hidden records of a window, or
-    /// a further window has failed.
+    /// Makes one attempt to choose a backup's end offsets so that no transaction is split. Returns
+    /// `None` if the attempt must be repeated, because compaction may have hidden transaction or
+    /// offset records, or because the partitions of a concurrent commit could not be determined.
     async fn attempt(
         core: &Arc<Core>,
         deadline: &mut Option<Duration>,
@@ -193,14 +197,14 @@ async fn ends(core: &Arc<Core>) -> Result<BTreeMap<PartitionId, PartitionCut>, B
 // === impl PartitionCut ===
 
 impl PartitionCut {
-    /// The cut of a partition without records.
+    /// The backup's end in a partition without records.
     pub(super) const EMPTY: Self = Self {
         stable: Offset::ZERO,
         committed: Offset::ZERO,
         late: BTreeMap::new(),
     };
 
-    /// Returns the offset from which the backup holds no records.
+    /// Returns the offset from which the backup holds no records of the partition.
     pub(super) fn end(&self) -> Offset {
         self.late
             .values()
@@ -217,7 +221,8 @@ impl Followed {
         Self { name, next }
     }
 
-    /// Passes the new records to `each`, including at least all records committed before the call.
+    /// Passes the internal topic's records since the last call to `each`, including at least all
+    /// records committed before this call.
     async fn read(
         &mut self,
         core: &Arc<Core>,
@@ -245,8 +250,9 @@ impl Followed {
         Ok(())
     }
 
-    /// Waits until every commit that was decided before the call has completed, and returns the
-    /// result of [`Commits::finish`].
+    /// Waits until every transaction whose commit was decided before the call has completed.
+    /// Returns the transactions that committed since [`Commits::begin`], each with its offsets, or
+    /// `None` if those are not all known.
     async fn close_window(
         &mut self,
         core: &Arc<Core>,
@@ -278,8 +284,9 @@ impl Followed {
 // === impl Offsets ===
 
 impl Offsets {
-    /// Applies a record of `__consumer_offsets`. If `cuts` is given, the record lies above the cut,
-    /// and counts only as part of a late commit.
+    /// Applies a record of `__consumer_offsets` to the group offsets of a backup. If `cuts` is
+    /// given, the record lies beyond the backup's end, and counts only if the backup includes the
+    /// record's transaction.
     fn apply(
         &mut self,
         id: PartitionId,

@@ -27,7 +27,8 @@ pub(super) enum BackupError {
     Metadata(#[from] ProposeError),
     #[error(transparent)]
     Route(#[from] RouteConflict),
-    /// Another part of the broker has rejected a request, with its own code.
+    /// Another part of the broker has rejected a request that the backup or restore made. The error
+    /// keeps its own code.
     #[error("{}", .0.message)]
     Rejected(#[from] TopicError),
     #[error("partition {partition} is unavailable; try again later: {cause}")]
@@ -35,7 +36,8 @@ pub(super) enum BackupError {
         partition: PartitionName,
         cause: Box<dyn std::error::Error + Send + Sync>,
     },
-    /// A partition of an internal topic is corrupt, so a retry cannot read the partition either.
+    /// The backup cannot read a partition of an internal topic because the partition is corrupt, so
+    /// a retry would not help.
     #[error(
         "partition {0} is corrupt, and `mainstem cluster health` names the file; put a sound copy of \
          that file back, or restore a backup into a new cluster"
@@ -161,7 +163,7 @@ pub(super) enum Ambiguity {
     Incomplete { newest: Uuid, complete: Uuid },
 }
 
-/// The evidence that a cluster is not empty.
+/// The evidence that a cluster is not empty, and so cannot be restored into.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ClusterUse {
     #[error("it has been restored")]

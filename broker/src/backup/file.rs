@@ -5,29 +5,31 @@ use serde::{Deserialize, Serialize};
 
 use super::{Catalog, Chunk};
 
-/// The format that this build writes and reads.
+/// The format version of backup files that this build writes and reads.
 const FORMAT: u32 = 1;
-/// The maximum size of a line, equal to the largest request that a node accepts.
+/// The maximum size of one JSON line of a backup file, equal to the largest request that a node
+/// accepts.
 pub const LINE_BYTES_MAX: u64 = 64 << 20;
 
-/// One line of the file.
+/// One JSON line of a backup file.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Line {
-    /// The first line, with the format version.
+    /// The first line of a backup file, with the format version.
     MainstemBackup(u32),
-    /// Records of an internal topic.
+    /// A line of a backup file with records of an internal topic, such as users, offsets or MQTT
+    /// sessions.
     Records(Chunk),
-    /// The metadata.
+    /// The line of a backup file with the cluster's metadata: topics, configs, routes and ACLs.
     Catalog(Box<Catalog>),
-    /// The last line, with the checksum.
+    /// The last line of a backup file, with the checksum of all earlier lines.
     Crc32c(u32),
 }
 
-/// Encodes or decodes the lines of one file, in order.
+/// Encodes or decodes the lines of one backup file in order, and keeps the running checksum.
 #[derive(Default)]
 pub struct Lines {
-    /// `None` before the first line.
+    /// The CRC-32C of the backup file's lines so far. `None` before the first line.
     crc: Option<u32>,
 }
 
@@ -36,7 +38,7 @@ pub(super) fn newer_format(format: u32) -> String {
 }
 
 impl Line {
-    /// The first line of every file.
+    /// The first line of every backup file, with the current format version.
     pub const FIRST: Self = Self::MainstemBackup(FORMAT);
 }
 

@@ -32,18 +32,19 @@ const PAUSE: &str = "remote.log.copy.disable";
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RestoreFrom {
-    /// The URL of the store.
+    /// The URL of the object store that holds the backup to restore.
     pub from: String,
     /// The id of the backup, or `None` for the newest.
     #[serde(default)]
     pub backup: Option<Uuid>,
-    /// As [`Begin::resume`].
+    /// True to continue an unfinished restore of the same backup, as [`Begin::resume`] does.
     #[serde(default)]
     pub resume: bool,
-    /// As [`Begin::without_tier`]. Needed only for topics whose records are not in the backup.
+    /// True to restore tiered topics without tiering, as [`Begin::without_tier`] does. Needed only
+    /// for topics whose records are not in the backup.
     #[serde(default)]
     pub without_tier: bool,
-    /// The topics to create without records.
+    /// The topics that the restore creates without their records.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub skip_topics: BTreeSet<String>,
     /// Whether the records of corrupt objects are left out, instead of failing the restore.
@@ -52,8 +53,9 @@ pub struct RestoreFrom {
 }
 
 impl Stored {
-    /// Converts the packs to segments. Each segment begins at the end of the previous segment,
-    /// unless the gap between the two is too large.
+    /// Describes a partition's backup objects as the sealed segments that a restore creates. Each
+    /// segment begins at the end of the previous segment, unless the gap between the two is too
+    /// large.
     pub(super) fn segments(&self, by: BrokerId, level: FeatureLevel) -> Vec<RestoredSegment> {
         let marks_gaps = self.is_partial && level >= FeatureLevel::V4;
         let mut previous = self.log_start;
@@ -194,8 +196,8 @@ impl Broker {
         Ok(restored)
     }
 
-    /// Fails unless the topics that an interrupted restore created refer to the same packs as this
-    /// restore.
+    /// Fails unless the topics that an interrupted restore created refer to the same backup objects
+    /// as this resumed restore would load.
     fn check_same_records(
         &self,
         catalog: &Catalog,
@@ -234,8 +236,9 @@ impl Broker {
         Ok(())
     }
 
-    /// Pauses the tiering of the topics that are restored with records, if this node can tier.
-    /// Returns whether the records of every tiered topic are in the backup or in the tier store.
+    /// Adjusts the backup's tiered topics for a restore: tiering is paused for those that are
+    /// restored with records, if this node can tier. Returns whether the records of every tiered
+    /// topic are in the backup or in the tier store.
     fn adapt_tiering(
         &self,
         catalog: &mut Catalog,
@@ -304,8 +307,8 @@ impl Broker {
         loaded.try_collect::<Vec<()>>().await.map(drop)
     }
 
-    /// Returns the segment that a pack must still be loaded into. Returns `None` if a broker has
-    /// the segment, or retention or compaction has removed the segment.
+    /// Returns the segment that the backup object `entry` must still be restored into. Returns
+    /// `None` if a broker has the segment, or retention or compaction has removed the segment.
     fn lacking(&self, id: PartitionId, entry: &Entry) -> Option<SegmentRecord> {
         let image = self.core.image();
         let segments = &image.partition(id)?.segments;

@@ -30,11 +30,13 @@ use super::{
     writer::disputed_sequence,
 };
 
-/// The delay before retrying a failed deletion of the lock.
+/// The delay before retrying a failed deletion of the lock object in the backup store.
 const RELEASE_PAUSE: Duration = Duration::from_secs(5);
-/// The number of deletions between two checks of the lock.
+/// The number of objects that pruning deletes before checking again that this node still holds the
+/// backup store's lock.
 const DELETIONS_PER_CHECK: usize = 100;
-/// The prefix of the notices that data is being deleted.
+/// The key prefix of the marker objects that say that a node has begun to delete unneeded backup
+/// data.
 const NOTICES: &str = "backups/pruning/";
 
 /// The right to write and delete this cluster's backups in one store.
@@ -50,7 +52,7 @@ fn prefix_of(prefix: &str, member: Member) -> String {
 }
 
 impl<'a> Lock<'a> {
-    /// Creates a lock that is not held yet.
+    /// Creates this node's handle on the lock of a backup store. The lock is not acquired yet.
     pub(super) fn new(core: &'a Arc<Core>, archive: &'a Archive) -> Self {
         let prefix = format!("backups/locks/{}/", core.image().cluster_id);
         let key = format!("{}{}", prefix_of(&prefix, core.me()), core.env.random_u64());
@@ -83,7 +85,7 @@ impl<'a> Lock<'a> {
         Ok(())
     }
 
-    /// Fails unless the lock is still held.
+    /// Fails unless this node's lock object still exists in the backup store.
     async fn check(&self) -> Result<(), BackupError> {
         let found = self.archive.store.get(&self.key, 0..1).await;
         found.map(drop).map_err(BackupError::LockLost)
@@ -104,7 +106,8 @@ impl<'a> Lock<'a> {
         self.check().await
     }
 
-    /// Deletes the lock object, retrying in the background if the store is down.
+    /// Releases the backup store's lock by deleting the lock object, retrying in the background if
+    /// the store is down.
     pub(super) async fn release(self) {
         let store = self.archive.store.clone();
         let key = self.key;
@@ -123,7 +126,8 @@ impl<'a> Lock<'a> {
         });
     }
 
-    /// Finishes the deletions that an earlier holder began. Must run before a backup.
+    /// Finishes deleting the unneeded backup data that an earlier holder of the store's lock began
+    /// to delete. Must run before a backup.
     pub(super) async fn finish_pruning(&self) -> Result<(), BackupError> {
         let prefix = format!("{NOTICES}{}/", self.core.image().cluster_id);
         let notices = keys(&*self.archive.store, &prefix).await?;
@@ -143,9 +147,9 @@ impl<'a> Lock<'a> {
         Ok(last + u64::from(is_numbered))
     }
 
-    /// Deletes the leftovers of a failed attempt: the backup files, and all unneeded packs unless
-    /// `has_added_packs` is set. The next attempt would reuse the packs, but the packs may be what
-    /// fills the store.
+    /// Deletes the leftovers of a failed backup attempt: the state files `states`, and all unneeded
+    /// data objects (packs) unless `has_added_packs` is set. The next attempt would reuse the
+    /// packs, but the packs may be what fills the store.
     pub(super) async fn clean_up(
         &self,
         states: &[String],

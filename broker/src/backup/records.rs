@@ -17,16 +17,17 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use super::{BackupError, MissingRange, cut::PartitionCut, source::Source, unavailable};
 use crate::Broker;
 
-/// The size at which a chunk is full.
+/// The bytes of an internal topic's keys and values at which one line of a backup file is full.
 const CHUNK_BYTES: usize = 256 << 10;
-/// The timeout for reading one page.
+/// The timeout for reading one page of an internal topic's records for a backup.
 const PAGE_WAIT_MAX: Duration = Duration::from_secs(20);
 
 /// An internal topic that a backup covers. The variants are in the order of the restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Store {
-    /// Users, which sessions and retained messages refer to.
+    /// The internal topic of users, which is restored first because sessions and retained messages
+    /// refer to users.
     Users,
     /// Committed offsets of groups, and the ids of Kafka's share groups.
     Offsets,
@@ -49,10 +50,11 @@ pub enum Store {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Blob(pub(super) Vec<u8>);
 
-/// Consecutive records of one partition.
+/// A page of consecutive records from one partition of an internal topic, read for a backup.
 #[derive(Serialize, Deserialize)]
 pub struct Page {
-    /// The number of partitions of the topic, or 0 if the topic does not exist.
+    /// The number of partitions of the internal topic that the page was read from, or 0 if the
+    /// topic does not exist.
     pub partitions: i32,
     /// The offset of the next page, or `None` at the end of the log.
     pub next: Option<i64>,
@@ -67,14 +69,16 @@ pub(super) enum Entry {
     Marker(i64, bool),
 }
 
-/// The newest value of each key of one partition.
+/// Reduces the records of one partition of an internal topic to the newest committed value of each
+/// key, for a backup.
 #[derive(Default)]
 pub struct Newest {
     values: BTreeMap<Blob, Blob>,
     pending: BTreeMap<i64, BTreeMap<Blob, Option<Blob>>>,
 }
 
-/// Records of one partition that are restored together.
+/// A batch of keys and values from one partition of an internal topic, which forms one line of a
+/// backup file and is restored at once.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Chunk {
@@ -99,7 +103,7 @@ impl<'de> Deserialize<'de> for Blob {
 // === impl Store ===
 
 impl Store {
-    /// The stores that every backup has, in the order of the restore.
+    /// The internal topics that every backup has, in the order of the restore.
     pub const ALL: [Self; 4] = [Self::Users, Self::Offsets, Self::Sessions, Self::Retained];
 
     pub(super) fn topic_name(self) -> &'static str {
@@ -114,7 +118,7 @@ impl Store {
         }
     }
 
-    /// Builds the missing range that covers a whole partition.
+    /// Describes a whole partition of this internal topic as a range that is missing from a backup.
     pub(super) fn missing(self, core: &Arc<Core>, partition: i32) -> MissingRange {
         let topic = InternalTopic::find(core, self.topic_name());
         let id = topic.map(|topic| topic.partition_id(PartitionIndex(partition)));
@@ -206,7 +210,8 @@ impl Newest {
         };
     }
 
-    /// Splits the partition's values into the chunks of a backup.
+    /// Splits the newest values of a partition of the internal topic `store` into batches, each of
+    /// which becomes one line of a backup file.
     pub fn into_chunks(mut self, store: Store, partition: i32) -> Vec<Chunk> {
         let mut records: Vec<(Blob, Blob)> = Vec::new();
         if store == Store::Sessions {
@@ -355,7 +360,8 @@ async fn is_corrupt(core: &Arc<Core>, id: PartitionId, from: Offset) -> bool {
     matches!(found, Ok(Some(_)))
 }
 
-/// Like [`InternalTopic::read_page`], with a timeout.
+/// Passes one page of an internal topic's records to `each`, and returns the next offset, or `None`
+/// at the end. Fails after a timeout, or if the partition is corrupt.
 pub(super) async fn read_page(
     topic: &InternalTopic,
     index: PartitionIndex,

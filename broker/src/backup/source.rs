@@ -12,29 +12,30 @@ use mainstem_record::{
 
 use super::{BackupError, RETRY_BACKOFF, cut::PartitionCut, unavailable};
 
-/// The size of one read.
+/// The maximum bytes that a backup reads from a partition's log at once.
 const READ_BYTES: usize = 1 << 20;
-/// The longest wait for an unreadable partition, as during a failover.
+/// The longest time that a backup waits for an unreadable partition, as during a failover.
 const READ_WAIT_MAX: Duration = Duration::from_secs(60);
 
 pub(super) type Batch = (BatchHeader, Bytes);
 
-/// A reader of a partition's batches up to a cut. The reader omits markers, and transactions that
-/// the backup does not include.
+/// Reads a partition's batches for a backup, up to the backup's end. The reader omits transaction
+/// markers, and transactions that the backup does not include.
 pub(super) struct Source<'a> {
     core: &'a Arc<Core>,
     id: PartitionId,
     cut: &'a PartitionCut,
     reader: Option<Reader>,
     next: Offset,
-    /// The included transactions above the last stable offset. Maps the producer and first offset
-    /// to an offset after the last record.
+    /// The transactions above the last stable offset that the backup includes. Maps the producer
+    /// and first offset to an offset after the last record.
     held: BTreeMap<(ProducerId, Offset), Offset>,
-    /// The ranges skipped because no replica is intact, in ascending order.
+    /// The offset ranges that the backup has skipped because no replica is intact, in ascending
+    /// order.
     pub(super) corrupt: Vec<Range<Offset>>,
 }
 
-/// The reason why a read returned nothing.
+/// The reason why a backup's read of a partition returned no records.
 #[derive(Debug, thiserror::Error)]
 enum Unread {
     #[error(transparent)]
@@ -45,7 +46,7 @@ enum Unread {
     NotYet(Offset),
 }
 
-/// The result of looking up one batch.
+/// The result of looking up the batch at one offset of a partition's log, for a backup.
 pub(super) enum Lookup {
     Found(Batch),
     Corrupt,
@@ -83,7 +84,8 @@ impl<'a> Source<'a> {
             .map_or(Lookup::Absent, Lookup::Found))
     }
 
-    /// Reads `offsets`. Returns the corrupt ranges, and whether there is any readable record.
+    /// Reads a range of a partition to check its health for a backup. Returns the corrupt ranges
+    /// within `offsets`, and whether there is any readable record.
     pub(super) async fn probe(
         core: &'a Arc<Core>,
         id: PartitionId,
@@ -101,8 +103,8 @@ impl<'a> Source<'a> {
         Ok((source.corrupt, has_records))
     }
 
-    /// Opens a reader at `from`, after finding the included transactions above the last stable
-    /// offset.
+    /// Opens a reader of a partition's batches for a backup, starting at `from`. The call first
+    /// finds the transactions above the last stable offset that the backup includes.
     pub(super) async fn open(
         core: &'a Arc<Core>,
         id: PartitionId,
@@ -134,7 +136,7 @@ impl<'a> Source<'a> {
         Ok(source)
     }
 
-    /// Returns the next batches, or `None` at the cut.
+    /// Returns the partition's next batches to back up, or `None` at the backup's end.
     pub(super) async fn next_batches(&mut self) -> Result<Option<Vec<Batch>>, BackupError> {
         let stable = self.cut.stable;
         let end = self.cut.end();
@@ -156,8 +158,9 @@ impl<'a> Source<'a> {
         Ok(Some(batches))
     }
 
-    /// Clips a batch to `offsets`. Repacking may have merged a batch across the cut, or across the
-    /// end of the records that are already copied.
+    /// Removes the records outside `offsets` from a batch that is being backed up. Repacking may
+    /// have merged a batch across the backup's end, or across the end of the records that are
+    /// already copied.
     fn confine(&self, batch: &mut Batch, offsets: &Range<Offset>) -> Result<(), BackupError> {
         let (header, bytes) = batch;
         let is_within = offsets.start <= header.base_offset && header.next_offset() <= offsets.end;

@@ -27,14 +27,15 @@ use super::{
 };
 use crate::Broker;
 
-/// The maximum number of rounds in one backup. Each round is shorter than the previous one.
+/// The maximum number of passes that one backup makes over the partitions when compaction
+/// interferes. Each pass is shorter than the previous one.
 const ROUNDS_MAX: usize = 20;
-/// The maximum number of packs per topic. A restore lists all of a topic's packs in one metadata
-/// command.
+/// The maximum number of data objects (packs) per topic in a backup. A restore lists all of a
+/// topic's packs in one metadata command.
 pub(super) const TOPIC_PACKS_MAX: usize = 30_000;
 
-/// The number of corrupt ranges per partition that are listed individually. One further range
-/// covers the rest.
+/// The number of corrupt offset ranges per partition that a backup lists individually. One further
+/// range covers the rest.
 const NAMED_RANGES_MAX: usize = 16;
 
 /// The options of a backup.
@@ -46,19 +47,21 @@ pub(super) struct Wanted {
     pub(super) takes_over: bool,
 }
 
-/// The objects that an attempt has put into the store.
+/// The objects that a backup attempt has put into the store, which are cleaned up if the attempt
+/// fails.
 #[derive(Default)]
 struct Written {
-    /// The keys of the backup files that the attempt has begun.
+    /// The object keys of the state files that the backup attempt has begun to upload.
     states: Vec<String>,
     has_packs: AtomicBool,
 }
 
-/// A backup file during the upload.
+/// Uploads a backup's state file, which holds the metadata, users, sessions and offsets, line by
+/// line.
 struct StateWriter {
     upload: Box<dyn Upload>,
     lines: Lines,
-    /// The corrupt partitions of internal topics, which are missing from the file.
+    /// The corrupt partitions of internal topics, which are missing from the backup's state file.
     missing: Vec<MissingRange>,
 }
 
@@ -69,7 +72,8 @@ impl StateWriter {
     }
 }
 
-/// Fails unless a restore can create every topic.
+/// Fails if a topic has more data objects in the backup than a restore can list in one metadata
+/// command.
 fn check_size(catalog: &Catalog, copied: &[Copied]) -> Result<(), BackupError> {
     let mut packs: BTreeMap<TopicId, usize> = BTreeMap::new();
     for partition in copied {
@@ -229,8 +233,9 @@ impl Broker {
         Err(BackupError::Overtaken)
     }
 
-    /// Writes the records that must not be ahead of the cut, such as session cursors and the start
-    /// offsets of share groups.
+    /// Begins the upload of a backup's state file, and writes the internal records that must not be
+    /// ahead of the backup's end offsets, such as session cursors and the start offsets of share
+    /// groups.
     ///
     /// A corrupt partition is left out entirely, because an intact record may hold a value that a
     /// corrupt record has replaced or deleted. The users are never left out, because nobody could

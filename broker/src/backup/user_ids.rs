@@ -7,14 +7,15 @@ use mainstem_broker_security::{UserId, Users};
 
 use super::{Chunk, Store};
 
-/// The user ids that occur in a backup.
+/// Collects the user ids that occur in a backup, to find the records that belong to a removed user
+/// of the same name.
 #[derive(Default)]
 pub struct UserIds {
     /// The highest id of each user name. A lower id belongs to a removed user.
     highest: BTreeMap<String, i64>,
-    /// The users whose record has no id.
+    /// The names of the users whose record in the backup has no user id.
     without_id: BTreeSet<String>,
-    /// The stored users that retained messages name.
+    /// The names of the stored users that have published the backup's retained messages.
     publishers: BTreeSet<String>,
 }
 

@@ -22,24 +22,29 @@ use uuid::Uuid;
 
 use super::{Archive, BackupError};
 
-/// The maximum number of processes that the store lists.
+/// The maximum number of broker processes that the backup store remembers as having written
+/// backups, for detecting a cloned machine.
 const PROCESSES_MAX: usize = 32;
 const OBJECT_BYTES_MAX: u64 = 4096;
 
-/// The warning of a backup or a restore during a dispute.
+/// The warning of a backup or a restore while two machines with the same cluster id compete for the
+/// store.
 pub(super) const DISPUTE_WARNING: &str = "two machines with this cluster's id have used this store, so the \
     newer backups may hold a clone's data; `mainstem backup list` shows all, and \
     `mainstem backup --to URL --take-over` at the original settles the dispute";
 
-/// The contents of `backups/writers/<cluster>.json`.
+/// The object `backups/writers/<cluster>.json`, which identifies the machine that may write a
+/// cluster id's backups.
 #[derive(Default, Serialize, Deserialize)]
 struct WriterObject {
     token: Uuid,
-    /// The registrations of the brokers that have written, oldest first.
+    /// The registration ids of the broker processes that have written backups to the store, oldest
+    /// first.
     processes: Vec<Uuid>,
 }
 
-/// This cluster's relation to the backups under the cluster's id.
+/// Whether this cluster or another machine with the same cluster id is the writer of the backups in
+/// a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Standing {
     /// This cluster wrote the backups, or there are none.
@@ -50,7 +55,8 @@ pub(super) enum Standing {
     Foreign,
 }
 
-/// Reads and replaces the token in one store.
+/// Reads and replaces the token in a backup store that identifies which machine may write a cluster
+/// id's backups.
 pub(super) struct Writer<'a> {
     core: &'a Arc<Core>,
     archive: &'a Archive,
@@ -78,7 +84,8 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Stores the sequence of the newest backup, unless a dispute is recorded already.
+    /// Records in the store that two machines compete for this cluster id's backups, which protects
+    /// the existing backups from pruning. Does nothing if that is recorded already.
     async fn record_dispute(&self) -> Result<(), BackupError> {
         let cluster_id = self.core.image().cluster_id.clone();
         if disputed_sequence(self.archive, &cluster_id)
@@ -94,8 +101,9 @@ impl<'a> Writer<'a> {
         Ok(self.archive.store.put(&key, text.into()).await?)
     }
 
-    /// Replaces the token. The caller must hold the store's lock. Without `takes_over`, fails like
-    /// [`Self::check`].
+    /// Makes this cluster the writer of its backups in the store, by replacing the writer's token.
+    /// The caller must hold the store's lock. Without `takes_over`, fails if another machine is the
+    /// writer.
     pub(super) async fn claim(&self, takes_over: bool) -> Result<(), BackupError> {
         if self.core.image().feature_level < FeatureLevel::V4 {
             return Ok(());
@@ -180,7 +188,9 @@ fn dispute_key(cluster_id: &str) -> String {
     format!("backups/disputes/{cluster_id}")
 }
 
-/// The sequence up to which a dispute protects a cluster's backups; `None` without a dispute.
+/// Returns the sequence number up to which a cluster's backups must not be pruned, because two
+/// machines with that cluster id have competed for the store. Returns `None` without such a
+/// dispute.
 pub(super) async fn disputed_sequence(
     archive: &Archive,
     cluster_id: &str,

@@ -13,8 +13,8 @@ use super::{
     topics::sealed_bytes,
 };
 
-/// The maximum number of partitions in one request. The response must fit in one call between
-/// nodes.
+/// The maximum number of partitions whose end offsets are requested from a leader at once. The
+/// response must fit in one call between nodes.
 const REQUEST_PARTITIONS_MAX: usize = 50_000;
 
 /// The offsets of a partition, as reported by the leader.
@@ -30,13 +30,13 @@ pub(crate) struct Bounds {
     pub(super) bytes: Option<u64>,
 }
 
-/// The bounds by partition. A partition is missing if there is no leader, or the leader did not
-/// respond.
+/// The start and end offsets of partitions, as reported by the leaders. A partition is missing if
+/// there is no leader, or the leader did not respond.
 pub(super) type Ends = BTreeMap<PartitionId, Bounds>;
 
 impl Bounds {
-    /// Resolves `origin` for a reader that stops at `end`. Returns `None` for a time, which needs a
-    /// search.
+    /// Converts `origin`, such as earliest or latest, to an offset within the partition, for a
+    /// reader that stops at `end`. Returns `None` for a time, which needs a search.
     pub(super) fn place(&self, origin: Origin, end: Offset) -> Option<Offset> {
         match origin {
             Origin::Earliest => Some(self.start),
@@ -71,7 +71,8 @@ impl Operator {
         found.collect()
     }
 
-    /// Like [`Bounds::place`], but also resolves a time. Returns `None` if the search fails.
+    /// Converts `origin` to an offset within a partition, for a reader that stops at `end`. A time
+    /// is looked up at the leader. Returns `None` if that lookup fails.
     pub(super) async fn locate(
         &self,
         id: PartitionId,

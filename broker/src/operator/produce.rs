@@ -34,28 +34,30 @@ use super::{
 const BATCH_BYTES: usize = 1 << 20;
 /// The maximum size of a record, which must fit in a call between nodes as base64.
 const RECORD_BYTES_MAX: usize = 11 << 20;
-/// A longer topic name is rejected before errors and audit events copy the name. No Kafka string is
-/// longer.
+/// The maximum bytes of a topic name in a produce request. A longer name is rejected before errors
+/// and audit events copy the name. No Kafka string is longer.
 const NAME_BYTES_MAX: usize = 32 << 10;
 /// The maximum overhead of a record's length, timestamp and offset in a batch.
 const RECORD_FRAME_BYTES: usize = 16;
 /// The number of partitions that are appended to concurrently.
 const CONCURRENCY: usize = 16;
-/// The time for which a batch is retried.
+/// The time for which the admin API retries appending a produced batch that is known not to be
+/// stored.
 const RETRY_WAIT: Duration = Duration::from_secs(15);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// A leader's response to a batch.
+/// A partition leader's response to a batch that the admin API produces.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Appended {
     At(Offset),
-    /// Nothing is stored, for a reason that may be temporary.
+    /// The produced batch is not stored, for the given reason, which may be temporary, so the
+    /// append can be retried.
     NotYet(String),
 }
 
 struct Batch {
     bytes: Bytes,
-    /// The index of each record in the request.
+    /// The index of each of the batch's records in the operator's produce request.
     places: Vec<usize>,
 }
 
@@ -189,7 +191,8 @@ impl Operator {
         Ok(topic)
     }
 
-    /// Builds the batches of each partition. All batches are validated before any is sent.
+    /// Partitions the records of a produce request, and builds the record batches of each
+    /// partition. All batches are validated before any is sent.
     async fn plan(
         &self,
         topic: &Topic,

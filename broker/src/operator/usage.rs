@@ -12,20 +12,21 @@ use super::{
     rpc::{Answer, Request},
 };
 
-/// The sampling interval. Samples are taken at whole minutes, so that the samples of all nodes can
-/// be added up.
+/// The interval at which a node samples its resource usage. Samples are taken at whole minutes, so
+/// that the samples of all nodes can be added up.
 const SAMPLE_MS: i64 = 60_000;
-/// Enough samples for 24 hours of differences, in about 200 KiB.
+/// The maximum number of usage samples that a node keeps: enough for 24 hours of differences, in
+/// about 200 KiB.
 const SAMPLES_MAX: usize = 24 * 60 + 1;
 /// The shortest period over which CPU use is averaged, once the node has run that long.
 const CPU_SPAN_MS_MIN: i64 = 10_000;
 
-/// The samples of this node.
+/// This node's history of resource usage and client traffic, sampled every minute for 24 hours.
 #[derive(Default)]
 pub(super) struct History {
-    /// The samples, oldest first.
+    /// The node's usage samples, oldest first.
     samples: Mutex<VecDeque<NodeSample>>,
-    /// Updates the metrics of the process.
+    /// The callback that updates the process's CPU and memory metrics before a sample is taken.
     refresh: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
 
@@ -67,8 +68,8 @@ impl History {
 }
 
 impl Operator {
-    /// Takes a sample now and then every minute, until the node stops. `refresh` updates the metrics of
-    /// the process, which the broker cannot read itself.
+    /// Samples the node's resource usage now and then every minute, until the node stops. `refresh`
+    /// updates the metrics of the process, which the broker cannot read itself.
     pub fn keep_history(&self, refresh: Box<dyn Fn() + Send + Sync>) {
         if self.0.history.refresh.set(refresh).is_err() {
             return;
@@ -96,7 +97,8 @@ impl Operator {
         self.reports(Request::Usage, ask).await
     }
 
-    /// Returns the samples of every broker and gateway, sorted by node and time.
+    /// Returns the per-minute resource usage samples of every broker and gateway, sorted by node
+    /// and time.
     pub async fn history(&self) -> Reports<NodeSample> {
         let ask = |answer| match answer {
             Answer::History(samples) => Some(samples),

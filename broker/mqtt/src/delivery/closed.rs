@@ -21,7 +21,8 @@ use parking_lot::Mutex;
 
 use super::Deliverer;
 
-/// The closures that this node has seen.
+/// The first MQTT topic levels that this node has seen diverted to the overflow topic, because the
+/// level's Kafka topic is closed to MQTT.
 #[derive(Default)]
 pub(crate) struct ClosedLevels {
     /// The wall time at which a level was last reopened. No earlier closure has later messages.
@@ -66,7 +67,8 @@ impl Deliverer {
         }
     }
 
-    /// Notes that `levels` are open again.
+    /// Records that the Kafka topics of these first MQTT `levels` accept MQTT publishes again, and
+    /// forgets the levels' start offsets in the overflow topic.
     pub(crate) fn note_reopened(&self, levels: &[String]) {
         if levels.is_empty() {
             return;

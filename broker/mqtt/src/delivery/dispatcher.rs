@@ -22,16 +22,19 @@ use tokio_util::sync::CancellationToken;
 use super::{Deliverer, horizon::Horizon};
 use crate::limits::{FOLLOW_READ_BYTES, RETRY_PAUSE, ROUND_DELIVERIES, WAKEUP_WAIT};
 
-/// The subscribers of a node, as seen by the dispatchers.
+/// The MQTT subscribers of a node, as seen by the dispatchers that read each partition's new
+/// records.
 pub(crate) trait Fanout: Send + Sync {
-    /// Creates the working memory of one dispatcher.
+    /// Creates the buffers in which one dispatcher matches records against subscriptions and
+    /// collects the deliveries.
     fn new_round(&self) -> Box<dyn Round>;
 }
 
-/// The messages that a dispatcher hands over at once, by subscriber.
+/// A bounded batch of deliveries, grouped by MQTT subscriber, that a dispatcher first collects and
+/// then pushes to the subscribers' queues.
 pub(crate) trait Round: Send {
-    /// Matches the records of `chunk` from `from` on until the round is full. Returns the offset at
-    /// which matching stopped.
+    /// Matches the records of `chunk` against the subscriptions, starting at `from`, until the
+    /// round holds enough deliveries. Returns the offset of the first record that was not matched.
     fn plan(&mut self, scan: &Scan<'_>, chunk: &Chunk, from: Offset) -> Offset;
 
     /// Pushes the planned messages to the followers, and returns the number of messages. Each woken
@@ -39,17 +42,19 @@ pub(crate) trait Round: Send {
     fn hand_over(&mut self, image: &Image, tail: &TailPosition, wakeup: &Wakeup) -> usize;
 }
 
-/// A token that a connection holds from being woken by a dispatcher until running.
+/// A token that a subscriber's connection holds from being woken by a dispatcher until running. The
+/// dispatcher waits for the tokens to be dropped before delivering more.
 pub(crate) type Wakeup = mpsc::Sender<()>;
 
-/// A record that is being matched. The message is created for the first subscriber, and shared by
-/// all.
+/// A log record that is being matched against subscriptions. The MQTT message is decoded for the
+/// first matching subscriber, and shared by all.
 pub(crate) struct MatchedRecord<'a> {
     pub(crate) scanned: &'a Scanned<'a>,
     message: Option<Arc<Message>>,
 }
 
-/// The task that reads the tail of one partition.
+/// The task that reads the new records of one partition once, and pushes them to all matching MQTT
+/// subscribers of this node.
 pub(super) struct Dispatcher {
     deliverer: Arc<Deliverer>,
     topic_name: String,
@@ -62,20 +67,23 @@ pub(super) struct Dispatcher {
     woken: Woken,
 }
 
-/// The connections that were woken since the dispatcher's last wait.
+/// The subscriber connections that a dispatcher has woken since last waiting for woken connections
+/// to run.
 struct Woken {
-    /// The number of messages that were handed over since the last wait.
+    /// The number of messages that the dispatcher has pushed to subscribers since last waiting for
+    /// the subscribers to run.
     deliveries: usize,
     wakeup: Wakeup,
-    /// Nothing is sent: the channel closes when the last [`Wakeup`] is dropped.
+    /// Signals that all woken connections have run. Nothing is sent: the channel closes when the
+    /// last [`Wakeup`] is dropped.
     all_ran: mpsc::Receiver<()>,
 }
 
 /// The reason why a dispatcher stops using a reader.
 enum FollowEnd {
-    /// The partition has no follower left, or is deleted.
+    /// The dispatcher ends, because the partition has no subscriber left or is deleted.
     Over,
-    /// The partition's replicas have moved.
+    /// The partition's replicas have moved, so the dispatcher opens a new reader.
     Moved,
 }
 
@@ -209,7 +217,9 @@ impl Dispatcher {
         }
     }
 
-    /// Dispatches the result of a read. Continues with false if the read is to be repeated.
+    /// Delivers the records of a log read to subscribers, or handles the read's error. Returns
+    /// `Continue(false)` if the read must be repeated, and `Break` if the reader is no longer
+    /// usable.
     async fn handle(
         &mut self,
         reader: &Reader,
@@ -247,7 +257,8 @@ impl Dispatcher {
         ControlFlow::Continue(true)
     }
 
-    /// Skips to `to`, and counts the offsets in between as lost.
+    /// Moves the dispatcher forward to offset `to`, and counts the skipped records as lost to
+    /// subscribers.
     fn pass(&self, to: Offset, why: Lost) {
         let gap = self.tail.done()..to;
         self.deliverer

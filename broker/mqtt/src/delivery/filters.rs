@@ -11,15 +11,18 @@ use mainstem_metadata::{Image, Topic};
 use super::Deliverer;
 use crate::limits::INDEXED_FILTERS_MAX;
 
-/// The filters of one follower, prepared for reads.
+/// The MQTT topic filters of one subscriber, prepared so that log reads can skip other records by
+/// the log's topic index.
 #[derive(Debug, Default)]
 pub(crate) struct ReadFilters {
-    /// The labels to look up. `None` if the filters match everything, or are too many to look up.
+    /// The filters to look up in the log's index of MQTT topics. `None` if the filters match
+    /// everything, or are too many to look up.
     labels: Option<LabelFilters>,
-    /// The first levels that have a filter `LEVEL/#`.
+    /// The first MQTT topic levels for which the subscriber has the filter `LEVEL/#`, and so needs
+    /// every record of that level's Kafka topic.
     whole_levels: Vec<Box<str>>,
-    /// True if a filter may match the alias of a presence record. The alias is not the record's
-    /// label.
+    /// True if a filter may match the `$SYS` alias of a presence record. The log indexes such a
+    /// record only under the main MQTT topic.
     may_match_alias: bool,
 }
 
@@ -43,7 +46,8 @@ impl ReadFilters {
         }
     }
 
-    /// The labels to look up in a topic. `None` if every record is to be read.
+    /// Returns the filters to look up in the log's index when reading the Kafka `topic`. Returns
+    /// `None` if every record must be read.
     pub(crate) fn labels(&self, topic: &Topic) -> Option<&LabelFilters> {
         let is_whole = self.whole_levels.iter().any(|level| **level == *topic.name);
         let needs_all = is_whole || (self.may_match_alias && topic.is_presence());
@@ -54,7 +58,7 @@ impl ReadFilters {
 // === impl Deliverer ===
 
 impl Deliverer {
-    /// Whether subscribers may see a topic's records.
+    /// Whether MQTT subscribers may get the records of a Kafka topic.
     pub(crate) fn is_readable(&self, topic: &Topic) -> bool {
         mainstem_broker_mqtt_base::is_readable(&self.core, topic)
     }

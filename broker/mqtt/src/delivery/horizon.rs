@@ -10,9 +10,11 @@ use prometheus::IntGauge;
 
 use super::Deliverer;
 
-/// The end of a partition as a dispatcher last saw it.
+/// The offset up to which a dispatcher may deliver a partition to MQTT subscribers, and the count
+/// of records that open transactions hold back.
 pub(super) struct Horizon {
-    /// The offset at which delivery stops.
+    /// The offset at which MQTT delivery stops: the last stable offset, or the high watermark with
+    /// `read_uncommitted`.
     end: Offset,
     /// The number of offsets between `end` and the high watermark, which is this partition's share
     /// of `gauge`.

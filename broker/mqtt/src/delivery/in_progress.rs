@@ -10,7 +10,7 @@ use std::sync::Arc;
 use mainstem_broker_core::codec::{Reader, Writer};
 use mainstem_record::{Offset, PartitionId, ProducerId};
 
-/// One open transaction in one partition.
+/// A Kafka transaction that was open in a partition when an MQTT subscription began.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct OpenTransaction {
     pub(crate) partition: PartitionId,
@@ -21,7 +21,8 @@ pub(crate) struct OpenTransaction {
     pub(crate) end: Offset,
 }
 
-/// The open transactions of one subscription, sorted. Cheap to clone.
+/// The Kafka transactions that were open when an MQTT subscription began, and that the subscriber
+/// gets whole. Sorted, and cheap to clone.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct InProgress(Arc<[OpenTransaction]>);
 
@@ -38,8 +39,9 @@ impl InProgress {
         size_of_val(&*self.0)
     }
 
-    /// Whether a record at or above the start is withheld. `producer` is the producer of the
-    /// record's transaction, if there is one.
+    /// Whether a record is hidden from the subscriber, because the record predates the subscription
+    /// and belongs to no transaction that was open then. `offset` is at or above the subscription's
+    /// start. `producer` is the producer of the record's transaction, if there is one.
     pub(crate) fn excludes(
         &self,
         partition: PartitionId,
@@ -58,16 +60,17 @@ impl InProgress {
             })
     }
 
-    /// Returns the transactions that still matter, because `position` has not reached their
-    /// partition's `end`.
+    /// Returns the open transactions that still affect delivery, because the subscriber's
+    /// `position` is below the end that the partition had when the subscription began.
     pub(crate) fn unpassed(&self, position: impl Fn(PartitionId) -> Option<Offset>) -> Self {
         let is_left =
             |open: &OpenTransaction| position(open.partition).is_none_or(|at| at < open.end);
         Self::new(self.0.iter().copied().filter(is_left).collect())
     }
 
-    /// Writes the transactions as the last part of a record. An empty set writes nothing, and the
-    /// set is always empty below feature level 3.
+    /// Appends the open transactions to the encoding of a stored subscription or share group, as
+    /// the last field. An empty set writes nothing, and the set is always empty below feature level
+    /// 3.
     pub(crate) fn write(&self, writer: &mut Writer) {
         if self.0.is_empty() {
             return;

@@ -12,10 +12,12 @@ use crate::limits::CATCH_UP_READ_BYTES;
 
 /// The longest time that a node may take to learn of a record that another node has delivered.
 const KNOWN_AFTER: Duration = Duration::from_secs(3);
-/// The pause between two checks for such a record.
+/// The pause between two checks whether this node has learned of a record that another node has
+/// already delivered.
 const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(25);
 
-/// The message of a record, or the reason why the log no longer has the record.
+/// The result of reading an MQTT message again by offset: the message, or the reason why the log no
+/// longer has the record.
 pub(crate) type Reread = Result<Arc<Message>, Lost>;
 
 impl Deliverer {

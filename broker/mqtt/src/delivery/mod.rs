@@ -63,7 +63,8 @@ impl Deliverer {
         }
     }
 
-    /// Waits briefly for the subscriptions to follow the current rules, if security is on.
+    /// Waits briefly until subscriptions have been checked against the current ACLs, so that
+    /// delivery sees new grants. Returns at once without security.
     pub(crate) async fn until_granted(&self) {
         if let Some(rules) = &self.rules {
             rules.until_granted().await;

@@ -18,18 +18,21 @@ use tokio_util::sync::DropGuard;
 
 use super::{Deliverer, dispatcher::Dispatcher};
 
-/// The running dispatchers of a node.
+/// The registry of a node's running dispatchers. Each dispatcher pushes the new records of one
+/// partition to MQTT subscribers.
 #[derive(Default)]
 pub(crate) struct Dispatchers(Mutex<DispatcherRegistry>);
 
 #[derive(Default)]
 struct DispatcherRegistry {
     partitions: BTreeMap<PartitionId, Weak<RunningDispatcher>>,
-    /// The newest tails of each topic.
+    /// The dispatchers' positions in the partitions of each Kafka topic. An entry is replaced when
+    /// the topic gains a dispatcher.
     topics: HashMap<TopicId, Weak<TopicTails>>,
 }
 
-/// Keeps the dispatcher of a partition running.
+/// A handle on the task that pushes a partition's new records to MQTT subscribers. Dropping the
+/// handle stops the task.
 pub(crate) struct RunningDispatcher {
     pub(crate) tail: Arc<TailPosition>,
     /// The offset at which the dispatcher began.
@@ -38,7 +41,7 @@ pub(crate) struct RunningDispatcher {
     _stop: DropGuard,
 }
 
-/// A topic that a subscriber begins to follow.
+/// A Kafka topic with running dispatchers, which an MQTT subscriber is about to follow.
 pub(crate) struct OpenTopic<'a> {
     pub(crate) tails: Arc<TopicTails>,
     core: &'a Arc<Core>,
@@ -77,8 +80,9 @@ impl Dispatchers {
 // === impl Deliverer ===
 
 impl Deliverer {
-    /// Ensures a dispatcher for each partition of `topic` that can be read now. The dispatchers run
-    /// as long as the tails are followed.
+    /// Starts a dispatcher for each readable partition of `topic` that lacks one, so that an MQTT
+    /// subscriber can follow the topic. The dispatchers run as long as a subscriber holds the
+    /// returned tails.
     pub(crate) fn open(self: &Arc<Self>, topic: &Topic) -> OpenTopic<'_> {
         let known = self
             .dispatchers
@@ -99,7 +103,8 @@ impl Deliverer {
         }
     }
 
-    /// Returns the tails of a topic, starting the dispatchers that are missing.
+    /// Returns the dispatchers' positions in all partitions of a Kafka topic, after starting the
+    /// dispatchers that are missing.
     fn open_partitions(self: &Arc<Self>, topic: &Topic) -> Arc<TopicTails> {
         let readers = partitions_of(topic).map(|id| self.core.reader(id).ok());
         let ends: Vec<_> = readers.map(|reader| Some(reader?.ends())).collect();
@@ -117,8 +122,9 @@ impl Deliverer {
         })
     }
 
-    /// Builds new tails for `count` partitions. Running dispatchers are reused, and one is started
-    /// for each other partition that has `ends`.
+    /// Builds and registers the list of dispatcher positions for the first `count` partitions of a
+    /// topic. Running dispatchers are reused, and one is started for each other partition that has
+    /// `ends`.
     fn start_dispatchers(
         self: &Arc<Self>,
         registry: &mut DispatcherRegistry,

@@ -3,31 +3,35 @@
 use mainstem_broker_core::{LoginRights, LoginRule};
 use serde::{Deserialize, Serialize};
 
-/// The rights that have come with a login.
+/// The MQTT permissions that a login service or token granted to a client, as the admin API shows
+/// them.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ShownRights {
     /// True if the login may use every MQTT topic that no stored Deny covers.
     pub is_superuser: bool,
-    /// The roles whose stored ACLs apply.
+    /// The roles that the login gave the client. The stored ACLs of these roles apply to the
+    /// client.
     pub roles: Vec<String>,
-    /// The login's own rules. The first matching rule decides.
+    /// The publish and subscribe rules that came with the client's login. The first matching rule
+    /// decides.
     pub acl: Vec<ShownRule>,
-    /// True if a request that no rule matches is denied.
+    /// True if a publish or subscription that none of the login's rules matches is denied.
     pub denies_rest: bool,
 }
 
 /// A rule in the form in which a login service sends it.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ShownRule {
-    /// `allow` or `deny`.
+    /// The effect of a login's access rule: `allow` or `deny`.
     pub permission: String,
-    /// `publish`, `subscribe` or `all`.
+    /// The MQTT operation that a login's access rule applies to: `publish`, `subscribe` or `all`.
     pub action: String,
     /// The topic filter, with placeholders unexpanded.
     pub topic: String,
     /// The QoS levels that the rule applies to.
     pub qos: Vec<u8>,
-    /// The RETAIN flag that a publish must have to match. `None` matches both values.
+    /// The RETAIN flag that a publish must have to match this access rule. `None` matches both
+    /// values.
     pub retain: Option<bool>,
 }
 

@@ -9,14 +9,16 @@ use prometheus::{IntGaugeVec, Opts};
 
 use super::sessions::{Scope, SessionAdmin};
 
-/// The pause between two passes over the sessions.
+/// The pause between two scans of all sessions for the gauge of the longest backlog.
 const PASS_PAUSE: Duration = Duration::from_secs(10);
-/// A pass works for about this long at a time, and then pauses.
+/// The time for which the scan for the longest session backlog works before pausing.
 const SLICE: Duration = Duration::from_millis(1);
-/// The pause after each slice, which limits a pass to about 2% of a thread.
+/// The pause between two bursts of the scan for the longest session backlog, which limits the scan
+/// to about 2% of a thread.
 const SLICE_PAUSE: Duration = Duration::from_millis(50);
 
-/// Registers the gauge and starts refreshing it.
+/// Registers the gauge of the longest MQTT session backlog, and starts the task that refreshes the
+/// gauge.
 pub(crate) fn start(admin: &Arc<SessionAdmin>) -> Result<(), prometheus::Error> {
     let options = Opts::new(
         "mainstem_mqtt_session_backlog_records_max",

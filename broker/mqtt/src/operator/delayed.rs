@@ -21,15 +21,16 @@ use super::{
 };
 use crate::mqtt_api::{Cancelled, Delayed};
 
-/// The number of messages that are examined or cancelled at once.
+/// The number of delayed messages that a listing or a cancellation handles before yielding.
 const STEP: usize = 1_000;
-/// The time after which a cancellation by filter stops and reports that more is left.
+/// The time after which cancelling the delayed messages of a topic filter stops, and reports that
+/// more are left.
 const CANCEL_FOR: std::time::Duration = std::time::Duration::from_secs(5);
 
 const INCOMPLETE: &str = "some delayed messages are not loaded";
 
-/// Also rejects a filter with the `$delayed/` prefix, which would match nothing and suggest that no
-/// message is waiting.
+/// Validates an MQTT topic filter for selecting delayed messages. A filter with the `$delayed/`
+/// prefix is rejected too, because it would match nothing and suggest that no message is waiting.
 fn check_filter(filter: &str) -> Result<(), Error> {
     if filter.starts_with("$delayed/") {
         let text = "give the filter without $delayed/SECONDS/";
@@ -200,7 +201,8 @@ impl MqttAdmin {
         rights.is_none_or(|rights| rights.may_write(name, parts.router.planned_route(&image, name)))
     }
 
-    /// Asks the leaders to cancel `ids`, and adds the outcome to `done`.
+    /// Asks the leaders of `__mqtt_delayed` to cancel the delayed messages `ids`, and adds the
+    /// counts to `done`.
     async fn cancel_all(&self, ids: Vec<Id>, done: &mut Cancelled) -> Result<(), Error> {
         let request = Request::CancelDelayed(ids.iter().map(Id::to_string).collect());
         let answers = self.ask_all(request).await.of(|answer| match answer {
@@ -234,7 +236,8 @@ impl MqttAdmin {
         Ok(())
     }
 
-    /// Runs this node's part of a cancellation.
+    /// Cancels the delayed messages among `ids` whose partitions this node leads, and answers with
+    /// the counts.
     pub(super) async fn cancel_here(&self, ids: &[String]) -> Result<Answer, Error> {
         let ids: Result<Vec<Id>, Error> = ids.iter().map(|id| parse_id(id)).collect();
         let outcome = self.0.delayed.cancel(&ids?).await;

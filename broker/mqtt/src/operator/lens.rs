@@ -13,7 +13,8 @@ use mainstem_record::{PartitionId, RecordView};
 use super::{AdminParts, MqttAdmin, check_filter};
 use crate::mqtt_api::MqttView;
 
-/// The routes and a caller's rights at one moment.
+/// Shows Kafka records to an operator as the MQTT messages that a subscriber would get. The lens
+/// holds a snapshot of the routes and of the operator's rights.
 pub struct Lens {
     parts: Arc<AdminParts>,
     image: Arc<Image>,
@@ -68,7 +69,7 @@ impl Lens {
         Ok(topics.cloned().collect())
     }
 
-    /// Whether subscribers get records of a topic.
+    /// Whether MQTT subscribers may get the records of a Kafka topic.
     pub fn shows(&self, topic: &Topic) -> bool {
         is_readable(&self.parts.core, topic)
     }

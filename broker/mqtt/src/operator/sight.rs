@@ -13,7 +13,8 @@ use crate::mqtt_api::{Event, Session};
 /// The text that a trace shows in place of a hidden field.
 const HIDDEN: &str = "(hidden)";
 
-/// A caller's rights and the routes at one moment.
+/// Decides which MQTT topics and filters an operator may see in listings and traces, from a
+/// snapshot of the operator's rights and the routes.
 pub(super) struct VisibleTopics<'a> {
     parts: &'a AdminParts,
     image: Arc<Image>,

@@ -21,15 +21,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::mqtt_api::{Event, EventKind, TracedMessage};
 
-/// The traces that a node keeps at a time.
+/// The maximum number of client packet traces that a node keeps at a time.
 const TRACES_MAX: usize = 16;
 /// The events that a node keeps of one trace.
 const EVENTS_MAX: usize = 10_000;
 /// The limit on the estimated memory of one trace's events.
 const EVENT_BYTES_MAX: usize = 4 << 20;
-/// The bytes that are kept of a payload or of a value.
+/// The maximum bytes of a payload or field value that a packet trace keeps.
 const VALUE_BYTES_MAX: usize = 256;
-/// The fields, and the properties of a message, that are kept of one packet.
+/// The maximum number of fields, and of message properties, that a trace keeps of one packet.
 const FIELDS_MAX: usize = 64;
 /// A trace that is not read for this long is removed.
 const UNREAD_MAX: Duration = Duration::from_secs(30);
@@ -39,12 +39,14 @@ const UNREAD_MAX: Duration = Duration::from_secs(30);
 pub struct Tracer {
     env: Env,
     node: i32,
-    /// The [`bit`] of each traced client id, so that other clients rarely take the lock.
+    /// A 64-bit filter with one hashed [`bit`] set for each traced client id, so that untraced
+    /// clients rarely take the lock.
     mask: AtomicU64,
     traces: Mutex<BTreeMap<String, Ring>>,
 }
 
-/// The details that a connection reports of one event. Long values are truncated.
+/// The packet type, fields and message that a connection reports for one event of a client trace.
+/// Long values are truncated.
 #[derive(Debug, Default)]
 pub struct Traced {
     packet: Option<&'static str>,
@@ -57,19 +59,20 @@ pub struct Traced {
 pub(crate) struct Definition {
     pub(super) id: String,
     pub(super) client_id: String,
-    /// The time left to record.
+    /// The time for which the packet trace goes on recording.
     pub(super) remaining: Duration,
 }
 
-/// The read position in the ring of each node.
+/// A reader's position in a packet trace: for each node id, the next event in that node's ring
+/// buffer.
 pub(super) type Cursor = BTreeMap<i32, Position>;
 
-/// The identity of a ring, and the number of the next event in that ring. The identity changes when
-/// a node restarts.
+/// A read position in one node's ring buffer of trace events: the buffer's identity, and the number
+/// of the next event. The identity changes when the node restarts.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Position(u64, u64);
 
-/// The events that one node has recorded since a position.
+/// The trace events that one node has recorded since a reader's position, with the next position.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Recorded {
     pub(super) events: Vec<Event>,
@@ -82,7 +85,7 @@ struct Ring {
     client_id: String,
     ends_at: Duration,
     read_at: Duration,
-    /// The number of the first event.
+    /// The sequence number of the oldest trace event that is still in the ring buffer.
     first: u64,
     events: VecDeque<Event>,
     bytes: usize,
@@ -140,7 +143,8 @@ impl Traced {
         self
     }
 
-    /// Sets the message, whose payload only a reader of `topic` sees.
+    /// Attaches a PUBLISH's topic and payload to the traced packet. Only operators who may read
+    /// `topic` see the payload.
     pub fn message(&mut self, topic: &str, payload: &[u8]) -> &mut Self {
         self.message = Some(TracedMessage {
             topic: topic.to_owned(),

@@ -19,8 +19,8 @@ use super::{
 };
 use crate::mqtt_api::{Branch, Retained};
 
-/// The minimum budget of seeks for one page. Each seek examines a bounded number of expired or
-/// hidden topics.
+/// The number of seeks in the retained index that one page of the topic tree may always use. A
+/// large page may use more. Each seek examines a bounded number of expired or hidden topics.
 const SEEKS_MIN: usize = 1_000;
 
 impl MqttAdmin {
@@ -77,8 +77,9 @@ impl MqttAdmin {
         })
     }
 
-    /// Returns the child that is or contains `topic`, and the topic after which to continue. The
-    /// child is `None` if it is listed elsewhere.
+    /// Returns the entry of the retained topic tree that is or contains `topic`, one level below
+    /// the parent, and the topic after which the listing continues. The entry is `None` if the
+    /// listing has it at another place.
     async fn branch(
         &self,
         sight: &VisibleTopics<'_>,

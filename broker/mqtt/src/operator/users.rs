@@ -12,10 +12,12 @@ use mainstem_env::BoxFuture;
 use super::MqttAdmin;
 use crate::mqtt_api::{Removal, UserRemoved};
 
-/// The longest time that the response to a removal waits for the count of withheld messages.
+/// The longest time that the response to a user's removal waits for the count of the user's
+/// retained messages that are now withheld.
 const COUNT_WAIT: Duration = Duration::from_secs(5);
 
-/// The topics of a user's retained messages.
+/// The MQTT topics on which a user who is being removed has retained messages, split into withheld
+/// and kept.
 #[derive(Default)]
 struct UserTopics {
     withheld: BTreeSet<Arc<str>>,
@@ -76,8 +78,9 @@ impl MqttAdmin {
         })
     }
 
-    /// Adds a user's retained messages to `topics`, and keeps the messages that `how` asks for.
-    /// Returns whether any message to keep was found.
+    /// Sorts the retained messages of a user who is being removed into `topics` as withheld or
+    /// kept. Unless `how` is a dry run, the kept messages are detached from the user. Returns
+    /// whether any message to keep was found.
     async fn visit_retained(
         &self,
         name: &str,

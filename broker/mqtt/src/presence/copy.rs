@@ -28,16 +28,20 @@ use crate::{
     },
 };
 
-/// The size at which a batch is full, in bytes.
+/// The size in bytes at which a batch of presence records is appended to `mqtt.presence`.
 const BATCH_BYTES: usize = 256 << 10;
-/// The pause after a read that has reached the end, in which the events of a busy node form one batch.
+/// The pause after the copy of presence events has caught up, so that the events of a busy node
+/// form one batch.
 const LINGER: Duration = Duration::from_millis(20);
-/// The interval at which the position is recorded, and connections of lost nodes are looked for.
+/// The interval at which the copy of presence events stores its position, and looks for the
+/// connections of lost nodes.
 const TICK: Duration = Duration::from_secs(1);
-/// The interval between searches for expired clients, unless the retention is shorter.
+/// The interval between searches for offline clients whose presence record has outlived the
+/// retention, unless the retention is shorter.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The reason why a term has ended.
+/// The error that stops a leader's copy of presence events to `mqtt.presence`, after which the copy
+/// starts over.
 #[derive(Debug, thiserror::Error)]
 enum Interrupted {
     #[error("{0}")]
@@ -46,7 +50,8 @@ enum Interrupted {
     Append(#[from] AppendError),
 }
 
-/// One unbroken leadership of a partition of `mqtt.presence`.
+/// The state of copying presence events into a partition of `mqtt.presence`, during one unbroken
+/// leadership of that partition.
 struct CopyTerm<'a> {
     reporter: &'a Reporter,
     core: &'a Arc<Core>,
@@ -54,15 +59,17 @@ struct CopyTerm<'a> {
     since: LeaderEpoch,
     source: PartitionId,
     ledger: Ledger,
-    /// The next offset of the source.
+    /// The next offset of `__mqtt_sessions` to read presence events from.
     next: Offset,
-    /// The source position that is worth recording. Only position records follow this offset.
+    /// The offset in `__mqtt_sessions` that the stored copy position should reach. Only the copy's
+    /// own position records follow this offset.
     worth_recording: Offset,
     next_tick: Duration,
     next_expiry: Duration,
 }
 
-/// Copies to a partition whenever this node leads the partition, until the partition is deleted.
+/// Copies presence events from `__mqtt_sessions` to a partition of `mqtt.presence` whenever this
+/// node leads that partition, until the partition is deleted.
 pub(super) async fn run(reporter: Arc<Reporter>, id: PartitionId) {
     let core = &reporter.core;
     let mut metadata = core.metadata.changes();
@@ -154,7 +161,8 @@ impl<'a> CopyTerm<'a> {
         }
     }
 
-    /// Fails once another node may have appended.
+    /// Fails once this node's leadership of the `mqtt.presence` partition was interrupted, because
+    /// another node may have appended.
     fn check(&self) -> Result<(), ErrorCode> {
         let image = self.core.image();
         let me = self.core.me();
@@ -196,7 +204,8 @@ impl<'a> CopyTerm<'a> {
         }
     }
 
-    /// Reads the target to the end, including the appends that an earlier term has left in flight.
+    /// Rebuilds each client's last presence record by reading the partition of `mqtt.presence` to
+    /// the end, including the appends that an earlier leadership has left in flight.
     async fn load(&mut self) -> Result<(), ErrorCode> {
         let core = self.core;
         let id = self.target.id();
@@ -233,9 +242,10 @@ impl<'a> CopyTerm<'a> {
         ControlFlow::Continue(())
     }
 
-    /// Finds the source offset at which the copy continues. The recorded position is ahead of the
-    /// target's stamps if compaction has removed the target's last records. Either position can lie
-    /// beyond the source's end if a power cut has taken unsynced records.
+    /// Finds the offset in `__mqtt_sessions` at which copying presence events continues. The
+    /// recorded position is ahead of the stamps in `mqtt.presence` if compaction has removed that
+    /// topic's last records. Either position can lie beyond the source's end if a power cut has
+    /// taken unsynced records.
     async fn find_position(&mut self) -> Result<(), ErrorCode> {
         let end = loop {
             if let Ok(end) = self.core.leader_end(self.source).await
@@ -258,7 +268,8 @@ impl<'a> CopyTerm<'a> {
         owners.wait_applied(self.source.index, end).await.is_ok()
     }
 
-    /// Copies the events of one read.
+    /// Reads `__mqtt_sessions` once, and appends the presence records that result to
+    /// `mqtt.presence`.
     async fn copy(&mut self, reader: &Reader) -> Result<(), Interrupted> {
         let core = self.core;
         let source = self.source;
@@ -306,7 +317,7 @@ impl<'a> CopyTerm<'a> {
         }
     }
 
-    /// Appends the ledger's output as one batch.
+    /// Appends the pending presence records to `mqtt.presence` as one durable batch.
     async fn append(&mut self) -> Result<(), Interrupted> {
         let outputs = self.ledger.take();
         if outputs.is_empty() {
@@ -385,9 +396,9 @@ impl<'a> CopyTerm<'a> {
         Ok(())
     }
 
-    /// Ends the connections that no event or claim will end. These belong to an incarnation that is
-    /// over, which may have had no claims, or to a fenced node whose sessions are stored as
-    /// offline.
+    /// Writes `disconnected` presence records for the connections of lost nodes, which no event or
+    /// claim will end. These belong to an incarnation that is over, which may have had no claims,
+    /// or to a fenced node whose sessions are stored as offline.
     async fn end_lost(&mut self, reader: &Reader) -> Result<(), Interrupted> {
         let core = self.core;
         let image = self.core.image();

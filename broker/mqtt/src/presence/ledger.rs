@@ -15,10 +15,11 @@ use crate::mqtt_api::{Presence, PresenceEvent};
 /// The disconnect reason of a connection whose node has not reported the end.
 const NODE_LOST: &str = "node_lost";
 
-/// The bytes that an offline client counts in addition to the client id.
+/// The estimated bytes, beyond the client id, that each offline client counts against
+/// `mqtt.presence.max.bytes`.
 const CLIENT_OVERHEAD_BYTES: usize = 64;
 
-/// A record that is to be appended.
+/// A client's presence record or tombstone that waits to be appended to `mqtt.presence`.
 #[derive(Debug)]
 pub(super) struct PresenceOutput {
     pub(super) client: String,
@@ -27,12 +28,13 @@ pub(super) struct PresenceOutput {
     pub(super) value: Option<Vec<u8>>,
 }
 
-/// The last record of a client.
+/// The state of a client's latest record in `mqtt.presence`.
 struct LastRecord {
     id: ConnectionId,
     /// The time of the append, in milliseconds since the Unix epoch.
     at_ms: i64,
-    /// The record, if the event is `connected`.
+    /// The client's `connected` presence record while the connection is open. `None` after a
+    /// disconnect.
     open: Option<Box<Presence>>,
 }
 
@@ -43,11 +45,12 @@ pub(super) struct Ledger {
     open: BTreeMap<Member, usize>,
     /// The bytes that the offline clients count against `mqtt.presence.max.bytes`.
     offline_bytes: usize,
-    /// The offset, and so the `seq`, of the next record.
+    /// The offset of the next record in the `mqtt.presence` partition, which is also that record's
+    /// `seq`.
     pub(super) next_seq: i64,
     outputs: Vec<PresenceOutput>,
     output_bytes: usize,
-    /// The value of `mqtt.emqx.reasons`.
+    /// True if presence records use EMQX's words for disconnect reasons (`mqtt.emqx.reasons`).
     has_emqx_reasons: bool,
 }
 
@@ -78,7 +81,8 @@ impl Ledger {
         }
     }
 
-    /// Loads a record that is already in the partition.
+    /// Notes a record that is already in `mqtt.presence` as the client's latest, without emitting a
+    /// record. A `value` of `None` is a tombstone.
     pub(super) fn load(
         &mut self,
         client: &str,
@@ -95,7 +99,8 @@ impl Ledger {
         self.set(client, last);
     }
 
-    /// Applies the next event of `__mqtt_sessions`.
+    /// Turns a connect or disconnect event from `__mqtt_sessions` into presence records. A repeated
+    /// event is skipped, and the client's earlier connection is closed first.
     pub(super) fn apply(&mut self, Event { id, record }: Event, now_ms: i64) {
         let last = self.clients.get(&record.clientid);
         let last = last.map(|last| (last.id, last.open.is_some()));
@@ -125,12 +130,13 @@ impl Ledger {
         }
     }
 
-    /// Ends the connection of a client whose node will not report the end.
+    /// Emits a `disconnected` presence record with the reason `node_lost`, for a client whose node
+    /// will not report the end.
     pub(super) fn lose(&mut self, client: &str, now_ms: i64) {
         self.close(client, NODE_LOST, now_ms, now_ms);
     }
 
-    /// Emits a tombstone for a client.
+    /// Emits a tombstone that removes a client from `mqtt.presence`.
     pub(super) fn forget(&mut self, client: String) {
         if let Some(LastRecord { id, .. }) = self.set(&client, None) {
             self.output(client, id, None);
@@ -174,7 +180,7 @@ impl Ledger {
         oldest.map(|(_, client)| client.clone()).collect()
     }
 
-    /// The size of the records that [`Ledger::take`] would return.
+    /// Returns the size in bytes of the presence records that wait to be appended.
     pub(super) fn output_bytes(&self) -> usize {
         self.output_bytes
     }
@@ -186,7 +192,8 @@ impl Ledger {
         std::mem::take(&mut self.outputs)
     }
 
-    /// Ends the open connection of a client, if it has one.
+    /// Emits a `disconnected` presence record for the client's open connection, if the client has
+    /// one.
     fn close(&mut self, client: &str, reason: &str, at_ms: i64, now_ms: i64) {
         let last = self.clients.get(client);
         if let Some((id, mut record)) = last.and_then(|last| Some((last.id, last.open.clone()?))) {

@@ -18,11 +18,12 @@ use uuid::Uuid;
 
 use crate::mqtt_api::{Presence, PresenceEvent};
 
-/// The key of events.
+/// The record key that all presence events in `__mqtt_sessions` share.
 pub(crate) const EVENT: &[u8] = &[12];
-/// The key of positions.
+/// The key of the record in `__mqtt_sessions` that says how far presence events are copied to
+/// `mqtt.presence`.
 pub(crate) const POSITION: &[u8] = &[13];
-/// The header of each record in `mqtt.presence`.
+/// The name of the header that holds the [`CopyStamp`] of each record in `mqtt.presence`.
 pub(super) const HEADER: &[u8] = b"mqtt.presence";
 
 const FORMAT: u8 = 1;
@@ -35,8 +36,8 @@ pub(crate) struct ConnectionId {
     pub(crate) number: u64,
 }
 
-/// The full state of a connection. The end event repeats the beginning, which may not have been
-/// stored.
+/// A presence event as stored in `__mqtt_sessions`: an MQTT connection has begun or ended. The end
+/// event repeats the details of the beginning, which may not have been stored.
 #[derive(Debug, Clone)]
 pub(crate) struct Event {
     pub(crate) id: ConnectionId,
@@ -46,9 +47,11 @@ pub(crate) struct Event {
 /// The header that lets the next leader of a partition of `mqtt.presence` resume the copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct CopyStamp {
-    /// The id of `__mqtt_sessions`, which differs after a restore.
+    /// The topic id of the `__mqtt_sessions` that the presence event was copied from. The id
+    /// differs after a restore.
     pub(super) source: TopicId,
-    /// The source offset at which the copy continues after this record's batch.
+    /// The offset in `__mqtt_sessions` at which copying presence events continues after this
+    /// record's batch.
     pub(super) next: Offset,
     pub(super) id: ConnectionId,
 }
@@ -74,7 +77,8 @@ pub(super) fn decode_position(value: &[u8]) -> Option<(TopicId, Offset)> {
 // === impl ConnectionId ===
 
 impl ConnectionId {
-    /// The id of a connection to another cluster, which belongs to no node.
+    /// The placeholder connection id of a presence record that was written by another cluster, and
+    /// so belongs to no node.
     pub(super) const FOREIGN: Self = Self {
         owner: Member {
             broker: BrokerId(-1),

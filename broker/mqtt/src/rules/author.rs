@@ -15,14 +15,16 @@ use mainstem_broker_security::{MqttRights, Subject};
 use super::Rules;
 use crate::limits::AUTHOR_RIGHTS_MAX;
 
-/// The compiled rights of recent publishers, by user and client id.
+/// A cache of the compiled ACL rights of the publishers of retained messages, by user and client
+/// id.
 #[derive(Default)]
 pub(super) struct AuthorRights(HashMap<(Principal, Arc<str>), Arc<MqttRights>>);
 
 // === impl Rules ===
 
 impl Rules {
-    /// Whether `author` may still write `topic`, the topic of the author's message.
+    /// Whether the publisher of a retained message still exists and may still write the MQTT
+    /// `topic`, which is stored in the Kafka topic `stored_in`.
     pub(super) fn may_retain(&self, author: &Author, topic: &str, stored_in: &str) -> bool {
         if !self.knows_users() {
             return false;

@@ -44,9 +44,11 @@ pub(crate) struct Rules {
     /// The author of the retained messages of anonymous clients.
     anonymous: Arc<User>,
     authors: Mutex<AuthorRights>,
-    /// The version of the rules that the subscriptions of online sessions follow.
+    /// The version of the ACLs that the subscriptions of all online sessions have been checked
+    /// against.
     granted: watch::Sender<u64>,
-    /// True from a timeout of the wait for grants until the subscriptions have caught up.
+    /// True if a wait for subscriptions to be checked against changed ACLs has timed out. Delivery
+    /// does not wait again until that check has finished.
     is_late: AtomicBool,
 }
 
@@ -90,7 +92,8 @@ impl Rules {
         is_current.unwrap_or(false)
     }
 
-    /// Records that the subscriptions of all online sessions follow this `version` of the rules.
+    /// Records that the subscriptions of all online sessions have been checked against this
+    /// `version` of the ACLs.
     pub(crate) fn set_granted(&self, version: u64) {
         self.granted.send_replace(version);
         if version == self.version() {
@@ -113,7 +116,7 @@ impl Rules {
         }
     }
 
-    /// Compiles the present rules of a caller.
+    /// Compiles the current ACLs into the MQTT rights of a caller.
     pub(crate) fn compile(&self, caller: &Caller) -> MqttRights {
         let mut subject = Subject::of(caller);
         // The address of an anonymous session is not stored.
@@ -125,7 +128,8 @@ impl Rules {
         }
     }
 
-    /// As [`Rules::compile`], for one kind of publish.
+    /// Compiles a caller's MQTT rights for publishes of one `kind`, that is one QoS and RETAIN
+    /// flag.
     pub(crate) fn compile_for(&self, caller: &Caller, kind: PublishKind) -> MqttRights {
         self.compile(caller).of_publishes(kind)
     }

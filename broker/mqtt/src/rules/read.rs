@@ -20,9 +20,10 @@ use super::Rules;
 /// The compiled rights of an online session.
 pub(crate) struct SessionRights {
     rights: Arc<MqttRights>,
-    /// True if the session's subscriptions, and so its share groups, follow these rights.
+    /// True if the session's subscriptions, and so its share group memberships, have been checked
+    /// against these rights.
     is_granted: bool,
-    /// The Kafka topic of the last checked message.
+    /// The cached Kafka topic of the last message that the session's ACL read check examined.
     last: Option<(TopicId, StoredIn)>,
 }
 
@@ -107,8 +108,8 @@ impl StoredIn {
         }
     }
 
-    /// Looks up a Kafka topic. `last` caches the result, which saves a metadata lookup while the
-    /// topic stays the same.
+    /// Looks up the Kafka topic of a message for the ACL read check. `last` caches the result,
+    /// which saves a metadata lookup while the topic stays the same.
     fn cached<'a>(last: &'a mut Option<(TopicId, Self)>, core: &Core, id: TopicId) -> &'a Self {
         // An unknown topic is not cached, because the topic may just be new.
         last.take_if(|(known, store)| *known != id || matches!(store, Self::Unknown));
@@ -128,8 +129,8 @@ impl SessionRights {
         self.is_granted
     }
 
-    /// Notes that the session's subscriptions follow `rights`. The session's own rights may have
-    /// been replaced meanwhile.
+    /// Notes that the session's subscriptions have been checked against `rights`. That counts only
+    /// if the session's current rights, which may have been replaced meanwhile, decide alike.
     pub(crate) fn set_granted(&mut self, rights: &MqttRights) {
         self.is_granted = self.rights.decides_like(rights);
     }

@@ -21,12 +21,13 @@ use super::{
 };
 use crate::{metrics::MqttMetrics, trie::Scratch};
 
-/// The latest message of each topic.
+/// Sends the node's `$SYS` messages to subscribers, and keeps the latest message of each topic for
+/// new subscriptions.
 pub(crate) struct Broadcasts {
     trie: Arc<SessionTrie>,
     metrics: Arc<MqttMetrics>,
-    /// The lock is held while messages are queued, so that no session gets an older value after a
-    /// newer one.
+    /// The latest message of each `$SYS` topic. The lock is held while messages are queued, so that
+    /// no session gets an older value after a newer one.
     latest: Mutex<BTreeMap<String, Arc<Message>>>,
 }
 

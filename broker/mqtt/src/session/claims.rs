@@ -23,7 +23,8 @@ use super::{
     subscriptions::Subscriptions,
 };
 
-/// Claims sessions for this node.
+/// Writes the claims in `__mqtt_sessions` that make this node the owner of MQTT sessions, and drops
+/// a session that another node has claimed.
 pub(crate) struct Claims {
     pub(crate) core: Arc<Core>,
     pub(crate) sessions: Arc<Sessions>,
@@ -42,7 +43,8 @@ impl SessionState {
 // === impl Claims ===
 
 impl Claims {
-    /// Claims a session, and returns the offset of the claim's record.
+    /// Durably records this node as the owner of a client's MQTT session, and returns the offset of
+    /// the claim's record. Fails with `NotCoordinator` if another node was first.
     pub(crate) async fn claim(
         &self,
         client: &str,
@@ -104,9 +106,10 @@ impl Claims {
         confirmed.map(drop).map_err(|error| append_error(&error))
     }
 
-    /// Makes the claim on a session name `user`, before that user connects. The caller holds
-    /// `control`. Fails with [`PublishError::Fenced`] if another node was first, in which case the
-    /// entry is gone.
+    /// Rewrites this node's ownership claim on a session so that the claim names `user`, before
+    /// that user connects. The caller holds the session's `control` lock. Fails with
+    /// [`PublishError::Fenced`] if another node was first, in which case the session's entry is
+    /// gone.
     pub(crate) async fn claim_for(
         self: &Arc<Self>,
         entry: &Arc<SessionEntry>,
@@ -127,7 +130,8 @@ impl Claims {
         Ok(())
     }
 
-    /// Claims a session that has an entry and no claim, unless the session's partition is private.
+    /// Writes an ownership claim for a session that is in memory without one. No claim is needed if
+    /// only this node has the session's partition of `__mqtt_sessions`.
     pub(crate) async fn register(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
         let is_claimed = entry.state.lock().claim.is_some();
         if !is_claimed
@@ -176,7 +180,8 @@ impl Claims {
         true
     }
 
-    /// Handles a committed claim. A newer claim of another node ends this node's ownership.
+    /// Handles a committed ownership claim on a client's session. If another node's claim is newer
+    /// than this node's, this node drops the session.
     pub(crate) fn learned_claim(self: &Arc<Self>, client: &str, claim: Claim) {
         if claim.owner == self.core.me() {
             return;

@@ -19,28 +19,30 @@ use crate::{
     trie::Trie,
 };
 
-/// The number of delivery lists that are kept for reuse in the next round.
+/// The maximum number of empty per-session delivery lists that a dispatcher keeps for reuse in the
+/// next batch.
 const SPARE_LISTS_MAX: usize = 64;
 
 /// The subscriptions of the sessions that are online, except shared ones.
 pub(crate) type SessionTrie = RwLock<Trie<Subscriber>>;
 
-/// A subscription and its session.
+/// An entry of the node's subscription trie: a subscription, and the online session that holds it.
 #[derive(Debug)]
 pub(crate) struct Subscriber {
     pub(crate) entry: Arc<SessionEntry>,
     pub(crate) subscription: Arc<Subscription>,
 }
 
-/// The deliveries of one round, by stream.
+/// The deliveries that a dispatcher collects from one batch of records, grouped by session and
+/// `$replay` subscription, so that each session is locked and woken once.
 #[derive(Default)]
 pub(crate) struct SessionPlan {
-    /// The index in `streams`, by the number of a session or a replay. `None` if the stream's
-    /// follower is behind.
+    /// The index of each session's or replay's delivery list in `streams`, by the session's or
+    /// replay's number. `None` if that subscriber is behind, and reads the log itself.
     places: FxHashMap<u64, Option<usize>>,
     streams: Vec<(Arc<SessionEntry>, Vec<Delivery>)>,
     spare: Vec<Vec<Delivery>>,
-    /// The number of deliveries in `streams`.
+    /// The total number of deliveries that the dispatcher has collected for sessions in this batch.
     planned: usize,
 }
 
@@ -80,8 +82,9 @@ impl SessionPlan {
         }
     }
 
-    /// Returns the index of a subscriber's stream in `streams`. Returns `None` if the follower is
-    /// behind, and so returns to the tail only after this round.
+    /// Returns the index of the subscriber's delivery list in this batch, adding a list if needed.
+    /// Returns `None` if the subscriber is behind in `partition`, and so returns to live delivery
+    /// only after this batch.
     fn place_of(&mut self, subscriber: &Subscriber, partition: PartitionId) -> Option<usize> {
         let entry = &subscriber.entry;
         let replay = subscriber.subscription.replay_number();
@@ -98,12 +101,13 @@ impl SessionPlan {
         })
     }
 
-    /// Whether the round has enough deliveries to be handed over.
+    /// Whether the dispatcher has collected enough deliveries to push them to the sessions' queues.
     pub(crate) fn is_full(&self) -> bool {
         self.planned >= ROUND_DELIVERIES
     }
 
-    /// Hands everything over, and returns the number of deliveries. Each session is locked once and woken once.
+    /// Pushes the collected deliveries to the sessions' queues, and returns the number of
+    /// deliveries. Each session is locked once and woken once.
     pub(crate) fn hand_over(
         &mut self,
         image: &Image,

@@ -27,7 +27,8 @@ use crate::{
     presence::records::{ConnectionId, Event},
 };
 
-/// One append of an event, and the claim under which the append was made.
+/// One append of a presence event to `__mqtt_sessions`, and the session's ownership claim under
+/// which the append was made.
 type Attempt = (Result<AccessTicket, AppendError>, Option<Claim>);
 
 /// Stores the beginning and the end of each connection for presence.
@@ -49,7 +50,8 @@ impl SessionState {
         }
     }
 
-    /// Whether an event that may not be stored has to be appended (again).
+    /// Whether a presence event that may not be stored yet must still be appended, rather than
+    /// being superseded by the session's end or a later connection.
     fn must_report(&self, event: &Event) -> bool {
         if event.has_ended() {
             // The tombstone of the session's claim also ends the connection, and the claim may be
@@ -68,7 +70,8 @@ impl SessionState {
 // === impl ConnectionEvents ===
 
 impl ConnectionEvents {
-    /// Reports the connections that this node has now.
+    /// Reports all of this node's current connections as presence events, when presence is switched
+    /// on.
     pub(crate) async fn report_connected(self: &Arc<Self>) {
         for (at, entry) in self.sessions.all_online().iter().enumerate() {
             pace(at).await;
@@ -79,8 +82,8 @@ impl ConnectionEvents {
         }
     }
 
-    /// Returns the beginning event of a session's connection, which is reported from now on.
-    /// Returns `None` if there is no connection to report.
+    /// Returns the `connected` presence event of a session's connection, and marks the connection
+    /// as reported. Returns `None` if there is no connection to report.
     pub(crate) fn open_event(
         &self,
         entry: &SessionEntry,
@@ -126,8 +129,8 @@ impl ConnectionEvents {
         Some(Event { id, record })
     }
 
-    /// Enqueues the end of the connection that was detached, if the connection was reported. The
-    /// caller holds `control`.
+    /// Enqueues the `disconnected` presence event of the session's ended connection, if the
+    /// connection was reported. The caller holds the `control` lock.
     pub(crate) async fn report_end(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
         let Some(event) = entry.state.lock().presence.take() else {
             return;
@@ -158,7 +161,8 @@ impl ConnectionEvents {
         ))
     }
 
-    /// As [`ConnectionEvents::store_event`], in the background.
+    /// Starts a background task that retries appending a presence event until the event is stored
+    /// or superseded.
     fn keep_reporting(
         self: &Arc<Self>,
         entry: &Arc<SessionEntry>,
@@ -173,8 +177,8 @@ impl ConnectionEvents {
         });
     }
 
-    /// Appends an event until the event is stored, or until a later claim or connection has
-    /// superseded it. Returns whether the event is stored.
+    /// Appends a presence event to `__mqtt_sessions` until the event is stored, or until a later
+    /// claim or connection has superseded it. Returns whether the event is stored.
     pub(crate) async fn store_event(
         &self,
         entry: &SessionEntry,
@@ -201,7 +205,8 @@ impl ConnectionEvents {
         }
     }
 
-    /// Whether this node reports a later connection of the same client.
+    /// Whether this node has reported a later connection of the same client to presence than the
+    /// one in `event`.
     fn has_later(&self, event: &Event) -> bool {
         let entry = self.sessions.entries.get(&event.record.clientid);
         let present =

@@ -15,54 +15,61 @@ use super::{
     protocol::{Amount, Assigned, Event, JoinId},
 };
 
-/// A record that is to be assigned to one member.
+/// A record that matches a share group's filter, and is to be assigned to one member of the group.
 #[derive(Clone)]
 pub(crate) struct Candidate {
     pub(super) offset: Offset,
     pub(super) message: Arc<Message>,
     /// The producer of the record's transaction. `None` if the record is not transactional.
     pub(super) transaction: Option<ProducerId>,
-    /// The hash by which the hash strategies choose.
+    /// The hash of the message's topic or publisher, by which the share group's hash strategies
+    /// choose the member.
     key: u32,
 }
 
-/// The coordinator's view of a member.
+/// A member of a share group as the group's coordinator sees it, with the member's flow-control
+/// credit.
 pub(super) struct Consumer {
     pub(super) id: MemberId,
     pub(super) peer: Arc<Peer>,
     join_id: JoinId,
     pub(super) client_id: Arc<str>,
-    /// The hash of `client_id`, so that a member keeps its keys when it reconnects.
+    /// The hash of the member's client id, by which the hash strategies choose. A member thus keeps
+    /// its topics or publishers when it reconnects.
     hash: u32,
-    /// The total that is assigned to the member. `limit` is the total that the member's credit
-    /// allows.
+    /// The messages and bytes that the share group has assigned to the member since joining.
+    /// `limit` is the total that the member's credit allows.
     sent: Amount,
     limit: Amount,
-    /// The number of messages that the member had received when it gave the last credit.
+    /// The number of messages that the share group member had received when it last granted
+    /// flow-control credit.
     credited_at: u64,
-    /// The newest records of `sent`, which are not in the outbox yet.
+    /// The records that were just assigned to the share group member, and are not yet queued for
+    /// sending to the member's node.
     batch: Vec<Assigned>,
 }
 
-/// The members of a group that take records.
+/// Chooses which connected member of a share group gets each record, by the configured strategy and
+/// within each member's credit.
 pub(super) struct Assignor {
     strategy: ShareStrategy,
-    /// The members, sorted by id, which is the order of joining.
+    /// The share group's connected members, sorted by id, which is the order of joining.
     members: Vec<Consumer>,
-    /// The index at which round robin continues.
+    /// The index of the share group member that round robin considers first for the next record.
     turn: usize,
-    /// The indexes of the members that have a batch.
+    /// The indexes of the share group members that have newly assigned records still to be sent.
     batched: Vec<usize>,
 }
 
-/// The outcome of assigning a record.
+/// The outcome of assigning a record to a member of a share group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Assignment {
-    /// A member holds the record, or held it before.
+    /// The record needs no further assignment, because a member of the share group holds it or held
+    /// it before.
     Done,
-    /// No member may read the record.
+    /// Every member of the share group has declined the record, because the ACLs deny it.
     Denied,
-    /// The record has to wait for credit.
+    /// The record has to wait until a member of the share group has room for more messages.
     Blocked,
 }
 
@@ -195,13 +202,13 @@ impl Assignor {
         Some(self.members.remove(self.position(id).ok()?))
     }
 
-    /// Whether any member has credit.
+    /// Whether any member of the share group has flow-control credit for another message.
     pub(super) fn has_room(&self) -> bool {
         self.members.iter().any(|member| member.has_room_for(0))
     }
 
-    /// Acquires a record for a member, if the record is available. The caller must call
-    /// [`Assignor::flush`] before changing the members.
+    /// Assigns a record to one member of the share group, if the `ledger` shows the record as
+    /// available. The caller must call [`Assignor::flush`] before changing the members.
     pub(super) fn assign(
         &mut self,
         ledger: &mut Ledger,
@@ -244,8 +251,9 @@ impl Assignor {
         Assignment::Done
     }
 
-    /// Returns the index of the member that gets a record. Only round robin skips a member without
-    /// credit, because the other strategies preserve order.
+    /// Returns the index of the share group member that gets a record of `bytes`, or `None` if that
+    /// member has no credit. Only round robin skips a member without credit, because the other
+    /// strategies preserve order.
     fn choose(&self, key: u32, bytes: u64, declined_by: &[MemberId]) -> Option<usize> {
         let count = self.members.len();
         let is_eligible = |at: &usize| !declined_by.contains(&self.members[*at].id);
@@ -263,7 +271,7 @@ impl Assignor {
         chosen.filter(has_room)
     }
 
-    /// Sends the assigned records, in one event per member.
+    /// Sends the newly assigned records to the share group's members, in one event per member.
     pub(super) fn flush(&mut self) {
         for at in self.batched.drain(..) {
             let member = &mut self.members[at];

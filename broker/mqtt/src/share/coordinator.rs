@@ -38,7 +38,7 @@ use crate::{
     starts::StartFinder,
 };
 
-/// The groups that this node coordinates.
+/// Runs the MQTT share groups that this node coordinates, and serves their members at all nodes.
 pub(crate) struct Coordinator {
     pub(super) core: Arc<Core>,
     pub(super) sessions: Arc<Sessions>,
@@ -46,27 +46,32 @@ pub(crate) struct Coordinator {
     pub(super) starts: Arc<StartFinder>,
     /// The access rules. `None` without security.
     pub(super) rules: Option<Arc<Rules>>,
-    /// The filters of the groups that follow the log.
+    /// The topic filters of the share groups that this node coordinates and that currently read the
+    /// log.
     pub(super) trie: Arc<GroupTrie>,
-    /// The stored state of all groups, from `__mqtt_sessions`.
+    /// The stored state of all share groups in the cluster, from `__mqtt_sessions`.
     pub(super) registry: GroupRegistry,
     pub(super) metrics: ShareMetrics,
-    /// The loaded groups, by name. No listed group has ended.
+    /// The share groups that this node currently runs, by name. No listed group has ended.
     pub(super) groups: Mutex<BTreeMap<Arc<str>, Arc<Group>>>,
-    /// The peer for this node's own members.
+    /// The coordinator's channel to the share group members that are connected to this same node.
     pub(super) local: Arc<Peer>,
 }
 
-/// The authority by which this node coordinates a group.
+/// The authority by which this node coordinates a share group. The group ends when that authority
+/// does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum CoordinatorTerm {
-    /// Below feature level 2, each node coordinates its own members.
+    /// Below feature level 2, each node coordinates a share group separately for the members
+    /// connected to it.
     Node,
-    /// This node has led this partition of `__mqtt_sessions` since this epoch.
+    /// This node coordinates the share group because it has led this partition of `__mqtt_sessions`
+    /// since this epoch.
     Leader(PartitionIndex, LeaderEpoch),
 }
 
-/// A node with members. A peer lasts as long as the node's link.
+/// A node that has members in this coordinator's share groups, with the queue of events for that
+/// node. A peer lasts as long as the node's stream.
 pub(super) struct Peer {
     pub(super) node: Node,
     pub(super) outbox: Outbox<Event>,
@@ -106,14 +111,15 @@ impl Coordinator {
         self.groups.lock().values().cloned().collect()
     }
 
-    /// Wakes a group whose stored records have changed.
+    /// Wakes the task of the share group `name`, whose stored records have changed.
     pub(super) fn wake(&self, name: &str) {
         if let Some(group) = self.groups.lock().get(name) {
             group.changed.notify_one();
         }
     }
 
-    /// Makes each group follow the wanted `topics` that the group does not follow yet.
+    /// Makes each share group of this node start reading those of the Kafka `topics` that its
+    /// filter may match.
     pub(crate) fn follow_topics(&self, image: &Image, topics: &[(Arc<Topic>, StartAt)]) {
         for group in self.all() {
             for (topic, start) in topics {
@@ -122,14 +128,15 @@ impl Coordinator {
         }
     }
 
-    /// Makes the groups stop following the topics that `keep` rejects.
+    /// Makes this node's share groups stop reading the Kafka topics for which `keep` returns false.
     pub(crate) fn retain_topics(&self, image: &Image, keep: impl Fn(TopicId) -> bool) {
         for group in self.all() {
             group.retain_topics(image, &keep);
         }
     }
 
-    /// Applies the requests that have come from a node.
+    /// Applies the requests that share group members at the node `peer` have sent to this
+    /// coordinator.
     pub(super) fn handle(self: &Arc<Self>, peer: &Arc<Peer>, all: Vec<(JoinId, Request)>) {
         for (id, request) in all {
             let known = match &request {
@@ -181,7 +188,8 @@ impl Coordinator {
         }
     }
 
-    /// Adds a member to the group `name`, if this node is the group's coordinator.
+    /// Adds a member to the share group `name`, starting the group if needed. Returns `None` unless
+    /// this node is the group's coordinator.
     fn join(self: &Arc<Self>, name: &Arc<str>, consumer: Consumer) -> Option<Arc<Group>> {
         let term = CoordinatorTerm::of(self, name)?;
         let is_local = Arc::ptr_eq(&consumer.peer, &self.local);
@@ -198,7 +206,8 @@ impl Coordinator {
         })
     }
 
-    /// Passes a take to the group `name`, if this node is the group's coordinator.
+    /// Passes a session's request for QoS 2 messages to the share group `name`, if this node is the
+    /// group's coordinator.
     fn ask(self: &Arc<Self>, name: &Arc<str>, question: PendingTake) {
         let Some(term @ CoordinatorTerm::Leader(..)) = CoordinatorTerm::of(self, name) else {
             return;
@@ -212,8 +221,9 @@ impl Coordinator {
         }
     }
 
-    /// Ends groups whose terms are over, removes groups without members, and updates the metrics.
-    /// Never returns. `joining` counts this node's members that no coordinator has admitted.
+    /// Ends the share groups that this node no longer coordinates, removes groups without members,
+    /// and updates the metrics. Never returns. `joining` counts this node's members that no
+    /// coordinator has admitted.
     pub(super) async fn run(self: &Arc<Self>, joining: impl Fn() -> usize) {
         let sweeping = async {
             loop {
@@ -274,7 +284,8 @@ impl Coordinator {
         metrics.lag.set(lag);
     }
 
-    /// Applies a committed record of `__mqtt_sessions`.
+    /// Applies a committed record of `__mqtt_sessions` to the stored state of share groups, and
+    /// wakes the group that it concerns.
     pub(crate) fn apply(&self, record: &ReplayRecord<'_>) {
         if let Some(name) = self.registry.apply(record) {
             self.wake(name);
@@ -292,8 +303,8 @@ impl Coordinator {
 // === impl CoordinatorTerm ===
 
 impl CoordinatorTerm {
-    /// Returns the term in which this node would coordinate a group from now on, or `None` if
-    /// another node is the coordinator.
+    /// Returns the authority by which this node would coordinate the share group `name` from now
+    /// on, or `None` if another node is the coordinator.
     fn of(coordinator: &Coordinator, name: &str) -> Option<Self> {
         if !is_cluster_wide(&coordinator.core) {
             return Some(Self::Node);
@@ -328,18 +339,20 @@ impl Peer {
         }
     }
 
-    /// Whether more records may be assigned to the node's members.
+    /// Whether more share group records may be assigned to this node's members, because the bytes
+    /// waiting to be sent there are below the limit.
     pub(super) fn has_room(&self) -> bool {
         self.queued_bytes.load(Ordering::SeqCst) < SHARE_PEER_BYTES_MAX
     }
 
-    /// Counts a record that will be put into the outbox.
+    /// Adds the `bytes` of a newly assigned share group record to the total that waits to be sent
+    /// to the members' node.
     pub(super) fn reserve(&self, bytes: usize) {
         self.queued_bytes.fetch_add(bytes, Ordering::SeqCst);
     }
 
-    /// Notes that records of `bytes` have left the outbox, and resumes the groups if the peer was
-    /// full.
+    /// Notes that share group records of `bytes` have been sent to the members' node, and resumes
+    /// the groups if that node's queue was full.
     pub(super) fn sent(&self, bytes: usize) {
         if self.queued_bytes.fetch_sub(bytes, Ordering::SeqCst) >= SHARE_PEER_BYTES_MAX {
             let members: Vec<_> = self.members.lock().values().cloned().collect();
@@ -349,7 +362,8 @@ impl Peer {
         }
     }
 
-    /// Closes all memberships of a peer whose link has ended.
+    /// Closes all share group memberships of a node whose stream has ended, which releases the
+    /// members' records.
     pub(super) fn lose(&self, coordinator: &Coordinator) {
         let members = std::mem::take(&mut *self.members.lock());
         for (group, member) in members.into_values() {

@@ -26,18 +26,20 @@ use crate::{
     trie::Trie,
 };
 
-/// The groups that follow the log at this node, by filter.
+/// The share groups that this node coordinates and that currently read the log, indexed by topic
+/// filter.
 pub(crate) type GroupTrie = RwLock<Trie<Arc<Group>>>;
 
-/// The records of one round of a dispatcher, by group.
+/// The matching records that a dispatcher collects from one batch for each share group.
 #[derive(Default)]
 pub(crate) struct GroupPlan {
-    /// The index in `groups`, by the number of a group.
+    /// The index of each share group's list of records in `groups`, by the group's number.
     places: FxHashMap<u64, usize>,
     groups: Vec<(Arc<Group>, Vec<Candidate>)>,
 }
 
-/// The source of the records that a group is offered.
+/// The origin of the records that a share group is offered: live from a partition's dispatcher, or
+/// the group's own catch-up read.
 enum OfferSource<'a> {
     Tail(&'a TailPosition),
     Read(PartitionId, std::ops::Range<Offset>),
@@ -46,7 +48,7 @@ enum OfferSource<'a> {
 // === impl GroupPlan ===
 
 impl GroupPlan {
-    /// Plans to offer `record` to `group`, whose filter matches.
+    /// Adds `record` to the batch that is offered to a share group whose filter matches.
     pub(crate) fn add(&mut self, group: &Arc<Group>, record: &mut MatchedRecord<'_>) {
         let place = *self.places.entry(group.number).or_insert_with(|| {
             self.groups.push((group.clone(), Vec::new()));
@@ -57,7 +59,7 @@ impl GroupPlan {
         self.groups[place].1.push(candidate);
     }
 
-    /// Offers the planned records to each group.
+    /// Offers the collected records to each share group, which assigns them to members.
     pub(crate) fn hand_over(&mut self, image: &Image, tail: &TailPosition) {
         self.places.clear();
         for (group, candidates) in self.groups.drain(..) {
@@ -74,7 +76,8 @@ impl GroupPlan {
 // === impl Group ===
 
 impl Group {
-    /// Starts following the log, unless the group already follows.
+    /// Makes the share group start reading the Kafka topics that its filter may match, unless the
+    /// group already does.
     pub(super) fn follow(self: &Arc<Self>, trie: &GroupTrie) {
         let start = match &*self.state.lock() {
             state if state.is_following => return,
@@ -92,7 +95,7 @@ impl Group {
         }
     }
 
-    /// Stops following the log, if the group follows.
+    /// Makes the share group stop reading the log, and removes its filter from the trie.
     pub(super) fn unfollow(&self, trie: &GroupTrie) {
         {
             let state = &mut *self.state.lock();
@@ -105,7 +108,8 @@ impl Group {
         trie.write().remove(filter_of(&self.name), self.number);
     }
 
-    /// Follows the partitions of a topic, if the group wants the topic and does not follow it yet.
+    /// Makes the share group read the partitions of a Kafka topic, if the group's filter may match
+    /// the topic.
     pub(super) fn follow_topic(&self, image: &Image, topic: &Topic, start: StartAt) {
         let deliverer = &self.deliverer;
         let filter = filter_of(&self.name);
@@ -142,8 +146,8 @@ impl Group {
         self.resume(state);
     }
 
-    /// Stops following the topics that `keep` rejects, and forgets the partitions of deleted
-    /// topics.
+    /// Makes the share group stop reading the Kafka topics for which `keep` returns false, and
+    /// forgets the partitions of deleted topics.
     pub(super) fn retain_topics(&self, image: &Image, keep: impl Fn(TopicId) -> bool) {
         let state = &mut *self.state.lock();
         state.retain_topics(&keep);
@@ -152,7 +156,8 @@ impl Group {
         self.resume(state);
     }
 
-    /// Reads the log whenever the follower is behind. Never returns.
+    /// Reads the log for the share group whenever the group is behind and a member has credit.
+    /// Never returns.
     pub(super) async fn catch_up(&self) {
         let env = &self.deliverer.core.env;
         let filters = ReadFilters::new([filter_of(&self.name)].into_iter());
@@ -168,7 +173,8 @@ impl Group {
         }
     }
 
-    /// Assigns the prefetched records. Returns the next read, if a member has credit left.
+    /// Assigns the records left from the share group's last read to members. Returns the group's
+    /// next read of the log, if a member has credit left.
     fn next_read(&self) -> NextRead {
         let core = &self.deliverer.core;
         let image = core.image();
@@ -249,8 +255,8 @@ impl Group {
         Some(found)
     }
 
-    /// Offers the records of a read that began at `from`, and keeps the records for which no member
-    /// has credit.
+    /// Assigns the records of a log read that began at `from` to the share group's members, and
+    /// keeps the records for which no member has credit.
     fn offer_read(
         &self,
         state: &mut GroupState,
@@ -265,8 +271,8 @@ impl Group {
         Some(advance)
     }
 
-    /// Assigns records to members, as far as the credit reaches. Returns `None` if the follower is
-    /// at another position.
+    /// Assigns records to the share group's members, as far as their credit reaches. Returns `None`
+    /// if the records do not begin at the group's position in the log.
     fn offer<'c>(
         &self,
         state: &mut GroupState,
@@ -341,7 +347,8 @@ impl Group {
     }
 }
 
-/// Handles a record that no connected member may read.
+/// Handles a record that the ACLs let no connected member of the share group read. The record is
+/// skipped, or kept for an absent member that may be allowed.
 fn deny(
     deliverer: &Deliverer,
     ledger: &mut mainstem_broker_core::share::Ledger,
@@ -366,21 +373,23 @@ fn deny(
 // === impl GroupState ===
 
 impl GroupState {
-    /// Returns the client id under which drops are logged.
+    /// Returns the client id under which the share group's dropped messages are logged, which is
+    /// that of the first member.
     fn client_id(&self) -> Arc<str> {
         let first = self.members.iter().next();
         first.map_or_else(Arc::default, |member| member.client_id.clone())
     }
 
-    /// Marks as done the records that the dispatchers have passed without a match.
+    /// Advances the share group's ledger past the records that the dispatchers have passed without
+    /// a match.
     pub(super) fn skip_passed(&mut self) {
         for (partition, next) in self.follower.at_tail() {
             self.ledger.skip_to(partition, next);
         }
     }
 
-    /// Leaves the tail of a partition. Call this before a record that the follower has passed
-    /// becomes available again.
+    /// Switches the share group from live delivery to reading the log itself in a partition. Call
+    /// this before a record that the group has passed becomes available again.
     pub(super) fn fall_behind(&mut self, partition: PartitionId) {
         if let Some(next) = self.follower.fall_behind(partition) {
             self.ledger.skip_to(partition, next);
@@ -388,7 +397,7 @@ impl GroupState {
         self.rewound.insert(partition);
     }
 
-    /// Moves the follower back to the records that have become available again.
+    /// Moves the share group's read position back to the records that members have released.
     fn rewind_follower(&mut self) {
         while let Some(partition) = self.rewound.pop_first() {
             if let Some(next) = self.ledger.fetch_offset(partition) {
@@ -397,7 +406,8 @@ impl GroupState {
         }
     }
 
-    /// Offers the records again that no member could read.
+    /// Makes the share group offer the records again that were kept because no member could read
+    /// them.
     pub(super) fn release_kept(&mut self) {
         for partition in self.ledger.keeping() {
             self.fall_behind(partition);

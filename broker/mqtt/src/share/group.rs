@@ -28,9 +28,10 @@ use crate::{
     limits::{SHARE_OUTSTANDING_MAX, SHARE_REJOIN_WAIT},
 };
 
-/// One group, for one term.
+/// An MQTT share group at its coordinator, for as long as this node coordinates the group without a
+/// break.
 pub(crate) struct Group {
-    /// The group's id in the trie.
+    /// The share group's id in the trie of group filters, unique at this node.
     pub(crate) number: u64,
     /// The group's name, as `{group}/{filter}`.
     pub(crate) name: Arc<str>,
@@ -38,11 +39,12 @@ pub(crate) struct Group {
     pub(super) term: CoordinatorTerm,
     pub(super) deliverer: Arc<Deliverer>,
     pub(super) state: Mutex<GroupState>,
-    /// Wakes the loop that admits members and writes checkpoints.
+    /// Wakes the share group's loop that admits members and writes checkpoints.
     pub(super) changed: Notify,
-    /// Wakes the loop that reads the log.
+    /// Wakes the share group's loop that reads the log to catch up.
     pub(super) readable: Notify,
-    /// Held while a checkpoint is built and enqueued.
+    /// Held while a checkpoint of the share group is built and enqueued, so that checkpoints are
+    /// written in order.
     pub(super) writing: tokio::sync::Mutex<()>,
     /// Cancelled when the group ends.
     pub(super) ended: CancellationToken,
@@ -50,26 +52,30 @@ pub(crate) struct Group {
 
 pub(super) struct GroupState {
     pub(super) ledger: Ledger,
-    /// The open transactions for which the ledger has started earlier.
+    /// The Kafka transactions that were open when the share group began. The group starts early
+    /// enough to get them whole.
     pub(super) in_progress: InProgress,
-    /// True if the group has been loaded or created, and not removed.
+    /// True if the share group has a position in the log, because it has been loaded or created and
+    /// not removed.
     pub(super) exists: bool,
-    /// True if the group has had a connected member ever since creation, so that no QoS 0 is
-    /// skipped.
+    /// True if the share group has had a connected member ever since creation, so that no QoS 0
+    /// message is skipped.
     pub(super) is_new: bool,
-    /// The members that wait to be admitted.
+    /// The members that have asked to join the share group, and wait to be admitted.
     pub(super) joining: Vec<Consumer>,
     pub(super) members: Assignor,
     pub(super) takes: Takes,
-    /// The nodes whose members may join again, each with the time until which the node keeps the
-    /// group alive.
+    /// The nodes whose members have lost contact with the share group and may join again, each with
+    /// the time until which the group is kept for them.
     pub(super) expected: BTreeMap<Node, Duration>,
     /// True if the group is in the trie and follows the log.
     pub(super) is_following: bool,
     pub(super) follower: LogFollower,
-    /// The partitions in which the follower has yet to move back to records that are available again.
+    /// The partitions in which the share group has yet to move its read position back to records
+    /// that members have released.
     pub(super) rewound: BTreeSet<PartitionId>,
-    /// The records that the last read has left for lack of credit.
+    /// The records of the share group's last log read that are still unassigned, because no member
+    /// had credit.
     pub(super) prefetched: Option<Prefetched>,
     /// True if the group has changed since the last checkpoint.
     pub(super) is_dirty: bool,
@@ -121,7 +127,8 @@ impl Group {
         self.changed.notify_one();
     }
 
-    /// Applies a request of a member.
+    /// Applies a member's request to the share group: credit, rewind, acknowledgement or release of
+    /// records, leave, or close.
     pub(super) fn handle(&self, coordinator: &Coordinator, member: MemberId, request: Request) {
         let state = &mut *self.state.lock();
         match request {
@@ -191,7 +198,8 @@ impl Group {
         }
     }
 
-    /// Resumes a follower that is behind, after a change of credit or members.
+    /// Resumes the share group's reading of the log if the group is behind, after a change of
+    /// credit or members.
     pub(super) fn resume(&self, state: &mut GroupState) {
         state.follower.resume();
         if !state.follower.is_caught_up() {
@@ -235,7 +243,8 @@ impl Group {
         self.resume(state);
     }
 
-    /// Ends the group if the term is over. A node's own group first hands its position over.
+    /// Ends the share group at this node if the node is no longer the coordinator. A node's own
+    /// group from below feature level 2 first hands its position over.
     pub(super) fn check_term(&self, coordinator: &Coordinator) {
         match self.term {
             term if term.holds(coordinator) => {}
@@ -279,7 +288,8 @@ impl std::fmt::Debug for Group {
 // === impl GroupState ===
 
 impl GroupState {
-    /// Keeps the group alive for the members that `node` may have.
+    /// Keeps the share group and its position for a limited time, so that the members that `node`
+    /// may have can join again.
     pub(super) fn expect(&mut self, coordinator: &Coordinator, node: Node) {
         let deadline = coordinator.core.env.now() + SHARE_REJOIN_WAIT;
         self.expected.insert(node, deadline);

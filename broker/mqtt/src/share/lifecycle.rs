@@ -30,23 +30,29 @@ use super::{
 };
 use crate::limits::{RETRY_PAUSE, SHARE_OPEN_WAIT, SHARE_OUTSTANDING_MAX, SHARE_SWEEP_INTERVAL};
 
-/// The loop of one group, with the loop's knowledge of the group's stored records.
+/// The task that loads one share group at the coordinator, admits members, writes checkpoints and
+/// finally removes the group.
 struct Lifecycle<'a> {
     coordinator: &'a Arc<Coordinator>,
     group: &'a Arc<Group>,
     registry: &'a GroupRegistry,
     is_loaded: bool,
-    /// The kinds of records that may be in the log.
+    /// The kinds of the share group's records that may exist in `__mqtt_sessions`, and that the
+    /// next checkpoint must replace or delete.
     stored: BTreeSet<GroupRecordKind>,
-    /// The nodes that are named by every checkpoint that may be the last one in the log.
+    /// The members' nodes that the share group's stored checkpoint is sure to name. Only members at
+    /// these nodes may be admitted without a new checkpoint.
     stored_nodes: BTreeSet<Node>,
-    /// The offset below which the stored records are merged into the ledger.
+    /// The offset of `__mqtt_sessions` below which the share group's stored records are merged into
+    /// the group's ledger.
     merged_to: Offset,
-    /// The time at which the changes since the last checkpoint are written.
+    /// The node's monotonic time at which the share group's next checkpoint is due. `None` while no
+    /// change is waiting.
     checkpoint_at: Option<Duration>,
 }
 
-/// Runs a group until the group ends.
+/// Runs a share group at the coordinator, with its membership, checkpoints and log reads, until the
+/// group ends.
 pub(super) async fn run(coordinator: Arc<Coordinator>, group: Arc<Group>) {
     let lifecycle = Lifecycle {
         coordinator: &coordinator,
@@ -91,8 +97,9 @@ impl Lifecycle<'_> {
         }
     }
 
-    /// Does the work that is due. `Continue` carries the longest time that the loop may wait for a
-    /// change.
+    /// Does the share group's pending work once: loading, answering requests for QoS 2 messages,
+    /// admitting members and checkpointing. `Break` means that the group has ended, and `Continue`
+    /// carries the longest time that the loop may wait for a change.
     async fn step(&mut self) -> Result<ControlFlow<(), Option<Duration>>, ErrorCode> {
         let coordinator = self.coordinator;
         let group = self.group;
@@ -192,7 +199,8 @@ impl Lifecycle<'_> {
         Ok(())
     }
 
-    /// Makes the ledger start at or below each of `records`.
+    /// Merges stored checkpoints of the share group into the ledger, so that delivery restarts at
+    /// or below the position of each.
     fn merge(&mut self, records: Vec<GroupRecord>) {
         let state = &mut *self.group.state.lock();
         for GroupRecord {
@@ -228,8 +236,8 @@ impl Lifecycle<'_> {
         }
     }
 
-    /// Answers all waiting takes with one write. The write also proves that no other node
-    /// coordinates the group by now.
+    /// Answers all waiting requests of sessions for the share group's QoS 2 messages, after one
+    /// checkpoint. That write also proves that no other node coordinates the group by now.
     async fn answer_takes(&mut self) -> Result<(), ErrorCode> {
         let group = self.group;
         let registry = self.registry;
@@ -260,8 +268,8 @@ impl Lifecycle<'_> {
         Ok(())
     }
 
-    /// Stops waiting for nodes that have restarted or stayed away. Returns whether no expected node
-    /// is left.
+    /// Stops keeping the share group for the members of nodes that have restarted or stayed away.
+    /// Returns whether no expected node is left.
     fn forget_gone_nodes(&self) -> bool {
         let image = self.coordinator.core.image();
         let now = self.coordinator.core.env.now();
@@ -309,7 +317,8 @@ impl Lifecycle<'_> {
         true
     }
 
-    /// Admits the members that are waiting. A group that does not exist begins at the present ends.
+    /// Admits the members that wait to join the share group. A group that does not exist yet begins
+    /// at the present ends of the log.
     async fn admit(&mut self, exists: bool) -> Result<(), ErrorCode> {
         let coordinator = self.coordinator;
         let group = self.group;
@@ -378,8 +387,8 @@ impl Lifecycle<'_> {
         let _ = core.env.timeout(SHARE_OPEN_WAIT, opening).await;
     }
 
-    /// Writes a checkpoint if one is due. Returns the time until the next checkpoint, if there are
-    /// unwritten changes.
+    /// Writes a checkpoint of the share group if one is due. Returns the time until the next
+    /// checkpoint, if there are unwritten changes.
     async fn checkpoint_when_due(&mut self) -> Result<Option<Duration>, ErrorCode> {
         let is_due = |group: &Group| {
             let state = group.state.lock();
@@ -483,8 +492,8 @@ impl Group {
         }
     }
 
-    /// Returns the kind of record for a checkpoint. Returns `None` for a node's own group without
-    /// persistent members, which does not outlive the node.
+    /// Returns the kind of record in which the share group's checkpoint is stored. Returns `None`
+    /// for a node's own group without persistent members, which does not outlive the node.
     fn checkpoint_kind(&self, coordinator: &Coordinator) -> Option<GroupRecordKind> {
         let has_subscribers = || coordinator.registry.has_subscribers(&self.name);
         match self.term {
@@ -519,7 +528,8 @@ impl Group {
         Ok(Box::pin(async { enqueued.await.map(drop) }))
     }
 
-    /// Enqueues a last checkpoint, without which the next coordinator would repeat more messages.
+    /// Enqueues a last checkpoint of the share group as the node stops, without which the next
+    /// coordinator would repeat more messages.
     pub(super) async fn checkpoint_at_close(&self, coordinator: &Coordinator) {
         let _order = self.writing.lock().await;
         let has_changed = {

@@ -20,11 +20,12 @@ use super::{
 };
 use crate::{rules::Rules, session::records::Options};
 
-/// The session of a member. The session's queue refers to members, so members know the session only
-/// through this trait.
+/// The MQTT session of a share group member. The session's queue refers to members, so members know
+/// the session only through this trait.
 pub(super) trait MemberSession: Send + Sync {
-    /// Queues the records that the session may read, as far as they fit. `id` names the member's
-    /// route, and `sequence` is the number of records that were sent on that route before.
+    /// Queues the records that a share group has assigned to the session, as far as the ACLs allow
+    /// and they fit. `id` names the member's attempt to join, and `sequence` is the number of
+    /// records that were sent under that id before.
     fn receive(
         &self,
         member: &Arc<Member>,
@@ -34,26 +35,28 @@ pub(super) trait MemberSession: Send + Sync {
         records: Vec<Assigned>,
     );
 
-    /// Runs [`Member::close_route`] under the session's lock.
+    /// Under the session's lock, ends the share group membership attempt `id` and discards the
+    /// messages queued from it. Returns whether the member has to join again.
     fn close_route(&self, member: &Member, id: JoinId) -> bool;
 }
 
-/// A session's membership in a group. Queued and in-flight deliveries keep the member alive after
-/// it has left. When the member is dropped, the coordinator releases every record that the member
-/// still holds.
+/// A session's membership in a share group, at the session's node. Queued and in-flight deliveries
+/// keep the member alive after it has left. When the member is dropped, the coordinator releases
+/// every record that the member still holds.
 pub(crate) struct Member {
-    /// A number that is unique in this process.
+    /// The share group member's id, which is unique in this process.
     pub(crate) number: u64,
     pub(super) group: Arc<ShareGroup>,
     pub(super) session: Weak<dyn MemberSession>,
     client_id: Arc<str>,
-    /// The largest credit that the session's queue allows.
+    /// The most messages and bytes that the member may request from the share group at once, given
+    /// the size of the session's queue.
     queue: Amount,
-    /// The connection's window. `None` unless the strategy can give a record to another member
-    /// instead.
+    /// The client's Receive Maximum, which also limits the member's credit with the share group.
+    /// `None` unless the strategy can give a record to another member instead.
     window: Option<u64>,
     pub(super) state: Mutex<MemberState>,
-    /// True once a coordinator has confirmed the current route.
+    /// True once the share group's coordinator has admitted the member's current attempt to join.
     pub(super) is_joined: watch::Sender<bool>,
 }
 
@@ -63,14 +66,16 @@ pub(super) struct MemberState {
     pub(super) route: Option<MemberRoute>,
 }
 
-/// A member's path to the coordinator, for one attempt to join.
+/// A share group member's connection to the group's coordinator, for one attempt to join.
 pub(super) struct MemberRoute {
     pub(super) link: Arc<CoordinatorLink>,
     pub(super) id: JoinId,
     pub(super) received: Amount,
-    /// True if the member is listed in the session's `Inbox::uncredited`.
+    /// True if the session has listed the member as needing to grant the share group new credit
+    /// once the queue has room.
     pub(super) is_uncredited: bool,
-    /// The credit, in messages, that the member has given since it last received any.
+    /// The number of messages that the member has offered to take from the share group since it
+    /// last received any.
     pub(super) credit: u64,
 }
 
@@ -107,13 +112,15 @@ impl Member {
         }
     }
 
-    /// Returns the window that bounds the credit. A subscription of QoS 0 has no window.
+    /// Returns the client's Receive Maximum if it limits the member's credit with the share group.
+    /// A subscription of QoS 0 has no such limit.
     fn window(&self, options: Options) -> Option<u64> {
         self.window.filter(|_| options.qos > QoS::AtMostOnce)
     }
 
-    /// Gives credit for `room` messages, within the `free` part of the window. Returns whether more
-    /// credit is due when the window opens further.
+    /// Tells the share group that the member can take `room` more messages, within the `free` slots
+    /// of the client's in-flight window. Returns whether more credit is due when the window opens
+    /// further.
     pub(super) fn renew(&self, room: u64, free: u64) -> bool {
         let mut state = self.state.lock();
         let window = self.window(state.options);
@@ -139,7 +146,8 @@ impl Member {
         self.group.admits(rights)
     }
 
-    /// Tells the group that a record is done.
+    /// Tells the share group that the member has finished with a record, so that the record is not
+    /// assigned again.
     pub(crate) fn acknowledge(&self, partition: PartitionId, offset: Offset) {
         self.settle(Outcome::Acknowledged, (partition, offset));
     }
@@ -150,7 +158,8 @@ impl Member {
         self.settle(Outcome::Released, (partition, offset));
     }
 
-    /// Reports the outcome of a record. Without a route, the record is released already.
+    /// Reports to the share group's coordinator whether a record is acknowledged or released. If
+    /// the member has lost the coordinator, the record is released already.
     fn settle(&self, outcome: Outcome, record: (PartitionId, Offset)) {
         if let Some(route) = &self.state.lock().route {
             route.link.settle(route.id, outcome, record);
@@ -161,7 +170,8 @@ impl Member {
         self.state.lock().options = options;
     }
 
-    /// Asks the node of `link` to admit the member, unless the member has left or has a route.
+    /// Asks the coordinator behind `link` to admit the member to the share group, unless the member
+    /// has left or has already asked.
     pub(super) fn join(self: &Arc<Self>, link: Arc<CoordinatorLink>, id: JoinId) {
         let mut state = self.state.lock();
         if state.has_left || state.route.is_some() {
@@ -187,7 +197,7 @@ impl Member {
         });
     }
 
-    /// Notes that the coordinator has admitted the member under `id`.
+    /// Notes that the share group's coordinator has admitted the member's attempt to join, `id`.
     pub(super) fn confirm(&self, id: JoinId) {
         let state = self.state.lock();
         if state.route.as_ref().is_some_and(|route| route.id == id) {
@@ -195,7 +205,8 @@ impl Member {
         }
     }
 
-    /// Returns the node that the member has asked to join, and the join id.
+    /// Returns the coordinator node that the share group member has asked to join, and the id of
+    /// that attempt.
     pub(super) fn coordinator(&self) -> Option<(BrokerId, JoinId)> {
         let state = self.state.lock();
         let route = state.route.as_ref()?;
@@ -222,8 +233,8 @@ impl Member {
         }
     }
 
-    /// Closes the route `id` and discards the records queued from that route, which the group
-    /// assigns again. Returns whether the member has to join again.
+    /// Ends the member's attempt `id` to be in the share group, and discards the records queued
+    /// from it, which the group assigns again. Returns whether the member has to join again.
     pub(super) fn close_route(&self, id: JoinId) -> bool {
         match self.session.upgrade() {
             Some(session) => session.close_route(self, id),
@@ -231,7 +242,8 @@ impl Member {
         }
     }
 
-    /// As [`Member::close_route`]. `discard` runs under the member's lock, if the member had that route.
+    /// Ends the member's attempt `id` to be in the share group, and returns whether the member has
+    /// to join again. `discard` runs under the member's lock, if `id` was the current attempt.
     pub(super) fn drop_route(&self, id: JoinId, discard: impl FnOnce()) -> bool {
         let mut state = self.state.lock();
         if state.route.take_if(|route| route.id == id).is_none() {
@@ -264,12 +276,13 @@ impl Drop for MemberRoute {
     }
 }
 
-/// The channel to the groups that one node coordinates.
+/// The channel from this node's share group members to one coordinator node.
 pub(super) struct CoordinatorLink {
     pub(super) node: BrokerId,
     pub(super) outbox: Outbox<Request>,
     pub(super) members: Mutex<BTreeMap<JoinId, Weak<Member>>>,
-    /// The takes that wait for answers.
+    /// The sessions' requests for QoS 2 messages of share groups that wait for the coordinator's
+    /// answer, by request id.
     pub(super) takes: Mutex<BTreeMap<JoinId, oneshot::Sender<bool>>>,
 }
 
@@ -285,8 +298,9 @@ impl CoordinatorLink {
         }
     }
 
-    /// Reports the outcome of a record. The report joins the previous request if that request still
-    /// waits and is of the same kind.
+    /// Queues a report to the share group's coordinator that a record is acknowledged, released or
+    /// declined. The report joins the previous request if that request still waits and is of the
+    /// same kind.
     pub(super) fn settle(&self, id: JoinId, outcome: Outcome, record: (PartitionId, Offset)) {
         if let Some((last, Request::Settle(same, records))) = self.outbox.waiting.lock().last_mut()
             && (*last, *same) == (id, outcome)

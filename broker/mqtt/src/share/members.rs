@@ -28,30 +28,34 @@ use crate::{
     },
 };
 
-/// The members at this node.
+/// The share group memberships of this node's connected sessions, and the channels to the groups'
+/// coordinators.
 pub(crate) struct Members {
     pub(super) core: Arc<Core>,
     sessions: Arc<Sessions>,
     table: Mutex<MemberTable>,
-    /// Wakes the task that routes waiting members.
+    /// Wakes the task that reconnects share group members to their coordinators.
     rejoin: Notify,
-    /// The link to this node's own groups.
+    /// The in-process channel to the share groups that this node itself coordinates.
     pub(super) local: Arc<CoordinatorLink>,
-    /// Held while the requests of `local` are handled.
+    /// Held while the requests of this node's members to its own share groups are handled, so that
+    /// the requests stay in order.
     pub(super) local_order: Mutex<()>,
 }
 
 #[derive(Default)]
 struct MemberTable {
-    /// The members that have not left, by session number and group name.
+    /// The share group members that have not left, by session number and group name.
     active: BTreeMap<(u64, Arc<str>), Arc<Member>>,
-    /// The members that have to join again, by member number.
+    /// The share group members that have lost their coordinator and have to join again, by member
+    /// number.
     waiting: BTreeMap<u64, Weak<Member>>,
-    /// The links to other nodes.
+    /// The channels to the other nodes that coordinate share groups with members here.
     links: BTreeMap<BrokerId, Arc<CoordinatorLink>>,
 }
 
-/// The node that coordinates a group for this node's members, if one does.
+/// Returns the node that coordinates the share group `name` for this node's members, or `None` if
+/// the group has no coordinator.
 fn coordinator_of(sessions: &Sessions, name: &str) -> Option<BrokerId> {
     let store = &sessions.store;
     if is_cluster_wide(&sessions.core) {
@@ -61,7 +65,8 @@ fn coordinator_of(sessions: &Sessions, name: &str) -> Option<BrokerId> {
     }
 }
 
-/// Whether all members have joined within `limit`.
+/// Waits until the coordinators have admitted all of the share group `members`, and returns whether
+/// that happened within `limit`.
 async fn all_joined(core: &Core, members: Vec<watch::Receiver<bool>>, limit: Duration) -> bool {
     if members.is_empty() {
         return true;
@@ -112,7 +117,8 @@ impl Members {
         table.active.insert(key, member);
     }
 
-    /// Waits until a session that subscribes has joined the groups among `added`.
+    /// Waits until a subscribing session has joined the share groups among the subscriptions
+    /// `added`. Fails transiently after a timeout.
     pub(crate) async fn subscribed(
         &self,
         entry: &SessionEntry,
@@ -154,14 +160,14 @@ impl Members {
         }
     }
 
-    /// The number of members that no coordinator has admitted.
+    /// Returns the number of this node's share group members that no coordinator has admitted yet.
     pub(super) fn joining(&self) -> usize {
         let table = self.table.lock();
         let members = table.active.values();
         members.filter(|member| !*member.is_joined.borrow()).count()
     }
 
-    /// Applies the events that have come by a link.
+    /// Applies the events that a share group coordinator has sent to this node's members.
     pub(super) fn handle(&self, link: &CoordinatorLink, events: Vec<(JoinId, Event)>) {
         for (id, event) in events {
             let member = link.members.lock().get(&id).and_then(Weak::upgrade);
@@ -193,7 +199,8 @@ impl Members {
         }
     }
 
-    /// Closes the route `id` of a member, which joins again after a pause.
+    /// Ends a member's attempt `id` to be in its share group, and schedules another attempt after a
+    /// pause.
     fn rejoin(&self, member: &Arc<Member>, id: JoinId) {
         if member.close_route(id) {
             let mut table = self.table.lock();
@@ -225,8 +232,9 @@ impl Members {
         })
     }
 
-    /// Takes `records` from the group of `member` for the member's session (`takes.rs`). Returns
-    /// whether the session got the records, or `None` if no coordinator answers.
+    /// Asks the share group of `member` to give the QoS 2 messages `records` to the member's
+    /// session alone (`takes.rs`). Returns whether the session got the records, or `None` if no
+    /// coordinator answers.
     pub(crate) async fn take(
         self: &Arc<Self>,
         take: &Take,
@@ -248,8 +256,9 @@ impl Members {
         Some(is_taken)
     }
 
-    /// Asks for the outcome of a take whose answer has not arrived. A take that has not succeeded
-    /// by then never will. Returns `None` if no coordinator answers.
+    /// Asks a share group whether a session's earlier request for QoS 2 messages succeeded, because
+    /// the answer has not arrived. A request that has not succeeded by then never will. Returns
+    /// `None` if no coordinator answers.
     pub(crate) async fn resolve(
         self: &Arc<Self>,
         take: &Take,
@@ -270,7 +279,7 @@ impl Members {
         None
     }
 
-    /// Routes the members that have lost their coordinator. Never returns.
+    /// Reconnects the share group members that have lost their coordinator. Never returns.
     pub(super) async fn run(self: &Arc<Self>) {
         let retrying = async {
             loop {
@@ -327,7 +336,8 @@ impl Members {
 // === impl CoordinatorLink ===
 
 impl CoordinatorLink {
-    /// Opens a link to another node. Requests wait in the outbox until the stream is open.
+    /// Opens the channel to the share groups that another node coordinates. Requests wait in the
+    /// outbox until the stream is open.
     fn open(members: &Arc<Members>, node: BrokerId) -> Arc<Self> {
         let link = Arc::new(Self::new(node));
         let owner = members.clone();
@@ -344,7 +354,9 @@ impl CoordinatorLink {
         link
     }
 
-    /// Sends one [`Request::Take`], and returns the answer, or `None` if none arrives.
+    /// Sends a session's request for QoS 2 messages ([`Request::Take`]) to the share group's
+    /// coordinator. Returns whether the session got the messages, or `None` if no answer arrives in
+    /// time.
     async fn ask(
         &self,
         members: &Members,

@@ -2,7 +2,8 @@
 
 use prometheus::{IntCounter, IntGauge, Registry};
 
-/// The metric handles. All but `joining` describe the groups that this node coordinates.
+/// The metrics of MQTT shared subscriptions. All but `joining` describe the groups that this node
+/// coordinates.
 pub(super) struct ShareMetrics {
     pub(super) groups: IntGauge,
     pub(super) members: IntGauge,

@@ -47,9 +47,9 @@ use crate::{session::store::Sessions, starts::StartFinder};
 
 /// The shared subscriptions of one node.
 pub(crate) struct Shares {
-    /// The connected sessions of this node that are in groups.
+    /// The share group memberships of this node's connected sessions.
     pub(crate) members: Arc<Members>,
-    /// The groups that this node coordinates.
+    /// The share groups that this node coordinates.
     pub(crate) coordinator: Arc<Coordinator>,
     /// A lock that a test holds to stop all messages between this node's members and groups.
     #[cfg(test)]
@@ -78,7 +78,7 @@ impl Shares {
         !self.coordinator.local.outbox.waiting.lock().is_empty()
     }
 
-    /// Starts the background work.
+    /// Starts the tasks of shared subscriptions, and serves the share group members of other nodes.
     pub(crate) fn start(self: &Arc<Self>) {
         transport::serve(&self.coordinator);
         let shares = self.clone();
@@ -95,7 +95,8 @@ impl Shares {
         });
     }
 
-    /// Applies the reports of this node's members, and enqueues the last checkpoints.
+    /// Prepares the share groups for shutdown: applies the last reports of this node's members, and
+    /// enqueues the last checkpoints.
     pub(crate) async fn close(&self) {
         self.flush_local();
         for group in self.coordinator.all() {
@@ -103,7 +104,8 @@ impl Shares {
         }
     }
 
-    /// Carries the messages between this node's members and its own groups.
+    /// Carries requests and deliveries between this node's share group members and the groups that
+    /// this node itself coordinates.
     async fn run_local(&self) {
         let link = &self.members.local;
         let peer = &self.coordinator.local;
@@ -124,7 +126,8 @@ impl Shares {
         }
     }
 
-    /// Gives the waiting requests of this node's members to its own groups.
+    /// Passes the waiting requests of this node's share group members to the groups that this node
+    /// itself coordinates.
     fn flush_local(&self) {
         let members = &self.members;
         let coordinator = &self.coordinator;

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use mainstem_broker_mapping::topic;
 use mainstem_broker_security::MqttRights;
 
-/// The identity of a group, which consists of the group name and the filter.
+/// The identity of an MQTT share group, which consists of the group name and the topic filter.
 #[derive(Debug)]
 pub(crate) struct ShareGroup {
-    /// The identity as `{group}/{filter}`.
+    /// The share group's identity as `{group}/{filter}`.
     pub(super) name: Arc<str>,
 }
 
@@ -31,7 +31,7 @@ impl ShareGroup {
     }
 }
 
-/// The filter in `{group}/{filter}`.
+/// Returns the topic filter of a share group whose `name` is `{group}/{filter}`.
 pub(super) fn filter_of(name: &str) -> &str {
     name.split_once('/').map_or(name, |(_, filter)| filter)
 }

@@ -23,10 +23,10 @@ use mainstem_record::{Offset, PartitionId};
 
 use crate::session::records::Take;
 
-/// The version of all bodies.
+/// The format version of the messages between share group members and coordinators.
 pub(super) const VERSION: u8 = 1;
 
-/// The id of one attempt of a member to join, unique at the member's node.
+/// The id of one attempt of a member to join a share group, unique at the member's node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct JoinId(pub(super) u64);
 
@@ -37,27 +37,31 @@ pub(super) struct Amount {
     pub(super) bytes: u64,
 }
 
-/// A message from a member to the coordinator.
+/// A message from a share group member to the group's coordinator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Request {
-    /// Adds a member, with the first credit.
+    /// Asks to add a member to a share group, with the member's first flow-control credit.
     Join {
         group: Arc<str>,
         client_id: Arc<str>,
         room: Amount,
     },
-    /// The member has `room` in addition to the total `received` since joining.
+    /// Grants flow-control credit: the member can take `room` beyond the total that it has
+    /// `received` from the share group since joining.
     Credit { received: Amount, room: Amount },
     /// The member has no room, and discards every record after `received`.
     Rewind { received: Amount },
-    /// Reports on records that the member holds.
+    /// Reports that the member has acknowledged, released or declined these records of the share
+    /// group.
     Settle(Outcome, Vec<(PartitionId, Offset)>),
     /// The member takes no new records, and keeps the records that it holds.
     Leave,
-    /// Releases every record that the member still holds. This is the last request of a join id.
+    /// Ends the share group membership, and releases every record that the member still holds. This
+    /// is the last request of a join id.
     Close,
-    /// Asks whether a take has succeeded (`takes.rs`). With `held`, the records of that membership
-    /// are taken first. This is the only request of its id. From feature level 3.
+    /// Asks whether the share group has given QoS 2 messages to this session alone under `take`
+    /// (`takes.rs`). With `held`, the group first tries to give the session those records of that
+    /// membership. This is the only request of its id. From feature level 3.
     Take {
         take: Take,
         client_id: Arc<str>,
@@ -65,15 +69,16 @@ pub(super) enum Request {
     },
 }
 
-/// A message from the coordinator to a member.
+/// A message from a share group's coordinator to a member.
 #[derive(Debug)]
 pub(super) enum Event {
-    /// Every record that is committed from here on goes to the group.
+    /// The member is admitted to the share group. Every record that is committed from here on goes
+    /// to the group.
     Joined,
     /// The node does not coordinate the group. The member has to join again.
     Ended,
-    /// The durable answer to [`Request::Take`]. An [`Event::Ended`] in place of the answer leaves
-    /// the outcome unknown.
+    /// Says durably whether the session got the QoS 2 messages that it asked for with
+    /// [`Request::Take`]. An [`Event::Ended`] in place of the answer leaves the outcome unknown.
     Taken(bool),
     /// Records for the member. `sequence` is the number of records that were sent to the member
     /// before.
@@ -83,7 +88,7 @@ pub(super) enum Event {
     },
 }
 
-/// A record for a member.
+/// A record that a share group has assigned to a member, with the decoded message.
 #[derive(Debug)]
 pub(super) struct Assigned {
     pub(super) partition: PartitionId,
@@ -91,13 +96,13 @@ pub(super) struct Assigned {
     pub(super) message: Arc<Message>,
 }
 
-/// A message that can be sent over a stream.
+/// A request or event of shared subscriptions that can be sent over the stream between two nodes.
 pub(super) trait Wire: Encode<Writer> + for<'a> Decode<Reader<'a>> + Send {}
 
 impl Wire for Request {}
 impl Wire for Event {}
 
-/// The encoding of the message in an [`Assigned`].
+/// The wire encoding of the MQTT message in a record that a share group sends to a member.
 struct Delivered;
 
 layout! {
@@ -122,7 +127,8 @@ layout! {
     struct Assigned { partition, offset, message with Delivered }
 }
 
-/// Decodes the messages of a body, or returns `None` if the body is malformed.
+/// Decodes a body of share group requests or events, each with its join id. Returns `None` if the
+/// body is malformed.
 pub(super) fn decode<T: Wire>(body: &[u8]) -> Option<Vec<(JoinId, T)>> {
     let mut reader = Reader::versioned(body, VERSION)?;
     let mut messages = Vec::new();
@@ -132,8 +138,8 @@ pub(super) fn decode<T: Wire>(body: &[u8]) -> Option<Vec<(JoinId, T)>> {
     Some(messages)
 }
 
-/// Encodes the next `messages` as one body, up to and including the message with which the body
-/// reaches `bytes`.
+/// Encodes the next share group requests or events as one body, up to and including the message
+/// with which the body reaches `bytes`.
 pub(super) fn encode<'a, T: Wire + 'a>(
     messages: &mut impl Iterator<Item = &'a (JoinId, T)>,
     bytes: usize,
@@ -220,7 +226,8 @@ impl Delivered {
     }
 }
 
-/// Whether groups span the cluster.
+/// Whether each share group has one coordinator for the whole cluster, which holds from feature
+/// level 2.
 pub(super) fn is_cluster_wide(core: &Core) -> bool {
     core.image().feature_level >= FeatureLevel::V2
 }

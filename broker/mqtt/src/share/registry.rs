@@ -29,30 +29,35 @@ use crate::session::{
     store::owners::Owners,
 };
 
-/// The stored state of all groups.
+/// This node's copy of the stored state of all share groups: the checkpoints and the persistent
+/// subscribers.
 pub(super) struct GroupRegistry {
     pub(super) store: InternalTopic,
     groups: Mutex<BTreeMap<Arc<str>, StoredGroup>>,
-    /// The number of catch-ups that have begun.
+    /// The number of times that the share group registry has begun to catch up with
+    /// `__mqtt_sessions`.
     rounds: AtomicU64,
-    /// The number and the result of the last catch-up that has ended.
+    /// The number and the result of the share group registry's last finished catch-up with
+    /// `__mqtt_sessions`, which concurrent callers share.
     last_round: tokio::sync::Mutex<(u64, Result<(), ErrorCode>)>,
     has_caught_up: AtomicBool,
 }
 
 #[derive(Default)]
 struct StoredGroup {
-    /// The offset and the value of each record, by kind.
+    /// The share group's stored checkpoints, each with its offset in `__mqtt_sessions`, by kind.
     records: BTreeMap<GroupRecordKind, (Offset, Bytes)>,
-    /// The value of the group's record of takes.
+    /// The share group's undecoded record of each client's last successful request for QoS 2
+    /// messages.
     takes: Option<Bytes>,
-    /// The client ids of the persistent subscribers.
+    /// The client ids of the persistent sessions that subscribe to the share group.
     subscribers: BTreeSet<String>,
-    /// The starts of the oldest subscription. Kept only while the group has no checkpoint.
+    /// The start offsets of the share group's oldest subscription. Kept only while the group has no
+    /// checkpoint.
     starts: Option<BTreeMap<PartitionId, Offset>>,
 }
 
-/// One record of a group.
+/// A decoded checkpoint of a share group, with its kind and its offset in `__mqtt_sessions`.
 pub(super) struct GroupRecord {
     pub(super) kind: GroupRecordKind,
     pub(super) offset: Offset,
@@ -72,8 +77,8 @@ impl GroupRegistry {
         }
     }
 
-    /// Applies a committed record. Returns the group's name if the coordinator has to act on the
-    /// record.
+    /// Applies a committed record of `__mqtt_sessions` to the stored state of share groups. Returns
+    /// the group's name if the coordinator has to act on the record.
     pub(super) fn apply<'a>(&self, record: &ReplayRecord<'a>) -> Option<&'a str> {
         if let Some((kind, name)) = GroupRecordKind::of(record.key) {
             self.update(name, |stored| stored.set_record(kind, record));
@@ -101,8 +106,8 @@ impl GroupRegistry {
         }
     }
 
-    /// Waits until every record that was committed before the call is applied. Concurrent callers
-    /// share the requests to the leaders.
+    /// Waits until this node has applied every record of `__mqtt_sessions` that was committed
+    /// before the call. Concurrent callers share the requests to the leaders.
     pub(super) async fn catch_up(&self, owners: &Owners) -> Result<(), ErrorCode> {
         let begun = self.rounds.load(Ordering::SeqCst);
         let mut last = self.last_round.lock().await;
@@ -117,7 +122,8 @@ impl GroupRegistry {
         result
     }
 
-    /// Whether every record that was stored before this node started is known to be applied.
+    /// Whether this node is known to have applied every share group record that was stored before
+    /// the node started.
     pub(super) fn has_caught_up(&self) -> bool {
         self.has_caught_up.load(Ordering::SeqCst)
     }
@@ -165,7 +171,8 @@ impl GroupRegistry {
         found.map(|(name, _)| name.clone()).collect()
     }
 
-    /// The records of a group that `is_wanted` selects, the checkpoint first.
+    /// Returns the stored checkpoints of the share group `name` that `is_wanted` selects, the
+    /// coordinator's checkpoint first.
     pub(super) fn records(
         &self,
         name: &str,
@@ -191,13 +198,14 @@ impl GroupRegistry {
         decoded.collect()
     }
 
-    /// The value of a group's record of takes.
+    /// Returns the share group's undecoded record of each client's last successful request for QoS
+    /// 2 messages.
     pub(super) fn takes(&self, name: &str) -> Option<Bytes> {
         self.groups.lock().get(name)?.takes.clone()
     }
 
-    /// Returns the starts of a group that has subscribers and no records. Below feature level 2, a
-    /// subscription is stored before the group is.
+    /// Returns the start offsets of a share group that has subscribers and no checkpoint. Below
+    /// feature level 2, a subscription is stored before the group is.
     pub(super) fn starts(&self, name: &str) -> Option<Vec<Progress>> {
         let groups = self.groups.lock();
         let starts = groups.get(name)?.starts.as_ref()?.iter();

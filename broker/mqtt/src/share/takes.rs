@@ -34,45 +34,52 @@ use super::{
 };
 use crate::limits::SHARE_TAKE_KEPT_FOR;
 
-/// The kind byte of the record's key. `FORMAT` is the format of the value.
+/// The first byte of the key of the record that stores a share group's granted requests for QoS 2
+/// messages. `FORMAT` is the format of the value.
 const KIND: u8 = 11;
 const FORMAT: u8 = 1;
 
-/// The takes of one group.
+/// A share group's state for takes. A take is a session's request to get some QoS 2 messages alone,
+/// so that no other member gets them again.
 #[derive(Default)]
 pub(super) struct Takes {
-    /// The takes that are not decided yet, in order.
+    /// The sessions' requests for QoS 2 messages that the share group has not decided yet, in
+    /// order.
     pub(super) asked: Vec<PendingTake>,
-    /// The token of each client's last successful take, and the time at which the token was
-    /// learned.
+    /// The token of each client's last successful request for the share group's QoS 2 messages, and
+    /// the time at which the token was learned.
     granted: BTreeMap<Arc<str>, (u64, Duration)>,
-    /// The unknown tokens that were asked about, with the time. The takes of these tokens may still
-    /// be in flight, and must then fail.
+    /// The tokens of requests for QoS 2 messages that the share group has reported as failed
+    /// without having seen them, with the time. Such a request may still be in flight, and must
+    /// then fail.
     rejected: BTreeMap<u64, Duration>,
-    /// The ledger at the time the group was removed. Members that have unsubscribed still get the
-    /// records that they hold.
+    /// The share group's ledger of assigned records at the time the group was removed. Members that
+    /// have unsubscribed still get the records that they hold.
     pub(super) removed: Option<Ledger>,
 }
 
-/// A take that waits for an answer. If the question is dropped unanswered, the session is told to
-/// ask again.
+/// A session's request for a share group's QoS 2 messages that waits for an answer. If the request
+/// is dropped unanswered, the session is told to ask again.
 pub(super) struct PendingTake {
     pub(super) asker: (Arc<Peer>, JoinId),
     pub(super) client_id: Arc<str>,
     pub(super) token: u64,
-    /// The member and the records to take. `None` if only the outcome is asked for.
+    /// The member, and the QoS 2 records that the session asks to get alone. `None` if only the
+    /// outcome of an earlier request is asked for.
     pub(super) held: Option<(MemberId, Vec<(PartitionId, Offset)>)>,
     pub(super) answer: Option<bool>,
 }
 
-/// The key of a group's record.
+/// Returns the key in `__mqtt_sessions` of the record that stores a share group's granted requests
+/// for QoS 2 messages.
 pub(super) fn key(name: &str) -> Bytes {
     let mut writer = Writer::new(KIND);
     writer.text(name);
     writer.finish()
 }
 
-/// Returns the group's name, if `key` belongs to a record of takes.
+/// Returns the share group's name, if `key` belongs to a record of granted requests for QoS 2
+/// messages.
 pub(super) fn name_of(key: &[u8]) -> Option<&str> {
     Reader::versioned(key, KIND)?.text()
 }
@@ -80,7 +87,9 @@ pub(super) fn name_of(key: &[u8]) -> Option<&str> {
 // === impl Takes ===
 
 impl Takes {
-    /// Decides the waiting takes. Each answer may be given once the next checkpoint is durable.
+    /// Decides the waiting requests of sessions for the share group's QoS 2 messages. A request
+    /// succeeds if the member still holds all its records. Each answer may be given once the next
+    /// checkpoint is durable.
     pub(super) fn decide(
         &mut self,
         ledger: &mut Ledger,
@@ -127,8 +136,8 @@ impl Takes {
         self.removed.as_ref().is_some_and(holds_all)
     }
 
-    /// Restores the tokens from the value of the group's record. Returns `None` if the value is
-    /// corrupt.
+    /// Restores the tokens of the share group's granted requests for QoS 2 messages from the stored
+    /// `value`. Returns `None` if the value is corrupt.
     pub(super) fn restore(&mut self, value: &[u8], now: Duration) -> Option<()> {
         let mut reader = Reader::versioned(value, FORMAT)?;
         let granted = reader.list(|r| Some((Arc::from(r.text()?), (r.u64()?, now))))?;
@@ -136,8 +145,8 @@ impl Takes {
         Some(())
     }
 
-    /// Forgets the tokens that no session can ask about any more. Only a persistent subscriber
-    /// comes back late.
+    /// Forgets the tokens of old requests for QoS 2 messages that no session can ask about any
+    /// more. Only a persistent subscriber comes back late.
     pub(super) fn expire(&mut self, now: Duration, is_subscriber: impl Fn(&str) -> bool) {
         let is_recent = |at: Duration| now < at + SHARE_TAKE_KEPT_FOR;
         self.rejected.retain(|_, at| is_recent(*at));
@@ -145,8 +154,9 @@ impl Takes {
             .retain(|client_id, (_, at)| is_recent(*at) || is_subscriber(client_id));
     }
 
-    /// Returns the record that goes with a checkpoint of the group `name`, or `None` if there is no
-    /// token to store.
+    /// Returns the record of each client's last granted request for QoS 2 messages, which is
+    /// written with a checkpoint of the share group `name`. Returns `None` if there is no token to
+    /// store.
     pub(super) fn record(&self, name: &str) -> Option<KeyValue> {
         if self.granted.is_empty() {
             return None;

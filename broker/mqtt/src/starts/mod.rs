@@ -26,17 +26,20 @@ use crate::{
     publish::Publisher,
 };
 
-/// The start of a subscription that is made now.
+/// The offsets at which a new subscription starts in each partition, and the transactions that are
+/// open there.
 #[derive(Clone)]
 pub(crate) struct Starts {
     /// The start offsets, sorted by partition.
     pub(crate) offsets: Arc<[(PartitionId, Offset)]>,
     pub(crate) in_progress: InProgress,
-    /// The partitions whose starts are only lower bounds.
+    /// The partitions whose leaders did not answer, so that the subscription's start offset there
+    /// is only a lower bound.
     pub(crate) unanswered: Vec<PartitionId>,
 }
 
-/// The start of a subscription in one partition.
+/// The offset at which a new subscription starts in one partition, and the transactions that are
+/// open there.
 struct Start {
     partition: PartitionId,
     offset: Offset,
@@ -125,7 +128,8 @@ impl StartFinder {
         }
     }
 
-    /// The partition that publishes go to, if the filter has no wildcard.
+    /// Returns the partition that publishes to `filter` go to, if the filter has no wildcard and so
+    /// names one MQTT topic.
     fn own_partition(&self, image: &Image, filter: &str) -> Option<PartitionId> {
         if filter.contains(['+', '#']) {
             return None;
@@ -181,8 +185,8 @@ impl StartFinder {
         Ok(Starts::new(all, unanswered))
     }
 
-    /// Returns the start that [`StartFinder::start_in`] would find, if no wait is needed. That is
-    /// the end of a local in-sync replica whose records are all committed and decided.
+    /// Returns a new subscription's start offset in a partition, if no wait is needed to find it.
+    /// That is the end of a local in-sync replica whose records are all committed and decided.
     fn settled_end(&self, id: PartitionId) -> Option<Offset> {
         let reader = self.core.reader(id).ok()?;
         let ends = reader.ends();
@@ -193,8 +197,8 @@ impl StartFinder {
         is_settled.then_some(ends.log_end)
     }
 
-    /// Like [`StartFinder::start_in`], with a short timeout. The error is the partition that did
-    /// not answer.
+    /// Finds a new subscription's start in a partition as [`StartFinder::start_in`] does, with a
+    /// short timeout. The error is the partition that did not answer.
     async fn start_soon(
         &self,
         topic: &Topic,
@@ -210,8 +214,8 @@ impl StartFinder {
         found.ok().and_then(Result::ok).ok_or(id)
     }
 
-    /// Returns a start that needs no leader. No record that is written from now on lies below the
-    /// result.
+    /// Returns a safe start offset for a new subscription in a partition whose leader does not
+    /// answer. No record that is written from now on lies below the result.
     fn lowest_start(&self, image: &Image, id: PartitionId) -> Offset {
         let reader = self
             .core
@@ -234,7 +238,8 @@ impl StartFinder {
         start.max(self.retained.passed(id))
     }
 
-    /// Returns the current ends of a topic's partitions. See [`StartFinder::present_ends`].
+    /// Returns the current end offset of each partition of a Kafka topic. `may_ask` allows asking
+    /// the leaders, and is cleared once one does not answer.
     pub(crate) async fn ends_of(
         &self,
         topic: &Topic,
@@ -260,8 +265,8 @@ impl StartFinder {
         }
     }
 
-    /// Returns the start in one partition: the current end, or an earlier offset for the
-    /// transactions that are open there (I-MQTT-10).
+    /// Returns a new subscription's start in one partition: the current end, or an earlier offset
+    /// for the transactions that are open there (I-MQTT-10).
     async fn start_in(
         &self,
         topic: &Topic,

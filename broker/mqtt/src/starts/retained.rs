@@ -38,10 +38,10 @@ impl StartFinder {
             && (!topic.is_presence() || mainstem_broker_mapping::presence::is_name(filter))
     }
 
-    /// Returns the partitions that may have publishes for `filters`. A filter without wildcards
-    /// needs only the partition of its topic. The second set has the partitions of the overflow
-    /// topic, which are needed only if `image` lacks a decision from before the subscription went
-    /// live.
+    /// Returns the partitions whose retained publishes this node must know before serving
+    /// `filters`. A filter without wildcards needs only the partition of its topic. The second set
+    /// has the partitions of the overflow topic, which are needed only if `image` lacks a routing
+    /// decision from before the subscription went live.
     fn partitions_to_join(
         &self,
         image: &Image,

@@ -13,10 +13,10 @@ use crate::operator::api::{Config, Origin};
 pub struct AlterTopic {
     /// The topic's name, or the group id.
     pub name: String,
-    /// The new values. Sizes and durations may have units.
+    /// The configs to set, by key. Sizes and durations may have units.
     #[serde(default)]
     pub set: BTreeMap<String, String>,
-    /// The keys that revert to the inherited value.
+    /// The keys of the configs to remove, which then revert to the inherited value.
     #[serde(default)]
     pub unset: Vec<String>,
     #[serde(default)]
@@ -27,12 +27,12 @@ pub struct AlterTopic {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AlterBrokers {
-    /// The node to change, or `None` for the default of all nodes.
+    /// The node whose broker configs are changed, or `None` for the default of all nodes.
     pub node: Option<i32>,
-    /// The new values. Sizes and durations may have units.
+    /// The broker configs to set, by key. Sizes and durations may have units.
     #[serde(default)]
     pub set: BTreeMap<String, String>,
-    /// The keys that revert to the inherited value.
+    /// The keys of the broker configs to remove, which then revert to the inherited value.
     #[serde(default)]
     pub unset: Vec<String>,
     #[serde(default)]
@@ -45,7 +45,8 @@ pub struct ConfigsAltered {
     pub dry_run: bool,
     /// The current state of the configs that the request names.
     pub configs: Vec<Config>,
-    /// Descriptions of the records that the new values delete.
+    /// Warnings that describe the records that the new config values delete, as after lowering the
+    /// retention.
     pub warnings: Vec<String>,
 }
 
@@ -63,9 +64,10 @@ pub struct GrowTopic {
 #[serde(deny_unknown_fields)]
 pub struct DeleteRecords {
     pub topic: String,
-    /// One partition; `None` for all.
+    /// The partition whose oldest records are deleted. `None` means all partitions of the topic.
     pub partition: Option<i32>,
-    /// The first record that stays. An offset beyond the end is rejected.
+    /// The position of the first record that stays, before which all records are deleted. An offset
+    /// beyond the end is rejected.
     pub before: Origin,
     /// An upper limit for the deletion in each partition, typically the start offsets from a dry
     /// run. A partition without an entry loses nothing. `None` sets no limits.
@@ -75,16 +77,16 @@ pub struct DeleteRecords {
     pub dry_run: bool,
 }
 
-/// The outcome of [`DeleteRecords`].
+/// The response to deleting a topic's oldest records, with the effect on each partition.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RecordsDeleted {
     pub topic: String,
     pub dry_run: bool,
-    /// The partitions, sorted by index.
+    /// The new log start and the number of deleted offsets of each partition, sorted by index.
     pub partitions: Vec<TrimmedPartition>,
 }
 
-/// The effect of a deletion on one partition.
+/// The effect of deleting the oldest records on one partition.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct TrimmedPartition {
     pub partition: i32,
@@ -100,7 +102,7 @@ pub struct TrimmedPartition {
 pub struct Reassign {
     /// The topic's name.
     pub name: String,
-    /// One partition; `None` for all.
+    /// The partition to reassign. `None` means all partitions of the topic.
     pub partition: Option<i32>,
     pub to: Destination,
     #[serde(default)]
@@ -112,21 +114,21 @@ pub struct Reassign {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Destination {
-    /// The given brokers. The first is the preferred leader.
+    /// Reassign the partition to exactly these brokers. The first is the preferred leader.
     Replicas(Vec<i32>),
-    /// The given number of brokers, preferring the current replicas.
+    /// Reassign the partition to this number of brokers, preferring the current replicas.
     ReplicationFactor(usize),
     /// The previous replicas, which cancels the reassignments in progress.
     Previous,
 }
 
-/// The outcome of [`Reassign`]. Copying continues in the background.
+/// The response to reassigning a topic's partitions. Copying the data continues in the background.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Reassigned {
     /// The topic's name.
     pub name: String,
     pub dry_run: bool,
-    /// The partitions, sorted by index.
+    /// The previous and new replicas of each reassigned partition, sorted by index.
     pub partitions: Vec<Move>,
 }
 
@@ -157,13 +159,13 @@ pub struct DeleteOffsets {
     /// The group id.
     pub id: String,
     pub topic: String,
-    /// One partition; `None` for all.
+    /// The partition whose committed offset is deleted. `None` means all partitions of the topic.
     pub partition: Option<i32>,
     #[serde(default)]
     pub dry_run: bool,
 }
 
-/// The outcome of [`DeleteGroup`] and [`DeleteOffsets`].
+/// The response to deleting a group or some of its committed offsets.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct OffsetsDeleted {
     /// The group id.
@@ -185,9 +187,9 @@ pub struct DeletedOffset {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Elect {
-    /// One topic; `None` for all.
+    /// The topic whose partition leaders are elected. `None` means all topics.
     pub topic: Option<String>,
-    /// One partition of that topic; `None` for all.
+    /// The partition of `topic` whose leader is elected. `None` means all partitions.
     pub partition: Option<i32>,
     /// If true, a partition without a leader gets any live replica, which may lose acknowledged
     /// records.
@@ -195,7 +197,8 @@ pub struct Elect {
     pub unclean: bool,
 }
 
-/// The outcome of [`Elect`]. Partitions that needed no election are left out.
+/// The response to an election of partition leaders. Partitions that needed no election are left
+/// out.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Elected {
     /// The number of partitions that have a new leader.
@@ -211,7 +214,7 @@ pub struct OpenTransaction {
     pub id: String,
     /// The transaction's coordinator.
     pub node: i32,
-    /// `Ongoing`, `PrepareCommit` or `PrepareAbort`.
+    /// The transaction's state: `Ongoing`, `PrepareCommit` or `PrepareAbort`.
     pub state: String,
     pub producer_id: i64,
     /// The start time, in milliseconds since the Unix epoch.

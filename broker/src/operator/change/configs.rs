@@ -24,10 +24,11 @@ use crate::operator::{
     topics::config,
 };
 
-/// A change of one layer of configs.
+/// A validated set of config changes for one topic, group or broker, or for the cluster's default.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Edit {
-    /// The new plain value of each key. `None` removes the key from the layer.
+    /// The new value of each config key, with units converted to plain numbers. `None` unsets the
+    /// key.
     values: BTreeMap<String, Option<String>>,
     dry_run: bool,
 }
@@ -63,7 +64,8 @@ impl Edit {
     }
 }
 
-/// Returns the value and source that `entry` would have without `layer` and all higher layers.
+/// Returns the value and source that a config `entry` would inherit if it were unset in `layer` and
+/// in all layers of higher precedence.
 fn inherited(entry: &ConfigEntry, layer: ConfigSource) -> (Option<String>, ConfigSource) {
     let mut below = entry.synonyms.iter();
     match below.find(|(_, _, source)| (*source as i8) > (layer as i8)) {

@@ -24,21 +24,22 @@ use super::{
     rpc::{Answer, Request},
 };
 
-/// The part of a change that one node executes. Sending a task to another node requires feature
-/// level 3.
+/// The part of an operator's change of configs, records or groups that one specific node executes.
+/// Sending a task to another node requires feature level 3.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) enum Task {
     DescribeOwnConfigs,
     AlterOwnConfigs(Edit),
     DeleteRecords(PartitionId, Offset),
     DeleteGroup(String),
-    /// The group id, the topic name and the partition indexes.
+    /// Deletes a group's committed offsets at the coordinator. The fields are the group id, the
+    /// topic name and the partition indexes.
     DeleteOffsets(String, String, Vec<i32>),
 }
 
 impl Operator {
-    /// Fails unless `node` is known to understand a [`Task`]. An older node would reject the task
-    /// as malformed.
+    /// Fails unless `node` is known to understand the request that delegates an operator's change,
+    /// a [`Task`]. An older node would reject the request as malformed.
     fn check_understands(&self, node: BrokerId) -> Result<(), Error> {
         if node == self.core().node_id() || self.core().image().feature_level >= FeatureLevel::V3 {
             return Ok(());
@@ -53,7 +54,8 @@ impl Operator {
         Ok(fanout::ask(&self.0, node, Request::Change(task)).await?)
     }
 
-    /// Executes a task on this node. The requesting node has already checked the operator's rights.
+    /// Executes this node's part of an operator's change of configs, records or groups. The
+    /// requesting node has already checked the operator's rights.
     pub(super) async fn carry_out(&self, caller: &Caller, task: Task) -> Result<Answer, Error> {
         match task {
             Task::DescribeOwnConfigs => return self.own_configs().map(Answer::Configs),

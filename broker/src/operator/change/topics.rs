@@ -15,7 +15,8 @@ use super::{
 };
 use crate::operator::{Operator, api::Origin, partitions_of, rpc::unexpected};
 
-/// The planned deletion in one partition, and the leader that executes the deletion.
+/// The planned deletion of one partition's oldest records, and the leader that executes the
+/// deletion.
 struct Trim {
     id: PartitionId,
     leader: BrokerId,

@@ -25,10 +25,11 @@ use crate::operator::{
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Snapshot {
     pub(in crate::operator) group: Group,
-    /// Empty in a listing.
+    /// The group's members. Empty when the snapshot is made for a listing of groups.
     pub(in crate::operator) members: Vec<Member>,
     pub(in crate::operator) commits: Vec<Commit>,
-    /// The number of partitions that are missing from the lag, by topic.
+    /// The number of the group's partitions that have no committed offset and so are missing from
+    /// the lag, by topic.
     #[serde(default)]
     pub(in crate::operator) uncommitted: BTreeMap<String, usize>,
 }

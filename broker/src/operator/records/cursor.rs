@@ -17,30 +17,33 @@ use crate::operator::{
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Direction {
-    /// A position is the next offset to read.
+    /// Records are read oldest first, and the cursor's position is the next offset to read.
     Forward,
-    /// A position is the offset after the next one to read.
+    /// Records are read newest first, and the cursor's position is the offset after the next one to
+    /// read.
     Backward,
 }
 
 pub(super) struct Cursor {
     pub(super) direction: Direction,
     pub(super) origin: Origin,
-    /// The number of partition scans so far, which rotates the order so that no partition starves.
+    /// The number of partition scans that this read of records has made so far, which rotates the
+    /// order of the partitions so that none starves.
     pub(super) rotation: usize,
-    /// The position in each partition. `None` means the origin, which is not resolved to an offset
-    /// yet. A partition without an entry was not selected when the cursor was created.
+    /// The reader's offset in each partition. `None` means the read's starting point, which is not
+    /// resolved to an offset yet. A partition without an entry was not selected when the cursor was
+    /// created.
     positions: BTreeMap<PartitionId, Option<Offset>>,
-    /// The timestamp at each position. Used only while a backward read has more partitions than one
-    /// page scans.
+    /// The record timestamp at the reader's position in each partition. Used only while a backward
+    /// read has more partitions than one page scans.
     pub(super) times_ms: BTreeMap<PartitionId, i64>,
 }
 
-/// The partition indexes and positions of one topic.
+/// A record cursor's offset in each partition of one topic, by partition index.
 type Positions = Vec<(PartitionIndex, Option<Offset>)>;
 
-/// The serialised form of a [`Cursor`]. The last field is empty, or has a timestamp for each
-/// position.
+/// The serialised form of the [`Cursor`] that pages through records. The last field is empty, or
+/// has a timestamp for each position.
 #[derive(Serialize, Deserialize)]
 struct Encoded(
     Direction,
@@ -109,7 +112,8 @@ impl Cursor {
         self.times_ms.get(&id).copied().unwrap_or(i64::MAX)
     }
 
-    /// Keeps exactly `partitions`, and clamps each position to the known bounds.
+    /// Updates the record cursor to cover exactly `partitions`, and clamps each position to the
+    /// partition's current `ends`.
     pub(super) fn follow(&mut self, partitions: &[PartitionId], ends: &Ends) {
         let position = |id: &PartitionId| {
             // A new partition starts at offset 0, so a forward read gets all records and a backward
@@ -130,7 +134,8 @@ impl Cursor {
         self.positions = partitions.iter().map(|id| (*id, position(id))).collect();
     }
 
-    /// Limits `ends` to this cursor's positions, so that a read stops at the cursor.
+    /// Lowers the partitions' `ends` to this cursor's positions, so that a read of records stops at
+    /// the cursor.
     pub(super) fn cap(&self, ends: &mut Ends) {
         for (id, bounds) in ends {
             let position = self.positions.get(id).unwrap_or(&Some(Offset::ZERO));

@@ -11,7 +11,8 @@ use super::{
 };
 use crate::operator::api::{Grouping, Numbers, Summary};
 
-/// The maximum bytes kept of a last value, and of a key that serves as a name.
+/// The maximum bytes that a summary of records keeps of the latest value, and of a record key that
+/// serves as the summary's name.
 const KEPT_BYTES_MAX: usize = 512;
 
 #[derive(Default)]
@@ -21,16 +22,17 @@ pub(super) struct Tally(BTreeMap<String, BTreeMap<i64, Group>>);
 struct Group {
     count: u64,
     last_ms: i64,
-    /// The first bytes of the last value.
+    /// The first bytes of the latest value among the summarised records.
     start: Vec<u8>,
-    /// The full size of the last value. `None` for a tombstone, and if a field is measured.
+    /// The full size of the latest value among the summarised records. `None` for a tombstone, and
+    /// if a field is measured.
     bytes: Option<usize>,
     numbers: Option<Numbers>,
 }
 
 impl Tally {
-    /// Counts a matching record. Returns the length of the group's name if the record opens a new
-    /// group. `name` is a scratch buffer.
+    /// Adds a matching record to the summary of its MQTT topic or key and time step. Returns the
+    /// length of the summary's name if the record opens a new summary. `name` is a scratch buffer.
     pub(super) fn add(
         &mut self,
         viewer: &Viewer,

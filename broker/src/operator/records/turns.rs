@@ -7,11 +7,12 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::probe::Probe;
 
-/// Two FIFO semaphores that admit reads to payload inspection.
+/// Lets only one of the admin API's reads of records at a time decode or search payloads. Waiting
+/// reads are served in order.
 pub(in crate::operator) struct InspectionGate {
     work: Arc<Semaphore>,
-    /// Searches and summaries acquire this semaphore before `work`, so a listing waits behind at
-    /// most one search.
+    /// The semaphore that searches and summaries of records acquire before `work`, so that a plain
+    /// listing waits behind at most one search.
     searches: Arc<Semaphore>,
 }
 
@@ -39,7 +40,8 @@ impl Default for InspectionGate {
 }
 
 impl InspectionGate {
-    /// Waits for a permit. A read that inspects no payload does not wait.
+    /// Waits for the node's permit to inspect record payloads. A read that inspects no payload does
+    /// not wait.
     pub(super) async fn take(&self, probe: &Probe) -> InspectionPermit {
         let search = enter(&self.searches, probe.is_costly()).await;
         let work = enter(&self.work, probe.is_costly() || probe.shows_contents()).await;

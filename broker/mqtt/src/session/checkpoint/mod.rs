@@ -41,37 +41,44 @@ use crate::{
     metrics::MqttMetrics,
 };
 
-/// The shortest time between two progress records.
+/// The shortest time between two writes of the node's progress record, which advances the stored
+/// positions of all quiet MQTT sessions at once.
 const PROGRESS_PAUSE: Duration = Duration::from_secs(5);
-/// The time that each online session adds to `PROGRESS_PAUSE`. This bounds the CPU share of
-/// comparing the sessions.
+/// The time that each online session adds to the pause between two progress records. This bounds
+/// the CPU share of comparing the sessions with their stored records.
 const PROGRESS_PAUSE_PER_SESSION: Duration = Duration::from_micros(20);
-/// The number of records that must have passed before progress is written. A long vector needs
-/// more.
+/// The minimum number of log records that the dispatchers must pass before the node writes a new
+/// progress record for quiet sessions. A record that covers many partitions needs more.
 const PROGRESS_RECORDS_MIN: i64 = 256;
 const PROGRESS_RECORDS_PER_PARTITION: i64 = 16;
-/// The time after which any progress is written, so that retention does not overtake a quiet
-/// session.
+/// The time after which the node writes even a small advance of its quiet sessions' positions, so
+/// that retention does not overtake a quiet session.
 const PROGRESS_AGE_MAX: Duration = Duration::from_secs(60);
-/// A session that is off the tail in more partitions than this does not refer to the progress.
+/// The maximum number of partitions in which a session may lag and still take its other stored
+/// positions from the node's shared progress record.
 const EXCEPTED_MAX: usize = 64;
-/// The longest time that a round waits for writes to become durable.
+/// The longest time that a checkpoint of session positions waits for its writes to become durable.
 const DURABLE_WAIT: Duration = Duration::from_secs(2);
 
-/// The task that writes checkpoints.
+/// The task that periodically stores the log positions of this node's online MQTT sessions.
 struct Checkpoints {
     core: Arc<Core>,
     metrics: Arc<MqttMetrics>,
     sessions: Arc<Sessions>,
     writer: Arc<SessionWriter>,
     delivery: Arc<Deliverer>,
-    /// The current generation of each partition of `__mqtt_sessions`, by index.
+    /// The random id of this node's current progress record in each partition of `__mqtt_sessions`,
+    /// by index. A session's positions advance only with the progress of the generation that the
+    /// session names.
     generations: Vec<u64>,
-    /// The sessions whose stored record may refer to the progress, by session number.
+    /// The sessions whose stored positions may advance with the node's shared progress record, by
+    /// session number.
     referrers: BTreeMap<u64, Referrer>,
-    /// For each partition, the highest offset that a progress record may have.
+    /// For each partition, the highest offset that a dispatcher has passed, and so that the node's
+    /// progress record for quiet sessions may contain.
     highest: BTreeMap<PartitionId, Offset>,
-    /// The records that the tails have passed since all progress was last written.
+    /// The number of log records that the dispatchers have passed since the node last wrote all
+    /// progress records.
     unwritten: i64,
     written_at: Duration,
     next_look: Duration,
@@ -80,12 +87,13 @@ struct Checkpoints {
 struct Referrer {
     entry: Arc<SessionEntry>,
     index: PartitionIndex,
-    /// The summary of the session's stored record. `None` unless that record is known to be
-    /// durable.
+    /// The session's state at the last checkpoint, to detect whether the session must be written
+    /// again. `None` unless that checkpoint is known to be durable.
     stored: Option<SessionSummary>,
 }
 
-/// The parts of a session that decide whether the progress may move the session's positions.
+/// The parts of a session's state that decide whether the node's shared progress record may still
+/// advance the session's stored positions. A change requires a new checkpoint of the session.
 #[derive(PartialEq, Eq)]
 struct SessionSummary {
     reference: ProgressReference,
@@ -97,14 +105,15 @@ struct SessionSummary {
     flights: u64,
 }
 
-/// The write of one session, which may not be durable yet.
+/// A checkpoint of one session's positions that is enqueued, and may not be durable yet.
 struct SessionWrite {
     entry: Arc<SessionEntry>,
     summary: Option<SessionSummary>,
     ticket: Option<AccessTicket>,
 }
 
-/// Writes checkpoints until the node stops.
+/// Periodically stores the log positions of online MQTT sessions in `__mqtt_sessions`, until the
+/// node stops.
 pub(crate) async fn run(writer: Arc<SessionWriter>, delivery: Arc<Deliverer>) {
     let core = writer.core.clone();
     let mut checkpoints = Checkpoints::new(writer, delivery);
@@ -137,8 +146,9 @@ pub(crate) async fn write_all(writer: &SessionWriter) {
 // === impl SessionSummary ===
 
 impl SessionSummary {
-    /// Summarises a session, or returns `None` if the session has no position that the progress
-    /// could move.
+    /// Summarises a session for comparison with its last checkpoint. Returns `None` unless the
+    /// session is online, persistent and subscribed, because only such a session has positions that
+    /// a progress record can advance.
     fn of(state: &SessionState, generation: u64) -> Option<Self> {
         let is_following = state.online && state.is_persistent() && !state.subscriptions.is_empty();
         is_following.then(|| Self {
@@ -198,7 +208,8 @@ impl Checkpoints {
         }
     }
 
-    /// Notes the positions of the tails. Returns the dispatchers if the progress is worth a record.
+    /// Notes how far each partition's dispatcher has delivered. Returns the dispatchers if they
+    /// have advanced enough to write a new progress record for quiet sessions.
     fn due_dispatchers(&mut self) -> Option<Vec<Arc<RunningDispatcher>>> {
         let core = &self.core;
         let now = self.core.env.now();
@@ -229,8 +240,8 @@ impl Checkpoints {
         is_due.then_some(dispatchers)
     }
 
-    /// Forgets the sessions whose last record is known not to refer to the progress, and the
-    /// sessions that can no longer be written.
+    /// Stops tracking the sessions that are stored as offline, and so no longer refer to the node's
+    /// progress record, and the sessions that can no longer be written.
     fn forget_departed(&mut self) {
         self.referrers.retain(|_, referrer| {
             let state = referrer.entry.state.lock();
@@ -243,8 +254,8 @@ impl Checkpoints {
         });
     }
 
-    /// Returns the sessions that must be written before the progress, and the sessions that could
-    /// start referring to the progress.
+    /// Returns the sessions that need a checkpoint before the node's progress record may advance:
+    /// sessions that have changed, and sessions that could start referring to that record.
     async fn outdated(&self) -> Vec<Arc<SessionEntry>> {
         let online = self.sessions.online.iter();
         let unlisted = online.filter(|entry| !self.referrers.contains_key(entry.key()));
@@ -261,8 +272,8 @@ impl Checkpoints {
         found
     }
 
-    /// Writes the sessions, and returns the partitions of `__mqtt_sessions` in which a write is not
-    /// known to be durable.
+    /// Writes a checkpoint of each session's positions, and returns the partitions of
+    /// `__mqtt_sessions` in which a write is not known to be durable.
     async fn write_sessions(
         &mut self,
         entries: Vec<Arc<SessionEntry>>,
@@ -349,7 +360,9 @@ impl Checkpoints {
         }
     }
 
-    /// Writes `passed` to each partition that has a referrer, unless a write has `failed` there.
+    /// Writes the dispatchers' offsets `passed` as this node's progress record to each partition of
+    /// `__mqtt_sessions` that has a session referring to the record. Partitions in which a
+    /// session's checkpoint has `failed` are skipped.
     async fn write_progress(
         &mut self,
         passed: Vec<(PartitionId, Offset)>,

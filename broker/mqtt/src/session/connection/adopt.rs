@@ -16,12 +16,13 @@ use crate::{
     },
 };
 
-/// A message that waits for a client.
+/// A message that another broker had queued for a client, and that is imported into the client's
+/// session.
 #[derive(Debug, Clone, Copy)]
 pub struct Queued {
-    /// The location of the message's record.
+    /// The partition and offset at which the imported message is stored.
     pub location: Location,
-    /// The packet id, which must be neither 0 nor in use.
+    /// The MQTT packet id to send the imported message with, which must be neither 0 nor in use.
     pub packet_id: u16,
     /// The QoS to send the message with: 1 or 2.
     pub qos: QoS,
@@ -34,8 +35,8 @@ pub struct Queued {
 }
 
 impl Session {
-    /// Makes the next connection of this session begin with `queue`. The queue is durable on
-    /// return.
+    /// Imports the messages that another broker had queued for this session, so that the next
+    /// connection begins by sending them. The queue is durable on return.
     ///
     /// # Errors
     /// [`PublishError::Transient`] or [`PublishError::Fenced`].

@@ -227,9 +227,9 @@ impl Connections {
         })
     }
 
-    /// Discards the earlier session, and returns `false` if that fails. A new session that
-    /// `is_persistent` will be read from its records, so no record of the earlier session may
-    /// remain.
+    /// Discards a client's earlier session and deletes the stored records, for a clean start.
+    /// Returns `false` if that fails. A new session that `is_persistent` will be read from its
+    /// records, so no record of the earlier session may remain.
     async fn start_anew(&self, entry: &SessionEntry, is_persistent: bool) -> bool {
         let (keys, claim, must_wait) = {
             let mut state = entry.state.lock();
@@ -269,8 +269,8 @@ impl Connections {
         state.inbox = LazyInbox::new(self.sessions.queue_limits());
     }
 
-    /// Stores the new owner epoch. For a persistent session, the epoch is durable before the client
-    /// gets its CONNACK.
+    /// Stores the session's record with the epoch of the new connection. For a persistent session,
+    /// the record is durable before the client gets its CONNACK.
     async fn record_owner(
         &self,
         entry: &Arc<SessionEntry>,
@@ -301,12 +301,14 @@ impl Connections {
     }
 }
 
-/// The contents of CONNACK, and the messages that a resumed session must send again.
+/// The result of a successful CONNECT: the session handle, the contents of CONNACK, and the
+/// messages that a resumed session must send again.
 #[derive(Debug)]
 pub struct Connected {
     /// The connection's handle on the session.
     pub session: Session,
-    /// The Session Present flag.
+    /// The Session Present flag of CONNACK, which is true if the client's earlier session is
+    /// resumed.
     pub session_present: bool,
     /// The client id, which the broker assigns if the client gave none.
     pub client_id: String,

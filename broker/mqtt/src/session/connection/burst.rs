@@ -15,15 +15,17 @@ use mainstem_record::{EncodedRecords, PartitionIndex};
 use super::handle::Session;
 use crate::{publish::Destination, types::Follower};
 
-/// The gap between publishes from which a client counts as unhurried. Such a client loses little of
-/// its rate to a millisecond's wait.
+/// The gap between two publishes from which a client's append may be delayed briefly, to be batched
+/// with the appends of other clients. Such a slow client loses little of its rate to a
+/// millisecond's wait.
 const UNHURRIED_GAP_MS: i64 = 100;
 
 // === impl Session ===
 
 impl Session {
-    /// Adds the leading `followers` to `append`, which is the append of `first`. Returns the number
-    /// of publishes in the append.
+    /// Batches the publishes that a client sent right after `first` into `append`, which holds
+    /// `first`. The batch ends before the first of `followers` that fails a check or goes to
+    /// another partition. Returns the number of publishes in the append.
     pub(crate) fn extend<'a>(
         &self,
         append: &mut Append,
@@ -105,8 +107,8 @@ impl Session {
         }
     }
 
-    /// Counts a burst that is enqueued. The first publish was already counted as received on
-    /// arrival.
+    /// Adds an enqueued batch of `count` publishes to the metrics of received and overflowed
+    /// messages. The first publish was already counted as received on arrival.
     pub(crate) fn count_taken(&self, qos: QoS, destination: &Destination, count: usize) {
         let metrics = &self.connections.metrics;
         if count > 1 {

@@ -21,30 +21,36 @@ use crate::{
     },
 };
 
-/// The number of index lookups that a connection makes on its own task before waiting for a turn.
+/// The maximum number of lookups in the log's in-memory topic index that a catching-up connection
+/// makes on its own task, before queueing for a read permit.
 const SKIPS_AT_ONCE: usize = 256;
 
-/// The connection for which a read is made.
+/// Reads the log for one connection whose session is behind, and queues the messages that match the
+/// subscriptions.
 pub(crate) struct CatchUp<'a> {
     pub(crate) deliverer: &'a Arc<Deliverer>,
     pub(crate) entry: &'a Arc<SessionEntry>,
-    /// The owner epoch of the connection.
+    /// The session's epoch for this connection. A later epoch means that the connection was taken
+    /// over, and the read is discarded.
     pub(crate) epoch: u32,
 }
 
-/// A record, with the record's message or the reason why the log no longer has the record.
+/// The result of reading an evicted queue entry again: the partition and offset, with the message
+/// or the reason why the log no longer has the record.
 type Reloaded = ((PartitionId, Offset), Result<Arc<Message>, Lost>);
 
-/// The result of a read.
+/// The result of one read of the log for a session.
 enum ReadOutcome {
-    /// The messages in a range, and the reason if the log no longer has that range.
+    /// The messages for the session in a range of offsets, and the reason if the log no longer has
+    /// that range.
     Matched(MatchedRange, Option<Lost>),
     Reloaded(Vec<Reloaded>),
-    /// The read is to be repeated after a pause.
+    /// The session's read of the log has failed, and is repeated after a pause.
     Failed,
 }
 
-/// Records of one partition that the session does not get.
+/// A count of the records of one partition that a session does not get, with the reason, for the
+/// drop metrics.
 struct DroppedRecords {
     why: Dropped,
     count: u64,
@@ -64,8 +70,8 @@ impl ReadOutcome {
 }
 
 impl CatchUp<'_> {
-    /// Starts `job`, whose matcher must be current. The job ends at once if the in-memory index
-    /// shows no message.
+    /// Starts a background read of the log for the session. The job's copy of the subscriptions
+    /// must be current. No task is started if the log's in-memory index shows that nothing matches.
     pub(crate) fn start(&self, job: ReadJob) {
         let Some(job) = self.skip_all(job) else {
             return;
@@ -131,7 +137,8 @@ impl CatchUp<'_> {
         (end > request.from).then(|| ReadOutcome::nothing(request, end, None))
     }
 
-    /// Runs the read of `job`. Returns `None` if the read fails.
+    /// Reads the log for a session, in order to catch up, count the backlog or reload evicted
+    /// messages. Returns `None` if the read fails.
     async fn read(&self, job: &mut ReadJob) -> Option<ReadOutcome> {
         let (request, room) = match &job.purpose {
             ReadPurpose::CatchUp(request, room) => (*request, *room),
@@ -187,7 +194,8 @@ impl CatchUp<'_> {
         Some(first.min(live_from)).filter(|first| *first > from)
     }
 
-    /// Whether a read of the partition may hold records that compaction has removed since.
+    /// Whether the partition's topic is compacted or deleted. A read of such a partition must not
+    /// be cached, because the records may be removed meanwhile.
     fn is_compacted(&self, id: PartitionId) -> bool {
         let core = &self.deliverer.core;
         let image = core.image();
@@ -195,7 +203,8 @@ impl CatchUp<'_> {
         topic.is_none_or(|topic| core.topic_config(topic).cleanup.compact)
     }
 
-    /// Reads the messages of a non-empty prefix of `records`, up to about the size of one read.
+    /// Reads the messages of evicted queue entries from the log again. Covers a non-empty prefix of
+    /// `records`, up to about the size of one read.
     async fn reload(&self, records: &[(PartitionId, Offset)]) -> Option<ReadOutcome> {
         let deliverer = self.deliverer;
         let entry = self.entry;
@@ -231,8 +240,9 @@ impl CatchUp<'_> {
         state.epoch == self.epoch && state.online
     }
 
-    /// Gives the result of a read to the inbox, and counts the dropped records. Returns the next
-    /// job if the follower has advanced without finding a message.
+    /// Passes the result of a log read to the session's inbox, and counts the dropped records.
+    /// Returns the next read if this one has only advanced the session's position without finding a
+    /// message.
     fn finish(&self, job: ReadJob, found: ReadOutcome) -> Option<ReadJob> {
         let core = &self.deliverer.core;
         let mut state = self.entry.state.lock();
@@ -270,7 +280,8 @@ impl CatchUp<'_> {
         None
     }
 
-    /// Queues the messages of a catch-up. `lost` is set if the log no longer has the range.
+    /// Queues the messages that a catch-up read has found for the session, and returns the counts
+    /// of records that were dropped instead. `lost` is set if the log no longer has the range.
     fn queue(
         &self,
         state: &mut SessionState,
@@ -303,7 +314,8 @@ impl CatchUp<'_> {
     }
 }
 
-/// Restores the messages of evicted entries, as far as the session may hold them.
+/// Puts messages that were read again from the log back into the session's evicted queue entries,
+/// as far as memory allows. Returns the counts of messages that the log has lost.
 fn restore(
     state: &mut SessionState,
     job: &ReadJob,

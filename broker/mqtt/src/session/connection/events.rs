@@ -15,14 +15,14 @@ pub struct Resume {
 pub enum OutboundPhase {
     /// PUBLISH was sent, or was about to be. Send the PUBLISH again with DUP.
     Published(Delivery),
-    /// PUBREC came: send PUBREL again.
+    /// The client has sent PUBREC for this QoS 2 message, so the connection sends PUBREL again.
     Released,
 }
 
-/// The next thing that a connection has to do.
+/// An event by which a session tells its MQTT connection to send messages or to close.
 #[derive(Debug)]
 pub enum SessionEvent {
-    /// Messages to send, in this order.
+    /// The connection must send these messages to the client, in this order.
     Deliveries(Vec<Delivery>),
     /// A newer connection has the session: close (v5 0x8E).
     TakenOver,

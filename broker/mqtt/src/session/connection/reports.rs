@@ -15,7 +15,8 @@ use crate::{
 // === impl Session ===
 
 impl Session {
-    /// Lists this connection among the clients.
+    /// Records the protocol, transport and keep alive of this connection, which makes the client
+    /// appear in operators' listings.
     pub fn set_connection_info(&self, info: ConnectionInfo) {
         let link = Box::new(OnlineConnection {
             info,
@@ -41,7 +42,8 @@ impl Session {
         self.note_arrival_at(None, arrival).await
     }
 
-    /// As [`Session::note_arrival`], with the port of the listener.
+    /// Reports this connection to presence as [`Session::note_arrival`] does, and includes the port
+    /// of the listener that accepted the connection.
     ///
     /// # Errors
     /// As [`Session::note_arrival`].

@@ -76,7 +76,8 @@ impl Connections {
         Some(resumed)
     }
 
-    /// Runs the read check on a message that was in flight, and counts a failure.
+    /// Whether the ACLs still allow resending a message that was in flight when the last connection
+    /// ended. A denied message is counted as skipped.
     fn may_resend(&self, entry: &SessionEntry, delivery: &Delivery, is_shared: bool) -> bool {
         let Some(rules) = &self.rules else {
             return true;

@@ -12,17 +12,20 @@ use mainstem_broker_security::{MqttRights, PublishKind};
 use super::handle::Session;
 use crate::publish::Destination;
 
-/// The last destination of a connection.
+/// A connection's cache of the Kafka destination of its last publish, valid until the metadata or
+/// the ACLs change.
 #[derive(Debug)]
 pub(crate) struct RouteMemo {
     version: u64,
     level: String,
     destination: Destination,
-    /// The rights that check each topic of the level or the route. `None` without security.
+    /// The client's compiled ACL rights, against which each publish that hits the cached
+    /// destination is checked. `None` without security.
     rights: Option<Arc<MqttRights>>,
 }
 
-/// A cache miss: the destination has to be resolved for this version of the image.
+/// A miss in a connection's cache of the publish destination. The route has to be resolved for this
+/// metadata version.
 pub(crate) struct Unresolved {
     version: u64,
 }
@@ -42,8 +45,9 @@ impl Session {
         }
     }
 
-    /// Like [`Session::destination`], but only from the cache. Fails if the cached destination does
-    /// not apply to `mqtt_topic`.
+    /// Returns the Kafka destination of a publish from the connection's cache, or a rejection if
+    /// the client may not write there. Fails with [`Unresolved`] if the cached destination does not
+    /// apply to `mqtt_topic`.
     pub(crate) fn known_destination(
         &self,
         mqtt_topic: &str,
@@ -86,7 +90,8 @@ impl Session {
         rights.retained_note(&publish.topic, kind)
     }
 
-    /// Resolves the destination, and caches the result for the image's `version`.
+    /// Finds the Kafka destination of a publish by the routes and ACLs, and caches the result in
+    /// the connection for metadata `version`.
     async fn resolve(
         &self,
         mqtt_topic: &str,

@@ -25,8 +25,8 @@ impl Session {
         known.is_some_and(|known| !known.is_stored)
     }
 
-    /// Returns the range in which an earlier attempt of a publish may be stored. Returns `None`
-    /// below feature level 3.
+    /// Returns the part of the log in which an earlier attempt of the QoS 2 publish `packet_id` may
+    /// be stored, so that the leader can detect a duplicate. Returns `None` below feature level 3.
     pub(crate) fn doubt(&self, packet_id: u16) -> Option<Doubt> {
         let known = self.entry.state.lock().inbound.get(&packet_id).copied()?;
         let doubt = Doubt {
@@ -36,8 +36,9 @@ impl Session {
         (self.connections.core.image().feature_level >= FeatureLevel::V3).then_some(doubt)
     }
 
-    /// Marks the publish as stored if the log has the record and the partition may not recognise
-    /// it. The session's later publishes share the search, and an interrupted search continues
+    /// Searches the log for an earlier attempt of a resent QoS 2 publish that the partition's
+    /// producer state may no longer recognise, and marks the publish as stored if the record is
+    /// found. The session's later publishes share the search, and an interrupted search continues
     /// where it stopped. A partition other than the `present` one is always searched.
     pub(crate) async fn search_log(
         &self,
@@ -84,7 +85,9 @@ impl Session {
         Some(start..self.connections.core.leader_end(id).await.ok()?)
     }
 
-    /// Returns the offsets whose producer state may be evicted, or `None` if no leader answers.
+    /// Returns the offsets written since `since_ms` whose QoS 2 producer state the partition may
+    /// have evicted, and which must therefore be searched for a duplicate. Returns `None` if no
+    /// leader answers.
     async fn evicted(&self, id: PartitionId, since_ms: i64) -> Option<Range<Offset>> {
         let core = &self.connections.core;
         let since = TimestampMs(since_ms.saturating_sub(CLOCK_SKEW_MS_MAX));
@@ -98,7 +101,8 @@ impl Session {
         }
     }
 
-    /// Applies one read of a search that began at `since_ms` to the session's unreleased publishes.
+    /// Marks the session's unreleased QoS 2 publishes that a log search has `found` as stored, and
+    /// notes that the search from `since_ms` on has reached the offset `next`.
     fn note_stored(&self, id: PartitionId, since_ms: i64, found: &[Qos2Id], next: Offset) {
         let mut state = self.entry.state.lock();
         let own = found.iter().filter(|identity| identity.session == state.id);

@@ -15,30 +15,33 @@ use crate::{
     share::inbox::renew_credit,
 };
 
-/// The number of steps after which the loop yields to other tasks.
+/// The number of steps after which a connection's delivery loop yields to other tasks.
 const STEPS_PER_TURN: u32 = 256;
 
-/// The next action of the loop.
+/// The next action of the loop that produces a connection's deliveries and events.
 enum Step {
     /// Return this event to the connection.
     Event(SessionEvent),
     /// Start a read of the log.
     Read(ReadJob),
-    /// Count this many messages that were beyond the limits on the backlog.
+    /// Count this many messages as dropped, because they exceeded the limits on the session's
+    /// backlog.
     Skipped(u64),
-    /// Queue retained messages.
+    /// Queue the next retained messages for this subscription.
     Retained(Box<Phase>),
     /// All retained messages are sent, which the next checkpoint must record.
     RetainedSent,
-    /// New subscriptions have reached the tails, and no longer need their start offsets.
+    /// Free the start offsets of new subscriptions, because delivery has passed those offsets.
     DropStarts,
-    /// All queued messages have expired or are denied, so there is room for more.
+    /// Repeat the delivery step, because all messages that were taken from the queue have expired
+    /// or are denied.
     Again,
-    /// Wait to be woken, at most until this time of the node's clock.
+    /// Wait until the session is woken, but at most until this time of the node's monotonic clock.
     Wait(Option<Duration>),
 }
 
-/// A guard that tells the inbox when the connection stops waiting, even if the call is cancelled.
+/// A guard that marks the connection as no longer waiting for messages when dropped, even if the
+/// wait is cancelled.
 struct WaitingGuard<'a>(&'a SessionEntry);
 
 impl Drop for WaitingGuard<'_> {
@@ -202,8 +205,9 @@ impl Session {
         Step::Event(SessionEvent::Deliveries(deliveries))
     }
 
-    /// Returns the next step that fills the queues, or else [`Step::Wait`]. Filling comes before
-    /// handing out, because a queue that never runs empty would otherwise never catch up.
+    /// Returns the next step that fills the session's queues, by reading the log or retained
+    /// messages, or else [`Step::Wait`]. Filling comes before handing out, because a queue that
+    /// never runs empty would otherwise never catch up.
     fn filling_step(&self, state: &mut SessionState, window: usize) -> Step {
         let inbox = &mut *state.inbox;
         if settle_retained(inbox) {

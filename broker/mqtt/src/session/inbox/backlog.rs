@@ -20,33 +20,39 @@ use super::{Inbox, MatchedRange, delivery::Delivery, stream::DeliveryStream};
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct BacklogLimits {
     pub(crate) messages: Option<usize>,
-    /// The limit on payload bytes.
+    /// The maximum payload bytes in a session's backlog. `None` means no limit.
     pub(crate) bytes: Option<usize>,
     pub(crate) age_ms: Option<i64>,
 }
 
-/// The counted part of a session's backlog.
+/// The undelivered messages of a session that have been counted by reading the log ahead, in order
+/// to enforce the backlog limits.
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
     limits: BacklogLimits,
-    /// The version of the subscriptions for which `counted` holds.
+    /// The version of the session's subscriptions under which the backlog was counted. Another
+    /// version discards the count.
     version: u64,
     counted: BTreeMap<PartitionId, Counted>,
-    /// The total size of all `counted` entries.
+    /// The number and payload bytes of the unread backlog messages that are counted, over all
+    /// partitions.
     size: Size,
-    /// True if the targets were set after the last wait for the client or for messages.
+    /// True if the offsets at which counting the backlog stops are up to date, because the session
+    /// has not waited for the client or for messages since they were set.
     has_targets: bool,
-    /// True if the client has been unable to take messages since it last got some.
+    /// True if the client has been unable to take messages since it last got some, so that queued
+    /// messages count as a backlog.
     is_held: bool,
 }
 
-/// The matching records ahead of the follower in one partition.
+/// The counted backlog of a session in one partition: the matching records that the session has not
+/// read yet.
 #[derive(Debug)]
 struct Counted {
     entries: VecDeque<BacklogEntry>,
-    /// The offset up to which `entries` is complete.
+    /// The offset up to which the session's backlog in this partition has been counted.
     end: Offset,
-    /// The offset at which counting stops, however fast the partition grows.
+    /// The offset at which counting the session's backlog stops, however fast the partition grows.
     target: Offset,
 }
 
@@ -66,7 +72,8 @@ struct Size {
 // === impl BacklogLimits ===
 
 impl BacklogLimits {
-    /// The configured limits.
+    /// Returns the limits on a session's backlog from the node's MQTT config, where 0 means no
+    /// limit.
     pub(crate) fn of(config: &mainstem_config::MqttConfig) -> Self {
         Self {
             messages: Some(config.backlog_messages_max).filter(|max| *max > 0),
@@ -104,7 +111,7 @@ impl Backlog {
         self.has_targets = false;
     }
 
-    /// Forgets the entries that the follower has passed.
+    /// Removes the records that the session has read meanwhile from the counted backlog.
     fn follow(&mut self, stream: &DeliveryStream) {
         let size = &mut self.size;
         self.counted.retain(|partition, counted| {
@@ -120,7 +127,8 @@ impl Backlog {
         });
     }
 
-    /// Whether the limits may be exceeded if every record ahead of the follower matches.
+    /// Whether the session's backlog could exceed the limits if every unread record matched. If
+    /// not, the log need not be read to count the backlog.
     fn is_worth_counting(&self, stream: &DeliveryStream) -> bool {
         let ahead = stream.follower.behind();
         let ahead = ahead.map(|(tail, next)| usize::try_from(tail.begun().0 - next.0).unwrap_or(0));
@@ -128,8 +136,8 @@ impl Backlog {
         self.limits.bytes.is_some() || self.limits.messages.is_some_and(|max| at_most > max)
     }
 
-    /// Skips the oldest messages until the rest is within the limits on count and bytes. Returns
-    /// the number skipped.
+    /// Drops a session's oldest undelivered messages until the backlog is within the limits on
+    /// count and bytes. Returns the number dropped.
     fn trim(&mut self, stream: &mut DeliveryStream) -> u64 {
         let queued = || {
             stream
@@ -180,8 +188,8 @@ impl Backlog {
         skipped
     }
 
-    /// Returns the key of a partition's first message, for a heap that has the oldest message on
-    /// top.
+    /// Returns the timestamp and partition of a partition's first backlog message, as the key for a
+    /// heap that has the oldest message on top.
     fn first(
         &self,
         partition: PartitionId,
@@ -192,7 +200,8 @@ impl Backlog {
         Some(Reverse((first.timestamp_ms, partition)))
     }
 
-    /// Moves the follower past the first counted message of a partition.
+    /// Drops the first counted backlog message of a partition, by moving the session's read
+    /// position past the record.
     fn skip_counted(
         &mut self,
         partition: PartitionId,
@@ -220,7 +229,7 @@ impl BacklogEntry {
 // === impl Inbox ===
 
 impl Inbox {
-    /// Applies `limits` for the present connection.
+    /// Sets the limits on the session's backlog for the present connection.
     pub(crate) fn limit_backlog(&mut self, limits: BacklogLimits) {
         self.backlog = (limits != BacklogLimits::default()).then(|| {
             Box::new(Backlog {
@@ -230,8 +239,8 @@ impl Inbox {
         });
     }
 
-    /// Skips the messages that are known to be beyond the limits, and returns the number skipped.
-    /// `version` is the version of the session's subscriptions.
+    /// Drops the oldest undelivered messages that are known to exceed the session's backlog limits,
+    /// and returns the number dropped. `version` is the version of the session's subscriptions.
     pub(crate) fn trim_backlog(&mut self, version: u64, time: &Timeline) -> u64 {
         let Some(backlog) = &mut self.backlog else {
             return 0;
@@ -257,8 +266,8 @@ impl Inbox {
         skipped + backlog.trim(&mut self.own)
     }
 
-    /// Returns the position at which the session has to read ahead to learn its backlog. Call this
-    /// after [`Inbox::trim_backlog`].
+    /// Returns the partition and offset at which the log must be read next to count the session's
+    /// backlog, or `None` if the count is complete. Call this after [`Inbox::trim_backlog`].
     pub(super) fn next_to_count(&mut self) -> Option<(PartitionId, Offset)> {
         let backlog = self.backlog.as_mut()?;
         if !backlog.is_worth_counting(&self.own) {
@@ -284,7 +293,8 @@ impl Inbox {
         Some((*partition, counted.end))
     }
 
-    /// Counts the messages that the session has read ahead.
+    /// Adds the messages that a read ahead of the session's position has matched to the counted
+    /// backlog.
     pub(crate) fn push_counted(&mut self, read: &MatchedRange, time: &Timeline) {
         let Some(backlog) = &mut self.backlog else {
             return;

@@ -9,7 +9,8 @@ use mainstem_record::{Offset, PartitionId};
 
 use crate::{session::records::Options, share::member::Member, types::SubscriptionIds};
 
-/// The record of a delivery, and the path by which the delivery reached the session.
+/// Identifies a delivery to a session: the partition and offset of the record, and the kind of
+/// subscription that produced the delivery.
 #[derive(Debug, Clone)]
 pub(crate) struct Token {
     pub(crate) origin: Origin,
@@ -20,25 +21,28 @@ pub(crate) struct Token {
 /// The path by which a delivery reached the session.
 #[derive(Debug, Clone)]
 pub(crate) enum Origin {
-    /// The follower of the session's plain subscriptions.
+    /// The delivery was read from the log for the session's plain subscriptions, which are neither
+    /// shared nor replays.
     OwnFollower,
-    /// The follower of the replay with this number.
+    /// The delivery was read from the log for the `$replay` subscription with this number.
     Replay(u64),
-    /// The retained view, with the stored walk that the message advances, if there is one.
+    /// The delivery is a retained message. The id names the QoS 2 subscription's stored cursor that
+    /// sending the message advances, if there is one.
     Retained(Option<WalkId>),
-    /// A shared subscription.
+    /// The delivery was assigned by a share group, through this membership.
     Shared(Arc<Member>),
 }
 
-/// The id of a stored walk over retained messages, unique within a session.
+/// The id of a QoS 2 subscription's stored cursor over its retained messages, unique within a
+/// session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct WalkId(pub(crate) NonZeroU64);
 
 // === impl Token ===
 
 impl Token {
-    /// Whether one of the session's own followers found the record, so that the message can be read
-    /// again by offset.
+    /// Whether the delivery was read from the log for a plain or `$replay` subscription, so that
+    /// the session can read the message again by offset.
     pub(crate) fn is_from_own_follower(&self) -> bool {
         matches!(self.origin, Origin::OwnFollower | Origin::Replay(_))
     }
@@ -93,7 +97,8 @@ impl Record for Delivery {
     }
 }
 
-/// One message for one session.
+/// An MQTT message that is to be sent to one session, with the QoS, flags and subscription
+/// identifiers for that session.
 #[derive(Debug, Clone)]
 pub struct Delivery {
     /// The message, which all recipients share.
@@ -104,7 +109,8 @@ pub struct Delivery {
     pub retain: bool,
     /// The identifiers of the subscriptions that matched.
     pub subscription_ids: SubscriptionIds,
-    /// The record and the origin of the delivery.
+    /// The partition and offset of the delivered record, and the kind of subscription that produced
+    /// the delivery.
     pub(crate) token: Token,
     /// True if the message may have been sent before, so that DUP must be set.
     pub duplicate: bool,

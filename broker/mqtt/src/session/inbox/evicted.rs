@@ -12,15 +12,18 @@ use mainstem_record::{Offset, PartitionId};
 use super::delivery::{Delivery, Origin, Token};
 use crate::types::SubscriptionIds;
 
-/// The evicted entries of one queue, in order.
+/// The entries of a session's delivery queue whose messages were dropped from memory, in order.
+/// Only references to the log's records remain.
 #[derive(Debug, Default)]
 pub(super) struct EvictedMessages {
-    /// Each record's offset, and the record's index in `grants`.
+    /// For each evicted message, the record's offset and the index of the shared delivery settings
+    /// in `grants`.
     references: VecDeque<(Offset, usize)>,
     grants: Vec<Grant>,
 }
 
-/// The part of an entry that many entries have in common.
+/// The partition and delivery settings (QoS, RETAIN, subscription ids) that many evicted queue
+/// entries share.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Grant {
     partition: PartitionId,
@@ -35,7 +38,8 @@ impl EvictedMessages {
         self.references.is_empty()
     }
 
-    /// Inserts `entries` before the existing entries.
+    /// Stores references to the queued deliveries `entries`, ahead of the deliveries that were
+    /// evicted before.
     pub(super) fn prepend<'a>(&mut self, entries: impl DoubleEndedIterator<Item = &'a Delivery>) {
         for entry in entries.rev() {
             let grant = Grant {
@@ -63,8 +67,8 @@ impl EvictedMessages {
         })
     }
 
-    /// Removes the first entry if it refers to `record`. Returns a function that rebuilds the
-    /// delivery from the message.
+    /// Removes the first evicted queue entry if it refers to `record`. Returns a function that
+    /// rebuilds the delivery from the message, once that is read again.
     pub(super) fn pop(
         &mut self,
         record: (PartitionId, Offset),
@@ -88,7 +92,7 @@ impl EvictedMessages {
         })
     }
 
-    /// Removes the entries of the partitions that `keep` rejects.
+    /// Removes the evicted queue entries of the partitions for which `keep` returns false.
     pub(super) fn retain_partitions(&mut self, keep: impl Fn(PartitionId) -> bool) {
         let grants = &self.grants;
         self.references

@@ -21,7 +21,8 @@ use crate::{
 /// Socket buffers accept a few megabytes even for a client that does not read.
 const BATCH_PART: usize = 256;
 
-/// The memory that the stalled sessions of a node share.
+/// The node-wide limit on the memory that is held for MQTT clients that do not read their socket or
+/// acknowledge messages.
 #[derive(Debug)]
 pub(crate) struct StallBudget {
     bytes_max: usize,
@@ -31,21 +32,25 @@ pub(crate) struct StallBudget {
 /// The flow control state of the current connection.
 #[derive(Debug, Default)]
 pub(super) struct Flow {
-    /// The node's budget. `None` without a connection.
+    /// The node-wide memory budget for clients that do not read. `None` while the session has no
+    /// connection.
     budget: Option<Arc<StallBudget>>,
-    /// The bytes of the budget that this session uses.
+    /// The bytes that this session has charged to the node's memory budget for clients that do not
+    /// read.
     charged: usize,
     pub(super) taken_bytes: usize,
     pub(super) is_stalled: bool,
     has_acknowledged: bool,
-    /// The maximum number of messages in flight.
+    /// The maximum number of unacknowledged QoS 1 and 2 messages on this connection: the client's
+    /// Receive Maximum.
     window: usize,
-    /// True while messages of an earlier connection wait for the window. QoS 0 must not pass those
-    /// messages.
+    /// True while more messages of an earlier connection are being resent than the client's Receive
+    /// Maximum allows at once. QoS 0 must not pass those messages.
     pub(super) is_resending: bool,
     /// True while the connection waits for messages, and so runs as soon as it is woken.
     is_waiting: bool,
-    /// Set while a dispatcher has woken the connection and the connection has not run yet.
+    /// The token by which a dispatcher waits for this connection. Set from when the dispatcher
+    /// wakes the connection until the connection runs.
     wakeup: Option<Wakeup>,
 }
 
@@ -70,7 +75,8 @@ impl Flow {
         })
     }
 
-    /// The bytes that the session may add to its queues.
+    /// Returns the bytes that the session may add to its delivery queues: the free part of the
+    /// node's budget if the client is stalled, and otherwise no limit.
     pub(super) fn spare(&self) -> usize {
         if self.is_stalled {
             self.free()
@@ -79,8 +85,9 @@ impl Flow {
         }
     }
 
-    /// Returns the maximum bytes to hand out at once. The bytes that the socket does not accept
-    /// stay in memory.
+    /// Returns the maximum bytes of messages to give the connection in one batch. The limit applies
+    /// until the client acknowledges a message, because bytes that the socket does not accept stay
+    /// in memory.
     pub(super) fn batch_bytes_max(&self) -> usize {
         if self.budget.is_none() || self.has_acknowledged {
             usize::MAX
@@ -109,13 +116,15 @@ impl Drop for Flow {
 // === impl Inbox ===
 
 impl Inbox {
-    /// Makes the present connection subject to the node's budget.
+    /// Makes the present connection subject to the node's memory budget for clients that do not
+    /// read.
     pub(crate) fn set_budget(&mut self, budget: Arc<StallBudget>) {
         self.flow.charge(0);
         self.flow.budget = Some(budget);
     }
 
-    /// Sets the window of the current connection. The messages in flight are about to be resent.
+    /// Sets the maximum number of unacknowledged messages (Receive Maximum) for a new connection,
+    /// on which the messages in flight are about to be resent.
     pub(crate) fn set_window(&mut self, window: u16) {
         self.flow.window = usize::from(window.max(1));
         self.flow.is_resending = self.inflight.len() > self.flow.window;
@@ -126,17 +135,18 @@ impl Inbox {
         self.flow.window
     }
 
-    /// Returns how many of `free` slots in the window remain after the queued messages of share
-    /// groups. Other messages do not count, or a busy subscription would keep the session's groups
-    /// out of the window.
+    /// Returns how many more messages share groups may send to this session: the `free` slots of
+    /// the client's in-flight window, less the queued messages of share groups. Other messages do
+    /// not count, or a busy subscription would keep the session's groups out of the window.
     pub(crate) fn left_for_groups(&self, free: usize) -> usize {
         let queued = self.own.queue.windowed();
         let shared = queued.filter(|entry| matches!(entry.token.origin, Origin::Shared(_)));
         free - shared.take(free).count()
     }
 
-    /// Handles the connection's request for messages, up to `window` of QoS 1 and 2. Returns the
-    /// window that is granted.
+    /// Handles the connection's request for up to `window` messages of QoS 1 and 2, and returns the
+    /// number that is granted. A client that has acknowledged nothing yet may get fewer, to stay
+    /// within the node's memory budget.
     pub(crate) fn ask(&mut self, mut window: usize) -> usize {
         if !self.flow.has_acknowledged {
             let granted = UNACKNOWLEDGED_WINDOW_MIN.saturating_sub(self.inflight.len());
@@ -154,8 +164,8 @@ impl Inbox {
         window
     }
 
-    /// Marks the session as stalled until the next [`Inbox::ask`], and evicts the queues if they
-    /// exceed the budget.
+    /// Marks the client as not reading until the next [`Inbox::ask`], and evicts the queued
+    /// messages from memory if they exceed the node's budget for such clients.
     pub(crate) fn stall(&mut self) {
         self.hold_backlog();
         if std::mem::replace(&mut self.flow.is_stalled, true) {
@@ -190,8 +200,8 @@ impl Inbox {
         self.flow.wakeup = None;
     }
 
-    /// Holds a clone of `wakeup` until the connection has run, if the connection waits only to be
-    /// scheduled.
+    /// Keeps a dispatcher's `wakeup` token until the connection has run, so that the dispatcher
+    /// waits for the connection. Does nothing unless the connection is waiting for messages.
     pub(crate) fn woken_by(&mut self, wakeup: &Wakeup) {
         if self.flow.is_waiting && self.flow.wakeup.is_none() {
             self.flow.wakeup = Some(wakeup.clone());
@@ -202,7 +212,8 @@ impl Inbox {
         self.streams().map(|stream| stream.queue.bytes()).sum()
     }
 
-    /// Brings the session's part of the budget up to date.
+    /// Recomputes the bytes that this session charges to the node's memory budget for clients that
+    /// do not read or acknowledge.
     pub(super) fn settle(&mut self) {
         let mut bytes = 0;
         if self.flow.is_stalled {

@@ -16,7 +16,8 @@ use crate::{
     types::SubscriptionIds,
 };
 
-/// A message in flight.
+/// A QoS 1 or 2 message that was sent to a client and is not fully acknowledged. The payload is not
+/// kept.
 #[derive(Debug, Clone)]
 pub(crate) struct InflightMessage {
     pub(crate) order: u64,
@@ -25,7 +26,8 @@ pub(crate) struct InflightMessage {
     pub(crate) retain: bool,
     pub(crate) subscription_ids: SubscriptionIds,
     pub(crate) source: InflightSource,
-    /// The open take. The message must not be sent before the share group has answered the take.
+    /// The unanswered request to the share group to give this QoS 2 message to this session alone.
+    /// The message must not be sent before the group has answered.
     pub(crate) take: Option<Arc<Take>>,
     pub(crate) partition: PartitionId,
     pub(crate) offset: Offset,
@@ -34,12 +36,14 @@ pub(crate) struct InflightMessage {
 /// The source from which a message in flight can be read again.
 #[derive(Debug, Clone)]
 pub(crate) enum InflightSource {
-    /// The message is in the partition.
+    /// The message in flight belongs to a plain or `$replay` subscription, and can be read again
+    /// from the log by offset.
     OwnFollower,
-    /// The message is the retained message of this topic.
+    /// The message in flight is the retained message of this MQTT topic, and can be read again from
+    /// the retained store.
     Retained(String),
-    /// The message is in the partition and comes from a share group. The member is set while the
-    /// group waits for the acknowledgement.
+    /// The message in flight comes from a share group, and can be read again from the log. The
+    /// member is set while the group waits for the acknowledgement.
     Shared(Option<Arc<Member>>),
 }
 
@@ -94,7 +98,8 @@ impl InflightMessage {
 // === impl Inbox ===
 
 impl Inbox {
-    /// Records that a message goes out under `packet_id`.
+    /// Records that a QoS 1 or 2 delivery is sent to the client under `packet_id`, and is now in
+    /// flight.
     pub(crate) fn sent(&mut self, packet_id: u16, delivery: &Delivery) {
         let token = &delivery.token;
         // Messages are sent in order, so any message that was handed out earlier and is still
@@ -130,7 +135,7 @@ impl Inbox {
         self.inflight.insert(packet_id, flight);
     }
 
-    /// Makes room for `count` more flights at once.
+    /// Reserves memory for `count` more messages in flight.
     pub(crate) fn reserve_flights(&mut self, count: usize) {
         self.inflight.reserve(count);
     }
@@ -151,8 +156,8 @@ impl Inbox {
         true
     }
 
-    /// Starts takes for the QoS 2 messages among `packet_ids` that a share group waits for, one
-    /// take per membership.
+    /// Prepares the requests ("takes") that ask share groups to give the QoS 2 messages among
+    /// `packet_ids` to this session alone. There is one take per membership, identified by `token`.
     pub(crate) fn begin_takes(
         &mut self,
         packet_ids: impl Iterator<Item = u16>,
@@ -183,8 +188,9 @@ impl Inbox {
         flights.filter(move |(_, flight)| flight.take.as_deref() == Some(take))
     }
 
-    /// Commits to a take that is about to be sent, and returns the take's records. From here on,
-    /// the messages are not given back when the connection ends.
+    /// Marks the QoS 2 messages that `take` is about to request from a share group as belonging to
+    /// this session, and returns the partitions and offsets. From here on, the messages are not
+    /// given back to the group when the connection ends.
     pub(crate) fn commit_to(&mut self, take: &Take) -> Vec<(PartitionId, Offset)> {
         let commit = |(_, flight): (&u16, &mut InflightMessage)| {
             flight.source = InflightSource::Shared(None);
@@ -195,7 +201,8 @@ impl Inbox {
         records
     }
 
-    /// Ends a take that has been answered. Returns the packet ids of the take's messages.
+    /// Notes that the share group has answered the request `take` for QoS 2 messages. Returns the
+    /// packet ids of those messages.
     pub(crate) fn end_take(&mut self, take: &Take) -> Vec<u16> {
         let end = |(packet_id, flight): (&u16, &mut InflightMessage)| {
             flight.take = None;
@@ -204,7 +211,8 @@ impl Inbox {
         self.flights_of(take).map(end).collect()
     }
 
-    /// Returns a take that has no answer yet.
+    /// Returns one of the session's requests for QoS 2 messages that the share group has not
+    /// answered yet.
     pub(crate) fn open_take(&self) -> Option<Arc<Take>> {
         let mut flights = self.inflight.values();
         flights.find_map(|flight| flight.take.clone())
@@ -255,7 +263,7 @@ impl Inbox {
         self.inflight.insert(packet_id, flight);
     }
 
-    /// Removes a message in flight that cannot be resumed.
+    /// Forgets a message in flight that will not be sent again, which frees the packet id.
     pub(crate) fn drop_flight(&mut self, packet_id: u16) {
         self.inflight.remove(&packet_id);
     }

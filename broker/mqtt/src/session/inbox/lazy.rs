@@ -17,7 +17,8 @@ use super::{BacklogLimits, Inbox, QueueLimits, StallBudget, inflight::InflightMe
 pub(crate) struct LazyInbox {
     inbox: OnceCell<Box<Inbox>>,
     limits: QueueLimits,
-    /// The budget and the window of the current connection, kept until the inbox is created.
+    /// The node's memory budget for clients that do not read, kept here with the connection's
+    /// window until the session's inbox is created.
     budget: Option<Arc<StallBudget>>,
     window: Option<u16>,
 }
@@ -32,7 +33,8 @@ impl LazyInbox {
         }
     }
 
-    /// The inbox, if it has been created.
+    /// Returns the session's inbox of outgoing messages, or `None` if the session has never needed
+    /// one.
     pub(crate) fn used(&mut self) -> Option<&mut Inbox> {
         self.inbox.get_mut().map(|inbox| &mut **inbox)
     }
@@ -67,7 +69,8 @@ impl LazyInbox {
         inbox.map(|inbox| inbox.positions()).unwrap_or_default()
     }
 
-    /// The partitions that the plain subscriptions want and cannot follow yet.
+    /// Returns the partitions that the session's plain subscriptions match but cannot read yet,
+    /// because the start offset or the partition is not available.
     pub(crate) fn deferred(&self) -> Vec<PartitionId> {
         let inbox = self.inbox.get().into_iter();
         inbox

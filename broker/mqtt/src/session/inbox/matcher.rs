@@ -15,11 +15,12 @@ use crate::{
     trie::{Scratch, Trie},
 };
 
-/// The number of subscriptions below which a matcher is cheap to rebuild, so that no changes are
-/// kept.
+/// The number of subscriptions below which a session's private filter trie is simply rebuilt after
+/// a change, so that no log of subscription changes is kept.
 pub(crate) const SUBSCRIPTIONS_MIN: usize = 64;
 
-/// A copy of a session's plain subscriptions, or of one replay.
+/// Matches log records for a session that is catching up, against a private copy of the session's
+/// plain subscriptions or of one `$replay` subscription.
 #[derive(Debug, Default)]
 pub(crate) struct Matcher {
     /// The version of the session's subscriptions that this copy reflects.
@@ -27,21 +28,24 @@ pub(crate) struct Matcher {
     pub(crate) trie: Trie<Arc<Subscription>>,
     pub(crate) filters: ReadFilters,
     pub(crate) unread: Unread,
-    /// The stream's subscription, if the stream is a replay.
+    /// The `$replay` subscription that this matcher serves. `None` for the session's plain
+    /// subscriptions.
     pub(crate) replay: Option<Arc<Subscription>>,
-    /// The partitions in which the start time of that replay has been looked up.
+    /// The partitions in which the start time of the `$replay` subscription has already been looked
+    /// up in the time index.
     pub(crate) sought: HashSet<PartitionId>,
 }
 
 impl Matcher {
-    /// Whether the matcher has so few filters that it need not be kept while the follower is at the
-    /// tail.
+    /// Whether the session has so few filters that this copy of the subscriptions can be dropped
+    /// while the session is caught up, and rebuilt when needed.
     pub(crate) fn is_cheap_to_rebuild(&self) -> bool {
         self.trie.len() < SUBSCRIPTIONS_MIN
     }
 
-    /// Returns a client's messages in `chunk`, up to `room` that have not expired. Returns `None`
-    /// if the topic is deleted.
+    /// Matches the records of `chunk` against the client's subscriptions, and returns the
+    /// deliveries, stopping after `room` unexpired ones. Returns `None` if the Kafka topic is
+    /// deleted.
     pub(crate) fn match_chunk(
         &self,
         deliverer: &Deliverer,

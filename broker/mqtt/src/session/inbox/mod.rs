@@ -61,33 +61,38 @@ pub(crate) use self::{
 use super::retained::PendingRetained;
 use crate::{limits::BROADCAST_RESERVE, share::member::Member};
 
-/// The limits of one queue.
+/// The limits on a session's in-memory queue of messages to deliver.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct QueueLimits {
     pub(crate) messages: usize,
     pub(crate) bytes: usize,
-    /// The number of records by which a follower may be behind without losing QoS 0.
+    /// The number of records by which a subscriber may be behind the end of the log without losing
+    /// QoS 0 messages.
     pub(crate) lag: i64,
 }
 
 /// The messages that are queued for one session or in flight to the client.
 #[derive(Debug)]
 pub(crate) struct Inbox {
-    /// The stream of everything but replays.
+    /// The log position and delivery queue of all of the session's subscriptions except `$replay`.
     own: DeliveryStream,
     replays: Vec<Replay>,
-    /// True if the replays come first in the next batch.
+    /// True if the messages of `$replay` subscriptions come before the session's other messages in
+    /// the next batch to the client.
     is_replays_turn: bool,
     flow: Flow,
-    /// The backlog's state. `None` if no backlog limit is configured.
+    /// The count of the session's undelivered messages, for enforcing the backlog limits. `None` if
+    /// no such limit is configured.
     backlog: Option<Box<Backlog>>,
     /// The QoS 1 and 2 messages that are handed to the connection and not yet in flight.
     pub(super) handed: VecDeque<Token>,
     pub(super) inflight: FxHashMap<u16, InflightMessage>,
     pub(super) flights: u64,
-    /// The retained phases. `None` unless a subscription has retained messages to come.
+    /// The progress of sending retained messages to new subscriptions. `None` unless a subscription
+    /// has retained messages to come.
     pub(super) retained: Option<Box<PendingRetained>>,
-    /// Memberships of share groups that get new credit when there is room.
+    /// The session's share group memberships that ask their groups for more messages once the queue
+    /// has room.
     pub(crate) uncredited: Vec<Weak<Member>>,
 }
 
@@ -122,13 +127,14 @@ impl Inbox {
         std::iter::once(&self.own).chain(replays)
     }
 
-    /// Returns a stream, or `None` if the stream belonged to a replay that has ended.
+    /// Returns the log position and queue of the plain subscriptions or of a `$replay`
+    /// subscription. Returns `None` if that replay has ended.
     fn stream_mut(&mut self, id: StreamId) -> Option<&mut DeliveryStream> {
         Some(self.stream_and_retained(id)?.0)
     }
 
-    /// Returns a stream, and the retained phases that must see the messages which the stream
-    /// queues.
+    /// Returns the delivery stream `id`. For the plain subscriptions, also returns the state of
+    /// unsent retained messages, which must see each live message that the stream queues.
     fn stream_and_retained(
         &mut self,
         id: StreamId,
@@ -141,24 +147,28 @@ impl Inbox {
         Some((&mut replay.stream, None))
     }
 
-    /// Returns the retained phases, and the follower that the phases may hold back.
+    /// Returns the state of the session's unsent retained messages, and the log follower of the
+    /// plain subscriptions, which that state may hold back.
     pub(super) fn retained_and_follower(
         &mut self,
     ) -> (Option<&mut PendingRetained>, &mut LogFollower) {
         (self.retained.as_deref_mut(), &mut self.own.follower)
     }
 
-    /// The follower of the plain subscriptions.
+    /// Returns the log follower, which holds the read position of the session's plain subscriptions
+    /// in each partition.
     pub(crate) fn follower(&self) -> &LogFollower {
         &self.own.follower
     }
 
-    /// The follower of the plain subscriptions, for changing the followed topics.
+    /// Returns the log follower of the session's plain subscriptions, for changing the followed
+    /// Kafka topics.
     pub(crate) fn follower_mut(&mut self) -> &mut LogFollower {
         &mut self.own.follower
     }
 
-    /// The follower of any stream.
+    /// Returns the log follower of the plain subscriptions or of one `$replay` subscription.
+    /// Returns `None` if that replay has ended.
     pub(crate) fn follower_of(&mut self, id: StreamId) -> Option<&mut LogFollower> {
         Some(&mut self.stream_mut(id)?.follower)
     }
@@ -179,8 +189,8 @@ impl Inbox {
         Ok(())
     }
 
-    /// Queues a QoS 0 message that is not in the log, using a reserve beyond the queue's limit.
-    /// Returns whether the message fits.
+    /// Queues a `$SYS` message for the client. Such a QoS 0 message is not in the log, so it may
+    /// use a reserve beyond the queue's limit. Returns whether the message fits.
     pub(crate) fn push_broadcast(&mut self, delivery: Delivery) -> bool {
         let queue = &mut self.own.queue;
         let fits = queue.pinned() < queue.limits.messages + BROADCAST_RESERVE;
@@ -209,8 +219,8 @@ impl Inbox {
         is_pushed
     }
 
-    /// Stops following the topics that fail `is_open`. Topics that still exist keep their
-    /// positions, or their messages would be delivered again.
+    /// Stops reading the Kafka topics for which `is_open` returns false. Topics that still exist
+    /// keep the session's positions, or their messages would be delivered again.
     pub(crate) fn close_topics(&mut self, image: &Image, is_open: impl Fn(TopicId) -> bool) {
         let exists = |topic| image.topic_by_id(topic).is_some();
         // The queued messages are still sent, so the parked positions lie after those messages.
@@ -230,13 +240,14 @@ impl Inbox {
         self.handed.iter().chain(queued).any(Token::is_retained)
     }
 
-    /// Returns, for each partition, the offset from which every record is still to come from the
-    /// log.
+    /// Returns, for each partition, the offset from which the session is still to get every
+    /// matching record from the log, including QoS 0.
     pub(super) fn live_starts(&self) -> BTreeMap<PartitionId, Offset> {
         self.own.follower.complete_from().collect()
     }
 
-    /// Whether the follower of the plain subscriptions is behind by at most one queue.
+    /// Whether the session's plain subscriptions are behind the end of the log by no more records
+    /// than the delivery queue holds.
     pub(super) fn is_near_tails(&self) -> bool {
         self.own.follower.lag() <= self.own.queue.limits.messages as i64
     }
@@ -318,7 +329,8 @@ impl Inbox {
         self.own.positions(&self.handed)
     }
 
-    /// The partitions in which [`Inbox::positions`] does not move with the tail. Sorted.
+    /// Returns the partitions, sorted, in which the session's position to store lags behind the
+    /// dispatcher, because the session is catching up or has unsent messages.
     pub(crate) fn off_tail(&self) -> Vec<PartitionId> {
         let unsent = self.own.unsent(&self.handed).map(|(id, _)| id);
         let mut partitions: Vec<_> = self.own.follower.off_tail().chain(unsent).collect();
@@ -327,8 +339,8 @@ impl Inbox {
         partitions
     }
 
-    /// Parks the positions and drops the queues when the connection ends. Queued retained messages
-    /// stay queued. Returns the records that go back to share groups.
+    /// Handles the end of the connection: keeps the log positions and drops the delivery queues.
+    /// Queued retained messages stay queued. Returns the records that go back to share groups.
     pub(crate) fn detach(&mut self) -> Returned {
         let mut returned = Returned::new();
         self.detach_replays();

@@ -20,33 +20,40 @@ use super::{
 };
 use crate::{limits::DELIVERIES_PER_CALL_MAX, session::retained::PendingRetained};
 
-/// The queue of a session's plain subscriptions, or of one replay.
+/// The queue of messages that wait to be sent to a client, for the session's plain subscriptions or
+/// for one `$replay` subscription.
 #[derive(Debug)]
 pub(super) struct DeliveryQueue {
     pub(super) limits: QueueLimits,
-    /// True if QoS 0 never passes other messages, and counts for the stored positions.
+    /// True for the queue of a `$replay` subscription, in which QoS 0 never passes other messages
+    /// and counts for the stored positions.
     is_ordered: bool,
     /// The QoS 0 messages that need not wait for the client's window. The sequence number orders
     /// each message relative to `windowed`.
     passing: VecDeque<(u64, Delivery)>,
-    /// The QoS 1 and 2 messages, and the QoS 0 messages that have met a message of the same topic
-    /// here.
+    /// The messages that wait for the client's in-flight window: QoS 1 and 2, and QoS 0 that must
+    /// stay behind a waiting message of the same topic.
     windowed: VecDeque<(u64, Delivery)>,
-    /// The entries without a message. These follow the log's entries in `passing` and `windowed`.
-    /// No new message is accepted until all evicted messages are reloaded.
+    /// The queue entries whose messages were dropped from memory, and must be read from the log
+    /// again. These follow the log's entries in `passing` and `windowed`. No new message is
+    /// accepted until all evicted messages are reloaded.
     evicted: Option<Box<EvictedMessages>>,
-    /// The topics in `windowed`, once QoS 0 has met messages there.
+    /// An index of the MQTT topics of the messages that wait for the client's in-flight window.
+    /// Built only when a QoS 0 message arrives while messages wait.
     waiting_topics: Option<Box<WaitingTopics>>,
-    /// True if a retained message may be in `windowed`.
+    /// True if a retained message may be among the messages that wait for the client's in-flight
+    /// window.
     may_hold_retained: bool,
     sequence: u64,
-    /// The memory of the pinned messages, in bytes.
+    /// The memory of the queued messages that are not evicted, in bytes.
     bytes: usize,
-    /// True from when a message did not fit until some are taken.
+    /// True from when a message did not fit the delivery queue until the connection takes some
+    /// messages.
     is_full: bool,
 }
 
-/// The messages that one call hands out, from all queues of a session.
+/// The batch of messages that one call collects for the connection, from all delivery queues of a
+/// session.
 pub(super) struct DeliveryBatch {
     /// The number of QoS 1 and 2 messages that may still be added.
     window: usize,
@@ -97,13 +104,13 @@ impl DeliveryQueue {
         self.passing.len() + self.windowed.len()
     }
 
-    /// Returns the memory of the pinned messages.
+    /// Returns the bytes of memory that the queued messages take. Evicted messages do not count.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Iterates over the pinned entries with their sequence numbers: first `windowed` and then
-    /// `passing`, each in order.
+    /// Iterates over the queued deliveries that are in memory, with their sequence numbers: first
+    /// those that wait for the in-flight window, and then the other QoS 0 messages, each in order.
     pub(super) fn iter(&self) -> impl Iterator<Item = &(u64, Delivery)> + Clone {
         self.windowed.iter().chain(&self.passing)
     }
@@ -117,8 +124,9 @@ impl DeliveryQueue {
         self.evicted.is_some()
     }
 
-    /// Returns how many new messages may be read for the queue. Here and below, `spare` is the
-    /// bytes that the node allows the queue to add.
+    /// Returns how many new messages may be read from the log into the delivery queue, which is 0
+    /// while messages are evicted. `spare` is the bytes that the node's budget allows the queue to
+    /// add.
     pub(super) fn room(&self, spare: usize) -> usize {
         if self.has_evicted() {
             return 0;
@@ -126,8 +134,9 @@ impl DeliveryQueue {
         self.room_to_pin(spare)
     }
 
-    /// Returns how many more messages the queue may pin. The result is 0 until half of the queue is
-    /// free, so that reads are worth their cost.
+    /// Returns how many more messages the delivery queue may hold in memory. `spare` is the bytes
+    /// that the node's budget allows. The result is 0 until half of the queue is free, so that
+    /// reads of the log are worth their cost.
     pub(super) fn room_to_pin(&self, spare: usize) -> usize {
         if spare == 0 || (self.is_full && self.pinned() > 0) {
             return 0;
@@ -206,7 +215,8 @@ impl DeliveryQueue {
         }
     }
 
-    /// Drops the messages that can be read from the log again, and keeps the entries.
+    /// Frees the memory of the queued messages that can be read from the log again, and keeps only
+    /// references to the records.
     pub(super) fn evict(&mut self) {
         // Retained messages stay, and must not get ahead of older ones.
         let retained = self.iter().filter(|(_, entry)| entry.token.is_retained());
@@ -224,14 +234,16 @@ impl DeliveryQueue {
         self.windowed.shrink_to_fit();
     }
 
-    /// The records of the first `count` evicted entries.
+    /// Returns the partitions and offsets of the first `count` queued messages that were evicted
+    /// from memory, for reading them again.
     pub(super) fn first_evicted(&self, count: usize) -> Vec<(PartitionId, Offset)> {
         let evicted = self.evicted.iter().flat_map(|evicted| evicted.records());
         evicted.take(count).map(|(record, _)| record).collect()
     }
 
-    /// Restores the message of the first evicted entry, or drops the entry if `message` is `None`.
-    /// Returns `false`, and does nothing, if that entry does not refer to `record`.
+    /// Puts a message that was read again from the log back into the first evicted queue entry, or
+    /// drops the entry if `message` is `None`. Returns `false`, and does nothing, if that entry
+    /// does not refer to `record`.
     pub(super) fn reload(
         &mut self,
         record: (PartitionId, Offset),
@@ -248,13 +260,14 @@ impl DeliveryQueue {
         true
     }
 
-    /// Whether `window` allows any queued message to be sent.
+    /// Whether any queued message can be sent while the client's in-flight window has `window` free
+    /// slots.
     pub(super) fn has_deliverable(&self, window: usize) -> bool {
         !self.passing.is_empty() || self.next_windowed(window).is_some()
     }
 
-    /// Returns the sequence number of the first entry of `windowed`, if `window` allows sending
-    /// that entry.
+    /// Returns the sequence number of the first message that waits for the client's in-flight
+    /// window, if `window` free slots allow sending that message.
     fn next_windowed(&self, window: usize) -> Option<u64> {
         let (sequence, delivery) = self.windowed.front()?;
         (window > 0 || delivery.qos == QoS::AtMostOnce).then_some(*sequence)
@@ -286,8 +299,8 @@ impl DeliveryQueue {
         self.give_back_memory();
     }
 
-    /// Removes the pinned entries that `is_removed` selects. The predicate sees the entries in the
-    /// order of [`Self::iter`].
+    /// Removes the queued in-memory deliveries that `is_removed` selects. The predicate sees the
+    /// deliveries in the order of [`Self::iter`].
     pub(super) fn remove(&mut self, mut is_removed: impl FnMut(u64, &Delivery) -> bool) {
         let before = self.pinned();
         let mut keep = |(sequence, delivery): &(u64, Delivery)| {
@@ -306,7 +319,8 @@ impl DeliveryQueue {
         self.give_back_memory();
     }
 
-    /// Removes all entries of the partitions that `keep` rejects.
+    /// Removes all queued deliveries, including evicted ones, from the partitions for which `keep`
+    /// returns false.
     pub(super) fn retain_partitions(&mut self, keep: impl Fn(PartitionId) -> bool) {
         self.remove(|_, delivery| !keep(delivery.token.partition));
         if let Some(evicted) = &mut self.evicted {
@@ -340,7 +354,7 @@ impl DeliveryQueue {
         pinned.chain(evicted.map(|(record, _)| record))
     }
 
-    /// Empties the queue, and returns the pinned entries of QoS 1 and 2.
+    /// Empties the delivery queue, and returns the QoS 1 and 2 deliveries that were in memory.
     pub(super) fn clear(&mut self) -> impl Iterator<Item = Delivery> + use<> {
         let former = std::mem::replace(self, Self::new(self.limits, self.is_ordered));
         let queued = former.windowed.into_iter().map(|(_, delivery)| delivery);

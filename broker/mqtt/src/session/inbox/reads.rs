@@ -13,12 +13,13 @@ use super::{
     stream::{DeliveryStream, ReadCounts},
 };
 
-/// A read to start. The error is the node's monotonic time at which to ask again, or `None` if
-/// something else will wake the session.
+/// A session's next read of the log. If there is none, the error is the node's monotonic time at
+/// which to ask again, or `None` if something else will wake the session.
 pub(crate) type NextJob = Result<ReadJob, Option<Duration>>;
 
 impl Inbox {
-    /// Whether [`Inbox::next_read`] has nothing to do.
+    /// Whether the session has nothing to read from the log, for plain subscriptions, replays or
+    /// evicted messages.
     pub(crate) fn is_caught_up(&self) -> bool {
         let mut replays = self.replays.iter();
         self.streams().all(DeliveryStream::is_caught_up) && replays.all(|one| one.slot.is_none())
@@ -29,8 +30,9 @@ impl Inbox {
         self.own.is_reading
     }
 
-    /// Returns the next read that fills a queue. If `may_follow` is false, the follower of the
-    /// plain subscriptions does not advance.
+    /// Returns the session's next read of the log, which fills a delivery queue. `$replay`
+    /// subscriptions come first. If `may_follow` is false, the plain subscriptions only reload
+    /// evicted messages.
     pub(crate) fn next_read(
         &mut self,
         image: &Image,
@@ -74,8 +76,9 @@ impl Inbox {
         Some(self.own.start_read(purpose, now()))
     }
 
-    /// Queues the messages that were read for a follower that is behind. Returns `None` if the read
-    /// is outdated.
+    /// Queues the messages that a catch-up read of the log has found for the delivery stream `id`,
+    /// and returns the counts. Returns `None` if the stream has moved or ended since the read
+    /// began.
     pub(crate) fn push_read(
         &mut self,
         image: &Image,
@@ -95,9 +98,9 @@ impl Inbox {
         counts
     }
 
-    /// Restores the message of a stream's first evicted entry, or drops the entry if `message` is
-    /// `None`. Returns `false` if that entry does not refer to `record`, or if the session may not
-    /// hold more now.
+    /// Puts a message that was read again from the log back into the first evicted queue entry of
+    /// the stream `id`, or drops the entry if `message` is `None`. Returns `false` if that entry
+    /// does not refer to `record`, or if the session may not hold more now.
     pub(crate) fn reload(
         &mut self,
         id: StreamId,
@@ -126,7 +129,8 @@ impl Inbox {
         may_go_on.then(|| stream.next_read(image, now, spare, true).ok())?
     }
 
-    /// Ends a read. A failed read is not repeated before `retry_at`.
+    /// Notes that the session's read of the log has ended, so that the next may start. A failed
+    /// read is not repeated before `retry_at`.
     pub(crate) fn end_read(&mut self, job: ReadJob, retry_at: Option<Duration>) {
         if let Some(stream) = self.stream_mut(job.stream) {
             stream.end_read(job, retry_at);

@@ -15,27 +15,29 @@ use prometheus::IntGauge;
 use super::{Inbox, QueueLimits, stream::DeliveryStream};
 use crate::{limits::REPLAY_QUEUE_BYTES, session::records::ReplayRecord};
 
-/// One `$replay` subscription.
+/// The delivery state of one `$replay` subscription, which reads the log from a past time on with a
+/// separate position and queue.
 #[derive(Debug)]
 pub(super) struct Replay {
     /// The subscription's filter, as the client wrote it.
     filter: Arc<str>,
     pub(super) start: Arc<ReplayStart>,
     pub(super) stream: DeliveryStream,
-    /// Held while the replay is behind.
+    /// Counts this `$replay` subscription against the node's limit while the replay is still
+    /// reading history.
     pub(super) slot: Option<ReplaySlot>,
 }
 
-/// Bounds the replays of a node that are behind.
+/// Limits how many `$replay` subscriptions of a node read history at once.
 #[derive(Debug)]
 pub(crate) struct ReplayGate {
     behind: IntGauge,
     behind_max: i64,
-    /// Held while `behind` is compared with its limit and raised.
+    /// Held while the count of replays that read history is compared with the limit and raised.
     admitting: Mutex<()>,
 }
 
-/// A guard that counts a replay as behind.
+/// A guard that counts a `$replay` subscription as still reading history, until dropped.
 #[derive(Debug)]
 pub(crate) struct ReplaySlot(IntGauge);
 
@@ -50,13 +52,15 @@ impl ReplayGate {
         }
     }
 
-    /// A slot for a new replay, unless the node is at its limit.
+    /// Counts a new `$replay` subscription as reading history, or returns `None` if the node is at
+    /// its limit of such replays.
     pub(crate) fn admit(&self) -> Option<ReplaySlot> {
         let _admitting = self.admitting.lock();
         (self.behind.get() < self.behind_max).then(|| self.slot())
     }
 
-    /// A slot for a replay that was accepted before, also beyond the limit.
+    /// Counts an already accepted `$replay` subscription as reading history, even beyond the node's
+    /// limit.
     pub(super) fn slot(&self) -> ReplaySlot {
         self.behind.inc();
         ReplaySlot(self.behind.clone())
@@ -104,7 +108,7 @@ impl Inbox {
         self.replays.retain(|replay| &*replay.filter != filter);
     }
 
-    /// The filters of the replays.
+    /// Returns the filters of the session's `$replay` subscriptions, as the client wrote them.
     pub(crate) fn replay_filters(&self) -> impl ExactSizeIterator<Item = &Arc<str>> {
         self.replays.iter().map(|replay| &replay.filter)
     }
@@ -119,7 +123,8 @@ impl Inbox {
         self.replays.iter().map(record).collect()
     }
 
-    /// Drops everything but the replays' positions when the connection ends.
+    /// Drops the queued messages of the `$replay` subscriptions when the connection ends, and keeps
+    /// the log positions.
     pub(super) fn detach_replays(&mut self) {
         for replay in &mut self.replays {
             drop(replay.stream.detach(&self.handed));

@@ -20,21 +20,25 @@ use crate::session::retained::PendingRetained;
 /// subscriptions.
 pub(crate) type StreamId = Option<u64>;
 
-/// A follower of the log and the queue that the follower fills.
+/// A session's read position in the log and the delivery queue that the reads fill, for the plain
+/// subscriptions or for one `$replay` subscription.
 #[derive(Debug)]
 pub(super) struct DeliveryStream {
     id: StreamId,
     pub(super) queue: DeliveryQueue,
     pub(super) follower: LogFollower,
-    /// True from [`DeliveryStream::start_read`] to [`DeliveryStream::end_read`].
+    /// True while a read of the log for this delivery stream is in flight.
     pub(super) is_reading: bool,
-    /// After a failed count or reload, the time of the node's clock at which to try again.
+    /// The node's monotonic time at which to retry, after a log read for counting the backlog or
+    /// reloading evicted messages has failed.
     retry_at: Duration,
-    /// The matcher of the last read, while more reads are likely.
+    /// The copy of the subscriptions that the last catch-up read matched records against, kept
+    /// while more reads are likely.
     matcher: Option<Box<Matcher>>,
 }
 
-/// One read of the log for a stream, which has at most one in flight.
+/// One read of the log for a session's delivery stream, with the subscriptions to match. A stream
+/// has at most one read in flight.
 #[derive(Debug)]
 pub(crate) struct ReadJob {
     pub(crate) stream: StreamId,
@@ -45,15 +49,17 @@ pub(crate) struct ReadJob {
 /// The reason why a stream reads the log.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum ReadPurpose {
-    /// The follower is behind, and the queue has room for so many messages.
+    /// The session is behind in the log, and the delivery queue has room for this many messages.
     CatchUp(ReadRequest, usize),
-    /// The backlog ahead of the follower is to be counted.
+    /// The session reads ahead to count its undelivered messages against the backlog limits.
     Count(ReadRequest),
-    /// The evicted messages with these records, of which there is at least one, are to be read again.
+    /// The session reads queued messages again that were evicted from memory. The list of their
+    /// partitions and offsets is not empty.
     Reload(Vec<(PartitionId, Offset)>),
 }
 
-/// All messages for a stream in a range of one partition.
+/// The deliveries that a read of the log has found for a session's subscriptions, in a range of
+/// offsets of one partition.
 #[derive(Debug)]
 pub(crate) struct MatchedRange {
     pub(crate) partition: PartitionId,
@@ -61,10 +67,11 @@ pub(crate) struct MatchedRange {
     pub(crate) deliveries: Vec<Delivery>,
 }
 
-/// The outcome of the messages of a read.
+/// The counts of the messages that a session's catch-up read has queued, shed or found expired.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct ReadCounts {
-    /// The follower's new position. The messages from there on are not counted.
+    /// The session's new read position in the partition. The messages from there on are not
+    /// counted.
     pub(crate) reached: Offset,
     pub(crate) queued: u64,
     /// The number of QoS 0 messages that were dropped as too far behind.
@@ -119,8 +126,8 @@ impl DeliveryStream {
         advance.is_some()
     }
 
-    /// Queues the messages of a read, as far as they fit. Returns `None` if the follower has moved
-    /// since the read began.
+    /// Queues the messages of a catch-up read of the log, as far as they fit. Returns `None` if the
+    /// stream's position has moved since the read began.
     pub(super) fn push_read(
         &mut self,
         image: &Image,
@@ -157,9 +164,9 @@ impl DeliveryStream {
         Some(counts)
     }
 
-    /// Returns the next read that fills the queue. The error is the time at which to ask again, or
-    /// `None` if something else will wake the session. If `may_follow` is false, only evicted
-    /// messages are read.
+    /// Returns the next read of the log that fills the delivery queue. If there is none, the error
+    /// is the time at which to ask again, or `None` if something else will wake the session. If
+    /// `may_follow` is false, only evicted messages are read.
     pub(super) fn next_read(
         &mut self,
         image: &Image,
@@ -186,7 +193,8 @@ impl DeliveryStream {
         }
     }
 
-    /// Starts a count or a reload, unless a read is in flight or the last one has just failed.
+    /// Starts a read of the log that counts the backlog or reloads evicted messages. Fails if a
+    /// read is in flight, or with the retry time if the last one has just failed.
     pub(super) fn start_read(
         &mut self,
         purpose: ReadPurpose,
@@ -210,7 +218,8 @@ impl DeliveryStream {
         }
     }
 
-    /// Ends a read. A failed read is not repeated before `retry_at`.
+    /// Notes that the delivery stream's read of the log has ended, so that the next may start. A
+    /// failed read is not repeated before `retry_at`.
     pub(super) fn end_read(&mut self, job: ReadJob, retry_at: Option<Duration>) {
         match (job.purpose, retry_at) {
             (ReadPurpose::CatchUp(request, _), Some(at)) => {
@@ -255,7 +264,8 @@ impl DeliveryStream {
         positions
     }
 
-    /// Stops following the topics that `keep` rejects, and parks the [`DeliveryStream::positions`].
+    /// Stops reading the Kafka topics for which `keep` returns false, and remembers the lowest
+    /// unsent offset of each partition for resuming.
     pub(super) fn park(&mut self, handed: &VecDeque<Token>, keep: impl Fn(TopicId) -> bool) {
         self.follower.park(&keep);
         for (partition, offset) in self.positions(handed) {
@@ -263,8 +273,8 @@ impl DeliveryStream {
         }
     }
 
-    /// Drops everything but the positions when the connection ends. Returns the queued messages of
-    /// QoS 1 and 2.
+    /// Drops the delivery queue when the connection ends, and keeps the log positions. Returns the
+    /// queued messages of QoS 1 and 2.
     pub(super) fn detach(
         &mut self,
         handed: &VecDeque<Token>,

@@ -10,13 +10,15 @@ use std::{
 
 use super::delivery::Delivery;
 
-/// An index of a queue whose messages are numbered in ascending order.
+/// An index of the MQTT topics in a delivery queue, which tells whether a QoS 0 message would
+/// overtake a waiting message of the same topic. The queue's messages are numbered in ascending
+/// order.
 #[derive(Debug, Default)]
 pub(super) struct WaitingTopics {
-    /// The number of each topic's last message, by the hash of the topic. That message may have
-    /// left the queue.
+    /// The queue sequence number of each MQTT topic's last message, by the hash of the topic. That
+    /// message may have left the queue.
     last: HashMap<u64, u64>,
-    /// The highest message number that `last` covers.
+    /// The sequence number of the last queued message whose topic has been added to the index.
     indexed: u64,
 }
 

@@ -7,15 +7,18 @@ use mainstem_broker_mqtt_base::scan::is_packed;
 use mainstem_log::Chunk;
 use mainstem_record::{BatchHeader, Offset, PartitionId};
 
-/// The number of partitions for which a read is kept.
+/// The maximum number of partitions for which a catching-up session caches a partly consumed read
+/// of the log.
 const PARTITIONS_MAX: usize = 8;
 
-/// The kept reads, each with the partition and the offset at which the read began.
+/// A session's cache of partly consumed reads of compressed history, each with the partition and
+/// the offset at which the read began.
 #[derive(Debug, Default)]
 pub(crate) struct Unread(Vec<(PartitionId, Offset, Chunk)>);
 
 impl Unread {
-    /// Keeps a read that began at `from`, if the read is compressed history from the disk.
+    /// Caches a partly consumed log read that began at `from`, if the read is compressed history
+    /// from the disk.
     pub(crate) fn keep(&mut self, id: PartitionId, from: Offset, chunk: Chunk) {
         let first = chunk.batches.first().map(|run| BatchHeader::parse(run));
         let is_history =
@@ -25,7 +28,8 @@ impl Unread {
         }
     }
 
-    /// Removes the kept read of a partition, and returns the read if it covers `from`.
+    /// Removes the cached log read of a partition, and returns the read if it contains the offset
+    /// `from`.
     pub(crate) fn take(&mut self, id: PartitionId, from: Offset) -> Option<Chunk> {
         let at = self.0.iter().position(|(other, ..)| *other == id)?;
         let (_, began, chunk) = self.0.swap_remove(at);

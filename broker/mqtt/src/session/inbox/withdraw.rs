@@ -9,8 +9,9 @@ use super::{
 use crate::share::member::Member;
 
 impl Inbox {
-    /// Withdraws a message that was just handed out and will not be sent. The position moves past
-    /// the message. A share group still waits for the message.
+    /// Withdraws a message that was just taken from the queue for the connection and will not be
+    /// sent. The session's position moves past the message. A share group still waits for the
+    /// message.
     pub(crate) fn withdraw_handed(&mut self, token: &Token) {
         let is_same = |other: &Token| match (&other.origin, &token.origin) {
             (Origin::Shared(one), Origin::Shared(two)) if one.number != two.number => false,

@@ -82,7 +82,8 @@ impl Keeper {
         }
     }
 
-    /// Runs the keeper's background work until the node stops.
+    /// Runs until the node stops: claims contested sessions, loads stored sessions whose will or
+    /// expiry is due, and deletes unused offset vectors.
     pub(crate) async fn keep_sessions(self: Arc<Self>) {
         tokio::select! {
             biased;
@@ -145,8 +146,8 @@ impl Keeper {
         }
     }
 
-    /// Gives an entry to each session that this node keeps and that is due within `times`. Returns
-    /// whether all such sessions got an entry.
+    /// Loads into memory each stored session of `part` that this node is responsible for and whose
+    /// will or expiry is due within `times`. Returns whether all such sessions were loaded.
     async fn attend(
         self: &Arc<Self>,
         part: &SessionsPartition,
@@ -207,7 +208,8 @@ impl Keeper {
         true
     }
 
-    /// Records that an adopted session has no connection, so that the session can be parked.
+    /// Stores that a session which this node has just adopted is offline, so that the session can
+    /// be dropped from memory.
     async fn record_offline(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
         let _control = entry.control.lock().await;
         let epoch = match &mut *entry.state.lock() {
@@ -222,7 +224,8 @@ impl Keeper {
         }
     }
 
-    /// Gives an entry to a session that this node keeps, unless the session has one.
+    /// Loads a client's offline session from the stored records into memory, if this node is
+    /// responsible for the session and has not loaded it.
     pub(crate) async fn wake(self: &Arc<Self>, client: &str) -> Result<(), ErrorCode> {
         self.adopt(&Arc::from(client), |_| true).await.map(drop)
     }

@@ -23,8 +23,9 @@ impl Keeper {
         self.end_removed().await;
     }
 
-    /// Ends the parked sessions of removed users that this node keeps, and returns whether all have
-    /// ended. Such a session has no will, and ends as soon as it gets an entry.
+    /// Ends the offline sessions of removed users that exist only as stored records and that this
+    /// node is responsible for. Returns whether all have ended. Such a session has no will, and
+    /// ends as soon as it is loaded.
     pub(crate) async fn end_removed(self: &Arc<Self>) -> bool {
         let mut is_done = true;
         let removed = self

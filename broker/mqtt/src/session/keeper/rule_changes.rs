@@ -9,7 +9,8 @@ use crate::{
 };
 
 impl Keeper {
-    /// Starts the tasks, if there is security.
+    /// Starts the task that applies changes of ACLs, users and bans to MQTT sessions. Does nothing
+    /// without security.
     pub(crate) fn follow_rules(self: &Arc<Self>) {
         if self.rules.is_none() {
             return;

@@ -99,9 +99,10 @@ impl SessionLifecycle {
         Ok(seems_foreign())
     }
 
-    /// Creates the entry of a session that has none, after writing a claim of `term` for `user` if
-    /// a claim is needed. With a connecting `caller`, a missing session is begun as a new one. The
-    /// caller holds the session's `acquiring` lock.
+    /// Makes this node the owner of a client's session and loads the session into memory. An
+    /// ownership claim of `term` for `user` is written first, if a claim is needed. With a
+    /// connecting `caller`, a missing session is begun as a new one. The caller holds the session's
+    /// `acquiring` lock.
     pub(crate) async fn take_session(
         self: &Arc<Self>,
         client: &Arc<str>,
@@ -167,7 +168,8 @@ impl SessionLifecycle {
         Ok(entry)
     }
 
-    /// Gives a stored session an entry, and starts the timers. A session that has expired ends.
+    /// Rebuilds a stored session in memory, and starts the timers of its will and expiry. A session
+    /// that has expired ends.
     pub(crate) async fn restore(
         self: &Arc<Self>,
         client: &Arc<str>,

@@ -39,7 +39,8 @@ impl SessionLifecycle {
         })
     }
 
-    /// As [`SessionLifecycle::end_connection`]; the caller holds `control`, and the session is online.
+    /// Stops delivery to an online session whose connection has ended, and then takes the session
+    /// offline, or ends a clean session. The caller holds the session's `control` lock.
     pub(crate) async fn go_offline(self: &Arc<Self>, entry: &Arc<SessionEntry>, end: &Disconnect) {
         self.subscriptions.detach(entry);
         self.leave(entry, end).await;
@@ -81,7 +82,8 @@ impl SessionLifecycle {
         self.start_timers(entry, epoch, expiry_s, delay_s, 0);
     }
 
-    /// Starts the timers of a session that has been offline for `elapsed_s`.
+    /// Starts the will delay and session expiry timers of a session that has been offline for
+    /// `elapsed_s` seconds.
     pub(crate) fn start_timers(
         self: &Arc<Self>,
         entry: &Arc<SessionEntry>,
@@ -112,7 +114,8 @@ impl SessionLifecycle {
         entry.state.lock().timers.extend(keys);
     }
 
-    /// Handles an expired timer of an offline session.
+    /// Publishes the will of an offline session or ends the session, when the will delay or expiry
+    /// timer fires. Does nothing if the client has connected since `epoch`.
     pub(crate) async fn timer_fired(
         self: &Arc<Self>,
         entry: Arc<SessionEntry>,
@@ -264,7 +267,7 @@ impl SessionLifecycle {
         });
     }
 
-    /// Runs timers until the node ends.
+    /// Fires the will delay and expiry timers of offline sessions, until the node stops.
     pub(crate) async fn run_timers(self: Arc<Self>) {
         loop {
             match self.sessions.timers.take_due() {
@@ -283,8 +286,9 @@ impl SessionLifecycle {
     }
 }
 
-/// A guard that removes an entry from the table. The removal must follow the session's tombstones,
-/// which would otherwise delete the records of the client's next session.
+/// A guard that removes an ended session from the node's in-memory table when dropped. The removal
+/// must follow the session's tombstones, which would otherwise delete the records of the client's
+/// next session.
 struct Unlist<'a> {
     sessions: &'a Sessions,
     entry: &'a Arc<SessionEntry>,

@@ -19,8 +19,9 @@ use crate::{
 // === impl SessionLifecycle ===
 
 impl SessionLifecycle {
-    /// Gives the session's connection time to finish, unless `claimant` may not have the session.
-    /// The caller must not hold `control`, which the connection needs in order to finish.
+    /// Before a takeover, gives the session's old connection time to process its received packets,
+    /// unless `claimant` may not have the session. The caller must not hold the `control` lock,
+    /// which the connection needs in order to finish.
     pub(crate) async fn drain_connection(&self, entry: &SessionEntry, claimant: Option<&User>) {
         let epoch = {
             let mut state = entry.state.lock();

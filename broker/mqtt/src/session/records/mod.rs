@@ -55,13 +55,15 @@ pub(crate) use self::outbound::{
 use self::vector::VectorId;
 use crate::{delivery::InProgress, types::Will};
 
-/// The format of all values that are not [`packed`].
+/// The format byte that begins each value of `__mqtt_sessions` that is not [`packed`].
 const FORMAT: u8 = 1;
 
-/// The QoS byte of a will that has QoS 2 and is followed by a [`WillIntent`].
+/// The marker that a stored will has in place of the QoS byte, if the will has QoS 2 and is
+/// followed by a [`WillIntent`].
 const QOS2_INTENDED: u8 = 3;
 
-/// The kinds of records.
+/// The first byte of the key of a session's main record in `__mqtt_sessions`. The following
+/// constants are the other kinds of key.
 pub(super) const SESSION: u8 = 0;
 pub(super) const SUBSCRIPTION: u8 = 1;
 const INTENT: u8 = 2;
@@ -77,25 +79,27 @@ pub(crate) enum Key<'a> {
     Session {
         client: &'a str,
     },
-    /// A subscription; the filter includes `$share/{group}/`.
+    /// The key of one stored subscription of a client. The filter includes any `$share/{group}/`
+    /// prefix.
     Subscription {
         client: &'a str,
         filter: &'a str,
     },
-    /// An inbound QoS 2 publish.
+    /// The key of a client's QoS 2 publish that was received and awaits PUBREL.
     Intent {
         client: &'a str,
         packet_id: u16,
     },
-    /// The positions and the messages in flight of a session.
+    /// The key of a session's delivery state: the log positions and the messages in flight.
     Outbound {
         client: &'a str,
     },
-    /// The claim that names a session's owner.
+    /// The key of the claim that names the node that owns a client's session.
     Claim {
         client: &'a str,
     },
-    /// The due will of the connection with this owner epoch.
+    /// The key of a will that is due and not yet published, from the connection with this session
+    /// epoch.
     Will {
         client: &'a str,
         epoch: u32,
@@ -105,7 +109,8 @@ pub(crate) enum Key<'a> {
     },
 }
 
-/// The value of [`Key::Session`] and of [`Key::Will`].
+/// The stored main record of an MQTT session: id, epoch, expiry, will and user. A due will that has
+/// its own record ([`Key::Will`]) uses the same format.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct SessionRecord {
     pub(crate) id: [u8; 16],
@@ -115,7 +120,8 @@ pub(crate) struct SessionRecord {
     /// the session is online.
     pub(crate) offline_since_ms: Option<i64>,
     pub(crate) will: Option<Will>,
-    /// The will's intent. Set only in the record of a due will at QoS 2.
+    /// The partition to which the will may already have been published. Set only in the record of a
+    /// due will at QoS 2.
     pub(crate) will_intent: Option<WillIntent>,
     /// The session's user, and the address of the last connection. `None` for an anonymous client.
     pub(crate) user: Option<(User, IpAddr)>,
@@ -127,7 +133,8 @@ pub(crate) struct SessionRecord {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct WillIntent {
     pub(crate) partition: PartitionId,
-    /// The time of the first attempt in that partition, in milliseconds since the Unix epoch.
+    /// The time of the first attempt to publish the QoS 2 will to `partition`, in milliseconds
+    /// since the Unix epoch.
     pub(crate) since_ms: i64,
 }
 
@@ -148,7 +155,7 @@ pub(crate) struct Options {
     pub(crate) subscription_id: Option<u32>,
 }
 
-/// The value of [`Key::Subscription`].
+/// The stored form of an MQTT subscription in `__mqtt_sessions`: the options and the start offsets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct SubscriptionRecord {
     pub(crate) options: Options,
@@ -217,7 +224,8 @@ impl<'a> Key<'a> {
     }
 }
 
-/// Whether the records of a kind belong to one client.
+/// Whether the records of `__mqtt_sessions` whose keys begin with the byte `kind` belong to one
+/// client's session.
 pub(super) fn is_of_client(kind: u8) -> bool {
     matches!(
         kind,
@@ -358,7 +366,8 @@ fn read_options(reader: &mut Reader<'_>) -> Option<Options> {
     })
 }
 
-/// The value of [`Key::Intent`].
+/// The stored state of a client's QoS 2 publish that awaits PUBREL. The record is written before
+/// the publish is appended, so that a resend reuses the sequence and is recognised.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Intent {
     pub(crate) sequence: u64,
@@ -406,7 +415,8 @@ impl Intent {
     }
 }
 
-/// The value of [`Key::Claim`].
+/// Encodes the value of a session's ownership claim in `__mqtt_sessions`: the owning node, the term
+/// and the session's user.
 pub(crate) fn encode_claim(claim: Claim, user: Option<&User>) -> Bytes {
     let mut writer = Writer::new(FORMAT);
     write_claim(&mut writer, claim);
@@ -421,7 +431,8 @@ pub(crate) fn decode_claim(bytes: &[u8]) -> Option<(Claim, Option<User>)> {
     Some((read_claim(&mut reader)?, User::read_trailing(&mut reader)?))
 }
 
-/// Like [`decode_claim`], but without the user.
+/// Decodes the owning node and term from the stored value of a session's claim, without the user.
+/// Returns `None` if the value is corrupt.
 pub(crate) fn claim_of(bytes: &[u8]) -> Option<Claim> {
     read_claim(&mut open(bytes)?)
 }

@@ -10,30 +10,33 @@ use mainstem_record::{Offset, PartitionId};
 
 use super::{FORMAT, open, progress::ProgressReference, read_positions, write_positions};
 
-/// The origin of a message in flight.
+/// The kind of subscription that a stored message in flight came from, which decides how the
+/// message is read again.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum FlightOrigin {
-    /// A partition that the session follows.
+    /// The message in flight was read from the log for a plain or `$replay` subscription.
     Feed,
-    /// The retained message of this topic.
+    /// The message in flight is the retained message of this MQTT topic.
     Retained(String),
-    /// A shared subscription.
+    /// The message in flight was assigned by a share group.
     Shared,
-    /// A shared subscription whose group may have given the message to another member. From feature
-    /// level 3.
+    /// The QoS 2 message in flight comes from a share group that has not confirmed this request for
+    /// it, and may have given the message to another member. From feature level 3.
     Taking(Take),
 }
 
 /// One attempt of a session to take QoS 2 messages from a share group (`share/takes.rs`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Take {
-    /// The group's name, as `{group}/{filter}`.
+    /// The share group's name, as `{group}/{filter}`.
     pub(crate) group: Arc<str>,
-    /// A random number that identifies the attempt.
+    /// A random number that identifies this request to the share group for QoS 2 messages, so that
+    /// the session can ask for the outcome later.
     pub(crate) token: u64,
 }
 
-/// A message in flight to the client.
+/// The stored form of a QoS 1 or 2 message that was sent to the client and is not fully
+/// acknowledged.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct FlightRecord {
     pub(crate) packet_id: u16,
@@ -47,21 +50,23 @@ pub(crate) struct FlightRecord {
     pub(crate) subscription_ids: Vec<u32>,
 }
 
-/// The value of `Key::Outbound`.
+/// The stored delivery state of a session: the next offset in each partition, the messages in
+/// flight, and the progress of replays and retained messages.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct OutboundRecord {
     pub(crate) feeds: Vec<(PartitionId, Offset)>,
     /// The messages in flight, in the order in which they were sent.
     pub(crate) inflight: Vec<FlightRecord>,
-    /// The replays. Stored here so that their positions are written together with the messages in
-    /// flight.
+    /// The positions of the session's `$replay` subscriptions. Stored here so that the positions
+    /// are written together with the messages in flight.
     pub(crate) replays: Vec<ReplayRecord>,
     /// The filters of the subscriptions that have retained messages to come (`retained/stored.rs`).
     pub(crate) retained: Vec<String>,
-    /// The same for subscriptions of QoS 2. Stored here so that the cursors are written together
-    /// with the messages in flight.
+    /// The cursors of the QoS 2 subscriptions that have retained messages to come. Stored here so
+    /// that the cursors are written together with the messages in flight.
     pub(crate) walks: Vec<WalkRecord>,
-    /// The reference to the progress record that advances `feeds`. From feature level 4.
+    /// The reference to the node's shared progress record, which advances this session's positions
+    /// without a write of the session. From feature level 4.
     pub(crate) progress: Option<ProgressReference>,
 }
 
@@ -71,9 +76,9 @@ pub(crate) struct WalkRecord {
     pub(crate) filter: Arc<str>,
     /// The topic of the last retained message that was sent.
     pub(crate) after: Option<Arc<str>>,
-    /// For a new subscription, the offsets at which live messages begin, in the partitions where
-    /// that is above the subscription's start. Sorted. The filters of one SUBSCRIBE share the list,
-    /// also in the record.
+    /// For a new subscription with retained messages to come, the offsets at which live messages
+    /// begin, in the partitions where that is above the subscription's start. Sorted. The filters
+    /// of one SUBSCRIBE share the list, also in the record.
     pub(crate) live_from: Option<Arc<[(PartitionId, Offset)]>>,
 }
 
@@ -82,7 +87,8 @@ pub(crate) struct WalkRecord {
 pub(crate) struct ReplayRecord {
     /// The subscription's filter, as the client wrote it.
     pub(crate) filter: String,
-    /// The replay's FROM, in milliseconds since the Unix epoch.
+    /// The time from which the `$replay` subscription delivers messages, in milliseconds since the
+    /// Unix epoch.
     pub(crate) from_ms: i64,
     /// The lowest offset not yet sent, for each partition that the replay has begun.
     pub(crate) positions: Vec<(PartitionId, Offset)>,
@@ -176,8 +182,9 @@ impl OutboundRecord {
     }
 }
 
-/// Writes the walks. Each ends with a tag for `live_from`: 0 for none, 1 for the same list as the
-/// last one written, and 2 for a list that follows.
+/// Encodes the cursors of QoS 2 subscriptions over their retained messages. Each cursor ends with a
+/// tag for `live_from`: 0 for none, 1 for the same list as the last one written, and 2 for a list
+/// that follows.
 fn write_walks(writer: &mut Writer, walks: &[WalkRecord]) {
     writer.varint(walks.len() as u64);
     let mut last = None;

@@ -23,37 +23,46 @@ use super::{
     write_positions,
 };
 
-/// The first byte of a packed value.
+/// The first byte of a session record whose positions are stored as differences from a shared
+/// offset vector.
 const PACKED: u8 = 2;
-/// The number of positions below which a reference is not worthwhile.
+/// The minimum number of partition positions for which a session record refers to a shared offset
+/// vector instead of listing the positions.
 const POSITIONS_MIN: usize = 3;
-/// The number of vectors that new records of one partition may refer to.
+/// The maximum number of shared offset vectors that new session records in one partition of
+/// `__mqtt_sessions` may refer to.
 const BASES_MAX: usize = 16;
-/// A vector is renewed when the exceptions to it have taken this many times the vector's size. That
-/// bounds the bytes that vectors add to the sessions, however the partitions move.
+/// A shared offset vector is replaced once the sessions' stored differences from it total this many
+/// times the vector's size. That bounds the bytes that vectors add to the sessions, however the
+/// partitions move.
 const RENEWAL_FACTOR: usize = 4;
-/// The approximate size of a position outside the vector, in bytes.
+/// The approximate bytes that a session record needs for a partition's position that the shared
+/// offset vector lacks.
 const EXTRA_BYTES: usize = 20;
-/// The maximum encoded size of an empty list of exceptions, in bytes.
+/// The maximum bytes that a session record needs to say that its positions equal the shared offset
+/// vector.
 const NO_EXCEPTIONS_BYTES: usize = 2;
 
-/// Packs the records that one node writes to one partition.
+/// Compresses the session records that this node writes to one partition of `__mqtt_sessions`, by
+/// storing positions as differences from shared offset vectors.
 #[derive(Default)]
 pub(crate) struct Packer {
-    /// The vectors in use, most recently used first.
+    /// The shared offset vectors that new session records may refer to, most recently used first.
     bases: VecDeque<BaseVector>,
 }
 
-/// A vector that new records refer to.
+/// A shared offset vector, against which new session records store their positions as differences.
 struct BaseVector {
     id: VectorId,
     positions: Vec<Position>,
     encoded: Bytes,
-    /// The bytes of exceptions to this vector in long-lived records.
+    /// The bytes that long-lived session records have spent on differences from this offset vector.
+    /// A high total causes a new vector.
     spent: usize,
 }
 
-/// A value in format 1, split around the positions.
+/// An uncompressed subscription or outbound record of a session, split into the list of positions
+/// and the bytes before and after the list.
 struct SplitValue<'a> {
     before: &'a [u8],
     positions: Vec<Position>,
@@ -63,7 +72,8 @@ struct SplitValue<'a> {
 // === impl Packer ===
 
 impl Packer {
-    /// Packs the values of a batch, and prepends the vectors for which `is_in_use` is false. The
+    /// Rewrites the session records of a batch so that positions are differences from shared offset
+    /// vectors, and prepends the records of the vectors for which `is_in_use` is false. The
     /// outbound record of a session that `is_online` is soon replaced, and gets no new vector.
     pub(crate) fn pack(
         &mut self,
@@ -104,8 +114,9 @@ impl Packer {
         Some((parts.join(writer), base))
     }
 
-    /// Moves the best vector for `positions` to the front, creating one if needed. Returns the
-    /// difference from that vector.
+    /// Chooses the shared offset vector that best fits a session's `positions`, moves that vector
+    /// to the front, and returns the difference from it. A new vector is created only for a record
+    /// that `stays` for long; otherwise the result may be `None`.
     fn choose_base(&mut self, positions: &[Position], stays: bool) -> Option<Difference> {
         if let Some(mut base) = self.take_closest(positions) {
             let difference = vector::difference(&base.positions, positions);
@@ -137,8 +148,8 @@ impl Packer {
         Some(vector::difference(positions, positions))
     }
 
-    /// Removes and returns the vector that shares the most partitions with `positions`, and at
-    /// least half of them. Among equals, the smallest vector wins.
+    /// Removes and returns the shared offset vector that has the most partitions in common with a
+    /// session's `positions`, and at least half of them. Among equals, the smallest vector wins.
     fn take_closest(&mut self, positions: &[Position]) -> Option<BaseVector> {
         let mut closest = None;
         for (at, base) in self.bases.iter().enumerate() {
@@ -180,16 +191,17 @@ impl<'a> SplitValue<'a> {
     }
 }
 
-/// Returns the vector that a record refers to, if the record is packed. Only the first byte of
-/// `key` is used.
+/// Returns the id of the shared offset vector that a record of `__mqtt_sessions` refers to, if
+/// there is one. Only the first byte of `key` is used.
 pub(crate) fn reference(key: &[u8], value: &[u8]) -> Option<VectorId> {
     let mut reader = Reader::new(value);
     let is_packed = matches!(*key.first()?, SUBSCRIPTION | OUTBOUND) && reader.u8()? == PACKED;
     is_packed.then(|| reader.id().map(VectorId))?
 }
 
-/// Converts a packed value to format 1. Without `vector`, only the positions outside the vector are
-/// kept, so the session resumes earlier and misses nothing.
+/// Expands a session record that refers to a shared offset vector into the format that lists all
+/// positions. Without `vector`, only the positions outside the vector are kept, so the session
+/// resumes earlier and misses nothing.
 pub(crate) fn unpack(key: &[u8], value: &[u8], vector: Option<&[u8]>) -> Option<Bytes> {
     let mut reader = Reader::new(value);
     reader.u8().and(reader.id())?;

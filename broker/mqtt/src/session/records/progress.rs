@@ -17,21 +17,24 @@ use super::{
     vector::{self, Position},
 };
 
-/// The offsets that the referring sessions have reached.
+/// A node's shared checkpoint for its quiet MQTT sessions: the offset in each partition that all
+/// sessions referring to this record have reached.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ProgressRecord {
-    /// A random number that names one writer in one partition of `__mqtt_sessions`.
+    /// A random number that identifies the node's run of progress records in one partition of
+    /// `__mqtt_sessions`. Only sessions that name the same generation are advanced.
     pub(crate) generation: u64,
-    /// The offsets, sorted by partition.
+    /// The offset in each partition that all referring sessions have reached, sorted by partition.
     pub(crate) passed: Vec<Position>,
 }
 
-/// A statement that a session has been sent every message below the offsets of a
-/// [`ProgressRecord`].
+/// The part of a session's stored state which says that the session has been sent every message
+/// below the offsets of the node's [`ProgressRecord`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ProgressReference {
     pub(crate) generation: u64,
-    /// The partitions for which the statement does not hold. Sorted.
+    /// The partitions, sorted, in which the session lags, so that the node's progress record does
+    /// not advance the session there.
     pub(crate) excepted: Vec<PartitionId>,
 }
 
@@ -63,7 +66,8 @@ impl ProgressRecord {
         })
     }
 
-    /// Raises the `positions` of a session that has `reference` to this record.
+    /// Raises the stored `positions` of a session to the offsets of this progress record, except in
+    /// the partitions that the session's `reference` excludes.
     pub(crate) fn advance(&self, reference: &ProgressReference, positions: &mut [Position]) {
         for (partition, offset) in positions {
             if let Ok(place) = self.passed.binary_search_by_key(partition, |(id, _)| *id)

@@ -20,14 +20,15 @@ use super::{FORMAT, open};
 /// An offset in a partition. Lists of positions are sorted.
 pub(crate) type Position = (PartitionId, Offset);
 
-/// The content hash of a vector: the first half of the SHA-256.
+/// The id of an offset vector that session records share: the first half of the SHA-256 of the
+/// vector's encoding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct VectorId(pub(crate) [u8; 16]);
 
-/// Positions, relative to a vector.
+/// A session's positions, expressed as the differences from a shared offset vector.
 pub(super) struct Difference {
     pub(super) exceptions: Bytes,
-    /// The positions in partitions that the vector does not have.
+    /// The session's positions in partitions that the shared offset vector does not have.
     pub(super) extra: Vec<Position>,
 }
 
@@ -131,8 +132,8 @@ pub(super) fn difference(vector: &[Position], positions: &[Position]) -> Differe
     Difference { exceptions, extra }
 }
 
-/// Writes the changed offsets. Each of `changes` is the number of unchanged offsets before the
-/// change, and the size of the change.
+/// Encodes the offsets in which a session differs from a shared offset vector. Each of `changes` is
+/// the number of unchanged offsets before the change, and the size of the change.
 fn write_changes(writer: &mut Writer, changes: &[(u64, i64)]) {
     writer.varint(changes.len() as u64);
     let Some(center) = median(changes.iter().map(|(_, change)| *change)) else {
@@ -150,8 +151,8 @@ fn write_changes(writer: &mut Writer, changes: &[(u64, i64)]) {
     writer.raw(&bits.bytes);
 }
 
-/// Rebuilds the positions from `vector` and `exceptions`. Returns `None` if the exceptions are
-/// corrupt.
+/// Rebuilds a session's positions from a shared offset `vector` and the session's encoded
+/// differences. Returns `None` if the differences are corrupt.
 pub(super) fn apply(vector: &[Position], exceptions: &[u8]) -> Option<Vec<Position>> {
     let mut reader = Reader::new(exceptions);
     let length = |reader: &mut Reader<'_>| usize::try_from(reader.varint()?).ok();

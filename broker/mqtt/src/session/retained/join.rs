@@ -27,27 +27,34 @@ use crate::{
     starts::StartFinder,
 };
 
-/// The longest pause between two late joins. The pause doubles up to this value, because a whole
-/// fleet may wait for one partition.
+/// The longest pause between two background attempts to bring the retained index up to date for a
+/// subscription. The pause doubles up to this value, because a whole fleet may wait for one
+/// partition.
 const PAUSE_MAX: Duration = Duration::from_secs(8);
-/// The number of phases that are checked for retained messages at the end of one connection.
+/// The maximum number of subscriptions that are checked, when a connection ends, for whether any
+/// retained message is left to send.
 const PHASES_EXAMINED_MAX: usize = 64;
 
-/// One SUBSCRIBE in progress, whose caller holds `control`. If the SUBSCRIBE fails or is cancelled,
-/// the next connection restarts the phases.
+/// Prepares the delivery of retained messages during one SUBSCRIBE, whose caller holds the
+/// `control` lock. If the SUBSCRIBE fails or is cancelled, the next connection restarts that
+/// delivery.
 pub(crate) struct Subscribing<'a> {
     entry: &'a Arc<SessionEntry>,
     /// The subscriptions that get retained messages, each with a flag that is true for a new
     /// subscription.
     wanted: Vec<(Arc<Subscription>, bool)>,
-    /// The bytes of filters that may still get a walk. `None` if the phases are not stored.
+    /// The remaining budget, in bytes of filters, for storing the retained-message cursors of QoS 2
+    /// subscriptions. `None` if the session does not store its progress through retained messages.
     walk_room: Option<usize>,
 }
 
-/// The positions of a session with interrupted phases, taken when the session gets a connection.
+/// The log positions, at a reconnect, of a session whose delivery of retained messages was
+/// interrupted and must restart.
 pub(crate) struct Interrupted(Offsets);
 
-/// Runs the joins of retained phases, at a SUBSCRIBE and late.
+/// Waits until the retained index has all committed retained publishes before a subscription gets
+/// its retained messages. The wait happens during SUBSCRIBE, or in the background after a timeout
+/// or reconnect.
 pub(crate) struct RetainedJoins {
     pub(crate) core: Arc<Core>,
     pub(crate) retained: Arc<Retained>,
@@ -78,8 +85,8 @@ impl<'a> Subscribing<'a> {
         }
     }
 
-    /// Reserves room for a walk of `filter`, if phases are stored. Returns `false` if no room is
-    /// left.
+    /// Reserves room in the session's record for the retained-message cursor of a QoS 2
+    /// subscription to `filter`, if such cursors are stored. Returns `false` if no room is left.
     pub(crate) fn reserve_walk(&mut self, filter: &str) -> bool {
         let Some(room) = &mut self.walk_room else {
             return true;
@@ -94,8 +101,9 @@ impl<'a> Subscribing<'a> {
         self.wanted.push((subscription, is_new));
     }
 
-    /// Creates the phases, before the subscriptions are added to the trie. The follower leaves the
-    /// tails, so that no later record is matched without those subscriptions.
+    /// Creates the state for sending retained messages to each subscription of this SUBSCRIBE,
+    /// before the subscriptions are added to the trie. The session leaves live delivery, so that no
+    /// later record is matched without those subscriptions.
     pub(crate) fn create_phases(&mut self) {
         // The last subscription to a filter replaces the earlier ones.
         let mut seen = HashSet::new();
@@ -120,8 +128,10 @@ impl<'a> Subscribing<'a> {
         }
     }
 
-    /// Joins, and lets the phases walk. `is_loaded` is true if the node knew all acknowledged
-    /// retained messages before the subscriptions were made.
+    /// Waits until the retained index has all committed retained publishes, and then starts sending
+    /// retained messages to the subscriptions. After a timeout, the missing messages follow later.
+    /// `is_loaded` is true if the node knew all acknowledged retained messages before the
+    /// subscriptions were made.
     pub(crate) async fn join(self, joins: &Arc<RetainedJoins>, is_loaded: bool) {
         if self.wanted.is_empty() {
             return;
@@ -187,16 +197,16 @@ impl Drop for Subscribing<'_> {
 // === impl Interrupted ===
 
 impl Interrupted {
-    /// Takes the positions of a session that has interrupted phases. Call this before the session
-    /// follows the log.
+    /// Returns the session's log positions if a delivery of retained messages was interrupted, and
+    /// otherwise `None`. Call this at a reconnect, before the session follows the log.
     pub(crate) fn take(state: &mut SessionState) -> Option<Self> {
         let inbox = state.inbox.used()?;
         let is_interrupted = inbox.retained.as_ref()?.is_interrupted;
         is_interrupted.then(|| Self(inbox.positions().into_iter().collect()))
     }
 
-    /// Restarts the phases with the session's current subscriptions. The session must already
-    /// follow the log.
+    /// Restarts the interrupted delivery of retained messages, with the session's current
+    /// subscriptions. The session must already follow the log.
     pub(crate) fn restart(self, joins: &Arc<RetainedJoins>, entry: &Arc<SessionEntry>) {
         let mut guard = entry.state.lock();
         let state = &mut *guard;
@@ -236,8 +246,8 @@ impl Interrupted {
 // === impl PendingRetained ===
 
 impl PendingRetained {
-    /// Removes and returns the phase of `subscription`, unless the phase has left `stage` or a
-    /// later SUBSCRIBE has replaced it.
+    /// Removes and returns the state of retained delivery for `subscription`, unless that state has
+    /// left `stage` or a later SUBSCRIBE has replaced it.
     fn take_at(&mut self, subscription: &Arc<Subscription>, stage: Stage) -> Option<Phase> {
         let phase = self.phases.get(&subscription.full);
         phase.filter(|phase| phase.stage == stage && phase.is_for(subscription))?;
@@ -250,7 +260,8 @@ fn has_none(index: &Retained, subscription: &Subscription) -> bool {
     filters.all(|filter| index.has_none(filter))
 }
 
-/// Calls `change` with the phases of a session, if the session exists and has phases.
+/// Calls `change` on the state of a session's unsent retained messages. Returns `None` if the
+/// session is gone or has no such messages.
 fn with_pending<T>(
     entry: &SessionEntry,
     change: impl FnOnce(&mut PendingRetained) -> Option<T>,
@@ -263,8 +274,9 @@ fn with_pending<T>(
 // === impl RetainedJoins ===
 
 impl RetainedJoins {
-    /// Ends the passes of an offline session that would deliver nothing and would keep the session
-    /// from being parked. The caller holds `control`.
+    /// Ends the retained delivery of an offline session's subscriptions that match no retained
+    /// message, which would otherwise keep the session in memory. The caller holds the `control`
+    /// lock.
     pub(crate) fn drop_empty(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
         for _ in 0..PHASES_EXAMINED_MAX {
             let first = with_pending(entry, |all| {
@@ -284,8 +296,8 @@ impl RetainedJoins {
         self.start_late_join(entry);
     }
 
-    /// Starts the task for the late join, if a phase waits for a late join and the session has no
-    /// such task.
+    /// Starts the background task that waits for the retained index to catch up, if a subscription
+    /// of the session still waits for that and the session has no such task.
     pub(crate) fn start_late_join(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
         let task = with_pending(entry, |pending| {
             let is_needed = pending.late_task.is_none() && !pending.late.is_empty();
@@ -326,8 +338,9 @@ impl RetainedJoins {
         }
     }
 
-    /// Attempts one late join. Returns whether no phase waits any more, or `None` if the session no
-    /// longer needs `task`.
+    /// Makes one background attempt to bring the retained index up to date, and on success starts
+    /// retained delivery to the waiting subscriptions. Returns whether no subscription waits any
+    /// more, or `None` if the session no longer needs `task`.
     async fn join_late(&self, entry: &SessionEntry, task: u64) -> Option<bool> {
         let is_own = |pending: &PendingRetained| (pending.late_task == Some(task)).then_some(());
         let asked: Vec<Arc<Subscription>> = with_pending(entry, |pending| {

@@ -39,37 +39,50 @@ use self::{
 };
 use super::inbox::delivery::{Delivery, WalkId};
 
-/// The retained phases of one session, keyed by the filter as the client wrote it.
+/// The progress of sending retained messages to one session: one [`Phase`] for each subscription
+/// that has retained messages to come, keyed by the filter as the client wrote it.
 #[derive(Debug, Default)]
 pub(crate) struct PendingRetained {
     phases: BTreeMap<Arc<str>, Phase>,
-    /// The filters of the walking and paused phases, by turn. Only the first one advances.
+    /// The filters of the subscriptions that are ready for their retained messages, in the order of
+    /// service. Only the first subscription gets messages.
     turns: BTreeMap<u64, Arc<str>>,
-    /// The filters of the phases in [`Stage::JoiningLate`].
+    /// The filters of the subscriptions whose retained messages wait for a background task to bring
+    /// the retained index up to date.
     late: BTreeSet<Arc<str>>,
-    /// The filters of the phases with a [`StoredPhase::Walk`].
+    /// The filters of the QoS 2 subscriptions that have a stored cursor over their retained
+    /// messages, by cursor id.
     walks: BTreeMap<WalkId, Arc<str>>,
-    /// The last number given to a turn or a walk.
+    /// The last number that was allocated to order a subscription's retained delivery, or to
+    /// identify a stored cursor.
     last_number: u64,
-    /// The walk of the last message that was sent, unless the phases have restarted since.
+    /// The id of the stored cursor that the last sent retained message belongs to. `None` after
+    /// retained delivery has restarted.
     sending: Option<WalkId>,
-    /// True if the session's stored record may name a phase, also one that has ended.
+    /// True if the session's stored record may list a subscription as having retained messages to
+    /// come, even if all are sent by now.
     is_stored: bool,
-    /// True if a phase may be in [`Stage::Interrupted`].
+    /// True if a subscription's retained delivery may be interrupted, so that the next connection
+    /// has to restart it.
     is_interrupted: bool,
-    /// True while a SUBSCRIBE is in progress; see [`Subscribing::begin`].
+    /// True while a SUBSCRIBE is in progress, during which the session does not read the log; see
+    /// [`Subscribing::begin`].
     is_subscribing: bool,
-    /// True while a SUBSCRIBE has phases in [`Stage::Joining`].
+    /// True while a SUBSCRIBE waits for the retained index to have all committed retained
+    /// publishes.
     is_joining: bool,
-    /// True while live messages have been noted since the late join in flight began.
+    /// True while a background wait for the retained index is in flight, and the session's live
+    /// messages have been tracked since that wait began.
     is_joining_late: bool,
-    /// The number of the task that repeats the late join. A clean start can leave an older task.
+    /// The number of the background task that retries bringing the retained index up to date for
+    /// this session. A clean start can leave an older task.
     late_task: Option<u64>,
     replacements: Replacements,
 }
 
 impl PendingRetained {
-    /// Whether a phase has progress that no record holds, so that the session cannot be parked.
+    /// Whether a subscription's retained delivery has progress that no stored record holds, so that
+    /// the offline session must stay in memory.
     pub(super) fn is_active(&self) -> bool {
         !self.turns.is_empty() || !self.late.is_empty()
     }
@@ -78,7 +91,8 @@ impl PendingRetained {
         self.is_active() || self.is_interrupted || self.is_subscribing || self.is_joining
     }
 
-    /// Returns the phase that has the turn, unless that phase is paused.
+    /// Returns the state of the subscription that gets retained messages next, unless that
+    /// subscription is paused.
     pub(super) fn ready(&self) -> Option<&Phase> {
         let first = self.first()?;
         matches!(first.stage, Stage::Walking(_)).then_some(first)
@@ -92,13 +106,14 @@ impl PendingRetained {
         self.phases.get_mut(self.turns.values().next()?)
     }
 
-    /// Ends the phase of the subscription `filter`, if there is one.
+    /// Stops sending retained messages to the subscription `filter`.
     pub(super) fn remove(&mut self, filter: &str) {
         self.take(filter);
     }
 
-    /// Removes a phase. A phase may change its turn or walk only between this call and
-    /// [`Self::insert`], which maintain the indexes.
+    /// Removes and returns the state of retained delivery for the subscription `filter`. That state
+    /// may change its turn or cursor id only between this call and [`Self::insert`], which maintain
+    /// the indexes.
     fn take(&mut self, filter: &str) -> Option<Phase> {
         let phase = self.phases.remove(filter)?;
         if let Stage::Walking(turn) | Stage::Paused(turn) = phase.stage {
@@ -111,7 +126,8 @@ impl PendingRetained {
         Some(phase)
     }
 
-    /// Adds a phase in `stage`, replacing any phase of the same subscription.
+    /// Adds the state of a subscription's retained delivery in `stage`, replacing any earlier state
+    /// of the same subscription.
     fn insert(&mut self, mut phase: Phase, stage: Stage) {
         let filter = phase.subscription.full.clone();
         self.remove(&filter);
@@ -137,7 +153,8 @@ impl PendingRetained {
         self.last_number
     }
 
-    /// Gives a phase the last turn.
+    /// Puts a subscription at the end of the line of subscriptions that are sent their retained
+    /// messages.
     fn start_pass(&mut self, mut phase: Phase) {
         phase.log_waits = 0;
         phase.begin_part(0);
@@ -145,7 +162,8 @@ impl PendingRetained {
         self.insert(phase, Stage::Walking(turn));
     }
 
-    /// Ends the pass of the phase that has the turn, once all messages of the pass are queued.
+    /// Ends the current subscription's scan of the retained index, once all messages of the scan
+    /// are queued. A scan of an incomplete index is followed by a second one.
     fn end_pass(&mut self) {
         let first = self.turns.values().next().cloned();
         let Some(mut phase) = first.and_then(|filter| self.take(&filter)) else {
@@ -159,7 +177,8 @@ impl PendingRetained {
         }
     }
 
-    /// Moves the phases that `is_cut_off` names to [`Stage::Interrupted`].
+    /// Marks the retained delivery of the subscriptions that `is_cut_off` selects as interrupted,
+    /// for the next connection to restart.
     fn interrupt(&mut self, is_cut_off: impl Fn(&Phase) -> bool) {
         for filter in self.filters_where(is_cut_off) {
             if let Some(phase) = self.take(&filter) {
@@ -173,7 +192,8 @@ impl PendingRetained {
         wanted.map(|(filter, _)| filter.clone()).collect()
     }
 
-    /// Whether live messages are noted. A phase that waits for a partition to return does not need that.
+    /// Whether the session tracks its queued live messages, so that no retained message follows its
+    /// replacement. A subscription that waits for a partition to return does not need that.
     fn is_noting(&self) -> bool {
         !self.turns.is_empty() || self.is_joining || self.is_joining_late
     }
@@ -184,7 +204,9 @@ impl PendingRetained {
         }
     }
 
-    /// Returns whether the session's follower must not read now. Call this at each step.
+    /// Returns whether the session must not read live messages from the log now, because a
+    /// SUBSCRIBE is in progress or too many live messages are tracked while retained messages are
+    /// sent. Call this at each step of the delivery loop.
     pub(super) fn hold(
         &mut self,
         follower: &mut LogFollower,
@@ -193,15 +215,16 @@ impl PendingRetained {
         self.replacements.hold(follower, is_last_value) || self.is_subscribing
     }
 
-    /// Notes a message that is queued for the first time.
+    /// Tracks a live message that is queued for the first time, so that an older retained message
+    /// of the same topic is not sent after it.
     pub(super) fn on_queued(&mut self, delivery: &Delivery) {
         if self.is_noting() {
             self.replacements.note(delivery);
         }
     }
 
-    /// Advances the stored cursor of a walk, because the retained message of `topic` is now in
-    /// flight.
+    /// Advances the stored cursor `id` of a QoS 2 subscription over its retained messages, because
+    /// the retained message of `topic` is now in flight.
     pub(super) fn on_sent(&mut self, id: WalkId, topic: &str) {
         let filter = self.walks.get(&id);
         let phase = filter.and_then(|filter| self.phases.get_mut(filter));
@@ -216,9 +239,10 @@ impl PendingRetained {
         }
     }
 
-    /// Handles the end of the connection. `has_dropped` is true if the connection was handed
-    /// retained messages and has not sent them. Returns whether the walks resume at the stored
-    /// cursors, in which case the queued messages of the walks must be dropped.
+    /// Updates retained delivery at the end of the connection. `has_dropped` is true if the
+    /// connection was handed retained messages and has not sent them. Returns whether delivery
+    /// restarts from the stored cursors, in which case the queued messages of those cursors must be
+    /// dropped.
     pub(super) fn on_detached(&mut self, has_dropped: bool) -> bool {
         let restarts = self.is_stored && (has_dropped || self.is_interrupted);
         if restarts {

@@ -15,62 +15,75 @@ use crate::session::{
     state::subscription::Subscription,
 };
 
-/// The number of consecutive pauses for the log after which a phase proceeds anyway, because an
-/// open transaction may block the log for a long time.
+/// The number of consecutive pauses in which a retained message waits for older live messages from
+/// the log. After that the message is sent anyway, because an open transaction may block the log
+/// for a long time.
 pub(super) const LOG_WAITS_MAX: u16 = 200;
 
 pub(super) type Offsets = BTreeMap<PartitionId, Offset>;
 
-/// The retained messages that one subscription is still to get.
+/// The state of sending one subscription the retained messages that it is still to get.
 #[derive(Debug, Clone)]
 pub(crate) struct Phase {
-    /// The subscription as it was when the phase began, including the starts.
+    /// The subscription that gets the retained messages, with the options and start offsets that it
+    /// had when this delivery began.
     pub(super) subscription: Arc<Subscription>,
-    /// True if the subscription was made on this connection, so that all live messages are newer.
+    /// True if the subscription was made on this connection, so that all its live messages are
+    /// newer than the retained ones.
     pub(crate) is_new: bool,
     pub(super) stage: Stage,
     pub(super) pass: Pass,
     pub(super) stored: StoredPhase,
-    /// The index of the granted filter that is being read. A stored walk reads all granted filters
-    /// at once.
+    /// The index of the filter whose retained messages are being read, among the filters that the
+    /// ACLs grant the subscription. A QoS 2 subscription with a stored cursor reads all granted
+    /// filters at once.
     pub(super) part: usize,
-    /// The position of the next read, which is ahead of a stored cursor by the queued messages.
+    /// The position of the next read of the retained index, which is ahead of a stored cursor by
+    /// the queued messages.
     pub(super) next: Walk,
-    /// The number of consecutive pauses for [`Verdict::Wait`].
+    /// The number of consecutive pauses in which the next retained message has waited for older
+    /// live messages from the log.
     pub(super) log_waits: u16,
 }
 
-/// The stage of a phase. See the diagram in the parent module.
+/// The stage of sending a subscription's retained messages. See the diagram in the parent module.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stage {
     /// The SUBSCRIBE waits until the index has all committed retained publishes.
     Joining,
     /// A background task of the session waits until the index has all committed retained publishes.
     JoiningLate,
-    /// The phase queues messages when this turn comes.
+    /// The subscription's retained messages are queued once this number is first in the session's
+    /// line.
     Walking(u64),
-    /// The phase keeps its turn, and live messages are delivered until a timer ends the pause.
+    /// Sending retained messages is paused until a timer fires, and live messages are delivered
+    /// meanwhile. The subscription keeps this place in the line.
     Paused(u64),
-    /// All messages of the phase are queued or sent.
+    /// All retained messages of the subscription are queued or sent.
     Queued,
-    /// The next connection restarts the phase from the stored state.
+    /// Sending the subscription's retained messages was cut off, and the next connection restarts
+    /// it from the stored state.
     Interrupted,
 }
 
-/// The part of the index that a phase delivers.
+/// The part of the retained index that one scan delivers to a subscription.
 #[derive(Debug, Clone)]
 pub(super) enum Pass {
-    /// The whole index, because the join succeeded in time.
+    /// All matching retained messages, because the index caught up with the log in time.
     Whole,
-    /// The entries that the node had when the join timed out. [`Pass::Missed`] follows.
+    /// The retained messages that the node had when the wait for the index to catch up timed out. A
+    /// scan for the rest, [`Pass::Missed`], follows.
     Known(Arc<JoinTimeout>),
-    /// The entries that have come since, or for a stored walk all entries.
+    /// The retained messages that have arrived since the wait for the index timed out, or all
+    /// retained messages for a subscription with a stored cursor.
     Missed(Arc<JoinTimeout>),
-    /// The entries that are below the positions at which the session has resumed.
+    /// After a reconnect, the retained messages below the session's log positions. The log delivers
+    /// the later ones.
     Resumed(Arc<ResumePoint>),
 }
 
-/// The node's state when a join timed out.
+/// A snapshot from when a SUBSCRIBE gave up waiting for the retained index to catch up. The
+/// snapshot separates the retained messages known then from those that arrive later.
 #[derive(Debug)]
 pub(super) struct JoinTimeout {
     pub(super) cut: Cut,
@@ -82,31 +95,37 @@ pub(super) struct JoinTimeout {
 /// The offsets from which the log delivers every message to a resumed session.
 #[derive(Debug)]
 pub(super) struct ResumePoint {
-    /// The offsets for QoS 1 and 2.
+    /// The offsets from which the log delivers every QoS 1 and 2 message to the resumed session.
     pub(super) positions: Offsets,
-    /// The offsets for QoS 0.
+    /// The offsets from which the log delivers every QoS 0 message to the resumed session.
     pub(super) live_starts: Offsets,
 }
 
-/// The part of a phase that is stored for the session's next owner.
+/// The part of a subscription's progress through its retained messages that is stored, for the
+/// session's next owner.
 #[derive(Debug, Clone)]
 pub(super) enum StoredPhase {
-    /// The session is not persistent, or the feature level is below 3.
+    /// No progress through retained messages is stored, because the session is not persistent or
+    /// the feature level is below 3.
     Nothing,
-    /// A subscription of QoS 0 or 1 starts again with the first message.
+    /// Only the filter is stored, so a subscription of QoS 0 or 1 starts again with the first
+    /// retained message.
     Filter,
-    /// A subscription of QoS 2 passes each topic once and in order, and resumes after the last
-    /// message that was sent.
+    /// A cursor is stored, so a subscription of QoS 2 gets each retained topic once and in order,
+    /// and resumes after the last message that was sent.
     Walk(WalkId, WalkRecord),
 }
 
-/// The decision on one entry of a pass.
+/// The decision whether a retained message is queued for a subscription now, skipped, or has to
+/// wait.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Verdict {
     Queue,
-    /// The log brings this record or has brought a later one.
+    /// The retained message is not sent, because live delivery brings the same record or has
+    /// brought a later one.
     Skip,
-    /// The message would get ahead of older ones that the log has yet to bring.
+    /// The retained message has to wait, because it would get ahead of older messages that live
+    /// delivery has yet to bring.
     Wait,
 }
 
@@ -135,8 +154,8 @@ impl Phase {
         }
     }
 
-    /// Whether the phase belongs to this very SUBSCRIBE, and not to a later one with the same
-    /// filter.
+    /// Whether this retained delivery was started for this very subscription, and not for a later
+    /// SUBSCRIBE with the same filter.
     pub(super) fn is_for(&self, subscription: &Arc<Subscription>) -> bool {
         Arc::ptr_eq(&self.subscription, subscription)
     }
@@ -161,7 +180,8 @@ impl Phase {
         delivery
     }
 
-    /// Whether an entry belongs to the present pass and part, whatever the session's queue and follower do.
+    /// Whether a retained message belongs to the subscription's current scan of the retained index
+    /// and current granted filter. The session's queue and log position are not considered.
     pub(super) fn includes(
         &self,
         index: &Retained,
@@ -181,9 +201,9 @@ impl Phase {
         !is_own && is_in_pass && !earlier.any(|filter| topic::matches(filter, &entry.topic))
     }
 
-    /// Whether the offset alone shows that a record is one of the subscription's live messages. The
-    /// offset has to decide wherever live messages were not noted throughout: after a timeout, and
-    /// on a later connection.
+    /// Whether the offset alone shows that the subscription gets a retained message's record as a
+    /// live message instead. The offset has to decide wherever live messages were not tracked
+    /// throughout: after a timeout, and on a later connection.
     fn is_live(&self, entry: &RetainedEntry) -> bool {
         let partition = entry.partition;
         let offset = entry.offset;
@@ -214,8 +234,8 @@ impl Phase {
         }
     }
 
-    /// Decides whether to deliver an included entry, given the records that the log has delivered
-    /// and is still to deliver.
+    /// Decides whether a matching retained message is queued, skipped or has to wait, given the
+    /// live messages that the log has delivered and is still to deliver.
     pub(super) fn verdict(
         &self,
         delivery: &Delivery,

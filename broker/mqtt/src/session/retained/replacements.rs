@@ -16,15 +16,17 @@ use crate::{
 
 #[derive(Debug, Default)]
 pub(super) struct Replacements {
-    /// The latest live messages, keyed by a hash of the topic so that long topics take no more
+    /// The latest live message of each MQTT topic that the session has queued while retained
+    /// messages are pending. The key is a hash of the topic, so that long topics take no more
     /// memory.
     topics: HashMap<u64, Latest>,
-    /// The number of topics when the follower last had to leave the tails. `None` while the
-    /// follower may read.
+    /// The number of tracked topics when live delivery last had to stop, to bound the tracking.
+    /// `None` while live delivery may go on.
     held_at: Option<usize>,
 }
 
-/// The latest live messages of a topic.
+/// The partition and offset of a topic's latest queued live message, and of the latest one with
+/// RETAIN.
 #[derive(Debug, Default)]
 struct Latest {
     any: Option<(PartitionId, Offset)>,
@@ -57,8 +59,9 @@ impl Replacements {
         any.or(latest.with_retain)
     }
 
-    /// Bounds the notes, to which at most a full queue is added between two calls. Returns whether live
-    /// messages have to wait in the log until the retained ones are queued.
+    /// Bounds the number of topics whose live messages are tracked, to which at most a full queue
+    /// is added between two calls. Returns whether live messages have to wait in the log until the
+    /// retained ones are queued.
     pub(super) fn hold(
         &mut self,
         follower: &mut LogFollower,
@@ -80,7 +83,7 @@ impl Replacements {
         true
     }
 
-    /// Forgets the topics whose messages have replaced no retained one.
+    /// Stops tracking the topics whose live messages cannot have replaced a retained message.
     fn prune(&mut self, is_last_value: impl Fn(PartitionId) -> bool) {
         let mut known = HashMap::new();
         self.topics.retain(|_, latest| {

@@ -16,15 +16,18 @@ use crate::session::{
     state::{SessionState, subscription::Subscription},
 };
 
-/// The maximum bytes of stored filters without a walk. Beyond that, [`ALL_FILTERS`] is stored
-/// instead.
+/// The maximum bytes of QoS 0 and 1 filters that a session's record lists as having retained
+/// messages to come. Beyond that, [`ALL_FILTERS`] is stored instead.
 const FILTER_BYTES_MAX: usize = 64 << 10;
-/// The marker for all of a session's subscriptions of QoS 0 and 1. No real filter is empty.
+/// The stored marker which says that all of a session's subscriptions of QoS 0 and 1 may have
+/// retained messages to come. No real filter is empty.
 const ALL_FILTERS: &str = "";
-/// The bytes of walks beyond which a session gets no further walk.
+/// The maximum bytes that a session's record holds of QoS 2 subscriptions' cursors over retained
+/// messages.
 const WALK_BYTES_MAX: usize = 4 << 20;
 
-/// Returns the filters without a walk, and the walks, for the outbound record.
+/// Returns the session's unsent retained messages in stored form: the filters of QoS 0 and 1
+/// subscriptions, and the cursors of QoS 2 subscriptions.
 pub(crate) fn retained_record(inbox: &Inbox) -> (Vec<String>, Vec<WalkRecord>) {
     let Some(pending) = inbox
         .retained
@@ -44,8 +47,8 @@ pub(crate) fn retained_record(inbox: &Inbox) -> (Vec<String>, Vec<WalkRecord>) {
     (filters, pending.cursors().cloned().collect())
 }
 
-/// Restores the phases that [`retained_record`] has stored. The session must already have its
-/// subscriptions.
+/// Restores which subscriptions have retained messages to come, from the state that
+/// [`retained_record`] has stored. The session must already have its subscriptions.
 pub(crate) fn restore_retained(state: &mut SessionState, stored: &OutboundRecord) {
     if stored.retained.is_empty() && stored.walks.is_empty() {
         return;
@@ -83,8 +86,8 @@ impl PendingRetained {
         })
     }
 
-    /// Returns the stored form of a phase that has sent nothing yet. For `live_from`, see
-    /// [`WalkRecord`].
+    /// Returns the stored progress of a subscription that has been sent no retained message yet.
+    /// For `live_from`, see [`WalkRecord`].
     pub(super) fn stored_from_start(
         &mut self,
         subscription: &Subscription,
@@ -101,12 +104,14 @@ impl PendingRetained {
         StoredPhase::Walk(self.next_walk_id(), cursor)
     }
 
-    /// Whether a subscription has a stored walk, which needs the subscription's starts.
+    /// Whether a subscription has a stored cursor over retained messages, which needs the
+    /// subscription's start offsets.
     pub(crate) fn has_walk(&self, filter: &str) -> bool {
         self.phases.get(filter).and_then(Phase::walk_id).is_some()
     }
 
-    /// The bytes of filters that may still get a walk.
+    /// Returns the bytes that the session's record has left for the cursors of QoS 2 subscriptions
+    /// over retained messages.
     pub(super) fn room_for_walks(&self) -> usize {
         let mut bytes = 0;
         let mut last = None;

@@ -18,21 +18,24 @@ use crate::{
     },
 };
 
-/// The time that a phase pauses for a follower that has not reached a retained message.
+/// The pause in sending retained messages while the session's live delivery has not reached the
+/// next retained message's record.
 const LOG_PAUSE: Duration = Duration::from_millis(5);
 
-/// The connection for which retained messages are read.
+/// Reads a subscription's retained messages from the index, and queues them for one connection.
 pub(crate) struct Walker<'a> {
     pub(crate) core: &'a Arc<Core>,
     pub(crate) index: &'a Arc<Retained>,
     pub(crate) rules: Option<&'a Rules>,
     pub(crate) entry: &'a Arc<SessionEntry>,
-    /// The owner epoch of the connection.
+    /// The session's epoch for this connection. A later epoch means that the connection was taken
+    /// over.
     pub(crate) epoch: u32,
 }
 
 impl Walker<'_> {
-    /// Queues the next messages of the phase that `phase` is a copy of.
+    /// Reads the next retained messages of a subscription and queues them. `phase` is a copy of the
+    /// subscription's progress, and the original in the session is advanced.
     pub(crate) async fn advance(&self, phase: &Phase) {
         let index = self.index;
         let client_id = &*self.entry.client_id;
@@ -84,15 +87,16 @@ impl Walker<'_> {
         }
     }
 
-    /// Returns the phase that `copy` was made from, unless the phase or the connection has ended
-    /// during the read.
+    /// Returns the session's own state of the retained delivery that `copy` was made from, unless
+    /// that delivery or the connection has ended during the read.
     fn original<'s>(&self, state: &'s mut SessionState, copy: &Phase) -> Option<&'s mut Phase> {
         let is_connected = state.epoch == self.epoch && state.online;
         let first = state.inbox.retained.as_mut()?.first_mut()?;
         (is_connected && first.is_for(&copy.subscription)).then_some(first)
     }
 
-    /// Returns how many of `entries` are queued or skipped, and whether the next one waits for the log.
+    /// Queues the retained messages `entries` in order. Returns how many are queued or skipped, and
+    /// whether the next one has to wait for older live messages from the log.
     fn offer(&self, inbox: &mut Inbox, phase: &Phase, entries: &[RetainedEntry]) -> (usize, bool) {
         for (passed, entry) in entries.iter().enumerate() {
             let Some(pending) = &inbox.retained else {

@@ -17,7 +17,8 @@ use crate::{
     trie::Trie,
 };
 
-/// One change is kept per this many subscriptions, which bounds the amortised cost of rebuilding.
+/// A session's log of recent subscription changes holds one change per this many subscriptions,
+/// which bounds the amortised cost of rebuilding the session's filter trie.
 const SUBSCRIPTIONS_PER_CHANGE: usize = 4;
 
 /// The addition, replacement or removal of one subscription.
@@ -28,7 +29,7 @@ pub(crate) struct SubscriptionChange {
     pub(crate) added: Option<Arc<Subscription>>,
 }
 
-/// The kept changes, oldest first.
+/// The recent changes of a session's subscriptions, oldest first.
 pub(crate) type Changes = VecDeque<SubscriptionChange>;
 
 impl SessionState {
@@ -80,7 +81,8 @@ impl Matcher {
         self.version == Some(state.subscriptions_version)
     }
 
-    /// Updates the matcher to the current subscriptions of a stream.
+    /// Updates this private filter trie to the session's current plain subscriptions, or to the
+    /// `$replay` subscription that `stream` names.
     pub(crate) fn refresh(&mut self, state: &SessionState, stream: StreamId) {
         if self.is_current(state) {
             return;

@@ -7,7 +7,8 @@ use std::sync::{
 
 use crate::mqtt_api::Counters;
 
-/// The facts about a connection that only the protocol crate knows.
+/// The protocol version, transport and keep alive of an MQTT connection, which the protocol crate
+/// reports for operators' listings.
 #[derive(Debug, Clone, Copy)]
 pub struct ConnectionInfo {
     /// The protocol version: `3.1`, `3.1.1` or `5`.
@@ -36,22 +37,25 @@ pub struct Arrival {
     pub protocol_level: u8,
     /// Clean Start, or Clean Session of MQTT 3.
     pub clean_start: bool,
-    /// Session Present.
+    /// The Session Present flag of the connection's CONNACK.
     pub session_present: bool,
 }
 
 /// The stage of the current connection in a takeover.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Handover {
-    /// No other connection wants the session.
+    /// No new connection is waiting to take over the session.
     NotAsked,
-    /// The connection has been asked to process the packets that it has received.
+    /// A new connection wants the session, and the old connection has been asked to finish
+    /// processing the packets that it has received.
     Asked,
-    /// The connection may be fenced at once.
+    /// The old connection has nothing to finish, so a new connection may take over the session at
+    /// once.
     Ready,
 }
 
-/// The counters of one connection. Only the connection's task writes the counters.
+/// The numbers of messages and payload bytes that one MQTT connection has received and sent. Only
+/// the connection's task writes the counters.
 #[derive(Debug, Default)]
 pub(crate) struct ConnectionCounters {
     messages_in: AtomicU64,

@@ -22,19 +22,20 @@ use crate::{
     types::Will,
 };
 
-/// The bits of [`DueWill::flags`]. `RECORDED` means that the will may have a separate record, and
-/// `OVER` that the will no longer needs one.
+/// The bit of [`DueWill::flags`] which says that a due will may have its own record in
+/// `__mqtt_sessions`. The bit `OVER` says that the will no longer needs such a record.
 pub(crate) const RECORDED: u8 = 1;
 pub(crate) const OVER: u8 = 2;
 
-/// The will of a connection that has ended.
+/// The will of an ended connection that is due to be published, and is not stored in the log yet.
 pub(crate) struct DueWill {
     pub(crate) will: Box<Will>,
     /// The attempts to store a QoS 2 will. `None` before the first attempt.
     pub(crate) attempts: Mutex<Option<Attempts>>,
     pub(crate) caller: Caller,
     pub(crate) user: Option<Arc<User>>,
-    /// The id of the connection's session, and the connection's owner epoch.
+    /// The id of the session whose connection left this will. Together with `epoch`, the id
+    /// deduplicates a QoS 2 will.
     session: [u8; 16],
     pub(crate) epoch: u32,
     pub(crate) flags: AtomicU8,
@@ -43,7 +44,8 @@ pub(crate) struct DueWill {
 // === impl DueWill ===
 
 impl DueWill {
-    /// Rebuilds a due will from its separate record.
+    /// Rebuilds an unpublished will from the will's own record in `__mqtt_sessions`. Returns `None`
+    /// if the record has no will.
     pub(crate) fn of(
         record: SessionRecord,
         caller: Caller,
@@ -60,8 +62,9 @@ impl DueWill {
         })
     }
 
-    /// Returns the identity of a QoS 2 will. The session id differs from that of the publishes, so
-    /// that neither's epoch fences the other.
+    /// Returns the identity by which a partition deduplicates a QoS 2 will, or `None` for a lower
+    /// QoS. The session id differs from that of the client's publishes, so that neither's epoch
+    /// fences the other.
     pub(crate) fn identity(&self) -> Option<Qos2Id> {
         let mut session = self.session;
         session[15] ^= 1;
@@ -83,7 +86,8 @@ impl DueWill {
         Key::Will { client, epoch }.encode()
     }
 
-    /// Returns the will's separate record, unless the will is over.
+    /// Builds the record of `__mqtt_sessions` that keeps this unpublished will apart from the
+    /// session's record. Returns `None` if the will is already published or dropped.
     pub(crate) fn record(&self, client: &str) -> Option<KeyValue> {
         let is_over = self.flags.fetch_or(RECORDED, Ordering::SeqCst) & OVER != 0;
         let address = self.caller.address.ip();
@@ -128,7 +132,8 @@ impl SessionState {
 pub(crate) struct Attempts {
     pub(crate) intent: WillIntent,
     pub(crate) is_durable: bool,
-    /// The offset of the intent's partition below which the will is known not to be stored.
+    /// The offset up to which the will's target partition has been searched without finding an
+    /// earlier copy of the will.
     pub(crate) searched_to: Offset,
 }
 

@@ -5,12 +5,14 @@ use mainstem_broker_core::coordinator::KeyValue;
 use super::{SessionState, subscription::Subscription};
 use crate::session::records::{Key, OutboundRecord, SubscriptionRecord};
 
-/// Builds the session's outbound record.
+/// Builds the record of `__mqtt_sessions` that holds a session's delivery state: the log positions
+/// and the messages in flight.
 pub(crate) fn outbound(client: &str, state: &SessionState) -> KeyValue {
     outbound_of(client, &state.outbound_record())
 }
 
-/// Encodes an outbound record that the caller has built.
+/// Encodes a session's delivery state, which the caller has built, as a record of
+/// `__mqtt_sessions`.
 pub(crate) fn outbound_of(client: &str, record: &OutboundRecord) -> KeyValue {
     KeyValue {
         key: Key::Outbound { client }.encode(),
@@ -18,7 +20,7 @@ pub(crate) fn outbound_of(client: &str, record: &OutboundRecord) -> KeyValue {
     }
 }
 
-/// Builds the record of the session itself.
+/// Builds a session's main record for `__mqtt_sessions`, with the id, expiry, will and user.
 pub(crate) fn session(client: &str, state: &SessionState) -> KeyValue {
     KeyValue {
         key: Key::Session { client }.encode(),
@@ -26,7 +28,7 @@ pub(crate) fn session(client: &str, state: &SessionState) -> KeyValue {
     }
 }
 
-/// Builds the record of an existing subscription.
+/// Builds the record of `__mqtt_sessions` that stores one subscription of a client.
 pub(crate) fn subscription(client: &str, subscription: &Subscription) -> KeyValue {
     let record = SubscriptionRecord {
         options: subscription.options,

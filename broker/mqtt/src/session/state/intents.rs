@@ -18,41 +18,45 @@ use mainstem_record::{Offset, PartitionId};
 use super::{SessionEntry, SessionState};
 use crate::session::records::{Intent, Key};
 
-/// An inbound QoS 2 publish that is not released.
+/// A QoS 2 publish that was received from the client and awaits PUBREL.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Inbound {
     pub(crate) sequence: u64,
-    /// The partition of the last append, if known.
+    /// The partition to which the QoS 2 publish was last appended, if known.
     pub(crate) partition: Option<PartitionId>,
     /// The time at which the publish first arrived, in milliseconds since the Unix epoch, if known.
     pub(crate) since_ms: Option<i64>,
-    /// The offset of `partition` below which the record is known not to be stored.
+    /// The offset up to which `partition` has been searched without finding an earlier copy of the
+    /// QoS 2 publish.
     pub(crate) searched_to: Offset,
-    /// True if the intent is known to be durable.
+    /// True if the session's record of this QoS 2 packet id and sequence (the intent) is known to
+    /// be durable.
     pub(crate) is_intended: bool,
-    /// True if the record is known to be durable.
+    /// True if the QoS 2 publish is known to be durable in its partition.
     pub(crate) is_stored: bool,
     pub(crate) mark: Mark,
 }
 
-/// The state of the mark by which an intent says that the publish is stored.
+/// Whether the session's stored intent for an unreleased QoS 2 publish has been updated to say that
+/// the publish is stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mark {
     Unwritten,
     Written,
-    /// The intent is being deleted, and a mark would bring the intent back.
+    /// PUBREL has arrived and the QoS 2 publish's intent is being deleted. Marking the intent as
+    /// stored would bring it back.
     Released,
 }
 
 // === impl Inbound ===
 
 impl Inbound {
-    /// Whether the publish is stored and the intent does not say so yet.
+    /// Whether the QoS 2 publish is durable, but the session's stored intent does not say so yet.
     fn is_due(&self) -> bool {
         self.is_stored && self.mark == Mark::Unwritten
     }
 
-    /// Rebuilds an unreleased publish from its stored intent.
+    /// Rebuilds the state of a QoS 2 publish that awaits PUBREL from the session's stored intent.
     pub(crate) fn of(intent: Intent) -> Self {
         Self {
             sequence: intent.sequence,
@@ -81,7 +85,8 @@ impl SessionEntry {
         }
     }
 
-    /// Returns the marks that are due, and counts the marks as written from here on.
+    /// Returns the records that mark the session's unreleased QoS 2 publishes as stored, where that
+    /// is not yet recorded. These marks count as written from here on.
     pub(crate) fn marks(&self, state: &mut SessionState) -> Vec<KeyValue> {
         let due = self.due_marks(state);
         for known in state.inbound.values_mut().filter(|known| known.is_due()) {
@@ -90,7 +95,8 @@ impl SessionEntry {
         due
     }
 
-    /// Returns the marks that are due, without counting the marks as written.
+    /// Returns the records that mark the session's unreleased QoS 2 publishes as stored, where that
+    /// is not yet recorded. The marks do not count as written yet.
     pub(crate) fn due_marks(&self, state: &SessionState) -> Vec<KeyValue> {
         let due = state.inbound.iter().filter(|(_, known)| known.is_due());
         let mut due: Vec<_> = due.map(|(id, known)| (*id, known.sequence)).collect();
@@ -108,7 +114,8 @@ impl SessionEntry {
         due.into_iter().map(mark).collect()
     }
 
-    /// Makes all marks due again, after the failure of a write that may have contained marks.
+    /// Causes the records that mark unreleased QoS 2 publishes as stored to be written again, after
+    /// the failure of a write that may have contained such records.
     pub(crate) fn forget_marks(&self) {
         for known in self.state.lock().inbound.values_mut() {
             if known.mark == Mark::Written {

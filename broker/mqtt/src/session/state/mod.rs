@@ -49,27 +49,30 @@ use crate::{presence::records::Event, rules::SessionRights, types::Will};
 /// The key of a running timer: the expiry time, and a number that makes the key unique.
 pub(crate) type TimerKey = (Duration, u64);
 
-/// One client's state.
+/// One client's MQTT session in memory: the state, and the locks that guard the state.
 pub(crate) struct SessionEntry {
     /// The session's id in the trie, unique in this process.
     pub(crate) number: u64,
     pub(crate) client_id: Arc<str>,
-    /// Held during a connect, subscribe or disconnect.
+    /// The lock that serialises a session's connects, subscribes and disconnects.
     pub(crate) control: tokio::sync::Mutex<()>,
-    /// Held while records are built and enqueued on the log.
+    /// The lock that is held while a session's records are built and enqueued, so that they reach
+    /// the log in the order of the changes.
     pub(crate) writes: tokio::sync::Mutex<()>,
     pub(crate) state: Mutex<SessionState>,
-    /// Wakes the connection.
+    /// Wakes the session's connection when there are messages or other events.
     pub(crate) notify: Notify,
-    /// Wakes both sides of a takeover.
+    /// Wakes the old and the new connection during a takeover of the session.
     pub(crate) handover: Notify,
 }
 
-/// The part of a session that changes.
+/// The mutable state of one MQTT session: ownership, connection, will, subscriptions and messages
+/// in flight.
 pub(crate) struct SessionState {
     /// The session's identity. A clean start creates a new one.
     pub(crate) id: [u8; 16],
-    /// The owner epoch, which rises at each connect.
+    /// The session's epoch, which rises at each connect and takeover, and so fences earlier
+    /// connections.
     pub(crate) epoch: u32,
     /// The owner epoch of the current or last connection, which identifies that connection's will.
     pub(crate) connection_epoch: u32,
@@ -90,7 +93,8 @@ pub(crate) struct SessionState {
     pub(crate) is_resuming: bool,
     /// The details of the connection that operators see.
     pub(crate) link: Option<Box<OnlineConnection>>,
-    /// The event that presence has reported for the connection. Kept until the end is enqueued.
+    /// The presence event that was reported for the current connection. Kept until the
+    /// `disconnected` event is enqueued.
     pub(crate) presence: Option<Box<Event>>,
     /// The time at which the session went offline, in milliseconds since the Unix epoch.
     pub(crate) offline_since_ms: i64,
@@ -104,11 +108,12 @@ pub(crate) struct SessionState {
     pub(crate) undeleted: Vec<bytes::Bytes>,
     /// The will of the current or last connection, until the will is published or dropped.
     pub(crate) will: Option<Box<Will>>,
-    /// The caller of the current or last connection.
+    /// The principal, address and client id of the session's current or last connection.
     pub(crate) caller: Caller,
     /// The session's user. `None` for an anonymous client.
     pub(crate) user: Option<Arc<User>>,
-    /// The compiled rights of `caller`. Set only with security, while the session is online.
+    /// The compiled ACL rights of the connected client. Set only with security, while the session
+    /// is online.
     pub(crate) rights: Option<Box<SessionRights>>,
     /// The subscriptions by filter, including any `$share/{group}/` prefix.
     pub(crate) subscriptions: BTreeMap<Arc<str>, Arc<Subscription>>,
@@ -117,7 +122,8 @@ pub(crate) struct SessionState {
     pub(crate) notes: SubscriptionNotes,
     /// QoS 2 publishes that are not released, by packet id.
     pub(crate) inbound: HashMap<u16, Inbound>,
-    /// The number of QoS 2 publishes in this owner epoch.
+    /// The number of QoS 2 publishes that the current connection has sent, which forms the low half
+    /// of the next sequence.
     pub(crate) publishes: u32,
     /// The messages that are queued for the client or in flight.
     pub(crate) inbox: LazyInbox,
@@ -126,18 +132,19 @@ pub(crate) struct SessionState {
     pub(crate) handover: Handover,
     /// True if another node has asked for the session, and may have claimed it since.
     pub(crate) is_released: bool,
-    /// True while the session waits for a checkpoint.
+    /// True while the session's delivery state has changed and waits for the next checkpoint.
     pub(crate) is_dirty: bool,
-    /// True if the record written at the end of the last connection is durable.
+    /// True if the session's state was durably stored at the end of the last connection, so that
+    /// the session may be dropped from memory.
     pub(crate) is_offline_stored: bool,
-    /// The keys of the running timers.
+    /// The keys of the offline session's running timers for the will delay and the session expiry.
     pub(crate) timers: Vec<TimerKey>,
 }
 
 /// The publishes and wills of a client that are in flight to the log (I-MQTT-5).
 #[derive(Default)]
 pub(crate) struct PublishOrder {
-    /// The publishes of the present connection.
+    /// Orders and tracks the in-flight publishes of the session's current connection.
     pub(crate) appends: Option<Arc<Appends>>,
     /// The publishes and wills that earlier connections have left in flight.
     pub(crate) pending: Option<Pending>,
@@ -150,11 +157,14 @@ pub(crate) struct PublishOrder {
 pub(crate) struct SubscriptionNotes {
     /// The latest changes of the subscriptions.
     pub(crate) changes: Changes,
-    /// The estimated memory of the subscriptions, and the version that the estimate is for.
+    /// The estimated bytes of memory that the session's subscriptions take, and the version of the
+    /// subscriptions that the estimate is for.
     pub(crate) subscription_bytes: Option<(usize, u64)>,
-    /// The starts of the last new subscription.
+    /// The start offsets of the session's last new subscription, which the next subscription shares
+    /// if its own are equal.
     pub(crate) last_starts: Option<Weak<[(PartitionId, Offset)]>>,
-    /// The new subscriptions that still hold a start for each of many partitions.
+    /// The filters of the new subscriptions that still hold a start offset for each of many
+    /// partitions. The offsets are freed once delivery has passed them.
     pub(crate) with_starts: Vec<Arc<str>>,
 }
 
@@ -270,7 +280,8 @@ impl SessionState {
         }
     }
 
-    /// Builds the outbound record from the current positions and messages in flight.
+    /// Builds the session's delivery state for storage, from the current log positions and messages
+    /// in flight.
     pub(crate) fn outbound_record(&self) -> OutboundRecord {
         let inflight = self
             .inbox

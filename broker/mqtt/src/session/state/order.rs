@@ -40,25 +40,30 @@ use crate::metrics::MqttMetrics;
 #[derive(Debug, Default)]
 pub(crate) struct Appends {
     turns: Arc<RwLock<()>>,
-    /// The chain of acknowledged publishes, created by the first publish of QoS 1 or 2.
+    /// The append chain of the connection's QoS 1 and 2 publishes, in which no publish is stored
+    /// after an earlier one has failed. Created by the first such publish.
     chain: Mutex<Option<AppendChain>>,
-    /// The oldest metadata version by which a publish of the chain that is in flight was routed.
+    /// The oldest metadata version by whose routes one of the connection's in-flight QoS 1 or 2
+    /// publishes was routed.
     routed_since: AtomicU64,
-    /// The last forwarded publish that nobody waits for, by partition and QoS. Another node could
-    /// overtake such a publish.
+    /// The ticket of the last publish that was forwarded to another leader and that nobody waits
+    /// for, by partition and QoS. Kept because another node could overtake such a publish.
     unconfirmed: Mutex<BTreeMap<(PartitionId, QoS), Parked>>,
 }
 
-/// A ticket, and the number of publishes that the ticket stands for.
+/// The ticket of a forwarded append that nobody waits for, and the number of publishes in the
+/// append.
 pub(crate) type Parked = (Ticket, usize);
 
-/// A guard that is held until a publish is enqueued.
+/// A lock guard that keeps a connection's publishes in order. A publish holds the guard until it is
+/// enqueued on its partition.
 #[derive(Debug)]
 pub(crate) enum AppendTurn {
-    /// The turn of a QoS 2 publish, which waits for its intent in the QoS 2 queue. That queue keeps
-    /// the order.
+    /// The shared guard of a QoS 2 publish, which waits in the connection's QoS 2 queue for its
+    /// intent to be stored. That queue keeps the order.
     Shared { _guard: OwnedRwLockReadGuard<()> },
-    /// The turn of a QoS 0 or 1 publish, which must not overtake the QoS 2 queue.
+    /// The exclusive guard of a QoS 0 or 1 publish, which must not overtake the connection's queued
+    /// QoS 2 publishes.
     Exclusive { _guard: OwnedRwLockWriteGuard<()> },
 }
 
@@ -91,9 +96,9 @@ impl Appends {
         }
     }
 
-    /// Returns the chain of a publish that is retried on failure, or `None` for QoS 0. After a
-    /// failure, all publishes fail until the connection has seen every outcome, and so retries in
-    /// order.
+    /// Returns the append chain that keeps the connection's QoS 1 and 2 publishes in order, or
+    /// `None` for QoS 0. After a failure, all publishes fail until the connection has seen every
+    /// outcome, and so retries in order.
     pub(crate) fn chain(&self, qos: QoS) -> Option<AppendChain> {
         (qos != QoS::AtMostOnce).then(|| {
             let mut chain = self.chain.lock();
@@ -103,8 +108,9 @@ impl Appends {
         })
     }
 
-    /// Fails a publish that could overtake one which a leader rejects for its route. The connection
-    /// then waits for all publishes in flight, and retries in order.
+    /// Fails a publish transiently if the MQTT routes have changed while earlier publishes of the
+    /// connection are in flight, because a leader may reject those. The connection then waits for
+    /// all publishes in flight, and retries in order.
     pub(crate) fn check_routes(&self, is_alone: bool, stamp: &Stamp) -> Result<(), PublishError> {
         if is_alone {
             let version = stamp.routed.as_ref().map_or(0, |routed| routed.version);

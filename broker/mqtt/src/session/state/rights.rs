@@ -34,12 +34,13 @@ fn offer(rules: &Rules, rights: &mut SessionRights, delivery: &Delivery) -> Offe
 // === impl Rules ===
 
 impl Rules {
-    /// Returns a session's current rights, which are compiled again if the rules have changed.
+    /// Returns the compiled ACL rights of a session's client, compiling them again if the ACLs have
+    /// changed.
     pub(crate) fn of_session<'s>(&self, state: &'s mut SessionState) -> &'s mut SessionRights {
         self.refresh(&mut state.rights, &state.caller)
     }
 
-    /// Runs the read check on one delivery.
+    /// Checks whether the ACLs allow a session to get one delivery.
     pub(crate) fn offer(&self, state: &mut SessionState, delivery: &Delivery) -> Offer {
         offer(self, self.of_session(state), delivery)
     }

@@ -16,27 +16,31 @@ use crate::{
     share::name::ShareGroup,
 };
 
-/// One subscription.
+/// One MQTT subscription of a session: the filter, the options, and the offsets at which delivery
+/// starts.
 #[derive(Debug, Clone)]
 pub(crate) struct Subscription {
-    /// The filter as the client wrote it.
+    /// The topic filter as the client wrote it, including any `$share` or `$replay` prefix.
     pub(crate) full: Arc<str>,
     /// The filter without `$share/{group}/` or `$replay/{from}/`.
     pub(crate) filter: Arc<str>,
-    /// The part of the filter that the rules grant. `None` if the whole filter is granted. See
+    /// The part of the topic filter that the ACLs allow. `None` if the whole filter is allowed. See
     /// [`Subscription::filters`].
     pub(crate) narrowed: Option<Arc<Narrowed>>,
     /// The share group, if the subscription is shared.
     pub(crate) group: Option<Arc<ShareGroup>>,
-    /// The start of the history, if the subscription is a replay.
+    /// The time from which a `$replay` subscription delivers history. `None` for other
+    /// subscriptions.
     pub(crate) replay: Option<Arc<ReplayStart>>,
     /// The options that the client asked for.
     pub(crate) options: Options,
     /// The start offsets, sorted by partition. No earlier record belongs to this subscription.
     pub(crate) starts: Arc<[(PartitionId, Offset)]>,
-    /// The open transactions for which the subscription starts earlier.
+    /// The Kafka transactions that were open when the subscription was made. The subscription
+    /// starts early enough to get them whole.
     pub(crate) in_progress: InProgress,
-    /// True if the stored record has starts that were dropped from memory since.
+    /// True if the subscription's stored record still has start offsets that were dropped from
+    /// memory, and should be written again.
     pub(crate) has_stale_record: bool,
 }
 
@@ -47,7 +51,8 @@ impl Subscription {
         self.group.is_none() && self.replay.is_none()
     }
 
-    /// Returns the replay's number, if the subscription is a replay.
+    /// Returns the node-unique number of a `$replay` subscription, or `None` for other
+    /// subscriptions.
     pub(crate) fn replay_number(&self) -> Option<u64> {
         self.replay.as_ref().map(|start| start.number)
     }
@@ -62,12 +67,14 @@ impl Subscription {
         Some(self.starts[at].1)
     }
 
-    /// Whether the offset of a non-transactional record lies within the subscription.
+    /// Whether a non-transactional record at this offset was published after the subscription
+    /// began, and so belongs to the subscription.
     pub(crate) fn covers(&self, partition: PartitionId, offset: Offset) -> bool {
         self.covers_record(partition, offset, None)
     }
 
-    /// Like [`Subscription::covers`], for a record that may belong to a producer's `transaction`.
+    /// Whether a record belongs to the subscription, because it was published after the
+    /// subscription began or is part of a `transaction` that was open then.
     pub(crate) fn covers_record(
         &self,
         partition: PartitionId,
@@ -124,9 +131,10 @@ impl Subscription {
         ids.add(options.subscription_id.filter(|id| !is_repeat(id)));
     }
 
-    /// Raises the starts that `follower` has passed. The passed records count as published before
-    /// the subscription, and may arrive as retained messages. A later connection that reads those
-    /// records must not deliver them again.
+    /// Raises a new subscription's start offsets to the positions that the session's `follower` has
+    /// already read. The passed records count as published before the subscription, and may arrive
+    /// as retained messages. A later connection that reads those records must not deliver them
+    /// again.
     pub(crate) fn exclude_passed(&mut self, follower: &LogFollower) {
         let raised = self.starts.iter().map(|(id, start)| {
             let position = follower.position(*id);
@@ -140,8 +148,9 @@ impl Subscription {
         }
     }
 
-    /// Returns the subscription without the starts that `positions` have reached, because nothing
-    /// below a position is delivered anyway. Returns `None` if there are no such starts.
+    /// Returns a copy of the subscription without the start offsets that the session's `positions`
+    /// have reached, because nothing below a position is delivered anyway. Returns `None` if there
+    /// are no such start offsets.
     pub(crate) fn without_passed_starts(
         &self,
         positions: &[(PartitionId, Offset)],
@@ -165,20 +174,22 @@ impl Subscription {
     }
 }
 
-/// The granted part of a subscription whose filter is not granted as a whole.
+/// The filters that the ACLs allow, for a subscription whose own filter is not allowed as a whole.
 #[derive(Debug)]
 pub(crate) struct Narrowed {
     /// The subscription's id in the trie, where another subscription of the session may have the
     /// same granted filter.
     pub(crate) number: u64,
-    /// The granted filters, which may overlap. Empty if nothing is granted.
+    /// The parts of the subscription's filter that the ACLs allow, which may overlap. Empty if
+    /// nothing is allowed.
     pub(crate) filters: Box<[Arc<str>]>,
 }
 
 // === impl Subscription ===
 
 impl Subscription {
-    /// Returns the granted filters, which are the ones that deliver messages.
+    /// Returns the topic filters that deliver messages for this subscription: the client's filter,
+    /// narrowed to what the ACLs allow.
     pub(crate) fn filters(&self) -> &[Arc<str>] {
         match &self.narrowed {
             Some(narrowed) => &narrowed.filters,

@@ -28,32 +28,39 @@ use crate::publish::Enqueued;
 pub struct PublishTicket {
     ticket: Ticket,
     count: usize,
-    /// The number of publishes that `ticket` reports on.
+    /// The number of publishes that are lost if `ticket` fails. For forwarded QoS 0 this is the
+    /// size of the previous append.
     reported_count: usize,
-    /// For a forwarded publish: the `Appends` that wait for the ticket if this value is dropped,
-    /// and the queue's key.
+    /// For a publish that is forwarded to another leader: the connection's tracker that takes over
+    /// the wait if this ticket is dropped, and the partition and QoS to file it under.
     forwarded: Option<(Arc<Appends>, (PartitionId, QoS))>,
-    /// Held until the outcome is seen. See [`Appends::chain`].
+    /// A handle on the connection's append chain, held until the publish's outcome is seen. See
+    /// [`Appends::chain`].
     chain: Option<AppendChain>,
 }
 
 /// The operation that a [`PublishTicket`] waits for.
 #[derive(Debug)]
 pub(crate) enum Ticket {
-    /// There is nothing to wait for.
+    /// The publish's outcome has been reported or handed over, so there is nothing left to wait
+    /// for.
     Done,
-    /// Nothing was appended, and there is nothing to wait for.
+    /// The publish added no record, because it was a stored repeat or was shed, so there is nothing
+    /// to wait for.
     Nothing,
-    /// An append that is acknowledged when durable.
+    /// The append of a QoS 1 or 2 publish, which is acknowledged when durable. For QoS 2, the
+    /// reference names the session state to mark as stored.
     Append(AccessTicket, Option<InboundRef>),
     /// A QoS 0 append, which is not acknowledged.
     Unacked(AccessTicket),
-    /// An append whose outcome a separate task reports.
+    /// A retained publish, whose outcome a separate task reports once the retained entry is stored
+    /// too.
     Task(
         oneshot::Receiver<Result<(), PublishError>>,
         Option<InboundRef>,
     ),
-    /// A publish that waits in the QoS 2 queue.
+    /// A QoS 2 publish that waits in the connection's queue for its intent to be stored, before
+    /// being appended.
     Queued(
         oneshot::Receiver<Result<Enqueued, PublishError>>,
         Option<InboundRef>,
@@ -106,14 +113,14 @@ impl PublishTicket {
         self
     }
 
-    /// Whether a successful publish adds a record. False for QoS 0 that was shed, and for a repeat
-    /// of a stored publish.
+    /// Whether the publish adds a record to the log if it succeeds. False for QoS 0 that was shed,
+    /// and for a repeat of a stored publish.
     pub fn is_appended(&self) -> bool {
         !matches!(self.ticket, Ticket::Nothing)
     }
 
-    /// Returns the number of publishes that the ticket stands for: the first one plus the followers
-    /// that were taken.
+    /// Returns the number of the client's publishes that this ticket covers, which exceeds 1 if
+    /// later publishes were batched into the same append.
     pub fn count(&self) -> usize {
         self.count
     }
@@ -124,7 +131,8 @@ impl PublishTicket {
         self.reported_count
     }
 
-    /// Parks the ticket of a forwarded publish, and returns the ticket that was parked before.
+    /// Hands the ticket of a forwarded publish to the connection's tracker, which waits for it when
+    /// the connection ends. Returns the ticket that the tracker held before.
     fn abandon(&mut self) -> Option<Parked> {
         if matches!(self.ticket, Ticket::Done | Ticket::Nothing) {
             return None;

@@ -25,23 +25,27 @@ use crate::{
     session::records::{Key, decode_claim, packed::reference, vector::VectorId},
 };
 
-/// The number of claims and vectors that a leader remembers beyond the applied state.
+/// The maximum number of session claims and offset vectors that a leader of `__mqtt_sessions`
+/// remembers as accepted but not yet applied.
 const RECENT_MAX: usize = 10_000;
-/// The number of vectors that are deleted in one batch.
+/// The maximum number of unused offset vectors that are deleted from `__mqtt_sessions` in one
+/// batch.
 const COLLECTED_AT_ONCE: usize = 4096;
 
-/// The claims and vectors that a leader has admitted since it last knew that everything is applied.
+/// The session claims and offset vectors that the leader of a partition of `__mqtt_sessions` has
+/// accepted, and that may not be applied yet.
 #[derive(Default)]
 pub(crate) struct Admitted {
-    /// The latest claim and user of each client. A claim of `None` means that the session has
-    /// ended.
+    /// The latest accepted ownership claim and user of each client's session. A claim of `None`
+    /// means that the session has ended.
     claims: HashMap<String, (Option<Claim>, Option<Arc<User>>)>,
-    /// For each vector, true if it was last written and false if it was last deleted.
+    /// For each shared offset vector, true if the leader last accepted a write of the vector, and
+    /// false if it last accepted a deletion.
     vectors: BTreeMap<VectorId, bool>,
 }
 
-/// The exclusive right to admit records. Held while the records are enqueued, so that the log's
-/// order is the order of the decisions.
+/// The leader's exclusive right to accept records for one partition of `__mqtt_sessions`. Held
+/// while the records are enqueued, so that the log's order is the order of the decisions.
 pub(crate) struct Admission<'a> {
     turn: tokio::sync::MutexGuard<'a, Option<LeaderEpoch>>,
     part: &'a SessionsPartition,
@@ -51,7 +55,8 @@ pub(crate) struct Admission<'a> {
 // === impl Admitted ===
 
 impl Admitted {
-    /// Whether a claim on a session, or the session's end, was admitted.
+    /// Whether the leader has recently accepted an ownership claim on the client's session, or the
+    /// session's end.
     pub(crate) fn has_claim(&self, client: &str) -> bool {
         self.claims.contains_key(client)
     }
@@ -64,8 +69,8 @@ impl Admitted {
 // === impl Sessions ===
 
 impl Sessions {
-    /// Waits for the right to admit records to a partition that this node leads, and for the
-    /// records of earlier leaders to be applied.
+    /// Waits for the exclusive right to accept records for a partition of `__mqtt_sessions` that
+    /// this node leads, and for the records of earlier leaders to be applied.
     pub(crate) async fn admission(
         &self,
         index: PartitionIndex,
@@ -96,8 +101,9 @@ impl Sessions {
         })
     }
 
-    /// Deletes the offset vectors that were unused at two checks in a row. A node that has not yet
-    /// seen the last reference disappear may still write another reference.
+    /// Periodically deletes the shared offset vectors that no session record referred to at two
+    /// checks in a row. A node that has not yet seen the last reference disappear may still write
+    /// another reference.
     pub(crate) async fn collect_vectors(&self) {
         let parts = self.owners.parts();
         let mut earlier: Vec<BTreeSet<VectorId>> = vec![BTreeSet::new(); parts.len()];
@@ -118,8 +124,9 @@ impl Sessions {
         }
     }
 
-    /// Deletes the `unused` vectors that are still unused, from a partition that this node leads.
-    /// Nothing else is admitted meanwhile, so no reference to a deleted vector is in flight.
+    /// Deletes those of the shared offset vectors `unused` that still have no reference, from a
+    /// partition of `__mqtt_sessions` that this node leads. Nothing else is admitted meanwhile, so
+    /// no reference to a deleted vector is in flight.
     async fn delete_vectors(
         &self,
         part: &SessionsPartition,
@@ -160,8 +167,8 @@ impl Sessions {
 // === impl Admission ===
 
 impl Admission<'_> {
-    /// Succeeds if `records` may be appended under `guard`. On success, the caller must append the
-    /// records next.
+    /// Succeeds if a session's `records` may be appended, because `guard` shows that the sender
+    /// owns the session or validly claims it. On success, the caller must append the records next.
     pub(crate) async fn admit(
         &mut self,
         rules: Option<&Rules>,
@@ -180,14 +187,16 @@ impl Admission<'_> {
         Ok(())
     }
 
-    /// Whether the last admitted claim or end of a session differs from the applied state.
+    /// Whether the last ownership claim or session end that this leader accepted for the client is
+    /// not applied yet.
     fn has_unapplied_claim(&self, client: &str) -> bool {
         let known = self.part.known.lock();
         known.admitted.has_claim(client) && known.admitted.claim(client) != known.claim(client)
     }
 
-    /// Waits until every admitted append is applied or has failed, and clears the admitted state.
-    /// Returns `None` after a timeout or a change of the leader epoch.
+    /// Waits until every append to `__mqtt_sessions` that this leader has accepted is applied or
+    /// has failed, and then forgets those appends. Returns `None` after a timeout or a change of
+    /// the leader epoch.
     async fn catch_up(&self, partition: &Partition) -> Option<()> {
         let sessions = self.sessions;
         let flushed = sessions.core.env.timeout(APPLY_WAIT, partition.flush());
@@ -237,8 +246,8 @@ impl Admission<'_> {
     }
 }
 
-/// Whether this node holds the session without a claim. If so, the node writes a claim, so that the
-/// node which wants the session learns whom to ask.
+/// Whether this node holds the client's session without an ownership claim. If so, the node writes
+/// a claim, so that the node which wants the session learns whom to ask.
 fn is_contested(sessions: &Sessions, client: &str) -> bool {
     let entry = sessions.entries.get(client);
     let entry = entry.filter(|entry| entry.state.lock().claim.is_none());
@@ -247,7 +256,8 @@ fn is_contested(sessions: &Sessions, client: &str) -> bool {
         .is_some()
 }
 
-/// Whether every vector that `records` refer to precedes the reference in the log.
+/// Whether every shared offset vector that the session `records` refer to is already in the log, or
+/// earlier in the same batch.
 fn admit_vectors(known: &mut SessionIndex, records: &Payload) -> bool {
     let mut written = Vec::new();
     for (key, value) in key_values(records) {
@@ -265,7 +275,8 @@ fn admit_vectors(known: &mut SessionIndex, records: &Payload) -> bool {
     true
 }
 
-/// The user that the record of a new claim names.
+/// Returns the user that a new ownership claim on a session names. The claim is the first of
+/// `records`.
 fn claimant(records: &Payload) -> Option<User> {
     decode_claim(key_values(records).next()?.1)?.1
 }

@@ -9,8 +9,8 @@ use parking_lot::Mutex;
 
 use crate::mqtt_api::{Counters, LastDisconnect};
 
-/// The number of disconnects in each of the two generations. The older generation is dropped as a
-/// whole.
+/// The maximum number of clients' last disconnects in each of the two maps that remember them for
+/// operators. When the newer map is full, the older one is dropped as a whole.
 const GENERATION_MAX: usize = 25_000;
 
 #[derive(Clone, Copy)]
@@ -20,13 +20,15 @@ pub(crate) struct Departure {
     pub(crate) counters: Counters,
 }
 
-/// The state that this node keeps for operators who inspect a device.
+/// The in-memory state for operators who inspect an MQTT client: recent disconnects, and the lock
+/// for counting backlogs.
 #[derive(Default)]
 pub(crate) struct Devices {
-    /// The two generations, newer first. The key is a hash of the client id, which may be 64 KiB
-    /// long.
+    /// The last disconnect of each recent client, in two generations with the newer first. The key
+    /// is a hash of the client id, which may be 64 KiB long.
     departures: Mutex<[HashMap<u64, Departure>; 2]>,
-    /// Held while a backlog is counted, so that operators take one thread at most.
+    /// Held while a session's backlog is counted for an operator, so that such counts take one
+    /// thread at most.
     pub(crate) counting: tokio::sync::Mutex<()>,
 }
 

@@ -13,12 +13,13 @@ use parking_lot::RwLock;
 
 use crate::session::state::SessionEntry;
 
-/// The number of locks over which the entries are spread.
+/// The number of separately locked shards in the node's table of in-memory sessions.
 const SHARDS: usize = 16;
 
 type Shard = RwLock<BTreeMap<Arc<str>, Arc<SessionEntry>>>;
 
-/// The sessions that are online, and the offline ones that are not parked.
+/// This node's in-memory MQTT sessions by client id: the online sessions, and the offline ones that
+/// are not reduced to their stored records.
 #[derive(Default)]
 pub(crate) struct Entries {
     shards: [Shard; SHARDS],
@@ -39,7 +40,8 @@ impl Entries {
         self.len.load(Ordering::Relaxed)
     }
 
-    /// Adds the entry of a session that has none. The caller holds the session's `acquiring` lock.
+    /// Adds a session to the node's in-memory table, which must not have that client id. The caller
+    /// holds the session's `acquiring` lock.
     pub(crate) fn insert(&self, entry: Arc<SessionEntry>) {
         let client = entry.client_id.clone();
         if self.shard(&client).write().insert(client, entry).is_none() {
@@ -57,7 +59,7 @@ impl Entries {
         }
     }
 
-    /// Returns the entries that pass `is_wanted`, oldest first.
+    /// Returns the in-memory sessions that pass `is_wanted`, oldest first.
     pub(crate) fn find(&self, is_wanted: impl Fn(&SessionEntry) -> bool) -> Vec<Arc<SessionEntry>> {
         let mut all = Vec::new();
         for shard in &self.shards {

@@ -38,39 +38,44 @@ use crate::{
     session::state::SessionEntry,
 };
 
-/// The state that a node keeps to fence former owners.
+/// The state by which a partition leader rejects publishes from nodes that no longer own the
+/// publishing MQTT session.
 #[derive(Default)]
 pub(crate) struct Fences {
-    /// The gates of the partitions that this node has led.
+    /// The lock and state for checking session ownership before an append, for each partition that
+    /// this node has led.
     gates: DashMap<PartitionId, Arc<tokio::sync::Mutex<FenceGate>>>,
-    /// The term of each claim that this node has lost while appends under the claim may be in
-    /// flight, by client id.
+    /// The term of each session claim that this node has lost while appends under the claim may be
+    /// in flight, by client id.
     lost: Mutex<HashMap<Arc<str>, u32>>,
 }
 
-/// The fencing state of one partition. Locked from the check of an append until the append is
-/// enqueued, so that the log's order is the order of the checks.
+/// The state for rejecting appends of former session owners in one partition. Locked from the check
+/// of an append until the append is enqueued, so that the log's order is the order of the checks.
 #[derive(Default)]
 struct FenceGate {
-    /// The leader epoch of the last check.
+    /// The partition's leader epoch when session ownership was last checked for an append.
     epoch: Option<LeaderEpoch>,
-    /// The partitions of `__mqtt_sessions` of which an earlier leader may have applied more.
+    /// The partitions of `__mqtt_sessions` that this node must catch up on before trusting its
+    /// session claims, because an earlier leader may have applied more.
     behind: Vec<PartitionIndex>,
     /// True if this node's metadata is known to be as new as that of every earlier leader.
     has_current_image: bool,
 }
 
-/// Checks the appends of one batch to a partition that this node leads.
+/// Checks that each publish of one batch comes from the node that owns the publishing session,
+/// before the append to a partition that this node leads.
 pub(crate) struct Fence<'a> {
     sessions: &'a Sessions,
     partition: &'a Partition,
     gate: Option<OwnedMutexGuard<FenceGate>>,
-    /// The partitions of `__mqtt_sessions` that are known to have every claim of this batch applied.
+    /// The partitions of `__mqtt_sessions` that this node has already caught up on while checking
+    /// this batch of publishes.
     complete: Vec<PartitionIndex>,
 }
 
-/// Whether a session's `present` claim is the one that an append `carried`. A session that needed
-/// no claim gets term 1 from the same owner, so no claim matches term 1.
+/// Whether the ownership claim that a publish `carried` is still the session's `present` claim. A
+/// session that needed no claim gets term 1 from the same owner, so no claim matches term 1.
 fn is_present(carried: Option<Claim>, present: Option<Claim>) -> bool {
     match carried {
         Some(_) => carried == present,
@@ -81,7 +86,8 @@ fn is_present(carried: Option<Claim>, present: Option<Claim>) -> bool {
 // === impl SessionEntry ===
 
 impl SessionEntry {
-    /// Returns the condition on which a leader admits the session's publishes and will.
+    /// Returns this node's proof of owning the session, which a partition's leader checks before
+    /// appending the session's publishes and will.
     pub(crate) fn guard(&self) -> Guard {
         let state = self.state.lock();
         Guard {
@@ -116,12 +122,14 @@ impl<'a> Fence<'a> {
         }
     }
 
-    /// Lets other batches pass until the next check.
+    /// Releases the partition's lock for ownership checks, so that other batches of publishes can
+    /// be appended until this batch's next check.
     pub(crate) fn release(&mut self) {
         self.gate = None;
     }
 
-    /// Succeeds if an append under `guard` may be enqueued next.
+    /// Succeeds if the sender of a publish still owns the session or link that `guard` names, so
+    /// that the publish may be enqueued next.
     ///
     /// # Errors
     /// [`AppendError::InvalidProducerEpoch`] if the claim is superseded, and
@@ -197,7 +205,8 @@ impl Sessions {
         gates.entry(id).or_default().clone()
     }
 
-    /// Notes that the partition has reached `epoch`, by rolls or through another leader.
+    /// Notes that a partition has reached leader `epoch`. If another node has led meanwhile, this
+    /// node must catch up on session claims before accepting publishes.
     fn begin_epoch(&self, gate: &mut FenceGate, id: PartitionId, epoch: LeaderEpoch) {
         let image = self.core.image();
         let has_only_rolled = image.partition(id).is_some_and(|record| {
@@ -211,7 +220,8 @@ impl Sessions {
         gate.epoch = Some(epoch);
     }
 
-    /// Succeeds unless another node has led the partition of a link's checkpoint since the epoch of `claim`.
+    /// Succeeds if the node in `claim` still runs the link, because no other node has led the
+    /// partition of the link's checkpoint since the claim's epoch.
     async fn check_link_owner(
         &self,
         gate: &mut FenceGate,
@@ -242,8 +252,8 @@ impl Sessions {
         Ok(())
     }
 
-    /// Applies all committed records of `part`, which is the partition of `client`. Returns `false`
-    /// if the partition is offline.
+    /// Applies all committed records of `part`, the partition of `__mqtt_sessions` that has the
+    /// client's session. Returns `false` if the partition is offline.
     async fn catch_up(&self, part: &SessionsPartition, client: &str, with_metadata: bool) -> bool {
         while self.store.serves(client.as_bytes()) && self.has_live_replica(part) {
             if (!with_metadata || self.core.newest_image().await.is_ok())
@@ -256,12 +266,14 @@ impl Sessions {
         false
     }
 
-    /// Whether no node can read the partition that has the claims on a client's session.
+    /// Whether the partition of `__mqtt_sessions` that has the ownership claims on a client's
+    /// session is offline, so that no node can read them.
     pub(crate) fn is_offline(&self, client: &str) -> bool {
         !self.has_live_replica(self.owners.part_of(client))
     }
 
-    /// Whether a broker that leads `part`, or may be elected, is not fenced.
+    /// Whether a partition of `__mqtt_sessions` has a leader, or an electable replica, on a broker
+    /// that is not fenced.
     fn has_live_replica(&self, part: &SessionsPartition) -> bool {
         let image = self.core.image();
         let record = image.partition(self.store.partition_id(part.index));
@@ -273,14 +285,16 @@ impl Sessions {
         })
     }
 
-    /// Returns the lowest term for a new claim of this node. Terms restart with each session, and a
-    /// claim equal to a lost one would let the lost claim's appends pass.
+    /// Returns the lowest term that this node may use in a new ownership claim on the client's
+    /// session. Terms restart with each session, and a claim equal to a lost one would let the lost
+    /// claim's appends pass.
     pub(crate) fn lowest_term(&self, client: &str) -> u32 {
         let lost = self.fences.lost.lock();
         lost.get(client).map_or(1, |term| term.saturating_add(1))
     }
 
-    /// Keeps new claims above `term` for as long as appends under that term may be in flight.
+    /// Remembers that this node has lost its claim of `term` on a client's session, so that new
+    /// claims use higher terms for as long as appends under that term may be in flight.
     pub(crate) fn remember_lost(self: &Arc<Self>, client: &Arc<str>, term: u32) {
         self.fences.lost.lock().insert(client.clone(), term);
         let sessions = self.clone();

@@ -13,14 +13,16 @@ use super::{
 };
 use crate::session::state::SessionEntry;
 
-/// The number of sessions that are examined while a table's lock is held.
+/// The number of stored sessions that a scan examines before releasing the table's lock.
 pub(crate) const SCAN_STEP: usize = 1024;
 
-/// The inputs that decide which node keeps a session: the brokers and whether each is fenced, the
-/// partitions that this node leads, and the number of private partitions.
+/// A snapshot of the inputs that decide which node is responsible for an offline session: the
+/// brokers and whether each is fenced, the partitions of `__mqtt_sessions` that this node leads,
+/// and the number of those that only this node has.
 type ClusterView = (Vec<(Member, bool)>, Vec<PartitionIndex>, usize);
 
-/// The rule that tells which sessions of one partition this node keeps.
+/// Decides which stored sessions of one partition of `__mqtt_sessions` this node is responsible
+/// for: its own and, if it leads the partition, those without a live owner.
 pub(crate) struct KeeperRule {
     image: Arc<Image>,
     me: Member,
@@ -71,7 +73,8 @@ impl Sessions {
         (brokers.collect(), led.collect(), private.count())
     }
 
-    /// The sessions without a claim whose partition has got other replicas.
+    /// Returns the in-memory sessions that have no ownership claim and now need one, because their
+    /// partition of `__mqtt_sessions` has got other replicas.
     pub(crate) fn unclaimed(&self) -> Vec<Arc<SessionEntry>> {
         let owners = &self.owners;
         if owners.parts().iter().all(|part| owners.is_private(part)) {
@@ -83,7 +86,7 @@ impl Sessions {
         })
     }
 
-    /// The number of offline sessions that this node keeps.
+    /// Returns the number of offline sessions that this node is responsible for.
     pub(crate) fn offline_count(&self) -> usize {
         let count = |part: &SessionsPartition| {
             let keeping = KeeperRule::of(self, part);
@@ -95,7 +98,8 @@ impl Sessions {
         self.owners.parts().iter().map(count).sum()
     }
 
-    /// Returns the records of a parked session that this node keeps.
+    /// Returns the decoded records of a client's offline session, if this node is responsible for
+    /// the session and the session needs no state in memory.
     pub(crate) fn parked(&self, client: &str) -> Option<ReplayedSession> {
         let part = self.owners.part_of(client);
         let keeping = KeeperRule::of(self, part);
@@ -105,8 +109,9 @@ impl Sessions {
         is_parked.then(|| self.owners.session(client))?
     }
 
-    /// Returns the first `count` client ids from `from` on, for each partition in which this node
-    /// keeps offline sessions. The ids may belong to any node's sessions.
+    /// Returns the first `count` stored client ids from `from` on, for each partition of
+    /// `__mqtt_sessions` in which this node is responsible for offline sessions. The ids may belong
+    /// to any node's sessions.
     pub(crate) fn stored_ids(&self, from: Bound<&str>, count: usize) -> Vec<Vec<Arc<str>>> {
         let mut runs = Vec::new();
         for part in self.owners.parts() {
@@ -120,8 +125,8 @@ impl Sessions {
         runs
     }
 
-    /// Returns the offline sessions that this node keeps and that pass `is_wanted`, with or without
-    /// an entry.
+    /// Returns the client ids of the offline sessions that this node is responsible for and that
+    /// pass `is_wanted`, whether or not they are in memory.
     pub(crate) async fn find_offline(
         &self,
         is_wanted: impl Fn(&StoredSession) -> bool,

@@ -40,10 +40,11 @@ use crate::{
     rules::Rules,
 };
 
-/// The internal topic of sessions.
+/// The name of the internal Kafka topic that stores the state of MQTT sessions.
 pub const SESSIONS_TOPIC: &str = "__mqtt_sessions";
 
-/// All sessions of the node.
+/// The node's store of MQTT sessions: the sessions in memory, and the applied records of all
+/// sessions in the cluster.
 pub(crate) struct Sessions {
     pub(crate) core: Arc<Core>,
     pub(crate) metrics: Arc<MqttMetrics>,
@@ -52,9 +53,10 @@ pub(crate) struct Sessions {
     numbers: AtomicU64,
     /// The topic `__mqtt_sessions`.
     pub(crate) store: InternalTopic,
-    /// The applied records that all nodes have written to `store`.
+    /// The stored state and owner of every session in the cluster, as applied from
+    /// `__mqtt_sessions`.
     pub(crate) owners: Owners,
-    /// The sessions that are not parked.
+    /// The sessions that are fully in memory, by client id.
     pub(crate) entries: Entries,
     /// The sessions with a connection, by number.
     pub(crate) online: DashMap<u64, Arc<SessionEntry>>,
@@ -64,7 +66,8 @@ pub(crate) struct Sessions {
     pub(crate) devices: Devices,
     pub(crate) replays: ReplayGate,
     pub(crate) stalled: Arc<StallBudget>,
-    /// The tasks that follow the end of a connection.
+    /// The background tasks that publish wills and delete sessions after a connection has ended. A
+    /// stopping node waits for these tasks.
     endings: TaskTracker,
     pub(crate) stalls: Stalls,
     pub(crate) fences: Fences,
@@ -140,7 +143,8 @@ impl Sessions {
         self.dirty.lock().push(entry.clone());
     }
 
-    /// Takes the online sessions that wait for a checkpoint.
+    /// Returns the online sessions whose positions have changed since the last checkpoint, and
+    /// clears that list.
     pub(crate) fn take_dirty(&self) -> Vec<Arc<SessionEntry>> {
         let mut dirty = std::mem::take(&mut *self.dirty.lock());
         dirty.retain(|entry| {
@@ -162,7 +166,8 @@ impl Sessions {
         self.core.spawn(name, self.endings.track_future(future));
     }
 
-    /// Returns an id of the node's last stall, after which claims must be confirmed.
+    /// Returns an id of the node's last process pause. When the id changes, each connection must
+    /// confirm that this node still owns the session.
     pub(crate) fn last_stall(&self) -> u64 {
         self.stalls.last(self.core.env.now())
     }

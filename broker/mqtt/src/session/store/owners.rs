@@ -49,37 +49,41 @@ use crate::{
     session::records::{Key, claim_of, packed::Packer},
 };
 
-/// The number of locks over which clients are spread while their sessions are acquired.
+/// The number of locks, chosen by a hash of the client id, that serialise this node's attempts to
+/// become a session's owner.
 const ACQUIRING_STRIPES: usize = 1024;
-/// The number of applied records of a partition that stay in the tail cache, for other nodes to
-/// read.
+/// The number of applied records of each partition of `__mqtt_sessions` that stay in the log's tail
+/// cache, for other nodes to read.
 const CACHED_RECORDS: i64 = 1024;
 
-/// The applied records of all sessions in the cluster.
+/// This node's in-memory copy of `__mqtt_sessions`, which has the stored state and the owner of
+/// every MQTT session in the cluster.
 pub(crate) struct Owners {
     store: InternalTopic,
     parts: Vec<SessionsPartition>,
     acquiring: Vec<tokio::sync::Mutex<()>>,
-    /// Bounds the release requests to other nodes that are in flight.
+    /// Limits the concurrent requests by which this node asks other nodes to give up a session.
     pub(crate) releases: tokio::sync::Semaphore,
-    /// Sessions of this node without a claim that other nodes have asked for.
+    /// The client ids of the sessions that this node holds without an ownership claim and that
+    /// other nodes have asked for. This node writes claims for them.
     contested: Mutex<BTreeSet<Arc<str>>>,
     contest: Notify,
 }
 
-/// One partition of `__mqtt_sessions`.
+/// This node's applied state of one partition of `__mqtt_sessions`.
 pub(crate) struct SessionsPartition {
     pub(crate) index: PartitionIndex,
-    /// The applied state. This lock is taken before the table of entries and the `state` of a
-    /// session.
+    /// The stored sessions of this partition of `__mqtt_sessions`. This lock is taken before the
+    /// table of entries and the `state` of a session.
     pub(crate) known: Mutex<SessionIndex>,
-    /// The offset below which all committed records are applied.
+    /// The offset of `__mqtt_sessions` below which this node has applied all committed records.
     reached: watch::Sender<Offset>,
-    /// The lock for admitting records. The value is the leader epoch before which everything is
-    /// applied.
+    /// The lock under which the leader accepts records for this partition of `__mqtt_sessions`. The
+    /// value is the leader epoch before which everything is applied.
     pub(crate) admitting: tokio::sync::Mutex<Option<LeaderEpoch>>,
     packer: Mutex<Packer>,
-    /// True if this node has been the partition's only replica since the node started.
+    /// True if this node has been the only replica of this partition of `__mqtt_sessions` since the
+    /// node started, so that sessions need no ownership claims.
     is_private: AtomicBool,
 }
 
@@ -87,10 +91,11 @@ pub(crate) struct SessionsPartition {
 #[derive(Default)]
 pub(crate) struct SessionIndex {
     pub(crate) table: SessionTable,
-    /// The records that this node has admitted as the leader, which may not be applied yet.
+    /// The session claims and offset vectors that this node has accepted as the leader, which may
+    /// not be applied yet.
     pub(crate) admitted: Admitted,
-    /// The unclaimed sessions whose tombstones are not applied yet, each with the number of the
-    /// ended entry.
+    /// The ended sessions without an ownership claim whose tombstones are not applied yet, by
+    /// client id, each with the number of the ended session.
     pub(crate) ended: HashMap<Arc<str>, u64>,
 }
 
@@ -117,7 +122,7 @@ impl Owners {
         }
     }
 
-    /// Returns the lock that is held while a client's session is acquired.
+    /// Returns the lock that is held while this node becomes the owner of a client's session.
     pub(crate) fn acquiring(&self, client: &str) -> &tokio::sync::Mutex<()> {
         let hash = mainstem_record::murmur2(client.as_bytes()).unsigned_abs() as usize;
         &self.acquiring[hash % ACQUIRING_STRIPES]
@@ -131,13 +136,14 @@ impl Owners {
         self.parts.get(usize::try_from(index.0).ok()?)
     }
 
-    /// The partition of a client id.
+    /// Returns the partition of `__mqtt_sessions` that stores the session of the client id `name`.
     pub(crate) fn part_of(&self, name: &str) -> &SessionsPartition {
         let index = self.store.partition_of(name.as_bytes());
         &self.parts[index.0.unsigned_abs() as usize]
     }
 
-    /// Whether no other node can admit a claim to a partition, nor could since this node started.
+    /// Whether this node has been the only replica of a partition of `__mqtt_sessions` since it
+    /// started, so that no other node can have claimed a session there.
     pub(crate) fn is_private(&self, part: &SessionsPartition) -> bool {
         if part.is_private.load(Ordering::SeqCst) && !self.store.is_only_here(part.index) {
             part.is_private.store(false, Ordering::SeqCst);
@@ -154,7 +160,7 @@ impl Owners {
         }
     }
 
-    /// Whether any record of a session is applied.
+    /// Whether this node has applied any stored record of the client's session.
     pub(crate) fn has(&self, client: &str) -> bool {
         self.part_of(client).known.lock().session(client).is_some()
     }
@@ -165,7 +171,7 @@ impl Owners {
         known.session(client).is_some_and(StoredSession::is_offline)
     }
 
-    /// Whether a claim is the only applied record of a session.
+    /// Whether the client's session has a stored ownership claim and no other record.
     pub(crate) fn has_only_claim(&self, client: &str) -> bool {
         let known = self.part_of(client).known.lock();
         known
@@ -173,7 +179,7 @@ impl Owners {
             .is_some_and(StoredSession::is_only_claim)
     }
 
-    /// Returns the latest applied claim on a session.
+    /// Returns the latest ownership claim on the client's session that this node has applied.
     pub(crate) fn claim(&self, client: &str) -> Option<Claim> {
         self.part_of(client).known.lock().claim(client)
     }
@@ -198,7 +204,8 @@ impl Owners {
         Some(session)
     }
 
-    /// The keys of an ended session's subscriptions and intents whose tombstones are not applied.
+    /// Returns the keys of the client's subscription and QoS 2 records that are left from an ended
+    /// session, because the tombstones are not applied.
     pub(crate) fn undeleted(&self, client: &str) -> Vec<Bytes> {
         let mut keys = Vec::new();
         let known = self.part_of(client).known.lock();
@@ -211,7 +218,8 @@ impl Owners {
         keys
     }
 
-    /// Makes the positions in a batch of a session refer to shared offset vectors.
+    /// Compresses a batch of a session's records, by storing the positions as differences from
+    /// shared offset vectors.
     pub(crate) fn pack(&self, client: &str, batch: &mut Vec<KeyValue>, is_online: bool) {
         let part = self.part_of(client);
         let is_in_use = |id| part.known.lock().table.is_in_use(id);
@@ -229,15 +237,16 @@ impl Owners {
         self.contest.notify_one();
     }
 
-    /// Waits for sessions that other nodes want.
+    /// Waits until other nodes want sessions that this node holds without an ownership claim, and
+    /// returns the client ids.
     pub(crate) async fn contested(&self) -> BTreeSet<Arc<str>> {
         self.contest.notified().await;
         std::mem::take(&mut *self.contested.lock())
     }
 
-    /// Applies one partition until the node stops. `learned` gets each claim, and `others` gets
-    /// each record. `loading` is dropped when the partition is read to the end, or at once if
-    /// reading depends on other nodes.
+    /// Applies the records of one partition of `__mqtt_sessions` until the node stops. `learned`
+    /// gets each ownership claim, and `others` gets each record. `loading` is dropped when the
+    /// partition is read to the end, or at once if reading depends on other nodes.
     pub(crate) async fn apply(
         &self,
         part: &SessionsPartition,
@@ -282,7 +291,8 @@ impl Owners {
             .await;
     }
 
-    /// Waits until every record below `end` is applied, or fails after a timeout.
+    /// Waits until this node has applied a partition of `__mqtt_sessions` up to the offset `end`,
+    /// or fails after a timeout.
     pub(crate) async fn applied_to(
         &self,
         part: &SessionsPartition,
@@ -293,7 +303,8 @@ impl Owners {
         waited.map_err(|_| ErrorCode::CoordinatorLoadInProgress)
     }
 
-    /// As [`Owners::applied_to`], for the partition with this index.
+    /// Waits until this node has applied the partition `index` of `__mqtt_sessions` up to the
+    /// offset `end`, or fails after a timeout.
     pub(crate) async fn wait_applied(
         &self,
         index: PartitionIndex,
@@ -303,7 +314,8 @@ impl Owners {
         self.applied_to(part, end).await
     }
 
-    /// [`Owners::apply_committed`] for every partition, also after one has failed.
+    /// Waits until this node has applied the committed records of every partition of
+    /// `__mqtt_sessions`. All partitions are tried, and the first failure is returned.
     pub(crate) async fn apply_all_committed(&self) -> Result<(), ErrorCode> {
         let mut result = Ok(());
         for part in &self.parts {
@@ -324,7 +336,8 @@ impl Owners {
 // === impl SessionsPartition ===
 
 impl SessionsPartition {
-    /// Completes when everything below `end` is applied.
+    /// Completes when this node has applied the partition of `__mqtt_sessions` up to the offset
+    /// `end`.
     pub(crate) async fn applied(&self, end: Offset) {
         // The sender is in `self`, so the channel stays open.
         let _ = self.reached.subscribe().wait_for(|at| *at >= end).await;

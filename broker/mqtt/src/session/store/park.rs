@@ -21,14 +21,16 @@ use crate::{
     },
 };
 
-/// The number of subscriptions whose starts are dropped at the end of one connection.
+/// The maximum number of subscriptions that are rewritten without their passed start offsets when a
+/// connection ends.
 const RETIRED_AT_ONCE: usize = 1024;
 
 // === impl SessionState ===
 
 impl SessionState {
-    /// Whether the records hold the whole session, and only the expiry is still to come. A will has
-    /// a timer, and QoS 2 publishes and retained phases have more state in memory than is written.
+    /// Whether the offline session can be dropped from memory, because the stored records hold all
+    /// of it and only the expiry is still to come. A will has a timer, and QoS 2 publishes and
+    /// retained phases have more state in memory than is written.
     fn is_parkable(&self) -> bool {
         !self.online
             && !self.gone
@@ -43,14 +45,15 @@ impl SessionState {
             && !self.inbox.has_deliverable(1)
     }
 
-    /// Notes the outcome of the write that follows the end of the connection with owner epoch
-    /// `epoch`.
+    /// Notes whether the session's state was durably stored after the connection with this `epoch`
+    /// ended.
     pub(crate) fn note_stored(&mut self, epoch: u32, is_durable: bool) {
         self.is_offline_stored |= is_durable && self.epoch == epoch && !self.online;
     }
 
-    /// Drops the starts that the cursors have reached: nothing below a cursor is delivered anyway.
-    /// Returns the records of the subscriptions that have changed.
+    /// Drops the subscriptions' start offsets that the session's positions have reached, because
+    /// nothing below a position is delivered anyway. Returns the records of the subscriptions that
+    /// have changed.
     fn retire_starts(&mut self, client: &str) -> Vec<KeyValue> {
         settle_retained(&mut self.inbox);
         let positions = self.inbox.positions();
@@ -96,9 +99,9 @@ impl SessionState {
 // === impl SessionWriter ===
 
 impl SessionWriter {
-    /// Writes the state of an offline session, and parks the session once the write is applied, if
-    /// possible. The returned token is cancelled when the write is over. Returns `None` if the
-    /// session is online again.
+    /// Stores the state of an offline session and, if possible, drops the session from memory once
+    /// the write is applied. The returned token is cancelled when the write is over. Returns `None`
+    /// if the session is online again.
     pub(crate) async fn store_offline(
         self: &Arc<Self>,
         entry: &Arc<SessionEntry>,

@@ -38,7 +38,8 @@ pub(crate) struct ReplayedSession {
     subscriptions: BTreeMap<String, SubscriptionRecord>,
     intents: HashMap<u16, Intent>,
     outbound: OutboundRecord,
-    /// The due wills, by the owner epoch of each will's connection.
+    /// The client's unpublished wills that have their own records, by the session epoch of each
+    /// will's connection.
     due_wills: BTreeMap<u32, SessionRecord>,
 }
 
@@ -69,8 +70,8 @@ impl ReplayedSession {
         Some(())
     }
 
-    /// Advances the positions to the progress record that the session refers to, if `find` has that
-    /// generation.
+    /// Advances the session's stored positions to the node's shared progress record that the
+    /// session refers to, if `find` has that generation.
     pub(crate) fn advance<'a>(&mut self, find: impl FnOnce(u64) -> Option<&'a ProgressRecord>) {
         if let Some(reference) = self.outbound.progress.take()
             && let Some(progress) = find(reference.generation)

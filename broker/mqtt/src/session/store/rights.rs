@@ -20,8 +20,8 @@ impl Sessions {
         known.is_some_and(|(rules, user)| rules.is_removed(user))
     }
 
-    /// Like [`Standing::of`], for a session of this node. A session that has ended belongs to no
-    /// user.
+    /// Returns whether a session of this node belongs to the connecting user `claimant`, belongs to
+    /// another user, or is over. A session that has ended belongs to no user.
     pub(crate) fn standing(&self, state: &SessionState, claimant: Option<&User>) -> Standing {
         match Standing::of(self.rules.as_deref(), state.user.as_deref(), claimant) {
             Standing::Foreign if !state.online && !state.is_persistent() => Standing::Over,

@@ -13,24 +13,26 @@ use mainstem_broker_core::Core;
 
 /// The interval at which the node records that it is running.
 const TICK: Duration = Duration::from_millis(250);
-/// The gap between two ticks beyond which the node counts as stalled. No other node claims a
-/// session that soon without asking.
+/// The gap between two liveness ticks beyond which the node's process counts as having been paused.
+/// No other node claims a session that soon without asking.
 const STALL_MIN: Duration = Duration::from_secs(1);
 
-/// The stalls of this node.
+/// Detects that this node's process has been paused, after which other nodes may own its MQTT
+/// sessions.
 #[derive(Debug, Default)]
 pub(crate) struct Stalls {
     /// The monotonic time at which the node was last seen running, in milliseconds.
     tick_ms: AtomicU64,
-    /// The monotonic time at which the last stall ended, in milliseconds. 0 if there was none.
+    /// The monotonic time at which the last pause of the node's process ended, in milliseconds. 0
+    /// if there was none.
     ended_ms: AtomicU64,
 }
 
 // === impl Stalls ===
 
 impl Stalls {
-    /// Returns the time at which the last stall ended. This call may itself detect the end of a
-    /// stall, before the next tick does.
+    /// Returns the monotonic time in milliseconds at which the last pause of the node's process
+    /// ended, or 0. This call may itself detect the end of a pause, before the next tick does.
     pub(crate) fn last(&self, now: Duration) -> u64 {
         let tick = Duration::from_millis(self.tick_ms.load(Ordering::SeqCst));
         if now.saturating_sub(tick) > STALL_MIN {
@@ -40,7 +42,8 @@ impl Stalls {
         self.ended_ms.load(Ordering::SeqCst)
     }
 
-    /// Ticks until the node stops.
+    /// Periodically records that the node's process is running, so that a gap reveals a pause. Runs
+    /// until the node stops.
     pub(crate) async fn watch(&self, core: &Core) {
         let ticking = async {
             loop {

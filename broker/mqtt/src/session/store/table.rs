@@ -28,18 +28,21 @@ use crate::session::records::{
     vector::VectorId,
 };
 
-/// The due time of a session that must always have an entry.
+/// The due time that marks a stored session which must be loaded into memory at once, because it
+/// was online or has a will.
 pub(crate) const ALWAYS: i64 = i64::MIN;
-/// The number of records beyond which a session's records are kept in a tree.
+/// The number of records up to which a stored session keeps its records in a sorted list, rather
+/// than in a tree.
 const FEW_MAX: usize = 32;
-/// The bytes before the key of a [`PackedRecord`].
+/// The size of the prefix that gives the key's length in a [`PackedRecord`].
 const KEY_LENGTH_BYTES: usize = size_of::<u32>();
 
-/// The time at which a session needs an entry, in milliseconds since the Unix epoch, and the client
-/// id.
+/// The time at which a stored session must be loaded into memory for its expiry or will, in
+/// milliseconds since the Unix epoch, and the client id.
 pub(crate) type Due = (i64, Arc<str>);
 
-/// The applied records of one partition.
+/// The in-memory table of the stored sessions and shared offset vectors of one partition of
+/// `__mqtt_sessions`.
 #[derive(Default)]
 pub(crate) struct SessionTable {
     sessions: BTreeMap<Arc<str>, StoredSession>,
@@ -47,28 +50,31 @@ pub(crate) struct SessionTable {
     /// The number of offline sessions, by the owner that the claim names.
     offline: BTreeMap<Option<Member>, usize>,
     vectors: BTreeMap<VectorId, Vector>,
-    /// The progress records with their keys. There are at most two per node.
+    /// The nodes' progress records, which advance the positions of quiet sessions, each with its
+    /// key. There are at most two per node.
     progress: Vec<(Box<[u8]>, ProgressRecord)>,
 }
 
-/// An offset vector. After compaction, references may precede the vector in the log.
+/// An offset vector that session records share, with the count of references. After compaction,
+/// references may precede the vector in the log.
 #[derive(Default)]
 struct Vector {
     encoded: Option<Box<[u8]>>,
     references: usize,
 }
 
-/// The records of one session, by key.
+/// The stored records of one MQTT session, undecoded and sorted by key.
 pub(crate) enum StoredSession {
     Few(Vec<PackedRecord>),
     Many(BTreeSet<PackedRecord>),
 }
 
-/// One record, packed as the key's length, the key without the client id, and the value. Records
-/// are compared by key.
+/// One stored record of a session in a single allocation: the key's length, the key without the
+/// client id, and the value. Records are compared by key.
 pub(crate) struct PackedRecord(Box<[u8]>);
 
-/// The attributes of a session that the table indexes.
+/// The attributes by which the table indexes a stored session: when it must be loaded, whether it
+/// is offline, and the owning node.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 struct Indexed {
     due: Option<i64>,
@@ -79,8 +85,8 @@ struct Indexed {
 // === impl SessionTable ===
 
 impl SessionTable {
-    /// Applies a record. Returns `None` if the key is corrupt. Kinds that do not belong to sessions
-    /// are ignored.
+    /// Applies a committed record of `__mqtt_sessions` to the table. Returns `None` if the key is
+    /// corrupt. Kinds that do not belong to sessions are ignored.
     pub(crate) fn apply(&mut self, key: &[u8], value: Option<&[u8]>) -> Option<()> {
         let mut reader = Reader::new(key);
         match reader.u8()? {
@@ -168,7 +174,8 @@ impl SessionTable {
         self.sessions.range::<str, _>((from, Bound::Unbounded))
     }
 
-    /// The sessions that are due after `after`, the earliest first.
+    /// Iterates over the times at which stored sessions must be loaded for their expiry or will,
+    /// after `after` and the earliest first.
     pub(crate) fn due_after(&self, after: Bound<&Due>) -> impl Iterator<Item = &Due> {
         self.due.range((after, Bound::Unbounded))
     }
@@ -178,9 +185,9 @@ impl SessionTable {
         self.offline.iter().map(|(owner, count)| (*owner, *count))
     }
 
-    /// Passes the key and the format 1 value of each record of a session to `each`, which returns
-    /// whether it could decode the record. Returns the number of records that were not fully
-    /// decoded.
+    /// Passes each stored record of a client's session to `each`, with shared offset vectors
+    /// expanded. `each` returns whether it could decode the record. Returns the number of records
+    /// that were not fully decoded.
     pub(crate) fn read(&self, client: &str, mut each: impl FnMut(&[u8], &[u8]) -> bool) -> usize {
         let mut damaged = 0;
         for record in self.get(client).into_iter().flat_map(StoredSession::iter) {
@@ -201,7 +208,8 @@ impl SessionTable {
         damaged
     }
 
-    /// The last progress record of a generation, unless another generation has replaced it.
+    /// Returns a node's last progress record of `generation`, which advances quiet sessions'
+    /// positions, unless another generation has replaced it.
     pub(crate) fn progress(&self, generation: u64) -> Option<&ProgressRecord> {
         let mut all = self.progress.iter().map(|(_, record)| record);
         all.find(|record| record.generation == generation)
@@ -211,7 +219,7 @@ impl SessionTable {
         self.vectors.get(&id)?.encoded.as_deref()
     }
 
-    /// Whether a vector is stored and referenced by some record.
+    /// Whether a shared offset vector is stored and referenced by some session record.
     pub(crate) fn is_in_use(&self, id: VectorId) -> bool {
         let vector = self.vectors.get(&id);
         vector.is_some_and(|vector| vector.encoded.is_some() && vector.references > 0)
@@ -221,7 +229,7 @@ impl SessionTable {
         self.vectors.len()
     }
 
-    /// The vectors that no record refers to.
+    /// Iterates over the shared offset vectors that no session record refers to.
     pub(crate) fn unused_vectors(&self) -> impl Iterator<Item = VectorId> {
         let unused = self
             .vectors
@@ -255,13 +263,14 @@ impl StoredSession {
         self.indexed().is_offline
     }
 
-    /// Returns the time at which the session needs an entry: the expiry, or [`ALWAYS`]. Returns
-    /// `None` if no entry is needed before the client connects.
+    /// Returns the time at which the stored session must be loaded into memory: the expiry, or
+    /// [`ALWAYS`]. Returns `None` if that is not needed before the client connects.
     pub(crate) fn due(&self) -> Option<i64> {
         self.indexed().due
     }
 
-    /// Whether the session needs an entry now. After a step of the clock, that is later than [`StoredSession::due`].
+    /// Whether the stored session must be loaded into memory now, for its expiry or will. After a
+    /// step of the clock, that is later than [`StoredSession::due`].
     pub(crate) fn is_due(&self, time: &Timeline) -> bool {
         let head = self.value(SESSION).and_then(SessionHead::decode);
         let since_ms = head.and_then(|head| head.offline_since_ms);
@@ -291,7 +300,8 @@ impl StoredSession {
         }
     }
 
-    /// The value of the one record of a kind.
+    /// Returns the value of the session's record of this `kind`, for the kinds of which a session
+    /// has only one.
     fn value(&self, kind: u8) -> Option<&[u8]> {
         let record = self.first_from(&[kind])?;
         (record.key() == [kind]).then(|| record.value())

@@ -9,15 +9,16 @@ use tokio::sync::Notify;
 
 use crate::session::state::{SessionEntry, TimerKey};
 
-/// The longest sleep. A timer that is further away is checked again afterwards.
+/// The longest sleep of the task that fires the will and expiry timers of sessions. A timer that is
+/// further away is checked again afterwards.
 const SLEEP_MAX: Duration = Duration::from_secs(3600);
 
-/// The interval that a timer measures.
+/// The event that an offline session's timer triggers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum TimerKind {
-    /// The Will Delay Interval.
+    /// The Will Delay Interval has passed, so the session's will is published.
     Will,
-    /// The Session Expiry Interval.
+    /// The Session Expiry Interval has passed, so the session ends.
     Expiry,
 }
 
@@ -27,7 +28,7 @@ pub(crate) struct Timer {
     pub(crate) kind: TimerKind,
 }
 
-/// All timers.
+/// The will delay and session expiry timers of this node's offline MQTT sessions.
 pub(crate) struct Timers {
     env: Env,
     running: Mutex<(u64, BTreeMap<TimerKey, Timer>)>,
@@ -45,7 +46,8 @@ impl Timers {
         }
     }
 
-    /// Starts a timer for a session. The timer is valid only for the given owner epoch.
+    /// Starts a will delay or expiry timer for an offline session, and returns the key for
+    /// cancelling it. The timer has no effect once the session's epoch differs from `epoch`.
     pub(crate) fn start(
         &self,
         after: Duration,

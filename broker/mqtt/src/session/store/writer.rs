@@ -67,7 +67,8 @@ impl SessionWriter {
         ticket.map(Some).map_err(|error| append_error(&error))
     }
 
-    /// Like [`SessionWriter::write`], and waits until the records are durable.
+    /// Writes the session records that `build` returns to `__mqtt_sessions`, as
+    /// [`SessionWriter::write`] does, and waits until the records are durable.
     pub(crate) async fn write_durable(
         &self,
         entry: &SessionEntry,

@@ -42,8 +42,8 @@ impl Subscriptions {
         entry.notify.notify_one();
     }
 
-    /// Follows the topics that `subscriptions` want. The subscriptions must already be in the trie;
-    /// see `TailPosition::begin`.
+    /// Makes a session start reading the Kafka topics that `subscriptions` may match. The
+    /// subscriptions must already be in the trie; see `TailPosition::begin`.
     pub(crate) fn follow_subscribed<'a>(
         &self,
         entry: &SessionEntry,
@@ -59,9 +59,9 @@ impl Subscriptions {
         }
     }
 
-    /// Waits briefly for the leaders of deferred partitions to report the ends, and then follows
-    /// those partitions. QoS 0 is delivered from the ends, so the client would otherwise miss
-    /// publishes between the CONNACK and the leader's answer.
+    /// Waits briefly for the leaders of the partitions that a resumed session could not read yet to
+    /// report the ends, and then starts reading those partitions. QoS 0 is delivered from the ends,
+    /// so the client would otherwise miss publishes between the CONNACK and the leader's answer.
     pub(crate) async fn follow_deferred(&self, entry: &SessionEntry, deferred: Vec<PartitionId>) {
         let opening = async {
             for id in &deferred {
@@ -80,7 +80,8 @@ impl Subscriptions {
         }
     }
 
-    /// Makes each stream of a session that wants a topic follow all partitions of the topic.
+    /// Makes a session read all partitions of a Kafka topic, for its plain subscriptions and for
+    /// each `$replay` subscription that may match the topic.
     pub(crate) fn follow_topic(
         &self,
         entry: &SessionEntry,
@@ -126,7 +127,8 @@ impl Subscriptions {
         entry.notify.notify_one();
     }
 
-    /// Returns the streams that want a topic and do not yet follow all partitions.
+    /// Returns the session's delivery streams whose subscriptions may match a Kafka topic, and that
+    /// do not read all of the topic's partitions yet.
     fn streams_lacking(
         &self,
         state: &mut SessionState,

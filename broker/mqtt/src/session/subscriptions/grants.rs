@@ -30,12 +30,13 @@ use crate::session::{
     },
 };
 
-/// A cache of the ends of topics, so that one change of rules fetches each topic's ends once for
-/// all sessions.
+/// A cache of the end offsets of Kafka topics, so that one change of the ACLs fetches each topic's
+/// ends once for all sessions.
 #[derive(Default)]
 pub(crate) struct PresentEnds(HashMap<TopicId, Vec<(PartitionId, Offset)>>);
 
-/// A subscription before and after a change of rules.
+/// A subscription before and after a change of the ACLs has altered which part of its filter is
+/// allowed.
 struct GrantChange {
     former: Arc<Subscription>,
     granted: Arc<Subscription>,
@@ -44,7 +45,8 @@ struct GrantChange {
 // === impl Subscriptions ===
 
 impl Subscriptions {
-    /// Returns `asked` as `rights` grant it, or `None` if the grant is unchanged.
+    /// Returns the subscription `asked` with its filter narrowed to what `rights` allow, or `None`
+    /// if the allowed part is unchanged.
     pub(crate) fn grant(&self, rights: &MqttRights, asked: &Subscription) -> Option<Subscription> {
         let group = asked.group.as_ref().map(|group| group.group_name());
         let filters = rights.grant(&asked.filter, group, asked.options.qos);
@@ -55,8 +57,8 @@ impl Subscriptions {
         })
     }
 
-    /// Returns the stored form of the `granted` filters of a subscription to `filter`, or `None` if
-    /// the whole filter is granted.
+    /// Wraps the parts of `filter` that the ACLs allow for keeping in a subscription. Returns
+    /// `None` if the whole filter is allowed.
     pub(crate) fn narrowed(&self, filter: &str, granted: Vec<String>) -> Option<Arc<Narrowed>> {
         (granted != [filter]).then(|| {
             Arc::new(Narrowed {
@@ -96,7 +98,8 @@ impl Subscriptions {
         }
     }
 
-    /// Grants the stored subscriptions of a session that is about to go online for `state.caller`.
+    /// Narrows the subscriptions of a resuming session to what the ACLs allow the connecting
+    /// client, `state.caller`.
     pub(crate) fn grant_stored(&self, state: &mut SessionState) {
         let Some(rules) = &self.rules else { return };
         state.rights = None;
@@ -110,7 +113,7 @@ impl Subscriptions {
         rules.of_session(state).set_granted(&rights);
     }
 
-    /// Makes the subscriptions of all online sessions follow the present rules.
+    /// Narrows or widens the subscriptions of all online sessions to what the current ACLs allow.
     pub(crate) async fn regrant_all(self: &Arc<Self>) {
         let mut ends = PresentEnds::default();
         for (at, entry) in self.sessions.all_online().into_iter().enumerate() {
@@ -132,8 +135,9 @@ impl Subscriptions {
         }
     }
 
-    /// Makes a session's subscriptions follow the current rules, and returns the session's rights,
-    /// or `None` without security. The caller holds `control`. The call is cancel safe.
+    /// Narrows or widens a session's subscriptions to what the current ACLs allow, and returns the
+    /// session's rights, or `None` without security. The caller holds `control`. The call is cancel
+    /// safe.
     pub(crate) async fn regrant(
         self: &Arc<Self>,
         entry: &Arc<SessionEntry>,
@@ -179,8 +183,9 @@ impl Subscriptions {
         Some(rights)
     }
 
-    /// Returns the ends of the partitions that `changes` grant and that none of `former` granted.
-    /// Earlier records were published while the session could not read them.
+    /// Returns the end offsets of the partitions that a change of ACLs newly lets the session read,
+    /// where none of the `former` subscriptions did. Delivery starts there, because earlier records
+    /// were published while the session could not read them.
     async fn opened_by(
         &self,
         changes: &[GrantChange],
@@ -245,8 +250,8 @@ impl Subscriptions {
         self.sessions.mark_dirty(entry);
     }
 
-    /// Stops following the topics that are requested and not granted, and parks the positions at
-    /// the ends.
+    /// Stops reading the Kafka topics that a session's filters match but the ACLs deny, and moves
+    /// the session's positions there to the ends.
     pub(crate) fn skip_ungranted(&self, entry: &SessionEntry) {
         if self.rules.is_none() {
             return;

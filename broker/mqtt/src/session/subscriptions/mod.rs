@@ -50,8 +50,9 @@ pub(crate) struct Subscriptions {
 // === impl Subscriptions ===
 
 impl Subscriptions {
-    /// Takes the session out of the live path: the trie, the share groups and the followers. The
-    /// positions to resume from stay in the session's state.
+    /// Stops delivery to a session whose connection has ended, by taking the session out of the
+    /// trie, the share groups and the followed partitions. The positions to resume from stay in the
+    /// session's state.
     pub(crate) fn detach(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
         self.sessions.online.remove(&entry.number);
         let subscriptions: Vec<_> = entry.state.lock().subscriptions.values().cloned().collect();

@@ -16,9 +16,10 @@ use crate::session::{
 /// The SUBACK reason code for a valid filter that the server does not accept.
 const IMPLEMENTATION_SPECIFIC_ERROR: u8 = 0x83;
 
-/// Returns the start of a subscription with a FROM of `since`, and a slot if the replay is new. A
-/// subscription that replaces `former` keeps the former position. The error is the SUBACK reason
-/// code.
+/// Checks a `$replay` subscription from the time `since` against the limits, and returns its start,
+/// with a slot in the node's limit if the replay is new. A subscription that replaces `former`
+/// keeps the former position. Both values are `None` for other subscriptions. The error is the
+/// SUBACK reason code.
 pub(crate) fn admit(
     sessions: &Sessions,
     entry: &SessionEntry,

@@ -17,15 +17,15 @@ use crate::{
     starts::Starts,
 };
 
-/// The starts of the filters of one SUBSCRIBE, by first level. The first level alone decides the
-/// partitions.
+/// The start offsets that were found for the filters of one SUBSCRIBE, by first topic level. The
+/// first level alone decides the partitions.
 pub(crate) type KnownStarts = HashMap<String, Starts>;
 
 // === impl SessionState ===
 
 impl SessionState {
-    /// Returns the starts of the last new subscription if they equal `starts`, and otherwise
-    /// `starts`.
+    /// Deduplicates a new subscription's start offsets in memory: returns the previous
+    /// subscription's list if that equals `starts`, and otherwise `starts`.
     fn share_starts(
         &mut self,
         starts: Arc<[(PartitionId, Offset)]>,
@@ -40,7 +40,7 @@ impl SessionState {
 // === impl Starts ===
 
 impl Starts {
-    /// Returns the starts of an existing subscription.
+    /// Returns the start offsets and open transactions of an existing subscription.
     pub(crate) fn of(subscription: &Subscription) -> Self {
         Self {
             offsets: subscription.starts.clone(),
@@ -53,7 +53,8 @@ impl Starts {
 // === impl Subscriptions ===
 
 impl Subscriptions {
-    /// The starts of one filter of a SUBSCRIBE.
+    /// Returns the offsets at which a new subscription to `filter` starts, reusing the offsets
+    /// `known` from earlier filters of the same SUBSCRIBE.
     pub(crate) async fn starts_of(
         &self,
         entry: &SessionEntry,

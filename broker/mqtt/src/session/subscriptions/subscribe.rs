@@ -34,13 +34,13 @@ use crate::{
     starts::Starts,
 };
 
-/// Reason codes of SUBACK (MQTT 5.0 section 3.9.3).
+/// The SUBACK reason code for a filter that the ACLs deny (MQTT 5.0 section 3.9.3).
 const NOT_AUTHORIZED: u8 = 0x87;
 const TOPIC_FILTER_INVALID: u8 = 0x8f;
 pub(crate) const QUOTA_EXCEEDED: u8 = 0x97;
 
-/// The number of starts beyond which a subscription drops its starts as soon as the session has
-/// passed them.
+/// The number of per-partition start offsets beyond which a subscription frees them as soon as the
+/// session has read past them.
 const STARTS_KEPT: usize = 4;
 
 /// Returns the estimated bytes that a subscription takes, in memory and in the session's records.
@@ -58,7 +58,8 @@ fn cost(client_id: &str, subscription: &Subscription) -> usize {
         + subscription.in_progress.size_bytes()
 }
 
-/// The cost of all subscriptions of a session.
+/// Returns the estimated bytes of all subscriptions of a session, which are cached until the
+/// subscriptions change.
 fn total_cost(client_id: &str, state: &mut SessionState) -> usize {
     let version = state.subscriptions_version;
     let known = state
@@ -74,7 +75,8 @@ fn total_cost(client_id: &str, state: &mut SessionState) -> usize {
     bytes
 }
 
-/// Removes a subscription from the state, and subtracts the subscription's cost from the total.
+/// Removes a subscription from a session, and subtracts the subscription's estimated bytes from the
+/// session's total.
 fn remove(client_id: &str, state: &mut SessionState, filter: &str) -> Option<Arc<Subscription>> {
     let total = total_cost(client_id, state);
     let removed = state.set_subscription(filter, None)?;
@@ -87,8 +89,8 @@ fn remove(client_id: &str, state: &mut SessionState, filter: &str) -> Option<Arc
     Some(removed)
 }
 
-/// Splits `full` into the FROM, the filter and the share group. Returns `None` if `full` is invalid
-/// or has too many levels.
+/// Splits a subscription's filter into the `$replay` start time, the plain filter and the `$share`
+/// group name. Returns `None` if `full` is invalid or has too many levels.
 fn parse(full: &str, levels_max: usize) -> Option<(Option<Since>, &str, Option<&str>)> {
     let (since, plain, group) = match replay::parse_subscription(full)? {
         (since, ParsedFilter::Plain(filter)) => (since, filter, None),
@@ -107,7 +109,8 @@ fn options_of(asked: &SubscribeFilter) -> Options {
 }
 
 impl SessionState {
-    /// Whether new subscriptions hold starts that neither a read nor a retained message needs any more.
+    /// Whether new subscriptions hold start offsets that can be freed, because the session has
+    /// caught up and has sent all retained messages.
     pub(crate) fn may_drop_starts(&self) -> bool {
         let inbox = &self.inbox;
         !self.notes.with_starts.is_empty() && inbox.is_caught_up() && !has_unsent_retained(inbox)
@@ -115,8 +118,8 @@ impl SessionState {
 }
 
 impl Subscriptions {
-    /// Drops the starts that a session has passed, so that the session holds no memory per
-    /// partition.
+    /// Frees the subscriptions' start offsets that a session has read past, so that the session
+    /// holds no memory per partition.
     pub(crate) fn drop_passed_starts(&self, entry: &Arc<SessionEntry>) {
         let Ok(_control) = entry.control.try_lock() else {
             return;
@@ -342,8 +345,9 @@ impl Subscriptions {
         Ok(Ok((subscription, former.is_none())))
     }
 
-    /// Adds or replaces a subscription. `bytes` is the new total cost of the session's
-    /// subscriptions, and `slot` is set for a new replay.
+    /// Adds a subscription to the session's state, or replaces the one with the same filter.
+    /// `bytes` is the new estimated size of all the session's subscriptions, and `slot` is set for
+    /// a new `$replay` subscription.
     fn insert_subscription(
         &self,
         entry: &Arc<SessionEntry>,
@@ -471,7 +475,8 @@ impl Subscriptions {
         Ok(answers)
     }
 
-    /// Forgets the topics that no subscription wants since `removed` are gone.
+    /// Stops reading the Kafka topics that no subscription of the session matches any more, now
+    /// that `removed` are unsubscribed.
     fn drop_unwanted_topics(&self, entry: &SessionEntry, removed: &[Arc<Subscription>]) {
         let image = self.core.image();
         let state = &mut *entry.state.lock();

@@ -34,7 +34,8 @@ use crate::{
 // === impl Wills ===
 
 impl Wills {
-    /// Makes one attempt to store a will as `publish`.
+    /// Makes one attempt to publish a due will as `publish`, and waits until the message is
+    /// durable. A QoS 2 will is stored only once.
     pub(crate) async fn store_will(
         &self,
         entry: &Arc<SessionEntry>,
@@ -134,8 +135,8 @@ impl Wills {
         core.evicted_qos2(id, since).await
     }
 
-    /// Notes that a will is about to be appended to `partition`. From feature level 3, the note is
-    /// durable.
+    /// Records that a QoS 2 will is about to be appended to `partition`, so that a retry goes to
+    /// the same partition. From feature level 3, the record is durable.
     async fn intend_will(
         &self,
         entry: &SessionEntry,
@@ -170,9 +171,9 @@ impl Wills {
         Ok(())
     }
 
-    /// Stores the records of the due wills, before a new connection replaces the session's record.
-    /// Each write is retried until the record or the will is stored. Returns `false` if this node
-    /// stops first. The caller holds `control`.
+    /// Gives each of a client's unpublished wills its own record in `__mqtt_sessions`, before a new
+    /// connection replaces the session's record. Each write is retried until the record or the will
+    /// is stored. Returns `false` if this node stops first. The caller holds `control`.
     pub(crate) async fn record_due_wills(&self, entry: &SessionEntry) -> bool {
         if self.core.image().feature_level < FeatureLevel::V3 {
             return true;

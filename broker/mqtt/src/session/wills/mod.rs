@@ -43,12 +43,12 @@ pub(crate) struct Wills {
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) writer: Arc<SessionWriter>,
     pub(crate) claims: Arc<Claims>,
-    /// The wills that are due. A CONNECT waits for these wills, since the client may be the same
-    /// device under a new client id.
+    /// Tracks the wills that are due and not yet published. A CONNECT waits briefly for these
+    /// wills, since the client may be the same device under a new client id.
     pub(crate) unpublished: Unfinished,
     pub(crate) will_turns: Semaphore,
-    /// Separate turns for overdue wills, so that the wills of a partition that is down do not keep
-    /// other wills waiting.
+    /// Limits the concurrent attempts to publish overdue wills. The permits are separate, so that
+    /// the wills of a partition that is down do not keep other wills waiting.
     pub(crate) overdue_will_turns: Semaphore,
 }
 

@@ -26,7 +26,9 @@ impl Wills {
         self.wind_up_due(entry, will)
     }
 
-    /// As [`Wills::wind_up`], for one of the session's due wills.
+    /// Completes the publishes of the ended connection and then publishes a `will` that is already
+    /// marked as due, in the background. Returns the signal to wait for, or `None` if nothing is
+    /// pending.
     pub(crate) fn wind_up_due(
         self: &Arc<Self>,
         entry: &Arc<SessionEntry>,

@@ -17,7 +17,7 @@ use serde_json::Value;
 
 use crate::operator::api::Encoding;
 
-/// A larger payload is not decoded.
+/// The maximum size of a payload that is decoded as JSON, CBOR or MessagePack.
 const BYTES_MAX: usize = 256 << 10;
 /// The maximum nesting in CBOR and MessagePack. The JSON parser has a separate limit of 128.
 const DEPTH_MAX: usize = 32;
@@ -26,7 +26,7 @@ const DEPTH_MAX: usize = 32;
 const ITEMS_MAX: usize = 32_768;
 
 struct PayloadReader<'a> {
-    /// The unread bytes.
+    /// The bytes of the CBOR or MessagePack payload that are not decoded yet.
     rest: &'a [u8],
     items_left: usize,
 }
@@ -126,7 +126,8 @@ fn single(number: f32) -> Value {
 // === impl PayloadReader ===
 
 impl<'a> PayloadReader<'a> {
-    /// Counts one item. Returns `None` if the limit is exceeded.
+    /// Counts one decoded CBOR or MessagePack item against the payload's limit. Returns `None` if
+    /// the limit is exceeded.
     fn count_item(&mut self) -> Option<()> {
         self.items_left = self.items_left.checked_sub(1)?;
         Some(())
