@@ -217,9 +217,14 @@ impl Broker {
         &self.kafka
     }
 
-    /// The MQTT side.
+    /// Returns the node's MQTT engine: sessions, publishing, delivery and retained messages.
     pub fn mqtt(&self) -> &Mqtt {
         &self.mqtt
+    }
+
+    /// Returns the services of this node that links to other brokers need.
+    pub fn link_node(&self) -> LinkNode {
+        LinkNode(self.core.clone())
     }
 
     /// Authentication and authorization; `None` while `mainstem.security.enable` is false.

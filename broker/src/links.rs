@@ -25,20 +25,20 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    Broker, Caller, Core, ErrorCode, Image, Rights, SET_ASIDE_PARTITIONS, SET_ASIDE_TOPIC, Topic,
+    Caller, Core, ErrorCode, Image, Rights, SET_ASIDE_PARTITIONS, SET_ASIDE_TOPIC, Topic,
     TopicError,
 };
 
-/// The node on which links run. No method checks rights: a link checks [`Self::rights`] itself.
-/// Cheap to clone.
+/// The services that a node offers to the links to other brokers that run on it. No method checks
+/// rights: a link checks [`Self::rights`] itself. Cheap to clone.
 #[derive(Clone)]
-pub struct LinkNode(Arc<Core>);
+pub struct LinkNode(pub(crate) Arc<Core>);
 
 /// Answers the requests about the links of one node.
 pub trait LinkResponder: Send + Sync + 'static {
-    /// The request to one node.
+    /// The type of a request about links that one node sends to another.
     type Request: Clone + Serialize + DeserializeOwned + Send + Sync + 'static;
-    /// The answer of one node.
+    /// The type of a node's answer to a request about links.
     type Answer: Serialize + DeserializeOwned + Send + 'static;
 
     /// Computes this node's answer to a request.
@@ -54,13 +54,6 @@ pub struct LinkCalls<R>(Arc<LinkEndpoint<R>>);
 struct LinkEndpoint<R> {
     core: Arc<Core>,
     responder: Weak<R>,
-}
-
-impl Broker {
-    /// The services of this node that links need.
-    pub fn link_node(&self) -> LinkNode {
-        LinkNode(self.core.clone())
-    }
 }
 
 // === impl LinkNode ===
@@ -86,7 +79,7 @@ impl LinkNode {
         self.0.stop.child_token()
     }
 
-    /// See [`Core::spawn`].
+    /// Runs a link's background task on the node. See [`Core::spawn`].
     pub fn spawn(&self, name: &'static str, future: impl Future<Output = ()> + Send + 'static) {
         self.0.spawn(name, future)
     }
@@ -96,17 +89,18 @@ impl LinkNode {
         self.0.me()
     }
 
-    /// See [`Core::node_id`].
+    /// Returns this node's broker id.
     pub fn node_id(&self) -> BrokerId {
         self.0.node_id()
     }
 
-    /// See [`Core::may_be_fenced`].
+    /// Whether the cluster may have fenced this node without the node knowing. See
+    /// [`Core::may_be_fenced`].
     pub fn may_be_fenced(&self) -> bool {
         self.0.may_be_fenced()
     }
 
-    /// See [`Core::rights`].
+    /// Returns the checker of the ACL rights of `caller`. See [`Core::rights`].
     pub fn rights<'a>(&'a self, caller: &'a Caller) -> Rights<'a> {
         self.0.rights(caller)
     }
@@ -116,7 +110,8 @@ impl LinkNode {
         self.0.image()
     }
 
-    /// See [`Core::newest_image`].
+    /// Returns metadata that includes every change committed before the call. See
+    /// [`Core::newest_image`].
     pub async fn newest_image(&self) -> Result<Arc<Image>, TopicError> {
         self.0.newest_image().await
     }
@@ -126,12 +121,14 @@ impl LinkNode {
         self.0.metadata.changes()
     }
 
-    /// See [`Core::led_changes`].
+    /// Returns a receiver that is notified when this node gains or loses a leadership. See
+    /// [`Core::led_changes`].
     pub fn led_changes(&self) -> watch::Receiver<u64> {
         self.0.led_changes()
     }
 
-    /// See [`Core::opened_partitions`].
+    /// Returns a receiver that is notified when further partitions can be read at this node. See
+    /// [`Core::opened_partitions`].
     pub fn opened_partitions(&self) -> watch::Receiver<u64> {
         self.0.opened_partitions()
     }
@@ -142,22 +139,24 @@ impl LinkNode {
         Ok(())
     }
 
-    /// See [`Core::topic_config`].
+    /// Returns the effective configs of a topic. See [`Core::topic_config`].
     pub fn topic_config(&self, topic: &Topic) -> Arc<TopicConfig> {
         self.0.topic_config(topic)
     }
 
-    /// See [`Core::partition_name`].
+    /// Returns a partition's name for logs and errors. See [`Core::partition_name`].
     pub fn partition_name(&self, id: PartitionId) -> PartitionName {
         self.0.partition_name(id)
     }
 
-    /// See [`Core::leader_ends`].
+    /// Returns a partition's start and end offsets according to the leader. See
+    /// [`Core::leader_ends`].
     pub fn leader_ends(&self, id: PartitionId) -> BoxFuture<'_, Result<Ends, ErrorCode>> {
         self.0.leader_ends(id)
     }
 
-    /// See [`Core::leader_offset_at`].
+    /// Asks a partition's leader for the first offset with a timestamp of `at_least` or later. See
+    /// [`Core::leader_offset_at`].
     pub fn leader_offset_at(
         &self,
         id: PartitionId,
@@ -166,11 +165,12 @@ impl LinkNode {
         self.0.leader_offset_at(id, at_least)
     }
 
-    /// See [`Core::reader`].
+    /// Returns a reader of a partition's records, wherever the replicas are. See [`Core::reader`].
     pub fn reader(&self, id: PartitionId) -> Result<Reader, ErrorCode> {
         self.0.reader(id)
     }
 
+    /// Returns the access for appending to a partition, locally or through the queue to the leader.
     /// See [`Core::queued_writer`].
     pub fn queued_writer(&self, id: PartitionId) -> Result<PartitionAccess, ErrorCode> {
         self.0.queued_writer(id)
@@ -181,7 +181,8 @@ impl LinkNode {
         InternalTopic::find(&self.0, SET_ASIDE_TOPIC)
     }
 
-    /// Creates [`SET_ASIDE_TOPIC`].
+    /// Creates the internal topic [`SET_ASIDE_TOPIC`], which keeps the messages that links have set
+    /// aside after a rejection.
     pub fn create_set_aside_topic(&self) -> BoxFuture<'_, Result<Arc<Topic>, TopicError>> {
         InternalTopic::create(&self.0, SET_ASIDE_TOPIC, SET_ASIDE_PARTITIONS)
     }
@@ -190,23 +191,25 @@ impl LinkNode {
 // === impl LinkCalls ===
 
 impl<R: LinkResponder> LinkCalls<R> {
-    /// Creates the handle. Other nodes get no answer before [`Self::serve`].
+    /// Creates the handle through which `responder` exchanges requests about links with other
+    /// nodes. Other nodes get no answer before [`Self::serve`].
     pub fn new(node: &LinkNode, responder: Weak<R>) -> Self {
         let core = node.0.clone();
         Self(Arc::new(LinkEndpoint { core, responder }))
     }
 
-    /// Answers other nodes for as long as this handle lives.
+    /// Starts answering other nodes' requests about links, for as long as this handle lives.
     pub fn serve(&self) {
         fanout::serve(&self.0);
     }
 
-    /// Asks one node, which may be this node.
+    /// Sends a request about links to one node, which may be this node, and returns the answer.
     pub async fn ask(&self, node: BrokerId, request: R::Request) -> Result<R::Answer, Failure> {
         fanout::ask(&self.0, node, request).await
     }
 
-    /// Sends the requests concurrently, and waits for the answers or their timeout.
+    /// Sends requests about links to several nodes concurrently, and waits for the answers or their
+    /// timeout.
     pub async fn ask_each(&self, requests: Vec<(BrokerId, R::Request)>) -> Answers<R::Answer> {
         fanout::ask_each(&self.0, requests).await
     }

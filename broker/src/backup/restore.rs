@@ -22,12 +22,15 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::{
-    BackupError, Catalog, CatalogTopic, Chunk, Retention, Store, archive::Partitions,
-    error::ClusterUse, routes::check_routes, unavailable,
+    BackupError, Catalog, CatalogTopic, Chunk, Retention, Store,
+    archive::Partitions,
+    error::ClusterUse,
+    routes::{check_routes, restore_routes},
+    unavailable,
 };
 use crate::Broker;
 
-/// The maximum number of ACLs, quotas or bans in one metadata command.
+/// The maximum number of ACLs, quotas or bans that a restore puts into one metadata command.
 const ITEMS_PER_COMMAND: usize = 1_000;
 
 /// The request for the first step of a restore.
@@ -36,7 +39,7 @@ const ITEMS_PER_COMMAND: usize = 1_000;
 pub struct Begin {
     /// The backup's metadata.
     pub catalog: Catalog,
-    /// Whether to take over an unfinished restore of the same backup.
+    /// True to continue an unfinished restore of the same backup.
     pub resume: bool,
     /// Whether a tiered topic that was not restored from the tier store is created without tiering.
     pub without_tier: bool,
@@ -45,13 +48,14 @@ pub struct Begin {
 /// The result of the first step of a restore.
 #[derive(Serialize, Deserialize)]
 pub struct Restored {
-    /// The id of this run, which all further steps must pass.
+    /// The id of this restore attempt, which all further steps of the restore must pass.
     pub run: Uuid,
-    /// Notes on each difference from the backup.
+    /// Notes on each way in which the restored cluster differs from the backup.
     pub warnings: Vec<String>,
 }
 
-/// Returns the values from which all partitions of `catalog` continue in the cluster of `image`.
+/// Returns the first offset, leader epoch and producer id for use after a restore. All lie above
+/// the values in the backup's `catalog`, so that none is reused.
 fn continuation(catalog: &Catalog, image: &Image, now_ms: i64) -> Continuation {
     let ends = catalog.topics.iter().flat_map(|topic| &topic.ends).copied();
     let mut planned = Continuation::above(ends, catalog.next_producer_id, catalog.time_ms, now_ms);
@@ -76,8 +80,9 @@ impl Broker {
         Ok(self.begin_with(caller, begin, &Partitions::new()).await?)
     }
 
-    /// Like [`Self::begin_restore`], but also creates the segments for `stored`, which this node
-    /// must then fill.
+    /// Checks that this cluster is empty and restores the metadata, as [`Self::begin_restore`]
+    /// does. Also creates the segments for the backed-up records `stored`, which this node must
+    /// then fill.
     pub(super) async fn begin_with(
         &self,
         caller: &Caller,
@@ -148,7 +153,7 @@ impl Broker {
         for command in commands(catalog, self.core.env.wall_ms()) {
             metadata.propose(command).await?;
         }
-        self.restore_routes(catalog).await?;
+        restore_routes(&self.core, catalog).await?;
         if catalog.has(Store::Delayed) {
             InternalTopic::create(&self.core, mqtt::DELAYED_TOPIC, mqtt::DELAYED_PARTITIONS)
                 .await?;
@@ -159,8 +164,8 @@ impl Broker {
         Ok(Restored { run, warnings })
     }
 
-    /// Creates the topic of `store` with the backup's partition count, because the records of a
-    /// group or a link are located by partition.
+    /// Creates the internal topic that `store` names for a restore, with the backup's partition
+    /// count, because the records of a group or a link are located by partition.
     async fn create_store(&self, catalog: &Catalog, store: Store) -> Result<(), BackupError> {
         if let Some(count) = catalog.stores.get(&store) {
             InternalTopic::create(&self.core, store.topic_name(), *count).await?;
@@ -329,7 +334,8 @@ impl Broker {
         state.ok_or(BackupError::TakenOver)
     }
 
-    /// Restores the next records.
+    /// Restores one batch of a backup's users, offsets, sessions or messages into the internal
+    /// topic. `run` is the id that began the restore.
     ///
     /// # Errors
     /// The run is not the current one, a record is invalid, or its partition is unavailable.

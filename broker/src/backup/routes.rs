@@ -10,7 +10,7 @@ use mainstem_metadata::{
 };
 
 use super::{BackupError, Catalog};
-use crate::Broker;
+use crate::Core;
 
 fn planner(catalog: &Catalog) -> RoutePlanner<'_> {
     RoutePlanner {
@@ -34,24 +34,23 @@ pub(super) fn check_routes(image: &Image, catalog: &Catalog) -> Result<(), Route
     planner(catalog).check_order(image, &topics, false)
 }
 
-impl Broker {
-    pub(super) async fn restore_routes(&self, catalog: &Catalog) -> Result<(), BackupError> {
-        let planner = planner(catalog);
-        let is_new = |topic: &Topic| !catalog.has_topic(topic.id);
-        let order = restore_order(&self.core.image(), planner.routes);
-        for (at, route, step) in order {
-            let image = self.core.image();
-            let change = match planner.action(&image, at, step) {
-                RouteAction::Skip | RouteAction::FilterTaken => continue,
-                RouteAction::Amend(change) => change,
-                RouteAction::Restore => {
-                    check_route_fits(&image, route, loses_topics, is_new)?;
-                    planner.restore(&image, at, topics_digest(&image))
-                }
-            };
-            let command = Command::AlterMqttRoutes { change };
-            self.core.metadata.propose(command).await?;
-        }
-        Ok(())
+/// Restores the backup's MQTT routes, skipping the changes that this cluster already has.
+pub(super) async fn restore_routes(core: &Core, catalog: &Catalog) -> Result<(), BackupError> {
+    let planner = planner(catalog);
+    let is_new = |topic: &Topic| !catalog.has_topic(topic.id);
+    let order = restore_order(&core.image(), planner.routes);
+    for (at, route, step) in order {
+        let image = core.image();
+        let change = match planner.action(&image, at, step) {
+            RouteAction::Skip | RouteAction::FilterTaken => continue,
+            RouteAction::Amend(change) => change,
+            RouteAction::Restore => {
+                check_route_fits(&image, route, loses_topics, is_new)?;
+                planner.restore(&image, at, topics_digest(&image))
+            }
+        };
+        let command = Command::AlterMqttRoutes { change };
+        core.metadata.propose(command).await?;
     }
+    Ok(())
 }

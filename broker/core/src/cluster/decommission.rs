@@ -204,13 +204,14 @@ impl ClusterAdmin {
         Box::pin(async move {
             let image = self.node.image();
             let found = find(&image, node)?;
-            let mqtt_clients = match found.fenced {
-                true => Some(0),
-                false if node == self.node.node_id() => {
-                    Some(self.mqtt_clients.load(Ordering::Relaxed))
-                }
-                false if !found.decommissioning => None,
-                false => rpc::mqtt_clients(self, node).await,
+            let mqtt_clients = if found.fenced {
+                Some(0)
+            } else if node == self.node.node_id() {
+                Some(self.mqtt_clients.load(Ordering::Relaxed))
+            } else if found.decommissioning {
+                rpc::mqtt_clients(self, node).await
+            } else {
+                None
             };
             let holdings = image.holdings(node);
             let others = image.brokers.values();
@@ -223,11 +224,14 @@ impl ClusterAdmin {
             let offline = others.iter().filter(|other| other.fenced);
             Ok(DrainStatus {
                 node: node.0,
-                state: match found.decommissioning {
-                    _ if found.removed => DrainState::Removed,
-                    true if holdings.is_empty() && mqtt_clients == Some(0) => DrainState::Drained,
-                    true => DrainState::Draining,
-                    false => DrainState::Active,
+                state: if found.removed {
+                    DrainState::Removed
+                } else if !found.decommissioning {
+                    DrainState::Active
+                } else if holdings.is_empty() && mqtt_clients == Some(0) {
+                    DrainState::Drained
+                } else {
+                    DrainState::Draining
                 },
                 broker: found.roles.broker,
                 fenced: found.fenced,

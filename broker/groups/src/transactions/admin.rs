@@ -146,10 +146,14 @@ impl Transactions {
             coordinator_epoch,
             bumps_epoch: false,
         };
-        let check = |_, ()| match producer.id.0 < 0 || producer.epoch.0 < 0 {
-            true => Err(ErrorCode::InvalidRequest),
-            false if !self.is_enabled() => Err(ErrorCode::UnsupportedForMessageFormat),
-            false => Ok(()),
+        let check = |_, ()| {
+            if producer.id.0 < 0 || producer.epoch.0 < 0 {
+                Err(ErrorCode::InvalidRequest)
+            } else if self.is_enabled() {
+                Ok(())
+            } else {
+                Err(ErrorCode::UnsupportedForMessageFormat)
+            }
         };
         let partitions: Vec<_> = partitions.iter().map(|id| (*id, ())).collect();
         let codes = self.shared.markers.write(marker, &partitions, check).await;

@@ -25,18 +25,21 @@ use crate::{
 /// The time that a kicked connection has to close before it is fenced.
 const KICK_WAIT: Duration = Duration::from_secs(3);
 
-/// The number of client ids that are read from one shard or partition while its lock is held.
+/// The number of client ids that a session listing reads from one shard or partition while holding
+/// the lock.
 const RUN_MAX: usize = 32;
 
-/// The sessions that a lookup covers.
+/// Selects whether an operator's lookup covers all MQTT sessions of this node, or only the sessions
+/// in memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Scope {
-    /// The sessions that have an entry, which includes every online session.
+    /// Only the sessions that are fully in memory, which includes every online session.
     Unparked,
     All,
 }
 
-/// A session to describe. `entry` is the live entry, or a private copy for a parked session.
+/// An MQTT session as an operator inspects it. `entry` is the live state, or a private copy rebuilt
+/// from the stored records of an offline session.
 pub(crate) struct View {
     pub(crate) entry: Arc<SessionEntry>,
     node: i32,
@@ -148,7 +151,8 @@ impl SessionAdmin {
             let state = self.sessions.rebuild(client_id, parked);
             Some(Arc::new(SessionEntry::new(0, client_id.into(), state)))
         })?;
-        let (is_over, node) = (entry.state.lock().is_over(), self.core.node_id().0);
+        let is_over = entry.state.lock().is_over();
+        let node = self.core.node_id().0;
         (!is_over).then_some(View {
             entry,
             node,

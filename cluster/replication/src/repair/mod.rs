@@ -204,6 +204,16 @@ impl<H: RepairHost> Repair<H> {
         self.inner.requested.lock().insert(id, segment);
     }
 
+    /// Makes the object store a source of rebuilds. Only the first call counts.
+    pub(crate) fn set_tiered_copies(&self, copies: Box<dyn TieredCopies>) {
+        let _ = self.inner.tiered_copies.set(copies);
+    }
+
+    /// See [`RepairInner::awaits_rebuild`].
+    pub(crate) fn awaits_rebuild(&self, id: PartitionId, segment: SegmentId) -> bool {
+        self.inner.awaits_rebuild(id, segment)
+    }
+
     /// Stops all copying, and waits for the tasks.
     pub(crate) async fn close(&self) {
         self.inner.stop.cancel();

@@ -14,7 +14,7 @@ use mainstem_peers::CallError;
 use mainstem_record::{BrokerId, PartitionId, SegmentId};
 
 use super::{
-    Repair, RepairHost, RepairInner,
+    RepairHost, RepairInner,
     ask::AskError,
     copier::{NotCopied, fetch},
     plan::WantedSegment,
@@ -61,18 +61,6 @@ struct Rebuild<'a, H> {
     inner: &'a RepairInner<H>,
     log: Partition,
     wanted: &'a WantedSegment,
-}
-
-impl<H: RepairHost> Repair<H> {
-    /// Makes the object store a source of rebuilds. Only the first call counts.
-    pub(crate) fn set_tiered_copies(&self, copies: Box<dyn TieredCopies>) {
-        let _ = self.inner.tiered_copies.set(copies);
-    }
-
-    /// See [`RepairInner::awaits_rebuild`].
-    pub(crate) fn awaits_rebuild(&self, id: PartitionId, segment: SegmentId) -> bool {
-        self.inner.awaits_rebuild(id, segment)
-    }
 }
 
 impl<H: RepairHost> RepairInner<H> {

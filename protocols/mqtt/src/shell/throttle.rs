@@ -160,10 +160,12 @@ impl Throttle {
             return;
         }
         let pauses = self.pauses.get_or_insert_default();
-        let until = match FEED_RATES.contains(&rate) {
-            true => &mut pauses.feeding_until,
-            false if pauses.is_lifted => return,
-            false => &mut pauses.reading_until,
+        let until = if FEED_RATES.contains(&rate) {
+            &mut pauses.feeding_until
+        } else if pauses.is_lifted {
+            return;
+        } else {
+            &mut pauses.reading_until
         };
         *until = (*until).max(Some(now.saturating_add(wait)));
         pauses.timer = None;

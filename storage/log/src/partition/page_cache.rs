@@ -68,10 +68,12 @@ fn read_batches(
     bound: Offset,
 ) -> Option<Chunk> {
     let (position, first) = seek(segment, located, read.from)?;
-    let wanted = match first.size_bytes() <= read.bytes_max {
-        true => read.bytes_max,
-        false if read.at_least_one_batch => first.size_bytes(),
-        false => return Some(Chunk::empty(read.from)),
+    let wanted = if first.size_bytes() <= read.bytes_max {
+        read.bytes_max
+    } else if read.at_least_one_batch {
+        first.size_bytes()
+    } else {
+        return Some(Chunk::empty(read.from));
     };
     let len = Some(readable(located, position, wanted)).filter(|len| *len <= READ_BYTES_MAX)?;
     let fill = |buffer: &mut [u8]| located.file.read_cached_at(buffer, position);

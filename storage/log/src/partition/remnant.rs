@@ -191,7 +191,8 @@ impl Prefix {
 
     /// Searches the records at or above `from` by timestamp. Blocks.
     fn find(&self, from: Offset, sought: Sought, limit: usize) -> io::Result<TimeFound> {
-        let (mut next, mut best): (Offset, TimeFound) = (from, None);
+        let mut next = from;
+        let mut best: TimeFound = None;
         while next < self.end {
             let chunk = self.read(next, WINDOW_BYTES)?;
             next = chunk.next;

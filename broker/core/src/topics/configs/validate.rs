@@ -66,11 +66,12 @@ fn feature_level(name: &str, value: &str) -> FeatureLevel {
         }
         _ => false,
     };
-    match is_v2 {
-        _ if name == DELETION_PROTECTION_CONFIG => FeatureLevel::V3,
-        _ if name == HISTORY_COMPRESSION_CONFIG => FeatureLevel::V3,
-        true => FeatureLevel::V2,
-        false => FeatureLevel::V1,
+    if name == DELETION_PROTECTION_CONFIG || name == HISTORY_COMPRESSION_CONFIG {
+        FeatureLevel::V3
+    } else if is_v2 {
+        FeatureLevel::V2
+    } else {
+        FeatureLevel::V1
     }
 }
 

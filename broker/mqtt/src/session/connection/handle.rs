@@ -38,11 +38,12 @@ use crate::{
 pub struct Session {
     pub(crate) connections: Arc<Connections>,
     pub(crate) entry: Arc<SessionEntry>,
-    /// The owner epoch of this connection.
+    /// The session's epoch for this connection. Once a later connection has raised the session's
+    /// epoch, calls through this handle are rejected.
     pub(crate) epoch: u32,
     /// The connection's user. `None` for an anonymous client.
     pub(crate) user: Option<Arc<User>>,
-    /// True if the caller has [`Caller::login_rights`].
+    /// True if the client's login came with its own access rules ([`Caller::login_rights`]).
     pub(crate) has_login_rights: bool,
     /// True for MQTT 5, whose clients can be told of a rejection.
     pub(crate) is_v5: bool,
@@ -50,14 +51,18 @@ pub struct Session {
     /// The appends and wills that earlier connections had in flight when this one began. These are
     /// stored before any publish of this connection.
     pub(crate) earlier: Option<Pending>,
-    /// Held shared by each retained publish of this connection until the retained entry is stored.
+    /// A lock that each retained publish of this connection holds shared until the retained entry
+    /// is stored, so that a SUBSCRIBE can wait for those publishes.
     pub(crate) retaining: OnceLock<Arc<RwLock<()>>>,
-    /// The last stall of the node after which this connection is confirmed to own the session.
+    /// The number of the node's last process pause after which this connection has confirmed that
+    /// the node still owns the session.
     pub(crate) confirmed_stall: AtomicU64,
-    /// The timestamp of the last publish. `i64::MAX` before the first publish.
+    /// The time of this connection's last publish, in milliseconds since the Unix epoch. `i64::MAX`
+    /// before the first publish.
     pub(crate) published_at_ms: AtomicI64,
     pub(crate) qos2_queue: OnceLock<mpsc::Sender<QueuedQos2>>,
-    /// The destination of the last topic, which is cached because a device publishes to few topics.
+    /// The Kafka destination of this connection's last publish, which is cached because a device
+    /// publishes to few topics.
     pub(crate) route: Mutex<Option<Box<RouteMemo>>>,
     pub(crate) counters: Arc<ConnectionCounters>,
     is_ended: bool,
@@ -108,7 +113,7 @@ impl Session {
         }
     }
 
-    /// The client identifier.
+    /// Returns the MQTT client id of the session.
     pub fn client_id(&self) -> &str {
         &self.entry.client_id
     }
@@ -148,8 +153,9 @@ impl Session {
         self.publish_inner(publish, std::iter::empty())
     }
 
-    /// Like [`Session::publish`], and also takes the leading `followers` that can be stored in the
-    /// same append. [`PublishTicket::count`] reports the number of publishes taken.
+    /// Handles a PUBLISH as [`Session::publish`] does, and batches it with the publishes that the
+    /// client sent next (`followers`), as long as those fit the same append.
+    /// [`PublishTicket::count`] reports the number of publishes taken.
     ///
     /// # Errors
     /// The errors of `first`. No follower is taken after an error.
@@ -273,7 +279,10 @@ impl Session {
             (is_exact && state.is_persistent(), takes)
         };
         if !takes.is_empty() {
-            return Box::pin(self.take_from_groups(takes, is_exact)).await;
+            let taking =
+                self.connections
+                    .take_from_groups(&self.entry, self.epoch, takes, is_exact);
+            return Box::pin(taking).await;
         }
         if is_exact {
             self.connections

@@ -8,7 +8,6 @@ mod catch_up;
 pub(crate) mod events;
 pub(crate) mod handle;
 mod inbound;
-mod order;
 mod reports;
 mod resume;
 mod route_memo;
@@ -57,6 +56,6 @@ pub(crate) struct Connections {
     pub(crate) wills: Arc<Wills>,
     pub(crate) events: Arc<ConnectionEvents>,
     pub(crate) lifecycle: Arc<SessionLifecycle>,
-    /// The turns of connections that resume a session.
+    /// The permits that limit how many connections begin to resume a persistent session at once.
     pub(crate) resumes: tokio::sync::Semaphore,
 }

@@ -1,7 +1,14 @@
-//! The old connection's side of a takeover or a kick.
+//! A connection's side of a takeover or a kick. The old connection is asked to finish and to hand
+//! the session over. The new connection holds its publishes back while they could overtake earlier
+//! publishes or a will (I-MQTT-5).
+
+use std::sync::atomic::Ordering;
+
+use mainstem_broker_mqtt_base::PublishError;
+use mainstem_record::PartitionId;
 
 use super::handle::Session;
-use crate::session::state::{SessionState, connection::Handover};
+use crate::session::state::{SessionState, connection::Handover, order::Pending};
 
 // === impl Session ===
 
@@ -16,7 +23,8 @@ impl Session {
         self.entry.until(is_asked).await;
     }
 
-    /// Lets the new connection have the session.
+    /// Signals that this superseded connection has processed its received packets, so that the new
+    /// connection may take over the session.
     pub fn hand_over(&self) {
         let mut state = self.entry.state.lock();
         if state.epoch == self.epoch {
@@ -29,5 +37,37 @@ impl Session {
     pub fn is_kicked(&self) -> bool {
         let state = self.entry.state.lock();
         state.epoch == self.epoch && state.is_kicked()
+    }
+
+    /// Waits until a publish to `topic` in `partition` may follow the appends and wills of earlier
+    /// connections.
+    pub(crate) async fn follow(&self, earlier: &Pending, topic: &str, partition: PartitionId) {
+        if earlier.done.is_cancelled() {
+            return;
+        }
+        let core = &self.connections.core;
+        let left = earlier.overdue_at.saturating_sub(core.env.now());
+        if !left.is_zero() && core.env.timeout(left, earlier.wait()).await.is_ok() {
+            return;
+        }
+        let due_wills = self.entry.state.lock().order.due_wills.clone();
+        let is_behind_a_will = due_wills.iter().any(|due| {
+            let publisher = &self.connections.publisher;
+            due.will.topic == topic
+                || publisher.known_partition(&core.image(), &due.will.topic) == Some(partition)
+        });
+        if is_behind_a_will {
+            earlier.wait().await;
+        }
+    }
+
+    /// Fails if the session went to another node while this node was paused.
+    pub(crate) async fn confirm_after_stall(&self) -> Result<(), PublishError> {
+        let stall = self.connections.sessions.last_stall();
+        if self.confirmed_stall.load(Ordering::Relaxed) != stall {
+            Box::pin(self.connections.claims.confirm_claim(&self.entry)).await?;
+            self.confirmed_stall.store(stall, Ordering::Relaxed);
+        }
+        Ok(())
     }
 }

@@ -4,46 +4,47 @@ use std::sync::Arc;
 
 use mainstem_broker_mqtt_base::PublishError;
 
-use super::{Connections, handle::Session};
+use super::Connections;
 use crate::{
     session::{records::Take, state::SessionEntry},
     share::member::Member,
 };
 
-// === impl Session ===
+// === impl Connections ===
 
-impl Session {
-    /// Asks the share groups to give the messages of `takes` to this session alone. Returns the
-    /// packet ids of the messages that a group has taken back, which are no longer in flight.
+impl Connections {
+    /// Asks the share groups to give the QoS 2 messages of `takes` to this session alone, for the
+    /// connection with `epoch`. Returns the packet ids of the messages that a group has taken back,
+    /// which are no longer in flight.
     pub(crate) async fn take_from_groups(
         &self,
+        entry: &Arc<SessionEntry>,
+        epoch: u32,
         takes: Vec<(Arc<Member>, Arc<Take>)>,
         is_persistent: bool,
     ) -> Result<Vec<u16>, PublishError> {
-        let connections = &self.connections;
-        let entry = &self.entry;
         let mut withdrawn = Vec::new();
         for (member, take) in takes {
             // This write also stores the answer to the previous take, whose token this take may
             // replace.
             if is_persistent {
-                connections.writer.write_outbound(entry, self.epoch).await?;
+                self.writer.write_outbound(entry, epoch).await?;
             }
             let records = match &mut *entry.state.lock() {
                 // The connection was detached during the write, and other members get the messages.
-                state if state.epoch != self.epoch || !state.online => {
+                state if state.epoch != epoch || !state.online => {
                     return Err(PublishError::Fenced);
                 }
                 state => state.inbox.commit_to(&take),
             };
-            let members = &connections.members;
+            let members = &self.members;
             let taking = members.take(&take, &entry.client_id, &member, records);
             let unavailable =
                 || PublishError::Transient("the share group has no coordinator".into());
             let is_taken = taking.await.ok_or_else(unavailable)?;
             let mut state = entry.state.lock();
             // The next connection asks for the outcome itself.
-            if state.epoch != self.epoch || !state.online {
+            if state.epoch != epoch || !state.online {
                 return Err(PublishError::Fenced);
             }
             let packet_ids = state.inbox.end_take(&take);
@@ -51,20 +52,17 @@ impl Session {
                 for packet_id in &packet_ids {
                     state.inbox.drop_flight(*packet_id);
                 }
-                connections.metrics.inflight.sub(packet_ids.len() as i64);
+                self.metrics.inflight.sub(packet_ids.len() as i64);
                 withdrawn.extend(packet_ids);
             }
         }
-        connections.sessions.mark_dirty(entry);
+        self.sessions.mark_dirty(entry);
         Ok(withdrawn)
     }
-}
 
-// === impl Connections ===
-
-impl Connections {
-    /// Gets the answers to the takes that an earlier connection left open. Returns `None` if a
-    /// group has no coordinator.
+    /// Asks the share groups whether the QoS 2 messages that an earlier connection had requested
+    /// were given to this session, and settles those messages in flight. Returns `None` if a group
+    /// has no coordinator.
     pub(crate) async fn resolve_takes(self: &Arc<Self>, entry: &SessionEntry) -> Option<()> {
         loop {
             let Some(take) = entry

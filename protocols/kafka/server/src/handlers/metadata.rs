@@ -261,10 +261,14 @@ pub(super) fn partition_facts(
     let in_sync = partition.active().into_iter();
     let in_sync = in_sync.flat_map(|segment| image.current(&segment.isr));
     Some(PartitionFacts {
-        leader: leader.and_then(|id| match has_listener(&id) {
-            true => Ok(id),
-            false if call.version < LISTENER_NOT_FOUND_FROM => Err(ErrorCode::LeaderNotAvailable),
-            false => Err(ErrorCode::ListenerNotFound),
+        leader: leader.and_then(|id| {
+            if has_listener(&id) {
+                Ok(id)
+            } else if call.version < LISTENER_NOT_FOUND_FROM {
+                Err(ErrorCode::LeaderNotAvailable)
+            } else {
+                Err(ErrorCode::ListenerNotFound)
+            }
         }),
         epoch: partition.epoch(),
         replicas,

@@ -173,7 +173,8 @@ impl Dictionary {
     /// batches. Returns `None` if the dictionary is malformed.
     pub(crate) fn list(&self, mut visit: impl FnMut(Option<&[u8]>, &[u32])) -> Option<()> {
         let mut fields = self.body()?;
-        let (_, count) = (fields.u32()?, fields.u32()?);
+        let _batch_count = fields.u32()?;
+        let count = fields.u32()?;
         let mut positions = Vec::new();
         read_postings(&mut fields, &mut positions)?;
         visit(None, &positions);
