@@ -8,16 +8,18 @@ import { asError, useRead } from "./api/hooks";
 import { node } from "./lib/commands";
 import { link, place, type Place } from "./lib/router";
 import { persisted, useStore } from "./lib/store";
+import { BackupsPage } from "./pages/cluster/backups";
 import { BrokerConfigs } from "./pages/cluster/configs";
-import { Links } from "./pages/cluster/links";
 import { Quotas } from "./pages/cluster/quotas";
+import { Devices } from "./pages/devices/list";
+import { DevicePage } from "./pages/devices/page";
 import { GroupPage } from "./pages/groups/group";
 import { Groups } from "./pages/groups/list";
+import { Links } from "./pages/links/list";
+import { LinkPage } from "./pages/links/page";
 import { Messages } from "./pages/messages/page";
-import { Clients, Sessions } from "./pages/mqtt/clients";
 import { RetainedPage } from "./pages/mqtt/retained";
 import { Routes } from "./pages/mqtt/routes";
-import { SessionPage } from "./pages/mqtt/session";
 import { Traces } from "./pages/mqtt/traces";
 import { Overview } from "./pages/overview/page";
 import { useSampling } from "./pages/overview/traffic";
@@ -52,6 +54,7 @@ const SECTIONS: [string, Entry[]][] = [
     "",
     [
       ["/", "Overview", "overview", Overview],
+      ["/devices", "Devices", "devices", Devices, DevicePage],
       ["/messages", "Messages", "messages", Messages],
     ],
   ],
@@ -65,8 +68,6 @@ const SECTIONS: [string, Entry[]][] = [
   [
     "MQTT",
     [
-      ["/clients", "Clients", "clients", Clients],
-      ["/sessions", "Sessions", "sessions", Sessions, SessionPage],
       ["/retained", "Retained", "retained", RetainedPage],
       ["/routes", "Routes", "routes", Routes],
       ["/traces", "Traces", "traces", Traces],
@@ -76,8 +77,9 @@ const SECTIONS: [string, Entry[]][] = [
   [
     "Cluster",
     [
+      ["/links", "Links", "links", Links, LinkPage],
+      ["/backups", "Backups", "backups", BackupsPage],
       ["/configs", "Broker configs", "configs", BrokerConfigs],
-      ["/links", "Links", "links", Links],
       ["/quotas", "Quotas", "quotas", Quotas],
     ],
   ],

@@ -67,9 +67,9 @@ def test_lists_with_many_sessions(broker: Broker, visit: Any) -> None:
         report(f"{path} {parameters}", partial(api.get, path, **parameters))
     console = visit(broker)
 
-    def open_sessions() -> None:
+    def open_devices() -> None:
         console.page.goto("about:blank")
-        console.open("/sessions")
-        expect(console.rows("Sessions")).to_have_count(50)
+        console.open("/devices")
+        expect(console.rows("Devices")).to_have_count(50)
 
-    report("the console's Sessions page, from a blank tab", open_sessions)
+    report("the console's Devices page, from a blank tab", open_devices)

@@ -52,10 +52,15 @@ def test_the_overview_charts_connections_and_throughput(console, devices):
     console.open("/")
     expect(console.fact("Health")).to_have_text("Healthy")
     expect(cell(console.rows("Nodes"), "State")).to_have_text("Up")
+    expect(console.main.get_by_role("button", name="Drain")).to_have_count(0)
+    expect(console.main).to_contain_text("Nothing needs attention")
     expect(console.fact("MQTT", console.region("Connections"))).to_have_text("1")
     rate = console.fact("MQTT in", console.region("Records per second"))
     until(lambda: device.publish("load/a", b"x") == 0 and rate.inner_text() not in ("–", "0"), "a rate", 30)
     expect(console.main.locator("canvas")).to_have_count(3)
+    console.drag(console.region("Connections"), 0.5, 0.99)
+    console.press("Reset zoom")
+    expect(console.main.get_by_role("radiogroup", name="Time span")).to_be_visible()
 
 
 @pytest.mark.parametrize("by", ["filter", "topic"])
@@ -203,22 +208,21 @@ def test_a_client_is_found_kicked_and_its_session_deleted(console, devices):
     devices("other").start()
     pump = devices("pump-7").start(clean=False, expiry=3600)
     pump.subscribe("plant/+/set", qos=1)
-    console.open("/clients")
+    console.open("/devices")
     console.main.get_by_label("Client id starts with").fill("pump")
     console.page.wait_for_url("**prefix=pump")
-    expect(cell(console.rows("Clients"), "Client id")).to_have_text(["pump-7"])
+    expect(cell(console.rows("Devices"), "Client id")).to_have_text(["pump-7"])
+    console.rows("Devices").get_by_role("link", name="pump-7").click()
     console.press("Kick")
     console.submit("Kick")
     assert pump.wait_closed() == 0x98
 
-    console.open("/sessions", prefix="pump")
-    console.rows("Sessions").get_by_role("link", name="pump-7").click()
     expect(console.fact("State")).to_have_text("Offline")
     expect(cell(console.rows("Subscriptions"), "Filter")).to_have_text("plant/+/set")
     console.expected.add("404")
     console.press("Delete")
     console.submit("Delete")
-    expect(console.main.get_by_role("heading", level=1)).to_have_text("Sessions")
+    expect(console.main.get_by_role("heading", level=1)).to_have_text("Devices")
     assert not devices("pump-7").start(clean=False).session_present
 
 
@@ -227,8 +231,9 @@ def test_the_retained_tree_opens_level_by_level_and_is_searched(console, broker,
     for room in ("attic", "cellar"):
         device.publish(f"home/{room}/temp", room.encode(), retain=True)
     console.open("/retained")
-    console.press("home/")
-    console.press("cellar/")
+    console.press("home/ 2 messages")
+    console.press("cellar/ 1 message")
+    expect(console.main.locator(".leaf .last")).to_have_text("cellar")
     console.main.get_by_role("button", name="temp").click()
     expect(console.region("Payload").locator("pre")).to_have_text("cellar")
     console.press("Delete")
@@ -236,7 +241,7 @@ def test_the_retained_tree_opens_level_by_level_and_is_searched(console, broker,
     console.submit("Delete")
     expect(console.dialog).to_have_count(0)
     console.main.get_by_label("Topic or filter").fill("home/+/temp")
-    expect(console.main.locator(".leaf .text")).to_have_text(["home/attic/temp"])
+    expect(console.main.locator(".leaf .text")).to_have_text(["home/attic/temp", "attic"])
 
 
 def test_a_route_is_added_tested_and_removed(console):

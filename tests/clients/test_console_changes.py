@@ -3,9 +3,6 @@
 With BROKER_SCREENSHOTS=DIRECTORY, each page is saved there in light and dark.
 """
 
-import os
-from pathlib import Path
-
 import pytest
 from playwright.sync_api import expect
 
@@ -24,15 +21,6 @@ FIVE = [{"value": {"text": str(number)}} for number in range(5)]
 @pytest.fixture
 def console(visit, broker):
     return visit(broker)
-
-
-def look(console, name):
-    """The page must fit its window."""
-    assert console.overflow() == 0, name
-    if directory := os.environ.get("BROKER_SCREENSHOTS"):
-        for scheme in ("dark", "light"):
-            console.page.emulate_media(color_scheme=scheme)
-            console.page.screenshot(path=Path(directory) / f"{name}-{scheme}.png")
 
 
 def finish(console, button, fields=None):
@@ -57,13 +45,13 @@ def test_a_retention_is_changed_after_a_warning(console, broker):
     expect(console.dialog.get_by_role("alert")).to_contain_text("duration")
     console.submit("Save", {"Value": "2d"})
     expect(console.dialog).to_contain_text("deletes records that are older than 2d")
-    look(console, "edit-config")
+    console.look("edit-config")
     assert retention() == "604800000"
     finish(console, "Save anyway")
     expect(cell(row, "Value")).to_have_text("2d")
     expect(console.fact("Retention time")).to_have_text("2d")
     assert retention() == "172800000"
-    look(console, "topic-configs")
+    console.look("topic-configs")
 
     console.press("Edit", row)
     console.dialog.get_by_label("Inherit the value instead").check()
@@ -78,7 +66,7 @@ def test_a_topic_is_trimmed_grown_reassigned_and_protected(console, broker):
     console.press("Delete records")
     console.submit("Preview", {"Which records": "offset", "Offset": "3"})
     expect(console.dialog).to_contain_text("This deletes 3 records.")
-    look(console, "delete-records")
+    console.look("delete-records")
     assert len(api.records(topic="orders")) == 5
     finish(console, "Delete")
     assert values(api.records(topic="orders")) == [b"3", b"4"]
@@ -89,7 +77,7 @@ def test_a_topic_is_trimmed_grown_reassigned_and_protected(console, broker):
     console.press("Reassign")
     console.submit("Preview", {"Change": "replicas", "Node ids": "1"})
     expect(cell(console.rows("New replicas"), "To nodes")).to_have_text(["1", "1"])
-    look(console, "reassign")
+    console.look("reassign")
     finish(console, "Reassign")
 
     console.press("Protect")
@@ -97,7 +85,7 @@ def test_a_topic_is_trimmed_grown_reassigned_and_protected(console, broker):
     expect(console.main.get_by_role("button", name="Unprotect")).to_be_visible()
     expect(console.main.get_by_role("button", name="Delete", exact=True)).to_have_count(0)
     assert api.post_status("/topics/delete", name="orders") == 400
-    look(console, "topic")
+    console.look("topic")
 
 
 def test_a_group_loses_offsets_and_is_deleted(console, broker):
@@ -114,7 +102,7 @@ def test_a_group_loses_offsets_and_is_deleted(console, broker):
     console.expected.add("404")
     console.press("Delete")
     expect(console.dialog).to_contain_text("with all its committed offsets")
-    look(console, "delete-group")
+    console.look("delete-group")
     assert committed(broker, "billing", "invoices", 1) == [3]
     finish(console, "Delete")
     expect(console.main.get_by_role("heading", level=1)).to_have_text("Consumer groups")
@@ -131,7 +119,7 @@ def test_a_share_group_shows_its_lag_and_loses_its_offsets(console, broker):
     expect(cell(console.rows("Offsets"), "Lag")).to_have_text("2")
     expect(console.main).to_contain_text("share.delivery.count.limit")
     expect(console.main).not_to_contain_text("consumer.session.timeout.ms")
-    look(console, "share-group")
+    console.look("share-group")
     console.press("Delete offsets")
     console.submit("Preview", {"Topic": "jobs"})
     finish(console, "Delete")
@@ -144,14 +132,14 @@ def test_a_broker_config_and_a_quota_are_set(console, broker):
     finish(console, "Save", {"Value": "2d"})
     expect(cell(console.rows("Configs"), "Source")).to_have_text("cluster")
     assert Wire(broker.bootstrap).describe(BROKER, "1")["log.roll.ms"].value == "172800000"
-    look(console, "broker-configs")
+    console.look("broker-configs")
 
     console.open("/quotas")
     console.press("Set quota")
     finish(console, "Set", {"Applies to": "client-id", "Client id": "noisy", "Limit": "2.5"})
     expect(cell(console.rows("Quotas"), "Limit")).to_have_text("2.5")
     assert Api(broker).get("/quotas") == [{"entity": {"client-id": "noisy"}, "quotas": {"mqtt_message_rate": 2.5}}]
-    look(console, "quotas")
+    console.look("quotas")
     console.press("Remove")
     finish(console, "Remove")
     assert Api(broker).get("/quotas") == []
@@ -164,7 +152,7 @@ def test_a_trace_shows_a_devices_packets_as_text(visit, broker, devices):
     finish(console, "Start", {"Client id": "pump-1", "Seconds": "600"})
     devices("pump-1").start().publish("pumps/1", b"<b>on</b>")
     expect(console.row("Packets", "received PUBLISH")).to_contain_text("pumps/1 <b>on</b>")
-    look(console, "trace")
+    console.look("trace")
     console.expected.add("404")
     console.press("Stop")
     expect(console.main.get_by_text("Ended", exact=True)).to_be_visible()
@@ -182,7 +170,7 @@ def test_a_user_gets_roles_a_password_and_a_ban(visit, secured):
     console.press("Roles", console.row("Users", "ann"))
     finish(console, "Save", {"Roles": "staff, night"})
     until(lambda: status(old) == 200, "the role")
-    look(console, "users")
+    console.look("users")
     console.press("Password", console.row("Users", "ann"))
     console.submit("Change")
     new = console.dialog.locator("code").inner_text()
@@ -195,7 +183,7 @@ def test_a_user_gets_roles_a_password_and_a_ban(visit, secured):
     finish(console, "Ban", {"Kind": "user", "Name or address": "ann"})
     expect(console.rows("Bans")).to_have_count(1)
     until(lambda: status(new) == 403, "the ban")
-    look(console, "bans")
+    console.look("bans")
     console.press("Lift")
     finish(console, "Lift")
     until(lambda: status(new) == 200, "the end of the ban")
@@ -211,7 +199,7 @@ def test_a_node_is_drained_and_put_back(visit, make_cluster, end_cluster):
     console.press("Drain", console.row("Nodes", "Node 4"))
     finish(console, "Drain")
     expect(console.main).to_contain_text("Node 4 is drained", timeout=180_000)
-    look(console, "drain")
+    console.look("drain")
     console.press("Stop drain")
     finish(console, "Stop drain")
     assert api.get("/cluster/drain/status", node=4)["state"] == "active"

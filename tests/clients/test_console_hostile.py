@@ -57,12 +57,12 @@ def hostile(broker):
 def test_every_page_shows_hostile_text_as_text_and_fits_the_window(visit, hostile, devices, size):
     devices(NAME[:200]).start().subscribe(f"evil/{NAME}")
     console = visit(hostile, size)
-    naming = ("/messages", "/groups", "/clients", "/sessions", "/routes")
+    naming = ("/messages", "/groups", "/devices", "/routes")
     places = [(path, {}, SHOWN if path in naming else title) for path, title in PAGES.items()]
     places += [("/topics/show", {"name": LONG_TOPIC, "tab": tab}, LONG_TOPIC) for tab in ("", "segments", "configs")]
     places += [
         ("/groups/show", {"id": NAME[:200]}, SHOWN),
-        ("/sessions/show", {"id": NAME[:200]}, SHOWN),
+        ("/devices/show", {"id": NAME[:200]}, SHOWN),
         ("/routes", {"test": f"evil/{NAME}"}, SHOWN),
         ("/retained", {"search": "evil", "topic": f"evil/{NAME}"}, SHOWN),
         ("/nowhere", {}, "No such page"),

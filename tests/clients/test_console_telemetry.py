@@ -3,15 +3,18 @@
 import csv
 import io
 import json
+import math
 import re
 from pathlib import Path
+from urllib.parse import parse_qs
 
 import pytest
+from confluent_kafka import Producer
 from playwright.sync_api import expect
 
 from harness.api import Api, to_binary
 from harness.browser import NARROW, WIDE, cell
-from harness.readings import PEAK, store_readings
+from harness.readings import PEAK, START_MS, store_readings
 
 SETTINGS = {"num.partitions": "1"}
 MILLION = pytest.param(1_000_000, marks=[pytest.mark.long, pytest.mark.timeout(900)])
@@ -79,6 +82,37 @@ def test_a_temperature_is_plotted_from_history_and_live_until_stopped(console, b
     console.press("Continue")
     expect(cell(line, "Min")).to_have_text("-4")
     expect(cell(line, "Readings")).to_have_text("5")
+
+
+def test_a_plot_zooms_to_finer_steps_that_include_late_readings(console, broker):
+    store_readings(broker, "zoomed", 2_000, 1_900)
+    producer = Producer({"bootstrap.servers": broker.bootstrap})
+    producer.produce("zoomed", '{"celsius":-7}', "dev-0", timestamp=START_MS + 600_000)
+    assert producer.flush(60) == 0
+    console.open("/messages", view="plot", filter="zoomed/#", field="celsius")
+    line = console.rows("Lines")
+    expect(cell(line, "Readings")).to_have_text("2,001")
+    expect(console.main).to_contain_text("the mean of each 4.1 s")
+    console.drag(console.main, 0.25, 0.35)
+    expect(console.main.locator(".state")).to_have_text("Done")
+    console.page.mouse.move(0, 0)
+    zoom = parse_qs(console.page.url.partition("?")[2])
+    since, until = (int(zoom[name][0]) for name in ("since", "until"))
+    # The plot is widened to whole steps of 512 ms.
+    drawn = range(since // 512 * 512, math.ceil(until / 512) * 512)
+    readings = sum(START_MS + second * 1_000 in drawn for second in range(2_000))
+    assert 190 < readings < 210
+    for column, text in {"Min": "-7", "Max": "26", "Readings": str(readings + 1)}.items():
+        expect(cell(line, column)).to_have_text(text)
+    console.main.get_by_role("link", name="Reset zoom").click()
+    expect(cell(line, "Max")).to_have_text(str(PEAK))
+
+
+@pytest.mark.parametrize("query", [{}, {"from": "newest"}, {"view": "plot"}], ids=["live", "search", "plot"])
+def test_a_misspelt_field_is_named(console, broker, query):
+    publish(broker, "spelling/a", b'{"celsius":35}')
+    console.open("/messages", filter="spelling/#", where="celsius<30 or celcius>30", **query)
+    expect(console.main.locator(".notice.warn")).to_have_text("No record that was read has the field celcius.")
 
 
 def test_the_tree_has_counts_and_last_values_and_follows(console, broker):

@@ -25,6 +25,8 @@ export class ApiError extends Error {
   }
 }
 
+export const isDenial = (error?: Error) => error instanceof ApiError && error.status === 403;
+
 interface Options {
   body?: unknown;
   signal?: AbortSignal;

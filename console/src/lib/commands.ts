@@ -1,4 +1,4 @@
-// The commands that empty pages suggest. Callers pass only words that need no quoting.
+// The commands that empty pages suggest. Callers quote each word that somebody else chose.
 
 import { session } from "../api/client";
 import type { Status } from "../api/types";
@@ -19,6 +19,8 @@ export function legend(command: string): string | null {
   const used = PLACEHOLDERS.filter(([pattern]) => pattern.test(command));
   return used.length ? `Replace ${used.map(([, meaning]) => meaning).join(", and ")}.` : null;
 }
+
+export const quoted = (word: string) => (/^[\w./:-]+$/.test(word) ? word : `'${word.replaceAll("'", `'\\''`)}'`);
 
 export function mainstem(words: string): string {
   const login = session.value ? " --config NODE_CONFIG" : "";

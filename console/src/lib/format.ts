@@ -6,6 +6,8 @@ const short = new Intl.NumberFormat("en", { notation: "compact", maximumSignific
 export const count = (value: number | null) => (value === null ? NONE : whole.format(value));
 export const compact = (value: number) => short.format(Math.round(value * 10) / 10);
 export const plural = (value: number, noun: string) => `${count(value)} ${noun}${value === 1 ? "" : "s"}`;
+/** A count that is not complete is a lower bound, and ends with a plus. */
+export const atLeast = (value: number, isComplete: boolean) => (isComplete ? count(value) : `${count(value)}+`);
 export const yesNo = (value: boolean) => (value ? "Yes" : "No");
 
 export function size(bytes: number | null): string {
@@ -25,6 +27,9 @@ export function duration(seconds: number): string {
   const [length, name] = units.find(([length]) => seconds >= length) ?? [1, "s"];
   return `${Number((seconds / length).toFixed(1))} ${name}`;
 }
+
+/** By the browser's clock, which may be behind that of the node. */
+export const ago = (ms: number) => `${duration(Math.max(0, Math.round((Date.now() - ms) / 1_000)))} ago`;
 
 /** `2026-01-31 14:05:09.123` in the browser's zone. A producer may set any number as a timestamp. */
 export function instant(ms: number | null): string {

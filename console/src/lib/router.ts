@@ -21,9 +21,18 @@ export function link(path: string, query: Query = {}): string {
   return text ? `#${path}?${text}` : `#${path}`;
 }
 
+/** The places that former addresses lead to. */
+const MOVED = new Map<string, Place>([
+  ["/clients", { path: "/devices", query: { state: "online" } }],
+  ["/sessions", { path: "/devices", query: {} }],
+  ["/sessions/show", { path: "/devices/show", query: {} }],
+]);
+
 function current(): Place {
   const [path = "", ...rest] = location.hash.slice(1).split("?");
-  return { path: path || "/", query: Object.fromEntries(new URLSearchParams(rest.join("?"))) };
+  const query = Object.fromEntries(new URLSearchParams(rest.join("?")));
+  const moved = MOVED.get(path);
+  return moved ? { path: moved.path, query: { ...moved.query, ...query } } : { path: path || "/", query };
 }
 
 export const place = new Store(current());

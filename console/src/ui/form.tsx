@@ -29,16 +29,20 @@ export class Fields {
     return this.data.has(name);
   }
 
-  /** Lines of `name=value`. */
-  pairs(name: string): [string, string][] {
+  /** The lines that are not blank. */
+  lines(name: string): string[] {
     return this.text(name)
       .split("\n")
-      .filter((line) => line.trim())
-      .map((line) => {
-        const at = line.indexOf("=");
-        if (at < 0) throw new Error(`Expected name=value, found: ${line}`);
-        return [line.slice(0, at).trim(), line.slice(at + 1)];
-      });
+      .filter((line) => line.trim());
+  }
+
+  /** Lines of `name=value`. */
+  pairs(name: string): [string, string][] {
+    return this.lines(name).map((line) => {
+      const at = line.indexOf("=");
+      if (at < 0) throw new Error(`Expected name=value, found: ${line}`);
+      return [line.slice(0, at).trim(), line.slice(at + 1)];
+    });
   }
 }
 

@@ -69,12 +69,20 @@ function Pairs({ kind, of }: { kind: string; of: (Pair | false | null)[] }) {
 export const Facts = ({ of }: { of: (Pair | false | null)[] }) => <Pairs kind="facts" of={of} />;
 export const Figures = ({ of }: { of: (Pair | false | null)[] }) => <Pairs kind="figures" of={of} />;
 
-export function Tabs({ current, names, href }: { current: string; names: string[]; href: (name: string) => string }) {
+interface TabsProps<Name> {
+  current: Name;
+  names: Name[];
+  href: (name: Name) => string;
+  /** Without it, a tab shows its name. */
+  label?: (name: Name) => ComponentChildren;
+}
+
+export function Tabs<Name extends string>({ current, names, href, label }: TabsProps<Name>) {
   return (
     <nav class="tabs" aria-label="Sections">
       {names.map((name) => (
         <a key={name} href={href(name)} aria-current={name === current && "page"}>
-          {name}
+          {label?.(name) ?? name}
         </a>
       ))}
     </nav>

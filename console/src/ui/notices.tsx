@@ -1,7 +1,7 @@
 import type { ComponentChildren } from "preact";
 import { useEffect, useRef } from "preact/hooks";
 
-import { ApiError, session } from "../api/client";
+import { isDenial, session } from "../api/client";
 import type { Unreachable } from "../api/types";
 import { legend } from "../lib/commands";
 import { link } from "../lib/router";
@@ -26,7 +26,7 @@ export function Notice({ tone, children }: { tone: Tone; children: ComponentChil
 
 export function Failure({ error, isStale = false }: { error?: Error; isStale?: boolean }) {
   if (!error) return null;
-  const isDenied = error instanceof ApiError && error.status === 403;
+  const isDenied = isDenial(error);
   const hasLink = isDenied && !!session.value;
   return (
     <Notice tone="bad">

@@ -17,10 +17,19 @@ interface TableProps<T> {
   columns: Column<T>[];
   /** Keeps a row's elements, and so the focus, while the list is refreshed. */
   id: (item: T) => string | number;
+  /** The names of the columns that a narrow window omits. */
+  minor?: string[];
 }
 
 /** In a narrow window each row becomes a block, and `data-label` names its cells. */
-export function Table<T>({ label, columns, id, items, sorting }: TableProps<T> & { items: T[]; sorting?: Sorting }) {
+export function Table<T>({
+  label,
+  columns,
+  id,
+  minor,
+  items,
+  sorting,
+}: TableProps<T> & { items: T[]; sorting?: Sorting }) {
   return (
     <table aria-label={label}>
       <thead>
@@ -42,7 +51,7 @@ export function Table<T>({ label, columns, id, items, sorting }: TableProps<T> &
         {items.map((item) => (
           <tr key={id(item)}>
             {columns.map(([name, cell, kind]) => (
-              <td key={name} class={kind} data-label={name}>
+              <td key={name} class={kind} data-label={name} data-minor={minor?.includes(name) || undefined}>
                 <div>{cell(item)}</div>
               </td>
             ))}
@@ -97,26 +106,37 @@ export function Pages<T>({ of: paged, empty, children }: PagesProps<T>) {
   );
 }
 
-export function Listing<T>({ of, empty, ...table }: TableProps<T> & { of: Paged<T>; empty: ComponentChildren }) {
+interface ListingProps<T> extends TableProps<T> {
+  of: Paged<T>;
+  empty: ComponentChildren;
+  /** The controls that search at the node. They share one row with the filter. */
+  tools?: ComponentChildren;
+}
+
+export function Listing<T>({ of, empty, tools, ...table }: ListingProps<T>) {
   const [order, onOrder] = useState<Order>();
   const [filter, setFilter] = useState("");
   const { paged, isPartial } = useArranged(of, table.columns, order, filter);
   const hasFilter = filter !== "" || isPartial || of.number > 1 || (of.data?.items.length ?? 0) > GLANCE_ROWS;
   return (
     <>
-      {hasFilter && (
-        <div class="row-filter">
-          <input
-            type="search"
-            aria-label="Filter rows"
-            placeholder="Filter rows by any column"
-            value={filter}
-            onInput={(event) => setFilter(event.currentTarget.value)}
-          />
+      {(tools ?? hasFilter) && (
+        <div class="card-head filters">
+          {tools}
+          {hasFilter && (
+            <input
+              class="row-filter"
+              type="search"
+              aria-label="Filter rows"
+              placeholder="Filter rows by any column"
+              value={filter}
+              onInput={(event) => setFilter(event.currentTarget.value)}
+            />
+          )}
           {isPartial && (
-            <span class="faint" role="status">
+            <small role="status">
               Sorting and filtering cover only the start of this list, up to {count(ARRANGED_MAX)} rows.
-            </span>
+            </small>
           )}
         </div>
       )}

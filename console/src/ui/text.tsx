@@ -25,7 +25,7 @@ export function escaped(text: string, isBlock = false): ComponentChildren[] {
 }
 
 export function Text({ of, max = 120 }: { of: string | null; max?: number }) {
-  if (of === null) return <span class="faint">{NONE}</span>;
+  if (of === null) return <span class="faint none">{NONE}</span>;
   if (of === "") return <span class="faint">(empty)</span>;
   const isCut = of.length > max;
   const shown = isCut ? of.slice(0, max).replace(/[\ud800-\udbff]$/, "") : of;

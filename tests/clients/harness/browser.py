@@ -1,9 +1,11 @@
 """Headless Chromium on the web console."""
 
+import os
 import re
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
@@ -23,8 +25,7 @@ PAGES = {
     "/messages": "Messages",
     "/topics": "Topics",
     "/groups": "Consumer groups",
-    "/clients": "Clients",
-    "/sessions": "Sessions",
+    "/devices": "Devices",
     "/retained": "Retained",
     "/routes": "Routes",
     "/users": "Users",
@@ -34,6 +35,7 @@ PAGES = {
     "/bans": "Bans",
     "/configs": "Broker configs",
     "/links": "Links",
+    "/backups": "Backups",
     "/quotas": "Quotas",
 }
 
@@ -106,6 +108,22 @@ class Console:
     def region(self, name: str) -> Locator:
         return self.page.get_by_role("region", name=name, exact=True)
 
+    def tile(self, name: str) -> Locator:
+        """A figure of the overview that leads to its page."""
+        return self.region("Fleet").get_by_role("link", name=re.compile(f"^{name} "))
+
+    def drag(self, plot: Locator, start: float, end: float) -> None:
+        """Drags across a plot, between two shares of its width."""
+        area = plot.locator(".u-over")
+        area.scroll_into_view_if_needed()
+        box = area.bounding_box()
+        assert box
+        middle = box["y"] + box["height"] / 2
+        self.page.mouse.move(box["x"] + box["width"] * start, middle)
+        self.page.mouse.down()
+        self.page.mouse.move(box["x"] + box["width"] * end, middle)
+        self.page.mouse.up()
+
     def fact(self, name: str, scope: Locator | None = None) -> Locator:
         """The value beside a name."""
         term = (scope or self.main).locator("dt").filter(has_text=re.compile(f"^{re.escape(name)}$"))
@@ -115,6 +133,14 @@ class Console:
         """How many pixels the page, a card or a dialog can scroll sideways."""
         widths = "all => Math.max(...all.map(one => one.scrollWidth - one.clientWidth))"
         return int(self.page.locator("html, dialog, .card").evaluate_all(widths))
+
+    def look(self, name: str) -> None:
+        """Checks that the page fits its window, and saves it in light and dark if BROKER_SCREENSHOTS is set."""
+        assert self.overflow() == 0, name
+        if directory := os.environ.get("BROKER_SCREENSHOTS"):
+            for scheme in ("dark", "light"):
+                self.page.emulate_media(color_scheme=scheme)
+                self.page.screenshot(path=Path(directory) / f"{name}-{scheme}.png")
 
 
 def cell(row: Locator, column: str) -> Locator:

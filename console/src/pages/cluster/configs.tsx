@@ -30,7 +30,7 @@ export function BrokerConfigs({ query }: Place) {
     <>
       <Heading
         title="Broker configs"
-        about="The defaults of all topics, and the limits that change without a restart. A node's own value comes first."
+        about="Change the defaults of topics and the limits of brokers, without a restart."
       />
       <Card tools={tools}>
         {!isLoading && <Failure error={error} isStale={!!configs} />}

@@ -107,7 +107,7 @@ export function Quotas() {
   );
   return (
     <>
-      <Heading title="Quotas" about="Limits that hold at each node, for Kafka and MQTT together.">
+      <Heading title="Quotas" about="Limit how much a user or client may send and receive at each node.">
         <SetQuota />
       </Heading>
       <Card>

@@ -50,16 +50,15 @@ export function Groups({ query }: Place) {
   );
   return (
     <>
-      <Heading
-        title="Consumer groups"
-        about="Lag is the number of offsets that the log still has after a group's commits, or that a share group has not finished. Partitions without a commit do not count."
-      />
-      <Card tools={<Search label="Search groups" />}>
+      <Heading title="Consumer groups" about="See which Kafka consumers keep up, and how far the others lag." />
+      <Card>
         <Listing
           label="Consumer groups"
+          tools={<Search label="Search groups" />}
           of={groups}
           id={(group) => `${group.node}/${group.id}`}
           empty={query.search ? <NoMatch hint="Search looks for the text anywhere in a group id." /> : none}
+          minor={["Protocol", "Coordinator"]}
           columns={[
             [
               "Group",

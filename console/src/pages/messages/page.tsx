@@ -8,6 +8,7 @@ import { Icon } from "../../ui/icon";
 import { Card, Heading, Split, Tabs } from "../../ui/layout";
 import { Empty, Failure, Loading, NoMatch, Notice } from "../../ui/notices";
 import { Pages } from "../../ui/table";
+import { AbsentFields } from "./absent";
 import { RecordDetail } from "./detail";
 import { Export } from "./export";
 import { useFound } from "./found";
@@ -25,7 +26,7 @@ import {
   useTail,
 } from "./records";
 import { Problems, Progress } from "./scan";
-import { ageMsOf, selectorOf, SourceForm, startOf, viewOf, VIEWS } from "./source";
+import { ageMsOf, selectorOf, SourceForm, startOf, viewOf, VIEWS, zoomOf } from "./source";
 import { Tree } from "./tree";
 
 const FOUND_MAX = 500;
@@ -74,7 +75,7 @@ function Nothing({ title, selector }: { title: string; selector: Selector }) {
 
 function Live({ selector }: { selector: Selector }) {
   const [isPaused, setPaused] = useState(false);
-  const { items, unavailable, error, isBusy, isFlooded, hasStopped } = useTail(selector, isPaused);
+  const { items, unavailable, absentFields, error, isBusy, isFlooded, hasStopped } = useTail(selector, isPaused);
   const [tone, word] = isPaused
     ? ["plain", "Paused"]
     : error
@@ -100,6 +101,7 @@ function Live({ selector }: { selector: Selector }) {
         <Card tools={tools}>
           <Failure error={error} />
           <Unavailable partitions={unavailable} />
+          <AbsentFields of={absentFields} />
           {isSearch(selector) && (
             <Notice tone="plain">Live searches recent and new records. Newest first searches all of them.</Notice>
           )}
@@ -163,7 +165,8 @@ function Found({ selector, start }: { selector: Selector; start: Start }) {
 
 function Shown({ query }: Pick<Place, "query">) {
   const [selector, start, view] = [selectorOf(query), startOf(query), viewOf(query)];
-  if (view === "plot") return <Plot selector={selector} field={query.field ?? "."} ageMs={ageMsOf(query)} />;
+  if (view === "plot")
+    return <Plot selector={selector} field={query.field ?? "."} ageMs={ageMsOf(query)} zoom={zoomOf(query)} />;
   if (view === "tree") return <Tree selector={selector} ageMs={ageMsOf(query)} />;
   if (!start) return <Live selector={selector} />;
   return isSearch(selector) ? (
@@ -175,7 +178,7 @@ function Shown({ query }: Pick<Place, "query">) {
 
 export function Messages({ query }: Place) {
   const [selector, start] = [selectorOf(query), startOf(query)];
-  const source = JSON.stringify([selector, start, viewOf(query), query.field, query.range]);
+  const source = JSON.stringify([selector, start, viewOf(query), query.field, query.range, zoomOf(query)]);
   // Show reads again, even if nothing was changed.
   const [shows, setShows] = useState(0);
   const view = `${source}${shows}`;

@@ -5,11 +5,13 @@ import type { SummaryPage } from "../../api/types";
 import { download } from "../../lib/bytes";
 import { csv } from "../../lib/csv";
 import { count, duration, instant } from "../../lib/format";
+import { go, link, place } from "../../lib/router";
 import { maintain } from "../../ui/canvas";
 import { Card } from "../../ui/layout";
 import { Empty, Loading } from "../../ui/notices";
 import { type Column, Table } from "../../ui/table";
 import { Code } from "../../ui/text";
+import { type Zoom, zoomByDragging } from "../../ui/zoom";
 import { type Selector, summaries } from "./records";
 import { Problems, Progress, useScan } from "./scan";
 import { joined, LINES_MAX, type Point, Series } from "./series";
@@ -38,7 +40,12 @@ function timeLabels(ticks: number[], apartMs: number): string[] {
   });
 }
 
-function options(lines: number, host: HTMLElement, onPoint: (index?: number) => void): uPlot.Options {
+function options(
+  lines: number,
+  zoom: Zoom | undefined,
+  host: HTMLElement,
+  onPoint: (index?: number) => void,
+): uPlot.Options {
   // Functions, so that the next drawing follows the theme.
   const themed = (name: string) => () => getComputedStyle(host).getPropertyValue(`--${name}`);
   const axis = { stroke: themed("muted"), font: `11px ${getComputedStyle(host).fontFamily}`, ticks: { show: false } };
@@ -51,6 +58,7 @@ function options(lines: number, host: HTMLElement, onPoint: (index?: number) => 
     padding: [16, 40, 0, 0],
     legend: { show: false },
     cursor: { y: false, drag: { x: false, y: false }, points: { show: false } },
+    scales: { x: zoom ? { range: [zoom.since, zoom.until] } : {} },
     axes: [
       { ...axis, space: 90, grid: { show: false }, values: (_, ticks, __, ___, apartMs) => timeLabels(ticks, apartMs) },
       { ...axis, size: 72, grid: { stroke: themed("line"), width: 1 } },
@@ -88,6 +96,11 @@ function columns(isMerged: boolean): Column<Row>[] {
   ];
 }
 
+/** The zoom is part of the place, so Back undoes it and a link shares it. */
+function zoomTo({ since, until }: Zoom) {
+  go("/messages", { ...place.value.query, since: Math.max(0, Math.floor(since)), until: Math.ceil(until) });
+}
+
 /** The table has the figures as text: of the whole plot, or of the step under the pointer. */
 function Chart({ series, version }: { series: Series; version: number }) {
   const host = useRef<HTMLDivElement>(null);
@@ -97,9 +110,10 @@ function Chart({ series, version }: { series: Series; version: number }) {
   useEffect(() => {
     const element = host.current;
     if (!element) return;
-    const chart = (plot.current = new uPlot(options(lines, element, setPointed), undefined, element));
+    const chart = (plot.current = new uPlot(options(lines, series.zoom, element, setPointed), undefined, element));
+    zoomByDragging(chart, zoomTo);
     return maintain(chart, element);
-  }, [lines]);
+  }, [series, lines]);
   useEffect(() => {
     // More lines may have arrived since this rendering.
     const [times, drawn] = [series.times(), [...series.lines.values()].slice(0, lines)];
@@ -121,7 +135,7 @@ function Chart({ series, version }: { series: Series; version: number }) {
   return (
     <>
       <div class="plot tall" ref={host} aria-hidden="true" />
-      <p class="part faint">{time === undefined ? about : moment(time)}</p>
+      <p class="part faint">{time === undefined ? `${about} Drag across the plot to zoom.` : moment(time)}</p>
       <Table label="Lines" columns={columns(series.isMerged)} id={(row) => row.name} items={rows} />
     </>
   );
@@ -136,12 +150,25 @@ function save({ lines }: Series) {
   download("plot.csv", { text: csv([["name", "time_ms", "count", "min", "mean", "max"], ...rows]) });
 }
 
-export function Plot({ selector, field, ageMs }: { selector: Selector; field: string; ageMs?: number }) {
-  const [series] = useState(() => new Series());
+interface PlotProps {
+  selector: Selector;
+  field: string;
+  ageMs?: number;
+  zoom?: Zoom;
+}
+
+export function Plot({ selector, field, ageMs, zoom }: PlotProps) {
+  const [series] = useState(() => new Series(zoom));
   const scan = useScan<SummaryPage>({
-    isLive: true,
+    // A zoomed plot still reads to the end of the log, since a reading may be stored long after its time.
+    isLive: !zoom,
     read: (cursor, _, signal) =>
-      summaries(selector, { field, step_ms: series.stepMs, merged: series.isMerged }, { cursor, ageMs }, signal),
+      summaries(
+        selector,
+        { field, step_ms: series.stepMs, merged: series.isMerged },
+        { cursor, ageMs, sinceMs: series.zoom?.since },
+        signal,
+      ),
     add: ({ items }) => {
       series.add(items);
       return true;
@@ -150,6 +177,11 @@ export function Plot({ selector, field, ageMs }: { selector: Selector; field: st
   const tools = (
     <>
       <Progress of={scan} />
+      {zoom && (
+        <a class="button small" href={link("/messages", { ...place.value.query, since: undefined, until: undefined })}>
+          Reset zoom
+        </a>
+      )}
       <button type="button" class="small" onClick={() => save(series)}>
         Save as CSV
       </button>
@@ -162,6 +194,8 @@ export function Plot({ selector, field, ageMs }: { selector: Selector; field: st
         <Chart series={series} version={scan.version} />
       ) : !scan.last ? (
         !scan.error && <Loading />
+      ) : zoom ? (
+        <Empty title="No numbers in this part of the plot" />
       ) : (
         <Empty title="No numbers so far">
           Give a numeric field, such as celsius or cells.0.volts, or a longer range. Without a field, the payload itself

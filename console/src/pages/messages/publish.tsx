@@ -9,13 +9,25 @@ import { Check, Choice, Fields, Input, Lines, Select } from "../../ui/form";
 import { Text } from "../../ui/text";
 import type { Selector } from "./records";
 
-function payloadOf(fields: Fields): Binary {
+const ENCODINGS: [string, string][] = [
+  ["text", "Text"],
+  ["json", "JSON"],
+  ["hex", "Hex"],
+  ["base64", "Base64"],
+];
+
+export function payloadOf(fields: Fields): Binary {
   const [text, encoding] = [fields.text("payload"), fields.text("encoding")];
   if (encoding === "hex") return fromHex(text);
   if (encoding === "base64") return { base64: text.replace(/\s/g, "") };
   if (encoding === "json" && !isJson(text)) throw new Error("The payload is not valid JSON.");
   return { text };
 }
+
+/** The field from which `payloadOf` takes the encoding. */
+export const Encoding = ({ initial }: { initial?: string }) => (
+  <Select label="Encoding" name="encoding" initial={initial} options={ENCODINGS} />
+);
 
 async function publish(fields: Fields) {
   const { topic } = await change("/mqtt/publish", {
@@ -92,16 +104,7 @@ export function Publish({ selector }: { selector: Selector }) {
       )}
       <Lines label="Payload" {...named("payload")} rows={4} />
       <div class="fields">
-        <Select
-          label="Encoding"
-          {...named("encoding")}
-          options={[
-            ["text", "Text"],
-            ["json", "JSON"],
-            ["hex", "Hex"],
-            ["base64", "Base64"],
-          ]}
-        />
+        <Encoding initial={last.optional("encoding")} />
         <Lines
           label={protocol === "mqtt" ? "User properties" : "Headers"}
           {...named("pairs")}

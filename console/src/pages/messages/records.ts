@@ -6,6 +6,7 @@ import { ApiError, read } from "../../api/client";
 import { asError, fill, type PageReader, usePages } from "../../api/hooks";
 import type { LogRecord, Parameters, RecordPage } from "../../api/types";
 import { pause } from "../../lib/wait";
+import { stillAbsent } from "./absent";
 
 export const TAIL_RECORDS_MAX = 100;
 export const COLUMNS_MAX = 16;
@@ -19,22 +20,27 @@ const RETRY_MS = 2_000;
 const BUSY_RECORDS = 5;
 
 type Query = NonNullable<Parameters<"/records">>;
-export type Selector = Pick<Query, "topic" | "partition" | "filter" | "text" | "where" | "fields" | "decode">;
+export type Selector = Pick<
+  Query,
+  "topic" | "partition" | "filter" | "client_id" | "text" | "where" | "fields" | "decode"
+>;
 type Grouping = Pick<NonNullable<Parameters<"/records/summary">>, "field" | "step_ms" | "merged">;
 export type Start = Pick<Query, "direction" | "offset" | "time_ms">;
 
 export const idOf = (record: LogRecord) => `${record.topic}-${record.partition}@${record.offset}`;
-export const isSearch = ({ text, where }: Selector) => text !== undefined || where !== undefined;
+const searchesContent = ({ text, where }: Selector) => text !== undefined || where !== undefined;
+export const isSearch = (selector: Selector) => searchesContent(selector) || selector.client_id !== undefined;
 export const columnsOf = ({ fields }: { fields?: string }) => fields?.split(",").map((path) => path.trim()) ?? [];
 
-/** One page of summaries: from the cursor, or else from so long ago, or else from the start. */
+/** One page of summaries: from the cursor, or else from a time, or else from the start. */
 export function summaries(
   selector: Selector,
   grouping: Grouping,
-  { cursor, ageMs }: { cursor?: string; ageMs?: number },
+  { cursor, ageMs, sinceMs }: { cursor?: string; ageMs?: number; sinceMs?: number },
   signal: AbortSignal,
 ) {
-  const from = cursor === undefined && ageMs !== undefined ? { time_ms: Date.now() - ageMs } : { cursor };
+  const timeMs = sinceMs ?? (ageMs === undefined ? undefined : Date.now() - ageMs);
+  const from = cursor === undefined ? { time_ms: timeMs } : { cursor };
   return read("/records/summary", { ...selector, ...grouping, ...from }, signal);
 }
 
@@ -67,6 +73,7 @@ export interface Tail {
   unavailable: RecordPage["unavailable"];
   /** Where to go on. Without one, the next step reads the newest records afresh. */
   cursor?: string;
+  absentFields?: string[];
   isBusy?: boolean;
   /** Records pass that the list never has. */
   isFlooded?: boolean;
@@ -75,35 +82,43 @@ export interface Tail {
   hasStopped?: boolean;
 }
 
-async function newest(selector: Selector, signal: AbortSignal): Promise<Tail> {
+async function newest(selector: Selector, limit: number, signal: AbortSignal): Promise<Tail> {
   const tail: Tail = { unavailable: [] };
   const backward = reader(selector, { direction: "backward" }, (page, isFirst) => {
     if (isFirst) Object.assign(tail, { cursor: page.tail, unavailable: page.unavailable });
+    tail.absentFields = stillAbsent(tail.absentFields, page);
   });
   // A search may find nothing in all of history, which the live view does not wait for.
-  const { items } = await (isSearch(selector)
-    ? backward({ limit: TAIL_RECORDS_MAX }, signal)
-    : fill(backward, undefined, TAIL_RECORDS_MAX, signal));
+  const { items } = await (searchesContent(selector)
+    ? backward({ limit }, signal)
+    : fill(backward, undefined, limit, signal));
   return { ...tail, items };
 }
 
-async function step(selector: Selector, old: Tail, signal: AbortSignal): Promise<Tail> {
-  if (old.cursor === undefined) return newest(selector, signal);
+async function step(selector: Selector, limit: number, old: Tail, signal: AbortSignal): Promise<Tail> {
+  if (old.cursor === undefined) return newest(selector, limit, signal);
   // A busy tail does not wait, so that it notices when things calm down.
-  const paging = { cursor: old.cursor, limit: TAIL_RECORDS_MAX, wait_ms: old.isBusy ? 0 : WAIT_MS };
+  const paging = { cursor: old.cursor, limit, wait_ms: old.isBusy ? 0 : WAIT_MS };
   const page = await read("/records", { ...selector, ...paging, bytes_max: PREVIEW_BYTES }, signal);
   // Reading on would fall further and further behind.
-  if (page.more && page.items.length === TAIL_RECORDS_MAX) {
-    return { ...(await newest(selector, signal)), isBusy: true, isFlooded: true };
+  if (page.more && page.items.length === limit) {
+    return { ...(await newest(selector, limit, signal)), isBusy: true, isFlooded: true };
   }
   const fresh = new Set(page.items.map(idOf));
   const kept = old.items?.filter((record) => !fresh.has(idOf(record))) ?? [];
-  const items = [...page.items.toReversed(), ...kept].slice(0, TAIL_RECORDS_MAX);
-  return { items, cursor: page.next, unavailable: page.unavailable, isBusy: page.items.length >= BUSY_RECORDS };
+  const items = [...page.items.toReversed(), ...kept].slice(0, limit);
+  const absentFields = stillAbsent(old.absentFields, page);
+  return {
+    items,
+    absentFields,
+    cursor: page.next,
+    unavailable: page.unavailable,
+    isBusy: page.items.length >= BUSY_RECORDS,
+  };
 }
 
-/** The newest records, kept up to date. A component uses it for one selector only. */
-export function useTail(selector: Selector, isPaused: boolean): Tail {
+/** The newest `limit` records, kept up to date. A component uses it for one selector only. */
+export function useTail(selector: Selector, isPaused: boolean, limit = TAIL_RECORDS_MAX): Tail {
   const [tail, setTail] = useState<Tail>({ unavailable: [] });
   const fixed = useRef(selector);
   useEffect(() => {
@@ -114,7 +129,7 @@ export function useTail(selector: Selector, isPaused: boolean): Tail {
       let state: Tail = { unavailable: [] };
       while (!signal.aborted && !state.hasStopped) {
         const old = state;
-        state = await step(fixed.current, old, signal).catch((thrown: unknown) => {
+        state = await step(fixed.current, limit, old, signal).catch((thrown: unknown) => {
           const hasStopped = thrown instanceof ApiError && [400, 403].includes(thrown.status);
           // A cursor may have become invalid although the selector is not.
           return {
@@ -131,7 +146,7 @@ export function useTail(selector: Selector, isPaused: boolean): Tail {
     };
     void follow();
     return () => controller.abort();
-  }, [isPaused]);
+  }, [isPaused, limit]);
   return tail;
 }
 

@@ -7,6 +7,7 @@ import type { RecordPage } from "../../api/types";
 import { count, plural } from "../../lib/format";
 import { pause } from "../../lib/wait";
 import { Failure } from "../../ui/notices";
+import { AbsentFields, stillAbsent } from "./absent";
 import { Unavailable } from "./list";
 
 /** After so many records, the user decides whether to go on. */
@@ -39,6 +40,7 @@ export interface Scan {
   /** Counts the pages that had items, for what is derived from them. */
   version: number;
   last?: Pick<RecordPage, "remaining" | "unavailable">;
+  absentFields?: string[];
   error?: Error;
   toggle: () => void;
 }
@@ -68,6 +70,7 @@ export function useScan<Page extends Scanned & { items: unknown[] }>(job: Job<Pa
           phase: old.phase === "stopped" && isRunning(phase) ? old.phase : phase,
           scanned: old.scanned + page.scanned,
           version: old.version + Math.sign(page.items.length),
+          absentFields: stillAbsent(old.absentFields, page),
           last: { remaining: page.remaining, unavailable: page.unavailable },
         }));
         if (!isRunning(phase)) return;
@@ -106,11 +109,12 @@ export function Progress({ of: { phase, scanned, last, toggle } }: { of: Scan })
   );
 }
 
-export function Problems({ of: { error, last } }: { of: Scan }) {
+export function Problems({ of: { error, last, absentFields } }: { of: Scan }) {
   return (
     <>
       <Failure error={error} />
       <Unavailable partitions={last?.unavailable ?? []} />
+      <AbsentFields of={absentFields} />
     </>
   );
 }

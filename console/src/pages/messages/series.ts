@@ -1,10 +1,13 @@
 // The points of a plot. Pure.
 
 import type { Summary } from "../../api/types";
+import type { Zoom } from "../../ui/zoom";
 
 /** With more names, they are all drawn as one line. */
 export const LINES_MAX = 6;
 const STEPS_MAX = 600;
+/** Fewer than `STEPS_MAX`, so that the step of a zoomed plot never changes. */
+const ZOOM_STEPS_MAX = 512;
 
 export type Point = NonNullable<Summary["numbers"]> & Pick<Summary, "count" | "last_ms">;
 
@@ -23,9 +26,21 @@ export class Series {
   /** By name, and then by the start of the step. */
   lines = new Map<string, Map<number, Point>>();
 
+  /** The zoom, widened to whole steps. Points outside it are dropped. */
+  readonly zoom?: Zoom;
+
+  constructor(zoom?: Zoom) {
+    if (!zoom) return;
+    while (this.stepMs * ZOOM_STEPS_MAX < zoom.until - zoom.since) this.stepMs *= 2;
+    const since = Math.floor(zoom.since / this.stepMs) * this.stepMs;
+    const until = Math.ceil(zoom.until / this.stepMs) * this.stepMs;
+    this.zoom = { since, until };
+  }
+
   add(summaries: Summary[]): void {
     for (const { name, time_ms, count, last_ms, numbers } of summaries) {
-      if (numbers) this.put(name, time_ms, { ...numbers, count, last_ms });
+      const isOutside = this.zoom && (time_ms < this.zoom.since || time_ms >= this.zoom.until);
+      if (numbers && !isOutside) this.put(name, time_ms, { ...numbers, count, last_ms });
     }
     if (this.lines.size > LINES_MAX) {
       this.isMerged = true;

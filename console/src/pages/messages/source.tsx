@@ -6,7 +6,8 @@ import { useRead } from "../../api/hooks";
 import { dateTime } from "../../lib/format";
 import { go, type Place } from "../../lib/router";
 import { type Fields, Input, onFields, Select } from "../../ui/form";
-import type { Selector, Start } from "./records";
+import type { Zoom } from "../../ui/zoom";
+import { isSearch, type Selector, type Start } from "./records";
 
 const SUGGESTIONS_MAX = 20;
 const DEFAULT_AGE_MS = 15 * 60_000;
@@ -38,13 +39,23 @@ export function selectorOf(query: Place["query"]): Selector {
   const source =
     topic === undefined ? { filter: filter ?? "#" } : { topic, partition: partition ? Number(partition) : undefined };
   const decode = ENCODINGS.find(([it]) => it === query.decode)?.[0] ?? "auto";
-  return { ...source, text, where, decode, fields: viewOf(query) === "records" ? query.fields : undefined };
+  const listed = viewOf(query) === "records" ? { fields: query.fields, client_id: query.client_id } : {};
+  return { ...source, text, where, decode, ...listed };
 }
 
 /** How far a plot or a tree reaches back; nothing for all that is stored. */
 export function ageMsOf({ range }: Place["query"]): number | undefined {
   const minutes = RANGES.find(([it]) => it === range)?.[2];
   return minutes === undefined ? undefined : minutes * 60_000;
+}
+
+/** The part of a plot that the user has zoomed into, in milliseconds. */
+export function zoomOf(query: Place["query"]): Zoom | undefined {
+  const since = Number(query.since);
+  const until = Number(query.until);
+  return Number.isSafeInteger(since) && Number.isSafeInteger(until) && since >= 0 && since < until
+    ? { since, until }
+    : undefined;
 }
 
 /** Nothing for the live tail. */
@@ -69,15 +80,35 @@ function TopicInput({ initial }: { initial?: string }) {
 /** What to look for inside the records. */
 function Inside({ query, onSearch }: { query: Place["query"]; onSearch: () => void }) {
   const view = viewOf(query);
+  // A phone shows these fields only on request, or when one of them narrows the list.
+  const [isOpen, setOpen] = useState(!!(query.text ?? query.where ?? query.client_id));
   return (
-    <div class="more">
+    <div class={isOpen ? "more open" : "more"}>
       {view === "plot" && <Input label="Field" name="field" initial={query.field} placeholder="The whole payload" />}
       <Input label="Contains" name="text" initial={query.text} placeholder="Any text" onInput={onSearch} />
-      <Input label="Where" name="where" initial={query.where} placeholder="celsius>30" onInput={onSearch} />
+      <Input
+        label="Where"
+        name="where"
+        initial={query.where}
+        placeholder="celsius>30 and humidity<50"
+        onInput={onSearch}
+      />
+      {view === "records" && (
+        <Input
+          label="Published by"
+          name="client_id"
+          initial={query.client_id}
+          placeholder="Any client id"
+          onInput={onSearch}
+        />
+      )}
       {view === "records" && (
         <Input label="Columns" name="fields" initial={query.fields} placeholder="celsius,cells.0.volts" />
       )}
       <Select label="Decode as" name="decode" initial={query.decode} options={ENCODINGS} />
+      <button type="button" class="disclose" aria-expanded={isOpen} onClick={() => setOpen(!isOpen)}>
+        {isOpen ? "Less" : "More"}
+      </button>
       <button>Show</button>
     </div>
   );
@@ -96,6 +127,7 @@ function show(fields: Fields, view: string) {
     field: fields.optional("field"),
     text: fields.optional("text"),
     where: fields.optional("where"),
+    client_id: fields.optional("client_id"),
     fields: fields.optional("fields"),
     decode: fields.text("decode") === "auto" ? undefined : fields.text("decode"),
   });
@@ -111,7 +143,7 @@ export function SourceForm({ query, onShow }: { query: Place["query"]; onShow: (
     onShow();
   };
   // A search is usually for something in the past, so the first letter of one leaves Live.
-  const [hasSearched, setSearched] = useState(query.text !== undefined || query.where !== undefined);
+  const [hasSearched, setSearched] = useState(isSearch(selectorOf(query)));
   const search = () => {
     if (!hasSearched && (from ?? "live") === "live") setFrom("newest");
     setSearched(true);

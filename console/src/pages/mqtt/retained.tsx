@@ -2,9 +2,9 @@ import { useState } from "preact/hooks";
 
 import { change } from "../../api/client";
 import { useListing, useRead } from "../../api/hooks";
-import type { Item, Retained } from "../../api/types";
+import type { Item, Read, Retained } from "../../api/types";
 import { mosquitto } from "../../lib/commands";
-import { dateTime, size } from "../../lib/format";
+import { atLeast, dateTime, size } from "../../lib/format";
 import { amend, link, type Place } from "../../lib/router";
 import { Change } from "../../ui/dialog";
 import { Search } from "../../ui/form";
@@ -13,10 +13,14 @@ import { Card, Heading, Split } from "../../ui/layout";
 import { Badge, Empty, Failure, Loading, NoMatch } from "../../ui/notices";
 import { MqttFacts, Payload } from "../../ui/payload";
 import { Pages } from "../../ui/table";
-import { Code, Text } from "../../ui/text";
+import { Bytes, Code, Text } from "../../ui/text";
 
 /** Deeper levels are not indented further, or they would leave the window. */
 const INDENT_MAX = 6;
+const VALUE_BYTES_SHOWN = 256;
+
+const messages = ({ messages, complete }: Read<"/mqtt/retained/count">) =>
+  `${atLeast(messages, complete)} ${messages === 1 && complete ? "message" : "messages"}`;
 
 interface Picking {
   selected?: string;
@@ -31,6 +35,11 @@ function Leaf({ name, retained, selected }: Picking & { name: string; retained: 
       onClick={() => amend({ topic: retained.topic })}
     >
       <Code of={name} />
+      <span class="last">
+        {retained.payload && (
+          <Bytes of={{ ...retained.payload, truncated: retained.payload_bytes > VALUE_BYTES_SHOWN }} />
+        )}
+      </span>
       {retained.withheld && <Badge tone="warn">withheld</Badge>}
       <span class="faint">
         {size(retained.payload_bytes)} · {dateTime(retained.published_at_ms)}
@@ -52,6 +61,7 @@ function Branch({ node, selected }: Picking & { node: Item<"/mqtt/retained/tree"
             <Code of={name} />
             <span class="faint mono">/</span>
           </span>
+          {node.below && <span class="faint">{messages(node.below)}</span>}
         </button>
       )}
       {node.has_children && isOpen && (
@@ -64,7 +74,7 @@ function Branch({ node, selected }: Picking & { node: Item<"/mqtt/retained/tree"
 }
 
 function Level({ parent, selected }: Picking & { parent?: string }) {
-  const level = useListing("/mqtt/retained/tree", { parent });
+  const level = useListing("/mqtt/retained/tree", { parent, values: true });
   const none = (
     <Empty title="No retained messages" command={mosquitto("pub", "-r -q 1 -t sensors/kitchen/temp -m 21.5")}>
       Publish one with the retain flag:
@@ -83,9 +93,8 @@ function Level({ parent, selected }: Picking & { parent?: string }) {
   );
 }
 
-function Found({ search, selected }: Picking & { search: string }) {
-  const filter = search.endsWith("#") ? search : `${search.replace(/\/$/, "")}/#`;
-  const found = useListing("/mqtt/retained", { filter });
+function Found({ filter, selected }: Picking & { filter: string }) {
+  const found = useListing("/mqtt/retained", { filter, values: true });
   return (
     <Pages of={found} empty={<NoMatch hint="Search by whole levels, such as sensors/kitchen or +/+/temp." />}>
       {(items) => (
@@ -141,6 +150,14 @@ function Detail({ topic }: { topic: string }) {
 }
 
 export function RetainedPage({ query: { search, topic } }: Place) {
+  const filter = !search || search.endsWith("#") ? search : `${search.replace(/\/$/, "")}/#`;
+  const total = useRead("/mqtt/retained/count", { filter });
+  const tools = (
+    <>
+      <Search label="Topic or filter" />
+      {total.data && !total.isLoading && <span class="faint">{messages(total.data)}</span>}
+    </>
+  );
   const detail = topic !== undefined && <Detail key={topic} topic={topic} />;
   return (
     <>
@@ -154,9 +171,7 @@ export function RetainedPage({ query: { search, topic } }: Place) {
         isOpen={topic !== undefined}
         onClose={() => amend({ topic: undefined })}
       >
-        <Card tools={<Search label="Topic or filter" />}>
-          {search ? <Found search={search} selected={topic} /> : <Level selected={topic} />}
-        </Card>
+        <Card tools={tools}>{filter ? <Found filter={filter} selected={topic} /> : <Level selected={topic} />}</Card>
       </Split>
     </>
   );

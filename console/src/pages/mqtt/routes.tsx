@@ -88,7 +88,10 @@ export function Routes({ query: { test } }: Place) {
   );
   return (
     <>
-      <Heading title="Routes" about="Which Kafka topic and key an MQTT topic gets. The first route that matches wins.">
+      <Heading
+        title="Routes"
+        about="Choose the Kafka topic and key that store an MQTT topic. The first matching route wins."
+      >
         <Change label="Add route" submit="Add" icon="plus" kind="primary" run={add}>
           <Input
             label="MQTT filter"

@@ -149,7 +149,7 @@ export function StartTrace({ client }: { client?: string }) {
 export function Traces({ query: { id, client } }: Place) {
   return (
     <>
-      <Heading title="Traces" about={`The last ${EVENTS_MAX} packets of one MQTT client, at any node, newest first.`}>
+      <Heading title="Traces" about={`Debug one MQTT client by watching its last ${EVENTS_MAX} packets.`}>
         <StartTrace client={client} />
       </Heading>
       {id ? (

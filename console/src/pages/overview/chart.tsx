@@ -1,8 +1,10 @@
-import { useEffect, useRef, useState } from "preact/hooks";
+import type { ComponentChildren } from "preact";
+import { useEffect, useMemo, useRef, useState } from "preact/hooks";
 import uPlot from "uplot";
 
 import { instant, NONE } from "../../lib/format";
 import { maintain } from "../../ui/canvas";
+import { type Zoom, zoomByDragging } from "../../ui/zoom";
 import type { Point } from "./traffic";
 
 const HEIGHT = 180;
@@ -23,6 +25,7 @@ export interface ChartProps {
 }
 
 const isOut = (measure: string) => measure.endsWith("_out");
+const span = (first: number, last: number): uPlot.Range.MinMax => [Math.min(first, last - SPAN_SECONDS_MIN), last];
 const timeOfDay = (seconds: number) => instant(Math.round(seconds * 1_000)).slice(11, 19);
 
 function options(
@@ -46,7 +49,8 @@ function options(
     legend: { show: false },
     cursor: { y: false, drag: { x: false, y: false } },
     scales: {
-      x: { range: (_, first, last) => [Math.min(first, last - SPAN_SECONDS_MIN), last] },
+      // uPlot widens the range of a single point to years.
+      x: { range: ({ data }, first, last) => (data[0].length === 1 ? span(first, first) : span(first, last)) },
       y: { range: (_, __, max) => [0, Math.max(max * 1.15, 4)] },
     },
     axes: [
@@ -72,8 +76,8 @@ function options(
   };
 }
 
-/** `props` must be a constant. The legend has the figures as text: the latest, or those under the pointer. */
-export function Chart({ of: props, history }: { of: ChartProps; history: Point[] }) {
+/** `props` and `onZoom` must be constants. The legend has the figures as text: the latest, or those under the pointer. */
+function Chart({ of: props, history, onZoom }: { of: ChartProps; history: Point[]; onZoom: (zoom: Zoom) => void }) {
   const host = useRef<HTMLDivElement>(null);
   const plot = useRef<uPlot>(null);
   const [pointed, setPointed] = useState<number>();
@@ -81,8 +85,9 @@ export function Chart({ of: props, history }: { of: ChartProps; history: Point[]
     const element = host.current;
     if (!element) return;
     const chart = (plot.current = new uPlot(options(props, element, setPointed), undefined, element));
+    zoomByDragging(chart, onZoom);
     return maintain(chart, element);
-  }, [props]);
+  }, [props, onZoom]);
   useEffect(() => {
     const values = props.lines.map(([, , measure]) => history.map((one) => one.values[measure] ?? null));
     plot.current?.setData([history.map((one) => one.seconds), ...values]);
@@ -106,5 +111,43 @@ export function Chart({ of: props, history }: { of: ChartProps; history: Point[]
         })}
       </dl>
     </section>
+  );
+}
+
+interface ChartsProps {
+  title: string;
+  of: ChartProps[];
+  history: Point[];
+  tools?: ComponentChildren;
+}
+
+/** Charts of one history. Dragging across one of them zooms all. */
+export function Charts({ title, of: charts, history, tools }: ChartsProps) {
+  const [zoom, setZoom] = useState<Zoom>();
+  const shown = useMemo(() => {
+    if (!zoom) return history;
+    // The points next to the zoom are kept, so that even a narrow zoom has a line.
+    const first = history.findLastIndex((point) => point.seconds <= zoom.since);
+    const last = history.findIndex((point) => point.seconds >= zoom.until);
+    return history.slice(Math.max(first, 0), last < 0 ? undefined : last + 1);
+  }, [history, zoom]);
+  return (
+    <>
+      <div class="section-head">
+        <h2>{title}</h2>
+        {zoom ? (
+          <button type="button" class="small" onClick={() => setZoom(undefined)}>
+            Reset zoom
+          </button>
+        ) : (
+          tools
+        )}
+      </div>
+      <div class="charts">
+        {charts.map((chart) => (
+          <Chart key={chart.title} of={chart} history={shown} onZoom={setZoom} />
+        ))}
+      </div>
+    </>
   );
 }

@@ -4,7 +4,7 @@ import { compact, count, size } from "../../lib/format";
 import { useStore } from "../../lib/store";
 import { Choice } from "../../ui/form";
 import { Failure } from "../../ui/notices";
-import { BINARY, Chart, type ChartProps, DECIMAL, type Line } from "./chart";
+import { BINARY, type ChartProps, Charts, DECIMAL, type Line } from "./chart";
 import { samples, useHistory } from "./traffic";
 
 type Span = "day" | "live";
@@ -43,17 +43,14 @@ export function TrafficCharts() {
   }, [span, points, live]);
   return (
     <>
-      <div class="part-head">
-        <h2>Traffic</h2>
-        <Choice label="Time span" value={span} options={SPANS} onChange={setSpan} />
-      </div>
+      <Charts
+        title="Traffic of Kafka and MQTT clients"
+        of={TRAFFIC_CHARTS}
+        history={history}
+        tools={<Choice label="Time span" value={span} options={SPANS} onChange={setSpan} />}
+      />
       {/* The page reports a node that does not answer at all. */}
       {live.length > 0 && points.length === 0 && <Failure error={error} />}
-      <div class="charts">
-        {TRAFFIC_CHARTS.map((chart) => (
-          <Chart key={chart.title} of={chart} history={history} />
-        ))}
-      </div>
     </>
   );
 }

@@ -6,7 +6,7 @@ import { link } from "../../lib/router";
 import { Figures, Heading } from "../../ui/layout";
 import { Empty, Failure, Loading, Missing } from "../../ui/notices";
 import { Text } from "../../ui/text";
-import { BINARY, Chart, type ChartProps, DECIMAL } from "./chart";
+import { BINARY, type ChartProps, Charts, DECIMAL } from "./chart";
 import { TRAFFIC_CHARTS } from "./charts";
 import { usageOf, useHistory } from "./traffic";
 
@@ -42,7 +42,7 @@ export function NodePage({ node }: { node: number }) {
       <Heading
         title={`Node ${node}`}
         parent={["Overview", link("/")]}
-        about="The charts cover the last 24 hours. They and the counters begin again when the node restarts."
+        about="See the load of this node since it started, for up to 24 hours."
       />
       <Failure error={error ?? historyError} isStale={!!data} />
       <Missing nodes={data?.unreachable.filter((one) => one.node === node)} />
@@ -65,11 +65,7 @@ export function NodePage({ node }: { node: number }) {
               ["Failed logins", count(usage.failed_logins)],
             ]}
           />
-          <div class="charts">
-            {CHARTS.map((chart) => (
-              <Chart key={chart.title} of={chart} history={history} />
-            ))}
-          </div>
+          <Charts title="History" of={CHARTS} history={history} />
         </>
       )}
     </>

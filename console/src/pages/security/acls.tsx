@@ -162,22 +162,21 @@ export function Acls({ query: { search, user } }: Place) {
   );
   return (
     <>
-      <Heading title="ACLs" about="One set of rules for both protocols. A deny beats every allow.">
+      <Heading title="ACLs" about="Decide who may read and write what, by MQTT and Kafka alike.">
         <a class="button" href={link("/denials")}>
           Why was this denied?
         </a>
         <Add />
       </Heading>
-      <Card
-        tools={
-          <>
-            <Search label="Search principals and names" />
-            <Search label="Applies to user" name="user" />
-          </>
-        }
-      >
+      <Card>
         <Listing
           label="ACLs"
+          tools={
+            <>
+              <Search label="Search principals and names" />
+              <Search label="Applies to user" name="user" />
+            </>
+          }
           of={rules}
           id={(rule) => JSON.stringify(rule)}
           empty={

@@ -140,16 +140,17 @@ export function Users({ query: { prefix } }: Place) {
   );
   return (
     <>
-      <Heading title="Users" about="One login for MQTT, Kafka and this console. ACLs say what a user may do.">
+      <Heading title="Users" about="Manage the logins for MQTT, Kafka and this console.">
         <Change label="Add user" submit="Add" icon="plus" kind="primary" run={add}>
           <Input label="Name" name="name" required />
           <NewPassword />
           <Input label="Roles" name="roles" hint="Separated by commas." />
         </Change>
       </Heading>
-      <Card tools={<Search label="Name starts with" name="prefix" />}>
+      <Card>
         <Listing
           label="Users"
+          tools={<Search label="Name starts with" name="prefix" />}
           of={users}
           id={(user) => user.name}
           empty={prefix ? <NoMatch hint="Search looks at the start of a name." /> : none}

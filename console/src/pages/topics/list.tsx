@@ -2,13 +2,13 @@ import { change, session } from "../../api/client";
 import { useListing } from "../../api/hooks";
 import type { Topic } from "../../api/types";
 import { mainstem } from "../../lib/commands";
-import { count, size } from "../../lib/format";
+import { compact, count, NONE, size } from "../../lib/format";
 import { amend, go, link, type Place } from "../../lib/router";
 import { Change } from "../../ui/dialog";
 import { Check, type Fields, Input, Lines, Search } from "../../ui/form";
 import { Card, Heading } from "../../ui/layout";
 import { Badge, Empty, NoMatch } from "../../ui/notices";
-import { Listing } from "../../ui/table";
+import { type Column, Listing } from "../../ui/table";
 import { Text } from "../../ui/text";
 
 export const TopicLink = ({ name }: { name: string }) => (
@@ -40,9 +40,28 @@ async function create(fields: Fields) {
   };
 }
 
+const COLUMNS: Column<Topic>[] = [
+  [
+    "Name",
+    (topic) => (
+      <>
+        <TopicLink name={topic.name} /> {topic.internal && <Badge>Internal</Badge>}
+      </>
+    ),
+  ],
+  ["Health", (topic) => <TopicHealth topic={topic} />],
+  ["Partitions", (topic) => count(topic.partitions), "number"],
+  ["Replicas", (topic) => topic.replication_factor, "number"],
+  ["Records", (topic) => count(topic.records), "number"],
+  ["Records in", ({ per_second: rates }) => (rates ? `${compact(rates.records_in)}/s` : NONE), "number"],
+  ["Size", (topic) => size(topic.size_bytes), "number"],
+  ["Tiered", (topic) => size(topic.tiered_bytes), "number"],
+  ["Messages", (topic) => <a href={link("/messages", { topic: topic.name })}>Messages</a>, "action"],
+];
+
 export function Topics({ query }: Place) {
   const internal = query.internal === "true" || undefined;
-  const topics = useListing("/topics", { search: query.search, internal });
+  const topics = useListing("/topics", { search: query.search, internal, rates: true });
   const tools = (
     <>
       <Search label="Search topics" />
@@ -81,29 +100,15 @@ export function Topics({ query }: Place) {
           />
         </Change>
       </Heading>
-      <Card tools={tools}>
+      <Card>
         <Listing
           label="Topics"
+          tools={tools}
           of={topics}
           id={(topic) => topic.name}
+          minor={["Partitions", "Replicas", "Tiered"]}
           empty={query.search ? <NoMatch hint="Search looks for the text anywhere in a name." /> : none}
-          columns={[
-            [
-              "Name",
-              (topic) => (
-                <>
-                  <TopicLink name={topic.name} /> {topic.internal && <Badge>Internal</Badge>}
-                </>
-              ),
-            ],
-            ["Health", (topic) => <TopicHealth topic={topic} />],
-            ["Partitions", (topic) => count(topic.partitions), "number"],
-            ["Replicas", (topic) => topic.replication_factor, "number"],
-            ["Records", (topic) => count(topic.records), "number"],
-            ["Size", (topic) => size(topic.size_bytes), "number"],
-            ["Tiered", (topic) => size(topic.tiered_bytes), "number"],
-            ["Messages", (topic) => <a href={link("/messages", { topic: topic.name })}>Messages</a>, "action"],
-          ]}
+          columns={COLUMNS}
         />
       </Card>
     </>

@@ -3,20 +3,23 @@ import { useListing, useRead } from "../../api/hooks";
 import type { Session } from "../../api/types";
 import { count, dateTime, duration, NONE, size, yesNo } from "../../lib/format";
 import { go, link, type Place } from "../../lib/router";
+import { plainFilter } from "../../lib/topics";
 import { Change } from "../../ui/dialog";
 import { Card, Facts, Heading } from "../../ui/layout";
 import { Empty, Failure, Loading } from "../../ui/notices";
 import { Listing } from "../../ui/table";
 import { Code, Text } from "../../ui/text";
-import { expiryOf, Kick, Presence } from "./clients";
-import { DeviceCards } from "./device";
-import { StartTrace } from "./traces";
+import { StartTrace } from "../mqtt/traces";
+import { DeviceCards } from "./cards";
+import { SendCommand } from "./command";
+import { Published } from "./published";
+import { Presence } from "./state";
 
 const FOREVER_SECONDS = 0xffff_ffff;
 
 function Subscriptions({ id }: { id: string }) {
   const subscriptions = useListing("/mqtt/subscriptions", { client_id: id });
-  const watch = (filter: string) => link("/messages", { filter: filter.replace(/^(\$(share|replay)\/[^/]*\/)+/, "") });
+  const watch = (filter: string) => link("/messages", { filter: plainFilter(filter) });
   return (
     <Card title="Subscriptions">
       <Listing
@@ -51,7 +54,7 @@ function Details({ session }: { session: Session }) {
             client && ["Connected", `${dateTime(client.connected_at_ms)}, to node ${client.node}`],
             client && ["Keep alive", client.keep_alive_seconds ? duration(client.keep_alive_seconds) : "Off"],
             !session.online && ["Offline since", dateTime(session.offline_since_ms)],
-            !session.online && ["Expires", expiryOf(session)],
+            !session.online && ["Expires", session.expires_at_ms === null ? "Never" : dateTime(session.expires_at_ms)],
           ]}
         />
         <Facts
@@ -73,12 +76,36 @@ function Details({ session }: { session: Session }) {
   );
 }
 
-export function SessionPage({ query }: Place) {
+function Kick({ id }: { id: string }) {
+  const kick = async () => {
+    await change("/mqtt/clients/kick", { client_id: id });
+    return {
+      done: (
+        <>
+          Disconnected <Text of={id} />.
+        </>
+      ),
+    };
+  };
+  return (
+    <Change label="Kick" title="Kick client" kind="danger" run={kick}>
+      <p>
+        This disconnects{" "}
+        <strong>
+          <Text of={id} />
+        </strong>
+        . A persistent session stays, and the client may connect again.
+      </p>
+    </Change>
+  );
+}
+
+export function DevicePage({ query }: Place) {
   const id = query.id ?? "";
   const { data: session, error } = useRead("/mqtt/sessions/show", { client_id: id });
   const remove = async () => {
     await change("/mqtt/sessions/delete", { client_id: id });
-    go("/sessions");
+    go("/devices");
     return {
       done: (
         <>
@@ -89,9 +116,10 @@ export function SessionPage({ query }: Place) {
   };
   return (
     <>
-      <Heading title={<Text of={id} max={200} />} parent={["Sessions", link("/sessions")]}>
+      <Heading title={<Text of={id} max={200} />} parent={["Devices", link("/devices")]}>
+        {session && <SendCommand to={session} />}
         {session && <StartTrace client={id} />}
-        {session?.online && <Kick id={id} kind="danger" />}
+        {session?.online && <Kick id={id} />}
         {session && (
           <Change label="Delete" title="Delete session" kind="danger" run={remove}>
             <p>
@@ -106,8 +134,10 @@ export function SessionPage({ query }: Place) {
       </Heading>
       <Failure error={error} isStale={!!session} />
       {session ? <Details session={session} /> : !error && <Loading />}
-      <DeviceCards key={id} id={id} hasSession={!!session} />
-      {session && <Subscriptions id={id} />}
+      <DeviceCards key={id} id={id} hasSession={!!session}>
+        <Published id={id} />
+        {session && <Subscriptions id={id} />}
+      </DeviceCards>
     </>
   );
 }

@@ -1,5 +1,7 @@
 // What is known of a client beside its session.
 
+import type { ComponentChildren } from "preact";
+
 import { ApiError } from "../../api/client";
 import { useRead } from "../../api/hooks";
 import type { Read } from "../../api/types";
@@ -9,28 +11,11 @@ import { Empty, Failure, Loading, Missing, Notice } from "../../ui/notices";
 import { Table } from "../../ui/table";
 import { Bytes, Code, Text } from "../../ui/text";
 import { RULE_COLUMNS } from "../security/acls";
+import { Reason } from "./state";
 
 type Device = Read<"/mqtt/device">;
 
 const PAYLOAD_BYTES_SHOWN = 256;
-const REASONS = new Map([
-  ["client", "The client disconnected"],
-  ["client_with_will", "The client disconnected, and asked for its will"],
-  ["connection_lost", "The connection was lost"],
-  ["keep_alive", "The keep alive ran out"],
-  ["write_stall", "The client stopped reading"],
-  ["taken_over", "Another connection took the client id"],
-  ["kicked", "An operator kicked it"],
-  ["user_removed", "Its user was removed"],
-  ["banned", "It was banned"],
-  ["token_expired", "Its token expired"],
-  ["shutdown", "The node stopped"],
-  ["moved", "The node was drained"],
-  ["cut_off", "The node lost contact with the cluster"],
-  ["slow_consumer", "The client was too far behind"],
-  ["not_authorized", "The ACLs denied one of its packets"],
-  ["node_lost", "Its node was lost"],
-]);
 
 function Connection({ device: { counters, last_disconnect: last } }: { device: Device }) {
   const shown = counters ?? last?.counters;
@@ -40,8 +25,8 @@ function Connection({ device: { counters, last_disconnect: last } }: { device: D
       <div class="part columns">
         <Facts
           of={[
-            ["Last disconnect", last ? `${dateTime(last.at_ms)}, at node ${last.node}` : "None that a node remembers"],
-            last && ["Reason", REASONS.get(last.reason) ?? <Code of={last.reason} />],
+            ["Last disconnect", last ? `${dateTime(last.at_ms)}, at node ${last.node}` : "Unknown"],
+            last && ["Reason", <Reason of={last.reason} />],
           ]}
         />
         {shown && (
@@ -70,7 +55,7 @@ function Presence({ id }: { id: string }) {
           of={[
             ["State", last.event === "connected" ? "Connected" : "Disconnected"],
             ["Since", dateTime(last.ts)],
-            last.reason !== undefined && ["Reason", REASONS.get(last.reason) ?? <Code of={last.reason} />],
+            last.reason !== undefined && ["Reason", <Reason of={last.reason} />],
           ]}
         />
         <Facts
@@ -85,13 +70,22 @@ function Presence({ id }: { id: string }) {
   );
 }
 
-function Backlog({ of: { messages, payload_bytes, complete, oldest } }: { of: NonNullable<Device["backlog"]> }) {
+function Backlog({ of: { backlog, session } }: { of: Device }) {
+  if (!backlog) return null;
+  const { messages, payload_bytes, complete, oldest } = backlog;
+  // An offline device gets its unacknowledged messages again, so they wait too.
+  const resent = session?.online === false ? session.in_flight : 0;
+  const unsent = `${plural(messages, "message")}, ${size(payload_bytes)}`;
+  const waiting =
+    resent > 0
+      ? `${plural(messages + resent, "message")}: ${count(resent)} unacknowledged, ${count(messages)} unsent`
+      : unsent;
   return (
     <Card title="Waiting messages">
       <div class="part columns">
         <Facts
           of={[
-            ["Waiting", `${complete ? "" : "At least "}${plural(messages, "message")}, ${size(payload_bytes)}`],
+            ["Waiting", `${complete ? "" : "At least "}${waiting}`],
             oldest.length < messages && ["Listed", `The oldest ${count(oldest.length)} that you may read`],
           ]}
         />
@@ -169,15 +163,23 @@ function LoginRules({ of: login }: { of: NonNullable<Device["login_rights"]> }) 
   );
 }
 
-/** Without a session, the page already says that there is none. */
-export function DeviceCards({ id, hasSession }: { id: string; hasSession: boolean }) {
+interface CardsProps {
+  id: string;
+  /** Without a session, the page already says that there is none. */
+  hasSession: boolean;
+  /** The cards that follow the waiting messages. */
+  children: ComponentChildren;
+}
+
+export function DeviceCards({ id, hasSession, children }: CardsProps) {
   const { data: device, error } = useRead("/mqtt/device", { client_id: id });
   return (
     <>
       {hasSession && <Failure error={error} isStale={!!device} />}
       {hasSession && !device && !error && <Loading />}
       <Missing nodes={device?.unreachable} />
-      {device?.backlog && <Backlog of={device.backlog} />}
+      {device && <Backlog of={device} />}
+      {children}
       {device && <Connection device={device} />}
       {(device ? device.has_presence : error && !hasSession) && <Presence id={id} />}
       {device?.rights && <Rights of={device.rights} />}

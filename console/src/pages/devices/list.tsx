@@ -1,0 +1,118 @@
+import { useListing, useRead } from "../../api/hooks";
+import type { Item } from "../../api/types";
+import { mosquitto } from "../../lib/commands";
+import { atLeast, count, dateTime, NONE } from "../../lib/format";
+import { link, type Place } from "../../lib/router";
+import { Search } from "../../ui/form";
+import { Card, Heading, Tabs } from "../../ui/layout";
+import { Badge, Empty, NoMatch } from "../../ui/notices";
+import { type Column, Listing } from "../../ui/table";
+import { Code, Text } from "../../ui/text";
+import { Presence, Reason } from "./state";
+
+type Device = Item<"/mqtt/devices">;
+
+const STATES = {
+  all: {},
+  online: { online: true },
+  offline: { online: false },
+  waiting: { online: false, waiting: true },
+};
+type State = keyof typeof STATES;
+const STATE_NAMES = Object.keys(STATES) as State[];
+
+function Waiting({ of: waiting }: { of: Device["waiting"] }) {
+  if (waiting === null) return <Text of={null} />;
+  const text = atLeast(waiting.messages, waiting.complete);
+  return waiting.messages > 0 ? (
+    <Badge tone="warn">{text}</Badge>
+  ) : (
+    <span class={waiting.complete ? "faint none" : "faint"}>{text}</span>
+  );
+}
+
+const COLUMNS: Column<Device>[] = [
+  [
+    "Client id",
+    (device) => (
+      <a href={link("/devices/show", { id: device.client_id })}>
+        <Text of={device.client_id} />
+      </a>
+    ),
+  ],
+  ["State", (device) => <Presence online={device.online} />],
+  ["Waiting", (device) => <Waiting of={device.waiting} />, "number"],
+  ["Since", (device) => dateTime(device.client?.connected_at_ms ?? device.offline_since_ms), "nowrap"],
+  ["Last disconnect", ({ last_disconnect: last }) => (last ? <Reason of={last.reason} /> : NONE)],
+  ["User", (device) => <Text of={device.user} max={40} />],
+  ["Address", (device) => <Code of={device.client?.address ?? null} />, "nowrap"],
+  ["Protocol", ({ client }) => (client ? `MQTT ${client.protocol}, ${client.transport}` : NONE)],
+  ["Node", (device) => device.node, "number"],
+];
+
+function States({ query, current }: { query: Place["query"]; current: State }) {
+  const fleet = useRead("/mqtt/fleet", undefined).data;
+  // The totals are those of the whole fleet, so they would be wrong for a search.
+  const totals = (query.prefix ?? query.user) ? undefined : fleet;
+  const waiting = totals?.waiting;
+  const labels: Record<State, [name: string, total?: string | null]> = {
+    all: ["All", totals && count(totals.online + totals.offline)],
+    online: ["Online", totals && count(totals.online)],
+    offline: ["Offline", totals && count(totals.offline)],
+    waiting: ["Offline with commands", waiting && atLeast(waiting.devices, waiting.complete)],
+  };
+  return (
+    <Tabs
+      current={current}
+      names={STATE_NAMES}
+      href={(state) => link("/devices", { ...query, state: state === "all" ? undefined : state })}
+      label={(state) => (
+        <>
+          {labels[state][0]} <span class="total">{labels[state][1]}</span>
+        </>
+      )}
+    />
+  );
+}
+
+function Nothing({ state }: { state: State }) {
+  if (state === "waiting") return <Empty title="No command waits for an offline device" />;
+  if (state === "offline") return <Empty title="No device is offline" />;
+  return (
+    <Empty
+      title={state === "online" ? "No device is online" : "No devices yet"}
+      command={mosquitto("sub", "-i dev1 -c -q 1 -t commands/dev1 -v")}
+    >
+      A device with a persistent session gets the commands that it missed while offline. Connect one:
+    </Empty>
+  );
+}
+
+export function Devices({ query }: Place) {
+  const { prefix, user } = query;
+  const state = STATE_NAMES.find((name) => name === query.state) ?? "all";
+  const devices = useListing("/mqtt/devices", { prefix, user, ...STATES[state] });
+  const noMatch = <NoMatch hint="Search looks at the start of a client id, and at the whole user name." />;
+  return (
+    <>
+      <Heading title="Devices" about="See which MQTT clients are online, and which have commands waiting." />
+      <States query={query} current={state} />
+      <Card>
+        <Listing
+          label="Devices"
+          of={devices}
+          tools={
+            <>
+              <Search label="Client id starts with" name="prefix" />
+              <Search label="User" name="user" />
+            </>
+          }
+          id={(device) => `${device.node}/${device.client_id}`}
+          empty={(prefix ?? user) ? noMatch : <Nothing state={state} />}
+          columns={COLUMNS}
+          minor={["Last disconnect", "User", "Address", "Protocol", "Node"]}
+        />
+      </Card>
+    </>
+  );
+}

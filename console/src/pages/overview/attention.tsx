@@ -1,0 +1,76 @@
+import { useState } from "preact/hooks";
+
+import type { Read } from "../../api/types";
+import { count } from "../../lib/format";
+import { link } from "../../lib/router";
+import { Icon } from "../../ui/icon";
+import { Card } from "../../ui/layout";
+import { Badge, Empty, Loading } from "../../ui/notices";
+import { Text } from "../../ui/text";
+
+type Health = Read<"/cluster/health">;
+type Concern = NonNullable<Health["attention"]>[number];
+
+const SHOWN_STEP = 6;
+
+export const VERDICTS = {
+  healthy: ["Healthy", "good"],
+  degraded: ["Degraded", "warn"],
+  impaired: ["Impaired", "bad"],
+  note: ["Note", "plain"],
+} as const;
+
+/** `reporting` are the nodes that have a page of figures. */
+function pageOf({ kind, subject, node }: Concern, reporting: number[]): string | undefined {
+  if (kind === "link") return link("/links/show", { name: subject });
+  if (kind === "backup") return link("/backups");
+  if (kind === "partitions") return link("/topics", { internal: true });
+  return node !== null && reporting.includes(node) ? link("/", { node }) : undefined;
+}
+
+function Line({ of: concern, href }: { of: Concern; href?: string }) {
+  const [word, tone] = VERDICTS[concern.severity];
+  const content = (
+    <>
+      <Badge tone={tone}>{word}</Badge>
+      <Text of={concern.text} max={400} />
+    </>
+  );
+  return href ? (
+    <a href={href}>
+      {content}
+      <Icon name="chevron" />
+    </a>
+  ) : (
+    <div>{content}</div>
+  );
+}
+
+export function Attention({ health, reporting }: { health?: Health; reporting: number[] }) {
+  const [shown, setShown] = useState(SHOWN_STEP);
+  const concerns = health?.attention ?? [];
+  return (
+    <Card title="Needs attention">
+      {!health && <Loading />}
+      {health && concerns.length === 0 && (
+        <Empty title="Nothing needs attention">
+          Faults of nodes, partitions, links, backups and clocks appear here.
+        </Empty>
+      )}
+      <ul class="entries" aria-label="Needs attention">
+        {concerns.slice(0, shown).map((concern, index) => (
+          <li key={index}>
+            <Line of={concern} href={pageOf(concern, reporting)} />
+          </li>
+        ))}
+      </ul>
+      {concerns.length > shown && (
+        <div class="pager">
+          <button type="button" class="small" onClick={() => setShown(shown + SHOWN_STEP)}>
+            Show more of {count(concerns.length)}
+          </button>
+        </div>
+      )}
+    </Card>
+  );
+}
