@@ -22,7 +22,7 @@ pub(crate) const SCAN_STEP: usize = 1024;
 type ClusterView = (Vec<(Member, bool)>, Vec<PartitionIndex>, usize);
 
 /// Decides which stored sessions of one partition of `__mqtt_sessions` this node is responsible
-/// for: its own and, if it leads the partition, those without a live owner.
+/// for: the node's own sessions and, on the partition's leader, the sessions without a live owner.
 pub(crate) struct KeeperRule {
     image: Arc<Image>,
     me: Member,
