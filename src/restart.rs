@@ -14,7 +14,7 @@ use std::{
 use mainstem::Node;
 use mainstem_config::Config;
 use mainstem_env::{Fs, OpenMode};
-use mainstem_metadata::STORE_DIR;
+use mainstem_metadata::{MetadataError, STORE_DIR};
 use prometheus::{IntGauge, Registry};
 
 /// The interval between health checks of the node, and between disk probes.
@@ -39,6 +39,17 @@ pub(crate) struct Restart {
     program: io::Result<PathBuf>,
     /// The number of consecutive restarts that led to this process.
     count: u32,
+}
+
+/// The reason why a disk probe has not passed.
+#[derive(Debug, thiserror::Error)]
+enum ProbeError {
+    #[error("{}: {error}", .dir.display())]
+    Disk { dir: PathBuf, error: io::Error },
+    #[error("the node is stopping")]
+    Stopping,
+    #[error(transparent)]
+    NoteFailure(#[from] MetadataError),
 }
 
 // === impl Restart ===
@@ -77,7 +88,7 @@ impl Restart {
         let mut reported = None;
         while passed < needed {
             env.sleep(INTERVAL).await;
-            let error = probe(node).await.err();
+            let error = probe(node).await.err().map(|error| error.to_string());
             passed = if error.is_none() { passed + 1 } else { 0 };
             if error.is_some() && error != reported {
                 tracing::warn!(error, "the disk still does not work");
@@ -108,22 +119,21 @@ fn has_failed(node: &Node) -> bool {
             .any(|shard| shard.failure.is_some())
 }
 
-async fn probe(node: &Node) -> Result<(), String> {
+async fn probe(node: &Node) -> Result<(), ProbeError> {
     let fs = node.env.fs.clone();
     let config = node.config.clone();
     let work = move || {
         // The log and the metadata store may be on different disks.
         ["log", STORE_DIR].into_iter().try_for_each(|name| {
             let dir = config.data_dir.join(name);
-            probe_dir(&*fs, &config, &dir).map_err(|error| format!("{}: {error}", dir.display()))
+            probe_dir(&*fs, &config, &dir).map_err(|error| ProbeError::Disk { dir, error })
         })
     };
     let probed = node.env.blocking("disk probe", work).await;
-    probed.ok_or("the node is stopping")??;
+    probed.ok_or(ProbeError::Stopping)??;
     // Without a record of the failure, the next start would claim to have every acknowledged
     // record.
-    let noted = node.core.note_disk_failure().await;
-    noted.map_err(|error| error.to_string())
+    Ok(node.core.note_disk_failure().await?)
 }
 
 /// Writes and syncs a new file in `dir`. Also fails if free space is low, because a start needs

@@ -26,9 +26,13 @@
 //! transport or replication owns refers to its part by `Weak`, so a stopped node is freed. The
 //! coordinators, queries, the gateway fence and the restore of a tier stand above [`Core`].
 //!
-//! Four hooks lead to higher crates, because released functions install the hooks after the start:
-//! [`rights::set_authorizer`], [`Core::serve_appends`], [`Core::hold_compaction_for`] and
-//! [`tier::upload::Uploads::set_local_reader`]. Pass any new dependency to a constructor instead.
+//! Compaction and local retention send queries to tasks that the higher crates start, with
+//! [`Core::hold_compaction_for`] and [`tier::upload::Uploads::set_local_reader`].
+//!
+//! Two hooks lead to higher crates: [`rights::set_authorizer`] and [`Core::serve_appends`]. Both are
+//! released, run after the start, and change the result of [`Core::rights`] or [`Core::queued_writer`]
+//! for every request, so the parts must store the hooks. Pass any new dependency to a constructor
+//! instead.
 //!
 //! `mainstem_replication` decides which partitions this node leads, and how segments are sealed. A
 //! deletion or a compaction is first a metadata command, and then a call into the log.

@@ -7,10 +7,17 @@
 
 use std::{sync::Arc, time::Duration};
 
-use bytes::{Buf, BufMut, Bytes};
+use bytes::Bytes;
 use mainstem_env::{BoxFuture, Clock, Env};
 use mainstem_metadata::QuorumMember;
-use mainstem_peers::{CallError, Handler, PeerIdentity, Peers, Rejection, Service};
+use mainstem_peers::{
+    CallError, Handler, PeerIdentity, Peers, Rejection, Service,
+    codec::{
+        Decode, Encode, Input, Output,
+        plain::{Reader, Writer},
+    },
+    layout,
+};
 use mainstem_record::BrokerId;
 use tokio::sync::mpsc;
 
@@ -23,6 +30,44 @@ const ANSWER_WAIT: Duration = Duration::from_secs(10);
 /// The wait for the remaining nodes once a majority of the voters has answered.
 const STRAGGLER_WAIT: Duration = Duration::from_millis(250);
 
+/// The clocks of the answering node. The optional fields are absent while the node is starting.
+struct ClockAnswer {
+    host_ms: i64,
+    cluster_ms: Option<i64>,
+    steps: Option<u64>,
+}
+
+/// The encoding of a field that is absent if the body ends before the field does.
+struct IfPresent;
+
+layout! {
+    struct ClockAnswer { host_ms, cluster_ms with IfPresent, steps with IfPresent }
+}
+
+impl IfPresent {
+    fn write(value: &Option<impl Encode<Writer>>, writer: &mut Writer) {
+        if let Some(value) = value {
+            writer.put(value);
+        }
+    }
+
+    fn read<'a, T: Decode<Reader<'a>>>(reader: &mut Reader<'a>) -> Option<Option<T>> {
+        Some(reader.get())
+    }
+}
+
+impl ClockAnswer {
+    fn encode(&self) -> Bytes {
+        let mut writer = Writer::default();
+        writer.put(&VERSION).put(self);
+        writer.0.into()
+    }
+
+    fn decode(body: &Bytes) -> Option<Self> {
+        Reader(body.strip_prefix(&[VERSION])?).get()
+    }
+}
+
 /// Answers the calls of other nodes.
 pub(crate) struct ClockService(pub(crate) Arc<ClusterClock>);
 
@@ -32,13 +77,14 @@ impl Handler for ClockService {
         _: &'a PeerIdentity,
         _: Bytes,
     ) -> BoxFuture<'a, Result<Bytes, Rejection>> {
-        let mut answer = vec![VERSION];
-        answer.put_i64(self.0.host_wall_ms());
-        if let Some((cluster_ms, steps)) = self.0.settled() {
-            answer.put_i64(cluster_ms);
-            answer.put_u64(steps);
-        }
-        Box::pin(std::future::ready(Ok(answer.into())))
+        let host_ms = self.0.host_wall_ms();
+        let (cluster_ms, steps) = self.0.settled().unzip();
+        let answer = ClockAnswer {
+            host_ms,
+            cluster_ms,
+            steps,
+        };
+        Box::pin(std::future::ready(Ok(answer.encode())))
     }
 }
 
@@ -102,16 +148,31 @@ async fn read_clock(
         let latest_ms = time_ms.saturating_sub(sent_ms);
         clock.origin_ms().clamp(earliest_ms, latest_ms)
     };
-    Ok(decode(answer, origin_of))
+    Ok(ClockAnswer::decode(&answer).map(|answer| Reading {
+        host_ms: origin_of(answer.host_ms),
+        cluster_ms: answer.cluster_ms.map(origin_of),
+        steps: answer.steps.unwrap_or(0),
+    }))
 }
 
-fn decode(mut answer: Bytes, origin_of: impl Fn(i64) -> i64) -> Option<Reading> {
-    if answer.try_get_u8().ok()? != VERSION {
-        return None;
+#[cfg(test)]
+mod tests {
+    use mainstem_peers::golden::Golden;
+
+    use super::*;
+
+    #[test]
+    fn golden_clock() {
+        let mut golden = Golden::default();
+        for (name, settled) in [("starting", None), ("settled", Some((-2, 3)))] {
+            let (cluster_ms, steps) = settled.unzip();
+            let answer = ClockAnswer {
+                host_ms: 1_700_000_000_000,
+                cluster_ms,
+                steps,
+            };
+            golden.pin(name, &answer, ClockAnswer::encode, ClockAnswer::decode);
+        }
+        golden.check(env!("CARGO_MANIFEST_DIR"), "clock");
     }
-    Some(Reading {
-        host_ms: origin_of(answer.try_get_i64().ok()?),
-        cluster_ms: answer.try_get_i64().ok().map(origin_of),
-        steps: answer.try_get_u64().unwrap_or(0),
-    })
 }

@@ -7,6 +7,8 @@
 //! prefix of lists, and implements the two traits for offsets, partitions, text and bytes. The
 //! types that all formats encode alike are implemented here.
 
+pub mod plain;
+
 use mainstem_record::{
     BrokerId, Incarnation, LeaderEpoch, Member, PartitionIndex, ProducerEpoch, ProducerId,
     SegmentId, TimestampMs, TopicId,

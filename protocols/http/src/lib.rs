@@ -104,6 +104,19 @@ pub enum HttpError {
     Timeout(Duration),
 }
 
+/// The reason why [`get`] has no body.
+#[derive(Debug, thiserror::Error)]
+enum DownloadError {
+    #[error(transparent)]
+    Request(#[from] HttpError),
+    #[error("the server responded with status {0}")]
+    Status(StatusCode),
+    #[error("the server redirects to an {0}")]
+    Redirect(HttpError),
+    #[error("more than {REDIRECTS_MAX} redirects")]
+    TooManyRedirects,
+}
+
 /// Accepts one certificate, from a server that proves possession of the private key.
 #[derive(Debug)]
 struct PinnedVerifier {
@@ -127,13 +140,14 @@ struct Url {
 /// 10 s for all redirects together.
 pub async fn get(env: Env, url: String) -> Result<Bytes, String> {
     let body = env.timeout(GET_LIMITS.wait_max, follow(&env, &url)).await;
-    body.unwrap_or_else(|_| Err(HttpError::Timeout(GET_LIMITS.wait_max).to_string()))
+    let body = body.unwrap_or_else(|_| Err(HttpError::Timeout(GET_LIMITS.wait_max).into()));
+    body.map_err(|error| error.to_string())
 }
 
-async fn follow(env: &Env, url: &str) -> Result<Bytes, String> {
-    let mut url = Url::parse(url).map_err(|error| error.to_string())?;
+async fn follow(env: &Env, url: &str) -> Result<Bytes, DownloadError> {
+    let mut url = Url::parse(url)?;
     for _ in 0..=REDIRECTS_MAX {
-        let response = fetch(env, &url).await.map_err(|error| error.to_string())?;
+        let response = fetch(env, &url).await?;
         let status = response.status();
         if status == StatusCode::OK {
             return Ok(response.into_body());
@@ -141,12 +155,11 @@ async fn follow(env: &Env, url: &str) -> Result<Bytes, String> {
         let location = response.headers().get(header::LOCATION);
         let location = location.filter(|_| matches!(status.as_u16(), 301..=303 | 307 | 308));
         let Some(location) = location.and_then(|location| location.to_str().ok()) else {
-            return Err(format!("the server responded with status {status}"));
+            return Err(DownloadError::Status(status));
         };
-        let next = url.redirect(location);
-        url = next.map_err(|error| format!("the server redirects to an {error}"))?;
+        url = url.redirect(location).map_err(DownloadError::Redirect)?;
     }
-    Err(format!("more than {REDIRECTS_MAX} redirects"))
+    Err(DownloadError::TooManyRedirects)
 }
 
 async fn fetch(env: &Env, url: &Url) -> Result<Response<Bytes>, HttpError> {

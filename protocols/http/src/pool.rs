@@ -3,14 +3,14 @@
 //! A new connection and TLS handshake for each login would be slow, so connections stay open
 //! between calls. A connection is dropped once it is too old or has been idle for too long.
 
-use std::{path::Path, sync::Arc, time::Duration};
+use std::{io, path::Path, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::{
     HeaderMap, Method, Request, Response,
     client::conn::http1::{self, SendRequest},
-    header::{self, HeaderName, HeaderValue},
+    header::{self, HeaderName, HeaderValue, InvalidHeaderValue},
 };
 use hyper_util::rt::TokioIo;
 use mainstem_broker_security::{ANSWER_BYTES_MAX, HttpsPost, SecurityError};
@@ -58,6 +58,29 @@ struct Connection {
     _close: DropGuard,
 }
 
+/// The reason why the login service's URL, headers file or CA file is unusable.
+#[derive(Debug, thiserror::Error)]
+enum SettingError {
+    #[error("the node is shutting down")]
+    ShuttingDown,
+    #[error(transparent)]
+    Read(#[from] io::Error),
+    #[error(transparent)]
+    Http(#[from] HttpError),
+    #[error(transparent)]
+    Host(#[from] InvalidHeaderValue),
+    #[error("expected certificates in PEM format")]
+    NotPem,
+    #[error("the file is not UTF-8")]
+    NotUtf8,
+    #[error("line {line}: expected `Name: value`")]
+    HeaderSyntax { line: usize },
+    #[error("line {line}: {name} cannot be set")]
+    ReservedHeader { line: usize, name: HeaderName },
+    #[error("more than {HEADERS_MAX} headers")]
+    TooManyHeaders,
+}
+
 /// Returns the function that calls `mainstem.auth.http.url`, or `None` if that key is unset or
 /// security is disabled.
 ///
@@ -68,13 +91,13 @@ pub async fn login_service(env: &Env, config: &Config) -> Result<Option<HttpsPos
     let Some(url) = security.http_url.as_ref().filter(|_| security.enable) else {
         return Ok(None);
     };
-    let unusable = |key, path: Option<&Path>, reason| SecurityError::Unusable {
+    let unusable = |key, path: Option<&Path>, error: SettingError| SecurityError::Unusable {
         key,
         location: path.map_or_else(|| "its value".to_owned(), |path| path.display().to_string()),
-        reason,
+        reason: error.to_string(),
     };
     let url = Url::parse_with(url, config.insecure);
-    let url = url.map_err(|error| unusable("mainstem.auth.http.url", None, error.to_string()))?;
+    let url = url.map_err(|error| unusable("mainstem.auth.http.url", None, error.into()))?;
     let path = security.http_headers_file.as_deref();
     let headers = headers(env, &url, path).await;
     let headers = headers.map_err(|why| unusable("mainstem.auth.http.headers.file", path, why))?;
@@ -102,36 +125,36 @@ pub async fn login_service(env: &Env, config: &Config) -> Result<Option<HttpsPos
     Ok(Some(post))
 }
 
-async fn read(env: &Env, path: &Path) -> Result<Vec<u8>, String> {
+async fn read(env: &Env, path: &Path) -> Result<Vec<u8>, SettingError> {
     let fs = env.fs.clone();
     let path = path.to_owned();
     let read = env.blocking("read secret", move || fs.read(&path, FILE_BYTES_MAX));
-    let read = read.await.ok_or("the node is shutting down")?;
-    read.map_err(|error| error.to_string())
+    let read = read.await.ok_or(SettingError::ShuttingDown)?;
+    Ok(read?)
 }
 
-async fn trust(env: &Env, ca_file: Option<&Path>) -> Result<Arc<ClientConfig>, String> {
+async fn trust(env: &Env, ca_file: Option<&Path>) -> Result<Arc<ClientConfig>, SettingError> {
     let trust = match ca_file {
         None => Trust::System,
         Some(path) => {
             let pem = read(env, path).await?;
             let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem).collect();
             // The parser's errors quote the file, which may hold a key.
-            Trust::Authorities(all.map_err(|_| "expected certificates in PEM format")?)
+            Trust::Authorities(all.map_err(|_| SettingError::NotPem)?)
         }
     };
     let config = env.blocking("system-cas", move || trust.config()).await;
-    let config = config.ok_or("the node is shutting down")?;
-    config.map_err(|error| error.to_string())
+    let config = config.ok_or(SettingError::ShuttingDown)?;
+    Ok(config?)
 }
 
 /// Builds the headers of every request. Headers from `file` replace the defaults.
-async fn headers(env: &Env, url: &Url, file: Option<&Path>) -> Result<HeaderMap, String> {
+async fn headers(env: &Env, url: &Url, file: Option<&Path>) -> Result<HeaderMap, SettingError> {
     let host = match (url.is_https, url.port) {
         (true, HTTPS_PORT) | (false, HTTP_PORT) => url.host.clone(),
         (_, port) => format!("{}:{port}", url.host),
     };
-    let host = HeaderValue::try_from(host).map_err(|error| error.to_string())?;
+    let host = HeaderValue::try_from(host)?;
     let json = HeaderValue::from_static("application/json");
     let mut headers = HeaderMap::from_iter([
         (header::HOST, host),
@@ -146,8 +169,8 @@ async fn headers(env: &Env, url: &Url, file: Option<&Path>) -> Result<HeaderMap,
 }
 
 /// Parses one `Name: value` on each line. The error quotes nothing from the file.
-fn parse_headers(file: &[u8]) -> Result<HeaderMap, String> {
-    let text = std::str::from_utf8(file).map_err(|_| "the file is not UTF-8")?;
+fn parse_headers(file: &[u8]) -> Result<HeaderMap, SettingError> {
+    let text = std::str::from_utf8(file).map_err(|_| SettingError::NotUtf8)?;
     let mut headers = HeaderMap::new();
     for (number, line) in (1_usize..).zip(text.trim_start_matches('\u{feff}').lines()) {
         let line = line.trim();
@@ -158,13 +181,12 @@ fn parse_headers(file: &[u8]) -> Result<HeaderMap, String> {
             let name = HeaderName::try_from(name).ok();
             name.zip(HeaderValue::try_from(value.trim()).ok())
         });
-        let (name, mut value) =
-            parsed.ok_or_else(|| format!("line {number}: expected `Name: value`"))?;
+        let (name, mut value) = parsed.ok_or(SettingError::HeaderSyntax { line: number })?;
         if [header::CONTENT_LENGTH, header::TRANSFER_ENCODING].contains(&name) {
-            return Err(format!("line {number}: {name} cannot be set"));
+            return Err(SettingError::ReservedHeader { line: number, name });
         }
         if headers.len() == HEADERS_MAX {
-            return Err(format!("more than {HEADERS_MAX} headers"));
+            return Err(SettingError::TooManyHeaders);
         }
         value.set_sensitive(true);
         headers.append(name, value);
@@ -272,7 +294,9 @@ mod tests {
         assert_eq!(headers["authorization"], "Bearer a:b");
         assert_eq!(headers["x-key"], "1");
         for bad in ["hunter2", "a b: hunter2", "Content-Length: hunter2"] {
-            let error = parse_headers(format!("A: b\n{bad}").as_bytes()).expect_err(bad);
+            let error = parse_headers(format!("A: b\n{bad}").as_bytes())
+                .expect_err(bad)
+                .to_string();
             assert!(error.starts_with("line 2") && !error.contains("hunter2"));
         }
     }

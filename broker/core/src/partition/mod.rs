@@ -7,6 +7,7 @@ pub(crate) mod changes;
 pub(crate) mod fetch;
 mod follower;
 mod gap;
+pub(crate) mod hold;
 pub(crate) mod leading;
 pub mod maintenance;
 pub(crate) mod offsets;

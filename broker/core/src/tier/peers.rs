@@ -13,7 +13,7 @@ use std::{
 
 use bytes::Bytes;
 use mainstem_metadata::{Broker, Image};
-use mainstem_peers::Service;
+use mainstem_peers::{CallError, Service};
 use mainstem_record::BrokerId;
 use mainstem_tier::Key;
 
@@ -28,6 +28,28 @@ const VERSION: u8 = 1;
 
 /// The time that a node gets to apply the metadata, and then again to check the store.
 const NODE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The reason why another node has not confirmed the store.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum TierCheckError {
+    #[error("this node has no peers")]
+    NoPeers,
+    #[error(transparent)]
+    Call(#[from] CallError),
+}
+
+/// The reason why the store may be visible to this node only.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum UnsharedStore {
+    #[error("no other node is up")]
+    NoOtherNode,
+    /// The failure of the last node that was asked.
+    #[error("node {node}: {error}")]
+    Unconfirmed {
+        node: BrokerId,
+        error: TierCheckError,
+    },
+}
 
 /// Lets other nodes ask this one to check the store.
 pub(super) fn serve(tiering: &Arc<Tiering>) {
@@ -51,19 +73,16 @@ pub(super) async fn ask(
     node: BrokerId,
     version: u64,
     key: Option<Key>,
-) -> Result<(), String> {
-    let peers = tiering
-        .node
-        .peers
-        .as_ref()
-        .ok_or("this node has no peers")?;
+) -> Result<(), TierCheckError> {
+    let peers = tiering.node.peers.as_ref().ok_or(TierCheckError::NoPeers)?;
     let call = peers.call(
         node,
         Service::TIER_CHECK,
         encode(version, key),
         2 * NODE_TIMEOUT,
     );
-    call.await.map(drop).map_err(|error| error.to_string())
+    call.await?;
+    Ok(())
 }
 
 // === impl Tier ===
@@ -71,12 +90,16 @@ pub(super) async fn ask(
 impl Tier {
     /// Fails until another node has found an object that this node sees, such as `key`. A store on
     /// this node's own disk must not replace the replicas of a segment.
-    pub(super) async fn confirm_shared(&self, tiering: &Tiering, key: Key) -> Result<(), String> {
+    pub(super) async fn confirm_shared(
+        &self,
+        tiering: &Tiering,
+        key: Key,
+    ) -> Result<(), UnsharedStore> {
         if self.is_shared.load(Ordering::Relaxed) {
             return Ok(());
         }
         let image = tiering.node.image();
-        let mut why = "no other node is up".to_owned();
+        let mut why = UnsharedStore::NoOtherNode;
         let mut others = live_others(tiering, &image);
         // A gateway may run on the same host as this node, and share the disk.
         others.retain(|node| !node.roles.gateway);
@@ -86,13 +109,15 @@ impl Tier {
                     self.is_shared.store(true, Ordering::Relaxed);
                     return Ok(());
                 }
-                Err(error) => why = format!("node {}: {error}", node.id),
+                Err(error) => {
+                    why = UnsharedStore::Unconfirmed {
+                        node: node.id,
+                        error,
+                    }
+                }
             }
         }
-        Err(format!(
-            "no other node sees this node's store, and mainstem.tier.url must name one store for \
-             all nodes ({why})"
-        ))
+        Err(why)
     }
 }
 

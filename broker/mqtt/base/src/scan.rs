@@ -95,10 +95,8 @@ impl Scanned<'_> {
     /// the first receiver.
     #[inline]
     pub fn message(&self, subscriber: &str) -> Message {
-        self.counted(
-            self.view.message(self.topic, &Source { batch: self.batch }),
-            subscriber,
-        )
+        let (message, dropped) = self.view.message(self.topic, &Source { batch: self.batch });
+        self.counted(message, dropped, subscriber)
     }
 
     /// Like [`Scanned::message`], but copies a small payload into `payloads`.
@@ -109,14 +107,12 @@ impl Scanned<'_> {
         }
         let source = Source { batch: self.batch };
         let payload = payloads.copy(self.payload);
-        self.counted(
-            self.view.message_with(self.topic, &source, payload),
-            subscriber,
-        )
+        let (message, dropped) = self.view.message_with(self.topic, &source, payload);
+        self.counted(message, dropped, subscriber)
     }
 
     #[inline]
-    fn counted(&self, (message, dropped): (Message, usize), subscriber: &str) -> Message {
+    fn counted(&self, message: Message, dropped: usize, subscriber: &str) -> Message {
         if dropped > 0 {
             self.drops
                 .record(Dropped::Header, subscriber, dropped as u64, &self.topic);
@@ -217,7 +213,7 @@ fn walk(
                 scan,
                 batch,
                 shared,
-                (from, prefix),
+                WantedRecords { from, prefix },
                 topic,
                 &mut counts,
                 &mut visit,
@@ -237,13 +233,20 @@ pub fn is_packed(header: &BatchHeader) -> bool {
     header.attributes.is_mqtt() && header.attributes.codec() != Ok(Codec::None)
 }
 
+/// The records that a scan must visit: from an offset on, and with a prefix of the MQTT topic.
+#[derive(Clone, Copy)]
+struct WantedRecords<'a> {
+    from: Offset,
+    prefix: &'a str,
+}
+
 /// Visits the records of one batch. Returns `None` if the batch cannot be decoded to the end.
 /// Payloads may share the memory of `shared`.
 fn scan_batch(
     scan: &Scan<'_>,
     (header, bytes): (&BatchHeader, &Bytes),
     shared: &Bytes,
-    (from, prefix): (Offset, &str),
+    WantedRecords { from, prefix }: WantedRecords<'_>,
     topic: &mut String,
     counts: &mut ScanCounts,
     visit: &mut impl FnMut(&Scanned<'_>) -> ControlFlow<()>,

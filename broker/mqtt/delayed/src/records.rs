@@ -115,11 +115,6 @@ impl Lane {
 // === impl Envelope ===
 
 impl Envelope {
-    /// The publisher's client id, user and login rights.
-    pub fn author(&self) -> (&str, Option<&User>, Option<&LoginRights>) {
-        (&self.client_id, self.user.as_ref(), self.note.as_ref())
-    }
-
     /// Returns the wall time at which the message `id` is due. A clock step does not shorten the
     /// delay.
     pub fn due_ms(&self, id: Id, time: &Timeline) -> i64 {

@@ -19,7 +19,7 @@ use std::{
 use futures_util::future::join_all;
 use mainstem_broker_core::{
     calls::{Endpoint, Incoming, Reply, malformed, stopping},
-    codec::{Reader, Writer},
+    codec::{self, Input, Output, Reader, Writer, layout},
     routing::Leader,
 };
 use mainstem_broker_mqtt_base::{
@@ -28,7 +28,7 @@ use mainstem_broker_mqtt_base::{
 };
 use mainstem_metadata::FeatureLevel;
 use mainstem_peers::Service;
-use mainstem_record::{BrokerId, PartitionId, PartitionIndex};
+use mainstem_record::{BrokerId, Offset, PartitionId, PartitionIndex};
 
 use super::{
     Retained,
@@ -55,25 +55,31 @@ struct JoinAnswer {
     ends: Written,
 }
 
-fn write_partitions(writer: &mut Writer, partitions: &[PartitionId]) {
-    writer.varint(partitions.len() as u64);
-    for id in partitions {
-        writer.partition(*id);
-    }
+/// The encoding of the ends of all partitions as a list of offsets, in the order of the indexes.
+struct OffsetList;
+
+layout! {
+    struct JoinAnswer { unfinished, ends with OffsetList }
 }
 
 async fn reply(retained: Weak<Retained>, call: Incoming) -> Reply {
-    let mut reader = Reader::versioned(&call.body, VERSION).ok_or_else(malformed)?;
-    let partitions = reader.list(Reader::partition).ok_or_else(malformed)?;
+    let partitions = codec::decode(VERSION, &call.body).ok_or_else(malformed)?;
     let retained = retained.upgrade().ok_or_else(stopping)?;
     let answer = retained.answer(partitions, ANSWER_WAIT).await;
-    let mut writer = Writer::new(VERSION);
-    write_partitions(&mut writer, &answer.unfinished);
-    writer.varint(answer.ends.len() as u64);
-    for end in answer.ends.into_values() {
-        writer.offset(end);
+    Ok(codec::encode(VERSION, &answer))
+}
+
+// === impl OffsetList ===
+
+impl OffsetList {
+    fn write(ends: &Written, writer: &mut Writer) {
+        writer.put(&Vec::from_iter(ends.values()));
     }
-    Ok(writer.finish())
+
+    fn read(reader: &mut Reader<'_>) -> Option<Written> {
+        let ends: Vec<Offset> = reader.get()?;
+        Some((0..).map(PartitionIndex).zip(ends).collect())
+    }
 }
 
 // === impl Retained ===
@@ -141,7 +147,7 @@ impl Retained {
         for (offset, topic, payload) in records {
             let place = super::Place {
                 partition: id,
-                offset: mainstem_record::Offset(*offset),
+                offset: Offset(*offset),
                 timestamp: mainstem_record::TimestampMs(0),
             };
             let entry = super::records::Entry {
@@ -221,16 +227,10 @@ impl Retained {
     }
 
     async fn call(&self, leader: BrokerId, partitions: &[PartitionId]) -> Option<JoinAnswer> {
-        let mut body = Writer::new(VERSION);
-        write_partitions(&mut body, partitions);
+        let body = codec::encode(VERSION, partitions);
         let peers = self.core.access()?.peers();
-        let call = peers.call(leader, Service::MQTT_RETAINED, body.finish(), CALL_TIMEOUT);
-        let body = call.await.ok()?;
-        let mut reader = Reader::versioned(&body, VERSION)?;
-        let unfinished = reader.list(Reader::partition)?;
-        let ends = (0..).map(PartitionIndex).zip(reader.list(Reader::offset)?);
-        let ends = ends.collect();
-        Some(JoinAnswer { unfinished, ends })
+        let call = peers.call(leader, Service::MQTT_RETAINED, body, CALL_TIMEOUT);
+        codec::decode(VERSION, &call.await.ok()?)
     }
 
     /// Answers a join as the leader, after waiting up to `limit` for the committed records to have
@@ -255,5 +255,37 @@ impl Retained {
         unfinished.extend(join_all(waits).await.into_iter().flatten());
         let ends = self.store.known_ends();
         JoinAnswer { unfinished, ends }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstem_peers::golden::{Golden, PARTITION};
+
+    use super::*;
+
+    #[test]
+    fn golden_retained_join() {
+        let mut golden = Golden::default();
+        golden.pin(
+            "call",
+            &vec![PARTITION],
+            |call| codec::encode(VERSION, call),
+            |body| codec::decode(VERSION, body),
+        );
+        let answer = JoinAnswer {
+            unfinished: vec![PARTITION],
+            ends: (0..)
+                .map(PartitionIndex)
+                .zip([Offset(7), Offset(500)])
+                .collect(),
+        };
+        golden.pin(
+            "answer",
+            &answer,
+            |answer| codec::encode(VERSION, answer),
+            |body| codec::decode(VERSION, body),
+        );
+        golden.check(env!("CARGO_MANIFEST_DIR"), "retained_join");
     }
 }

@@ -4,13 +4,6 @@
 //!
 //! From feature level 3, the change is settled only once every live node has applied the change,
 //! and each end offset is committed and [fenced](super::fence).
-//!
-//! ```text
-//! MQTT_ROUTES call   version, the metadata version to wait for (u64)   -> version
-//!   from level 3     ..., 1: then drain the forwarding queues          -> version
-//!                    ..., 2, floor (u64), partition: then fence it     -> version, its end
-//!                    ..., 3                                            -> version, that of the routes (u64)
-//! ```
 
 use std::{
     sync::{Arc, Weak},
@@ -21,7 +14,7 @@ use futures_util::future::join_all;
 use mainstem_broker_core::{
     Core, ErrorCode,
     calls::{Code, Endpoint, Incoming, Reply, malformed},
-    codec::{Reader, Writer},
+    codec,
     routing::Leader,
 };
 use mainstem_broker_mapping::{loses_topics, must_settle_before, shares_topics, topics_near};
@@ -34,14 +27,10 @@ use mainstem_metadata::{
 use mainstem_peers::Service;
 use mainstem_record::{Offset, PartitionId, TopicId};
 
-use super::Router;
-
-/// The format version of the request and the response.
-const VERSION: u8 = 1;
-/// The operations that a node runs after applying the metadata.
-const DRAIN: u8 = 1;
-const FENCE: u8 = 2;
-const ROUTES_VERSION: u8 = 3;
+use super::{
+    Router,
+    wire::{RoutesCall, RoutesOperation, VERSION, encode_call},
+};
 
 /// The time that a node has to apply a change, and a leader has to fence a partition.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -232,13 +221,10 @@ impl Router {
             self.until_applied(version).await.then_some(())?;
             return self.fence_here(id, floor).await;
         };
-        let mut body = Writer::new(VERSION);
-        body.u64(version).u8(FENCE).u64(floor).partition(id);
+        let body = encode_call(version, Some(RoutesOperation::Fence { floor, id }));
         let peers = self.core.access()?.peers();
-        let call = peers.call(leader, Service::MQTT_ROUTES, body.finish(), APPLY_TIMEOUT);
-        let answer = call.await.ok()?;
-        let mut reader = Reader::versioned(&answer, VERSION)?;
-        reader.offset()
+        let call = peers.call(leader, Service::MQTT_ROUTES, body, APPLY_TIMEOUT);
+        codec::decode(VERSION, &call.await.ok()?)
     }
 
     async fn fence_here(&self, id: PartitionId, floor: u64) -> Option<Offset> {
@@ -358,15 +344,13 @@ impl Router {
             if node == self.core.node_id() {
                 continue;
             }
-            let mut body = Writer::new(VERSION);
-            body.u64(version);
+            let body = encode_call(version, drains.then_some(RoutesOperation::Drain));
             let mut timeout = APPLY_TIMEOUT;
             if drains {
-                body.u8(DRAIN);
                 timeout += DRAIN_TIMEOUT + LOSERS_DRAIN_TIMEOUT;
             }
             let peers = access.peers();
-            let call = peers.call(node, Service::MQTT_ROUTES, body.finish(), timeout);
+            let call = peers.call(node, Service::MQTT_ROUTES, body, timeout);
             if let Err(error) = call.await {
                 tracing::debug!(%node, %error, "node did not confirm a change of MQTT routes");
                 is_confirmed = false;
@@ -415,14 +399,13 @@ impl Router {
         if self.core.image().feature_level < FeatureLevel::V3 {
             return true;
         }
-        let mut body = Writer::new(VERSION);
-        body.u64(0).u8(ROUTES_VERSION);
+        let body = encode_call(0, Some(RoutesOperation::RoutesVersion));
         let peers = access.peers();
-        let call = peers.call(leader, Service::MQTT_ROUTES, body.finish(), APPLY_TIMEOUT);
+        let call = peers.call(leader, Service::MQTT_ROUTES, body, APPLY_TIMEOUT);
         let Ok(answer) = call.await else {
             return false;
         };
-        let version = Reader::versioned(&answer, VERSION).and_then(|mut reader| reader.u64());
+        let version = codec::decode::<u64>(VERSION, &answer);
         version.is_some_and(|version| version <= known)
     }
 
@@ -438,31 +421,28 @@ impl Router {
 }
 
 async fn reply(router: Weak<Router>, call: Incoming) -> Reply {
-    let mut reader = Reader::versioned(&call.body, VERSION).ok_or_else(malformed)?;
-    let version = reader.u64().ok_or_else(malformed)?;
+    let RoutesCall { version, operation } =
+        codec::decode(VERSION, &call.body).ok_or_else(malformed)?;
     let is_behind = || Code::NotReady.with("the change is not applied here");
     let router = router.upgrade().ok_or_else(is_behind)?;
     if !router.until_applied(version).await {
         return Err(is_behind());
     }
-    let mut answer = Writer::new(VERSION);
-    match reader.u8() {
-        None => {}
-        Some(DRAIN) => {
-            let is_ready = router.drain(version).await;
-            is_ready.then_some(()).ok_or_else(is_behind)?;
+    Ok(match operation {
+        None => codec::encode(VERSION, &()),
+        Some(RoutesOperation::Drain) => {
+            if !router.drain(version).await {
+                return Err(is_behind());
+            }
+            codec::encode(VERSION, &())
         }
-        Some(FENCE) => {
-            let floor = reader.u64().ok_or_else(malformed)?;
-            let id = reader.partition().ok_or_else(malformed)?;
+        Some(RoutesOperation::Fence { floor, id }) => {
             let end = router.fence_here(id, floor).await;
             let failed = || Code::NotReady.with("the partition is unavailable here");
-            answer.offset(end.ok_or_else(failed)?);
+            codec::encode(VERSION, &end.ok_or_else(failed)?)
         }
-        Some(ROUTES_VERSION) => {
-            answer.u64(router.core.image().mqtt_routes.version());
+        Some(RoutesOperation::RoutesVersion) => {
+            codec::encode(VERSION, &router.core.image().mqtt_routes.version())
         }
-        Some(_) => return Err(malformed()),
-    }
-    Ok(answer.finish())
+    })
 }

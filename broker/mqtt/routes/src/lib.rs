@@ -31,6 +31,7 @@ mod rights;
 mod stored;
 mod unrecorded;
 mod validate;
+mod wire;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 

@@ -12,7 +12,8 @@ use crate::{limits::APPLY_WAIT, mqtt_api::Presence};
 
 const MISSING: &str = "this client id has no presence record";
 const BEHIND: &str = "mqtt.presence is behind or unavailable, so this client id may have a record";
-/// The first and the longest pause between two polls for a record that may be in flight.
+/// The first pause between two polls for a client's presence record that may still be in flight.
+/// The pause doubles up to `PAUSE_MAX`.
 const PAUSE_MIN: Duration = Duration::from_millis(2);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
@@ -47,8 +48,9 @@ impl MqttAdmin {
         })
     }
 
-    /// Polls for a client's first record until the events that are stored so far are copied and
-    /// retained.
+    /// Polls for a client's presence record. Fails with `NotFound` once all presence events stored
+    /// so far have reached `mqtt.presence` and the retained index, and the client still has no
+    /// record.
     async fn await_presence(
         &self,
         caller: &Caller,
@@ -58,10 +60,10 @@ impl MqttAdmin {
         let parts = &self.0;
         let mut pause = PAUSE_MIN;
         let end = parts.presence.events_end(client_id).await;
-        let end = end.ok_or_else(|| Error::Unavailable(BEHIND.to_owned()))?;
+        let (index, end) = end.ok_or_else(|| Error::Unavailable(BEHIND.to_owned()))?;
         loop {
             let is_complete =
-                parts.presence.has_copied(end) && parts.starts.join_retained(&[name]).await;
+                parts.presence.has_copied(index, end) && parts.starts.join_retained(&[name]).await;
             match self.retained_presence(caller, name).await? {
                 Some(record) => return Ok(record),
                 None if is_complete => return Err(Error::NotFound(MISSING.to_owned())),

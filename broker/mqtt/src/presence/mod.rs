@@ -36,7 +36,8 @@ use prometheus::IntGauge;
 use self::records::{EVENT, POSITION};
 use crate::session::{presence::ConnectionEvents, store::Sessions};
 
-/// The interval at which the gauge is refreshed, and a failed creation of the topic is retried.
+/// The interval at which the presence lag gauge is refreshed, and a failed creation of
+/// `mqtt.presence` is retried.
 const REFRESH: Duration = Duration::from_secs(1);
 
 /// The configs of a new presence topic. A segment is compacted only once it is sealed.
@@ -48,12 +49,14 @@ const CONFIGS: [(&str, &str); 5] = [
     ("min.insync.replicas", "2"),
 ];
 
-/// A node's part in presence.
+/// Runs presence on one node: creates `mqtt.presence`, knows whether connects and disconnects are
+/// reported, and starts the tasks that copy the events to that topic.
 pub(crate) struct Reporter {
     core: Arc<Core>,
     sessions: Arc<Sessions>,
     is_on: AtomicBool,
-    /// The applied presence records, by partition of `__mqtt_sessions`.
+    /// The end of the presence events and the position of their copy, for each partition of
+    /// `__mqtt_sessions`.
     progress: Mutex<BTreeMap<PartitionIndex, CopyProgress>>,
     lag: IntGauge,
 }
@@ -61,9 +64,11 @@ pub(crate) struct Reporter {
 /// The presence state that this node has applied from one partition of `__mqtt_sessions`.
 #[derive(Default, Clone, Copy)]
 struct CopyProgress {
-    /// The offset after the last event.
+    /// The offset after the last presence event in this partition of `__mqtt_sessions`. `None`
+    /// without an event.
     events_end: Option<Offset>,
-    /// The recorded copy position, and the id of the presence topic that the position refers to.
+    /// The id of `mqtt.presence`, and the offset of `__mqtt_sessions` below which all presence
+    /// events are recorded as copied to that topic.
     position: Option<(TopicId, Offset)>,
 }
 
@@ -107,13 +112,14 @@ impl Reporter {
         Ok(())
     }
 
-    /// Whether new connections are reported.
+    /// Whether this node reports new MQTT connections as presence events.
     #[inline]
     pub(crate) fn is_on(&self) -> bool {
         self.is_on.load(Ordering::SeqCst)
     }
 
-    /// Applies a committed record of `__mqtt_sessions`.
+    /// Notes a committed presence event or copy position of `__mqtt_sessions`. Other records are
+    /// ignored.
     #[inline]
     pub(crate) fn apply(&self, index: PartitionIndex, record: &ReplayRecord<'_>) {
         if record.key != EVENT && record.key != POSITION {
@@ -155,8 +161,9 @@ impl Reporter {
         ))
     }
 
-    /// Whether the events below an offset are known to be copied.
-    pub(crate) fn has_copied(&self, (index, end): (PartitionIndex, Offset)) -> bool {
+    /// Whether the presence events below `end` in a partition of `__mqtt_sessions` are known to be
+    /// copied to `mqtt.presence`.
+    pub(crate) fn has_copied(&self, index: PartitionIndex, end: Offset) -> bool {
         let topic = self.core.image().presence_topic().map(|topic| topic.id);
         topic.is_some_and(|topic| self.position(PartitionId { topic, index }) >= end)
     }

@@ -6,11 +6,21 @@ use mainstem_broker_mqtt_delayed::{Envelope, Submitter};
 use mainstem_broker_security::{MqttRights, PublishKind};
 use mainstem_log::{Ack, Append, Qos2Id};
 
-use super::{Destination, Publisher};
+use super::{Destination, PublishAuthor, Publisher};
+
+impl<'a> PublishAuthor<'a> {
+    pub(super) fn of_delayed(envelope: &'a Envelope) -> Self {
+        Self {
+            client_id: &envelope.client_id,
+            user: envelope.user.as_ref(),
+            login_rights: envelope.note.as_ref(),
+        }
+    }
+}
 
 impl Publisher {
-    /// Like [`Publisher::destination`], for `$delayed/SECONDS/TOPIC`. `rights` must allow TOPIC,
-    /// whose Kafka topic is decided now.
+    /// Returns the partition of `__mqtt_delayed` that stores a publish to `$delayed/SECONDS/TOPIC`.
+    /// `rights` must allow TOPIC, whose Kafka topic is decided now.
     pub(crate) async fn delayed_destination(
         &self,
         caller: &Caller,
@@ -27,7 +37,8 @@ impl Publisher {
         Ok(Destination::delayed(record, index, stamp))
     }
 
-    /// As [`Publisher::append_of`], for a delayed publish within the limits.
+    /// Encodes a `$delayed` publish as an append to `__mqtt_delayed`. Fails if the message exceeds
+    /// a limit on delayed messages, or is too large for the target topic.
     pub(crate) fn delayed_append(
         &self,
         publish: &Publish,
@@ -53,7 +64,7 @@ impl Publisher {
     /// Rejects a message now if the target topic would reject it as too large when due.
     fn check_fits(&self, envelope: &Envelope) -> Result<(), PublishError> {
         let publish = &envelope.publish;
-        let author = envelope.author();
+        let author = PublishAuthor::of_delayed(envelope);
         let Some(destination) = self.known_destination(&publish.topic) else {
             return Ok(());
         };

@@ -26,7 +26,7 @@ use mainstem_env::BoxFuture;
 use mainstem_log::{Ack, AppendChain, Doubt};
 use mainstem_record::{Offset, PartitionId, TimestampMs};
 
-use super::{Destination, MessageTicket, Publisher};
+use super::{Destination, MessageTicket, PublishAuthor, Publisher};
 use crate::{delivery::Deliverer, limits::CLOCK_SKEW_MS_MAX};
 
 /// Publishes delayed messages when they are due.
@@ -42,14 +42,16 @@ struct LaneRound<'a> {
     drops: &'a DropMetrics,
     term: &'a Term,
     lane: Lane,
-    /// The sequences found and the end of the search, keyed by partition and by whether the whole
-    /// range had to be searched.
+    /// The cached results of searching the log for delayed messages that an interrupted attempt
+    /// already published: the sequences found, and the end of the search. The key is the partition,
+    /// and whether the whole range had to be searched.
     searched: BTreeMap<(PartitionId, bool), (BTreeSet<u64>, Offset)>,
-    /// Whether this node has all ACLs and roles that the round's messages were accepted under.
+    /// True once this node has confirmed that it has all ACLs and roles under which the due delayed
+    /// messages were accepted.
     knows_rules: bool,
 }
 
-/// A due message and its destination.
+/// A delayed message that is due, and the Kafka topic to publish the message to.
 struct Planned {
     id: Id,
     envelope: Envelope,
@@ -57,7 +59,8 @@ struct Planned {
     doubt: Option<Doubt>,
 }
 
-/// A message that needs no further attempt. `error` is set if the message is dropped.
+/// A delayed message that is published or dropped, and so can be deleted. `error` is the reason for
+/// a drop.
 struct Finished {
     id: Id,
     envelope: Envelope,
@@ -227,9 +230,10 @@ impl LaneRound<'_> {
         }
     }
 
-    /// Returns this lane's sequences that a partition has stored since `since_ms` and may not
-    /// recognise, and the end of the search. With `is_moved`, all sequences since then are
-    /// searched.
+    /// Searches a partition's log for the delayed messages that this lane has published since
+    /// `since_ms` and that the producer state may no longer recognise as repeats. Returns the
+    /// sequence numbers and the offset at which the search ended. With `is_moved`, all records
+    /// since then are searched.
     async fn search(
         &self,
         partition: PartitionId,
@@ -270,7 +274,8 @@ impl LaneRound<'_> {
         Ok((found, from))
     }
 
-    /// Stores the intent, and removes from `planned` the messages that were cancelled first.
+    /// Stores the partitions that the due delayed messages are about to be published to, so that a
+    /// retry can find duplicates. Removes from `planned` the messages that were cancelled first.
     async fn intend(&self, planned: &mut Vec<Planned>, since_ms: i64) -> Result<(), PublishError> {
         if planned.is_empty() {
             return Ok(());
@@ -337,7 +342,7 @@ impl LaneRound<'_> {
             .retained
             .admit(&mut publish, &envelope.client_id, false);
         let candidate = admitted.await?;
-        let author = envelope.author();
+        let author = PublishAuthor::of_delayed(envelope);
         let identity = Some(self.term.identity(self.lane, planned.id));
         let append = publisher.append_of(&publish, destination, author, identity, Ack::Durable)?;
         let append = append.with_doubt(planned.doubt);
@@ -348,7 +353,8 @@ impl LaneRound<'_> {
         ))
     }
 
-    /// Deletes finished messages, and counts each as published or dropped.
+    /// Deletes published and dropped delayed messages from `__mqtt_delayed`, and counts each
+    /// outcome.
     async fn finish(&self, finished: Vec<Finished>) -> Result<(), PublishError> {
         if finished.is_empty() {
             return Ok(());

@@ -51,8 +51,8 @@ pub struct Publisher {
     pub(crate) rules: Option<Arc<Rules>>,
     pub(crate) retained: Arc<Retained>,
     pub(crate) delayed: Arc<Delayed>,
-    /// True once the cluster has reached feature level 4. This saves each publish a metadata
-    /// lookup.
+    /// True once the cluster has reached feature level 4, from which MQTT properties may be written
+    /// as text headers. The flag saves each publish a metadata lookup.
     pub(crate) writes_text_headers: AtomicBool,
 }
 
@@ -80,13 +80,15 @@ pub struct MessageTicket(pub(crate) Enqueued, pub(crate) PartitionId);
 #[derive(Debug, Default)]
 pub struct AppendOrder {
     chain: AppendChain,
-    /// The version of the metadata that routed the first message.
+    /// The metadata version by whose routes the first publish of this ordered sequence was routed.
+    /// `None` before the first publish.
     routed_since: Option<u64>,
 }
 
 /// A session whose publishes a leader admits only while this node owns the session.
 pub(crate) trait SessionClaim: Sync {
-    /// The condition that the leader checks.
+    /// Returns the proof of session ownership that the partition's leader checks before appending
+    /// the session's publish.
     fn claim_guard(&self) -> Guard;
 }
 
@@ -97,13 +99,21 @@ pub struct Location {
     pub(crate) offset: Offset,
 }
 
+/// The client that sent a publish, as the record names the client.
+#[derive(Clone, Copy)]
+pub(crate) struct PublishAuthor<'a> {
+    pub(crate) client_id: &'a str,
+    pub(crate) user: Option<&'a User>,
+    pub(crate) login_rights: Option<&'a LoginRights>,
+}
+
 /// The Kafka topic that an MQTT topic goes to.
 #[derive(Debug, Clone)]
 pub(crate) struct Destination {
     topic: Arc<Topic>,
     via: Via,
     record_bytes_max: usize,
-    /// The partition, if the key does not decide it.
+    /// The fixed partition of the publish. `None` if the record's key decides the partition.
     index: Option<PartitionIndex>,
     pub(crate) stamp: Stamp,
 }
@@ -148,8 +158,8 @@ fn key_of<'a>(via: &Via, mqtt_topic: &'a str) -> RecordKey<'a> {
 // === impl AppendOrder ===
 
 impl AppendOrder {
-    /// Returns the chain for the next message. Fails if a leader may reject an earlier message
-    /// because the routes have changed.
+    /// Returns the append chain that keeps the next publish in order behind the earlier ones. Fails
+    /// if a leader may reject an earlier publish because the routes have changed.
     fn admit(&mut self, stamp: &Stamp) -> Result<AppendChain, PublishError> {
         match self.routed_since {
             None => {
@@ -179,7 +189,8 @@ impl Destination {
         }
     }
 
-    /// The rule that chose the Kafka topic.
+    /// Returns the rule that chose the Kafka topic: a route, the first topic level, overflow or
+    /// `$delayed`.
     pub(crate) fn via(&self) -> &Via {
         &self.via
     }
@@ -192,7 +203,7 @@ impl Destination {
         matches!(self.via, Via::Delayed)
     }
 
-    /// The record's key.
+    /// Returns the Kafka record key for a message that is published to `mqtt_topic`.
     pub(crate) fn key<'a>(&self, mqtt_topic: &'a str) -> RecordKey<'a> {
         key_of(&self.via, mqtt_topic)
     }
@@ -324,7 +335,11 @@ impl Publisher {
                 let candidate = admitted.await?;
                 let rights = rights.filter(|_| publish.retain);
                 let note = rights.and_then(|rights| rights.retained_note(&publish.topic, kind));
-                let author = (client_id, Some(&user), note.as_ref());
+                let author = PublishAuthor {
+                    client_id,
+                    user: Some(&user),
+                    login_rights: note.as_ref(),
+                };
                 let append = self.append_of(&publish, &destination, author, identity, Ack::Durable);
                 (append?, candidate)
             };
@@ -335,7 +350,8 @@ impl Publisher {
         })
     }
 
-    /// Runs the checks that do not depend on the destination.
+    /// Rejects a publish whose topic is reserved or invalid, whose payload contradicts the format
+    /// indicator, or whose retained payload is too large.
     pub(crate) fn check_publish(&self, publish: &Publish) -> Result<(), PublishError> {
         self.check_topic(&publish.topic)?;
         if !publish.properties.describe(&publish.payload) {
@@ -377,7 +393,7 @@ impl Publisher {
             .router
             .stamped_route(&caller.client_id, mqtt_topic, rights);
         let (topic, via, stamp) = routed.await?;
-        Ok(self.destination_in((topic, via), None, stamp))
+        Ok(self.destination_in(topic, via, None, stamp))
     }
 
     /// Returns the destination for the partition to which an MQTT topic went before a change of
@@ -389,14 +405,15 @@ impl Publisher {
         rights: Option<&MqttRights>,
     ) -> Option<Destination> {
         let stamp = Stamp::of_repeat(&self.core.image(), mqtt_topic)?;
-        let routed = self.router.former_route(id, mqtt_topic)?;
-        check_write(rights, mqtt_topic, &routed.0.name).ok()?;
-        Some(self.destination_in(routed, Some(id.index), stamp))
+        let (topic, via) = self.router.former_route(id, mqtt_topic)?;
+        check_write(rights, mqtt_topic, &topic.name).ok()?;
+        Some(self.destination_in(topic, via, Some(id.index), stamp))
     }
 
     fn destination_in(
         &self,
-        (topic, via): (Arc<Topic>, Via),
+        topic: Arc<Topic>,
+        via: Via,
         index: Option<PartitionIndex>,
         stamp: Stamp,
     ) -> Destination {
@@ -413,8 +430,8 @@ impl Publisher {
     /// Returns the current destination of an MQTT topic, if that is decided. The result has no
     /// stamp, so it must not be used for an append.
     pub(crate) fn known_destination(&self, mqtt_topic: &str) -> Option<Destination> {
-        let routed = self.router.known_route(&self.core.image(), mqtt_topic)?;
-        Some(self.destination_in(routed, None, Stamp::default()))
+        let (topic, via) = self.router.known_route(&self.core.image(), mqtt_topic)?;
+        Some(self.destination_in(topic, via, None, Stamp::default()))
     }
 
     /// The partition that publishes to an MQTT topic go to, if that is decided.
@@ -463,7 +480,7 @@ impl Publisher {
         &self,
         publish: &Publish,
         destination: &Destination,
-        (client_id, user, login_rights): (&str, Option<&User>, Option<&LoginRights>),
+        author: PublishAuthor<'_>,
         qos2: Option<Qos2Id>,
         ack: Ack,
     ) -> Result<Append, PublishError> {
@@ -475,9 +492,12 @@ impl Publisher {
                 qos: publish.qos,
                 retain: publish.retain,
                 properties: &publish.properties,
-                client_id,
-                user: self.rules.as_ref().map(|rules| rules.author_of(user)),
-                login_rights,
+                client_id: author.client_id,
+                user: self
+                    .rules
+                    .as_ref()
+                    .map(|rules| rules.author_of(author.user)),
+                login_rights: author.login_rights,
                 qos2,
             },
         );
@@ -494,8 +514,9 @@ impl Publisher {
         })
     }
 
-    /// Enqueues a publish under the claim on `session`. The publish is retained if there is a
-    /// `candidate`.
+    /// Enqueues a publish on its partition. With `session`, a remote leader accepts the publish
+    /// only while this node owns the session. With `candidate`, the message also becomes the
+    /// topic's retained message.
     pub(crate) async fn enqueue(
         &self,
         access: &RoutedAccess,
@@ -537,8 +558,8 @@ impl Publisher {
         }
     }
 
-    /// Enqueues a retained publish. A task waits for the entry, so that the publish keeps its
-    /// reservation even if the connection ends meanwhile.
+    /// Enqueues a retained publish. A task waits for the entry in `__mqtt_retained`, so that the
+    /// publish keeps its share of the retained limits even if the connection ends meanwhile.
     async fn enqueue_retained(
         &self,
         access: &RoutedAccess,

@@ -18,10 +18,10 @@ use mainstem_record::{BrokerId, Incarnation, Member as Node, Offset};
 
 use crate::delivery::InProgress;
 
-/// The format of all values.
+/// The format byte that begins each stored checkpoint of a share group.
 const FORMAT: u8 = 1;
 
-/// The kind of a group's record.
+/// The kind of record in which a share group's position is stored in `__mqtt_sessions`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum GroupRecordKind {
     Checkpoint,
@@ -29,10 +29,11 @@ pub(super) enum GroupRecordKind {
     Handover(BrokerId),
 }
 
-/// The value of a record.
+/// The stored state of a share group: the progress in each partition, the nodes with members, and
+/// the open transactions.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Checkpoint {
-    /// The nodes that have connected members.
+    /// The nodes that have connected members of the share group.
     pub(super) nodes: Vec<Node>,
     pub(super) partitions: Vec<Progress>,
     pub(super) in_progress: InProgress,
@@ -54,7 +55,8 @@ impl GroupRecordKind {
         writer.finish()
     }
 
-    /// Returns the kind and the group's name, if `key` belongs to a group.
+    /// Decodes a key of `__mqtt_sessions` into the record's kind and the share group's name.
+    /// Returns `None` if the key is not a share group's position.
     pub(super) fn of(key: &[u8]) -> Option<(Self, &str)> {
         let mut reader = Reader::new(key);
         let kind = reader.u8().filter(|kind| matches!(kind, 4 | 8 | 9))?;
@@ -125,12 +127,12 @@ impl Checkpoint {
     }
 }
 
-pub(super) fn write_node(writer: &mut Writer, node: Node) {
+fn write_node(writer: &mut Writer, node: Node) {
     let broker = node.broker.0.cast_unsigned();
     writer.u32(broker).u64(node.incarnation.0);
 }
 
-pub(super) fn read_node(reader: &mut Reader<'_>) -> Option<Node> {
+fn read_node(reader: &mut Reader<'_>) -> Option<Node> {
     let broker = BrokerId(reader.u32()?.cast_signed());
     Some(Node::new(broker, Incarnation(reader.u64()?)))
 }

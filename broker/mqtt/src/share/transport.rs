@@ -13,25 +13,33 @@ use bytes::Bytes;
 use mainstem_broker_core::{
     Core,
     calls::{Code, Endpoint, Incoming},
-    codec::{Reader, Writer},
+    codec,
 };
 use mainstem_peers::{PeerStream, Service, StreamReceiver, StreamSender};
+use mainstem_record::Member;
 
 use super::{
     coordinator::{Coordinator, Peer},
     member::CoordinatorLink,
     members::Members,
     protocol::{self, JoinId, VERSION, Wire},
-    records::{read_node, write_node},
 };
 use crate::limits::{SHARE_FRAME_BYTES, SHARE_PEER_BYTES_MAX};
 
-/// Carries the messages of a link to another node until the stream fails.
+fn encode_hello(node: &Member) -> Bytes {
+    codec::encode(VERSION, node)
+}
+
+fn decode_hello(body: &Bytes) -> Option<Member> {
+    codec::decode(VERSION, body)
+}
+
+/// Sends the requests of this node's share group members to a coordinator node and receives its
+/// events, until the stream fails.
 pub(super) async fn run_link(members: &Members, link: &Arc<CoordinatorLink>) -> Option<()> {
-    let mut hello = Writer::new(VERSION);
-    write_node(&mut hello, members.core.me());
+    let hello = encode_hello(&members.core.me());
     let peers = members.core.access()?.peers();
-    let stream = peers.open(link.node, Service::MQTT_SHARES, hello.finish());
+    let stream = peers.open(link.node, Service::MQTT_SHARES, hello);
     let (sender, receiver) = stream.await.ok()?.split();
     let sending = async {
         loop {
@@ -46,7 +54,8 @@ pub(super) async fn run_link(members: &Members, link: &Arc<CoordinatorLink>) -> 
     }
 }
 
-/// Starts serving the members of other nodes.
+/// Starts accepting the streams of other nodes whose sessions are members of this node's share
+/// groups.
 pub(super) fn serve(coordinator: &Arc<Coordinator>) {
     Endpoint::no_calls("this service supports only streams")
         .streams(Arc::downgrade(coordinator), accept)
@@ -54,8 +63,7 @@ pub(super) fn serve(coordinator: &Arc<Coordinator>) {
 }
 
 async fn accept(coordinator: Weak<Coordinator>, hello: Incoming, stream: PeerStream) {
-    let reader = Reader::versioned(&hello.body, VERSION);
-    let Some(node) = reader.and_then(|mut reader| read_node(&mut reader)) else {
+    let Some(node) = decode_hello(&hello.body) else {
         return stream.reject(Code::Malformed.with("malformed hello"));
     };
     let Some(coordinator) = coordinator.upgrade() else {
@@ -88,8 +96,8 @@ async fn run_peer(
     }
 }
 
-/// Sends messages. A body is split into frames, because a decompressed record may exceed the
-/// maximum frame size.
+/// Sends share group requests or events over a stream between nodes. A body is split into frames,
+/// because a decompressed record may exceed the maximum frame size.
 async fn send<T: Wire + Sync>(sender: &StreamSender, messages: &[(JoinId, T)]) -> Option<()> {
     let mut messages = messages.iter();
     while messages.len() > 0 {
@@ -103,7 +111,8 @@ async fn send<T: Wire + Sync>(sender: &StreamSender, messages: &[(JoinId, T)]) -
     Some(())
 }
 
-/// Gives the messages of each body to `handle`, until the stream ends or a body is malformed.
+/// Receives share group requests or events from a stream between nodes and passes them to `handle`,
+/// until the stream ends or a body is malformed.
 async fn receive<T: Wire>(
     core: &Core,
     mut receiver: StreamReceiver,
@@ -131,5 +140,21 @@ async fn receive<T: Wire>(
         };
         handle(messages);
         tokio::task::yield_now().await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstem_peers::golden::Golden;
+    use mainstem_record::{BrokerId, Incarnation};
+
+    use super::*;
+
+    #[test]
+    fn golden_share_hello() {
+        let node = Member::new(BrokerId(2), Incarnation(3));
+        let mut golden = Golden::default();
+        golden.pin("hello", &node, encode_hello, decode_hello);
+        golden.check(env!("CARGO_MANIFEST_DIR"), "share_hello");
     }
 }

@@ -83,7 +83,12 @@ async fn is_rejected(node: &Node, former: &crate::publish::Destination, topic: &
     let publisher = &node.mqtt().connections.publisher;
     let late = publish(topic, "late", QoS::AtLeastOnce, 1);
     let ack = mainstem_log::Ack::Durable;
-    let append = publisher.append_of(&late, former, ("p", None, None), None, ack);
+    let author = crate::publish::PublishAuthor {
+        client_id: "p",
+        user: None,
+        login_rights: None,
+    };
+    let append = publisher.append_of(&late, former, author, None, ack);
     let partition = publisher.partition(former, topic).expect("open");
     let enqueued = publisher.enqueue(&partition, append.expect("encoded"), None, None);
     let rerouted = mainstem_log::AppendError::Rerouted.to_string();

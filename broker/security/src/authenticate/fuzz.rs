@@ -55,7 +55,7 @@ pub fn sasl_message(message: &[u8]) -> &'static str {
 /// Checks a token against a key set that has not signed it. Returns the outcomes of the signature
 /// check and of the claims check, for the issuer `i` and the audience `a` at second 1,000.
 pub fn token(key_set: &[u8], token: &[u8]) -> Result<[&'static str; 2], String> {
-    let keys = KeySet::parse(key_set)?;
+    let keys = KeySet::parse(key_set).map_err(|error| error.to_string())?;
     let token = Jwt::parse(token).ok_or("malformed token")?;
     let expected = Expected {
         issuer: Some("i".to_owned()),
@@ -67,7 +67,7 @@ pub fn token(key_set: &[u8], token: &[u8]) -> Result<[&'static str; 2], String> 
         .verify_signature(&keys)
         .expect_err("no input is signed");
     if let Some(problem) = keys.problem() {
-        return Err(problem.to_owned());
+        return Err(problem.to_string());
     }
     let claims = token.verify_claims(&expected, 1_000_000);
     assert!(claims.ok().is_none_or(|end_ms| end_ms > 1_000_000));
@@ -81,7 +81,8 @@ pub fn token(key_set: &[u8], token: &[u8]) -> Result<[&'static str; 2], String> 
 /// Parses the body of a login service's response with status 200. Asserts that only the word
 /// `allow` admits, and that the rights survive being stored and compile for any names.
 pub fn login_answer(body: &[u8]) -> Result<&'static str, String> {
-    let Answer::Allow { rights, .. } = Answer::parse(ResponseMode::Emqx, 200, body)? else {
+    let answer = Answer::parse(ResponseMode::Emqx, 200, body);
+    let Answer::Allow { rights, .. } = answer.map_err(|error| error.to_string())? else {
         return Ok("deny");
     };
     let is_escaped = body.contains(&b'\\') || body.contains(&b'%');

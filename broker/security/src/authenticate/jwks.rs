@@ -27,7 +27,7 @@ const ED25519_BYTES: usize = 32;
 pub(super) struct KeySet {
     keys: Vec<Key>,
     /// The problem with the first unusable signing key.
-    skipped: Option<String>,
+    skipped: Option<KeySetProblem>,
 }
 
 pub(super) struct Key {
@@ -37,27 +37,57 @@ pub(super) struct Key {
     public: PublicKey,
 }
 
+/// The reason why a document is not a key set.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum KeySetError {
+    #[error("invalid JSON: {0}")]
+    Json(#[from] serde_json::Error),
+    #[error("expected an object with an array `keys`")]
+    NoKeysArray,
+    #[error("more than {KEYS_MAX} signing keys")]
+    TooManyKeys,
+}
+
+/// A fault of a valid key set that the operator should hear of.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(super) enum KeySetProblem {
+    #[error("key {number}: {error}")]
+    Skipped { number: usize, error: KeyError },
+    #[error("no signing key of the types RSA, P-256, P-384, P-521 or Ed25519")]
+    NoSigningKey,
+}
+
+/// The reason why one signing key is unusable.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(super) enum KeyError {
+    #[error("`kty` is missing")]
+    NoType,
+    #[error("an RSA key must have 2048 to 8192 bits")]
+    ModulusSize,
+    #[error("the point is not on the curve")]
+    NotOnCurve,
+    #[error("`{member}` must have {bytes} bytes")]
+    Size { member: &'static str, bytes: usize },
+    #[error("`{0}` is missing or is not base64url")]
+    NotBase64(&'static str),
+}
+
 // === impl KeySet ===
 
 impl KeySet {
     /// Parses a key set. The error quotes nothing from the document.
-    pub(super) fn parse(document: &[u8]) -> Result<Self, String> {
-        let set: Value = serde_json::from_slice(without_bom(document))
-            .map_err(|error| format!("invalid JSON: {error}"))?;
-        let listed = set["keys"]
-            .as_array()
-            .ok_or("expected an object with an array `keys`")?;
+    pub(super) fn parse(document: &[u8]) -> Result<Self, KeySetError> {
+        let set: Value = serde_json::from_slice(without_bom(document))?;
+        let listed = set["keys"].as_array().ok_or(KeySetError::NoKeysArray)?;
         let mut keys = Vec::new();
         let mut skipped = None;
         for (number, key) in (1_usize..).zip(listed) {
             match Key::parse(key) {
                 Ok(key) => keys.extend(key),
-                Err(reason) => {
-                    skipped = skipped.or_else(|| Some(format!("key {number}: {reason}")))
-                }
+                Err(error) => skipped = skipped.or(Some(KeySetProblem::Skipped { number, error })),
             }
             if keys.len() > KEYS_MAX {
-                return Err(format!("more than {KEYS_MAX} signing keys"));
+                return Err(KeySetError::TooManyKeys);
             }
         }
         Ok(Self { keys, skipped })
@@ -68,10 +98,9 @@ impl KeySet {
     }
 
     /// A warning for the operator, if a key is unusable or the set has no key.
-    pub(super) fn problem(&self) -> Option<&str> {
-        let none = "no signing key of the types RSA, P-256, P-384, P-521 or Ed25519";
-        let none = self.keys.is_empty().then_some(none);
-        self.skipped.as_deref().or(none)
+    pub(super) fn problem(&self) -> Option<KeySetProblem> {
+        let none = self.keys.is_empty().then_some(KeySetProblem::NoSigningKey);
+        self.skipped.or(none)
     }
 
     /// The keys that have this id or no id. If `id` is `None`, all keys.
@@ -86,7 +115,7 @@ impl KeySet {
 
 impl Key {
     /// Parses one key. Returns `None` for a key with another use, type or algorithm.
-    fn parse(key: &Value) -> Result<Option<Self>, String> {
+    fn parse(key: &Value) -> Result<Option<Self>, KeyError> {
         let algorithm = key["alg"].as_str().map(Algorithm::from_name);
         let verifies = |operations: &Vec<Value>| operations.iter().any(|one| one == "verify");
         if key["use"].as_str().is_some_and(|purpose| purpose != "sig")
@@ -95,13 +124,13 @@ impl Key {
         {
             return Ok(None);
         }
-        let kind = key["kty"].as_str().ok_or("`kty` is missing")?;
+        let kind = key["kty"].as_str().ok_or(KeyError::NoType)?;
         let public = match (kind, key["crv"].as_str()) {
             ("RSA", _) => {
                 let n = integer(key, "n")?;
                 let e = integer(key, "e")?;
                 if !MODULUS_BYTES.contains(&n.len()) {
-                    return Err("an RSA key must have 2048 to 8192 bits".to_owned());
+                    return Err(KeyError::ModulusSize);
                 }
                 PublicKey::Rsa(RsaPublicKeyComponents { n, e })
             }
@@ -110,11 +139,16 @@ impl Key {
             ("EC", Some("P-521")) => {
                 let x = coordinate(key, "x", P521_BYTES)?;
                 let y = coordinate(key, "y", P521_BYTES)?;
-                PublicKey::p521(&x, &y).map_err(|_| "the point is not on the curve")?
+                PublicKey::p521(&x, &y).map_err(|_| KeyError::NotOnCurve)?
             }
             ("OKP", Some("Ed25519")) => match bytes(key, "x")? {
                 x if x.len() == ED25519_BYTES => PublicKey::Ed25519(x),
-                _ => return Err(format!("`x` must have {ED25519_BYTES} bytes")),
+                _ => {
+                    return Err(KeyError::Size {
+                        member: "x",
+                        bytes: ED25519_BYTES,
+                    });
+                }
             },
             _ => return Ok(None),
         };
@@ -134,29 +168,32 @@ impl Key {
 
 /// Decodes a base64url member. Also accepts the padding and the alphabet of plain base64, which
 /// some issuers write.
-fn bytes(key: &Value, member: &str) -> Result<Vec<u8>, String> {
+fn bytes(key: &Value, member: &'static str) -> Result<Vec<u8>, KeyError> {
     let text = key[member].as_str().filter(|text| !text.is_empty());
     let text = text.map(|text| text.replace('+', "-").replace('/', "_"));
     let bytes = text.and_then(|text| URL_SAFE_PAD_INDIFFERENT.decode(text).ok());
-    bytes.ok_or_else(|| format!("`{member}` is missing or is not base64url"))
+    bytes.ok_or(KeyError::NotBase64(member))
 }
 
 /// Decodes an integer member, without the leading zeros that some issuers write.
-fn integer(key: &Value, member: &str) -> Result<Vec<u8>, String> {
+fn integer(key: &Value, member: &'static str) -> Result<Vec<u8>, KeyError> {
     let bytes = bytes(key, member)?.into_iter();
     Ok(bytes.skip_while(|byte| *byte == 0).collect())
 }
 
 /// Decodes a coordinate of `size` bytes, and restores the leading zeros that some issuers omit.
-fn coordinate(key: &Value, member: &str, size: usize) -> Result<Vec<u8>, String> {
+fn coordinate(key: &Value, member: &'static str, size: usize) -> Result<Vec<u8>, KeyError> {
     let digits = integer(key, member)?;
     let zeros = size.checked_sub(digits.len());
-    let zeros = zeros.ok_or_else(|| format!("`{member}` must have {size} bytes"))?;
+    let zeros = zeros.ok_or(KeyError::Size {
+        member,
+        bytes: size,
+    })?;
     Ok([vec![0; zeros], digits].concat())
 }
 
 /// An uncompressed point whose coordinates have `size` bytes.
-fn point(key: &Value, size: usize) -> Result<Vec<u8>, String> {
+fn point(key: &Value, size: usize) -> Result<Vec<u8>, KeyError> {
     Ok([
         vec![4],
         coordinate(key, "x", size)?,

@@ -28,26 +28,95 @@ const PREFIXES: [&str; 2] = ["$share", "$replay"];
 /// levels.
 const EMQX_PREFIXES: [&str; 2] = ["$queue", "$delayed"];
 
+/// The reason why a login's rules or roles are not understood.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum RightsError {
+    #[error("`acl` must be a list or an object")]
+    AclType,
+    #[error("`client_attrs` makes a topic of `acl` too long")]
+    FilledTopicTooLong,
+    #[error("`roles` must be a list of names")]
+    RolesType,
+    #[error("the keys of `acl` are `pub`, `sub` and `all`")]
+    OlderKey,
+    #[error("each key of `acl` must have a list of topics")]
+    OlderTopics,
+    #[error("{0}")]
+    Roles(String),
+    #[error("`acl` has more than {RULES_MAX} rules")]
+    TooManyRules,
+    #[error("rule {number} of `acl`: {error}")]
+    Rule { number: usize, error: RuleError },
+    #[error("`acl`: {0}")]
+    OlderRule(RuleError),
+    #[error("a rule of `acl` must name the topic behind {0}, without that prefix")]
+    EmqxPrefix(String),
+}
+
+/// The reason why one entry of `acl` is not understood.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum RuleError {
+    #[error("it is not an object")]
+    NotAnObject,
+    #[error(
+        "it has a key that might narrow it, other than `permission`, `action`, `topic`, `topics`, \
+             `qos` and `retain`"
+    )]
+    UnknownKey,
+    #[error("`action` must be publish, subscribe or all")]
+    Action,
+    #[error("it needs either the text `topic` or the list `topics`")]
+    Topics,
+    #[error("`permission` must be allow or deny")]
+    Permission,
+    #[error("`qos` must list one or more of 0, 1 and 2")]
+    Qos,
+    #[error("`retain` must be true or false")]
+    Retain,
+    #[error("the topic is too long, or has too many levels")]
+    TopicTooLong,
+    #[error("the topic is not a valid topic filter")]
+    InvalidFilter,
+    #[error(
+        "the topic has a placeholder other than ${{clientid}}, ${{username}} and ${{client_attrs.NAME}}"
+    )]
+    UnknownPlaceholder,
+    #[error("the topic must have ${{username}} for %u, and ${{clientid}} for %c")]
+    StoredPlaceholder,
+    #[error("the topic must be the filter behind $share/GROUP or $replay/FROM")]
+    Prefix,
+}
+
+/// The packets that a rule applies to.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RuleActions {
+    Publish,
+    Subscribe,
+    All,
+}
+
 /// Rejects rules that name an EMQX prefix. Such a rule could never match, because topics are
 /// checked without the prefix.
-pub(super) fn check_prefixes(rights: &LoginRights, config: &Config) -> Result<(), String> {
+pub(super) fn check_prefixes(rights: &LoginRights, config: &Config) -> Result<(), RightsError> {
     let mut levels = (rights.rules.iter()).map(|rule| topic::split_first_level(&rule.topic).0);
     match levels.find(|level| config.mqtt.emqx_topics && EMQX_PREFIXES.contains(level)) {
-        Some(level) => Err(format!(
-            "a rule of `acl` must name the topic behind {level}, without that prefix"
-        )),
+        Some(level) => Err(RightsError::EmqxPrefix(level.to_owned())),
         None => Ok(()),
     }
 }
 
 /// Parses `acl` and `roles`, and fills in the `attributes` of `client_attrs`. Each argument may be
 /// null. The error quotes nothing from the input.
-pub(crate) fn parse(acl: &Value, roles: &Value, attributes: &Value) -> Result<LoginRights, String> {
+pub(crate) fn parse(
+    acl: &Value,
+    roles: &Value,
+    attributes: &Value,
+) -> Result<LoginRights, RightsError> {
     let rules = match acl {
         Value::Null => Vec::new(),
         Value::Array(rules) => list(rules)?,
         Value::Object(topics) => older_list(topics)?,
-        _ => return Err("`acl` must be a list or an object".to_owned()),
+        _ => return Err(RightsError::AclType),
     };
     let filled = rules
         .into_iter()
@@ -57,12 +126,12 @@ pub(crate) fn parse(acl: &Value, roles: &Value, attributes: &Value) -> Result<Lo
         .iter()
         .any(|rule| rule.topic.len() > ACL_NAME_BYTES_MAX)
     {
-        return Err("`client_attrs` makes a topic of `acl` too long".to_owned());
+        return Err(RightsError::FilledTopicTooLong);
     }
-    let roles = texts(roles).ok_or("`roles` must be a list of names")?;
+    let roles = texts(roles).ok_or(RightsError::RolesType)?;
     let roles = roles.into_iter().map(str::to_owned).collect();
     Ok(LoginRights {
-        roles: check_roles(roles).map_err(|error| error.message)?,
+        roles: check_roles(roles).map_err(|error| RightsError::Roles(error.message))?,
         rules,
         allows_all: false,
         // As in EMQX, the older form lists all that is allowed.
@@ -88,19 +157,19 @@ fn texts(value: &Value) -> Option<Vec<&str>> {
     }
 }
 
-fn check_count(count: usize) -> Result<(), String> {
+fn check_count(count: usize) -> Result<(), RightsError> {
     if count <= RULES_MAX {
         Ok(())
     } else {
-        Err(format!("`acl` has more than {RULES_MAX} rules"))
+        Err(RightsError::TooManyRules)
     }
 }
 
-fn list(rules: &[Value]) -> Result<Vec<LoginRule>, String> {
+fn list(rules: &[Value]) -> Result<Vec<LoginRule>, RightsError> {
     check_count(rules.len())?;
     let mut parsed = Vec::new();
     for (number, one) in (1_usize..).zip(rules) {
-        parsed.extend(rule(one).map_err(|why| format!("rule {number} of `acl`: {why}"))?);
+        parsed.extend(rule(one).map_err(|error| RightsError::Rule { number, error })?);
         check_count(parsed.len())?;
     }
     Ok(parsed)
@@ -133,58 +202,54 @@ fn with_attributes(mut rule: LoginRule, attributes: &Value) -> Option<LoginRule>
     Some(rule)
 }
 
-fn older_list(topics: &Map<String, Value>) -> Result<Vec<LoginRule>, String> {
+fn older_list(topics: &Map<String, Value>) -> Result<Vec<LoginRule>, RightsError> {
     let mut rules = Vec::new();
     for (action, topics) in topics {
-        let action = actions(action).ok_or("the keys of `acl` are `pub`, `sub` and `all`")?;
-        let topics = texts(topics).ok_or("each key of `acl` must have a list of topics")?;
+        let action = actions(action).ok_or(RightsError::OlderKey)?;
+        let topics = texts(topics).ok_or(RightsError::OlderTopics)?;
         check_count(rules.len() + topics.len())?;
         for text in topics {
-            rules.push(allow(action, text).map_err(|why| format!("`acl`: {why}"))?);
+            rules.push(allow(action, text).map_err(RightsError::OlderRule)?);
         }
     }
     Ok(rules)
 }
 
-/// Parses an action into whether it covers publishing, and whether it covers subscribing.
-fn actions(name: &str) -> Option<(bool, bool)> {
+fn actions(name: &str) -> Option<RuleActions> {
     match name {
-        "publish" | "pub" => Some((true, false)),
-        "subscribe" | "sub" => Some((false, true)),
-        "all" => Some((true, true)),
+        "publish" | "pub" => Some(RuleActions::Publish),
+        "subscribe" | "sub" => Some(RuleActions::Subscribe),
+        "all" => Some(RuleActions::All),
         _ => None,
     }
 }
 
 /// Parses one entry of `acl` into one rule for each topic that the entry names.
-fn rule(value: &Value) -> Result<Vec<LoginRule>, &'static str> {
-    let mut keys = value.as_object().ok_or("it is not an object")?.keys();
+fn rule(value: &Value) -> Result<Vec<LoginRule>, RuleError> {
+    let mut keys = value.as_object().ok_or(RuleError::NotAnObject)?.keys();
     let is_known = |key: &str| {
         RULE_KEYS.contains(&key) || IGNORED_KEYS.split(' ').any(|ignored| ignored == key)
     };
     if !keys.all(|key| is_known(key)) {
-        return Err(
-            "it has a key that might narrow it, other than `permission`, `action`, `topic`, `topics`, \
-             `qos` and `retain`",
-        );
+        return Err(RuleError::UnknownKey);
     }
     let action = value["action"].as_str().and_then(actions);
-    let action = action.ok_or("`action` must be publish, subscribe or all")?;
+    let action = action.ok_or(RuleError::Action)?;
     let topics = match (&value["topic"], &value["topics"]) {
         (Value::String(text), Value::Null) => Some(vec![text.as_str()]),
         (Value::Null, list @ Value::Array(_)) => texts(list),
         _ => None,
     };
-    let topics = topics.ok_or("it needs either the text `topic` or the list `topics`")?;
+    let topics = topics.ok_or(RuleError::Topics)?;
     let is_allow = match value["permission"].as_str() {
         Some("allow") => true,
         Some("deny") => false,
-        _ => return Err("`permission` must be allow or deny"),
+        _ => return Err(RuleError::Permission),
     };
-    let qos = levels(&value["qos"]).ok_or("`qos` must list one or more of 0, 1 and 2")?;
+    let qos = levels(&value["qos"]).ok_or(RuleError::Qos)?;
     let retain = match &value["retain"] {
         retain if retain.is_null() || retain == "all" => None,
-        retain => Some(boolean(retain).ok_or("`retain` must be true or false")?),
+        retain => Some(boolean(retain).ok_or(RuleError::Retain)?),
     };
     let of_topic = |text| {
         Ok(LoginRule {
@@ -215,14 +280,14 @@ fn levels(qos: &Value) -> Option<u8> {
     bits.filter(|bits| *bits != 0)
 }
 
-fn allow((on_publish, on_subscribe): (bool, bool), text: &str) -> Result<LoginRule, &'static str> {
+fn allow(actions: RuleActions, text: &str) -> Result<LoginRule, RuleError> {
     let exact = text.strip_prefix("eq ");
     let filter = exact.unwrap_or(text);
     if filter.len() > ACL_NAME_BYTES_MAX || topic::level_count(filter) > FILTER_LEVELS_MAX {
-        return Err("the topic is too long, or has too many levels");
+        return Err(RuleError::TopicTooLong);
     }
     if !topic::is_legal_filter(filter) {
-        return Err("the topic is not a valid topic filter");
+        return Err(RuleError::InvalidFilter);
     }
     let is_attribute = |rest: &str| {
         let name = rest
@@ -235,21 +300,19 @@ fn allow((on_publish, on_subscribe): (bool, bool), text: &str) -> Result<LoginRu
     };
     let mut placeholders = filter.match_indices("${");
     if exact.is_none() && !placeholders.all(|(at, _)| is_known(&filter[at..])) {
-        return Err(
-            "the topic has a placeholder other than ${clientid}, ${username} and ${client_attrs.NAME}",
-        );
+        return Err(RuleError::UnknownPlaceholder);
     }
     // A deny with the placeholder of a stored ACL would match nothing.
     if exact.is_none() && filter.split('/').any(|level| matches!(level, "%u" | "%c")) {
-        return Err("the topic must have ${username} for %u, and ${clientid} for %c");
+        return Err(RuleError::StoredPlaceholder);
     }
     if PREFIXES.contains(&topic::split_first_level(filter).0) {
-        return Err("the topic must be the filter behind $share/GROUP or $replay/FROM");
+        return Err(RuleError::Prefix);
     }
     Ok(LoginRule {
         is_allow: true,
-        on_publish,
-        on_subscribe,
+        on_publish: actions != RuleActions::Subscribe,
+        on_subscribe: actions != RuleActions::Publish,
         is_exact: exact.is_some(),
         qos: ANY_QOS,
         retain: None,

@@ -1,7 +1,7 @@
 //! Loads the secrets that logins need from outside the cluster: the bootstrap password and the
 //! token keys.
 
-use std::path::Path;
+use std::{io, path::Path};
 
 use mainstem_broker_core::core::SecurityError;
 use mainstem_config::{Config, SecurityConfig};
@@ -19,6 +19,25 @@ const FILE_BYTES_MAX: usize = 1 << 20;
 const JWT_SECRET_BYTES_MIN: usize = 32;
 /// The byte order mark that some editors put at the start of a file.
 const BOM: &[u8] = b"\xef\xbb\xbf";
+
+/// The reason why a file with a secret or with keys cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SecretError {
+    #[error("security needs a password for the bootstrap user")]
+    NoBootstrapPassword,
+    #[error("the node is shutting down")]
+    ShuttingDown,
+    #[error(transparent)]
+    Read(#[from] io::Error),
+    #[error("the first line is empty")]
+    EmptyLine,
+    #[error("the first line is longer than {PASSWORD_BYTES_MAX} bytes")]
+    LongLine,
+    #[error("the first line contains a zero byte; save the file as UTF-8")]
+    ZeroByte,
+    #[error("the secret must have at least {JWT_SECRET_BYTES_MIN} bytes")]
+    ShortSecret,
+}
 
 /// The bootstrap password and the token keys. These are read first, so that a bad file fails the
 /// start early.
@@ -82,12 +101,12 @@ async fn bootstrap_password(
         Some(path) => read_file(env, path)
             .await
             .and_then(|file| first_line(&file)),
-        None => Err("security needs a password for the bootstrap user".to_owned()),
+        None => Err(SecretError::NoBootstrapPassword),
     };
-    password.map_err(|reason| SecurityError::Unusable {
+    password.map_err(|error| SecurityError::Unusable {
         key: "mainstem.bootstrap.password.file",
         location: path.map_or("not set".to_owned(), |path| path.display().to_string()),
-        reason,
+        reason: error.to_string(),
     })
 }
 
@@ -99,44 +118,41 @@ pub(super) async fn jwt_secret(
     let Some(path) = &config.jwt_secret_file else {
         return Ok(None);
     };
-    let unusable = |reason| SecurityError::Unusable {
+    let unusable = |error: SecretError| SecurityError::Unusable {
         key: "mainstem.auth.jwt.secret.file",
         location: path.display().to_string(),
-        reason,
+        reason: error.to_string(),
     };
     let file = read_file(env, path).await.map_err(unusable)?;
     let secret = first_line(&file).map_err(unusable)?;
     if secret.len() < JWT_SECRET_BYTES_MIN {
-        let reason = format!("the secret must have at least {JWT_SECRET_BYTES_MIN} bytes");
-        return Err(unusable(reason));
+        return Err(unusable(SecretError::ShortSecret));
     }
     Ok(Some(hmac::Key::new(hmac::HMAC_SHA256, &secret)))
 }
 
-pub(super) async fn read_file(env: &Env, path: &Path) -> Result<Zeroizing<Vec<u8>>, String> {
+pub(super) async fn read_file(env: &Env, path: &Path) -> Result<Zeroizing<Vec<u8>>, SecretError> {
     let fs = env.fs.clone();
     let path = path.to_owned();
     let read = env.blocking("read secret", move || fs.read(&path, FILE_BYTES_MAX));
-    let read = read.await.ok_or("the node is shutting down")?;
-    read.map(Zeroizing::new).map_err(|error| error.to_string())
+    let read = read.await.ok_or(SecretError::ShuttingDown)?;
+    Ok(Zeroizing::new(read?))
 }
 
 pub(super) fn without_bom(file: &[u8]) -> &[u8] {
     file.strip_prefix(BOM).unwrap_or(file)
 }
 
-fn first_line(file: &[u8]) -> Result<Zeroizing<Vec<u8>>, String> {
+fn first_line(file: &[u8]) -> Result<Zeroizing<Vec<u8>>, SecretError> {
     let mut lines = without_bom(file).split(|byte| *byte == b'\n');
     let line = lines.next().unwrap_or_default();
     let line = line.strip_suffix(b"\r").unwrap_or(line);
     if line.trim_ascii().is_empty() {
-        Err("the first line is empty".to_owned())
+        Err(SecretError::EmptyLine)
     } else if line.len() > PASSWORD_BYTES_MAX {
-        Err(format!(
-            "the first line is longer than {PASSWORD_BYTES_MAX} bytes"
-        ))
+        Err(SecretError::LongLine)
     } else if line.contains(&0) {
-        Err("the first line contains a zero byte; save the file as UTF-8".to_owned())
+        Err(SecretError::ZeroByte)
     } else {
         Ok(Zeroizing::new(line.to_vec()))
     }

@@ -17,9 +17,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     Failure, HttpsGet,
-    jwks::KeySet,
+    jwks::{KeySet, KeySetError, KeySetProblem},
     jwt::{Expected, Jwt},
-    secrets::{jwt_secret, read_file},
+    secrets::{SecretError, jwt_secret, read_file},
 };
 
 /// The shortest interval between reloads caused by tokens with unknown keys. Also the longest pause
@@ -41,7 +41,7 @@ struct TokensShared {
     keys: ArcSwapOption<KeySet>,
     /// Cancelled once there are keys, or the first attempt to load keys has failed.
     attempted: CancellationToken,
-    /// The document or the error of the last reload, so that only changes are parsed and logged.
+    /// The document or the error text of the last reload, so that only changes are parsed and logged.
     /// Held during a reload, so that an older set never replaces a newer one.
     last: tokio::sync::Mutex<Option<Result<Bytes, String>>>,
     /// The time of the last reload caused by an unknown key, and a token that is cancelled when
@@ -54,6 +54,24 @@ struct Source {
     /// Empty without a JWKS.
     url: String,
     https_get: HttpsGet,
+}
+
+/// The reason why the keys cannot be loaded from the JWKS URL.
+#[derive(Debug, thiserror::Error)]
+enum JwksError {
+    #[error("needs sasl.oauthbearer.expected.issuer and sasl.oauthbearer.expected.audience")]
+    NoExpectedClaims,
+    #[error("expected file:PATH or file:///PATH")]
+    FileUrl,
+    #[error(transparent)]
+    File(#[from] SecretError),
+    /// The text comes from [`HttpsGet`].
+    #[error("{0}")]
+    Download(String),
+    #[error(transparent)]
+    Document(#[from] KeySetError),
+    #[error(transparent)]
+    NoUsableKey(KeySetProblem),
 }
 
 // === impl Tokens ===
@@ -69,15 +87,13 @@ impl Tokens {
             return Ok(None);
         }
         let url = config.jwks_url.clone().unwrap_or_default();
-        let unusable = |reason| SecurityError::Unusable {
+        let unusable = |error: JwksError| SecurityError::Unusable {
             key: "sasl.oauthbearer.jwks.endpoint.url",
             location: url.clone(),
-            reason,
+            reason: error.to_string(),
         };
         if !url.is_empty() && (config.token_issuer.is_none() || config.token_audiences.is_empty()) {
-            let reason =
-                "needs sasl.oauthbearer.expected.issuer and sasl.oauthbearer.expected.audience";
-            return Err(unusable(reason.to_owned()));
+            return Err(unusable(JwksError::NoExpectedClaims));
         }
         let source = Source {
             env: env.clone(),
@@ -88,9 +104,9 @@ impl Tokens {
         let attempted = CancellationToken::new();
         if source.is_file() {
             let document = source.read().await.map_err(unusable)?;
-            let set = KeySet::parse(&document).map_err(unusable)?;
+            let set = KeySet::parse(&document).map_err(|error| unusable(error.into()))?;
             if let (0, Some(problem)) = (set.count(), set.problem()) {
-                return Err(unusable(problem.to_owned()));
+                return Err(unusable(JwksError::NoUsableKey(problem)));
             }
             keys.store(Some(Arc::new(set)));
             attempted.cancel();
@@ -202,12 +218,17 @@ impl Tokens {
     /// Reloads the keys. Returns whether the reload succeeded and the set has a usable key.
     async fn reload(&self) -> bool {
         let mut last = self.0.last.lock().await;
-        let mut outcome = self.0.source.read().await;
+        let mut outcome = self
+            .0
+            .source
+            .read()
+            .await
+            .map_err(|error| error.to_string());
         if let Ok(document) = &outcome
             && last.as_ref() != Some(&outcome)
             && let Err(error) = self.replace_keys(document)
         {
-            outcome = Err(error);
+            outcome = Err(error.to_string());
         }
         let url = self.0.source.shown();
         let keys = self.0.keys.load_full();
@@ -223,13 +244,15 @@ impl Tokens {
         last.insert(outcome).is_ok() && keys.is_some_and(|keys| keys.count() > 0)
     }
 
-    fn replace_keys(&self, document: &[u8]) -> Result<(), String> {
+    fn replace_keys(&self, document: &[u8]) -> Result<(), KeySetError> {
         let set = Arc::new(KeySet::parse(document)?);
         self.0.keys.store(Some(set.clone()));
         let url = self.0.source.shown();
         let keys = set.count();
         match set.problem() {
-            Some(problem) => tracing::warn!(%url, keys, problem, "loaded the JWKS, with a problem"),
+            Some(problem) => {
+                tracing::warn!(%url, keys, problem = problem.to_string(), "loaded the JWKS, with a problem")
+            }
             None => tracing::info!(%url, keys, "loaded the JWKS"),
         }
         Ok(())
@@ -248,14 +271,16 @@ impl Source {
         self.url.split('?').next().unwrap_or_default()
     }
 
-    async fn read(&self) -> Result<Bytes, String> {
+    async fn read(&self) -> Result<Bytes, JwksError> {
         match self.url.strip_prefix("file:") {
             Some(rest) => {
-                let path = file_path(rest).ok_or("expected file:PATH or file:///PATH")?;
+                let path = file_path(rest).ok_or(JwksError::FileUrl)?;
                 let file = read_file(&self.env, &path).await?;
                 Ok(Bytes::copy_from_slice(&file))
             }
-            None => (self.https_get)(self.url.clone()).await,
+            None => (self.https_get)(self.url.clone())
+                .await
+                .map_err(JwksError::Download),
         }
     }
 }

@@ -10,6 +10,27 @@ use crate::{AdminError, EntityName, QuotaChange, QuotaEntity, QuotaKey};
 /// The maximum length of an entity's name.
 const NAME_BYTES_MAX: usize = 1024;
 
+/// The reason why a change of a quota is invalid.
+#[derive(Debug, thiserror::Error)]
+enum QuotaError {
+    #[error("the {0} of a quota has 1 to {NAME_BYTES_MAX} bytes")]
+    NameLength(&'static str),
+    #[error("{0} is not an IP address")]
+    NotAnAddress(String),
+    #[error("a quota needs a user, a client id or an IP address")]
+    NoEntity,
+    #[error("an IP address cannot be combined with a user or a client id")]
+    MixedEntity,
+    #[error("{} applies to IP addresses only", .0.name())]
+    AddressesOnly(QuotaKey),
+    #[error("{} applies to users and client ids only", .0.name())]
+    ClientsOnly(QuotaKey),
+    #[error("{} must be greater than 0", .0.name())]
+    NotPositive(QuotaKey),
+    #[error("{} must be a whole number up to {max}", .key.name())]
+    NotWhole { key: QuotaKey, max: i64 },
+}
+
 /// Finds the limit on a caller's user and client id, and the owner: the entity whose clients share
 /// the limit. The most specific entity that has `key` decides. A default gives each user or client
 /// id a separate limit.
@@ -75,39 +96,34 @@ pub(super) fn normalize(entity: &mut QuotaEntity) {
 
 pub(super) fn validate(change: &QuotaChange) -> Result<(), AdminError> {
     let checked = check_entity(&change.entity).and_then(|()| check_limit(change));
-    checked.map_err(|message| AdminError::new(ErrorCode::InvalidRequest, message))
+    checked.map_err(|error| AdminError::new(ErrorCode::InvalidRequest, error.to_string()))
 }
 
-fn check_entity(entity: &QuotaEntity) -> Result<(), String> {
+fn check_entity(entity: &QuotaEntity) -> Result<(), QuotaError> {
     for (kind, name) in entity.parts() {
         if let EntityName::Named(name) = name
             && !(1..=NAME_BYTES_MAX).contains(&name.len())
         {
-            return Err(format!(
-                "the {kind} of a quota has 1 to {NAME_BYTES_MAX} bytes"
-            ));
+            return Err(QuotaError::NameLength(kind));
         }
     }
     match (&entity.ip, entity.parts().count()) {
-        (_, 0) => Err("a quota needs a user, a client id or an IP address".to_owned()),
-        (Some(_), 2..) => {
-            Err("an IP address cannot be combined with a user or a client id".to_owned())
-        }
+        (_, 0) => Err(QuotaError::NoEntity),
+        (Some(_), 2..) => Err(QuotaError::MixedEntity),
         (Some(EntityName::Named(name)), _) if name.parse::<IpAddr>().is_err() => {
-            Err(format!("{name} is not an IP address"))
+            Err(QuotaError::NotAnAddress(name.clone()))
         }
         _ => Ok(()),
     }
 }
 
-fn check_limit(QuotaChange { entity, key, value }: &QuotaChange) -> Result<(), String> {
-    let name = key.name();
+fn check_limit(QuotaChange { entity, key, value }: &QuotaChange) -> Result<(), QuotaError> {
     match (key, entity.ip.is_some()) {
         (QuotaKey::MaxConnections, _) | (QuotaKey::ConnectionCreationRate, true) => {}
         (QuotaKey::ConnectionCreationRate, false) => {
-            return Err(format!("{name} applies to IP addresses only"));
+            return Err(QuotaError::AddressesOnly(*key));
         }
-        (_, true) => return Err(format!("{name} applies to users and client ids only")),
+        (_, true) => return Err(QuotaError::ClientsOnly(*key)),
         (_, false) => {}
     }
     let Some(value) = *value else {
@@ -119,9 +135,9 @@ fn check_limit(QuotaChange { entity, key, value }: &QuotaChange) -> Result<(), S
         _ => None,
     };
     match whole_max {
-        _ if !(value.is_finite() && value > 0.0) => Err(format!("{name} must be greater than 0")),
+        _ if !(value.is_finite() && value > 0.0) => Err(QuotaError::NotPositive(*key)),
         Some(max) if value.fract() != 0.0 || value > max as f64 => {
-            Err(format!("{name} must be a whole number up to {max}"))
+            Err(QuotaError::NotWhole { key: *key, max })
         }
         _ => Ok(()),
     }

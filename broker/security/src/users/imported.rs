@@ -66,13 +66,48 @@ enum Function {
     },
 }
 
+/// The reason why a text is not a usable hash.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum HashError {
+    #[error("the hash is longer than {TEXT_BYTES_MAX} bytes")]
+    TooLong,
+    #[error("expected a $6$, $7$, $argon2id$v=19, bcrypt or PBKDF2$sha512$ hash")]
+    UnknownFormat,
+    #[error("the bcrypt hash is malformed")]
+    Bcrypt,
+    #[error("unknown digest")]
+    UnknownDigest,
+    #[error("the salt is a prefix or a suffix")]
+    SaltPosition,
+    #[error("expected the Argon2 parameters m, t and p")]
+    Argon2Names,
+    #[error("invalid Argon2 parameters: {0}")]
+    Argon2(argon2::Error),
+    #[error("a hash of {bytes} bytes does not fit {function}")]
+    Length { bytes: usize, function: String },
+    #[error("the {what} must be a number from {min} to {max}")]
+    Number {
+        what: &'static str,
+        min: u32,
+        max: u32,
+    },
+    #[error("the {what} must be base64 of {bytes} bytes")]
+    Base64Of { what: &'static str, bytes: usize },
+    #[error("the {what} must be base64 of {min} to {max} bytes")]
+    Base64Between {
+        what: &'static str,
+        min: usize,
+        max: usize,
+    },
+}
+
 // === impl ImportedHash ===
 
 impl ImportedHash {
     /// Parses a hash. The error quotes nothing from `text`, which may be a plain password.
-    pub(crate) fn parse(text: &str) -> Result<Self, String> {
+    pub(crate) fn parse(text: &str) -> Result<Self, HashError> {
         if text.len() > TEXT_BYTES_MAX {
-            return Err(format!("the hash is longer than {TEXT_BYTES_MAX} bytes"));
+            return Err(HashError::TooLong);
         }
         let fields: Vec<&str> = text.split('$').collect();
         let (function, salt, hash) = match fields[..] {
@@ -93,12 +128,9 @@ impl ImportedHash {
             }
             ["", "2a" | "2b" | "2y", cost, _] => return Self::bcrypt(text, cost),
             ["", kind @ ("salted" | "pbkdf2"), digest, option, salt, hash] => {
-                return Self::emqx([kind, digest, option], salt, hash);
+                return Self::emqx(kind, digest, option, salt, hash);
             }
-            _ => {
-                let reason = "expected a $6$, $7$, $argon2id$v=19, bcrypt or PBKDF2$sha512$ hash";
-                return Err(reason.to_owned());
-            }
+            _ => return Err(HashError::UnknownFormat),
         };
         Ok(Self {
             function,
@@ -107,10 +139,10 @@ impl ImportedHash {
         })
     }
 
-    fn bcrypt(text: &str, cost: &str) -> Result<Self, String> {
+    fn bcrypt(text: &str, cost: &str) -> Result<Self, HashError> {
         number("bcrypt cost", cost, BCRYPT_COST)?;
         if text.parse::<bcrypt::HashParts>().is_err() {
-            return Err("the bcrypt hash is malformed".to_owned());
+            return Err(HashError::Bcrypt);
         }
         Ok(Self {
             function: Function::Bcrypt(text.to_owned()),
@@ -119,7 +151,13 @@ impl ImportedHash {
         })
     }
 
-    fn emqx([kind, name, option]: [&str; 3], salt: &str, hash: &str) -> Result<Self, String> {
+    fn emqx(
+        kind: &str,
+        name: &str,
+        option: &str,
+        salt: &str,
+        hash: &str,
+    ) -> Result<Self, HashError> {
         let digest = match name {
             "md5" => MessageDigest::md5(),
             "sha" => MessageDigest::sha1(),
@@ -127,7 +165,7 @@ impl ImportedHash {
             "sha256" => MessageDigest::sha256(),
             "sha384" => MessageDigest::sha384(),
             "sha512" => MessageDigest::sha512(),
-            _ => return Err("unknown digest".to_owned()),
+            _ => return Err(HashError::UnknownDigest),
         };
         let (function, allowed) = match (kind, option) {
             ("salted", "prefix" | "suffix") => {
@@ -137,7 +175,7 @@ impl ImportedHash {
                     digest.size()..=digest.size(),
                 )
             }
-            ("salted", _) => return Err("the salt is a prefix or a suffix".to_owned()),
+            ("salted", _) => return Err(HashError::SaltPosition),
             _ => {
                 let iterations = number("iterations", option, PBKDF2_ITERATIONS)?;
                 (
@@ -148,10 +186,10 @@ impl ImportedHash {
         };
         let hash = decode("hash", hash, 0..=TEXT_BYTES_MAX)?;
         if !allowed.contains(&hash.len()) {
-            let bytes = hash.len();
-            return Err(format!(
-                "a hash of {bytes} bytes does not fit {kind} {name}"
-            ));
+            return Err(HashError::Length {
+                bytes: hash.len(),
+                function: format!("{kind} {name}"),
+            });
         }
         Ok(Self {
             function,
@@ -206,10 +244,10 @@ impl ImportedHash {
     }
 }
 
-fn argon2_params(costs: &str) -> Result<Params, String> {
+fn argon2_params(costs: &str) -> Result<Params, HashError> {
     let costs: Vec<_> = costs.split(',').map(|cost| cost.split_once('=')).collect();
     let [Some(("m", kib)), Some(("t", passes)), Some(("p", lanes))] = costs[..] else {
-        return Err("expected the Argon2 parameters m, t and p".to_owned());
+        return Err(HashError::Argon2Names);
     };
     let params = Params::new(
         number("Argon2 memory (m)", kib, ARGON2_KIB)?,
@@ -217,21 +255,25 @@ fn argon2_params(costs: &str) -> Result<Params, String> {
         number("Argon2 lanes (p)", lanes, ARGON2_LANES)?,
         None,
     );
-    params.map_err(|error| format!("invalid Argon2 parameters: {error}"))
+    params.map_err(HashError::Argon2)
 }
 
-fn number(what: &str, text: &str, allowed: RangeInclusive<u32>) -> Result<u32, String> {
+fn number(what: &'static str, text: &str, allowed: RangeInclusive<u32>) -> Result<u32, HashError> {
     let number = text.parse().ok().filter(|number| allowed.contains(number));
     let (min, max) = allowed.into_inner();
-    number.ok_or_else(|| format!("the {what} must be a number from {min} to {max}"))
+    number.ok_or(HashError::Number { what, min, max })
 }
 
-fn decode(what: &str, text: &str, allowed: RangeInclusive<usize>) -> Result<Vec<u8>, String> {
+fn decode(
+    what: &'static str,
+    text: &str,
+    allowed: RangeInclusive<usize>,
+) -> Result<Vec<u8>, HashError> {
     let bytes = STANDARD_PAD_INDIFFERENT.decode(text).ok();
     let bytes = bytes.filter(|bytes| allowed.contains(&bytes.len()));
     bytes.ok_or_else(|| match allowed.into_inner() {
-        (min, max) if min == max => format!("the {what} must be base64 of {min} bytes"),
-        (min, max) => format!("the {what} must be base64 of {min} to {max} bytes"),
+        (min, max) if min == max => HashError::Base64Of { what, bytes: min },
+        (min, max) => HashError::Base64Between { what, min, max },
     })
 }
 
@@ -284,7 +326,7 @@ pub(super) mod tests {
             BCRYPT.replace("6e", ""),
         ];
         for text in bad {
-            let reason = ImportedHash::parse(&text).err().expect(&text);
+            let reason = ImportedHash::parse(&text).err().expect(&text).to_string();
             assert!(!reason.contains(&text), "{reason}");
         }
     }

@@ -1,5 +1,7 @@
 //! The limits of names, roles, passwords and SCRAM credentials.
 
+use std::fmt::Display;
+
 use mainstem_broker_core::ErrorCode;
 use zeroize::Zeroizing;
 
@@ -21,21 +23,37 @@ const ROLE_BYTES_MAX: usize = 255;
 /// A checked [`ScramChange`]: the new credential of a mechanism, or none.
 pub(super) type ScramEdit = (ScramMechanism, Option<ScramCredential>);
 
+/// The reason why the name of a user or of a role is invalid.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum NameError {
+    #[error("the user name ANONYMOUS is reserved")]
+    Anonymous,
+    #[error("a {what} must have 1 to {bytes_max} bytes")]
+    Length {
+        what: &'static str,
+        bytes_max: usize,
+    },
+    #[error("the {what} * is reserved")]
+    Wildcard { what: &'static str },
+    #[error("a {what} must not contain control characters")]
+    Control { what: &'static str },
+}
+
 /// Checks that `name` is a valid user name for any kind of credential.
-pub(crate) fn check_name(name: &str) -> Result<(), String> {
+pub(crate) fn check_name(name: &str) -> Result<(), NameError> {
     if name == "ANONYMOUS" {
-        return Err("the user name ANONYMOUS is reserved".to_owned());
+        return Err(NameError::Anonymous);
     }
     check_text("user name", name, USER_NAME_BYTES_MAX)
 }
 
-fn check_text(what: &str, text: &str, bytes_max: usize) -> Result<(), String> {
+fn check_text(what: &'static str, text: &str, bytes_max: usize) -> Result<(), NameError> {
     if text.is_empty() || text.len() > bytes_max {
-        Err(format!("a {what} must have 1 to {bytes_max} bytes"))
+        Err(NameError::Length { what, bytes_max })
     } else if text == "*" {
-        Err(format!("the {what} * is reserved"))
+        Err(NameError::Wildcard { what })
     } else if text.contains(char::is_control) {
-        Err(format!("a {what} must not contain control characters"))
+        Err(NameError::Control { what })
     } else {
         Ok(())
     }
@@ -109,12 +127,12 @@ fn scram_change(change: ScramChange) -> Result<ScramEdit, AdminError> {
     Err(unacceptable(reason))
 }
 
-pub(super) fn invalid(reason: String) -> AdminError {
-    AdminError::new(ErrorCode::InvalidRequest, reason)
+pub(super) fn invalid(reason: impl Display) -> AdminError {
+    AdminError::new(ErrorCode::InvalidRequest, reason.to_string())
 }
 
-pub(super) fn unacceptable(reason: String) -> AdminError {
-    AdminError::new(ErrorCode::UnacceptableCredential, reason)
+pub(super) fn unacceptable(reason: impl Display) -> AdminError {
+    AdminError::new(ErrorCode::UnacceptableCredential, reason.to_string())
 }
 
 // === impl ImportedUser ===
@@ -125,7 +143,9 @@ impl ImportedUser {
     /// # Errors
     /// The reason, which quotes nothing from the hash.
     pub fn check(&self) -> Result<(), String> {
-        check_name(&self.name)?;
-        ImportedHash::parse(&self.hash).map(drop)
+        check_name(&self.name).map_err(|error| error.to_string())?;
+        ImportedHash::parse(&self.hash)
+            .map(drop)
+            .map_err(|error| error.to_string())
     }
 }

@@ -19,8 +19,24 @@ struct Candidate<'a> {
     id: BrokerId,
     rack: Option<&'a str>,
     is_available: bool,
-    /// The number of replicas that the plan has assigned to the broker so far.
+    /// The number of replicas that the reassignment being planned has given to this broker so far.
     load: usize,
+}
+
+/// The reason why the destination of a reassignment is invalid.
+#[derive(Debug, thiserror::Error)]
+enum DestinationError {
+    #[error("node {0} is not a broker, or is being drained")]
+    NotABroker(i32),
+    #[error("node {0} is named twice")]
+    NamedTwice(i32),
+    #[error("replication factor {count} must be between 1 and the number of brokers ({brokers})")]
+    Factor { count: usize, brokers: usize },
+    #[error(
+        "replication factor {count} is below the topic's min.insync.replicas ({min_insync}): \
+         lower that first"
+    )]
+    BelowMinInsync { count: usize, min_insync: usize },
 }
 
 fn numbers(brokers: &[BrokerId]) -> Vec<i32> {
@@ -53,8 +69,13 @@ fn choose(candidates: &mut [Candidate<'_>], present: &[BrokerId], factor: usize)
     chosen
 }
 
-/// Rejects a destination that the metadata would reject, so that a dry run reports the same errors.
-fn check(to: &Destination, candidates: &[Candidate<'_>], min_insync: usize) -> Result<(), String> {
+/// Rejects target replicas of a reassignment that the metadata would reject, so that a dry run
+/// reports the same errors.
+fn check(
+    to: &Destination,
+    candidates: &[Candidate<'_>],
+    min_insync: usize,
+) -> Result<(), DestinationError> {
     let count = match to {
         Destination::Previous => return Ok(()),
         Destination::ReplicationFactor(factor) => *factor,
@@ -62,10 +83,10 @@ fn check(to: &Destination, candidates: &[Candidate<'_>], min_insync: usize) -> R
             let mut seen = BTreeSet::new();
             for node in nodes {
                 if candidates.iter().all(|candidate| candidate.id.0 != *node) {
-                    return Err(format!("node {node} is not a broker, or is being drained"));
+                    return Err(DestinationError::NotABroker(*node));
                 }
                 if !seen.insert(node) {
-                    return Err(format!("node {node} is named twice"));
+                    return Err(DestinationError::NamedTwice(*node));
                 }
             }
             nodes.len()
@@ -73,15 +94,10 @@ fn check(to: &Destination, candidates: &[Candidate<'_>], min_insync: usize) -> R
     };
     let brokers = candidates.len();
     if !(1..=brokers).contains(&count) {
-        return Err(format!(
-            "replication factor {count} must be between 1 and the number of brokers ({brokers})"
-        ));
+        return Err(DestinationError::Factor { count, brokers });
     }
     if count < min_insync {
-        return Err(format!(
-            "replication factor {count} is below the topic's min.insync.replicas ({min_insync}): \
-             lower that first"
-        ));
+        return Err(DestinationError::BelowMinInsync { count, min_insync });
     }
     Ok(())
 }
@@ -96,7 +112,8 @@ fn plan(image: &Image, topic: &Topic, reassign: &Reassign) -> Result<Vec<Move>, 
     });
     let mut candidates: Vec<_> = candidates.collect();
     let min_insync = usize::try_from(topic.min_insync(&image.broker_configs)).unwrap_or(1);
-    check(&reassign.to, &candidates, min_insync).map_err(Error::Invalid)?;
+    check(&reassign.to, &candidates, min_insync)
+        .map_err(|error| Error::Invalid(error.to_string()))?;
     let mut moves = Vec::new();
     for id in partitions_of(topic, reassign.partition)? {
         let (Some(record), Ok(index)) = (image.partition(id), usize::try_from(id.index.0)) else {

@@ -7,6 +7,7 @@
 //! Searches ([`probe`]) and summaries ([`tally`]) are reads of the same kind. Each page does a
 //! bounded amount of work, so a caller cancels a search by not requesting the next page.
 
+mod condition;
 mod cursor;
 mod payload;
 mod probe;
@@ -28,48 +29,52 @@ use mainstem_broker_security::{Operation, Resource};
 use mainstem_metadata::FeatureLevel;
 use mainstem_record::{Offset, PartitionId};
 
+pub use self::condition::Condition;
 pub(super) use self::turns::InspectionGate;
 use self::{
     cursor::{Cursor, Direction},
     probe::Probe,
-    scan::{Budget, Scan},
+    scan::{Budget, Scan, ScanError},
     tally::Tally,
     view::Viewer,
 };
 use super::{
     Operator,
     api::{
-        Grouping, Origin, RECORDS_PAGE_MAX, ReadRecords, Record, RecordPage, Selector, Start,
-        Summary, Unavailable,
+        Grouping, Origin, RECORDS_PAGE_MAX, ReadRecords, Record, RecordPage, SearchPage, Selector,
+        Start, Summary, Unavailable,
     },
     ends::{Bounds, Ends},
     partitions_of,
 };
 
-/// The maximum number of partitions in one selector. Two cursors of this size must fit in a request
-/// body.
+/// The maximum number of partitions that one read of records through the admin API may cover. Two
+/// cursors of this size must fit in a request body.
 const PARTITIONS_MAX: usize = 10_000;
-/// The maximum number of partitions that one page scans.
+/// The maximum number of partitions that are scanned for one page of records.
 const SCANS_MAX: usize = 256;
 /// The number of partitions that are scanned concurrently.
 const CONCURRENCY: usize = 8;
-/// The byte budget that the scans of a page share. `SCAN_BYTES` bounds the share of one scan.
+/// The total bytes that the partition scans for one page of records may read. `SCAN_BYTES` bounds
+/// the share of one scan.
 const SCANNED_BYTES: usize = 32 << 20;
 const SCAN_BYTES: (usize, usize) = (128 << 10, 8 << 20);
-/// The number of records that a scan may keep, however many scans share the page.
+/// The number of records that the scan of one partition may always keep for a page, however many
+/// partitions share the page.
 const SCAN_RECORDS_MIN: usize = 50;
-/// A page ends with the record that exceeds this size.
+/// The size limit of a page of records. The page ends with the record that exceeds this size.
 const PAGE_BYTES_MAX: usize = 4 << 20;
-/// The timeout for the scans of a page.
+/// The timeout for scanning the partitions for one page of records.
 const SCAN_WAIT: Duration = Duration::from_secs(10);
-/// The time after which a search or a summary returns a page, to report progress.
+/// The time after which a search or a summary of records returns a partial page, to report
+/// progress.
 const SEARCH_TIME: Duration = Duration::from_secs(1);
-/// The maximum number of summaries in a page.
+/// The maximum number of record summaries, each for one topic name and time step, in a page.
 const SUMMARIES_MAX: usize = 5_000;
 /// The maximum number of unavailable partitions that a page names.
 const UNAVAILABLE_MAX: usize = 100;
 
-/// The reason why each failed partition was not read.
+/// The reason why each partition that failed could not be read for a page of records.
 type Failures = BTreeMap<PartitionId, String>;
 
 /// Merges the scans' records by timestamp until the page is full.
@@ -139,14 +144,35 @@ impl Operator {
     /// # Errors
     /// [`Error::Denied`], [`Error::NotFound`] for a topic or partition, or [`Error::Invalid`].
     pub async fn records(&self, caller: &Caller, read: &ReadRecords) -> Result<RecordPage, Error> {
+        Ok(self.records_by(caller, read, None).await?.page)
+    }
+
+    /// Like [`Self::records`], with the findings of the read's condition. With `publisher`, selects
+    /// only the records that the MQTT client with that id has published.
+    ///
+    /// # Errors
+    /// As [`Self::records`].
+    pub async fn records_by(
+        &self,
+        caller: &Caller,
+        read: &ReadRecords,
+        publisher: Option<&str>,
+    ) -> Result<SearchPage<Record>, Error> {
+        if publisher == Some("") {
+            return Err(Error::Invalid("a client id must not be empty".to_owned()));
+        }
         if !(1..=RECORDS_PAGE_MAX).contains(&read.limit) {
             let text = format!("the limit must be from 1 to {RECORDS_PAGE_MAX}");
             return Err(Error::Invalid(text));
         }
-        let probe = Arc::new(Probe::new(&read.search, None)?);
+        let mut probe = Probe::new(&read.search, None)?;
+        probe.publisher = publisher.map(str::to_owned);
+        let probe = Arc::new(probe);
         let take =
             |scans: &mut [Scan], direction, floor_ms| merge(scans, direction, read.limit, floor_ms);
-        self.record_page(caller, read, &probe, take).await
+        let page = self.record_page(caller, read, &probe, take).await?;
+        let condition = probe.report()?;
+        Ok(SearchPage { page, condition })
     }
 
     /// Reads one page of summaries of the records that `read` selects. The `limit` and `bytes_max`
@@ -160,6 +186,19 @@ impl Operator {
         read: &ReadRecords,
         grouping: Grouping,
     ) -> Result<RecordPage<Summary>, Error> {
+        Ok(self.search_summaries(caller, read, grouping).await?.page)
+    }
+
+    /// Like [`Self::summaries`], with the findings of the read's condition.
+    ///
+    /// # Errors
+    /// As [`Self::summaries`].
+    pub async fn search_summaries(
+        &self,
+        caller: &Caller,
+        read: &ReadRecords,
+        grouping: Grouping,
+    ) -> Result<SearchPage<Summary>, Error> {
         if read.start.is_backward() {
             return Err(Error::Invalid("a summary reads only forward".to_owned()));
         }
@@ -174,6 +213,7 @@ impl Operator {
                 .collect()
         };
         let page = self.record_page(caller, read, &probe, take).await?;
+        let condition = probe.report()?;
         let finish = move || {
             let mut items = Vec::new();
             for tally in page.items {
@@ -190,11 +230,13 @@ impl Operator {
             }
         };
         let finished = self.core().env.blocking("sum up records", finish).await;
-        finished.ok_or_else(|| Error::Unavailable("the node is stopping".to_owned()))
+        let page = finished.ok_or_else(|| Error::Unavailable("the node is stopping".to_owned()))?;
+        Ok(SearchPage { page, condition })
     }
 
-    /// Scans the partitions, and calls `take` to build the page's items. The cursor stops before
-    /// any records that `take` leaves in the scans.
+    /// Builds one page of a read: scans the selected partitions, and calls `take` to turn the
+    /// scans' records into the page's items. The cursor stops before any records that `take` leaves
+    /// in the scans.
     async fn record_page<T>(
         &self,
         caller: &Caller,
@@ -270,7 +312,8 @@ impl Operator {
         })
     }
 
-    /// Returns one viewer for each partition that the selector covers.
+    /// Checks the caller's rights, and returns one record selector and converter ([`Viewer`]) for
+    /// each partition that the read's topic or filter covers.
     async fn viewers(
         &self,
         caller: &Caller,
@@ -368,10 +411,7 @@ impl Operator {
                     operator.scan_one(viewer, bounds, direction, origin, position, budget),
                 );
                 let scan = env.timeout(left, scan).await;
-                Some((
-                    id,
-                    scan.unwrap_or_else(|_| Err("read timed out".to_owned())),
-                ))
+                Some((id, scan.unwrap_or(Err(ScanError::TimedOut))))
             });
         }
         let mut results = stream::iter(work).buffer_unordered(CONCURRENCY);
@@ -390,7 +430,7 @@ impl Operator {
                     bytes += scan.found.iter().map(|sized| sized.bytes).sum::<usize>();
                     scans.push(scan);
                 }
-                Err(error) => drop(failures.insert(id, error)),
+                Err(error) => drop(failures.insert(id, error.to_string())),
             }
         }
         scans.sort_unstable_by_key(|scan| scan.viewer.id);
@@ -405,12 +445,12 @@ impl Operator {
         origin: Origin,
         position: Option<Offset>,
         budget: Budget,
-    ) -> Result<Scan, String> {
+    ) -> Result<Scan, ScanError> {
         let position = match position {
             Some(position) => position,
             None => {
                 let located = self.locate(viewer.id, bounds, origin, bounds.stable).await;
-                located.ok_or("failed to find the offset of that time")?
+                located.ok_or(ScanError::OffsetOfTime)?
             }
         };
         let scan = Scan {
@@ -424,7 +464,6 @@ impl Operator {
             position,
             reached_ms: None,
         };
-        let scan = scan.run(self.core(), &self.0.turns).await;
-        scan.map_err(|error| error.to_string())
+        scan.run(self.core(), &self.0.turns).await
     }
 }

@@ -22,15 +22,16 @@ use super::{
 };
 use crate::operator::ends::Bounds;
 
-/// The maximum size of one read.
+/// The maximum bytes that a partition scan for the admin API reads from the log at once.
 const READ_BYTES_MAX: usize = 1 << 20;
-/// The decompressed bytes that a scan examines under one permit. The batch that exceeds the limit
-/// is finished.
+/// The decompressed bytes of records that a scan examines before releasing the node's permit for
+/// inspecting payloads. The batch that exceeds the limit is finished.
 const BYTES_PER_PERMIT: usize = 1 << 20;
-/// The initial window of a backward search, which is expected to skip most records.
+/// The number of offsets that the first read of a backward search covers. A search is expected to
+/// skip most records.
 const SEARCH_WIDTH: i64 = 16_384;
-/// The weight of each byte of a summary's name in the budget, because a page holds less than the
-/// scans read.
+/// The factor by which the bytes of a summary's topic name count against a scan's byte budget,
+/// because a page holds less than the scans read.
 const NAME_WEIGHT: usize = 8;
 
 /// The error for a partition that currently cannot be read.
@@ -42,15 +43,22 @@ pub(super) enum ScanError {
     Read(#[from] ReadError),
     #[error("unreadable batch: {0}")]
     Batch(#[from] BatchError),
+    #[error("failed to find the offset of that time")]
+    OffsetOfTime,
+    #[error("read timed out")]
+    TimedOut,
 }
 
-/// The limits of a scan. A scan always finishes the batch or record that exceeds a size limit.
+/// The limits on the records, bytes and time of one partition's scan for a page of records. A scan
+/// always finishes the batch or record that exceeds a size limit.
 #[derive(Clone, Copy)]
 pub(super) struct Budget {
     pub(super) records: usize,
-    /// The bytes of decompressed batches and of kept records.
+    /// The bytes that the scan may still spend, counting both decompressed batches and kept
+    /// records.
     pub(super) bytes: usize,
-    /// The time after which a search or a summary that has made progress starts no further read.
+    /// The time after which a search or a summary that has made progress starts no further read of
+    /// the partition.
     pub(super) until: Duration,
 }
 
@@ -58,17 +66,18 @@ pub(super) struct Scan {
     pub(super) viewer: Viewer,
     pub(super) direction: Direction,
     pub(super) bounds: Bounds,
-    /// The remaining budget.
+    /// The records, bytes and time that this scan of a partition may still use.
     pub(super) budget: Budget,
-    /// The matching records, in the order of the direction.
+    /// The matching records that the scan has found, in the order of reading.
     pub(super) found: VecDeque<SizedRecord>,
-    /// The totals of a summary, used instead of `found`.
+    /// The counts and statistics of the matching records, used instead of `found` when the read
+    /// summarises records.
     pub(super) tally: Tally,
-    /// The position at which the scan started.
+    /// The offset at which the scan of the partition started.
     pub(super) began: Offset,
-    /// The position up to which all records have been examined.
+    /// The offset up to which the scan has examined all records, in its direction.
     pub(super) position: Offset,
-    /// The timestamp at `position`, if known.
+    /// The record timestamp at the offset that the scan has reached, if known.
     pub(super) reached_ms: Option<i64>,
 }
 
@@ -104,7 +113,8 @@ impl Scan {
         self.budget.records == 0 || self.budget.bytes == 0
     }
 
-    /// Reads until the end or the budget is reached.
+    /// Scans the partition for matching records, until the end of the partition or of the scan's
+    /// budget.
     pub(super) async fn run(
         mut self,
         core: &Arc<Core>,
@@ -196,8 +206,8 @@ impl Scan {
         Ok(self)
     }
 
-    /// Sets [`Scan::reached_ms`] from the next batch, because the index may have skipped every
-    /// batch so far.
+    /// Records the timestamp that a filtered scan has reached ([`Scan::reached_ms`]) by reading the
+    /// next batch, because the index may have skipped every batch so far.
     async fn note_time_reached(&mut self, reader: &Reader) {
         if self.viewer.filter.is_none() {
             return;
@@ -223,8 +233,8 @@ impl Scan {
         }
     }
 
-    /// Examines the records in `window`, up to the bytes that one permit allows. `chunk` must
-    /// contain all batches of the window.
+    /// Collects the matching records among the offsets `window`, up to the bytes that one permit
+    /// for inspecting payloads allows. `chunk` must contain all batches of the window.
     fn examine(
         &mut self,
         chunk: &Chunk,

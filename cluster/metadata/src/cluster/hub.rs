@@ -51,6 +51,20 @@ enum RequestError {
     OtherCluster { ours: String, theirs: String },
 }
 
+/// The reason why a blank node cannot join through a seed yet.
+#[derive(Debug, thiserror::Error)]
+enum JoinDelay {
+    /// The seed has asked for a later attempt, and has sent this reason.
+    #[error("{0}")]
+    Later(String),
+    #[error("{0}")]
+    Unreachable(String),
+    #[error("{}", duplicate(*.0))]
+    Duplicate(NodeId),
+    #[error("the seed is this node itself")]
+    Myself,
+}
+
 /// The dependencies and settings of a [`Hub`].
 pub(crate) struct HubOptions {
     pub(crate) env: Env,
@@ -167,7 +181,7 @@ impl Hub {
                 BootstrapStep::Reject(why) => return Err(MetadataError::Rejected(why)),
                 BootstrapStep::Join(seed) => match self.join(&seed).await? {
                     Ok(promise) => return Ok(promise),
-                    Err(why) => why,
+                    Err(delay) => delay.to_string(),
                 },
                 BootstrapStep::Found(founders) => {
                     let promise = Promise::new(random_cluster_id(&self.env), founders);
@@ -307,7 +321,7 @@ impl Hub {
     }
 
     /// Joins the cluster of a seed. The inner error is temporary, and the outer error is permanent.
-    async fn join(&self, seed: &str) -> Result<Result<Promise, String>, MetadataError> {
+    async fn join(&self, seed: &str) -> Result<Result<Promise, JoinDelay>, MetadataError> {
         match self.ask(seed, Kind::Join, &self.join_request()).await {
             Ok(JoinAnswer::Joined { cluster_id, nodes }) => {
                 let promise = Promise::new(cluster_id, BTreeMap::new());
@@ -316,15 +330,15 @@ impl Hub {
                 tracing::info!(cluster_id = %promise.cluster_id, seed, "joined the cluster");
                 Ok(Ok(promise))
             }
-            Ok(JoinAnswer::Later(why)) => Ok(Err(why)),
+            Ok(JoinAnswer::Later(why)) => Ok(Err(JoinDelay::Later(why))),
             Ok(JoinAnswer::Refused(why) | JoinAnswer::WrongAddress(why)) => {
                 Err(MetadataError::Rejected(why))
             }
             Err(error) => match self.silence(error) {
                 SeedError::Rejected(why) => Err(MetadataError::Rejected(why)),
-                SeedError::Unreachable(why) => Ok(Err(why)),
-                SeedError::Duplicate => Ok(Err(duplicate(self.node))),
-                SeedError::Myself => Ok(Err("the seed is this node itself".to_owned())),
+                SeedError::Unreachable(why) => Ok(Err(JoinDelay::Unreachable(why))),
+                SeedError::Duplicate => Ok(Err(JoinDelay::Duplicate(self.node))),
+                SeedError::Myself => Ok(Err(JoinDelay::Myself)),
             },
         }
     }

@@ -8,7 +8,15 @@
 //! another cluster, is rejected with a message that says so. Lengths are checked against the body
 //! before anything is read, and the transport bounds the body itself ([`BODY_BYTES_MAX`]).
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
+use mainstem_peers::{
+    codec::{
+        Input, Output,
+        plain::{Reader, Writer},
+    },
+    layout,
+};
+use mainstem_record::fields::read_slice;
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::transport::{BODY_BYTES_MAX, Purpose};
@@ -70,47 +78,64 @@ pub(crate) enum WireError {
     Json(#[from] serde_json::Error),
 }
 
-const KINDS: [Kind; 11] = [
-    Kind::Vote,
-    Kind::Append,
-    Kind::Snapshot,
-    Kind::PreVote,
-    Kind::Propose,
-    Kind::ReadIndex,
-    Kind::Hello,
-    Kind::Found,
-    Kind::Join,
-    Kind::Heartbeat,
-    Kind::Remove,
-];
+/// The fields of a request that follow the version and the kind, up to the raw data.
+struct Payload<'a> {
+    cluster_id: &'a [u8],
+    json: &'a [u8],
+}
+
+/// The encoding of bytes after their length as a `u8`.
+struct ShortBytes;
+
+/// The encoding of bytes after their length as a `u32`.
+struct LongBytes;
+
+// The number of a kind never changes its meaning.
+layout! {
+    enum Kind {
+        1 => Vote,
+        2 => Append,
+        3 => Snapshot,
+        4 => PreVote,
+        5 => Propose,
+        6 => ReadIndex,
+        7 => Hello,
+        8 => Found,
+        9 => Join,
+        10 => Heartbeat,
+        11 => Remove,
+    }
+    struct Payload<'a> { cluster_id with ShortBytes, json with LongBytes }
+}
+
+impl ShortBytes {
+    /// Writes `bytes`, whose length [`request`] has checked.
+    fn write(bytes: &[u8], writer: &mut Writer) {
+        writer.put(&u8::try_from(bytes.len()).unwrap_or(u8::MAX));
+        writer.put_raw(bytes);
+    }
+
+    fn read<'a>(reader: &mut Reader<'a>) -> Option<&'a [u8]> {
+        let length: u8 = reader.get()?;
+        read_slice(&mut reader.0, length.into())
+    }
+}
+
+impl LongBytes {
+    fn write(bytes: &[u8], writer: &mut Writer) {
+        writer.begin_list(bytes);
+        writer.put_raw(bytes);
+    }
+
+    fn read<'a>(reader: &mut Reader<'a>) -> Option<&'a [u8]> {
+        let length: u32 = reader.get()?;
+        read_slice(&mut reader.0, length.try_into().ok()?)
+    }
+}
 
 // === impl Kind ===
 
 impl Kind {
-    /// Returns the number on the wire. A number never changes its meaning.
-    fn code(self) -> u8 {
-        match self {
-            Self::Vote => 1,
-            Self::Append => 2,
-            Self::Snapshot => 3,
-            Self::PreVote => 4,
-            Self::Propose => 5,
-            Self::ReadIndex => 6,
-            Self::Hello => 7,
-            Self::Found => 8,
-            Self::Join => 9,
-            Self::Heartbeat => 10,
-            Self::Remove => 11,
-        }
-    }
-
-    fn of(code: u8) -> Result<Self, WireError> {
-        let mut kinds = KINDS.into_iter();
-        kinds
-            .find(|kind| kind.code() == code)
-            .ok_or(WireError::Kind(code))
-    }
-
     /// Returns the transport's class for this kind of request.
     pub(crate) fn purpose(self) -> Purpose {
         match self {
@@ -131,26 +156,21 @@ impl Kind {
 // === impl Request ===
 
 impl Request {
-    pub(crate) fn decode(mut body: Bytes) -> Result<Self, WireError> {
-        let head = take(&mut body, 3)?;
-        let [version, kind, cluster_len] = head[..] else {
+    pub(crate) fn decode(body: Bytes) -> Result<Self, WireError> {
+        let [version, code, _, ..] = body[..] else {
             return Err(WireError::Short);
         };
         if version != WIRE_VERSION {
             return Err(WireError::Version(version));
         }
-        let kind = Kind::of(kind)?;
-        let cluster_id = take(&mut body, cluster_len.into())?;
-        let cluster_id = String::from_utf8_lossy(&cluster_id).into_owned();
-        let len = take(&mut body, 4)?;
-        let len = <[u8; 4]>::try_from(&len[..]).map_err(|_| WireError::Short)?;
-        let len = usize::try_from(u32::from_be_bytes(len)).map_err(|_| WireError::Short)?;
-        let json = take(&mut body, len)?;
+        let mut reader = Reader(&body[1..]);
+        let kind = reader.get().ok_or(WireError::Kind(code))?;
+        let payload: Payload<'_> = reader.get().ok_or(WireError::Short)?;
         Ok(Self {
             kind,
-            cluster_id,
-            json,
-            raw: body,
+            cluster_id: String::from_utf8_lossy(payload.cluster_id).into_owned(),
+            json: body.slice_ref(payload.json),
+            raw: body.slice_ref(reader.0),
         })
     }
 
@@ -160,13 +180,6 @@ impl Request {
     }
 }
 
-fn take(body: &mut Bytes, len: usize) -> Result<Bytes, WireError> {
-    if body.len() < len {
-        return Err(WireError::Short);
-    }
-    Ok(body.split_to(len))
-}
-
 /// Encodes the body of a request.
 pub(crate) fn request<T: Serialize>(
     kind: Kind,
@@ -174,24 +187,27 @@ pub(crate) fn request<T: Serialize>(
     value: &T,
     raw: &[u8],
 ) -> Result<Bytes, WireError> {
-    let json = serde_json::to_vec(value)?;
+    encode_request(kind, cluster_id, &serde_json::to_vec(value)?, raw)
+}
+
+fn encode_request(
+    kind: Kind,
+    cluster_id: &str,
+    json: &[u8],
+    raw: &[u8],
+) -> Result<Bytes, WireError> {
     let total = json
         .len()
         .saturating_add(raw.len())
         .saturating_add(cluster_id.len() + 7);
-    if total > BODY_BYTES_MAX {
+    if total > BODY_BYTES_MAX || cluster_id.len() > usize::from(u8::MAX) {
         return Err(WireError::Large(total));
     }
-    let mut body = BytesMut::with_capacity(total);
-    body.put_u8(WIRE_VERSION);
-    body.put_u8(kind.code());
-    // Cluster ids have 22 bytes. The length is checked above, and when an id is set.
-    body.put_u8(u8::try_from(cluster_id.len()).map_err(|_| WireError::Large(total))?);
-    body.put_slice(cluster_id.as_bytes());
-    body.put_u32(u32::try_from(json.len()).map_err(|_| WireError::Large(total))?);
-    body.put_slice(&json);
-    body.put_slice(raw);
-    Ok(body.freeze())
+    let cluster_id = cluster_id.as_bytes();
+    let mut writer = Writer(Vec::with_capacity(total));
+    writer.put(&WIRE_VERSION).put(&kind);
+    writer.put(&Payload { cluster_id, json }).put_raw(raw);
+    Ok(writer.0.into())
 }
 
 /// Encodes the body of a response.
@@ -215,7 +231,42 @@ pub(crate) fn read_answer<T: DeserializeOwned>(body: &Bytes) -> Result<T, WireEr
 
 #[cfg(test)]
 mod tests {
+    use mainstem_peers::golden::Golden;
+
     use super::*;
+
+    const KINDS: [Kind; 11] = [
+        Kind::Vote,
+        Kind::Append,
+        Kind::Snapshot,
+        Kind::PreVote,
+        Kind::Propose,
+        Kind::ReadIndex,
+        Kind::Hello,
+        Kind::Found,
+        Kind::Join,
+        Kind::Heartbeat,
+        Kind::Remove,
+    ];
+
+    #[test]
+    fn golden_raft_envelope() {
+        let recode = |body: &Bytes| {
+            let read = Request::decode(body.clone())?;
+            encode_request(read.kind, &read.cluster_id, &read.json, &read.raw)
+        };
+        let recode = |body: &Bytes| recode(body).map_err(|error| error.to_string());
+        let mut golden = Golden::default();
+        for kind in KINDS {
+            let body = request(kind, "cluster", &[1, 2], b"raw").expect("small");
+            golden.pin_body(&format!("{kind:?}"), &body, recode);
+        }
+        let blank = request(Kind::Hello, "", &7, b"").expect("small");
+        golden.pin_body("blank", &blank, recode);
+        let encode = |value: &bool| answer(value).expect("small");
+        golden.pin("answer", &true, encode, |body| read_answer(body).ok());
+        golden.check(env!("CARGO_MANIFEST_DIR"), "raft_envelope");
+    }
 
     #[test]
     fn requests_come_out_as_they_went_in() {

@@ -80,7 +80,7 @@ impl FrameWriter {
                     files.set_corked(true);
                 }
                 write.write_all_buf(batch.closed()).await?;
-                send_stored(write, files, (part, stored.clone()), metrics).await?;
+                send_stored(write, files, part, stored.clone(), metrics).await?;
             }
         }
         write.write_all_buf(batch.closed()).await?;
@@ -95,7 +95,8 @@ impl FrameWriter {
 async fn send_stored(
     write: &mut WriteHalf<Box<dyn Stream>>,
     files: &FileSender,
-    (mut part, mut stored): (&[u8], FilePosition),
+    mut part: &[u8],
+    mut stored: FilePosition,
     metrics: &ConnectionMetrics,
 ) -> io::Result<()> {
     while !part.is_empty() {

@@ -1,5 +1,5 @@
 //! Reads keystores that are not plain, ordered PEM: PKCS#12 stores, encrypted keys and unordered
-//! chains. Each error is the text for [`TlsError::File`](super::TlsError::File).
+//! chains.
 
 use std::{borrow::Cow, fmt};
 
@@ -7,7 +7,7 @@ use openssl::{error::ErrorStack, pkcs12::Pkcs12, pkey::PKey};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use x509_parser::{certificate::X509Certificate, parse_x509_certificate};
 
-use super::pem;
+use super::{pem, problem::FileProblem};
 
 /// The password of a file; empty if there is none.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -38,6 +38,10 @@ pub fn own_certificate(
     keystore: &[u8],
     password: &Password,
 ) -> Result<CertificateDer<'static>, String> {
+    find_leaf(keystore, password).map_err(|problem| problem.to_string())
+}
+
+fn find_leaf(keystore: &[u8], password: &Password) -> Result<CertificateDer<'static>, FileProblem> {
     let mut all = pem::certificates(&as_pem(keystore, password)?)?;
     let parsed = parse_all(&all)?;
     let is_leaf = |one: &X509Certificate<'_>| !parsed.iter().any(|other| has_issued(one, other));
@@ -47,7 +51,10 @@ pub fn own_certificate(
 }
 
 /// Converts a PKCS#12 store to PEM. Any other file is returned unchanged.
-pub(super) fn as_pem<'a>(bytes: &'a [u8], password: &Password) -> Result<Cow<'a, [u8]>, String> {
+pub(super) fn as_pem<'a>(
+    bytes: &'a [u8],
+    password: &Password,
+) -> Result<Cow<'a, [u8]>, FileProblem> {
     // A PKCS#12 store is a DER sequence, with any form of length, that begins with version 3.
     let ([0x30, 0x80, 2, 1, 3, ..]
     | [0x30, 0x81, _, 2, 1, 3, ..]
@@ -67,19 +74,14 @@ pub(super) fn as_pem<'a>(bytes: &'a [u8], password: &Password) -> Result<Cow<'a,
         }
         Ok(text)
     };
-    convert().map(Cow::Owned).map_err(|_| {
-        "it is PKCS#12 and does not open: set ssl.keystore.password or ssl.truststore.password to its \
-         password, or if it is encrypted with RC2, convert it with `openssl pkcs12 -legacy -in FILE -nodes \
-         -out FILE.pem`"
-            .to_owned()
-    })
+    convert().map(Cow::Owned).map_err(|_| FileProblem::Pkcs12)
 }
 
 /// The only private key of a PEM file, encrypted or not.
 pub(super) fn private_key(
     bytes: &[u8],
     password: &Password,
-) -> Result<PrivateKeyDer<'static>, String> {
+) -> Result<PrivateKeyDer<'static>, FileProblem> {
     let text = pem::text(bytes, "pkey")?;
     if !text.contains("BEGIN ENCRYPTED PRIVATE KEY") && !text.contains("Proc-Type: 4,ENCRYPTED") {
         return pem::private_key(bytes);
@@ -88,22 +90,18 @@ pub(super) fn private_key(
     let key = PKey::private_key_from_pem_passphrase(text.as_bytes(), password.0.as_bytes());
     match key.and_then(|key| key.private_key_to_pem_pkcs8()) {
         Ok(plain) => pem::private_key(&plain),
-        Err(_) => Err(
-            "the private key is encrypted and does not open: set ssl.key.password to its \
-             password, or decrypt it with `openssl pkey -in FILE -out key.pem`"
-                .to_owned(),
-        ),
+        Err(_) => Err(FileProblem::EncryptedKey),
     }
 }
 
 pub(super) fn parse_all<'a>(
     chain: &'a [CertificateDer<'_>],
-) -> Result<Vec<X509Certificate<'a>>, String> {
+) -> Result<Vec<X509Certificate<'a>>, FileProblem> {
     let parsed = (1..)
         .zip(chain)
         .map(|(number, der)| match parse_x509_certificate(der) {
             Ok((_, certificate)) => Ok(certificate),
-            Err(_) => Err(format!("certificate {number} is not valid X.509")),
+            Err(_) => Err(FileProblem::InvalidCertificate(number)),
         });
     parsed.collect()
 }

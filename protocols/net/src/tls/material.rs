@@ -26,7 +26,9 @@ use x509_parser::{certificate::X509Certificate, x509::X509Version};
 use super::{
     ClientCertificate, SESSIONS_MAX, TlsError, TlsFiles, keystore,
     legacy::{self, Certified, Contexts, PreSharedKeys},
-    pem, provider,
+    pem,
+    problem::FileProblem,
+    provider,
     revocation::{Crls, Revocations, RevokingVerifier},
 };
 
@@ -96,7 +98,7 @@ struct Trust {
 struct Contents {
     role: &'static str,
     path: PathBuf,
-    bytes: Result<Vec<u8>, String>,
+    bytes: Result<Vec<u8>, FileProblem>,
 }
 
 /// The result of reading all files.
@@ -424,7 +426,7 @@ impl Snapshot {
         };
         let (own, served) = if let Some(options) = &files.openssl {
             let key = PKey::private_key_from_der(der.secret_der());
-            let key = key.map_err(|_| key_file.error("the private key is corrupt".to_owned()))?;
+            let key = key.map_err(|_| key_file.error("the private key is corrupt"))?;
             let (own, chain) = chain_of(key.public_key_to_der().ok().as_deref())?;
             let certified = Certified { chain, key };
             // The options are first checked alone, so that a bad cipher list is not blamed on the
@@ -500,23 +502,29 @@ impl Snapshot {
 impl Contents {
     fn new(role: &'static str, path: &Path, read: io::Result<Vec<u8>>, bytes_max: usize) -> Self {
         let bytes = read.map_err(|error| match error.kind() {
-            io::ErrorKind::FileTooLarge => format!("it has more than {bytes_max} bytes"),
-            _ => format!("failed to read it: {error}"),
+            io::ErrorKind::FileTooLarge => FileProblem::TooLarge(bytes_max),
+            _ => FileProblem::Unreadable(error.to_string()),
         });
         let path = path.to_owned();
         Self { role, path, bytes }
     }
 
-    fn parse<T>(&self, parse: impl FnOnce(&[u8]) -> Result<T, String>) -> Result<T, TlsError> {
-        let bytes = self.bytes.as_deref().map_err(String::clone);
-        bytes.and_then(parse).map_err(|problem| self.error(problem))
+    fn parse<T, E: std::fmt::Display>(
+        &self,
+        parse: impl FnOnce(&[u8]) -> Result<T, E>,
+    ) -> Result<T, TlsError> {
+        let bytes = self
+            .bytes
+            .as_deref()
+            .map_err(|problem| self.error(problem))?;
+        parse(bytes).map_err(|problem| self.error(problem))
     }
 
-    fn error(&self, problem: String) -> TlsError {
+    fn error(&self, problem: impl std::fmt::Display) -> TlsError {
         TlsError::File {
             role: self.role,
             path: self.path.clone(),
-            problem,
+            problem: problem.to_string(),
         }
     }
 }

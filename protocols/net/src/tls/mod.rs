@@ -19,6 +19,7 @@ mod material;
 mod mosquitto_names;
 mod pem;
 mod principal;
+mod problem;
 mod rejection;
 mod revocation;
 mod stream;

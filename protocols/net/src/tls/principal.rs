@@ -24,7 +24,7 @@ pub struct PrincipalMapper(Vec<Rule>);
 pub struct RuleError {
     /// The position of the invalid rule, counted from 1.
     number: usize,
-    problem: String,
+    problem: RuleProblem,
 }
 
 #[derive(Debug, Clone)]
@@ -48,8 +48,19 @@ enum Piece {
     Group(usize),
 }
 
-const SYNTAX: &str = "expected RULE:pattern/replacement/[LU] or DEFAULT, separated by commas, or \
-    MOSQUITTO_IDENTITY or MOSQUITTO_SUBJECT";
+/// The reason why one mapping rule is invalid.
+#[derive(Debug, thiserror::Error)]
+enum RuleProblem {
+    #[error(
+        "expected RULE:pattern/replacement/[LU] or DEFAULT, separated by commas, or \
+         MOSQUITTO_IDENTITY or MOSQUITTO_SUBJECT"
+    )]
+    Syntax,
+    #[error("its pattern is invalid or not supported: {0}")]
+    Pattern(regex_lite::Error),
+    #[error(r"a $ in its replacement names no group; write \$ for the character")]
+    UnknownGroup,
+}
 
 // === impl PrincipalMapper ===
 
@@ -88,7 +99,7 @@ impl PrincipalMapper {
 
 impl Rule {
     /// Parses one rule from the start of `rest`, up to the following comma.
-    fn parse(rest: &mut &str) -> Result<Self, String> {
+    fn parse(rest: &mut &str) -> Result<Self, RuleProblem> {
         let rule = if take(rest, "DEFAULT") {
             Self::Default
         } else if take(rest, "MOSQUITTO_IDENTITY") {
@@ -102,16 +113,16 @@ impl Rule {
         if rest.is_empty() || rest.starts_with(',') {
             Ok(rule)
         } else {
-            Err(SYNTAX.to_owned())
+            Err(RuleProblem::Syntax)
         }
     }
 
-    fn parse_rewrite(rest: &mut &str) -> Result<Self, String> {
+    fn parse_rewrite(rest: &mut &str) -> Result<Self, RuleProblem> {
         if !take(rest, "RULE:") {
-            return Err(SYNTAX.to_owned());
+            return Err(RuleProblem::Syntax);
         }
-        let pattern = take_part(rest).ok_or(SYNTAX)?;
-        let replacement = take_part(rest).ok_or(SYNTAX)?;
+        let pattern = take_part(rest).ok_or(RuleProblem::Syntax)?;
+        let replacement = take_part(rest).ok_or(RuleProblem::Syntax)?;
         let change_case: fn(&str) -> String = if take(rest, "L") {
             str::to_lowercase
         } else if take(rest, "U") {
@@ -119,11 +130,10 @@ impl Rule {
         } else {
             str::to_owned
         };
-        let compile = |text: &str| {
-            Regex::new(text)
-                .map_err(|error| format!("its pattern is invalid or not supported: {error}"))
-        };
-        let (pattern, whole) = (compile(pattern)?, compile(&format!(r"\A(?:{pattern})\z"))?);
+        let compile = |text: &str| Regex::new(text).map_err(RuleProblem::Pattern);
+        let anchored = format!(r"\A(?:{pattern})\z");
+        let pattern = compile(pattern)?;
+        let whole = compile(&anchored)?;
         Ok(Self::Rewrite {
             replacement: parse_replacement(replacement, &pattern)?,
             whole,
@@ -188,42 +198,39 @@ fn take_part<'a>(rest: &mut &'a str) -> Option<&'a str> {
 
 /// Parses a replacement in Java's syntax: `$1`, `${name}`, and a backslash before a literal
 /// character.
-fn parse_replacement(text: &str, pattern: &Regex) -> Result<Vec<Piece>, String> {
+fn parse_replacement(text: &str, pattern: &Regex) -> Result<Vec<Piece>, RuleProblem> {
     let groups = pattern.captures_len() - 1;
     let digit = |c: &char| c.to_digit(10).map(|digit| digit as usize);
     let mut pieces = Vec::new();
     let mut chars = text.chars().peekable();
     while let Some(c) = chars.next() {
-        let piece =
-            match (c, chars.peek().and_then(digit)) {
-                ('\\', _) => Piece::Literal(chars.next().ok_or(SYNTAX)?),
-                // Kafka keeps a reference beyond the last group as text.
-                ('$', Some(first)) if first > groups && groups > 0 => Piece::Literal(c),
-                ('$', Some(first)) if first <= groups => {
-                    let mut index = 0;
-                    while let Some(longer) = chars
-                        .peek()
-                        .and_then(digit)
-                        .map(|next| index * 10 + next)
-                        .filter(|longer| *longer <= groups)
-                    {
-                        index = longer;
-                        chars.next();
-                    }
-                    Piece::Group(index)
+        let piece = match (c, chars.peek().and_then(digit)) {
+            ('\\', _) => Piece::Literal(chars.next().ok_or(RuleProblem::Syntax)?),
+            // Kafka keeps a reference beyond the last group as text.
+            ('$', Some(first)) if first > groups && groups > 0 => Piece::Literal(c),
+            ('$', Some(first)) if first <= groups => {
+                let mut index = 0;
+                while let Some(longer) = chars
+                    .peek()
+                    .and_then(digit)
+                    .map(|next| index * 10 + next)
+                    .filter(|longer| *longer <= groups)
+                {
+                    index = longer;
+                    chars.next();
                 }
-                ('$', _) => {
-                    let has_brace = chars.next() == Some('{');
-                    let name: String = chars.by_ref().take_while(|c| *c != '}').collect();
-                    let index = pattern
-                        .capture_names()
-                        .position(|known| has_brace && known == Some(&name));
-                    Piece::Group(index.ok_or(
-                        r"a $ in its replacement names no group; write \$ for the character",
-                    )?)
-                }
-                _ => Piece::Literal(c),
-            };
+                Piece::Group(index)
+            }
+            ('$', _) => {
+                let has_brace = chars.next() == Some('{');
+                let name: String = chars.by_ref().take_while(|c| *c != '}').collect();
+                let index = pattern
+                    .capture_names()
+                    .position(|known| has_brace && known == Some(&name));
+                Piece::Group(index.ok_or(RuleProblem::UnknownGroup)?)
+            }
+            _ => Piece::Literal(c),
+        };
         pieces.push(piece);
     }
     Ok(pieces)

@@ -27,6 +27,8 @@ use x509_parser::{
     revocation_list::CertificateRevocationList,
 };
 
+use super::problem::FileProblem;
+
 /// The DER of the entry extension `certificateIssuer` (2.5.29.29), which indirect CRLs use.
 const CERTIFICATE_ISSUER_OID: [u8; 3] = [0x55, 0x1d, 0x1d];
 
@@ -132,12 +134,11 @@ impl Crls {
     pub(super) fn parse(
         lists: &[CertificateRevocationListDer<'_>],
         truststore: &[CertificateDer<'_>],
-    ) -> Result<Self, String> {
+    ) -> Result<Self, FileProblem> {
         let cas = parse_cas(truststore);
         let mut revoked: HashMap<Name, HashSet<Serial>> = HashMap::new();
         for (number, der) in (1..).zip(lists) {
-            let (_, list) =
-                parse_x509_crl(der).map_err(|_| format!("list {number} is not a valid CRL"))?;
+            let (_, list) = parse_x509_crl(der).map_err(|_| FileProblem::InvalidCrl(number))?;
             check_signature(der, &list, &cas)?;
             let serials = revoked.entry(list.issuer().as_raw().into()).or_default();
             for entry in list.iter_revoked_certificates() {
@@ -145,9 +146,7 @@ impl Crls {
                     .iter_extensions()
                     .any(|extension| extension.oid.as_bytes() == CERTIFICATE_ISSUER_OID)
                 {
-                    return Err(format!(
-                        "list {number} is an indirect CRL, which is not supported"
-                    ));
+                    return Err(FileProblem::IndirectCrl(number));
                 }
                 serials.insert(serial(entry.raw_serial()));
             }
@@ -177,7 +176,7 @@ fn check_signature(
     der: &[u8],
     list: &CertificateRevocationList<'_>,
     cas: &[X509Certificate<'_>],
-) -> Result<(), String> {
+) -> Result<(), FileProblem> {
     let issuer = list.issuer();
     let mut issuers = cas
         .iter()
@@ -201,9 +200,9 @@ fn check_signature(
     if is_signed {
         Ok(())
     } else {
-        Err(format!(
-            "the list of '{issuer}' is not signed by that CA of the truststore"
-        ))
+        Err(FileProblem::CrlSignature {
+            issuer: issuer.to_string(),
+        })
     }
 }
 

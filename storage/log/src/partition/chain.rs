@@ -281,9 +281,9 @@ impl NextJob {
         // Incomplete state is not saved: a start would trust the recovery point and not ask other
         // replicas.
         if self.has_producer_state {
-            put_base_point(fs, dir, &self.next, (interval, wall_ms), producer_state)?;
+            put_base_point(fs, dir, &self.next, interval, wall_ms, producer_state)?;
             if self.saves_producer_state {
-                let point = base_point(&self.next, (interval, wall_ms), producer_state);
+                let point = base_point(&self.next, interval, wall_ms, producer_state);
                 base_state::save(fs, dir, &point)?;
             }
         }

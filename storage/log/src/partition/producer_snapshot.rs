@@ -62,7 +62,8 @@ pub(super) async fn producer_state(
         led = led.filter(|_| chain.last().is_some_and(|last| last.id == id));
     }
     let options = inner.tools.options.clone();
-    let made = (options.index_interval_bytes, segment.created_wall_ms);
+    let interval = options.index_interval_bytes;
+    let wall_ms = segment.created_wall_ms;
     let fs = inner.tools.env.fs.clone();
     let dir = inner.shared.dir.clone();
     blocking(inner, move || {
@@ -79,7 +80,8 @@ pub(super) async fn producer_state(
             Some(dedupe) => Some(dedupe),
             None => base_state::load(&*fs, &dir, segment.base, expiry_ms(&options))?.map(Arc::new),
         };
-        Ok(dedupe.map(|dedupe| Bytes::from(base_point(&segment.spec(), made, &dedupe))))
+        Ok(dedupe
+            .map(|dedupe| Bytes::from(base_point(&segment.spec(), interval, wall_ms, &dedupe))))
     })
     .await?
     .ok_or(PartitionError::NoProducerState)

@@ -65,7 +65,8 @@ impl Partition {
         let active = inner.shared.segment(id);
         let spec = active.ok_or(PartitionError::NoActiveSegment)?.spec();
         let options = inner.tools.options.clone();
-        let made = (options.index_interval_bytes, inner.tools.env.wall_ms());
+        let interval = options.index_interval_bytes;
+        let wall_ms = inner.tools.env.wall_ms();
         let point = chain::blocking(inner, move || {
             let state = match index {
                 Some(index) => index_file::decode(&index, 1, expiry_ms(&options))
@@ -74,7 +75,7 @@ impl Partition {
                     .map(|contents| contents.dedupe),
                 None => Some(ProducerState::new(expiry_ms(&options))),
             };
-            Ok(state.map(|state| base_point(&spec, made, &state)))
+            Ok(state.map(|state| base_point(&spec, interval, wall_ms, &state)))
         });
         let point = point.await?.ok_or(PartitionError::BadProducerState)?;
         producer_snapshot::install(inner, point.into()).await

@@ -217,8 +217,15 @@ impl Opening<'_> {
         }
         let fs = &*self.options.fs;
         let options = self.options;
-        let made = (options.index_interval, options.wall_ms);
-        put_base_point(fs, self.dir, self.spec, made, &dedupe).map_err(LogError::io(&self.path))?;
+        put_base_point(
+            fs,
+            self.dir,
+            self.spec,
+            options.index_interval,
+            options.wall_ms,
+            &dedupe,
+        )
+        .map_err(LogError::io(&self.path))?;
         if !dedupe.is_empty() {
             fs.sync_dir(self.dir).map_err(LogError::io(self.dir))?;
         }

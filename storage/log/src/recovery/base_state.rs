@@ -81,8 +81,8 @@ pub(super) fn recover(
     }
     let state = of_leftover_index(fs, dir, active.base, expiry_ms).map_err(LogError::io(dir))?;
     if let Some(state) = &state {
-        let made = (options.index_interval, options.wall_ms);
-        if let Err(error) = save(fs, dir, &base_point(active, made, state)) {
+        let point = base_point(active, options.index_interval, options.wall_ms, state);
+        if let Err(error) = save(fs, dir, &point) {
             // The start continues, since removing the dropped segments may be what frees space.
             tracing::warn!(partition = %spec.name, %error, "failed to save the producer state");
         }

@@ -385,13 +385,14 @@ pub(crate) fn put_base_point(
     fs: &dyn Fs,
     dir: &Path,
     spec: &SegmentSpec,
-    made: (u32, i64),
+    interval: u32,
+    wall_ms: i64,
     dedupe: &ProducerState,
 ) -> io::Result<()> {
     if dedupe.is_empty() {
         return Ok(());
     }
-    put_producer_state(fs, dir, spec, &base_point(spec, made, dedupe))
+    put_producer_state(fs, dir, spec, &base_point(spec, interval, wall_ms, dedupe))
 }
 
 /// Writes an encoded base point, even one with an empty state. Blocks.
@@ -408,7 +409,8 @@ pub(crate) fn put_producer_state(
 /// Encodes the first point of a segment.
 pub(crate) fn base_point(
     spec: &SegmentSpec,
-    (interval, wall_ms): (u32, i64),
+    interval: u32,
+    wall_ms: i64,
     dedupe: &ProducerState,
 ) -> Vec<u8> {
     let index = Index::new(spec.base, interval);

@@ -129,7 +129,7 @@ impl Cleaner {
     /// no partition needs compaction, or if the compaction failed.
     pub(super) async fn round(&mut self) -> bool {
         self.trim_all().await;
-        let Some(candidate) = self.choose() else {
+        let Some(candidate) = self.choose().await else {
             return false;
         };
         let id = candidate.partition.id();
@@ -249,7 +249,7 @@ impl Cleaner {
     }
 
     /// Chooses the partition with the highest dirty ratio. Overdue partitions come first.
-    fn choose(&mut self) -> Option<Candidate> {
+    async fn choose(&mut self) -> Option<Candidate> {
         self.resume_repaired();
         let image = self.maintenance.node.image();
         let known = |id: &PartitionId| image.topic_by_id(id.topic).is_some();
@@ -281,7 +281,7 @@ impl Cleaner {
             }
             // Segments whose replacement could not be committed are not worth compacting.
             segments.truncate(self.maintenance.node.replication.compactable(id));
-            self.maintenance.truncate_to_read(id, &mut segments);
+            self.maintenance.truncate_to_read(id, &mut segments).await;
             let Some(mut dirty) = dirty(&segments, record, &config, &time) else {
                 continue;
             };

@@ -16,7 +16,7 @@ mod tests;
 mod trim;
 
 use std::{
-    sync::{Arc, OnceLock, Weak},
+    sync::{Arc, Weak},
     time::Duration,
 };
 
@@ -31,7 +31,7 @@ use self::{
     metrics::{CleanerMetrics, RepackMetrics},
     repack::Repacker,
 };
-use super::Partitions;
+use super::{Partitions, hold::ReaderHold};
 use crate::{
     core::Core,
     node::LocalNode,
@@ -50,9 +50,8 @@ pub(crate) struct Maintenance {
     node: Arc<LocalNode>,
     partitions: Arc<Partitions>,
     tiering: Arc<Tiering>,
-    /// The reader whose position compaction must not pass. The MQTT engine installs the reader
-    /// after the start.
-    compaction_reader: OnceLock<Weak<dyn LocalReader>>,
+    /// Keeps compaction behind the position of the presence reporter.
+    compaction_hold: ReaderHold,
 }
 
 /// Starts retention and compaction, which run until the node stops.
@@ -86,10 +85,10 @@ impl Maintenance {
         tiering: Arc<Tiering>,
     ) -> Self {
         Self {
+            compaction_hold: ReaderHold::new(&node.env),
             node,
             partitions,
             tiering,
-            compaction_reader: OnceLock::new(),
         }
     }
 
@@ -107,13 +106,12 @@ impl Maintenance {
     /// Keeps compaction away from the records that `reader` has not read yet. Only the first call
     /// has an effect.
     pub(crate) fn hold_compaction_for(&self, reader: Weak<dyn LocalReader>) {
-        self.compaction_reader.get_or_init(|| reader);
+        self.compaction_hold.serve(reader);
     }
 
     /// Truncates `segments` to the segments that the compaction reader has passed.
-    fn truncate_to_read(&self, id: PartitionId, segments: &mut Vec<SegmentInfo>) {
-        let reader = self.compaction_reader.get().and_then(Weak::upgrade);
-        if let Some(from) = reader.and_then(|reader| reader.needs_from(id, Offset(i64::MAX))) {
+    async fn truncate_to_read(&self, id: PartitionId, segments: &mut Vec<SegmentInfo>) {
+        if let Some(from) = self.compaction_hold.needed_from(id, Offset(i64::MAX)).await {
             segments.retain(|segment| segment.end.is_some_and(|end| end <= from));
         }
     }

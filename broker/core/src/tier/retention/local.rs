@@ -94,7 +94,13 @@ impl UploadWorker {
             self.local.verified.clear();
             return Ok(idle);
         };
-        if let Some(needed) = self.tier.uploads.needed_from(self.id, wanted) {
+        if let Some(needed) = self
+            .tier
+            .uploads
+            .local_hold
+            .needed_from(self.id, wanted)
+            .await
+        {
             segments.retain(|segment| segment.end <= Some(needed));
         }
         let mut chain = view.record.segments.iter().rev();
@@ -151,8 +157,7 @@ impl UploadWorker {
         if let Some((manifest, _)) = catalog.object
             && view.topic.replication_factor > 1
         {
-            let confirmed = tier.confirm_shared(&self.tiering, manifest).await;
-            confirmed.map_err(DutyError::Local)?;
+            tier.confirm_shared(&self.tiering, manifest).await?;
         }
         let command = Command::DropLocal {
             partition: self.id,
@@ -240,8 +245,7 @@ impl UploadWorker {
             .map(|entry| entry.id)
             .eq(tiered.iter().map(|segment| segment.id))
         {
-            let why = format!("the manifest lacks a segment from offset {} on", first.base);
-            return Err(DutyError::Local(why));
+            return Err(DutyError::NotInManifest(first.base));
         }
         let known = self.handle.state.lock().suspects.clone();
         let local = entries.iter().filter(|entry| is_on_a_broker(record, entry));

@@ -123,8 +123,7 @@ impl UploadWorker {
                     trimmed_to = base.trimmed_to;
                 }
                 let end = entries.last().map_or(manifest.end(), |last| last.end);
-                let appended = manifest.append(&entries, end, epoch);
-                appended.map_err(|overlap| DutyError::Local(overlap.to_string()))?;
+                manifest.append(&entries, end, epoch)?;
                 TierChange::Append(entries.iter().map(|entry| entry.id).collect())
             }
             // The released packs are left to the sweep, which keeps a pack until the pack's

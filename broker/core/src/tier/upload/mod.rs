@@ -28,7 +28,7 @@ mod worker;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, OnceLock, Weak},
+    sync::{Arc, Weak},
     time::Duration,
 };
 
@@ -50,7 +50,10 @@ pub(super) use self::{
 };
 use self::{commit::CommitMetrics, notices::Outbox};
 use super::{Tiering, retention, scrub, sweep};
-use crate::partition::maintenance::{repack::Repacks, spans::Span};
+use crate::partition::{
+    hold::ReaderHold,
+    maintenance::{repack::Repacks, spans::Span},
+};
 
 /// The maximum number of packs that a node uploads concurrently. Each upload holds one part of a
 /// multipart upload in memory.
@@ -77,7 +80,8 @@ pub struct Uploads {
     workers: Mutex<BTreeMap<PartitionId, Arc<UploadHandle>>>,
     outbox: Outbox,
     pub(crate) repacks: Arc<Repacks>,
-    local_reader: OnceLock<Weak<dyn LocalReader>>,
+    /// Keeps the segments on disk that the retained messages are derived from.
+    pub(super) local_hold: ReaderHold,
 }
 
 /// A part of the broker that should never have to wait for the store, namely the retained messages.
@@ -184,18 +188,13 @@ impl Uploads {
             workers: Mutex::default(),
             outbox: Outbox::default(),
             repacks: Arc::default(),
-            local_reader: OnceLock::new(),
+            local_hold: ReaderHold::new(env),
         }
     }
 
     /// Installs the local reader. Only the first call has an effect.
     pub fn set_local_reader(&self, reader: Weak<dyn LocalReader>) {
-        self.local_reader.get_or_init(|| reader);
-    }
-
-    /// See [`LocalReader::needs_from`].
-    pub(super) fn needed_from(&self, id: PartitionId, wanted: Offset) -> Option<Offset> {
-        self.local_reader.get()?.upgrade()?.needs_from(id, wanted)
+        self.local_hold.serve(reader);
     }
 
     /// Returns the spans of a partition's manifest. The result is empty unless this node leads the

@@ -116,9 +116,9 @@ impl UploadWorker {
                 Ok(packs.collect())
             }
             UploadPlan::Wait => Err(Ok(NextRun::Round)),
-            UploadPlan::Blocked if first.complete.is_empty() => Err(Err(DutyError::Local(
-                format!("no broker has the segment at offset {}", first.base),
-            ))),
+            UploadPlan::Blocked if first.complete.is_empty() => {
+                Err(Err(DutyError::SegmentLost(first.base)))
+            }
             // Repair copies a missing segment to the leader.
             UploadPlan::Blocked => Err(Ok(NextRun::Soon)),
         }
@@ -172,9 +172,7 @@ impl UploadWorker {
         let bytes: u64 = segments.iter().map(|segment| segment.bytes).sum();
         let needed = bytes.saturating_add(config.storage.low_space_bytes);
         match self.tiering.node.env.fs.space(&config.data_dir) {
-            Ok(space) if space.available < needed => Err(DutyError::Local(format!(
-                "the disk of the store has too little space for a pack of {bytes} bytes"
-            ))),
+            Ok(space) if space.available < needed => Err(DutyError::NoSpace { bytes }),
             _ => Ok(()),
         }
     }
@@ -209,7 +207,7 @@ impl UploadWorker {
         let written = write_pack(env, store, key, partition, &parts, pace).await;
         let entries = written.map_err(|error| match error {
             PackError::Store(error) => error.into(),
-            local => DutyError::Local(local.to_string()),
+            local => DutyError::Pack(local),
         })?;
         verify_pack(env, store, &entries).await?;
         Ok(entries)

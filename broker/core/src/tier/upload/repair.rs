@@ -105,14 +105,13 @@ impl UploadWorker {
         {
             // The manifest keeps naming the object, so that the intact parts are served, and the
             // object stays reported.
-            let why = format!("{key}: waiting for the repair of a local copy: {damage}");
-            return Err(DutyError::Local(why));
+            let damage = Box::new(damage);
+            return Err(DutyError::AwaitsRepair { key, damage });
         }
         let change = from.and_then(|from| rewind_to(record, from));
         if key.kind == Kind::Pack && from.is_some() && change.is_none() {
             // The pack stays reported, which keeps the pack's segments on the brokers.
-            let why = format!("{key}: a later segment is only in the store");
-            return Err(DutyError::Local(why));
+            return Err(DutyError::CannotRewind(key));
         }
         Ok(change)
     }

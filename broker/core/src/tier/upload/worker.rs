@@ -9,10 +9,10 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::FutureExt;
 use mainstem_config::TopicConfig;
-use mainstem_log::Partition;
+use mainstem_log::{Damage, Partition};
 use mainstem_metadata::{Image, PartitionRecord, ProposeError, Topic};
-use mainstem_record::PartitionId;
-use mainstem_tier::{Entry, Key, ObjectError, Store, StoreError};
+use mainstem_record::{Offset, PartitionId};
+use mainstem_tier::{Entry, Key, ObjectError, Overlap, PackError, Store, StoreError};
 use tokio::sync::SemaphorePermit;
 
 use super::{
@@ -22,6 +22,7 @@ use super::{
 };
 use crate::tier::{
     Tier, TierDown, Tiering,
+    peers::UnsharedStore,
     retention::LocalState,
     sweep::{Deletions, SweepState},
 };
@@ -83,8 +84,26 @@ pub(in crate::tier) enum DutyError {
     Metadata(#[from] ProposeError),
     #[error(transparent)]
     Object(#[from] ObjectError),
-    #[error("{0}")]
-    Local(String),
+    #[error(
+        "no other node sees this node's store, and mainstem.tier.url must name one store for all \
+         nodes ({0})"
+    )]
+    Unshared(#[from] UnsharedStore),
+    #[error("the manifest lacks a segment from offset {0} on")]
+    NotInManifest(Offset),
+    #[error(transparent)]
+    Overlap(#[from] Overlap),
+    #[error("no broker has the segment at offset {0}")]
+    SegmentLost(Offset),
+    #[error("the disk of the store has too little space for a pack of {bytes} bytes")]
+    NoSpace { bytes: u64 },
+    /// A pack has failed for a reason other than the store.
+    #[error(transparent)]
+    Pack(PackError),
+    #[error("{key}: waiting for the repair of a local copy: {damage}")]
+    AwaitsRepair { key: Key, damage: Box<Damage> },
+    #[error("{0}: a later segment is only in the store")]
+    CannotRewind(Key),
     #[error(
         "the store has objects of commit {found}, but the metadata ends at commit {committed}; \
          nothing of this partition is written or deleted. The store is ahead of the metadata: run \

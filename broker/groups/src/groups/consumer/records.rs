@@ -106,17 +106,17 @@ pub(crate) fn changes(
     let mut before = values(before);
     let after = values(after);
     let mut records = Vec::new();
-    for (key, value) in after {
-        if before.remove(&key).as_ref() != Some(&value) {
+    for ((kind, name), value) in after {
+        if before.remove(&(kind, name)).as_ref() != Some(&value) {
             records.push(KeyValue {
-                key: encode_key(group, key, is_share)?,
+                key: encode_key(group, kind, name, is_share)?,
                 value: Some(encode_value(&value, is_share)?),
             });
         }
     }
     // As in Kafka, the group's own tombstone comes after the tombstones of the other records.
-    for key in before.into_keys().rev() {
-        let key = encode_key(group, key, is_share)?;
+    for (kind, name) in before.into_keys().rev() {
+        let key = encode_key(group, kind, name, is_share)?;
         records.push(KeyValue { key, value: None });
     }
     Ok(records)
@@ -146,11 +146,7 @@ fn values(state: Option<&ConsumerGroupState>) -> BTreeMap<(i16, &str), Value> {
     group.into_iter().chain(members).chain(regexes).collect()
 }
 
-fn encode_key(
-    group: &str,
-    (kind, name): (i16, &str),
-    is_share: bool,
-) -> Result<Bytes, FormatError> {
+fn encode_key(group: &str, kind: i16, name: &str, is_share: bool) -> Result<Bytes, FormatError> {
     let mut writer = Writer::default();
     let share = SHARE_KINDS.iter().find(|pair| is_share && pair.0 == kind);
     writer.i16(share.map_or(kind, |pair| pair.1));

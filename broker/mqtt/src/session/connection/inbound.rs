@@ -26,7 +26,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::handle::Session;
 use crate::{
     limits::QOS2_UNANSWERED_MAX,
-    publish::{Destination, Enqueued, Publisher, RoutedAccess},
+    publish::{Destination, Enqueued, PublishAuthor, Publisher, RoutedAccess},
     session::{
         records::{Intent, Key},
         state::{
@@ -39,23 +39,25 @@ use crate::{
     types::Follower,
 };
 
-/// One publish in the QoS 2 queue.
+/// A client's QoS 2 publish that waits for its intent record to become durable, and is then
+/// appended to the partition.
 pub(crate) struct QueuedQos2 {
     intent: Option<AccessTicket>,
     stored: InboundRef,
     partition: RoutedAccess,
     append: Append,
     retained: Option<Candidate>,
-    /// Held until the publish is enqueued.
+    /// The publish's place in the order of the connection's appends, held until the publish is
+    /// enqueued on the partition.
     _order: order::AppendTurn,
     reply: oneshot::Sender<Result<Enqueued, PublishError>>,
 }
 
 /// The action to take for a QoS 2 publish.
 enum Qos2Action {
-    /// The record is stored already.
+    /// The QoS 2 publish is a resend whose record is already stored, so it is only acknowledged.
     Stored,
-    /// The record must be appended.
+    /// The QoS 2 publish is new or not known to be stored, so its record must be appended.
     Append(Qos2Attempt),
 }
 
@@ -63,17 +65,19 @@ enum Qos2Action {
 #[derive(Clone, Copy)]
 struct Qos2Attempt {
     sequence: u64,
-    /// True if the intent must be written first.
+    /// True if the QoS 2 publish's intent, which is the packet id and sequence, must be stored in
+    /// the session before the record is appended.
     needs_intent: bool,
-    /// True unless the publish is a resend.
+    /// True if the QoS 2 publish arrives for the first time, and false for a resend.
     is_first: bool,
 }
 
 // === impl Session ===
 
 impl Session {
-    /// Handles a publish and its followers. This future is allocated and copied for every PUBLISH,
-    /// so everything but the common path is boxed.
+    /// Handles a PUBLISH, and batches it with the publishes that the client sent next (`followers`)
+    /// where possible. This future is allocated and copied for every PUBLISH, so everything but the
+    /// common path is boxed.
     pub(crate) async fn publish_inner<'a>(
         &self,
         mut publish: Publish,
@@ -214,7 +218,8 @@ impl Session {
         Err(Rejection::NotAuthorized.into())
     }
 
-    /// Builds the append of a publish, and the candidate if the publish is retained.
+    /// Encodes a client's publish as an append. For a retained publish, also returns the
+    /// reservation in the retained store.
     async fn prepare(
         &self,
         publish: &mut Publish,
@@ -241,7 +246,11 @@ impl Session {
             None
         };
         let publisher = &self.connections.publisher;
-        let author = (self.client_id(), self.user.as_deref(), note.as_ref());
+        let author = PublishAuthor {
+            client_id: self.client_id(),
+            user: self.user.as_deref(),
+            login_rights: note.as_ref(),
+        };
         let append = publisher.append_of(publish, destination, author, identity, ack)?;
         Ok((append, candidate))
     }
@@ -264,7 +273,8 @@ impl Session {
         self.connections.publisher.delayed_append(publish, &from)
     }
 
-    /// Admits a retained publish within the limits. Returns `None` if the publish loses RETAIN.
+    /// Reserves room for a retained publish within the limits on retained messages. Returns `None`
+    /// if the message is published without RETAIN instead.
     async fn admit_retained(
         &self,
         publish: &mut Publish,
@@ -322,8 +332,8 @@ impl Session {
         Ok(former.unwrap_or(present))
     }
 
-    /// Waits for an earlier attempt to commit in the former partition, if the resend goes to
-    /// another partition.
+    /// Before a resent QoS 2 publish goes to another partition than the first attempt did, waits
+    /// for the former partition to commit its pending appends.
     async fn await_former(&self, packet_id: u16, present: PartitionId) -> Result<(), PublishError> {
         let known = self.entry.state.lock().inbound.get(&packet_id).copied();
         match known.and_then(|known| known.partition) {
@@ -512,7 +522,8 @@ impl Session {
 /// failure, no later publish is appended until the failed one has been resent. The task ends with
 /// the connection's handle.
 async fn run_qos2_queue(publisher: Arc<Publisher>, mut items: mpsc::Receiver<QueuedQos2>) {
-    let (mut failed, mut newest): (Option<u64>, Option<u64>) = (None, None);
+    let mut failed: Option<u64> = None;
+    let mut newest: Option<u64> = None;
     while let Some(item) = items.recv().await {
         let sequence = item.stored.sequence;
         // The client resends in order, and a publish that the client does not resend was rejected.

@@ -14,7 +14,7 @@ use std::sync::{Arc, Weak};
 
 use mainstem_broker_core::{
     calls::{Endpoint, Incoming, Reply, malformed, stopping},
-    codec::{Reader, Writer},
+    codec::{self, Reader, Writer, layout},
     routing::wire::Claim,
 };
 use mainstem_broker_mapping::User;
@@ -32,13 +32,43 @@ use crate::{
     types::Disconnect,
 };
 
-/// The format version of the request and the response.
+/// The format version of the inter-node request that asks a session's owner to release the session,
+/// and of the response.
 const VERSION: u8 = 1;
+
+/// Asks a session's owner to release the session.
+struct ReleaseRequest<'a> {
+    client: &'a str,
+    /// The connecting user. `None` for an anonymous client.
+    user: Option<User>,
+}
+
+/// The encoding of a user at the end of a body. No bytes mean no user.
+struct TrailingUser;
+
+layout! {
+    struct ReleaseRequest<'a> { client, user with TrailingUser }
+}
+
+// === impl TrailingUser ===
+
+impl TrailingUser {
+    fn write(user: &Option<User>, writer: &mut Writer) {
+        if let Some(user) = user {
+            user.write(writer);
+        }
+    }
+
+    fn read(reader: &mut Reader<'_>) -> Option<Option<User>> {
+        User::read_trailing(reader)
+    }
+}
 
 // === impl SessionLifecycle ===
 
 impl SessionLifecycle {
-    /// Starts answering the release requests of other nodes.
+    /// Starts answering the requests by which other nodes ask this node to give up a session whose
+    /// client has connected there.
     pub(crate) fn serve_releases(self: &Arc<Self>) {
         Endpoint::calls(Arc::downgrade(self), reply).serve(&self.core, Service::MQTT_SESSIONS);
     }
@@ -78,23 +108,19 @@ impl SessionLifecycle {
         };
         // The semaphore is never closed.
         let _turn = self.sessions.owners.releases.acquire().await;
-        let mut body = Writer::new(VERSION);
-        body.text(client);
-        if let Some(user) = user {
-            user.write(&mut body);
-        }
+        let user = user.cloned();
+        let body = codec::encode(VERSION, &ReleaseRequest { client, user });
         let owner = claim.owner.broker;
         let service = Service::MQTT_SESSIONS;
-        let call = access
-            .peers()
-            .call(owner, service, body.finish(), RELEASE_TIMEOUT);
+        let call = access.peers().call(owner, service, body, RELEASE_TIMEOUT);
         if let Err(error) = call.await {
             tracing::debug!(%owner, %error, "session owner did not release the session; claiming it");
         }
     }
 
-    /// Releases a session, and returns when all effects of the client's connections to this node
-    /// are stored.
+    /// Gives up a session at another node's request: ends the local connection, and returns when
+    /// the client's publishes, will and session state are stored. Does nothing if the session
+    /// belongs to a user other than `claimant`.
     async fn release_session(self: &Arc<Self>, client: &str, claimant: Option<&User>) {
         // Wait for an acquisition in flight, after which the session has an entry.
         drop(self.sessions.owners.acquiring(client).lock().await);
@@ -143,10 +169,41 @@ impl SessionLifecycle {
 }
 
 async fn reply(lifecycle: Weak<SessionLifecycle>, call: Incoming) -> Reply {
-    let mut reader = Reader::versioned(&call.body, VERSION).ok_or_else(malformed)?;
-    let client = reader.text().ok_or_else(malformed)?;
-    let user = User::read_trailing(&mut reader).ok_or_else(malformed)?;
+    let ReleaseRequest { client, user } =
+        codec::decode(VERSION, &call.body).ok_or_else(malformed)?;
     let lifecycle = lifecycle.upgrade().ok_or_else(stopping)?;
     lifecycle.release_session(client, user.as_ref()).await;
-    Ok(Writer::new(VERSION).finish())
+    Ok(codec::encode(VERSION, &()))
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstem_broker_core::Principal;
+    use mainstem_broker_mapping::UserId;
+    use mainstem_peers::golden::Golden;
+
+    use super::*;
+
+    #[test]
+    fn golden_session_release() {
+        let user = |id| User {
+            principal: Principal("ann".into()),
+            id,
+        };
+        let mut golden = Golden::default();
+        for user in [None, Some(user(None)), Some(user(Some(UserId(5))))] {
+            let body = codec::encode(
+                VERSION,
+                &ReleaseRequest {
+                    client: "dev",
+                    user,
+                },
+            );
+            golden.pin_body("call", &body, |body| {
+                let request = codec::decode::<ReleaseRequest<'_>>(VERSION, body);
+                Ok(codec::encode(VERSION, &request.ok_or_else(String::new)?))
+            });
+        }
+        golden.check(env!("CARGO_MANIFEST_DIR"), "session_release");
+    }
 }

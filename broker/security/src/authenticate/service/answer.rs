@@ -7,7 +7,10 @@ use mainstem_config::ResponseMode;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-use crate::authenticate::{rights, secrets::without_bom};
+use crate::authenticate::{
+    rights::{self, RightsError},
+    secrets::without_bom,
+};
 
 /// The maximum size of the body of a login service's response.
 pub const ANSWER_BYTES_MAX: usize = 64 << 10;
@@ -26,6 +29,27 @@ pub(in crate::authenticate) enum Answer {
         client_id: Option<Arc<str>>,
     },
     Deny,
+}
+
+/// Tells the login service's operator what is wrong with a response.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(in crate::authenticate) enum AnswerError {
+    #[error("the service responded with status {0}")]
+    Status(u16),
+    #[error("the body is larger than {ANSWER_BYTES_MAX} bytes")]
+    TooLarge,
+    #[error("the body is not a JSON object or a form with distinct keys")]
+    Syntax,
+    #[error("`result` must be allow, deny or ignore")]
+    Result,
+    #[error("`is_superuser` must be true or false")]
+    Superuser,
+    #[error("`expire_at` must be seconds since the Unix epoch")]
+    Expiry,
+    #[error("`clientid_override` must be a text")]
+    ClientId,
+    #[error(transparent)]
+    Rights(#[from] RightsError),
 }
 
 /// The fields of a response body. Deserializing rejects a duplicate key, and unknown keys grant
@@ -71,7 +95,7 @@ impl Answer {
         mode: ResponseMode,
         status: u16,
         body: &[u8],
-    ) -> Result<Self, String> {
+    ) -> Result<Self, AnswerError> {
         match (mode, status) {
             (_, 400 | 401 | 403 | 404) => Ok(Self::Deny),
             (ResponseMode::Status, 200..=299) | (ResponseMode::Emqx, 204) => Ok(Self::Allow {
@@ -80,13 +104,13 @@ impl Answer {
                 client_id: None,
             }),
             (ResponseMode::Emqx, 200) => Self::of_body(body),
-            _ => Err(format!("the service responded with status {status}")),
+            _ => Err(AnswerError::Status(status)),
         }
     }
 
-    fn of_body(body: &[u8]) -> Result<Self, String> {
+    fn of_body(body: &[u8]) -> Result<Self, AnswerError> {
         if body.len() > ANSWER_BYTES_MAX {
-            return Err(format!("the body is larger than {ANSWER_BYTES_MAX} bytes"));
+            return Err(AnswerError::TooLarge);
         }
         // The body must be checked for an object, because serde also reads a struct from an array.
         let text = without_bom(body).trim_ascii_start();
@@ -95,17 +119,17 @@ impl Answer {
         } else {
             Body::of_form(text)
         };
-        let body = body.ok_or("the body is not a JSON object or a form with distinct keys")?;
+        let body = body.ok_or(AnswerError::Syntax)?;
         match body.result.as_str() {
             Some("allow") => {}
             Some("deny" | "ignore") => return Ok(Self::Deny),
             None if body.result.is_null() => return Ok(Self::Deny),
-            _ => return Err("`result` must be allow, deny or ignore".to_owned()),
+            _ => return Err(AnswerError::Result),
         }
         let mut rights = rights::parse(&body.acl, &body.roles, &body.client_attrs)?;
         let is_superuser = match &body.is_superuser {
             value if value.is_null() || value == "" => false,
-            value => rights::boolean(value).ok_or("`is_superuser` must be true or false")?,
+            value => rights::boolean(value).ok_or(AnswerError::Superuser)?,
         };
         if is_superuser {
             (rights.allows_all, rights.denies_rest) = (true, false);
@@ -114,12 +138,12 @@ impl Answer {
         let expires_at_ms = match body.expire_at.as_f64() {
             None if body.expire_at.is_null() => None,
             Some(seconds) if seconds <= EXPIRY_S_MAX => Some((seconds * 1000.0) as i64),
-            _ => return Err("`expire_at` must be seconds since the Unix epoch".to_owned()),
+            _ => return Err(AnswerError::Expiry),
         };
         let client_id = match &body.clientid_override {
             Value::Null => None,
             Value::String(id) => Some(id.as_str()).filter(|id| !id.is_empty()),
-            _ => return Err("`clientid_override` must be a text".to_owned()),
+            _ => return Err(AnswerError::ClientId),
         };
         Ok(Self::Allow {
             client_id: client_id.map(Arc::from),

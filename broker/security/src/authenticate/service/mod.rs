@@ -24,7 +24,10 @@ use zeroize::Zeroizing;
 
 pub use self::answer::ANSWER_BYTES_MAX;
 pub(super) use self::answer::Answer;
-use self::cache::{Cache, Key};
+use self::{
+    answer::AnswerError,
+    cache::{Cache, Key},
+};
 use super::{Failure, rights::check_prefixes};
 
 /// The maximum number of logins that wait for a call.
@@ -55,9 +58,8 @@ pub(super) enum ServiceError {
     /// The text comes from [`HttpsPost`].
     #[error("{0}")]
     Request(String),
-    /// The text tells the service's operator what is wrong with the response.
-    #[error("{0}")]
-    Response(String),
+    #[error(transparent)]
+    Response(AnswerError),
 }
 
 /// The names in a verified client certificate.
@@ -284,7 +286,8 @@ impl Service {
                 );
                 return Ok((answer, if has_client_id { body.len() } else { 0 }));
             };
-            check_prefixes(rights, &core.config).map_err(ServiceError::Response)?;
+            check_prefixes(rights, &core.config)
+                .map_err(|error| ServiceError::Response(error.into()))?;
             Ok((answer, body.len()))
         });
         let result = match &answer {

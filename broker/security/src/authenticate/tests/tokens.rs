@@ -8,7 +8,10 @@ use ring::signature::{Ed25519KeyPair, KeyPair as _};
 use serde_json::{Value, json};
 
 use super::{
-    super::{jwks::KeySet, jwt::Expected},
+    super::{
+        jwks::{KeySet, KeySetError},
+        jwt::Expected,
+    },
     *,
 };
 
@@ -48,7 +51,7 @@ fn with(mut object: Value, changes: Value) -> Value {
     object
 }
 
-fn key_set(keys: &[Value]) -> Result<KeySet, String> {
+fn key_set(keys: &[Value]) -> Result<KeySet, KeySetError> {
     KeySet::parse(json!({"keys": keys}).to_string().as_bytes())
 }
 
@@ -217,7 +220,7 @@ fn foreign_keys_are_skipped_and_unusable_ones_are_also_named() {
         json!(1),
     ] {
         let keys = key_set(&[Signer(2).public(), unusable, Signer(3).public()]).expect("a set");
-        let problem = keys.problem().expect("a problem");
+        let problem = keys.problem().expect("a problem").to_string();
         assert!(problem.starts_with("key 2: "), "{problem}");
         assert_eq!(keys.count(), 2);
     }

@@ -10,10 +10,24 @@ const KEY_BYTES_MAX: usize = 512;
 #[derive(Clone, Default)]
 pub(in crate::tls) struct PreSharedKeys(Arc<HashMap<String, Vec<u8>>>);
 
+/// The reason why a file of pre-shared keys is unusable.
+#[derive(Debug, thiserror::Error)]
+pub(in crate::tls) enum PskError {
+    #[error("it is not UTF-8")]
+    NotUtf8,
+    #[error(
+        "line {line}: expected IDENTITY:HEX, with an identity of up to {IDENTITY_BYTES_MAX} bytes \
+         and a key of up to {KEY_BYTES_MAX}"
+    )]
+    Syntax { line: usize },
+    #[error("line {line}: the identity has a key already")]
+    Duplicate { line: usize },
+}
+
 impl PreSharedKeys {
     /// Parses the file. An error gives the line number, and never quotes the line.
-    pub(in crate::tls) fn parse(bytes: &[u8]) -> Result<Self, String> {
-        let text = std::str::from_utf8(bytes).map_err(|_| "it is not UTF-8".to_owned())?;
+    pub(in crate::tls) fn parse(bytes: &[u8]) -> Result<Self, PskError> {
+        let text = std::str::from_utf8(bytes).map_err(|_| PskError::NotUtf8)?;
         let mut keys = HashMap::new();
         for (number, line) in (1..).zip(text.trim_start_matches('\u{feff}').lines()) {
             let line = line.trim();
@@ -21,13 +35,10 @@ impl PreSharedKeys {
                 continue;
             }
             let Some((identity, key)) = entry(line) else {
-                return Err(format!(
-                    "line {number}: expected IDENTITY:HEX, with an identity of up to \
-                     {IDENTITY_BYTES_MAX} bytes and a key of up to {KEY_BYTES_MAX}"
-                ));
+                return Err(PskError::Syntax { line: number });
             };
             if keys.insert(identity.to_owned(), key).is_some() {
-                return Err(format!("line {number}: the identity has a key already"));
+                return Err(PskError::Duplicate { line: number });
             }
         }
         Ok(Self(Arc::new(keys)))
@@ -73,7 +84,7 @@ mod tests {
     fn a_bad_line_is_named_and_not_quoted() {
         for line in ["b:secret", "secret", "b:", ":00", "a:01"] {
             let parsed = PreSharedKeys::parse(format!("a:00\n{line}").as_bytes());
-            let error = parsed.map(drop).expect_err(line);
+            let error = parsed.map(drop).expect_err(line).to_string();
             assert!(error.starts_with("line 2: ") && !error.contains("secret"));
         }
     }

@@ -140,7 +140,7 @@ enum WaiterKind {
 
 impl Staged {
     /// Keeps the result of [`ProducerState::record`] until the write.
-    fn note(&mut self, (undo, aborted): (ProducerUndo, Option<AbortedTransaction>)) {
+    fn note(&mut self, undo: ProducerUndo, aborted: Option<AbortedTransaction>) {
         self.undo_producers.push(undo);
         self.aborted.extend(aborted);
     }

@@ -241,8 +241,8 @@ impl Writer {
                 continue;
             }
             let marker = Marker::of(header, batch);
-            self.staged
-                .note(dedupe.record(header, marker, base, core.wall_ms));
+            let (undo, aborted) = dedupe.record(header, marker, base, core.wall_ms);
+            self.staged.note(undo, aborted);
         }
         for id in qos2 {
             let undo = dedupe.qos2.record(id, core.wall_ms);

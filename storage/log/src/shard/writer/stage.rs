@@ -182,8 +182,8 @@ impl Writer {
         let log_append_time = self.stamp_time(core, &mut batch, &mut header);
         if header.has_producer() {
             let mut dedupe = self.shared.dedupe.lock();
-            self.staged
-                .note(dedupe.record(&header, marker, base, core.wall_ms));
+            let (undo, aborted) = dedupe.record(&header, marker, base, core.wall_ms);
+            self.staged.note(undo, aborted);
         }
         let appended = Appended {
             base_offset: header.base_offset,

@@ -43,7 +43,9 @@ pub(crate) async fn describe(
     let entries = filter.ok().map(|filter| {
         let all = call.broker().quotas().list().into_iter();
         let found = all.filter(|(entity, _)| matches(&filter, request.strict, entity));
-        found.map(entry).collect()
+        found
+            .map(|(entity, quotas)| entry(&entity, quotas))
+            .collect()
     });
     DescribeClientQuotasResponse::default()
         .with_error_code(code)
@@ -95,7 +97,7 @@ fn matches(filter: &Filter<'_>, is_strict: bool, entity: &QuotaEntity) -> bool {
     matching.count() == filter.len() && (!is_strict || entity.parts().count() == filter.len())
 }
 
-fn entry((entity, quotas): (QuotaEntity, BTreeMap<QuotaKey, f64>)) -> described::EntryData {
+fn entry(entity: &QuotaEntity, quotas: BTreeMap<QuotaKey, f64>) -> described::EntryData {
     let parts = entity.parts().map(|(kind, name)| {
         let name = match name {
             EntityName::Default => None,

@@ -127,9 +127,9 @@ pub(crate) async fn alter(
     let mut in_flight = VecDeque::new();
     for (name, changes) in users {
         if in_flight.len() == USERS_IN_FLIGHT_MAX
-            && let Some(oldest) = in_flight.pop_front()
+            && let Some((oldest, change)) = in_flight.pop_front()
         {
-            results.push(altered(call, oldest).await);
+            results.push(altered(call, oldest, change).await);
         }
         let users = security.clone().map(|on| on.users().clone());
         let caller = call.caller.clone();
@@ -141,15 +141,16 @@ pub(crate) async fn alter(
         };
         in_flight.push_back((name, call.context.env.start("alter credentials", change)));
     }
-    for change in in_flight {
-        results.push(altered(call, change).await);
+    for (name, change) in in_flight {
+        results.push(altered(call, name, change).await);
     }
     AlterUserScramCredentialsResponse::default().with_results(results)
 }
 
 async fn altered(
     call: &Call<'_>,
-    (name, change): (StrBytes, oneshot::Receiver<Result<(), TopicError>>),
+    name: StrBytes,
+    change: oneshot::Receiver<Result<(), TopicError>>,
 ) -> AlterUserScramCredentialsResult {
     let stopped = |_| Err(ErrorCode::BrokerNotAvailable.into());
     let error = change.await.unwrap_or_else(stopped).err();

@@ -1,0 +1,74 @@
+//! Keeps compaction and local retention away from records that a higher crate has yet to read.
+//!
+//! The cleaner and the upload workers do not know that reader. Before removing records, they send a
+//! [`HoldQuery`] and wait for the answer. The reader's crate starts the task that owns the reader
+//! and answers the queries. An answer is computed after its query, and so is never stale.
+
+use std::sync::Weak;
+
+use mainstem_env::Env;
+use mainstem_record::{Offset, PartitionId};
+use parking_lot::Mutex;
+use tokio::sync::{mpsc, oneshot};
+
+use crate::tier::upload::LocalReader;
+
+/// The maximum number of queued queries. Further senders wait.
+const QUERIES_MAX: usize = 32;
+
+/// The queries to one [`LocalReader`].
+pub(crate) struct ReaderHold {
+    env: Env,
+    queries: mpsc::Sender<HoldQuery>,
+    /// `None` once a reader's task has taken the receiver.
+    unserved: Mutex<Option<mpsc::Receiver<HoldQuery>>>,
+}
+
+/// Asks whether the records of a partition below `wanted` may be removed.
+struct HoldQuery {
+    id: PartitionId,
+    wanted: Offset,
+    reply: oneshot::Sender<Option<Offset>>,
+}
+
+// === impl ReaderHold ===
+
+impl ReaderHold {
+    pub(crate) fn new(env: &Env) -> Self {
+        let (queries, receiver) = mpsc::channel(QUERIES_MAX);
+        Self {
+            env: env.clone(),
+            queries,
+            unserved: Mutex::new(Some(receiver)),
+        }
+    }
+
+    /// Starts the task that answers for `reader` until this hold is dropped. The hold applies as
+    /// soon as the call returns. Only the first call has an effect.
+    pub(crate) fn serve(&self, reader: Weak<dyn LocalReader>) {
+        let Some(mut queries) = self.unserved.lock().take() else {
+            return;
+        };
+        self.env.spawn("reader hold", async move {
+            while let Some(HoldQuery { id, wanted, reply }) = queries.recv().await {
+                let needed = reader
+                    .upgrade()
+                    .and_then(|reader| reader.needs_from(id, wanted));
+                // The asking task may have been cancelled.
+                let _ = reply.send(needed);
+            }
+        });
+    }
+
+    /// Returns the answer of [`LocalReader::needs_from`], or `None` without a reader. If the
+    /// runtime has dropped the reader's task, every record counts as needed.
+    pub(crate) async fn needed_from(&self, id: PartitionId, wanted: Offset) -> Option<Offset> {
+        if self.unserved.lock().is_some() {
+            return None;
+        }
+        let (reply, answer) = oneshot::channel();
+        // A failed send drops `reply`, which fails `answer`.
+        let _ = self.queries.send(HoldQuery { id, wanted, reply }).await;
+        answer.await.unwrap_or(Some(Offset(i64::MIN)))
+    }
+}
