@@ -2,6 +2,7 @@
 
 import re
 import subprocess
+from functools import cache
 
 import pytest
 
@@ -113,11 +114,16 @@ def test_scripts_exist():
     assert [found for found in cited(r"\bscripts/[\w.-]+") if not (ROOT / found[0]).exists()] == []
 
 
+@cache
+def help_of(*words):
+    return subprocess.run([binary(), *words, "--help"], capture_output=True, text=True)
+
+
 def test_commands_and_flags_exist():
     # "mainstem peers, ..." is a constant of the inter-node handshake.
     for line, page in cited(r"(?:^|[ (])mainstem (?!peers, )([a-z][^|;&>)]*)", MANUAL):
         words = re.match(r"(mqtt (?=route))?[a-z]+( [a-z]+(?![\w./-]))?", line).group().split()
-        shown = subprocess.run([binary(), *words, "--help"], capture_output=True, text=True)
+        shown = help_of(*words)
         assert shown.returncode == 0, f"{page}: mainstem {line}"
         for flag in re.findall(r"--[a-z-]+", line):
             assert re.search(rf"{flag}(?![a-z-])", shown.stdout), f"{page}: mainstem {line}"

@@ -9,16 +9,16 @@ ROOT_RIGHTS = "needs root, and test_packages.py runs it"
 
 BACKUPS = Page(
     given="""
-export MAINSTEM_REMOTE_LOG_STORAGE_SYSTEM_ENABLE=true
-serve
 mkdir store
+export MAINSTEM_REMOTE_LOG_STORAGE_SYSTEM_ENABLE=true MAINSTEM_BACKUP_URL=file://$PWD/store
+serve --set mainstem.backup.interval.ms=0
 mainstem topic create events -c remote.storage.enable=true
 mainstem topic produce events --value backed-up
 """,
     before={"mainstem restore": "serve --data-dir new"},
     then="mainstem topic consume events",
     edits={"s3://bucket/prod": "store"},
-    prints=["^backed-up$"],
+    prints=["^good: ", "^backed-up$"],
 )
 
 CHANGING = Page(
@@ -45,8 +45,11 @@ mosquitto_sub -i pump-1 -c -q 1 -t commands/pump-1 -v >device &
 eventually pump-1 mainstem mqtt subscriptions
 """,
     before={"mqtt kick": "eventually start cat device\ncat device"},
-    edits={"mainstem mqtt trace": "follow tracing mainstem mqtt trace"},
-    prints=["^commands/pump-1 start$"],
+    edits={
+        "mainstem mqtt subscribe": "follow start mainstem mqtt subscribe",
+        "mainstem mqtt trace": "follow tracing mainstem mqtt trace",
+    },
+    prints=["client_id=pump-2 .*waiting=1", "^commands/pump-1 start$", "^stop$"],
 )
 
 FROM_EMQX = Page(
