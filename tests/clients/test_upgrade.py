@@ -10,8 +10,9 @@ from confluent_kafka import Consumer, Producer, TopicPartition
 from differential.session import Session
 from harness import openapi, transactional
 from harness.api import Api
-from harness.broker import binary
+from harness.broker import Broker, binary
 from harness.cluster import SECRET, Cluster
+from harness.command_line import CommandLine
 from harness.device import Device
 from harness.gateways import Gateways
 from harness.mqtt_operator import Operator
@@ -344,3 +345,19 @@ def test_a_gateway_joins_only_an_upgraded_cluster(request, released, end_cluster
         broker.start()
         assert Device(gateways.add()).start().publish("home/state", b"upgraded") == 0
     end_cluster(cluster)
+
+
+@pytest.mark.parametrize("released", RELEASES[-1:], indirect=True)
+def test_a_released_node_is_not_left_to_misread_a_condition(request, released):
+    node = Broker(request.session.directory / "released-where", {"num.partitions": "1"})
+    request.session.brokers.append(node)
+    run_release(node, released)
+    cli = CommandLine(node.start())
+    cli.run("topic", "create", "readings")
+    cli.run("topic", "produce", "readings", stdin=b'{"celsius": 4}\n{"celsius": 31}\n')
+    search = ("topic", "search", "readings", "--where")
+    assert cli.json(*search, "celsius>30")["offset"] == 1
+    for condition in ("celsius>30 and celsius<50", "celsius>30C"):
+        done = cli.run(*search, condition, code=1)
+        assert done.stdout == b"" and b"older release" in done.stderr
+    node.stop()

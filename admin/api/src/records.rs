@@ -45,6 +45,7 @@ struct Query {
     condition: Option<String>,
     fields: Option<String>,
     decode: Option<String>,
+    client_id: Option<String>,
     // Only a summary takes the next three parameters.
     field: Option<String>,
     step_ms: Option<String>,
@@ -129,7 +130,8 @@ impl Query {
 }
 
 pub(super) async fn read(mut call: Call) -> Reply {
-    let query: Query = call.parameters_within(QUERY_BYTES_MAX).await?;
+    let mut query: Query = call.parameters_within(QUERY_BYTES_MAX).await?;
+    let client_id = query.client_id.take();
     if query.field.is_some() || query.step_ms.is_some() || query.merged.is_some() {
         return invalid("only a summary takes field, step_ms or merged");
     }
@@ -139,14 +141,15 @@ pub(super) async fn read(mut call: Call) -> Reply {
     let deadline = env.now() + wait;
     loop {
         let began = env.now();
-        let page = Box::pin(operator.records(&call.caller, &read)).await?;
+        let reading = operator.records_by(&call.caller, &read, client_id.as_deref());
+        let found = Box::pin(reading).await?;
         let left = deadline.saturating_sub(env.now());
         let pause = POLL_PAUSE.max((env.now() - began) * REST_FACTOR).min(left);
-        let is_idle = page.items.is_empty() && !page.more && !left.is_zero();
+        let is_idle = found.page.items.is_empty() && !found.page.more && !left.is_zero();
         if !is_idle || !call.pause(pause).await? {
-            return call.blocking(move || as_json(&page)).await;
+            return call.blocking(move || as_json(&found)).await;
         }
-        read.start = Start::Cursor(page.next);
+        read.start = Start::Cursor(found.page.next);
     }
 }
 
@@ -158,9 +161,12 @@ pub(super) async fn summary(mut call: Call) -> Reply {
         &query.wait_ms,
         &query.bytes_max,
         &query.fields,
+        &query.client_id,
     ];
     if unused.iter().any(|given| given.is_some()) {
-        return invalid("a summary takes no direction, limit, wait_ms, bytes_max or fields");
+        return invalid(
+            "a summary takes no direction, limit, wait_ms, bytes_max, fields or client_id",
+        );
     }
     let grouping = Grouping {
         field: query.field.take(),
@@ -169,7 +175,7 @@ pub(super) async fn summary(mut call: Call) -> Reply {
     };
     let (read, _) = query.into_read()?;
     let operator = call.operator()?;
-    let page = Box::pin(operator.summaries(&call.caller, &read, grouping)).await?;
+    let page = Box::pin(operator.search_summaries(&call.caller, &read, grouping)).await?;
     call.blocking(move || as_json(&page)).await
 }
 

@@ -12,16 +12,31 @@ pub use mainstem_broker_security::Denial;
 use serde::{Deserialize, Serialize};
 
 pub use super::change::api::*;
-pub use super::search::{Decoded, Encoding, FIELDS_MAX, Grouping, Numbers, Search, Summary};
+pub use super::groups::LaggingGroups;
+pub use super::records::Condition;
+pub use super::search::{
+    ConditionReport, Decoded, Encoding, FIELDS_MAX, Grouping, Numbers, Search, SearchPage, Summary,
+};
+pub use crate::backup::{BackupState, Backups};
 
 /// The maximum number of records in a page.
 pub const RECORDS_PAGE_MAX: usize = 1_000;
-/// The maximum number of records in one [`Produce`].
+/// The maximum number of records that one [`Produce`] request of the admin API may append.
 pub const PRODUCE_RECORDS_MAX: usize = 10_000;
 /// The maximum number of headers per record, both when producing and in responses.
 pub const HEADERS_MAX: usize = 1_000;
 /// The maximum time that a read may wait for a record, in milliseconds.
 pub const WAIT_MS_MAX: u64 = 30_000;
+
+/// A topic of a listing, with the topic's traffic.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RatedTopic {
+    #[serde(flatten)]
+    pub topic: Topic,
+    /// The topic's records and bytes per second, summed over all nodes. `None` if a node has not
+    /// answered, and below feature level 4.
+    pub per_second: Option<TopicRates>,
+}
 
 /// The summary of a topic, as in a listing.
 #[derive(Debug, Serialize, Deserialize)]
@@ -64,16 +79,17 @@ pub struct TopicDetails {
 /// The effective value of a config.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Config {
-    /// Kafka's key.
+    /// The name of the config, as Kafka spells it.
     pub name: String,
     pub value: Option<String>,
-    /// `topic`, `broker`, `cluster`, `file` or `default`.
+    /// The layer that the config's value comes from: `topic`, `group`, `broker`, `cluster`, `file`
+    /// or `default`.
     pub source: String,
-    /// One line of documentation.
+    /// The one-line description of the config.
     pub doc: String,
     /// The value with a unit, such as `7d`, `10GB` or `unlimited`; `None` if no unit fits.
     pub display: Option<String>,
-    /// Whether a change requires a restart.
+    /// True if changing the config requires a restart of the node.
     #[serde(default)]
     pub read_only: bool,
 }
@@ -127,7 +143,7 @@ pub struct Segment {
     pub epoch: Option<i32>,
     /// The broker that writes the segment. `None` once the segment is sealed.
     pub leader: Option<i32>,
-    /// The size. `None` until the segment is sealed.
+    /// The segment's size in bytes. `None` until the segment is sealed.
     pub bytes: Option<u64>,
     /// The highest timestamp. `None` unless the segment is sealed and has a timestamp.
     pub max_timestamp_ms: Option<i64>,
@@ -155,7 +171,7 @@ pub enum SegmentState {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Replica {
     pub node: i32,
-    /// Whether the replica is in the ISR, or has the whole of a sealed segment.
+    /// Whether the replica is in the ISR of an open segment, or has the whole of a sealed segment.
     pub complete: bool,
     /// Whether the broker is up.
     pub live: bool,
@@ -176,7 +192,7 @@ pub enum Origin {
     TimeMs(i64),
 }
 
-/// The source of the records to read.
+/// The Kafka topic or MQTT topic filter whose records the admin API reads.
 #[derive(Debug, Clone)]
 pub enum Selector {
     /// A Kafka topic, or one partition of the topic.
@@ -188,11 +204,12 @@ pub enum Selector {
 /// The starting point and direction of a page of records.
 #[derive(Debug, Clone)]
 pub enum Start {
-    /// Oldest first, starting at the position.
+    /// Read records oldest first, starting at the position.
     Forward(Origin),
-    /// Newest first, starting before the position.
+    /// Read records newest first, starting before the position.
     Backward(Origin),
-    /// The `next` or `tail` cursor of a page with the same selector.
+    /// Continue reading records from the `next` or `tail` cursor of an earlier page with the same
+    /// selector.
     Cursor(String),
 }
 
@@ -201,7 +218,8 @@ pub enum Start {
 pub struct ReadRecords {
     pub selector: Selector,
     pub start: Start,
-    /// The `tail` of an earlier page, at which a forward read ends.
+    /// The cursor at which a forward read of records ends, which is the `tail` of an earlier page.
+    /// `None` reads to the current end.
     pub until: Option<String>,
     /// The maximum number of records, from 1 to [`RECORDS_PAGE_MAX`].
     pub limit: usize,
@@ -217,18 +235,18 @@ pub struct ReadRecords {
 pub struct RecordPage<T = Record> {
     /// The records, or summaries of the records.
     pub items: Vec<T>,
-    /// The cursor that continues in the same direction.
+    /// The cursor for the next page of records in the same direction.
     pub next: String,
-    /// Whether `next` currently has more to read.
+    /// True if more records can be read from the cursor `next` right now.
     pub more: bool,
-    /// The cursor that reads forward from the current end.
+    /// The cursor that reads the records which arrive after the current end of the partitions.
     pub tail: String,
     /// The partitions that could not be read, at most 100. `next` retries these partitions.
     pub unavailable: Vec<Unavailable>,
     /// The number of offsets that this page has scanned, whether or not the records matched.
     #[serde(default)]
     pub scanned: u64,
-    /// The number of offsets between `next` and the end.
+    /// The number of offsets that are left to scan from the cursor `next` to the end of the read.
     #[serde(default)]
     pub remaining: u64,
 }
@@ -254,9 +272,11 @@ pub struct Record {
     pub source: String,
     /// The value, which is the MQTT payload; `None` for a tombstone.
     pub value: Option<Excerpt>,
-    /// `None` if the caller may read the record only over MQTT.
+    /// The record's key and headers as a Kafka consumer gets them. `None` if the caller may read
+    /// the record only over MQTT.
     pub kafka: Option<KafkaView>,
-    /// `None` if MQTT subscribers do not receive the record.
+    /// The record's topic, QoS and properties as an MQTT subscriber gets them. `None` if MQTT
+    /// subscribers do not receive the record.
     pub mqtt: Option<MqttView>,
     /// The decoded value. Absent unless the read requests decoding and the value is CBOR or
     /// MessagePack.
@@ -268,13 +288,13 @@ pub struct Record {
     pub fields: Vec<Option<Excerpt>>,
 }
 
-/// A byte string, possibly truncated.
+/// A record's key, value or header in an admin API response, possibly truncated.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Excerpt {
-    /// The bytes, as `text` or `base64`.
+    /// The shown part of a record's key, value or header, as `text` or `base64`.
     #[serde(flatten)]
     pub content: Binary,
-    /// The size before truncation.
+    /// The full size in bytes of the key, value or header, before truncation.
     pub bytes: usize,
     pub truncated: bool,
 }
@@ -298,7 +318,7 @@ pub struct Produce {
     /// The partition. If absent, Kafka's partitioner decides, and all records without a key go to
     /// one partition.
     pub partition: Option<i32>,
-    /// From 1 to [`PRODUCE_RECORDS_MAX`] records.
+    /// The records to append: from 1 to [`PRODUCE_RECORDS_MAX`].
     #[serde(deserialize_with = "list::<PRODUCE_RECORDS_MAX, _, _>")]
     pub records: Vec<NewRecord>,
 }
@@ -315,7 +335,8 @@ pub struct NewRecord {
     pub headers: Vec<(String, Option<Binary>)>,
 }
 
-/// The response to [`Produce`].
+/// The response to producing records through the admin API: the partition and offset of each
+/// record.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Produced {
     /// The Kafka topic.
@@ -335,13 +356,14 @@ pub struct Position {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Group {
     pub id: String,
-    /// The group's coordinator.
+    /// The id of the node that coordinates the group.
     pub node: i32,
-    /// Kafka's name of the state: `Empty`, `Stable`, `PreparingRebalance`, …
+    /// The group's state, as Kafka names it: `Empty`, `Stable`, `PreparingRebalance`, …
     pub state: String,
-    /// `classic`, `consumer` or `share`.
+    /// The group's kind of membership protocol: `classic`, `consumer` or `share`.
     pub group_type: String,
-    /// `consumer`, `connect`, …; empty if the group only holds offsets.
+    /// The group's protocol type, such as `consumer` or `connect`. Empty if the group only holds
+    /// offsets.
     pub protocol_type: String,
     pub members: usize,
     /// The sum of the lag of the group's [`GroupOffset`]s. `None` without commits, or if a leader
@@ -392,10 +414,11 @@ pub struct ResetGroup {
     pub id: String,
     /// The topic to reset. If absent, every partition with a commit is reset.
     pub topic: Option<String>,
-    /// One partition of `topic`.
+    /// The one partition of `topic` whose group offset is reset. If absent, all partitions are
+    /// reset.
     pub partition: Option<i32>,
     pub to: Origin,
-    /// If true, the request is only validated.
+    /// True to only preview the reset of the group's offsets, and change nothing.
     #[serde(default)]
     pub dry_run: bool,
 }
@@ -406,36 +429,37 @@ pub struct GroupReset {
     /// The group id.
     pub id: String,
     pub dry_run: bool,
-    /// The offsets, sorted by topic and partition.
+    /// The group's previous and new offset in each partition, sorted by topic and partition.
     pub offsets: Vec<MovedOffset>,
 }
 
-/// One partition of a [`GroupReset`].
+/// The previous and the new committed offset of one partition, in the result of resetting a group.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct MovedOffset {
     pub topic: String,
     pub partition: i32,
     /// The previously committed offset, if any.
     pub previous: Option<i64>,
-    /// The new offset.
+    /// The group's committed offset in the partition after the reset.
     pub offset: i64,
 }
 
 /// The traffic of a topic in the last minute.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Rates {
-    /// The sum over the nodes that responded.
+    /// The topic's records and bytes per second, summed over the nodes that responded.
     pub per_second: TopicRates,
     /// The nodes whose traffic is missing.
     pub unreachable: Vec<Unreachable>,
 }
 
-/// The reports collected from all nodes.
+/// The admin API's response to a query that every node answers separately, such as traffic or
+/// usage.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Reports<T> {
     /// The items from the nodes that responded.
     pub items: Vec<T>,
-    /// The nodes whose items are missing.
+    /// The nodes that did not respond, so that their reports are missing.
     pub unreachable: Vec<Unreachable>,
 }
 
@@ -461,7 +485,7 @@ pub struct NodeSample {
     pub memory_bytes: u64,
     /// The size of the file system of the data directory.
     pub disk_size_bytes: u64,
-    /// The free space on that file system.
+    /// The free space on the file system of the data directory.
     pub disk_available_bytes: u64,
     /// MQTT messages that were dropped instead of delivered or stored.
     pub dropped_messages: u64,
@@ -480,7 +504,8 @@ pub struct NodeUsage {
     pub cpu_percent: f64,
 }
 
-/// The client counters of one protocol.
+/// A node's counters of connections, records and bytes for the clients of one protocol, Kafka or
+/// MQTT.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Traffic {
     /// Open connections.

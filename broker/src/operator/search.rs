@@ -4,9 +4,9 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::api::Excerpt;
+use super::api::{Excerpt, RecordPage};
 
-/// The maximum number of fields that one read may request.
+/// The maximum number of payload fields that one read of records may extract.
 pub const FIELDS_MAX: usize = 16;
 
 /// The conditions of a read on the records' content. The default selects every record and decodes
@@ -15,12 +15,33 @@ pub const FIELDS_MAX: usize = 16;
 pub struct Search {
     /// Only records whose value, MQTT topic, key or headers contain this text.
     pub text: Option<String>,
-    /// Only records whose payload meets this comparison, such as `celsius>30`.
+    /// Only records whose payload meets this condition, such as `celsius>30 and humidity<50`.
     pub condition: Option<String>,
     /// The paths of the fields to return with each record, at most [`FIELDS_MAX`].
     pub fields: Vec<String>,
     /// The encoding of payloads. If set, each binary payload is also returned as JSON.
     pub decode: Option<Encoding>,
+}
+
+/// A page of records or summaries, with the findings of the read's condition.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SearchPage<T> {
+    #[serde(flatten)]
+    pub page: RecordPage<T>,
+    /// The report on the read's `where` condition. `None` without a condition, and from a node that
+    /// knows only single comparisons.
+    #[serde(rename = "where", default, skip_serializing_if = "Option::is_none")]
+    pub condition: Option<ConditionReport>,
+}
+
+/// Diagnostics of a search's `where` condition for one page: whether any record was tested, and
+/// which fields were never found.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ConditionReport {
+    /// Whether any record was tested against the condition.
+    pub tested: bool,
+    /// The condition's fields that none of the tested records has.
+    pub absent_fields: Vec<String>,
 }
 
 /// The encoding of a payload.
@@ -37,7 +58,7 @@ pub enum Encoding {
 /// A binary payload as JSON.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Decoded {
-    /// CBOR or MessagePack.
+    /// The binary encoding that the payload was decoded from: CBOR or MessagePack.
     pub encoding: Encoding,
     /// The JSON as text, so that a reader need not round large integers.
     pub json: Excerpt,
@@ -46,12 +67,14 @@ pub struct Decoded {
 /// The rules for grouping records into each [`Summary`].
 #[derive(Debug, Clone)]
 pub struct Grouping {
-    /// The field to measure. Records in which the field is not a number are skipped.
+    /// The path of the numeric payload field whose statistics each summary reports. Records in
+    /// which the field is not a number are skipped.
     pub field: Option<String>,
     /// If set, records are also grouped by time, in steps of this positive length since the Unix
     /// epoch.
     pub step_ms: Option<i64>,
-    /// If true, all records are grouped under the empty name.
+    /// True to summarise all records together under the empty name, instead of by MQTT topic or
+    /// key.
     pub is_merged: bool,
 }
 
@@ -59,19 +82,24 @@ pub struct Grouping {
 /// with the same name and step.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Summary {
-    /// The MQTT topic, or else the start of the key.
+    /// The name that the summarised records share: the MQTT topic, or else the start of the record
+    /// key.
     pub name: String,
-    /// The start of the time step, or 0 without steps.
+    /// The start of the summary's time step in milliseconds since the Unix epoch, or 0 without
+    /// steps.
     pub time_ms: i64,
-    /// The number of records.
+    /// The number of records that the summary covers.
     pub count: u64,
-    /// The latest timestamp.
+    /// The latest timestamp among the summarised records.
     pub last_ms: i64,
-    /// The value with the latest timestamp. `None` for a tombstone, and if a field is measured.
+    /// The value of the latest summarised record. `None` for a tombstone, and if a field is
+    /// measured.
     pub value: Option<Excerpt>,
-    /// `value` as JSON, if the value is binary and not truncated.
+    /// The value of the latest summarised record as JSON, if the value is CBOR or MessagePack and
+    /// not truncated.
     pub decoded: Option<Decoded>,
-    /// `None` unless a field is measured.
+    /// The minimum, maximum, mean and last value of the measured payload field. `None` unless a
+    /// field is measured.
     pub numbers: Option<Numbers>,
 }
 
@@ -81,7 +109,7 @@ pub struct Numbers {
     pub min: f64,
     pub max: f64,
     pub mean: f64,
-    /// The value with the latest timestamp.
+    /// The measured field's value in the record with the latest timestamp.
     pub last: f64,
 }
 

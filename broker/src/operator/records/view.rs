@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use mainstem_broker_core::query::common::Binary;
-use mainstem_broker_mapping::topic;
+use mainstem_broker_mapping::{View, topic};
 use mainstem_broker_mqtt::Lens;
 use mainstem_metadata::Topic;
 use mainstem_record::{PartitionId, RecordView};
@@ -15,10 +15,11 @@ use super::{
 };
 use crate::operator::api::{Decoded, Encoding, Excerpt, HEADERS_MAX, KafkaView, Record};
 
-/// The fixed size that each record and each header adds to a page.
+/// The estimated bytes of JSON that each record and each header adds to a page, beyond its content.
 const OVERHEAD_BYTES: usize = 256;
 
-/// Selects and converts the records of one partition.
+/// Selects the records of one partition that match an admin API read, and converts each to the
+/// Kafka and MQTT views that the caller may see.
 #[derive(Clone)]
 pub(super) struct Viewer {
     pub(super) id: PartitionId,
@@ -89,7 +90,10 @@ impl Viewer {
                 && self.lens.may_read(name, &self.topic)
         });
         let has_text = |text: &str| self.has_text(record, is_mqtt, name, text);
+        let is_by =
+            |client_id: &str| View::new(record, is_mqtt).publisher() == Some(client_id.as_bytes());
         is_covered
+            && self.probe.publisher.as_deref().is_none_or(is_by)
             && self.probe.text.as_deref().is_none_or(has_text)
             && self.probe.accepts(record.value)
     }

@@ -1,6 +1,7 @@
 //! `mainstem topic search`, `mainstem topic plot` and `mainstem mqtt tree`. For all three commands,
 //! the node scans the records and returns one bounded page at a time.
 
+mod condition;
 mod csv;
 mod plot;
 mod search;
@@ -9,10 +10,11 @@ mod tree;
 use std::ops::ControlFlow;
 
 use clap::Args;
-use mainstem_broker::operator_api::{Origin, RecordPage};
+use mainstem_broker::operator_api::{Origin, SearchPage};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
+use self::condition::Where;
 pub(crate) use self::{plot::PlotArguments, search::SearchArguments, tree::TreeArguments};
 use super::{CommandError, client::Client, origin, progress::ProgressLines};
 
@@ -36,16 +38,17 @@ struct Source {
 /// Which of them count.
 #[derive(Debug, Args)]
 struct Reading {
-    /// Where to begin: earliest, an offset, an age (90s, 15m, 2h, 7d), an RFC 3339 time, a date in
-    /// UTC, or @MILLISECONDS since the Unix epoch.
+    /// Where to begin: earliest, an offset, an age (90s, 1h30m, 7d), a time (local unless it has a
+    /// zone), a date in UTC, or @MILLISECONDS since the Unix epoch.
     #[arg(long, value_name = "PLACE", default_value = "earliest", value_parser = origin::parse)]
     from: Origin,
     /// Only records whose value, MQTT topic, key or headers contain this text. Case matters.
     #[arg(long, allow_hyphen_values = true)]
     text: Option<String>,
-    /// Only records whose payload meets this comparison, such as 'celsius>30' or 'cells.0.ok=false'.
+    /// Only records whose payload meets this condition, such as 'celsius>30 and cells.0.ok=false'.
+    /// It may use and, or, not, parentheses and quoted text. If repeated, all conditions must hold.
     #[arg(long = "where", value_name = "CONDITION")]
-    condition: Option<String>,
+    conditions: Vec<String>,
     /// How payloads are encoded.
     #[arg(long, value_name = "ENCODING", default_value = "auto", value_parser = ["auto", "json", "cbor", "msgpack"])]
     decode: String,
@@ -79,13 +82,22 @@ impl Reading {
         };
         query[start] = json!(place);
         query["text"] = json!(self.text);
-        query["where"] = json!(self.condition);
+        let mut condition = Where::of(&self.conditions)?;
+        query["where"] = json!(condition.as_ref().map(|condition| &condition.text));
         query["decode"] = json!(self.decode);
         let mut scanned = 0_u64;
         let mut progress = ProgressLines::new();
         loop {
-            let page: RecordPage<T> = client.look_up(path, &query)?;
-            if each(page.items, &mut query)?.is_break() {
+            let found: SearchPage<T> = client.look_up(path, &query)?;
+            let page = found.page;
+            if let Some(condition) = &mut condition {
+                condition.add(found.condition)?;
+            }
+            let has_enough = each(page.items, &mut query)?.is_break();
+            if let Some(condition) = condition.as_ref().filter(|_| has_enough || !page.more) {
+                condition.warn_of_absent_fields();
+            }
+            if has_enough {
                 return Ok(());
             }
             scanned = scanned.saturating_add(page.scanned);
