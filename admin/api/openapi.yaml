@@ -205,6 +205,7 @@ paths:
       parameters:
         - {name: search, in: query, schema: {type: string}, description: Part of the name.}
         - {name: internal, in: query, schema: {type: boolean, default: false}, description: Also list internal topics.}
+        - {name: rates, in: query, schema: {type: boolean, default: false}, description: Adds `per_second` to each topic.}
         - &limit {$ref: '#/components/parameters/limit'}
         - &cursor {$ref: '#/components/parameters/cursor'}
       responses: &listTopics
@@ -460,10 +461,11 @@ paths:
         - &text {name: text, in: query, schema: {type: string},
           description: 'Only records whose value, MQTT topic, key or headers contain this text.'}
         - &where {name: where, in: query, schema: {type: string},
-          description: 'Only records whose payload meets this comparison, such as `celsius>30`.'}
+          description: 'Only records whose payload meets this condition, such as `celsius>30 and not (mode=off or state="door open")`.'}
         - &decode {name: decode, in: query, schema: {type: string, enum: [auto, json, cbor, msgpack]},
           description: 'How payloads are read. With it, a binary payload is also given as `decoded`.'}
         - {name: fields, in: query, schema: {type: string}, description: 'Up to 16 paths, separated by commas.'}
+        - {name: client_id, in: query, schema: {type: string}, description: Only records that this MQTT client has published.}
       responses: &readRecords
         '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/RecordPage'}}}}
         '404': {$ref: '#/components/responses/Rejected', description: No such topic or partition.}
@@ -522,6 +524,15 @@ paths:
         '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/GroupPage'}}}}
         default: *rejected
     post: {operationId: listGroupsByPost, x-needs: describe, requestBody: *lookup, responses: *listGroups}
+  /groups/lagging:
+    get:
+      operationId: listLaggingGroups
+      summary: The groups with the most lag, highest first
+      x-needs: describe
+      parameters: [{name: limit, in: query, schema: {type: integer, minimum: 1, maximum: 100, default: 5}}]
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/LaggingGroups'}}}}
+        default: *rejected
   /groups/show:
     get:
       operationId: getGroup
@@ -655,6 +666,32 @@ paths:
         '404': {$ref: '#/components/responses/Rejected', description: No such session.}
         default: *rejected
     post: {operationId: getSessionByPost, x-needs: describe, requestBody: *lookup, responses: *getSession}
+  /mqtt/fleet:
+    get:
+      operationId: getFleet
+      summary: The numbers of online and offline devices, and of the messages that wait for offline devices
+      x-needs: describe
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/Fleet'}}}}
+        default: *rejected
+  /mqtt/devices:
+    get:
+      operationId: listDevices
+      summary: Online and offline sessions, with their waiting messages and last disconnects
+      description: The messages are counted for each request, and a page ends after about a second of counting.
+      x-needs: describe
+      parameters:
+        - {name: prefix, in: query, schema: {type: string}, description: The start of the client id.}
+        - {name: user, in: query, schema: {type: string}}
+        - {name: online, in: query, schema: {type: boolean}, description: "Only those with a connection, or without one."}
+        - {name: waiting, in: query, schema: {type: boolean, default: false},
+          description: 'Only devices for which messages wait, or whose count is not `complete`.'}
+        - *limit
+        - *cursor
+      responses: &listDevices
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/DevicePage'}}}}
+        default: *rejected
+    post: {operationId: listDevicesByPost, x-needs: describe, requestBody: *lookup, responses: *listDevices}
   /mqtt/device:
     get:
       operationId: getDevice
@@ -703,9 +740,13 @@ paths:
   /mqtt/retained:
     get:
       operationId: listRetained
-      summary: Retained messages, without content
+      summary: Retained messages
       x-needs: describe
-      parameters: [{name: filter, in: query, schema: {type: string, default: '#'}}, *limit, *cursor]
+      parameters:
+        - {name: filter, in: query, schema: {type: string, default: '#'}}
+        - {name: values, in: query, schema: {type: boolean, default: false}, description: Adds `payload` to each message.}
+        - *limit
+        - *cursor
       responses: &listRetained
         '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/RetainedPage'}}}}
         default: *rejected
@@ -716,11 +757,26 @@ paths:
       summary: One level of the tree of retained topics
       description: Without `parent`, the first level. An empty `parent` lists what is below a leading slash.
       x-needs: describe
-      parameters: [{name: parent, in: query, schema: {type: string}}, *limit, *cursor]
+      parameters:
+        - {name: parent, in: query, schema: {type: string}}
+        - {name: values, in: query, schema: {type: boolean, default: false},
+          description: 'Adds `payload` to each message, and `below` to each level.'}
+        - *limit
+        - *cursor
       responses: &listRetainedLevel
         '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/RetainedTreePage'}}}}
         default: *rejected
     post: {operationId: listRetainedLevelByPost, x-needs: describe, requestBody: *lookup, responses: *listRetainedLevel}
+  /mqtt/retained/count:
+    get:
+      operationId: countRetained
+      summary: The number of retained messages that a filter matches
+      x-needs: describe
+      parameters: [{name: filter, in: query, schema: {type: string, default: '#'}}]
+      responses: &countRetained
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/MessageCount'}}}}
+        default: *rejected
+    post: {operationId: countRetainedByPost, x-needs: describe, requestBody: *lookup, responses: *countRetained}
   /mqtt/retained/show:
     get:
       operationId: getRetained
@@ -1119,6 +1175,15 @@ paths:
         '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/TierRestore'}}}}
         '404': {$ref: '#/components/responses/Rejected', description: None has run since the node started.}
         default: *rejected
+  /backups:
+    get:
+      operationId: listBackups
+      summary: The schedule, the last job and this cluster's backups at mainstem.backup.url
+      description: Each request lists the store, so poll it sparingly.
+      x-needs: describe
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/Backups'}}}}
+        default: *rejected
   /backup/start:
     post:
       operationId: startBackup
@@ -1144,8 +1209,6 @@ paths:
       operationId: getBackupJob
       summary: This node's last backup to, or restore from, an object store
       x-needs: describe
-      parameters:
-        - {name: newest, in: query, schema: {type: boolean}, description: "The newest job, also if it is a scheduled backup at another broker."}
       responses:
         '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/BackupJob'}}}}
         '404': {$ref: '#/components/responses/Rejected', description: None has run since the node started.}
@@ -1384,6 +1447,43 @@ components:
           properties: {records_in: {type: number}, bytes_in: {type: number}, records_out: {type: number},
             bytes_out: {type: number}}
         unreachable: {type: array, items: {$ref: '#/components/schemas/Unreachable'}}
+    MessageCount:
+      description: Unless it is `complete`, `messages` is a lower bound.
+      type: object
+      required: [messages, complete]
+      properties: {messages: {type: integer}, complete: {type: boolean}}
+    Fleet:
+      description: >-
+        `online` and `offline` count sessions now, without those of `unreachable` nodes. `waiting` is null until every
+        node that answers has counted once.
+      type: object
+      required: [online, offline, waiting, unreachable]
+      properties:
+        online: {type: integer}
+        offline: {type: integer}
+        waiting: {oneOf: [{$ref: '#/components/schemas/FleetWaiting'}, {type: 'null'}]}
+        unreachable: {type: array, items: {$ref: '#/components/schemas/Unreachable'}}
+    FleetWaiting:
+      description: >-
+        The offline `devices` for which messages wait, and those `messages`. Nodes count in the background, and the oldest
+        count began `age_ms` ago. Unless it is `complete`, both numbers are lower bounds.
+      type: object
+      required: [devices, messages, complete, age_ms]
+      properties: {devices: {type: integer}, messages: {type: integer}, complete: {type: boolean}, age_ms: {type: integer}}
+    ListedDevice:
+      description: >-
+        `waiting` counts the `Backlog`, and for an offline device also `in_flight`, which is sent again. It is null until
+        the whole cluster is upgraded. `last_disconnect` is null unless the session's node remembers one.
+      type: object
+      allOf: [{$ref: '#/components/schemas/Session'}]
+      required: [waiting, last_disconnect]
+      properties:
+        waiting: {oneOf: [{$ref: '#/components/schemas/MessageCount'}, {type: 'null'}]}
+        last_disconnect: {oneOf: [{$ref: '#/components/schemas/LastDisconnect'}, {type: 'null'}]}
+    DevicePage:
+      allOf: [{$ref: '#/components/schemas/Page'}]
+      required: [items]
+      properties: {items: {type: array, items: {$ref: '#/components/schemas/ListedDevice'}}}
     Device:
       description: >-
         `counters` are those of the present connection. `backlog` and `rights` are null without a session, and `rights`
@@ -1474,7 +1574,17 @@ components:
       type: object
       required: [verdict, reasons]
       properties: {verdict: {type: string, enum: [healthy, degraded, impaired]},
-        reasons: {type: array, items: {type: string}}, notes: {type: array, items: {type: string}}}
+        reasons: {type: array, items: {type: string}}, notes: {type: array, items: {type: string}},
+        attention: {type: array, items: {$ref: '#/components/schemas/Attention'}}}
+    Attention:
+      description: >-
+        One of the `reasons` or `notes`, with what it concerns. `subject` is the name of a link or the id of a node, and
+        null for other kinds. `node` is the node that is concerned or that reports. A `note` does not change the verdict.
+      type: object
+      required: [kind, subject, severity, node, text]
+      properties: {kind: {type: string, enum: [link, backup, clock, partitions, metadata, node]},
+        subject: {type: [string, 'null']}, severity: {type: string, enum: [impaired, degraded, note]},
+        node: {type: [integer, 'null']}, text: {type: string}}
     DenialReports:
       type: object
       required: [items, unreachable]
@@ -1499,7 +1609,11 @@ components:
       properties: {name: {type: string}, id: {type: string}, internal: {type: boolean}, partitions: {type: integer},
         replication_factor: {type: integer}, leaderless: {type: integer}, under_replicated: {type: integer},
         records: {type: [integer, 'null']}, sealed_bytes: {type: integer}, tiered_bytes: {type: [integer, 'null']},
-        size_bytes: {type: [integer, 'null']}}
+        size_bytes: {type: [integer, 'null']},
+        per_second: {description: 'Only with `rates`: as in `Rates`, or null if a node has not answered.',
+          type: [object, 'null'], required: [records_in, bytes_in, records_out, bytes_out],
+          properties: {records_in: {type: number}, bytes_in: {type: number}, records_out: {type: number},
+            bytes_out: {type: number}}}}
     TopicPage:
       allOf: [{$ref: '#/components/schemas/Page'}]
       required: [items]
@@ -1714,6 +1828,14 @@ components:
         more: {type: boolean, description: Whether `next` has more to read now.}
         tail: {type: string, description: The cursor that reads forward from the present end.}
         unavailable: {type: array, maxItems: 100, items: {$ref: '#/components/schemas/Unavailable'}}
+        where: {$ref: '#/components/schemas/ConditionReport'}
+    ConditionReport:
+      description: Present if the read has a condition. No record has a field that all `tested` pages list as absent.
+      type: object
+      required: [tested, absent_fields]
+      properties:
+        tested: {type: boolean, description: Whether this page has tested any record against the condition.}
+        absent_fields: {type: array, items: {type: string}, description: The condition's fields that no tested record has.}
     Unavailable:
       description: A partition that could not be read. `next` tries it again.
       type: object
@@ -1797,6 +1919,14 @@ components:
       properties: {id: {type: string}, node: {type: integer}, state: {type: string},
         group_type: {type: string, enum: [classic, consumer, share]}, protocol_type: {type: string},
         members: {type: integer}, lag: {type: [integer, 'null']}, uncommitted_partitions: {type: integer}}
+    LaggingGroups:
+      description: >-
+        Groups without lag are left out. `groups` is the number of groups that were compared. Unless it is `complete`, a
+        node has not answered or there are over 10,000 groups, so another group may have more lag.
+      type: object
+      required: [items, groups, complete]
+      properties: {items: {type: array, items: {$ref: '#/components/schemas/Group'}}, groups: {type: integer},
+        complete: {type: boolean}}
     GroupPage:
       allOf: [{$ref: '#/components/schemas/Page'}]
       required: [items]
@@ -1913,7 +2043,9 @@ components:
       type: object
       required: [topic, qos, payload_bytes, published_at_ms, expires_at_ms, withheld]
       properties: {topic: {type: string}, qos: {$ref: '#/components/schemas/Qos'}, payload_bytes: {type: integer},
-        published_at_ms: {type: integer}, expires_at_ms: {type: [integer, 'null']}, withheld: {type: boolean}}
+        published_at_ms: {type: integer}, expires_at_ms: {type: [integer, 'null']}, withheld: {type: boolean},
+        payload: {description: 'Only with `values`: the first 256 bytes, or null if the caller may not read the message.',
+          oneOf: [{$ref: '#/components/schemas/Binary'}, {type: 'null'}]}}
     RetainedPage:
       allOf: [{$ref: '#/components/schemas/Page'}]
       required: [items]
@@ -1938,10 +2070,10 @@ components:
       required: [cancelled, too_late, more]
       properties: {cancelled: {type: integer}, too_late: {type: integer}, more: {type: boolean}}
     RetainedLevel:
-      description: '`topic` is the full name.'
+      description: '`topic` is the full name. `below` counts the messages of all deeper levels.'
       type: object
       required: [topic, has_children, retained]
-      properties: {topic: {type: string}, has_children: {type: boolean},
+      properties: {topic: {type: string}, has_children: {type: boolean}, below: {$ref: '#/components/schemas/MessageCount'},
         retained: {oneOf: [{$ref: '#/components/schemas/Retained'}, {type: 'null'}]}}
     RetainedTreePage:
       allOf: [{$ref: '#/components/schemas/Page'}]
@@ -2291,6 +2423,22 @@ components:
       properties: {id: {type: string, format: uuid}, step: {type: [string, 'null']}, done: {type: integer},
         total: {type: integer}, bytes: {type: integer}, warnings: {type: array, items: {type: string}},
         backup: {oneOf: [{$ref: '#/components/schemas/BackupInfo'}, {type: 'null'}]}, error: {type: [string, 'null']}}
+    Backups:
+      description: >-
+        `url` is null without `mainstem.backup.url`, and `interval_ms` without a schedule. `node` runs the schedule.
+        `items` are the newest 1,000 backups, newest first. `reason` explains `state` in a sentence. `good` means that
+        the newest backup of all topics lacks no records and is not overdue; only `mainstem backup verify` reads it.
+      type: object
+      required: [state, reason, url, interval_ms, keep, node, last_job, items]
+      properties:
+        state: {type: string, enum: [not_configured, none, good, incomplete, overdue, failed]}
+        reason: {type: string}
+        url: {type: [string, 'null']}
+        interval_ms: {type: [integer, 'null']}
+        keep: {type: integer, description: The number of scheduled backups that are kept.}
+        node: {type: integer}
+        last_job: {oneOf: [{$ref: '#/components/schemas/BackupJob'}, {type: 'null'}]}
+        items: {type: array, items: {$ref: '#/components/schemas/BackupInfo'}}
     BackupInfo:
       type: object
       required: [id, cluster_id, time_ms, scheduled, topics, bytes]

@@ -12,6 +12,7 @@ from unittest.mock import patch
 import pytest
 
 from harness import disk, tier
+from harness.api import Api
 from harness.backups import inspect, records
 from harness.broker import binary
 from harness.cluster import crc32c
@@ -56,7 +57,7 @@ def test_failed_backups_leave_the_store_usable(make_broker, tmp_path):
         for _ in range(3):
             rejection(node, "backup", "--to", url)
         assert not list(volume.root.glob("backups/data/*/state/*"))
-        assert "failed error=" in run("backup", "status", *at(node), code=1).stdout
+        assert "last_job=failed error=" in run("backup", "status", *at(node), code=1).stdout
         assert ask(node, "backup", "--to", url, "--topics", "two")["bytes"] > 10_000
     finally:
         node.stop()
@@ -71,11 +72,12 @@ def test_the_commands_say_what_a_file_lacks_and_take_a_plain_path(make_broker, t
         command = [binary(), "backup", *arguments, *at(node)]
         return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
 
-    for name, meant in (("ls", "list"), ("verfy", "verify")):
+    for name, meant in (("ls", "list"), ("verfy", "verify"), ("stauts", "status")):
         done = in_directory(name)
         assert done.returncode == 2 and f"mainstem backup {meant}" in done.stderr and f"./{name}" in done.stderr
     assert not list(tmp_path.iterdir())
-    for name in ("./ls", "latest"):
+    assert "--to DIRECTORY (a backup with records)" in in_directory().stderr
+    for name in ("./ls", "latest", "august"):
         done = in_directory(name)
         assert done.returncode == 0 and "holds no records" in done.stderr
     assert "holds no records" in run("restore", tmp_path / "ls", *at(target)).stderr
@@ -83,8 +85,9 @@ def test_the_commands_say_what_a_file_lacks_and_take_a_plain_path(make_broker, t
     (tmp_path / "store").mkdir()
     assert in_directory("--to", "store").returncode == 0
     (listed,) = inspect("list", str(tmp_path / "store"))
-    assert in_directory("status").stdout.startswith(f"done id={listed['id']} ")
-    assert ask(node, "backup", "status")["backup"]["id"] == listed["id"]
+    status = in_directory("status")
+    assert status.returncode == 1 and status.stdout.startswith("not_configured: ")
+    assert f"last_job=done id={listed['id']} " in status.stdout
     for one in (node, target):
         one.stop()
 
@@ -150,6 +153,7 @@ def test_a_corrupt_segment_costs_a_backup_only_its_records(make_broker, make_sto
         (lost,) = partial["missing"]
         assert lost["topic"] == "debug" and 25 < lost["first_offset"] <= 50 <= lost["last_offset"] < 75
         assert "of partition debug-0 are missing" in done.stderr and "topic trim" in done.stderr
+    assert Api(node).get("/backups")["state"] == "incomplete"
     node.stop()
 
     assert run("backup", "verify", "--from", url, code=3).stdout.splitlines()[-1].startswith("partial ")
@@ -211,13 +215,17 @@ def schedule_of(url):
     return {"mainstem.backup.url": url, "mainstem.backup.interval.ms": 500, "mainstem.backup.keep": 2}
 
 
-def wait_status(node, code, text):
-    """Waits until `backup status` exits with `code` and prints `text`."""
+def wait_status(node, text, has_failed=False):
+    """Waits until `backup status` prints `text`. With the short interval, a sound backup may be overdue."""
 
     def status():
         return subprocess.run([binary(), "backup", "status", *at(node)], capture_output=True, text=True, check=False)
 
-    until(lambda: (done := status()).returncode == code and text in done.stdout, lambda: f"{text}: {status()}", 15)
+    def is_shown():
+        shown = status().stdout
+        return shown.startswith("failed: ") == has_failed and text in shown
+
+    until(is_shown, lambda: f"{text}: {status()}", 15)
 
 
 def test_every_node_shows_the_newest_backup_and_a_schedule_that_cannot_start(make_cluster, end_cluster, tmp_path):
@@ -227,17 +235,19 @@ def test_every_node_shows_the_newest_backup_and_a_schedule_that_cannot_start(mak
     cluster = make_cluster("backup-status", 3, schedule_of(f"file://{store}"))
     cluster.create_topic("orders", 1)
     scheduler, follower = cluster.nodes[1], cluster.nodes[2]
-    wait_status(scheduler, 0, "scheduled=true")
+    wait_status(scheduler, "scheduled=true")
     ask(follower, "backup", "--to", other)
     until(lambda: subprocess.call([binary(), "backup", "--to", other, *at(scheduler)]) == 0, "a backup by hand")
     for node in (scheduler, follower):
-        wait_status(node, 0, "scheduled=true")
+        wait_status(node, "scheduled=true")
     store.rename(tmp_path / "unmounted")
     for node in (scheduler, follower):
-        wait_status(node, 1, "failed to start the scheduled backup")
+        wait_status(node, "failed to start the scheduled backup", has_failed=True)
+    (finding,) = (item for item in Api(follower).get("/cluster/health")["attention"] if item["kind"] == "backup")
+    assert (finding["node"], finding["severity"]) == (1, "degraded") and "does not exist" in finding["text"]
     scheduler.wait_metric(1, "mainstem_backup_failing")
     (tmp_path / "unmounted").rename(store)
-    wait_status(follower, 0, "scheduled=true")
+    wait_status(follower, "scheduled=true")
     scheduler.wait_metric(0, "mainstem_backup_failing")
     end_cluster(cluster)
 
@@ -252,13 +262,13 @@ def test_an_original_whose_clone_has_written_first_says_so_and_keeps_the_backups
 
     original, clone = make_broker("usurped-original", schedule), make_broker("usurped-clone", schedule)
     tier.create_topic(original, "orders", config={})
-    wait_status(original, 0, "scheduled=true")
+    wait_status(original, "scheduled=true")
     for node in (original, clone):
         node.stop()
     shutil.rmtree(clone.data_dir)
     shutil.copytree(original.data_dir, clone.data_dir)
-    wait_status(clone.start(), 0, "scheduled=true")
-    wait_status(original.start(), 1, "--take-over")
+    wait_status(clone.start(), "scheduled=true")
+    wait_status(original.start(), "--take-over", has_failed=True)
     original.wait_metric(1, "mainstem_backup_failing")
     (dispute,) = store.root.glob("backups/disputes/*")
     until(lambda: len(backups()) > 3, "the clone keeps more than two backups")

@@ -8,7 +8,6 @@ use uuid::Uuid;
 
 use super::{
     call::{BODY_BYTES_MAX, Call, LIST_BODY_BYTES_MAX},
-    query::parsed,
     reply::{Rejection, Reply, as_json},
 };
 
@@ -70,23 +69,16 @@ pub(super) async fn start_restore(mut call: Call) -> Reply {
     Ok(as_json(&status))
 }
 
-/// The parameters of `GET /backup/status`.
-#[derive(Deserialize)]
-struct StatusQuery {
-    newest: Option<String>,
-}
-
 pub(super) async fn status(call: Call) -> Reply {
-    let StatusQuery { newest } = call.query()?;
-    let job = if parsed("newest", newest)?.unwrap_or(false) {
-        let operator = call.operator()?;
-        operator.newest_backup_job().await?
-    } else {
-        call.broker()?.backup_job()
-    };
+    let job = call.broker()?.backup_job();
     let none =
         || Rejection::NotFound("no backup or restore has run since this node started".to_owned());
     Ok(as_json(&job.ok_or_else(none)?))
+}
+
+pub(super) async fn list(call: Call) -> Reply {
+    let operator = call.operator()?;
+    Ok(as_json(&operator.backups().await?))
 }
 
 pub(super) async fn records(mut call: Call) -> Reply {

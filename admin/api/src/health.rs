@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     Admin, Started,
+    attention::{Attention, Kind, Severity},
     call::Call,
     debug::{self, File},
     reply::{Reply, as_json},
@@ -39,6 +40,9 @@ pub struct Health {
     /// Recent events that an operator should know of, but that do not affect the verdict.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
+    /// The reasons and the notes again, each with what it concerns.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub attention: Vec<Attention>,
 }
 
 /// A part of a node's `/status`.
@@ -48,19 +52,20 @@ struct Status {
     degraded: Vec<String>,
 }
 
-fn partitions(count: u64, state: &str) -> Option<String> {
+fn partitions(count: u64, severity: Severity, state: &str) -> Option<Attention> {
     let plural = if count == 1 { "" } else { "s" };
-    (count > 0).then(|| format!("{count} partition{plural} {state}"))
+    let text = format!("{count} partition{plural} {state}");
+    (count > 0).then(|| Attention::of_cluster(Kind::Partitions, severity, text))
 }
 
-fn not_ready(node: BrokerId, reasons: Vec<String>) -> impl Iterator<Item = String> {
-    let line = move |reason| format!("Node {node} is not ready: {reason}");
-    reasons.into_iter().map(line)
+fn not_ready(node: BrokerId, severity: Severity, reasons: &[String]) -> Vec<Attention> {
+    let finding = |reason| Attention::of_node(node, severity, &format!("is not ready: {reason}"));
+    reasons.iter().map(finding).collect()
 }
 
-fn degraded(node: BrokerId, faults: Vec<String>) -> impl Iterator<Item = String> {
-    let line = move |fault| format!("Node {node}: {fault}");
-    faults.into_iter().map(line)
+fn degraded(node: BrokerId, faults: &[String]) -> Vec<Attention> {
+    let finding = |fault: &String| Attention::of_fault(node, fault);
+    faults.iter().map(finding).collect()
 }
 
 /// Describes the last step of the cluster's time, if it is recent.
@@ -95,7 +100,7 @@ async fn status_of(admin: Arc<Admin>, node: BrokerId) -> Result<Status, String> 
 }
 
 /// Collects the faults of all other nodes.
-async fn faults_of_others(admin: &Arc<Admin>, here: &Started) -> Vec<String> {
+async fn faults_of_others(admin: &Arc<Admin>, here: &Started) -> Vec<Attention> {
     let env = &here.core.env;
     let image = here.core.image();
     let quorum = here.metadata.status();
@@ -108,7 +113,9 @@ async fn faults_of_others(admin: &Arc<Admin>, here: &Started) -> Vec<String> {
     for node in nodes {
         match image.brokers.get(&node) {
             Some(broker) if broker.removed => {}
-            Some(broker) if broker.fenced => faults.push(format!("Node {node} is down")),
+            Some(broker) if broker.fenced => {
+                faults.push(Attention::of_node(node, Severity::Degraded, "is down"));
+            }
             _ => asked.push((node, env.start("health", status_of(admin.clone(), node)))),
         }
     }
@@ -117,14 +124,19 @@ async fn faults_of_others(admin: &Arc<Admin>, here: &Started) -> Vec<String> {
         let left = deadline.saturating_sub(env.now());
         let why = match env.timeout(left, answer).await {
             Ok(Ok(Ok(status))) => {
-                faults.extend(not_ready(node, status.not_ready_because));
-                faults.extend(degraded(node, status.degraded));
+                faults.extend(not_ready(
+                    node,
+                    Severity::Degraded,
+                    &status.not_ready_because,
+                ));
+                faults.extend(degraded(node, &status.degraded));
                 continue;
             }
             Ok(Ok(Err(why))) => why,
             _ => "request timed out".to_owned(),
         };
-        faults.push(format!("Node {node} is down or does not report: {why}"));
+        let predicate = format!("is down or does not report: {why}");
+        faults.push(Attention::of_node(node, Severity::Degraded, &predicate));
     }
     faults
 }
@@ -132,33 +144,69 @@ async fn faults_of_others(admin: &Arc<Admin>, here: &Started) -> Vec<String> {
 pub(super) async fn health(call: Call) -> Reply {
     let admin = call.admin().clone();
     let here = admin.node()?;
-    let mut minor = faults_of_others(&admin, here).await;
+    let mut found = faults_of_others(&admin, here).await;
     let me = here.core.node_id();
-    let counts = Counts::of(&here.core.image());
-    minor.extend(partitions(counts.under_replicated, "under-replicated"));
-    minor.extend(degraded(me, faults_of(here)));
-    let mut reasons = Vec::new();
     if here.metadata.status().leader.is_none() {
-        reasons.push("The metadata quorum has no leader".to_owned());
+        let text = "The metadata quorum has no leader".to_owned();
+        found.push(Attention::of_cluster(
+            Kind::Metadata,
+            Severity::Impaired,
+            text,
+        ));
     }
     // The metadata of a node that is not ready may be outdated.
-    reasons.extend(not_ready(me, here.core.readiness()));
-    reasons.extend(partitions(counts.leaderless, "without a leader"));
-    reasons.extend(partitions(
-        counts.under_min_isr,
-        "below min.insync.replicas",
-    ));
-    let verdict = match (reasons.is_empty(), minor.is_empty()) {
-        (true, true) => Verdict::Healthy,
-        (true, false) => Verdict::Degraded,
-        (false, _) => Verdict::Impaired,
-    };
-    reasons.append(&mut minor);
-    let mut notes = Vec::from_iter(last_clock_step(&here.core.env.timeline()));
-    notes.extend(unconfirmed_clock_jump(&here.core.env));
-    Ok(as_json(&Health {
-        verdict,
-        reasons,
-        notes,
-    }))
+    found.extend(not_ready(me, Severity::Impaired, &here.core.readiness()));
+    let counts = Counts::of(&here.core.image());
+    for (count, severity, state) in [
+        (counts.leaderless, Severity::Impaired, "without a leader"),
+        (
+            counts.under_min_isr,
+            Severity::Impaired,
+            "below min.insync.replicas",
+        ),
+        (
+            counts.under_replicated,
+            Severity::Degraded,
+            "under-replicated",
+        ),
+    ] {
+        found.extend(partitions(count, severity, state));
+    }
+    found.extend(degraded(me, &faults_of(here)));
+    let env = &here.core.env;
+    let steps = [
+        last_clock_step(&env.timeline()),
+        unconfirmed_clock_jump(env),
+    ];
+    for text in steps.into_iter().flatten() {
+        found.push(Attention::of_cluster(Kind::Clock, Severity::Note, text));
+    }
+    Ok(as_json(&Health::of(found)))
+}
+
+// === impl Health ===
+
+impl Health {
+    fn of(mut attention: Vec<Attention>) -> Self {
+        attention.sort_by_key(|finding| finding.severity);
+        let verdict = match attention.first().map(|finding| finding.severity) {
+            Some(Severity::Impaired) => Verdict::Impaired,
+            Some(Severity::Degraded) => Verdict::Degraded,
+            Some(Severity::Note) | None => Verdict::Healthy,
+        };
+        let mut reasons = Vec::new();
+        let mut notes = Vec::new();
+        for finding in &attention {
+            match finding.severity {
+                Severity::Impaired | Severity::Degraded => reasons.push(finding.text.clone()),
+                Severity::Note => notes.push(finding.text.clone()),
+            }
+        }
+        Self {
+            verdict,
+            reasons,
+            notes,
+            attention,
+        }
+    }
 }

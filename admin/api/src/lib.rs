@@ -13,6 +13,7 @@
 
 mod acls;
 pub mod api;
+pub mod attention;
 pub mod backup;
 mod bans;
 mod body;

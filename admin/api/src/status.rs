@@ -62,12 +62,15 @@ pub(super) fn status(admin: &Admin) -> Reply {
     Ok(as_json(&status_of(admin.node()?)))
 }
 
-/// Lists the faults that leave a node ready: the core's faults, then the stalled links. `/readyz`
-/// omits the links, whose faults usually lie with the remote.
+/// Lists the faults that leave a node ready: those of the core, of the links and of the backups.
+/// `/readyz` omits the last two, whose cause usually lies outside the cluster.
 pub(super) fn faults_of(node: &Started) -> Vec<String> {
     let mut faults = node.core.degraded();
     if let Some(links) = &node.links {
         faults.extend(links.faults());
+    }
+    if let Some(broker) = &node.broker {
+        faults.extend(broker.backup_fault());
     }
     faults
 }

@@ -13,30 +13,33 @@ use uuid::Uuid;
 use super::{Archive, BackupError, BackupInfo, RestoreFrom, take::Wanted};
 use crate::Broker;
 
-/// The maximum number of warnings kept for the caller. All warnings are logged.
+/// The maximum number of warnings that a backup or restore job keeps in its status. All warnings
+/// are logged.
 const WARNINGS_MAX: usize = 1000;
 
-/// The state of a job.
+/// The progress and result of a backup or restore job.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct JobStatus {
     pub id: Uuid,
-    /// The current step, or `None` once the job has ended.
+    /// The description of the backup or restore job's current step, or `None` once the job has
+    /// ended.
     pub step: Option<String>,
-    /// The number of partitions that have finished the current step.
+    /// The number of partitions that have finished the current step of the backup or restore.
     pub done: usize,
-    /// The number of partitions in the current step.
+    /// The total number of partitions in the current step of the backup or restore.
     pub total: usize,
     /// The bytes of records uploaded, verified or restored so far.
     pub bytes: u64,
-    /// Notes on anything that the job left out or changed.
+    /// Notes on anything that the backup or restore left out or changed.
     pub warnings: Vec<String>,
     /// The backup that was taken or restored. `None` until the job succeeds.
     pub backup: Option<BackupInfo>,
-    /// The reason for a failure.
+    /// The reason why the backup or restore has failed. `None` while the job runs, and after a
+    /// success.
     pub error: Option<String>,
 }
 
-/// A node's newest job, as sent to other nodes.
+/// A node's newest backup or restore job, as sent to other nodes.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct NewestJob {
     pub(crate) status: JobStatus,
@@ -44,22 +47,28 @@ pub(crate) struct NewestJob {
     pub(crate) age: Duration,
 }
 
-/// A node's latest jobs.
+/// A shared handle on the status of a node's latest backup and restore jobs.
 #[derive(Clone, Default)]
 pub(crate) struct Job(Arc<Mutex<Latest>>);
 
-/// The latest requested job and the latest scheduled job. The two are kept apart, so that the
-/// schedule does not replace a result that a caller has yet to read.
+/// The status of the latest backup or restore that an operator requested, and of the latest
+/// scheduled backup. The two are kept apart, so that the schedule does not replace a result that a
+/// caller has yet to read.
 #[derive(Default)]
 struct Latest {
     asked: Option<JobStatus>,
     scheduled: Option<JobStatus>,
-    /// Whether `scheduled` began after `asked`.
+    /// The error of the last scheduled backup that has ended. `None` if that backup succeeded.
+    scheduled_error: Option<String>,
+    /// True if the latest scheduled backup began after the latest job that an operator requested.
     is_scheduled_newer: bool,
-    /// The failure of the schedule's last check of the store. `None` once a later check has
-    /// succeeded or a job has begun.
+    /// The failure of the backup schedule's last check of the store, shown as a failed job. `None`
+    /// once a later check has succeeded or a job has begun.
     failed_start: Option<JobStatus>,
-    /// The monotonic time at which the last job began.
+    /// The problem with the scheduled backups that the schedule's last check has found. `None` if
+    /// there is none, or if this node does not run the schedule.
+    fault: Option<String>,
+    /// The monotonic time at which this node's last backup or restore job began.
     begun: Duration,
 }
 
@@ -79,8 +88,8 @@ impl Job {
         self.0.lock().running().is_some()
     }
 
-    /// Returns the running job, or else the schedule's failure to start a job, or else the job that
-    /// began last.
+    /// Returns the status of the running backup or restore, or else the schedule's failure to start
+    /// a backup, or else the job that began last.
     pub(super) fn newest(&self) -> Option<JobStatus> {
         let mut latest = self.0.lock();
         let running = latest.running().cloned();
@@ -92,8 +101,18 @@ impl Job {
         running.or_else(|| latest.failed_start.as_ref().or(last.as_ref()).cloned())
     }
 
+    /// Returns the error of the last scheduled backup that has ended. A running retry does not hide
+    /// the error.
+    pub(super) fn scheduled_error(&self) -> Option<String> {
+        self.0.lock().scheduled_error.clone()
+    }
+
     pub(super) fn set_failed_start(&self, status: Option<JobStatus>) {
         self.0.lock().failed_start = status;
+    }
+
+    pub(super) fn set_fault(&self, fault: Option<String>) {
+        self.0.lock().fault = fault;
     }
 
     pub(super) fn update(&self, change: impl FnOnce(&mut JobStatus)) {
@@ -199,14 +218,15 @@ impl Broker {
         Ok(self.spawn_job("restore", false, work.boxed())?)
     }
 
-    /// Returns the latest job that a caller started at this node, or else the latest scheduled job.
+    /// Returns the latest backup or restore that a caller started at this node, or else the latest
+    /// scheduled backup.
     pub fn backup_job(&self) -> Option<JobStatus> {
         let latest = self.job.0.lock();
         latest.asked.as_ref().or(latest.scheduled.as_ref()).cloned()
     }
 
-    /// Returns the newest job at this node, scheduled or not. A schedule that cannot start a job is
-    /// reported as a failure of age zero.
+    /// Returns the newest backup or restore job at this node, scheduled or not. A schedule that
+    /// cannot start a backup is reported as a failure of age zero.
     pub(crate) fn newest_job(&self) -> Option<NewestJob> {
         let status = self.job.newest()?;
         let latest = self.job.0.lock();
@@ -215,6 +235,13 @@ impl Broker {
             None => self.core.env.now().saturating_sub(latest.begun),
         };
         Some(NewestJob { status, age })
+    }
+
+    /// Describes the fault of the scheduled backups, if this node takes them, without a request to
+    /// the store. The text begins with `backup: `.
+    pub fn backup_fault(&self) -> Option<String> {
+        let fault = self.job.0.lock().fault.clone()?;
+        Some(format!("backup: {fault}"))
     }
 
     pub(super) fn archive(&self, url: Option<&str>) -> Result<Archive, BackupError> {
@@ -261,6 +288,9 @@ impl Broker {
                 ),
                 Ok(backup) => tracing::info!(backup = %backup.id, "{operation} finished"),
                 Err(error) => tracing::warn!(%error, "{operation} failed"),
+            }
+            if is_scheduled {
+                job.0.lock().scheduled_error = result.as_ref().err().map(ToString::to_string);
             }
             job.update(|status| {
                 status.step = None;

@@ -18,6 +18,7 @@ mod error;
 mod file;
 mod jobs;
 mod load;
+mod overview;
 mod prune;
 mod records;
 mod restore;
@@ -53,6 +54,7 @@ pub use self::{
     file::{LINE_BYTES_MAX, Line, Lines},
     jobs::JobStatus,
     load::RestoreFrom,
+    overview::{BackupState, Backups},
     records::{Chunk, Newest, Page, Store},
     restore::{Begin, Restored},
     user_ids::UserIds,
@@ -63,12 +65,14 @@ pub(crate) use self::{
 };
 use crate::Broker;
 
-/// The maximum number of concurrent requests for log ends.
+/// The maximum number of concurrent requests by which a backup asks leaders for the ends of
+/// partitions.
 const ENDS_AT_ONCE: usize = 32;
-/// The number of partitions that are copied to or from a store concurrently. Each copy holds a pack
-/// in memory.
+/// The number of partitions that a backup or restore copies concurrently. Each copy holds one
+/// backup object in memory.
 const PARTITIONS_AT_ONCE: usize = 4;
-/// The longest wait for a partition without a leader, as while leadership moves.
+/// The longest time that a backup waits for a partition without a leader, as while leadership
+/// moves.
 const LEADER_WAIT_MAX: Duration = Duration::from_secs(5);
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
@@ -82,9 +86,9 @@ pub struct Catalog {
     pub cluster_id: String,
     /// The time of the backup, in milliseconds since the Unix epoch.
     pub time_ms: i64,
-    /// All non-internal topics.
+    /// The settings and end offsets of all non-internal topics in the backup.
     pub topics: Vec<CatalogTopic>,
-    /// The number of partitions of each store's topic.
+    /// The partition count of each internal topic that the backup covers.
     stores: BTreeMap<Store, i32>,
     next_producer_id: i64,
     broker_configs: BTreeMap<String, String>,
@@ -105,7 +109,7 @@ pub struct Catalog {
     clock_steps: Vec<(i64, i64)>,
 }
 
-/// One topic of a [`Catalog`].
+/// The metadata of one topic in a backup: id, name, configs, and the end of each partition.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CatalogTopic {
@@ -117,7 +121,8 @@ pub struct CatalogTopic {
     is_tiered: bool,
     /// The log end and the leader epoch of each partition.
     ends: Vec<(Offset, LeaderEpoch)>,
-    /// `None` in a backup without records.
+    /// The topic's effective retention at the time of the backup. `None` in a backup without
+    /// records.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     retention: Option<Retention>,
 }
@@ -136,7 +141,7 @@ struct Retention {
 // === impl Catalog ===
 
 impl Catalog {
-    /// Whether the backed-up cluster had the topic of `store`.
+    /// Whether the backed-up cluster had the internal topic that `store` names.
     pub fn has(&self, store: Store) -> bool {
         self.stores.get(&store).is_some_and(|count| *count > 0)
     }
@@ -145,7 +150,8 @@ impl Catalog {
         self.topics.iter().any(|topic| topic.id == id)
     }
 
-    /// Builds the missing range for `offsets` of a partition.
+    /// Describes `offsets` of a partition as a range that the backup or restore leaves out, under
+    /// the topic's name.
     fn missing(&self, id: PartitionId, offsets: Range<Offset>) -> MissingRange {
         let topic = self.topics.iter().find(|topic| topic.id == id.topic);
         MissingRange {
@@ -156,7 +162,7 @@ impl Catalog {
         }
     }
 
-    /// Returns all offsets that a partition has used.
+    /// Returns the offsets from 0 to a partition's log end at the time of the backup.
     fn offsets(&self, id: PartitionId) -> Range<Offset> {
         let topic = self.topics.iter().find(|topic| topic.id == id.topic);
         let end = topic.and_then(|topic| topic.ends.get(usize::try_from(id.index.0).ok()?));
@@ -200,8 +206,8 @@ impl Retention {
         }
     }
 
-    /// Returns the topic configs that prevent the retention `new` from deleting records that this
-    /// retention has kept.
+    /// Returns the topic configs that a restore must set, so that the target cluster's retention
+    /// `new` deletes no records that this backed-up retention has kept.
     fn overrides(self, new: Self) -> Vec<(&'static str, String)> {
         let mut overrides = Vec::new();
         if (self.delete, self.compact) != (new.delete, new.compact) {

@@ -11,16 +11,20 @@ use prometheus::IntGauge;
 use uuid::Uuid;
 
 use super::{
-    Archive, BackupError, JobStatus,
+    Archive, BackupError, BackupState, JobStatus,
+    overview::Listing,
     take::Wanted,
     writer::{Standing, Writer},
 };
 use crate::Broker;
 
-/// The minimum interval between checks of the store, which is also the delay before a retry.
-/// `LOOK_MS_MAX` is the maximum.
+/// The minimum interval at which the backup schedule checks the store for a due backup, which is
+/// also the delay before a retry. `LOOK_MS_MAX` is the maximum.
 const LOOK_MS_MIN: u64 = 100;
 const LOOK_MS_MAX: u64 = 60_000;
+
+pub(super) const PAUSED: &str = "scheduled backups are paused after a restore; `mainstem backup --to` with \
+    mainstem.backup.url resumes them";
 
 struct Schedule {
     broker: Broker,
@@ -41,7 +45,8 @@ pub(crate) fn scheduler(image: &Image) -> Option<BrokerId> {
     available.map(|broker| broker.id).min()
 }
 
-/// Registers the gauges, and starts the schedule if one is configured.
+/// Registers the gauges of backups, and starts the task that takes scheduled backups if a schedule
+/// is configured.
 pub(crate) fn start(broker: &Broker) -> Result<(), prometheus::Error> {
     let core = &broker.core;
     let age = IntGauge::new(
@@ -91,6 +96,7 @@ impl Schedule {
                 self.interval.set(0);
                 self.failing.set(0);
                 self.broker.job.set_failed_start(None);
+                self.broker.job.set_fault(None);
                 continue;
             }
             // The gauge is set before the check, because the check retries a failed backup
@@ -102,9 +108,11 @@ impl Schedule {
             let failure = self.look().await.err().map(|error| {
                 tracing::warn!(%error, "failed to start the scheduled backup");
                 self.failing.set(1);
+                let text = format!("failed to start the scheduled backup: {error}");
+                self.broker.job.set_fault(Some(text.clone()));
                 JobStatus {
                     id: Uuid::from_bytes(core.env.random_uuid()),
-                    error: Some(format!("failed to start the scheduled backup: {error}")),
+                    error: Some(text),
                     ..JobStatus::default()
                 }
             });
@@ -141,11 +149,12 @@ impl Schedule {
         let archive = self.archive.insert(archive);
         // Another machine's backups must not be mistaken for this machine's.
         let writer = Writer::new(core, archive);
-        let is_usurped = match writer.standing().await? {
-            Standing::Foreign => return writer.check().await,
-            standing => standing == Standing::Usurped,
-        };
-        let (backups, _) = archive.list(Some(&image.cluster_id), None).await?;
+        let standing = writer.standing().await?;
+        if standing == Standing::Foreign {
+            return writer.check().await;
+        }
+        let is_usurped = standing == Standing::Usurped;
+        let (backups, damage) = archive.list(Some(&image.cluster_id), None).await?;
         let newest = backups
             .iter()
             .rev()
@@ -156,15 +165,19 @@ impl Schedule {
             .rev()
             .find(|backup| backup.info.is_complete());
         self.since_ms = complete.map(|backup| backup.info.time_ms).or(self.since_ms);
-        let is_paused =
-            image.restore.is_some() && !backups.iter().any(|backup| backup.after_restore);
+        let listing = Listing::new(&image, backups, damage, standing);
+        let is_paused = listing.is_paused;
         if is_paused && !self.is_paused {
-            tracing::warn!(
-                "scheduled backups are paused after a restore; `mainstem backup --to` with \
-                 mainstem.backup.url resumes them"
-            );
+            tracing::warn!("{PAUSED}");
         }
         self.is_paused = is_paused;
+        let interval_ms = Some(core.config.backup.interval_ms);
+        let fault = match self.broker.judge(&listing, interval_ms) {
+            // The first backup is due, and either arrives or fails.
+            (BackupState::Good | BackupState::None, _) => None,
+            (_, reason) => Some(reason),
+        };
+        self.broker.job.set_fault(fault);
         // A backup is also due if the clock has been set back by the interval.
         let is_old =
             |time_ms: i64| core.env.wall_ms().abs_diff(time_ms) >= core.config.backup.interval_ms;

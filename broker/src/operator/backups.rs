@@ -8,17 +8,33 @@ use super::{
     Operator,
     rpc::{Answer, Request, unexpected},
 };
-use crate::backup::{JobStatus, scheduler};
+use crate::backup::{Backups, JobStatus, scheduler};
 
 impl Operator {
+    /// Returns the schedule, the backups in the schedule's store, and a verdict. The broker that
+    /// runs the schedule lists the store, because a directory may exist only at that broker. Below
+    /// feature level 4 this node lists the store.
+    ///
+    /// # Errors
+    /// The broker that schedules backups does not respond.
+    pub async fn backups(&self) -> Result<Backups, Error> {
+        let image = self.core().image();
+        let node = scheduler(&image).filter(|_| image.feature_level >= FeatureLevel::V4);
+        let node = node.unwrap_or_else(|| self.core().node_id());
+        let Answer::Backups(backups) = fanout::ask(&self.0, node, Request::Backups).await? else {
+            return Err(unexpected());
+        };
+        Ok(Backups {
+            last_job: self.newest_backup_job().await?,
+            ..*backups
+        })
+    }
+
     /// Returns the newest backup or restore job, scheduled or not.
     ///
     /// A job that is running on this node always wins. Otherwise, from feature level 4, the result
     /// is the more recently started of this node's job and the scheduling broker's job.
-    ///
-    /// # Errors
-    /// The broker that schedules backups does not respond.
-    pub async fn newest_backup_job(&self) -> Result<Option<JobStatus>, Error> {
+    async fn newest_backup_job(&self) -> Result<Option<JobStatus>, Error> {
         let own = self.0.broker.newest_job();
         let image = self.core().image();
         let is_running = own.as_ref().is_some_and(|job| job.status.step.is_some());

@@ -47,10 +47,9 @@ const OFFSETS_WARNING: &str = "take a new backup now, so that a later restore kn
     consumers that keep their own offsets";
 
 #[derive(Debug, Args)]
-#[command(subcommand_negates_reqs = true)]
 pub(crate) struct BackupArguments {
     /// The file to write, without records. It must not exist.
-    #[arg(value_parser = mainstem_process::settings::path(), required_unless_present = "to")]
+    #[arg(value_parser = mainstem_process::settings::path())]
     file: Option<PathBuf>,
     /// The store that the node writes to: a directory on that node, as a path or as file:///DIRECTORY, or
     /// s3://BUCKET[/PREFIX].
@@ -78,9 +77,9 @@ pub(crate) struct BackupArguments {
 enum Action {
     #[command(flatten)]
     Store(StoreAction),
-    /// Show the newest backup or restore, scheduled or not.
+    /// Say whether the newest backup at mainstem.backup.url is good, and show the newest backup or restore job.
     ///
-    /// Exit codes: 0 it runs or has succeeded, 1 it has failed or there was none, 2 usage error, 3 it lacks records.
+    /// Exit codes: 0 it is good, 1 it has failed, is overdue or does not exist, 2 usage error, 3 it lacks records.
     Status,
 }
 
@@ -182,7 +181,9 @@ impl BackupArguments {
                 )
             }
             _ => Err(CommandError::Usage(
-                "give one of FILE, --to URL, `list`, `status` and `verify`".to_owned(),
+                "give one of --to DIRECTORY (a backup with records), FILE (one without records), \
+                 `list`, `status` and `verify`"
+                    .to_owned(),
             )),
         }
     }
@@ -272,8 +273,10 @@ fn check_is_file(path: &Path, flag: &str) -> Result<(), CommandError> {
 /// file of credentials.
 fn check_is_no_subcommand(path: &Path) -> Result<(), CommandError> {
     let name = path.to_string_lossy();
-    let is_near =
-        |word: &&str| edit_distance(&name, word) <= 1 || (name == "ls" && *word == "list");
+    let is_near = |word: &&str| {
+        let is_scrambled = sorted_letters(&name) == sorted_letters(word);
+        edit_distance(&name, word) <= 1 || is_scrambled || (name == "ls" && *word == "list")
+    };
     match ["list", "status", "verify"].into_iter().find(is_near) {
         Some(word) if !name.contains('/') => Err(CommandError::Usage(format!(
             "did you mean `mainstem backup {word}`? For a file of that name, write {}",
@@ -281,6 +284,12 @@ fn check_is_no_subcommand(path: &Path) -> Result<(), CommandError> {
         ))),
         _ => Ok(()),
     }
+}
+
+fn sorted_letters(word: &str) -> Vec<char> {
+    let mut letters: Vec<char> = word.chars().collect();
+    letters.sort_unstable();
+    letters
 }
 
 /// Passes each line of a backup file to `each`. Fails if the file is incomplete or corrupt.

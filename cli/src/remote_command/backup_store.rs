@@ -1,10 +1,10 @@
 //! Commands for backups in an object store: following a node's backup or restore job,
-//! `mainstem backup list` and `mainstem backup verify`.
+//! `mainstem backup status`, `mainstem backup list` and `mainstem backup verify`.
 
 use std::{process::ExitCode, time::Duration};
 
 use clap::{Args, Subcommand};
-use mainstem_broker::backup::{Archive, ArchiveError, BackupInfo, JobStatus};
+use mainstem_broker::backup::{Archive, ArchiveError, BackupInfo, BackupState, Backups, JobStatus};
 use mainstem_config::{Sources, process_env};
 use mainstem_env::Env;
 use mainstem_process::{escape, settings};
@@ -19,6 +19,8 @@ use crate::{arguments, log_command};
 
 /// The interval between status requests.
 const POLL_PAUSE: Duration = Duration::from_millis(50);
+/// The timeout of `backup status`, for which the node may make two calls to another node.
+const STATUS_WAIT_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Subcommand)]
 pub(super) enum StoreAction {
@@ -103,30 +105,43 @@ fn report_missing(backup: &BackupInfo, code: ExitCode) -> ExitCode {
     ExitCode::from(log_command::DAMAGED)
 }
 
-/// Shows the newest job, scheduled or not.
+fn describe_job(job: &JobStatus) -> String {
+    let line = match (&job.step, &job.backup) {
+        (Some(step), _) => format!(
+            "running step={} partitions={}/{}",
+            escape::value(step),
+            job.done,
+            job.total
+        ),
+        (None, Some(backup)) => format!("done {}", describe(backup)),
+        (None, None) => {
+            let error = job.error.as_deref().unwrap_or_default();
+            format!("failed error={}", escape::value(error))
+        }
+    };
+    format!("last_job={line} transferred_bytes={}", job.bytes)
+}
+
+/// Shows the verdict on the newest backup at `mainstem.backup.url`, and the newest job.
 pub(super) fn show_status(options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
-    let status: JobStatus = Client::new(options)?.get("/backup/status?newest=true")?;
-    for warning in &status.warnings {
+    let client = Client::new(options)?.waiting(STATUS_WAIT_MAX);
+    let backups: Backups = client.get("/api/v1/backups")?;
+    for warning in backups.last_job.iter().flat_map(|job| &job.warnings) {
         output::warn(warning);
     }
-    let code = output::show(options, &status, |status| {
-        let line = match (&status.step, &status.backup) {
-            (Some(step), _) => format!(
-                "running step={} partitions={}/{}",
-                escape::value(step),
-                status.done,
-                status.total
-            ),
-            (None, Some(backup)) => format!("done {}", describe(backup)),
-            (None, None) => {
-                let error = status.error.as_deref().unwrap_or_default();
-                format!("failed error={}", escape::value(error))
-            }
-        };
-        vec![format!("{line} transferred_bytes={}", status.bytes)]
+    let state = serde_json::to_value(backups.state)?;
+    output::show(options, &backups, |backups| {
+        let state = state.as_str().unwrap_or_default();
+        let verdict = escape::line(&format!("{state}: {}", backups.reason));
+        let job = backups.last_job.as_ref().map(describe_job);
+        std::iter::once(verdict).chain(job).collect()
     })?;
-    let code = (status.backup).map_or(code, |backup| report_missing(&backup, code));
-    Ok(status.error.map_or(code, |_| ExitCode::FAILURE))
+    let newest = backups.items.iter().find(|backup| backup.topics.is_empty());
+    Ok(match (backups.state, newest) {
+        (BackupState::Good, _) => ExitCode::SUCCESS,
+        (BackupState::Incomplete, Some(newest)) => report_missing(newest, ExitCode::FAILURE),
+        _ => ExitCode::FAILURE,
+    })
 }
 
 /// Starts a job with a request to `path`, and prints the job's progress and result. `advice` is
@@ -255,6 +270,7 @@ impl StoreAction {
                 None => "the store has no backups",
             }));
         }
+        output::note_if_empty(options, &lines, "no backups");
         let mut code = output::show_lines(options, &lines, |line| match line {
             Line::Backup(backup) if verifies && !backup.missing.is_empty() => {
                 format!("partial {}", describe(backup))

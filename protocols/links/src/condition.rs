@@ -11,6 +11,9 @@ const PROVEN_AFTER: Duration = Duration::from_secs(10);
 /// A link that has records, and whose position stands still for this long, is stalled.
 const STALLED_AFTER: Duration = Duration::from_secs(60);
 
+/// A link that has been disconnected for this long is a fault, even if no record waits.
+const DOWN_AFTER: Duration = Duration::from_secs(60);
+
 /// The time that the remote has to acknowledge a record after its [`Transit`].
 const ANSWER_WAIT: Duration = Duration::from_secs(5);
 /// The longest time for which buffers can explain a socket that takes no bytes. A dead line
@@ -58,6 +61,8 @@ pub(crate) struct Condition {
     /// The host and port of the present connection.
     pub(crate) address: Option<String>,
     pub(crate) last_failure: Option<Failure>,
+    /// The end of the last connection that worked, or else of the first attempt.
+    pub(crate) down_since: Option<Duration>,
     /// The reason for which the remote withholds `--in`, while `--out` goes on.
     pub(crate) denial: Option<Failure>,
     /// The sequence of the oldest unacknowledged message that the current connection has had to
@@ -127,6 +132,12 @@ impl Condition {
         self.outbound
             .stalled_for(now)
             .max(self.inbound.stalled_for(now))
+    }
+
+    /// Returns the time without a working connection, once that time counts as a fault.
+    pub(crate) fn down_for(&self, now: Duration) -> Option<Duration> {
+        let since = self.down_since.filter(|_| self.connected.is_none())?;
+        Some(now.saturating_sub(since)).filter(|down| *down >= DOWN_AFTER)
     }
 
     /// Returns the state of a link that is not paused, and the failure that explains the state.

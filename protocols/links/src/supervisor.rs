@@ -220,19 +220,10 @@ impl Supervisor {
         self.running.borrow().get(name).cloned()
     }
 
-    /// Describes each link of this node that has records and makes no progress.
+    /// Describes each link of this node that needs an operator.
     pub(crate) fn faults(&self) -> Vec<String> {
         let all: Vec<_> = self.running.borrow().values().cloned().collect();
-        let faults = all.iter().filter_map(|link| {
-            let status = link.status();
-            let seconds = status.stalled_seconds?;
-let state = status.state.name();
-            Some(format!(
-                "link {} has records and has made no progress for {seconds} s; its state is {state}",
-                link.name
-            ))
-        });
-        faults.collect()
+        all.iter().filter_map(|link| link.fault()).collect()
     }
 
     async fn run(

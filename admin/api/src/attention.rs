@@ -1,0 +1,100 @@
+//! The findings behind the verdict on the cluster. Each finding names what it concerns, so that the
+//! console can link to the right page.
+
+use mainstem_record::BrokerId;
+use serde::{Deserialize, Serialize};
+
+/// One finding that an operator should know of.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Attention {
+    pub kind: Kind,
+    /// The name of the link or the id of the node. `None` for the other kinds.
+    pub subject: Option<String>,
+    pub severity: Severity,
+    /// The node that is concerned or that reports. `None` for the cluster as a whole.
+    pub node: Option<i32>,
+    pub text: String,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Kind {
+    Link,
+    Backup,
+    Clock,
+    Partitions,
+    Metadata,
+    /// A finding about a node. A kind of a later release is read as this one too.
+    #[serde(other)]
+    Node,
+}
+
+/// The effect of a finding on the verdict, the most serious first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    Impaired,
+    Degraded,
+    /// The finding does not change the verdict.
+    Note,
+}
+
+impl Attention {
+    pub(super) fn of_cluster(kind: Kind, severity: Severity, text: String) -> Self {
+        Self {
+            kind,
+            subject: None,
+            severity,
+            node: None,
+            text,
+        }
+    }
+
+    /// Creates a finding about `node`. `predicate` continues the sentence, as in `is down`.
+    pub(super) fn of_node(node: BrokerId, severity: Severity, predicate: &str) -> Self {
+        Self {
+            kind: Kind::Node,
+            subject: Some(node.to_string()),
+            severity,
+            node: Some(node.0),
+            text: format!("Node {node} {predicate}"),
+        }
+    }
+
+    /// Converts a line of `degraded` in a node's status, whose first word names the faulty part.
+    pub(super) fn of_fault(node: BrokerId, fault: &str) -> Self {
+        let mut words = fault.split(' ');
+        let (kind, subject) = match words.next() {
+            Some("link") => (Kind::Link, words.next().map(str::to_owned)),
+            Some("backup:") => (Kind::Backup, None),
+            Some("clock:") => (Kind::Clock, None),
+            _ => (Kind::Node, Some(node.to_string())),
+        };
+        Self {
+            kind,
+            subject,
+            severity: Severity::Degraded,
+            node: Some(node.0),
+            text: format!("Node {node}: {fault}"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_fault_gets_the_kind_and_subject_of_its_part() {
+        for (fault, kind, subject) in [
+            ("link central is blocked", Kind::Link, Some("central")),
+            ("backup: the store has failed", Kind::Backup, None),
+            ("clock: the host's clock is 9 s behind", Kind::Clock, None),
+            ("partition link-0: failed", Kind::Node, Some("2")),
+        ] {
+            let finding = Attention::of_fault(BrokerId(2), fault);
+            assert_eq!((finding.kind, finding.subject.as_deref()), (kind, subject));
+            assert_eq!(finding.text, format!("Node 2: {fault}"));
+        }
+    }
+}
