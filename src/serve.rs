@@ -1,14 +1,16 @@
 //! `mainstem serve` runs a node as a process, with the data directory's lock, admin HTTP, the
 //! banner and signal handling. Admin HTTP starts before the node and stops after the node.
 
-use std::{io::Write as _, sync::Arc};
+use std::{io::Write as _, path::PathBuf, sync::Arc};
 
 use mainstem::{Listeners, Node, NodeDeps, StartError};
 use mainstem_admin_api::{Admin, Started};
 use mainstem_config::Config;
+use mainstem_demo::demo::ClientError;
 use mainstem_env::Env;
 use mainstem_metadata::{MetadataError, StoreKind};
-use mainstem_net::{Listening, Tls};
+use mainstem_net::{Listening, NetError, Tls};
+use mainstem_peers::PeersError;
 use mainstem_process::{
     addresses::Addresses,
     banner,
@@ -29,12 +31,39 @@ pub(crate) enum ServeError {
     Start(#[from] StartError),
     #[error(transparent)]
     Expelled(#[from] MetadataError),
-    #[error("{0}; choose another with --admin-listen")]
-    Admin(StartError),
+    #[error("{error}; choose another address with {setting}")]
+    Listen { error: StartError, setting: String },
     #[error("metrics: {0}")]
     Metrics(#[from] prometheus::Error),
     #[error("failed to restart after a disk failure: {0}")]
     Restart(std::io::Error),
+    #[error("failed to create {}: {error}; choose another place with TMPDIR", .path.display())]
+    DemoDirectory {
+        path: PathBuf,
+        error: std::io::Error,
+    },
+    #[error("failed to start the demo's clients: {0}")]
+    DemoClients(#[from] ClientError),
+}
+
+/// A node that accepts clients.
+pub(crate) struct Serving {
+    node: Node,
+    /// `None` without `admin.listen`.
+    admin: Option<Listening>,
+    /// The TLS files of the listeners.
+    tls: Vec<Tls>,
+    pub(crate) addresses: Addresses,
+}
+
+impl Serving {
+    pub(crate) async fn drain(self) {
+        self.node.drain().await;
+        if let Some(admin) = self.admin {
+            admin.stop_accepting();
+            admin.begin_drain();
+        }
+    }
 }
 
 /// The signals that stop a node, and the signal that reloads the TLS files.
@@ -51,6 +80,15 @@ impl Signals {
             interrupt: signal(SignalKind::interrupt())?,
             hangup: signal(SignalKind::hangup())?,
         })
+    }
+
+    /// Waits for any of the signals, including the SIGHUP of a closed terminal.
+    pub(crate) async fn any(&mut self) {
+        tokio::select! {
+            _ = self.terminate.recv() => {}
+            _ = self.interrupt.recv() => {}
+            _ = self.hangup.recv() => {}
+        }
     }
 }
 
@@ -76,16 +114,20 @@ pub(crate) async fn serve(
     }
     let deps = NodeDeps::load(env, Arc::new(config), StoreKind::RocksDb).await?;
     let mut restart = Restart::new(&deps.registry)?;
-    let (node, admin) = tokio::select! {
-        started = start(deps, hangup) => started?,
+    let serving = tokio::select! {
+        started = start(deps) => started?,
         // Exiting immediately is safe, because nothing is served yet and every file can be
         // recovered.
         _ = terminate.recv() => return Ok(()),
         _ = interrupt.recv() => return Ok(()),
     };
+    let node = &serving.node;
+    node.env
+        .spawn("sighup", reload_on(hangup, serving.tls.clone()));
+    announce(&node.config, &serving.addresses);
     let mut is_restarting = false;
     tokio::select! {
-        () = restart.due(&node) => {
+        () = restart.due(node) => {
             tracing::warn!("the disk works again: draining, and restarting the node");
             is_restarting = true;
         }
@@ -102,11 +144,7 @@ pub(crate) async fn serve(
         }
     }
     systemd::status("draining");
-    node.drain().await;
-    if let Some(admin) = admin {
-        admin.stop_accepting();
-        admin.begin_drain();
-    }
+    serving.drain().await;
     tracing::info!("drained");
     if is_restarting {
         logging::flush();
@@ -122,24 +160,22 @@ pub(crate) async fn serve(
     Ok(())
 }
 
-/// Starts the node, and returns the node with the admin listener, if configured.
-async fn start(
-    mut deps: NodeDeps,
-    hangup: Signal,
-) -> Result<(Node, Option<Listening>), ServeError> {
+/// Starts the admin listener, the node and the client listeners.
+pub(crate) async fn start(mut deps: NodeDeps) -> Result<Serving, ServeError> {
     let env = deps.env.clone();
     let config = deps.config.clone();
     let began = env.now();
-    let mut listeners = Listeners::bind(&env, &config).await?;
+    let explain = |error| naming_its_setting(error, &config);
+    let mut listeners = Listeners::bind(&env, &config).await.map_err(explain)?;
     deps.open_files_max = metrics::open_files_max(config.storage.open_files_max);
     if let Some(files) = metrics::files_left(deps.open_files_max) {
         listeners.limit_files(files);
     }
-    env.spawn("sighup", reload_on(hangup, listeners.tls().to_vec()));
+    let tls = listeners.tls().to_vec();
     let admin = Arc::new(Admin::new(deps.registry.clone()));
     let handler = mainstem_admin_api::handler(&env, &config, admin.clone());
     let admin_listening = listeners.serve_admin(&env, &config, handler).await;
-    let admin_listening = admin_listening.map_err(ServeError::Admin)?;
+    let admin_listening = admin_listening.map_err(explain)?;
     let reported = admin.clone();
     deps.on_step = Box::new(move |step| {
         reported.starts(step);
@@ -147,13 +183,12 @@ async fn start(
     });
     deps.advertised = listeners.advertised();
     deps.mqtt_addresses = listeners.mqtt_addresses(&config);
-    let mut node = Node::start(deps).await?;
+    let mut node = Node::start(deps).await.map_err(explain)?;
     let addresses = Addresses {
         cluster: node.cluster_address(),
         clients: listeners.addresses(),
         admin: admin_listening.as_ref().map(|admin| admin.local_addr),
     };
-    let banner = banner::text(&config, &addresses);
     let process = ProcessMetrics::register(&env, &node.registry)?;
     if let Some(operator) = &node.operator {
         let process = process.clone();
@@ -163,16 +198,43 @@ async fn start(
     if let Some(peers) = node.peers() {
         mainstem_admin_api::debug::serve(&env, peers, &admin);
     }
-    admin.started(started(&node, addresses, process));
-    // A closed standard output must not stop the node.
-    let _ = writeln!(std::io::stdout(), "{banner}");
+    admin.started(started(&node, addresses.clone(), process));
     let took_ms = (env.now() - began).as_millis();
     tracing::info!(took_ms, "ready");
+    Ok(Serving {
+        node,
+        admin: admin_listening,
+        tls,
+        addresses,
+    })
+}
+
+/// Prints the banner, and tells systemd that the node is ready.
+fn announce(config: &Config, addresses: &Addresses) {
+    // A closed standard output must not stop the node.
+    let _ = writeln!(std::io::stdout(), "{}", banner::text(config, addresses));
     systemd::ready();
-    if let Some(risk) = banner::insecure_risk(&config) {
+    if let Some(risk) = banner::insecure_risk(config) {
         tracing::warn!("insecure: {risk}");
     }
-    Ok((node, admin_listening))
+}
+
+/// Adds the flag or key that sets a listener's address to the error for that address.
+fn naming_its_setting(error: StartError, config: &Config) -> ServeError {
+    let setting = match &error {
+        StartError::Cluster(PeersError::Listen { .. }) => "--cluster-listen".to_owned(),
+        StartError::Net(NetError::Listen { name, address, .. }) => {
+            if *name == "kafka" && config.kafka_listen != Some(*address) {
+                "the key kafka.listeners".to_owned()
+            } else if let Some(own_name) = name.strip_prefix("mqtt.") {
+                format!("the key mqtt.listeners.{own_name}.listen")
+            } else {
+                format!("--{name}-listen")
+            }
+        }
+        _ => return error.into(),
+    };
+    ServeError::Listen { error, setting }
 }
 
 /// Returns the parts of `node` that the admin API reads.

@@ -7,11 +7,12 @@ use std::{
 };
 
 use mainstem_config::{
-    BrokerKey, Config, ConfigKind, HOME, Place, Sources, broker_keys, process_env, toml_assignment,
+    BrokerKey, Config, ConfigKind, HOME, Place, Sources, TierUrl, broker_keys, process_env,
+    toml_assignment,
 };
 use mainstem_env::Env;
 use mainstem_process::{
-    escape,
+    escape, logging,
     settings::{INVALID, load, report},
 };
 use serde_json::{Map, json};
@@ -22,46 +23,85 @@ use crate::{
 };
 
 pub(crate) fn run(command: &ConfigCommand, unusable_files: UnusableFiles) -> ExitCode {
-    let text = match command {
-        ConfigCommand::Check { file } => check(file, unusable_files),
-        ConfigCommand::Show(arguments) => show(arguments),
-    };
-    let Some(text) = text else {
-        return ExitCode::from(INVALID);
-    };
+    match command {
+        ConfigCommand::Check { file, json } => check(file, *json, unusable_files),
+        ConfigCommand::Show(arguments) => match show(arguments) {
+            Some(text) => print(&text, ExitCode::SUCCESS),
+            None => ExitCode::from(INVALID),
+        },
+    }
+}
+
+/// Prints `text`, and returns `code` unless that fails.
+fn print(text: &str, code: ExitCode) -> ExitCode {
     match io::stdout().write_all(text.as_bytes()) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
             eprintln!("mainstem: {error}");
             ExitCode::FAILURE
         }
-        _ => ExitCode::SUCCESS,
+        _ => code,
     }
 }
 
-fn check(file: &Path, unusable_files: UnusableFiles) -> Option<String> {
+fn check(file: &Path, is_json: bool, unusable_files: UnusableFiles) -> ExitCode {
     let mut sources = Sources {
         env: process_env(),
         ..Sources::default()
     };
     sources.env.retain(|(name, _)| name == HOME);
-    warn_of_files(report(&load(Some(file), sources))?, unusable_files);
-    Some(format!("{}: valid\n", file.display()))
+    let loaded = load(Some(file), sources);
+    let config = report(&loaded);
+    let mut warnings: Vec<_> = loaded.warnings.iter().map(ToString::to_string).collect();
+    let mut code = ExitCode::from(INVALID);
+    if let Some(config) = config {
+        warnings.extend(warn_of_files(config, unusable_files));
+        code = ExitCode::SUCCESS;
+    }
+    let file = file.display().to_string();
+    if is_json {
+        let errors: Vec<String> = match &loaded.config {
+            Ok(config) => logging::filter(config).err().into_iter().collect(),
+            Err(errors) => errors.0.iter().map(ToString::to_string).collect(),
+        };
+        let result = json!({
+            "file": file, "valid": config.is_some(), "errors": errors, "warnings": warnings,
+        });
+        print(&escape::json(&format!("{result:#}\n")), code)
+    } else if config.is_some() {
+        print(&format!("{file}: valid\n"), code)
+    } else {
+        code
+    }
 }
 
-/// Warns about unusable files that the configuration names. Such a file is not an error, because
-/// the node may run on another machine.
-fn warn_of_files(config: &Config, unusable_files: UnusableFiles) {
+/// Warns about unusable files that the configuration names, and returns the warnings. Such a file
+/// is not an error, because the node may run on another machine.
+fn warn_of_files(config: &Config, unusable_files: UnusableFiles) -> Vec<String> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
     let checking = async { unusable_files(&Env::real(), config).await };
-    let problems = match runtime {
+    let mut problems = match runtime {
         Ok(runtime) => runtime.block_on(checking),
         Err(error) => vec![format!("failed to check the files that it names: {error}")],
     };
-    for problem in problems {
-        eprintln!("warning: {}", escape::line(&problem));
+    problems.extend(missing_backup_directory(config));
+    for problem in &problems {
+        eprintln!("warning: {}", escape::line(problem));
     }
+    problems
+}
+
+/// Describes a directory of backups that does not exist. A node never creates that directory,
+/// because the directory may be a volume that is not mounted.
+fn missing_backup_directory(config: &Config) -> Option<String> {
+    let TierUrl::Directory(path) = &config.backup.url else {
+        return None;
+    };
+    (!path.is_dir()).then(|| {
+        let path = path.display();
+        format!("mainstem.backup.url: {path} is not a directory, so backups will fail until you create it")
+    })
 }
 
 fn show(arguments: &ShowArguments) -> Option<String> {

@@ -37,6 +37,13 @@ pub(crate) struct Document {
     pub(crate) last_duplicate_wins: bool,
 }
 
+/// The first statement of a TOML document that is not valid alone.
+struct BrokenStatement {
+    line: usize,
+    /// The key that the statement sets. Empty if the statement is no assignment.
+    key: String,
+}
+
 struct TomlReader<'a> {
     path: &'a Path,
     /// The text that spans refer to. `first_line` is the line number at which the text begins.
@@ -68,22 +75,47 @@ pub(crate) fn read(path: &Path, contents: &str) -> Document {
         reader.document = Document::default();
         let line_of = |error: &toml::de::Error| {
             let span = error.span();
-            span.map_or(broken, |span| reader.line_of(span.start))
+            span.map_or(broken.line, |span| reader.line_of(span.start))
         };
         let mut errors: Vec<_> = errors.iter().map(|error| (line_of(error), error)).collect();
         // Only the first real error is kept. The others may merely concern names that are both a
         // value and a table.
         let first = errors.iter().map(|(line, _)| *line);
-        if let Some(first) = first.filter(|line| *line >= broken).min() {
+        if let Some(first) = first.filter(|line| *line >= broken.line).min() {
             errors.retain(|(line, _)| *line == first);
         }
         for (line, error) in errors {
-            reader.fail(line, "", Problem::Syntax(error.message().to_owned()));
+            let key = if line == broken.line { &broken.key } else { "" };
+            reader.fail(line, key, syntax_problem(error));
         }
     }
     let mut document = reader.document;
     document.entries.sort_by_key(|entry| entry.line);
     document
+}
+
+fn syntax_problem(error: &toml::de::Error) -> Problem {
+    let mut message = error.message();
+    if message.starts_with("string values must be quoted") {
+        message = "a text or a value with a unit needs straight quotes, as in \"7d\"";
+    }
+    Problem::Syntax(message.to_owned())
+}
+
+/// Returns the key that the first line of `text` assigns to, below the table `prefix`.
+fn assigned_key(prefix: &str, text: &str) -> Option<String> {
+    let (name, _) = text.lines().next()?.split_once('=')?;
+    let name = name.trim();
+    let is_legal = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+    (!name.is_empty() && name.bytes().all(is_legal)).then(|| full_key(prefix, name))
+}
+
+fn full_key(prefix: &str, name: &str) -> String {
+    if prefix.is_empty() {
+        name.to_owned()
+    } else {
+        format!("{prefix}.{name}")
+    }
 }
 
 /// Returns the key prefix of a table header that was parsed alone.
@@ -102,20 +134,24 @@ impl TomlReader<'_> {
     /// Parses each header and each assignment separately. Mainstem's keys are flat, but TOML
     /// forbids a name that is both a value and a table, as in `mainstem.flush` beside
     /// `mainstem.flush.interval.ms`.
-    ///
-    /// # Errors
-    /// The line of the first statement that is not valid alone.
-    fn statements(&mut self) -> Result<(), usize> {
+    fn statements(&mut self) -> Result<(), BrokenStatement> {
         let mut rest = self.contents;
         let mut prefix = String::new();
         while !rest.is_empty() {
             let ends = rest.match_indices('\n').map(|(at, _)| at + 1);
             let mut ends = ends.chain([rest.len()]).take(STATEMENT_LINES_MAX);
             let parsed = ends.find_map(|end| Some((end, DeTable::parse(&rest[..end]).ok()?)));
-            let (end, table) = parsed.ok_or(self.first_line)?;
+            let line = self.first_line;
+            let (end, table) = parsed.ok_or_else(|| BrokenStatement {
+                line,
+                key: assigned_key(&prefix, rest).unwrap_or_default(),
+            })?;
             (self.contents, rest) = rest.split_at(end);
             if self.contents.trim_start().starts_with('[') {
-                prefix = prefix_of(table.get_ref()).ok_or(self.first_line)?;
+                prefix = prefix_of(table.get_ref()).ok_or(BrokenStatement {
+                    line,
+                    key: String::new(),
+                })?;
             } else {
                 self.table(table.get_ref(), &prefix, 0);
             }
@@ -140,11 +176,7 @@ impl TomlReader<'_> {
 
     fn table(&mut self, table: &DeTable<'_>, prefix: &str, depth: usize) {
         for (name, value) in table {
-            let key = if prefix.is_empty() {
-                name.get_ref().to_string()
-            } else {
-                format!("{prefix}.{}", name.get_ref())
-            };
+            let key = full_key(prefix, name.get_ref());
             let line = self.line_of(name.span().start);
             match value.get_ref() {
                 DeValue::Table(inner) if depth < DEPTH_MAX => self.table(inner, &key, depth + 1),

@@ -159,6 +159,10 @@ impl Loader {
             } else if let Some(first_line) = first_lines.insert(key, *line) {
                 self.fail(key, place(*line), Problem::Duplicate { first_line });
             } else {
+                if text.starts_with(['“', '„', '‘']) {
+                    let note = "the curly quotes are taken as part of the value";
+                    self.warn(key, place(*line), Problem::Other(note.to_owned()));
+                }
                 self.set(key, text, place(*line));
             }
         }

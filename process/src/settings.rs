@@ -57,7 +57,10 @@ pub fn load(file: Option<&Path>, sources: Sources) -> Loaded {
 
 /// Rejects a configuration file of Mosquitto. The error names the command that converts the file.
 fn reject_mosquitto(file: FileSource) -> Result<FileSource, ConfigErrors> {
-    const USUAL_OPTIONS: &str = "acl_file allow_anonymous connection include_dir listener log_dest password_file persistence pid_file";
+    const USUAL_OPTIONS: &str = "acl_file allow_anonymous autosave_interval bind_address connection \
+        include_dir listener log_dest log_type max_connections max_inflight_messages \
+        max_queued_messages password_file per_listener_settings persistence persistence_location \
+        pid_file port";
     let is_option = |line: &str| {
         let mut words = line.split_ascii_whitespace();
         let name = words.next().unwrap_or_default();

@@ -71,6 +71,11 @@ def test_a_csv_is_read_as_spreadsheets_save_it(secured, tmp_path, name, first_li
     assert logs_in(secured, name, PASSWORD)
 
 
+def test_the_header_may_have_any_letter_case(secured, run):
+    run(f"{HEADER.upper()}capitals,{SHA256},{SALT},false\n", SHA256_PREFIX)
+    assert logs_in(secured, "capitals", PASSWORD)
+
+
 def test_the_export_of_emqx_4_is_read(secured, run):
     salt = b"\0\0\xfe\x17"
     password = base64.b64encode(salt + hashlib.sha256(salt + PASSWORD).hexdigest().encode()).decode()
@@ -101,6 +106,7 @@ def test_bad_input_changes_nothing_and_quotes_no_secret(secured, run):
         ("user_id,password\nfirst,hunter2\n", "clear text"),
         ('[{"user_id": "first", "password_hash": 7}]', "user 1: expected the text `password_hash`"),
         ('["hunter2"', "invalid JSON"),
+        ("```json\n[]\n```\n", "or JSON with nothing before its ["),
         ('{"data": []}', "expected a list of users"),
     ):
         error = run(text, SHA256_PREFIX, 1).stderr

@@ -214,7 +214,7 @@ def test_add_says_what_is_wrong(broker, cli, tmp_path):
 def test_logins_and_rights_bind_both_ends(make_secured, tmp_path):
     site, centre = make_secured("link-site", {"mainstem.link.secrets.dir": tmp_path}), make_secured("link-centre")
     password = centre.add_user("site7")
-    (tmp_path / "password").write_text(password + "\n")
+    (tmp_path / "password").write_text(password + "\r\n", encoding="utf-8-sig")
     (tmp_path / "wrong").write_text("wrong\n")
     shutil.copy(centre.ca, tmp_path / "ca.pem")
     shutil.copy(site.ca, tmp_path / "other.pem")

@@ -161,8 +161,11 @@ fn csv_entries(text: &str) -> Result<Vec<Entry>, String> {
             continue;
         }
         let Some(names) = &names else {
-            if !row.iter().any(|name| name == "user_id") {
-                return Err("expected the header user_id,password_hash,salt,is_superuser".into());
+            if !row.iter().any(|name| name.eq_ignore_ascii_case("user_id")) {
+                return Err(format!(
+                    "line {number}: expected the header user_id,password_hash,salt,is_superuser, \
+                     or JSON with nothing before its [ or {{"
+                ));
             }
             names = Some(row);
             continue;
@@ -171,7 +174,7 @@ fn csv_entries(text: &str) -> Result<Vec<Entry>, String> {
             return Err(format!("line {number}: expected {} fields", names.len()));
         }
         let pairs = names.iter().zip(&row);
-        let fields = pairs.map(|(name, value)| (name.to_owned(), Value::from(value)));
+        let fields = pairs.map(|(name, value)| (name.to_ascii_lowercase(), Value::from(value)));
         entries.push((format!("line {number}"), fields.collect()));
     }
     Ok(entries)

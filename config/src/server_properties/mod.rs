@@ -13,6 +13,7 @@ use crate::{
     address::is_loopback_text,
     error::{Place, Problem},
     load::Loader,
+    table::broker_key,
 };
 
 /// The value of a Kafka key, kept for translation after all layers are read.
@@ -53,7 +54,14 @@ impl Loader {
             }
             Treatment::Rejected { unless, .. } if text.is_empty() || is_among(text, unless) => {}
             Treatment::Rejected { why, .. } => {
-                self.fail(name, place, Problem::Other(why.to_owned()));
+                // Kafka's prefixes, such as `security.`, also match Mainstem's keys without theirs.
+                let problem = match broker_key(&format!("mainstem.{name}")) {
+                    Some(key) => Problem::UnknownKey {
+                        suggestion: Some(key.name.to_owned()),
+                    },
+                    None => Problem::Other(why.to_owned()),
+                };
+                self.fail(name, place, problem);
             }
             Treatment::Ignored(why) => self.warn(name, place, Problem::Ignored(why.to_owned())),
         }

@@ -153,7 +153,7 @@ impl Links {
         Box::pin(self.0.close())
     }
 
-    /// Describes each link of this node that has records and makes no progress.
+    /// Describes each link of this node that needs an operator. Each text begins with `link NAME `.
     pub fn faults(&self) -> Vec<String> {
         self.0.faults()
     }
@@ -252,6 +252,7 @@ impl Links {
                 .retention_note(&selection, &link.spec)
                 .into_iter()
                 .chain(remote_starts::note(&link, None))
+                .chain(spec::note_of_prefix(&link.spec))
                 .collect();
             Ok(self.info(name, link, notes).await)
         })
@@ -298,7 +299,8 @@ impl Links {
             self.commit(caller, "alter-link", name, Some(&old), Some(link.clone()))
                 .await?;
             let changed = remote_starts::note_of_change(&link.spec, &old.spec);
-            let notes = [remote_starts::note(&link, Some(&*old)), changed];
+            let prefix = spec::note_of_prefix(&link.spec);
+            let notes = [remote_starts::note(&link, Some(&*old)), changed, prefix];
             let notes = notes.into_iter().flatten().collect();
             Ok(self.info(name, link, notes).await)
         })

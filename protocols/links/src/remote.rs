@@ -54,15 +54,24 @@ pub(crate) struct Remote {
 
 impl Remote {
     pub(crate) fn new(node: &LinkNode, name: &str, spec: &LinkSpec) -> Self {
-        let url = Url::parse(&spec.url).ok();
         let own_id = || format!("mainstem-{}-{name}", node.image().cluster_id);
         Self {
-            env: node.env().clone(),
+            client_id: spec.client_id.clone().unwrap_or_else(own_id),
+            secrets_dir: node.config().link_secrets_dir(),
+            ..Self::without_node(node.env(), spec)
+        }
+    }
+
+    /// Returns a remote for a user's own command, which may read any of that user's files.
+    pub(crate) fn without_node(env: &Env, spec: &LinkSpec) -> Self {
+        let url = Url::parse(&spec.url).ok();
+        Self {
+            env: env.clone(),
             spec: spec.clone(),
             has_tls: url.as_ref().is_none_or(|url| url.has_tls),
             hosts: url.map(|url| url.hosts).unwrap_or_default(),
-            client_id: spec.client_id.clone().unwrap_or_else(own_id),
-            secrets_dir: node.config().link_secrets_dir(),
+            client_id: spec.client_id.clone().unwrap_or_default(),
+            secrets_dir: PathBuf::from("/"),
             next_host: AtomicUsize::new(0),
         }
     }
@@ -122,13 +131,15 @@ impl Remote {
             .map_err(|error| Failure::retry(format!("failed to connect to {address}: {error}")))
     }
 
-    /// Returns the first line of the password file. The file is read for each connection, which
-    /// allows rotation.
+    /// Returns the first line of the password file, without a byte order mark. The file is read
+    /// for each connection, which allows rotation.
     pub(crate) async fn password(&self) -> Result<Option<Vec<u8>>, Failure> {
         let Some(file) = &self.spec.password_file else {
             return Ok(None);
         };
-        let mut bytes = self.secret(file).await?;
+        let content = self.secret(file).await?;
+        let unmarked = content.strip_prefix("\u{feff}".as_bytes());
+        let mut bytes = unmarked.unwrap_or(&content).to_vec();
         let end = bytes.iter().position(|byte| matches!(byte, b'\r' | b'\n'));
         bytes.truncate(end.unwrap_or(bytes.len()));
         if (1..=PASSWORD_BYTES_MAX).contains(&bytes.len()) {

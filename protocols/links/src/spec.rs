@@ -77,7 +77,8 @@ impl Url {
             "kafkas" => (Kind::Kafka, true, 9093),
             _ => {
                 return Err(
-                    "--url must begin with mqtt://, mqtts://, kafka:// or kafkas://".into(),
+                    "--url must begin with mqtt://, mqtts://, kafka:// or kafkas://, in lower case; \
+                     an MQTT client's tcp:// is mqtt:// here, and its ssl:// is mqtts://".into(),
                 );
             }
         };
@@ -152,6 +153,22 @@ pub(crate) fn is_two_way(spec: &LinkSpec) -> bool {
 /// Returns `names` with one side's prefix.
 pub(crate) fn prefixed(prefix: &str, names: &[String]) -> Vec<String> {
     names.iter().map(|name| format!("{prefix}{name}")).collect()
+}
+
+/// Returns a note if the prefix of an MQTT link runs into the first level of a filter.
+pub(crate) fn note_of_prefix(spec: &LinkSpec) -> Option<String> {
+    let mut filters = spec.out.iter().chain(&spec.inbound);
+    let filter = filters.find(|filter| !filter.is_empty() && !filter.starts_with('/'))?;
+    let prefixes = [
+        ("--remote-prefix", &spec.remote_prefix),
+        ("--local-prefix", &spec.local_prefix),
+    ];
+    let lacks_slash = |prefix: &str| !prefix.is_empty() && !prefix.ends_with('/');
+    let (option, prefix) = prefixes
+        .into_iter()
+        .find(|(_, prefix)| lacks_slash(prefix))?;
+    (Kind::of(spec) == Kind::Mqtt)
+        .then(|| format!("{option} does not end in a slash, so {filter} becomes {prefix}{filter}"))
 }
 
 /// Checks a link's name and options, as far as that is possible without a cluster.
