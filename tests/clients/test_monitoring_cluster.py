@@ -23,6 +23,8 @@ from harness.wait import until
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 PARTITIONS, UNREAD = 3, 100
+BACKUP_INTERVAL_S = 200
+COMMANDS = 3
 SETTINGS = {"offsets.topic.num.partitions": "3", "mqtt.sessions.partitions": "3", "mqtt.retained.partitions": "1"}
 TOPIC_AUTHORIZATION_FAILED = 29
 VARIABLES = {variable["name"]: variable for variable in DASHBOARD["templating"]["list"]}
@@ -48,7 +50,11 @@ def store(make_store):
 def cluster(request, store):
     # The metrics of the login service exist only with one. No client needs it.
     service = {"mainstem.auth.http.url": f"http://127.0.0.1:{free_ports(1)[0]}/login"}
-    cluster = SecuredCluster(request.session.directory / "monitoring", 3, store.settings(SETTINGS | service))
+    backups = request.session.directory / "monitoring-backups"
+    backups.mkdir()
+    schedule = {"mainstem.backup.url": f"file://{backups}", "mainstem.backup.interval.ms": BACKUP_INTERVAL_S * 1000}
+    settings = store.settings(SETTINGS | service | schedule)
+    cluster = SecuredCluster(request.session.directory / "monitoring", 3, settings)
     request.session.clusters.append(cluster)
     return cluster.start()
 
@@ -77,12 +83,15 @@ def prometheus(cluster):
 
 
 def leave_state(cluster):
-    """One offline session, one retained message, a paused link, and a group whose partitions are each on one node."""
+    """An offline session with commands, a retained message, a paused link, and a group with unreplicated partitions."""
     first = cluster.members[0]
     link = ["--url", f"kafka://{first.bootstrap}", "--out", "spare", "--as", cluster.login[0], "--no-check", "--paused"]
     first.cli("link", "add", "spare", *link)
     with mqtt(cluster.members[1], "sleeper", *cluster.login) as client:
         assert client.publish("events/state", b"on", retain=True) < 0x80
+        assert client.subscribe("commands/sleeper") == [1]
+    for _ in range(COMMANDS):
+        first.cli("mqtt", "publish", "commands/sleeper", "--message", "reboot", "--qos", "1")
     cluster.create_topic("unread", PARTITIONS, replicas=1)
     cluster.wait_whole("unread")
     assert len({partition.leader for partition in cluster.topic("unread").values()}) > 1
@@ -153,6 +162,9 @@ def test_panels_count_everything_once(prometheus):
     wait_shown(prometheus, "Connections", {"mqtt": 2})
     wait_shown(prometheus, "Subscriptions and retained messages", {"subscriptions": 1, "retained messages": 1})
     wait_shown(prometheus, "Consumer lag", {"stopped": PARTITIONS * UNREAD})
+    wait_shown(prometheus, "Waiting messages", {"for offline devices": COMMANDS})
+    wait_shown(prometheus, "Offline devices with waiting messages", {"with waiting messages": 1})
+    wait_shown(prometheus, "Backup age", {"interval": BACKUP_INTERVAL_S})
 
 
 def test_free_space_is_that_of_the_file_system(prometheus, cluster):
