@@ -8,13 +8,15 @@ use mainstem_process::settings::{config_from_environment, path};
 use mainstem_record::PartitionId;
 
 use crate::{
+    help,
     init::InitArguments,
     log_command,
     manual::Shell,
+    near_miss,
     remote_command::{
-        Invocation, acl::AclAction, ban::BanAction, cluster::ClusterAction, debug::DebugAction,
-        group::GroupAction, mqtt::MqttAction, profile::ProfileAction, quota::QuotaAction,
-        tier::TierAction, topic::TopicAction, user::UserAction,
+        self, Invocation, acl::AclAction, ban::BanAction, cluster::ClusterAction,
+        debug::DebugAction, group::GroupAction, mqtt::MqttAction, profile::ProfileAction,
+        quota::QuotaAction, tier::TierAction, topic::TopicAction, user::UserAction,
     },
 };
 
@@ -30,11 +32,18 @@ pub(crate) struct Cli {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Create a directory for a secured node: configuration, certificates and an admin password.
+    /// Run a temporary node with a simulated fleet, to look around.
     ///
-    /// Overwrites nothing. Exit codes: 0 success, 1 nothing was written, 2 usage error.
+    /// The node listens on 127.0.0.1, on each default port that is free and otherwise on another.
+    /// It reads no configuration file and no MAINSTEM_ variable. Ctrl-C stops it and removes its
+    /// data.
+    Demo(mainstem_demo::demo::DemoArguments),
+    /// Create the configuration and certificates of a secured node.
+    ///
+    /// The directory also gets an admin password. Overwrites nothing. Exit codes: 0 success, 1 nothing
+    /// was written, 2 usage error.
     Init(InitArguments),
-    /// Create a node's configuration and data from those of another broker.
+    /// Create a node's configuration and data from another broker's.
     #[command(subcommand)]
     Import(mainstem_import::ImportCommand),
     /// Run a node until SIGTERM or SIGINT.
@@ -42,31 +51,31 @@ pub(crate) enum Command {
     /// Check a configuration file, or show the effective configuration.
     #[command(subcommand)]
     Config(ConfigCommand),
-    /// List, create, describe, change or delete the topics of a running cluster, or produce and consume.
+    /// Manage Kafka topics; produce, consume, search and plot records.
     #[command(after_help = EXIT_CODES)]
     Topic(Invocation<TopicAction>),
-    /// List, describe or delete the consumer groups of a running cluster, or reset their offsets.
+    /// Show consumer groups and their lag, or reset their offsets.
     #[command(after_help = EXIT_CODES)]
     Group(Invocation<GroupAction>),
-    /// Add, change, remove, list or import the users of a running cluster.
+    /// Add, change, remove, list or import users.
     #[command(after_help = EXIT_CODES)]
     User(Invocation<UserAction>),
-    /// Add, remove, list, check or import the access rules of a running cluster.
+    /// Add, remove, list, check or import access rules.
     #[command(after_help = "Exit codes: 0 done, 1 failed, 2 usage error, 3 `check` denies.")]
     Acl(Invocation<AclAction>),
-    /// Set, remove or list the client quotas of a running cluster.
+    /// Set, remove or list client quotas.
     #[command(after_help = EXIT_CODES)]
     Quota(Invocation<QuotaAction>),
-    /// Ban users, client ids or IP addresses from a running cluster.
+    /// Ban users, client ids or IP addresses.
     #[command(after_help = EXIT_CODES)]
     Ban(Invocation<BanAction>),
-    /// Inspect and manage the MQTT side of a running cluster.
+    /// Publish and subscribe; inspect devices and retained messages.
     #[command(after_help = EXIT_CODES)]
     Mqtt(Invocation<MqttAction>),
-    /// Copy messages to and from another MQTT broker or a Kafka cluster, also across outages.
+    /// Copy messages to and from another MQTT broker or Kafka cluster.
     #[command(after_help = EXIT_CODES)]
     Link(Invocation<crate::remote_command::link::LinkAction>),
-    /// Show the cluster state, change broker configs, drain and remove nodes, or recover a majority.
+    /// Check health, change broker configs, drain and remove nodes.
     Cluster(Invocation<ClusterAction>),
     /// Back a running cluster up to an object store or a file.
     ///
@@ -83,10 +92,24 @@ pub(crate) enum Command {
     /// Collect what a bug report needs from a running cluster.
     #[command(after_help = EXIT_CODES)]
     Debug(Invocation<DebugAction>),
-    /// Store the address and login of a cluster under a name, so that commands need no options.
+    /// Store the address and login of a cluster under a name.
     #[command(after_help = EXIT_CODES)]
     Profile(Invocation<ProfileAction>),
-    /// Inspect a node's log files, read-only. The node may be running or stopped.
+    /// Measure rate, latency and losses of any MQTT or Kafka broker.
+    ///
+    /// With --mqtt and --kafka, devices publish at QoS 1 and a Kafka consumer reads their messages.
+    /// Unless both addresses belong to one Mainstem cluster, a bridge must copy the payloads of
+    /// mainstem-bench/# to the Kafka topic mainstem-bench. With --mqtt alone, an MQTT subscriber
+    /// reads them. With --kafka alone, a producer with acks=all sends them.
+    ///
+    /// A run writes only to the topic mainstem-bench, and leaves its records there. The load competes
+    /// with the brokers' other clients, and subscribers of # get it too. At a Mainstem node with real
+    /// data, give --kafka too: a topic that a publish creates competes for the disk share of such topics.
+    #[command(
+        after_help = "Exit codes: 0 every message arrived, 1 failed, 2 usage error, 3 a message did not arrive."
+    )]
+    Bench(Box<mainstem_demo::bench::BenchArguments>),
+    /// Inspect the log files of a running or stopped node, read-only.
     #[command(subcommand)]
     Log(LogCommand),
     /// Print the completion script for a shell.
@@ -171,6 +194,9 @@ pub(crate) enum ConfigCommand {
         /// The configuration file: TOML, or Kafka's server.properties.
         #[arg(value_parser = path())]
         file: PathBuf,
+        /// Print JSON instead of text.
+        #[arg(long)]
+        json: bool,
     },
     /// Print every key with its effective value and its source, for the same file, environment and
     /// flags as `serve` takes. Secrets are hidden.
@@ -242,10 +268,15 @@ pub struct ServeArguments {
     set: Vec<String>,
 }
 
-/// Parses the arguments. On a usage error, prints clap's message and exits.
-pub(crate) fn parse(arguments: Vec<OsString>) -> Cli {
-    let matches = with_aliases(Cli::command()).get_matches_from(arguments);
-    Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
+/// Parses the process's arguments. The error is a usage error, or the requested help.
+pub(crate) fn try_parse(arguments: Vec<OsString>) -> Result<Cli, clap::Error> {
+    let words = remote_command::hoist_command(arguments);
+    let words = remote_command::topic::rename_topic_configs(words);
+    let words = remote_command::link::rename_ca(words);
+    let command = help::complete(with_aliases(Cli::command()));
+    let matches = command.try_get_matches_from(&words);
+    let matches = matches.map_err(|error| near_miss::with_tips(error, &Cli::command(), &words))?;
+    Cli::from_arg_matches(&matches)
 }
 
 /// Makes `remove` and `delete` aliases of each other in all subcommands.

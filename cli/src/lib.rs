@@ -1,18 +1,22 @@
 //! The command line of `mainstem`: argument parsing, and every command except `serve`.
 //!
-//! Most commands call the admin API of a running node (`remote_command`). Three commands need a
+//! Most commands call the admin API of a running node (`remote_command`). Four commands need a
 //! node's code in the same process, which the binary supplies through [`Wiring`].
 
 mod arguments;
 mod config_command;
+mod help;
 mod init;
 mod log_command;
 mod manual;
+mod near_miss;
 mod remote_command;
+mod units;
 
 use std::process::ExitCode;
 
 use mainstem_config::Config;
+use mainstem_demo::demo::DemoArguments;
 use mainstem_env::{BoxFuture, Env};
 use mainstem_import::StartNode;
 
@@ -26,6 +30,8 @@ pub type UnusableFiles = for<'a> fn(&'a Env, &'a Config) -> BoxFuture<'a, Vec<St
 pub struct Wiring {
     /// Runs `mainstem serve`.
     pub serve: fn(&ServeArguments) -> ExitCode,
+    /// Runs `mainstem demo`.
+    pub demo: fn(&DemoArguments) -> ExitCode,
     /// Starts the node that `mainstem import` fills.
     pub start_import_node: StartNode,
     /// Checks the files for `mainstem config check`.
@@ -34,10 +40,10 @@ pub struct Wiring {
 
 /// Parses the process's arguments, runs the command and returns the exit code.
 pub fn run(wiring: &Wiring) -> ExitCode {
-    let words = remote_command::hoist_command(std::env::args_os().collect());
-    let words = remote_command::topic::rename_topic_configs(words);
-    let words = remote_command::link::rename_ca(words);
-    match arguments::parse(words).command {
+    let parsed = arguments::try_parse(std::env::args_os().collect());
+    match parsed.unwrap_or_else(|error| error.exit()).command {
+        Command::Demo(arguments) => (wiring.demo)(&arguments),
+        Command::Bench(arguments) => mainstem_demo::bench::run(&arguments),
         Command::Init(arguments) => init::run(&arguments),
         Command::Import(command) => mainstem_import::run(&command, wiring.start_import_node),
         Command::Serve(arguments) => (wiring.serve)(&arguments),

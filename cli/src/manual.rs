@@ -10,7 +10,7 @@ use clap::{Command, CommandFactory as _, ValueEnum};
 use clap_mangen::Man;
 use mainstem_process::escape;
 
-use crate::arguments::Cli;
+use crate::{arguments::Cli, help};
 
 /// The footer of every page.
 const SOURCE: &str = concat!("Mainstem ", env!("CARGO_PKG_VERSION"));
@@ -55,13 +55,40 @@ fn write_pages(command: &Command, directory: &Path) -> io::Result<()> {
     let name = command.get_display_name().unwrap_or(command.get_name());
     // An empty date would vanish from the title line and shift the other fields. A real date would
     // make package builds irreproducible.
-    let page = Man::new(command.clone()).title(name.to_uppercase());
+    let page = Man::new(command.clone().override_usage(synopsis(command)));
+    let page = page.title(name.to_uppercase());
     let page = page.date("\"\"").source(SOURCE).manual("Mainstem Manual");
-    page.generate_to(directory)?;
+    let mut text = Vec::new();
+    page.render(&mut text)?;
+    writeln!(text, ".SH EXAMPLES\n.nf")?;
+    for example in help::examples(command.get_bin_name().unwrap_or(name)) {
+        // roff would print a hyphen and a curly quote, which a shell does not accept.
+        writeln!(
+            text,
+            "{}",
+            example.replace('-', r"\-").replace('\'', r"\(aq")
+        )?;
+    }
+    writeln!(text, ".fi")?;
+    std::fs::write(directory.join(page.get_filename()), text)?;
     let mut shown = command
         .get_subcommands()
         .filter(|subcommand| !subcommand.is_hide_set());
     shown.try_for_each(|subcommand| write_pages(subcommand, directory))
+}
+
+/// Returns clap's usage with every option and its value in place of `[OPTIONS]`. The synopsis of
+/// clap_mangen would omit the values.
+fn synopsis(command: &Command) -> String {
+    let usage = command.clone().render_usage().to_string();
+    let options = command.get_arguments();
+    let options = options.filter(|option| !option.is_positional() && !option.is_hide_set());
+    let mut options: Vec<_> = options.map(ToString::to_string).collect();
+    // The usage already has the required options.
+    options.retain(|option| !usage.contains(option));
+    let options = format!("[{}]", options.join("] ["));
+    let usage = usage.trim_start_matches("Usage: ");
+    usage.replace("[OPTIONS]", &options)
 }
 
 fn failed(target: &str, error: &io::Error) -> ExitCode {

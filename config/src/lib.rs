@@ -90,6 +90,7 @@ pub use topic::{
     TopicKey, topic_key, topic_key_of_synonym, topic_keys, validate_topic,
 };
 pub use transaction::TransactionConfig;
+pub use units::{parse_bytes, parse_duration};
 pub use value::{Allowed, ConfigKind};
 
 /// The replication rates that `kafka-reassign-partitions --throttle` sets. These broker keys can

@@ -1,5 +1,7 @@
 //! Sizes and durations with units, such as `64MiB` and `7d`.
 
+use std::time::Duration;
+
 /// The unit of a key's plain number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Unit {
@@ -25,6 +27,28 @@ const UNNAMED: [(&str, Unit); 7] = [
     ("mqtt.sys.interval", Unit::Time(SECOND)),
     ("sasl.server.max.receive.size", Unit::Bytes),
 ];
+
+/// Parses a size such as `64MiB`. A number without a unit counts bytes.
+///
+/// # Errors
+/// The text is not a size, or the size exceeds 64 bits.
+pub fn parse_bytes(text: &str) -> Result<u64, &'static str> {
+    let bytes = Unit::Bytes.parse(text)?.ok_or(SIZE_UNITS)?;
+    u64::try_from(bytes).map_err(|_| "the size is too large")
+}
+
+/// Parses a duration such as `1h30m`. A number without a unit counts seconds.
+///
+/// # Errors
+/// The text is not a duration, or its milliseconds exceed 64 bits.
+pub fn parse_duration(text: &str) -> Result<Duration, &'static str> {
+    let has_unit = text.contains(char::is_alphabetic);
+    let unit_ms = if has_unit { 1 } else { SECOND };
+    let count = Unit::Time(unit_ms).parse(text)?.ok_or(TIME_UNITS)?;
+    let millis = u64::try_from(count * i128::from(unit_ms));
+    let duration = millis.map(Duration::from_millis);
+    duration.map_err(|_| "the duration is too long")
+}
 
 // === impl Unit ===
 

@@ -263,7 +263,7 @@ def test_hostile_text_stays_text_on_a_terminal(cli, kafka):
         assert shown.count("\n") == 3, options
         assert shown.replace("\n", "").replace("\t", "").isprintable(), options
         assert (len(shown) < 3_000) == (options == []), options
-    assert cli.on_terminal("topic", "consume", "hostile").endswith('xx"... value_bytes=900000\n')
+    assert cli.on_terminal("topic", "consume", "hostile").endswith("xx... (900000 bytes)  (partition=0 offset=2)\n")
     assert cli.run("topic", "consume", "hostile").stdout == lines(one.value for one in records)
     for action in (["create"], ["describe"], ["delete"], ["consume"], ["produce", "-v", "x"]):
         assert cli.error("topic", *action, HOSTILE).removesuffix("\n").isprintable(), action
@@ -283,7 +283,7 @@ def test_hostile_text_stays_text_on_a_terminal(cli, kafka):
         ("produce bad --file absent", 1, "absent"),
         ("consume", 2, "<TOPIC>"),
         ("consume bad --filter #", 2, "cannot be used with"),
-        ("consume bad --from yesterday", 2, "an age such as 15m"),
+        ("consume bad --from yesterday", 2, "an age such as 1h30m"),
         ("consume bad --count 0", 2, "--count"),
         ("consume bad --json --keys", 2, "cannot be used with"),
         ("consume --filter a/#/b", 1, "filter"),

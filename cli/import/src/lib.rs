@@ -9,6 +9,7 @@ mod bridges;
 mod conf;
 mod listeners;
 mod options;
+mod report;
 mod settings;
 mod source;
 mod store;
@@ -33,7 +34,9 @@ use mainstem_process::{
     settings::{load, path},
 };
 
-use self::{bridges::Bridges, conf::Conf, settings::Settings, source::MosquittoData};
+use self::{
+    bridges::Bridges, conf::Conf, report::Report, settings::Settings, source::MosquittoData,
+};
 
 /// The name of the new super user. `admin` is avoided because that name often belongs to a
 /// Mosquitto user or a certificate.
@@ -80,6 +83,9 @@ pub struct MosquittoArguments {
     /// Unless it is given or the files show it, those rules grant only what both versions grant.
     #[arg(long, value_name = "VERSION")]
     mosquitto_version: Option<Version>,
+    /// Print the report as JSON.
+    #[arg(long)]
+    json: bool,
 }
 
 /// The error of a failed import, in one or more lines. A failed import leaves nothing written.
@@ -104,10 +110,13 @@ pub fn run(command: &ImportCommand, start_node: StartNode) -> ExitCode {
     let ImportCommand::Mosquitto(arguments) = command;
     match import(arguments, start_node) {
         Ok(report) => {
-            for line in report {
-                // A closed standard output is not a failure.
-                let _ = writeln!(io::stdout(), "{}", escape::line(&line));
-            }
+            let text = if arguments.json {
+                report.json()
+            } else {
+                report.text()
+            };
+            // A closed standard output is not a failure.
+            let _ = writeln!(io::stdout(), "{text}");
             ExitCode::SUCCESS
         }
         Err(Failure(reason)) => {
@@ -119,8 +128,7 @@ pub fn run(command: &ImportCommand, start_node: StartNode) -> ExitCode {
     }
 }
 
-/// Performs the import and returns the lines of the report.
-fn import(arguments: &MosquittoArguments, start_node: StartNode) -> Result<Vec<String>, Failure> {
+fn import(arguments: &MosquittoArguments, start_node: StartNode) -> Result<Report, Failure> {
     let conf = Conf::read(&arguments.conf)?;
     let source = MosquittoData::read(&conf, arguments.mosquitto_version)?;
     let dir = std::path::absolute(&arguments.out).map_err(at(&arguments.out))?;
@@ -137,7 +145,7 @@ fn import(arguments: &MosquittoArguments, start_node: StartNode) -> Result<Vec<S
     // The file is created exclusively, so only one of two concurrent imports into a directory
     // continues.
     create(&dir.join(UNFINISHED_CONFIG), 0o644, b"")?;
-    let stored =
+    let mut stored =
         write(&dir, &settings, &source, &bridges, arguments, start_node).inspect_err(|_| {
             // Cleanup errors are ignored, so that the original error is reported.
             let _ = fs::remove_dir_all(dir.join(DATA));
@@ -149,16 +157,7 @@ fn import(arguments: &MosquittoArguments, start_node: StartNode) -> Result<Vec<S
                 let _ = fs::remove_dir(&dir);
             }
         })?;
-    let mut report = vec![format!(
-        "Imported into {}: {} users, {} ACLs, {} retained messages, {} sessions, {} queued messages",
-        dir.display(),
-        source.users.len(),
-        source.acls.len(),
-        stored.retained,
-        stored.sessions,
-        stored.queued,
-    )];
-    let notes = [
+    stored.notes = [
         conf.left_out(),
         settings.notes,
         source.notes,
@@ -166,29 +165,14 @@ fn import(arguments: &MosquittoArguments, start_node: StartNode) -> Result<Vec<S
         stored.notes,
     ]
     .concat();
-    if !notes.is_empty() {
-        report.push("Not carried over, or not exactly:".to_owned());
-        report.extend(notes.iter().map(|note| format!("  {note}")));
-    }
-    if !stored.lost.is_empty() {
-        report.push("Lost, although Mosquitto would have delivered them:".to_owned());
-        report.extend(stored.lost.iter().map(|loss| format!("  {loss}")));
-    }
-    if settings.has_security {
-        let file = dir.join(PASSWORD);
-        let file = file.display();
-        report.push(format!(
-            "The password of the super user {SUPER_USER} is in {file}"
-        ));
-    }
-    let config = dir.join(CONFIG);
-    report.push(format!(
-        "Start the node: mainstem serve --config {}",
-        config.display()
-    ));
-    let paused = bridges.links.iter().map(|(name, _)| name);
-    report.extend(paused.map(|name| format!("Then start its link: mainstem link resume {name}")));
-    Ok(report)
+    Ok(Report {
+        dir,
+        users: source.users.len(),
+        acls: source.acls.len(),
+        stored,
+        has_security: settings.has_security,
+        links: bridges.links.into_iter().map(|(name, _)| name).collect(),
+    })
 }
 
 fn write(

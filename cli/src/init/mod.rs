@@ -32,6 +32,9 @@ pub(crate) struct InitArguments {
     /// interfaces instead of loopback. May be repeated; the first is advertised to Kafka clients.
     #[arg(long = "host", value_name = "NAME", value_parser = host)]
     hosts: Vec<String>,
+    /// Print JSON instead of text.
+    #[arg(long)]
+    json: bool,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -95,7 +98,11 @@ fn init(env: &Env, arguments: &InitArguments) -> Result<String, InitError> {
         content,
     });
     create_all(&dir, &files)?;
-    Ok(deployment.next_steps())
+    Ok(if arguments.json {
+        deployment.json(&files.map(|file| file.name))
+    } else {
+        deployment.next_steps()
+    })
 }
 
 /// Creates all files or none, and never overwrites a file.

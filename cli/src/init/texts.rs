@@ -107,6 +107,17 @@ The console is then at https://{console}. Log in as admin.
         )
     }
 
+    /// Renders the output of `--json`. `files` are the names of the created files.
+    pub(super) fn json(&self, files: &[&str]) -> String {
+        let created = serde_json::json!({
+            "directory": self.dir,
+            "files": files,
+            "config": self.path("mainstem.toml"),
+            "console": format!("https://{}", self.address(9404)),
+        });
+        escape::json(&format!("{created:#}\n"))
+    }
+
     fn path(&self, name: &str) -> String {
         format!("{}/{name}", self.dir.trim_end_matches('/'))
     }

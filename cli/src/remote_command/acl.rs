@@ -31,8 +31,6 @@ pub(crate) enum AclAction {
     /// A rule on --topic holds over Kafka and MQTT. An Allow on --mqtt holds over MQTT only. A Deny
     /// on --mqtt also closes, over Kafka, each whole topic that could store a matching message; the
     /// command names those topics.
-    ///
-    /// Example: mainstem acl add --principal Role:device --allow read,write --mqtt 'sensors/%u/#'
     Add(RuleArguments),
     /// Remove the ACLs that `add` creates with the same arguments. Fails if none of them exists.
     Remove(RuleArguments),
@@ -177,6 +175,7 @@ fn remove(options: &ConnectionOptions, acls: &[Acl]) -> Result<ExitCode, Command
 
 fn list(options: &ConnectionOptions, principal: Option<String>) -> Result<ExitCode, CommandError> {
     let rules: Vec<Rule> = Client::new(options)?.query("/acls", &RulesQuery { principal })?;
+    output::note_if_empty(options, &rules, "no ACLs");
     output::show(options, &rules, |rules| rules.iter().map(line).collect())
 }
 

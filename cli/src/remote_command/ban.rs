@@ -7,6 +7,7 @@ use mainstem_admin_api::api::{AddBan, Ban, BanKind, RemoveBan};
 use mainstem_process::escape;
 
 use super::{Action, CommandError, client::Client, options::ConnectionOptions, output, spelling};
+use crate::units;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum BanAction {
@@ -17,8 +18,8 @@ pub(crate) enum BanAction {
     Add {
         #[command(flatten)]
         target: TargetArguments,
-        /// End the ban after this many seconds [default: never].
-        #[arg(long = "for", value_name = "SECONDS")]
+        /// End the ban after this time, such as 1h. A number counts seconds [default: never].
+        #[arg(long = "for", value_name = "DURATION", value_parser = parse_length)]
         seconds: Option<NonZeroU32>,
     },
     /// End a ban. Fails if there is none.
@@ -33,6 +34,10 @@ pub(crate) struct TargetArguments {
     kind: BanKind,
     /// The name (without `User:`), client id or address.
     value: String,
+}
+
+fn parse_length(text: &str) -> Result<NonZeroU32, &'static str> {
+    NonZeroU32::new(units::seconds(text)?).ok_or("expected at least 1s")
 }
 
 fn line(ban: &Ban) -> String {
@@ -72,6 +77,7 @@ impl Action for BanAction {
             }
             Self::List => {
                 let bans: Vec<Ban> = Client::new(options)?.get("/bans")?;
+                output::note_if_empty(options, &bans, "no bans");
                 output::show(options, &bans, |bans| bans.iter().map(line).collect())
             }
         }

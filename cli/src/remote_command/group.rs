@@ -1,7 +1,7 @@
 //! `mainstem group` lists, describes, resets, deletes and configures consumer groups and share
 //! groups.
 
-use std::process::ExitCode;
+use std::{cmp::Ordering, process::ExitCode};
 
 use clap::{Args, Subcommand};
 use hyper::StatusCode;
@@ -16,7 +16,7 @@ use serde_json::json;
 use super::{
     Action, CommandError,
     client::Client,
-    input,
+    confirm::{self, Confirmation},
     listing::{self, PageArguments, number, optional},
     options::ConnectionOptions,
     origin, output,
@@ -57,8 +57,8 @@ pub(crate) struct ResetArguments {
     /// The group id. With --topic, a group that does not exist is created as a consumer group, after
     /// a warning.
     group: String,
-    /// Where to: earliest, latest, an offset, an age (90s, 15m, 2h, 7d), an RFC 3339 time, a date
-    /// in UTC, or @MILLISECONDS since the Unix epoch.
+    /// Where to: earliest, latest, an offset, an age (90s, 1h30m, 7d), a time (local unless it has a
+    /// zone), a date in UTC, or @MILLISECONDS since the Unix epoch.
     #[arg(long, value_name = "PLACE", value_parser = origin::parse)]
     to: Origin,
     /// Every partition of this topic [default: the partitions that the group has committed in].
@@ -71,9 +71,8 @@ pub(crate) struct ResetArguments {
     /// Print the new offsets, and change nothing.
     #[arg(long)]
     dry_run: bool,
-    /// Create a group that does not exist without asking. Only a terminal is ever asked.
-    #[arg(long, short)]
-    yes: bool,
+    #[command(flatten)]
+    confirmation: Confirmation,
 }
 
 #[derive(Serialize)]
@@ -172,6 +171,39 @@ fn reset_lines(reset: &GroupReset) -> Vec<String> {
     std::iter::once(summary).chain(moves).collect()
 }
 
+/// Sends `reset` as a dry run.
+fn try_reset(client: &Client, reset: &ResetGroup) -> Result<GroupReset, CommandError> {
+    let mut trial = serde_json::to_value(reset)?;
+    trial["dry_run"] = json!(true);
+    client.post("/api/v1/groups/reset", &trial)
+}
+
+/// Asks for confirmation if the reset would move committed offsets.
+fn confirm_moves(client: &Client, reset: &ResetGroup) -> Result<(), CommandError> {
+    let planned = try_reset(client, reset)?;
+    let mut effects = Vec::new();
+    for (direction, effect) in [
+        (Ordering::Greater, "skips unread records"),
+        (Ordering::Less, "reads records again"),
+    ] {
+        let moves = planned.offsets.iter();
+        let directions = moves.filter_map(|moved| Some(moved.offset.cmp(&moved.previous?)));
+        let count = directions.filter(|found| *found == direction).count();
+        if count > 0 {
+            let partitions = output::counted(count, "partition");
+            effects.push(format!("{effect} in {partitions}"));
+        }
+    }
+    if effects.is_empty() {
+        return Ok(());
+    }
+    let id = escape::value(&reset.id);
+    let effects = effects.join(" and ");
+    confirm::ask(&format!(
+        "This replaces the committed offsets of group {id}, which then {effects}."
+    ))
+}
+
 /// Warns if the reset would create the group, which may be a typing mistake. If `asks` is set, a
 /// terminal user must confirm.
 fn announce_creation(client: &Client, reset: &ResetGroup, asks: bool) -> Result<(), CommandError> {
@@ -186,9 +218,7 @@ fn announce_creation(client: &Client, reset: &ResetGroup, asks: bool) -> Result<
         _ => return Err(missing),
     }
     // A reset that fails creates nothing, so a dry run reports any error before the warning.
-    let mut trial = serde_json::to_value(reset)?;
-    trial["dry_run"] = json!(true);
-    client.post::<GroupReset>("/api/v1/groups/reset", &trial)?;
+    try_reset(client, reset)?;
     let id = escape::value(&reset.id);
     let creates = if reset.dry_run {
         "would create"
@@ -199,7 +229,7 @@ fn announce_creation(client: &Client, reset: &ResetGroup, asks: bool) -> Result<
         "the reset {creates} group {id}, because {missing}"
     ));
     if asks {
-        input::confirm(&format!("Create group {id}?"))
+        confirm::ask(&format!("This creates group {id}."))
     } else {
         Ok(())
     }
@@ -236,8 +266,12 @@ impl Action for GroupAction {
                     dry_run: arguments.dry_run,
                 };
                 let client = Client::new(options)?;
+                let asks = !body.dry_run && arguments.confirmation.is_needed();
                 if body.topic.is_some() {
-                    announce_creation(&client, &body, !arguments.yes && !body.dry_run)?;
+                    announce_creation(&client, &body, asks)?;
+                }
+                if asks {
+                    confirm_moves(&client, &body)?;
                 }
                 let reset = client.post("/api/v1/groups/reset", &body)?;
                 output::show(options, &reset, reset_lines)

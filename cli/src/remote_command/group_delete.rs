@@ -6,7 +6,13 @@ use clap::Args;
 use mainstem_broker::operator_api::{DeleteGroup, DeleteOffsets, OffsetsDeleted};
 use mainstem_process::escape;
 
-use super::{CommandError, client::Client, options::ConnectionOptions, output};
+use super::{
+    CommandError,
+    client::Client,
+    confirm::{self, Confirmation},
+    options::ConnectionOptions,
+    output,
+};
 
 #[derive(Debug, Args)]
 pub(crate) struct DeleteArguments {
@@ -22,14 +28,27 @@ pub(crate) struct DeleteArguments {
     /// Print the offsets that would be lost, and change nothing.
     #[arg(long)]
     dry_run: bool,
+    #[command(flatten)]
+    confirmation: Confirmation,
 }
 
 impl DeleteArguments {
     pub(super) fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
         let client = Client::new(options)?;
+        if !self.dry_run && self.confirmation.is_needed() {
+            let lost = self.subject(&self.send(&client, true)?);
+            confirm::ask(&format!(
+                "This deletes {lost}. A consumer without an offset starts where its \
+                 auto.offset.reset says."
+            ))?;
+        }
+        let deleted = self.send(&client, self.dry_run)?;
+        output::show(options, &deleted, |deleted| self.lines(deleted))
+    }
+
+    fn send(&self, client: &Client, dry_run: bool) -> Result<OffsetsDeleted, CommandError> {
         let id = self.group.clone();
-        let dry_run = self.dry_run;
-        let deleted: OffsetsDeleted = match self.topic.clone() {
+        match self.topic.clone() {
             Some(topic) => {
                 let body = DeleteOffsets {
                     id,
@@ -37,11 +56,20 @@ impl DeleteArguments {
                     partition: self.partition,
                     dry_run,
                 };
-                client.post("/api/v1/groups/offsets/delete", &body)?
+                client.post("/api/v1/groups/offsets/delete", &body)
             }
-            None => client.post("/api/v1/groups/delete", &DeleteGroup { id, dry_run })?,
-        };
-        output::show(options, &deleted, |deleted| self.lines(deleted))
+            None => client.post("/api/v1/groups/delete", &DeleteGroup { id, dry_run }),
+        }
+    }
+
+    /// Names the group and the number of offsets that are deleted.
+    fn subject(&self, deleted: &OffsetsDeleted) -> String {
+        let count = output::counted(deleted.offsets.len(), "offset");
+        let group = escape::value(&deleted.id);
+        match self.topic {
+            Some(_) => format!("{count} of group {group}"),
+            None => format!("group {group} with {count}"),
+        }
     }
 
     fn lines(&self, deleted: &OffsetsDeleted) -> Vec<String> {
@@ -50,12 +78,7 @@ impl DeleteArguments {
         } else {
             "deleted"
         };
-        let count = output::counted(deleted.offsets.len(), "offset");
-        let group = escape::value(&deleted.id);
-        let summary = match self.topic {
-            Some(_) => format!("{verb} {count} of group {group}"),
-            None => format!("{verb} group {group} with {count}"),
-        };
+        let summary = format!("{verb} {}", self.subject(deleted));
         let offsets = deleted.offsets.iter().map(|one| {
             let topic = escape::value(&one.topic);
             let partition = one.partition;

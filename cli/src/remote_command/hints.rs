@@ -1,11 +1,13 @@
 //! Hints for a name that the node does not know: a similar name, or the command that lists the
 //! names.
 
-use mainstem_config::edit_distance;
+use hyper::StatusCode;
+use mainstem_config::{edit_distance, topic_keys};
+use mainstem_links::api::LinkInfo;
 use mainstem_process::escape;
 use serde_json::{Value, json};
 
-use super::{client::Client, output};
+use super::{CommandError, client::Client, output};
 
 /// The number of candidate names to fetch in one request.
 const NAMES_MAX: usize = 1_000;
@@ -13,6 +15,8 @@ const NAMES_MAX: usize = 1_000;
 const NAME_BYTES_MAX: usize = 256;
 /// The largest edit distance that counts as a typing mistake.
 const DISTANCE_MAX: usize = 3;
+/// The maximum number of configs that one hint suggests.
+const KEYS_MAX: usize = 3;
 
 /// The command and the API route that list one kind of name.
 struct Listing {
@@ -84,6 +88,10 @@ pub(super) fn for_missing(
         (TOPICS, name)
     } else if let Some(name) = between(reason, "user ", " does not exist") {
         (USERS, name)
+    } else if let Some(name) = between(reason, "link ", " does not exist") {
+        let links: Vec<LinkInfo> = client.get("/api/v1/links").unwrap_or_default();
+        let names: Vec<_> = links.into_iter().map(|link| link.name).collect();
+        return Some(suggestion(name, &names, "link list"));
     } else if reason == "no group has this id" {
         (GROUPS, parameters["id"].as_str()?)
     } else if matches!(
@@ -114,6 +122,60 @@ pub(super) fn warn_of_unknown_user(client: &Client, principal: &str) {
             escape::value(name),
             USERS.hint(client, name)
         ));
+    }
+}
+
+/// Appends similar configs to the rejection of a request in which one of `keys` is not `known`.
+pub(super) fn for_keys(
+    mut error: CommandError,
+    keys: impl IntoIterator<Item = impl AsRef<str>>,
+    known: &[String],
+) -> CommandError {
+    if let CommandError::Rejected { reason, status, .. } = &mut error
+        && matches!(*status, None | Some(StatusCode::BAD_REQUEST))
+    {
+        for key in keys {
+            let similar = similar_keys(key.as_ref(), known);
+            if !similar.is_empty() && reason.contains(key.as_ref()) {
+                *reason = format!("{reason}; did you mean {}?", similar.join(" or "));
+            }
+        }
+    }
+    error
+}
+
+/// Like [`for_keys`], for the configs of a topic.
+pub(super) fn for_topic_keys(
+    error: CommandError,
+    keys: impl IntoIterator<Item = impl AsRef<str>>,
+) -> CommandError {
+    let known: Vec<_> = topic_keys().iter().map(|key| key.name.to_owned()).collect();
+    for_keys(error, keys, &known)
+}
+
+/// Returns the shortest configs that begin or end with the words of `key`, or else the nearest
+/// spelling. A known key has no similar configs.
+fn similar_keys<'a>(key: &str, known: &'a [String]) -> Vec<&'a str> {
+    if known.iter().any(|name| name == key) {
+        return Vec::new();
+    }
+    let head = format!("{key}.");
+    let tail = format!(".{key}");
+    let mut similar: Vec<&str> = known.iter().map(String::as_str).collect();
+    similar.retain(|name| name.starts_with(&head) || name.ends_with(&tail));
+    similar.sort_by_key(|name| name.len());
+    similar.truncate(KEYS_MAX);
+    if similar.is_empty() {
+        similar.extend(nearest(key, known));
+    }
+    similar
+}
+
+/// Suggests the entry of `names` that is similar to `name`, or else the listing `command`.
+fn suggestion(name: &str, names: &[String], command: &str) -> String {
+    match nearest(name, names) {
+        Some(meant) => format!("did you mean {}?", escape::value(meant)),
+        None => see(command),
     }
 }
 
@@ -153,10 +215,7 @@ impl Listing {
             let page = self.page(client, Some(half.as_str()), NAMES_MAX);
             names.extend(page.unwrap_or_default().0);
         }
-        match nearest(name, &names) {
-            Some(meant) => format!("did you mean {}?", escape::value(meant)),
-            None => see(self.command),
-        }
+        suggestion(name, &names, self.command)
     }
 
     /// Fetches the first page of names, and whether more follow. Returns `None` if the request

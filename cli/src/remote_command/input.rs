@@ -5,9 +5,12 @@ use std::{
     fs::File,
     io::{self, BufRead, BufReader, IsTerminal as _, Read},
     path::Path,
+    sync::OnceLock,
 };
 
 use mainstem_broker::STORED_PACKET_BYTES_MAX;
+use mainstem_process::escape;
+use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 
 use super::CommandError;
@@ -30,6 +33,38 @@ pub(super) fn password_stdin() -> Result<String, CommandError> {
 pub(super) fn password_file(path: &Path) -> Result<Vec<u8>, CommandError> {
     let line = File::open(path).and_then(|file| first_line(BufReader::new(file)));
     line.map_err(|error| CommandError::file(path, error))
+}
+
+/// Asks the terminal for the password of `user`. Returns `None` without a terminal. Standard input
+/// is left alone, because that input may hold records.
+pub(super) fn password_prompt(user: &str) -> Result<Option<Vec<u8>>, CommandError> {
+    const TERMINAL: &str = "/dev/tty";
+    /// A command may connect several times, and must ask only once.
+    static TYPED: OnceLock<Vec<u8>> = OnceLock::new();
+    if let Some(password) = TYPED.get() {
+        return Ok(Some(password.clone()));
+    }
+    let terminal = io::stderr().is_terminal().then(|| File::open(TERMINAL));
+    let Some(Ok(terminal)) = terminal else {
+        return Ok(None);
+    };
+    let prompt = format!("Password of {}: ", escape::value(user));
+    let password = hidden_line(&terminal, &prompt);
+    let password = password.map_err(|error| CommandError::file(Path::new(TERMINAL), error))?;
+    Ok(Some(TYPED.get_or_init(|| password).clone()))
+}
+
+/// Prints `prompt`, and reads a line that the terminal does not echo.
+fn hidden_line(terminal: &File, prompt: &str) -> io::Result<Vec<u8>> {
+    let echoing = tcgetattr(terminal)?;
+    let mut silent = echoing.clone();
+    silent.local_modes.remove(LocalModes::ECHO);
+    tcsetattr(terminal, OptionalActions::Flush, &silent)?;
+    eprint!("{prompt}");
+    let line = first_line(BufReader::new(terminal));
+    tcsetattr(terminal, OptionalActions::Now, &echoing)?;
+    eprintln!();
+    line
 }
 
 /// Reads the certificates of a PEM file. Fails if there is none.
@@ -62,22 +97,6 @@ pub(super) fn payload(file: Option<&Path>) -> Result<Vec<u8>, CommandError> {
         Some(path) => read(path, bytes_max),
         None => read_all(io::stdin().lock(), bytes_max)
             .map_err(|error| CommandError::Input(error.to_string())),
-    }
-}
-
-/// Asks for confirmation on a terminal, and fails unless the answer is yes. Without a terminal,
-/// succeeds without asking.
-pub(super) fn confirm(question: &str) -> Result<(), CommandError> {
-    if !(io::stdin().is_terminal() && io::stderr().is_terminal()) {
-        return Ok(());
-    }
-    eprint!("{question} [y/N] ");
-    let mut answer = String::new();
-    let answered = io::stdin().read_line(&mut answer);
-    answered.map_err(|error| CommandError::Input(error.to_string()))?;
-    match answer.trim().to_ascii_lowercase().as_str() {
-        "y" | "yes" => Ok(()),
-        _ => Err(CommandError::rejected("nothing was changed")),
     }
 }
 

@@ -1,6 +1,6 @@
 //! `mainstem link` manages the links to other brokers.
 
-use std::{ffi::OsString, process::ExitCode};
+use std::{ffi::OsString, process::ExitCode, time::Duration};
 
 use clap::{Args, Subcommand};
 use mainstem_admin_api::links::{AddLink, AlterLink, LinkName, RetryLink, SkipLink};
@@ -13,10 +13,12 @@ use serde_json::{Map, Value};
 use super::{
     Action, CommandError,
     client::Client,
+    confirm::{self, Confirmation},
     listing::{number, optional},
     options::ConnectionOptions,
     origin, output,
 };
+use crate::units;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum LinkAction {
@@ -43,7 +45,12 @@ pub(crate) enum LinkAction {
         reset: Vec<String>,
     },
     /// Remove a link and its positions. Its session at an MQTT remote stays there.
-    Remove(Named),
+    Remove {
+        #[command(flatten)]
+        link: Named,
+        #[command(flatten)]
+        confirmation: Confirmation,
+    },
     /// Disconnect a link. It keeps its positions, and retention goes on.
     Pause(Named),
     /// Start a paused link, or have another try again at once.
@@ -58,6 +65,8 @@ pub(crate) enum LinkAction {
         /// Delete all set-aside messages of --topic.
         #[arg(long, requires = "topic")]
         all: bool,
+        #[command(flatten)]
+        confirmation: Confirmation,
     },
     /// Send the messages that a link has set aside. A topic's live messages resume after them.
     Retry {
@@ -136,8 +145,8 @@ pub(crate) struct LinkArguments {
     /// The most messages in a second, in each direction [default: no limit].
     #[arg(long, value_name = "N")]
     max_messages_per_second: Option<u64>,
-    /// The most bytes of messages in a second, in each direction [default: no limit].
-    #[arg(long, value_name = "N")]
+    /// The most bytes of messages in a second, such as 1MB, in each direction [default: no limit].
+    #[arg(long, value_name = "SIZE", value_parser = units::bytes::<u64>)]
     max_bytes_per_second: Option<u64>,
     /// block or set-aside: whether a message that the remote rejects stops the link, or is kept
     /// for `link retry` while other topics go on [default: block].
@@ -152,8 +161,8 @@ pub(crate) struct LinkArguments {
     /// MQTT: the QoS of publishes and subscriptions; 0 can lose messages [default: 1].
     #[arg(long, value_name = "QOS")]
     qos: Option<u8>,
-    /// MQTT: the keep alive [default: 30].
-    #[arg(long, value_name = "SECONDS")]
+    /// MQTT: the keep alive. A number counts seconds [default: 30s].
+    #[arg(long, value_name = "DURATION", value_parser = units::seconds::<u16>)]
     keep_alive: Option<u16>,
     /// MQTT: the most unacknowledged messages, within the remote's Receive Maximum [default: 100].
     #[arg(long, value_name = "N")]
@@ -162,7 +171,7 @@ pub(crate) struct LinkArguments {
     #[arg(long)]
     no_retain: bool,
     /// MQTT: the largest packet that the remote accepts, which an MQTT 3 remote cannot advertise.
-    #[arg(long, value_name = "BYTES")]
+    #[arg(long, value_name = "SIZE", value_parser = units::bytes::<u32>)]
     max_packet_size: Option<u32>,
     /// MQTT: the topic at the remote, without prefix, that retains 1 while the link is connected,
     /// and otherwise 0.
@@ -254,6 +263,52 @@ fn set_aside_lines(link: &LinkInfo) -> Vec<String> {
     lines
 }
 
+/// Formats the value of an option. A terminal gets sizes and durations with units.
+fn option_text(option: &str, value: &Value) -> String {
+    match (option, value.as_u64().filter(|_| output::has_tables())) {
+        ("max_bytes_per_second" | "max_packet_size", Some(bytes)) => units::readable_size(bytes),
+        ("keep_alive", Some(seconds)) => units::readable_duration(Duration::from_secs(seconds)),
+        _ => value
+            .as_str()
+            .map_or_else(|| value.to_string(), str::to_owned),
+    }
+}
+
+/// Describes what the removal of a link loses.
+fn removal_loss(link: &LinkInfo) -> String {
+    let name = escape::value(&link.name);
+    let mut sentences = vec![format!("This removes link {name} with its positions.")];
+    if let Some(count) = link.status.lag_records.filter(|count| *count > 0) {
+        let records = output::counted(count, "record");
+        sentences.push(format!(
+            "It has a lag of {records}, which will not be copied."
+        ));
+    }
+    if let Some(count) = link.status.set_aside {
+        let messages = output::counted(count, "set-aside message");
+        sentences.push(format!("It deletes {messages}."));
+    }
+    sentences.join(" ")
+}
+
+/// Describes what `skip` loses.
+fn skip_loss(link: &LinkInfo, skip: &SkipLink) -> String {
+    let name = escape::value(&link.name);
+    let Some(topic) = &skip.topic else {
+        let record = link.status.blocked_record.as_deref();
+        let record = record.unwrap_or("the record at which it is blocked, if there is one");
+        return format!("Link {name} will never copy {record}.");
+    };
+    let mut held = link.status.set_aside_topics.iter();
+    let messages = match held.find(|held| held.topic == *topic) {
+        _ if !skip.all => "the first set-aside message".to_owned(),
+        Some(held) => output::counted(held.messages, "set-aside message"),
+        None => "all set-aside messages".to_owned(),
+    };
+    let topic = escape::value(topic);
+    format!("This deletes {messages} of {topic}, which link {name} will never copy.")
+}
+
 fn details(link: &LinkInfo) -> Vec<String> {
     let status = &link.status;
     let mut lines = vec![line(link)];
@@ -261,7 +316,12 @@ fn details(link: &LinkInfo) -> Vec<String> {
         lines.push(format!("address: {}", escape::line(address)));
     }
     if let Some(seconds) = status.stalled_seconds {
-        lines.push(format!("stalled: no progress for {seconds} s"));
+        let stalled = if output::has_tables() {
+            units::readable_duration(Duration::from_secs(seconds))
+        } else {
+            format!("{seconds} s")
+        };
+        lines.push(format!("stalled: no progress for {stalled}"));
     }
     if let Some(error) = &status.last_error {
         lines.push(format!("last error: {}", escape::line(error)));
@@ -278,9 +338,7 @@ fn details(link: &LinkInfo) -> Vec<String> {
     for (option, value) in object(&link.options).unwrap_or_default() {
         let values = value.as_array().cloned().unwrap_or_else(|| vec![value]);
         lines.extend(values.iter().map(|value| {
-            let text = value
-                .as_str()
-                .map_or_else(|| value.to_string(), str::to_owned);
+            let text = option_text(&option, value);
             format!(
                 "option={} value={}",
                 option.replace('_', "-"),
@@ -344,6 +402,10 @@ impl Named {
         let name = self.name.clone();
         LinkName { name }
     }
+
+    fn look_up(&self, options: &ConnectionOptions) -> Result<LinkInfo, CommandError> {
+        Client::new(options)?.query("/api/v1/links/show", &self.body())
+    }
 }
 
 impl Action for LinkAction {
@@ -372,12 +434,20 @@ impl Action for LinkAction {
             ),
             Self::Pause(link) => change("pause", named(link)?, "paused "),
             Self::Resume(link) => change("resume", named(link)?, "resumed "),
-            Self::Skip { link, topic, all } => {
+            Self::Skip {
+                link,
+                topic,
+                all,
+                confirmation,
+            } => {
                 let body = SkipLink {
                     name: link.name.clone(),
                     topic: topic.clone(),
                     all: *all,
                 };
+                if confirmation.is_needed() {
+                    confirm::ask(&skip_loss(&link.look_up(options)?, &body))?;
+                }
                 change("skip", serde_json::to_value(body)?, "")
             }
             Self::Retry { link, topic } => {
@@ -387,20 +457,20 @@ impl Action for LinkAction {
                 };
                 change("retry", serde_json::to_value(body)?, "")
             }
-            Self::Remove(link) => {
+            Self::Remove { link, confirmation } => {
+                if confirmation.is_needed() {
+                    confirm::ask(&removal_loss(&link.look_up(options)?))?;
+                }
                 let gone: LinkName =
                     Client::new(options)?.post("/api/v1/links/remove", &link.body())?;
                 output::show(options, &gone, |link| {
                     vec![format!("removed link {}", escape::value(&link.name))]
                 })
             }
-            Self::Show(link) => {
-                let link: LinkInfo =
-                    Client::new(options)?.query("/api/v1/links/show", &link.body())?;
-                output::show(options, &link, details)
-            }
+            Self::Show(link) => output::show(options, &link.look_up(options)?, details),
             Self::List => {
                 let links: Vec<LinkInfo> = Client::new(options)?.get("/api/v1/links")?;
+                output::note_if_empty(options, &links, "no links; try `mainstem link add --help`");
                 output::show(options, &links, |all| all.iter().map(line).collect())
             }
         }

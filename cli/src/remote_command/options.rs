@@ -21,6 +21,8 @@ use super::{
     profile::{self, Profile},
 };
 
+/// The port of an admin address that names none.
+const PORT_DEFAULT: u16 = 9404;
 /// The commands that take connection options.
 const COMMANDS: [&str; 14] = [
     "link", "backup", "restore", "user", "acl", "quota", "ban", "mqtt", "cluster", "tier", "topic",
@@ -49,7 +51,7 @@ pub(crate) struct ConnectionOptions {
     /// override it.
     #[arg(long, global = true, value_name = "FILE", value_parser = path())]
     pub(super) config: Option<PathBuf>,
-    /// The admin address (`admin.listen`) of any node: HOST:PORT, or https://HOST:PORT for TLS
+    /// The admin address (`admin.listen`) of any node: HOST[:PORT], or https://HOST[:PORT] for TLS
     /// [default: 127.0.0.1:9404].
     #[arg(long, global = true, value_name = "ADDRESS", value_parser = AdminAddress::parse)]
     admin: Option<AdminAddress>,
@@ -59,7 +61,7 @@ pub(crate) struct ConnectionOptions {
     /// The user to log in as. Reading needs Describe on Cluster, and changing needs Alter.
     #[arg(long, global = true, value_name = "NAME")]
     login: Option<String>,
-    /// The file whose first line is that user's password.
+    /// The file whose first line is that user's password. Without it, a terminal is asked.
     #[arg(long, global = true, value_name = "FILE", value_parser = path())]
     login_password_file: Option<PathBuf>,
     /// Print JSON instead of text.
@@ -75,6 +77,9 @@ struct AdminAddress {
     host: String,
     socket: SocketAddr,
 }
+
+/// Asks for the password of a user. Returns `None` if nobody can be asked.
+type Prompt = fn(&str) -> Result<Option<Vec<u8>>, CommandError>;
 
 /// The server and login that result from the options. Must not implement `Debug`.
 pub(super) struct ConnectionTarget {
@@ -164,7 +169,7 @@ impl ConnectionOptions {
     /// Resolves the server and login, reading the files that the options, the environment or a
     /// profile name.
     pub(super) fn target(&self) -> Result<ConnectionTarget, CommandError> {
-        self.completed()?.read_target()
+        self.completed()?.read_target(input::password_prompt)
     }
 
     /// Builds the profile that `profile add` stores. The named files are read once, so that a
@@ -196,7 +201,8 @@ impl ConnectionOptions {
                 .map(absolute_regular_file)
                 .transpose()?,
         };
-        options.read_target()?;
+        // A profile must name the password's file, so nobody is asked.
+        options.read_target(|_| Ok(None))?;
         Ok(profile)
     }
 
@@ -246,7 +252,7 @@ impl ConnectionOptions {
         Ok(options)
     }
 
-    fn read_target(&self) -> Result<ConnectionTarget, CommandError> {
+    fn read_target(&self, prompt: Prompt) -> Result<ConnectionTarget, CommandError> {
         let config = self.config.as_deref().map(load_config).transpose()?;
         let address = self.address(config.as_ref())?;
         let trust = self.trust(&address, config.as_ref())?;
@@ -263,7 +269,7 @@ impl ConnectionOptions {
             addresses: vec![address.socket],
             tls,
         };
-        let login = self.login(config.as_ref())?;
+        let login = self.login(config.as_ref(), prompt)?;
         Ok(ConnectionTarget { server, login })
     }
 
@@ -299,7 +305,11 @@ impl ConnectionOptions {
         })
     }
 
-    fn login(&self, config: Option<&Config>) -> Result<Option<(String, Vec<u8>)>, CommandError> {
+    fn login(
+        &self,
+        config: Option<&Config>,
+        prompt: Prompt,
+    ) -> Result<Option<(String, Vec<u8>)>, CommandError> {
         let security = config.map(|config| &config.security);
         let security = security.filter(|security| security.enable);
         let name = self.login.as_ref();
@@ -314,7 +324,10 @@ impl ConnectionOptions {
                 "a user name with a colon cannot log in to admin HTTP (RFC 7617)",
             )),
             (Some(name), Some(file)) => Ok(Some((name.clone(), input::password_file(file)?))),
-            (Some(_), None) => Err(usage("--login needs --login-password-file")),
+            (Some(name), None) => match prompt(name)? {
+                Some(password) => Ok(Some((name.clone(), password))),
+                None => Err(usage("--login needs --login-password-file")),
+            },
             (None, Some(_)) => Err(usage("--login-password-file needs --login")),
         }
     }
@@ -323,7 +336,7 @@ impl ConnectionOptions {
 // === impl AdminAddress ===
 
 impl AdminAddress {
-    /// Parses an address in any form that `admin.listen` accepts, or a URL.
+    /// Parses an address in any form that `admin.listen` accepts, a host alone, or a URL.
     fn parse(text: &str) -> Result<Self, AddressError> {
         let text = text.trim().trim_end_matches('/');
         let (has_tls, text) = match text.split_once("://") {
@@ -331,7 +344,13 @@ impl AdminAddress {
             Some(("http", rest)) => (Some(false), rest),
             _ => (None, text),
         };
-        let socket = resolve_address(text)?;
+        let lacks_port = text.ends_with(']') || !(text.is_empty() || text.contains(':'));
+        let text = if lacks_port {
+            format!("{text}:{PORT_DEFAULT}")
+        } else {
+            text.to_owned()
+        };
+        let socket = resolve_address(&text)?;
         let mut address = Self::of(socket);
         address.has_tls = has_tls;
         let host = text.rsplit_once(':').map(|(host, _)| host);
@@ -380,6 +399,8 @@ mod tests {
     fn addresses_keep_their_scheme_and_host_name() {
         for (text, has_tls, host, socket) in [
             (":1", None, "127.0.0.1", "127.0.0.1:1"),
+            ("localhost", None, "localhost", "127.0.0.1:9404"),
+            ("[::1]", None, "[::1]", "[::1]:9404"),
             ("[::]:1", None, "[::1]", "[::1]:1"),
             ("http://10.0.0.1:1/", Some(false), "10.0.0.1", "10.0.0.1:1"),
             (
@@ -397,7 +418,9 @@ mod tests {
             assert_eq!(AdminAddress::parse(text).expect(text), expected);
             assert_eq!(AdminAddress::parse(&expected.text()).expect(text), expected);
         }
-        assert!(AdminAddress::parse("ftp://localhost:1").is_err());
+        for text in ["ftp://localhost:1", "", "9404"] {
+            assert!(AdminAddress::parse(text).is_err(), "{text}");
+        }
     }
 
     #[test]

@@ -1,11 +1,14 @@
 //! Parses a position in a partition, as given to `--from` and `--to`.
 
-use chrono::{DateTime, NaiveDate, NaiveTime};
+use chrono::{DateTime, Local, NaiveDate, NaiveDateTime, NaiveTime};
 use mainstem_broker::operator_api::Origin;
 use mainstem_env::Env;
 
-const EXPECTED: &str = "expected earliest, latest, an offset, an age such as 15m (s, m, h or d), \
-    a time such as 2026-01-31T08:00:00Z, a date such as 2026-01-31, or @MILLISECONDS";
+use crate::units;
+
+const EXPECTED: &str = "expected earliest, latest, an offset, an age such as 1h30m (s, m, h, d or w), \
+    a time such as 2026-01-31T08:00:00Z, a local time such as '2026-01-31 08:00' that occurs exactly \
+    once, a date such as 2026-01-31, or @MILLISECONDS";
 
 /// Parses a position for clap. An age counts back from this machine's clock.
 pub(super) fn parse(text: &str) -> Result<Origin, &'static str> {
@@ -35,21 +38,34 @@ fn number(text: &str) -> Option<i64> {
     text.parse().ok().filter(|_| is_digits)
 }
 
+/// Parses a duration that has a unit. A number without a unit would be an offset.
 fn age_ms(text: &str) -> Option<i64> {
-    let units = [('s', 1), ('m', 60), ('h', 3_600), ('d', 86_400)];
-    units
-        .into_iter()
-        .find_map(|(unit, seconds)| number(text.strip_suffix(unit)?)?.checked_mul(seconds * 1_000))
+    if number(text.get(..1)?).is_none() || !text.ends_with(char::is_alphabetic) {
+        return None;
+    }
+    i64::try_from(units::duration(text).ok()?.as_millis()).ok()
 }
 
-/// Parses an RFC 3339 time, or a date as the start of that day in UTC.
+/// Parses a time, whose seconds are optional, or a date as the start of that day in UTC. A time
+/// without a zone is local, because the console shows local times in that form.
 fn calendar_ms(text: &str) -> Option<i64> {
     if let Ok(time) = DateTime::parse_from_rfc3339(text) {
         return Some(time.timestamp_millis());
     }
     // chrono would read `26-01-31` as a date in the first century.
-    let day: NaiveDate = text.parse().ok().filter(|_| text.find('-') == Some(4))?;
-    Some(day.and_time(NaiveTime::MIN).and_utc().timestamp_millis())
+    if text.find('-') != Some(4) {
+        return None;
+    }
+    if let Ok(day) = text.parse::<NaiveDate>() {
+        return Some(day.and_time(NaiveTime::MIN).and_utc().timestamp_millis());
+    }
+    let text = text.replacen(' ', "T", 1);
+    if let Ok(time) = DateTime::parse_from_str(&text, "%Y-%m-%dT%H:%M%#z") {
+        return Some(time.timestamp_millis());
+    }
+    let mut forms = ["%Y-%m-%dT%H:%M:%S%.f", "%Y-%m-%dT%H:%M"].into_iter();
+    let local = forms.find_map(|form| NaiveDateTime::parse_from_str(&text, form).ok())?;
+    Some(local.and_local_timezone(Local).single()?.timestamp_millis())
 }
 
 #[cfg(test)]
@@ -64,7 +80,10 @@ mod tests {
             "2026-01-01",
             "2026-01-01T00:00:00.000Z",
             "2026-01-01T01:00:00+01:00",
+            "2026-01-01T00:00Z",
+            "2026-01-01 01:00+01:00",
             "@1767225600000",
+            "23h60m",
             "86400s",
             "1440m",
             "24h",
@@ -83,10 +102,12 @@ mod tests {
             "-1",
             "+1",
             "@",
-            "1.5h",
+            "1_000",
+            "1h30",
+            "+1h",
             "26-01-01",
             "2026-02-30",
-            "2026-01-01T00:00:00",
+            "2026-01-01T24:01",
             "9223372036854775808",
             "9223372036854775807d",
         ] {

@@ -11,7 +11,11 @@ use std::{
 use mainstem_process::escape;
 use serde::Serialize;
 
-use super::{CommandError, listing::number, options::ConnectionOptions, table};
+use super::{CommandError, listing::number, options::ConnectionOptions, readable, table};
+use crate::units;
+
+/// The width of a terminal that reports none, such as a serial line.
+const WIDTH_DEFAULT: usize = 160;
 
 /// Prints `value` as JSON with `--json`, and otherwise as the lines that `text` returns.
 pub(super) fn show<T: Serialize>(
@@ -48,16 +52,28 @@ pub(super) fn has_tables() -> bool {
     io::stdout().is_terminal()
 }
 
-/// Lays the lines out as tables if standard output is a terminal.
-pub(super) fn laid_out(lines: Vec<String>) -> Vec<String> {
-    if !has_tables() {
-        return lines;
-    }
+/// Returns the width of the terminal on standard output, in characters.
+pub(super) fn width() -> usize {
     let size = rustix::termios::tcgetwinsize(io::stdout());
     match size.map_or(0, |size| usize::from(size.ws_col)) {
-        // Some terminals, such as a serial line, report no width.
-        0 => table::lay_out(&lines, usize::MAX),
-        width => table::lay_out(&lines, width),
+        0 => WIDTH_DEFAULT,
+        width => width,
+    }
+}
+
+/// Lays the lines out as tables with units if standard output is a terminal.
+pub(super) fn laid_out(lines: Vec<String>) -> Vec<String> {
+    if has_tables() {
+        table::lay_out(&lines, width(), readable::with_unit)
+    } else {
+        lines
+    }
+}
+
+/// Tells a terminal that a list is empty, which would otherwise look like no answer.
+pub(super) fn note_if_empty<T>(options: &ConnectionOptions, items: &[T], note: &str) {
+    if items.is_empty() && has_tables() && !options.json {
+        eprintln!("mainstem: {note}");
     }
 }
 
@@ -116,32 +132,14 @@ pub(super) fn list(items: &[String]) -> String {
 /// Formats a size as `NAME_bytes=31670`, or on a terminal as `NAME=30.9KiB`.
 pub(super) fn size(name: &str, bytes: Option<u64>) -> String {
     if has_tables() {
-        format!("{name}={}", number(bytes.map(rounded_size)))
+        format!("{name}={}", number(bytes.map(units::readable_size)))
     } else {
         format!("{name}_bytes={}", number(bytes))
     }
 }
 
-fn rounded_size(bytes: u64) -> String {
-    let mut units = [(40_u32, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")].into_iter();
-    match units.find(|(shift, _)| bytes >= 1_u64 << *shift) {
-        Some((shift, unit)) => format!("{:.1}{unit}", bytes as f64 / (1_u64 << shift) as f64),
-        None => format!("{bytes}B"),
-    }
-}
-
 /// Formats a count with a noun, such as `1 user` or `2 users`.
-pub(super) fn counted(count: usize, noun: &str) -> String {
-    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_size_takes_the_largest_unit_that_it_reaches() {
-        let shown = [0, 1_023, 31_670, 3 << 30].map(rounded_size);
-        assert_eq!(shown, ["0B", "1023B", "30.9KiB", "3.0GiB"]);
-    }
+pub(super) fn counted(count: impl ToString, noun: &str) -> String {
+    let count = count.to_string();
+    format!("{count} {noun}{}", if count == "1" { "" } else { "s" })
 }

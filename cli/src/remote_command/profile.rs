@@ -28,9 +28,6 @@ pub(crate) enum ProfileAction {
     /// Store the connection options of this command line under a name, or replace that profile.
     ///
     /// It needs --admin or --config. A profile holds the paths of files, and never a password.
-    ///
-    /// Example: mainstem profile add prod --admin https://broker-1:9404 --ca ca.pem --login ann
-    /// --login-password-file ann.password
     Add {
         /// Letters, digits, dots, dashes and underscores.
         #[arg(value_parser = parse_name)]

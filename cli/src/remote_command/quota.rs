@@ -8,6 +8,7 @@ use mainstem_broker::security::{EntityName, QuotaEntity, QuotaKey};
 use mainstem_process::escape;
 
 use super::{Action, CommandError, client::Client, options::ConnectionOptions, output, spelling};
+use crate::units;
 
 /// The name of the default entity, as Kafka's tools print it.
 const DEFAULT_NAME: &str = "<default>";
@@ -18,12 +19,10 @@ pub(crate) enum QuotaAction {
     ///
     /// They hold per node, for Kafka and MQTT together, with or without security.
     ///
-    /// Keys of users and client ids: producer_byte_rate and consumer_byte_rate (bytes per second),
-    /// mqtt_message_rate (publishes per second), max_connections, request_percentage (of one thread,
-    /// for Kafka requests) and controller_mutation_rate (partitions per second). Key of addresses:
-    /// connection_creation_rate (per second).
-    ///
-    /// Example: mainstem quota set --user-default mqtt_message_rate=100 max_connections=2
+    /// Keys of users and client ids: producer_byte_rate and consumer_byte_rate (a size per second,
+    /// such as 1MB), mqtt_message_rate (publishes per second), max_connections, request_percentage
+    /// (of one thread, for Kafka requests) and controller_mutation_rate (partitions per second). Key
+    /// of addresses: connection_creation_rate (per second).
     Set {
         #[command(flatten)]
         entity: EntityArguments,
@@ -74,8 +73,15 @@ fn key(name: &str) -> Result<QuotaKey, String> {
 
 fn key_and_value(text: &str) -> Result<(QuotaKey, f64), String> {
     let (name, value) = text.split_once('=').ok_or("expected KEY=VALUE")?;
-    let value = value.parse::<f64>().ok().filter(|value| value.is_finite());
-    Ok((key(name)?, value.ok_or("the value must be a number")?))
+    let key = key(name)?;
+    let value = match (value.parse::<f64>(), key) {
+        (Ok(number), _) if number.is_finite() => number,
+        (_, QuotaKey::ProducerByteRate | QuotaKey::ConsumerByteRate) => {
+            units::bytes::<u64>(value)? as f64
+        }
+        _ => return Err("the value must be a number".to_owned()),
+    };
+    Ok((key, value))
 }
 
 fn line(EntityQuotas { entity, quotas }: &EntityQuotas) -> String {
@@ -114,6 +120,7 @@ impl Action for QuotaAction {
             }
             Self::List => {
                 let all: Vec<EntityQuotas> = client.get("/quotas")?;
+                output::note_if_empty(options, &all, "no quotas");
                 return output::show(options, &all, |all| all.iter().map(line).collect());
             }
         };

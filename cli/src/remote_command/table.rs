@@ -1,18 +1,30 @@
 //! Lays out lines of `name=value` pairs as tables for a terminal. The module does no I/O.
 //!
 //! A command produces only one form of output, the lines for a pipe. Adjacent lines with the same
-//! indentation, label and first name become one table, and all other lines are unchanged. Values
-//! keep quotes and escapes, and are never truncated.
+//! indentation, label and first name become one table, and all other lines are unchanged.
+//!
+//! A table that is too wide gives way in three steps. Columns with one value for all rows move to a
+//! line below the table. Then long values are cut. Last, columns are omitted from the right, and a
+//! line names the omitted columns. A command therefore puts its most important pairs first.
 
 use std::collections::BTreeSet;
 
 /// The number of blanks between two columns.
 const GAP: usize = 2;
-/// The widest value that widens a column. A wider value only shifts the rest of the same row.
-const CELL_WIDTH_MAX: usize = 72;
-/// The maximum number of leading columns that each part of a split table repeats to identify the
-/// rows.
-const KEY_COLUMNS_MAX: usize = 2;
+/// The width to which long values are cut to make room for further columns.
+const CUT_WIDTH: usize = 32;
+/// The narrowest remainder of a line that still shows the start of long values.
+const REMAINDER_MIN: usize = 12;
+const CUT_MARK: char = '…';
+
+/// The heading and the text that a terminal gets for one pair.
+pub(super) struct Cell {
+    pub(super) heading: String,
+    pub(super) text: String,
+}
+
+/// Converts a pair's name and value to a cell. The heading must depend only on the name.
+pub(super) type ToCell = fn(&str, &str) -> Cell;
 
 /// A line of two or more pairs.
 struct Row<'a> {
@@ -22,21 +34,21 @@ struct Row<'a> {
     pairs: Vec<(&'a str, &'a str)>,
 }
 
-struct Column<'a> {
+struct Column {
     heading: String,
-    cells: Vec<&'a str>,
+    cells: Vec<String>,
     width: usize,
 }
 
 /// Lays out `lines` for a terminal that is `width` characters wide.
-pub(super) fn lay_out(lines: &[String], width: usize) -> Vec<String> {
+pub(super) fn lay_out(lines: &[String], width: usize, to_cell: ToCell) -> Vec<String> {
     let mut shown = Vec::new();
     let mut rows = Vec::<Row<'_>>::new();
     for line in lines {
         let row = Row::parse(line);
         let kind = row.as_ref().map(Row::kind);
         if rows.first().is_some_and(|first| Some(first.kind()) != kind) {
-            shown.extend(table(&rows, width));
+            shown.extend(table(&rows, width, to_cell));
             shown.push(String::new());
             rows.clear();
         }
@@ -45,18 +57,22 @@ pub(super) fn lay_out(lines: &[String], width: usize) -> Vec<String> {
             None => shown.push(line.clone()),
         }
     }
-    shown.extend(table(&rows, width));
+    shown.extend(table(&rows, width, to_cell));
     shown
 }
 
-/// Moves the pair called `name` to the front of a line whose pairs are in alphabetical order.
-pub(super) fn leading_with(name: &str, line: &str) -> String {
+/// Moves the pairs called `names` to the front of a line whose pairs are in alphabetical order.
+pub(super) fn leading_with(names: &[&str], line: &str) -> String {
+    let rank = |word: &str| {
+        let (found, _) = pair(word)?;
+        names.iter().position(|name| *name == found)
+    };
     let mut words = words(line);
-    words.sort_by_key(|word| pair(word).is_none_or(|(found, _)| found != name));
+    words.sort_by_key(|word| rank(word).unwrap_or(names.len()));
     words.join(" ")
 }
 
-fn table(rows: &[Row<'_>], width: usize) -> Vec<String> {
+fn table(rows: &[Row<'_>], width: usize, to_cell: ToCell) -> Vec<String> {
     let Some(first) = rows.first() else {
         return Vec::new();
     };
@@ -66,19 +82,14 @@ fn table(rows: &[Row<'_>], width: usize) -> Vec<String> {
         lines.push(format!("{margin}{label}"));
         margin.push_str("  ");
     }
-    let owned = columns(rows);
+    let columns = columns(rows, to_cell);
     let width = width.saturating_sub(margin.len());
-    let columns: Vec<_> = owned.iter().collect();
-    let body = match (total_width(&columns) <= width, rows.len()) {
-        (true, _) => grid(&columns),
-        (false, 1) => vertical(&columns),
-        (false, _) => {
-            let grids: Vec<_> = split(&columns, width)
-                .iter()
-                .map(|part| grid(part))
-                .collect();
-            grids.join(&String::new())
-        }
+    let body = if total_width(&columns) <= width {
+        grid(&columns)
+    } else if rows.len() == 1 {
+        vertical(&columns)
+    } else {
+        fitted(columns, width)
     };
     let indented = |line: &String| format!("{margin}{line}").trim_end().to_owned();
     lines.extend(body.iter().map(indented));
@@ -86,17 +97,18 @@ fn table(rows: &[Row<'_>], width: usize) -> Vec<String> {
 }
 
 /// Builds one column for each name in any row, in order of first appearance.
-fn columns<'a>(rows: &[Row<'a>]) -> Vec<Column<'a>> {
+fn columns(rows: &[Row<'_>], to_cell: ToCell) -> Vec<Column> {
     let mut seen = BTreeSet::new();
     let names = rows.iter().flat_map(|row| &row.pairs).map(|pair| pair.0);
     let names = names.filter(|name| seen.insert(*name));
     let columns = names.map(|name| {
-        let cells: Vec<&'a str> = rows.iter().map(|row| row.value(name)).collect();
+        let heading = to_cell(name, "").heading;
+        let cells = rows.iter().map(|row| to_cell(name, row.value(name)).text);
+        let cells: Vec<String> = cells.collect();
         let widths = cells.iter().map(|cell| display_width(cell));
-        let widths = widths.filter(|width| *width <= CELL_WIDTH_MAX);
-        let width = widths.fold(name.len(), usize::max);
+        let width = widths.fold(heading.len(), usize::max);
         Column {
-            heading: name.to_ascii_uppercase(),
+            heading,
             cells,
             width,
         }
@@ -104,60 +116,136 @@ fn columns<'a>(rows: &[Row<'a>]) -> Vec<Column<'a>> {
     columns.collect()
 }
 
-fn total_width(columns: &[&Column<'_>]) -> usize {
+fn total_width(columns: &[Column]) -> usize {
     let widths = columns.iter().map(|column| column.width + GAP);
     widths.sum::<usize>().saturating_sub(GAP)
 }
 
 /// Renders the headings and one line for each row.
-fn grid(columns: &[&Column<'_>]) -> Vec<String> {
+fn grid(columns: &[Column]) -> Vec<String> {
     let count = columns.first().map_or(0, |column| column.cells.len());
     let mut lines = vec![String::new(); count + 1];
     for column in columns {
-        let texts = std::iter::once(column.heading.as_str()).chain(column.cells.iter().copied());
+        let texts = std::iter::once(&column.heading).chain(&column.cells);
         for (line, text) in lines.iter_mut().zip(texts) {
-            line.push_str(&padded(text, column.width));
+            line.push_str(&padded(&cut(text, column.width), column.width));
         }
     }
     lines
 }
 
 /// Renders a single row vertically, with one line for each column.
-fn vertical(columns: &[&Column<'_>]) -> Vec<String> {
+fn vertical(columns: &[Column]) -> Vec<String> {
     let widths = columns.iter().map(|column| column.heading.len());
     let width = widths.max().unwrap_or(0);
     let mut lines = Vec::new();
     for column in columns {
         let mut line = padded(&column.heading, width);
-        line.extend(column.cells.iter().copied());
+        line.extend(column.cells.iter().map(String::as_str));
         lines.push(line);
     }
     lines
 }
 
-/// Divides the columns into parts that fit `width`. Each part begins with key columns that identify
-/// the rows. Without key columns the parts could not be matched up, so the table stays whole.
-fn split<'c, 'a>(columns: &[&'c Column<'a>], width: usize) -> Vec<Vec<&'c Column<'a>>> {
-    let candidates = (1..=KEY_COLUMNS_MAX).filter_map(|count| columns.split_at_checked(count));
-    let mut candidates = candidates.filter(|(keys, _)| total_width(keys) <= width / 2);
-    let Some((keys, rest)) = candidates.find(|(keys, _)| tell_rows_apart(keys)) else {
-        return vec![columns.to_vec()];
-    };
-    let mut parts = Vec::new();
-    let mut part = keys.to_vec();
-    for &column in rest {
-        if part.len() > keys.len() && total_width(&part) + GAP + column.width > width {
-            parts.push(std::mem::replace(&mut part, keys.to_vec()));
-        }
-        part.push(column);
+/// Renders a table that is wider than `width`, followed by notes on what the table leaves out.
+fn fitted(mut columns: Vec<Column>, width: usize) -> Vec<String> {
+    let common = take_common(&mut columns, width);
+    let widths = shares(&columns, width);
+    let omitted = columns.split_off(widths.len());
+    let mut is_complete = omitted.is_empty();
+    for (column, share) in columns.iter_mut().zip(widths) {
+        is_complete &= share == column.width;
+        column.width = share;
     }
-    parts.push(part);
-    parts
+    let mut lines = grid(&columns);
+    lines.extend(note("In every row:", &common, width));
+    let omitted: Vec<_> = omitted.into_iter().map(|column| column.heading).collect();
+    lines.extend(note("Not shown:", &omitted, width));
+    if !is_complete {
+        lines.push("Add `| cat` to see everything.".to_owned());
+    }
+    lines
 }
 
-fn tell_rows_apart(keys: &[&Column<'_>]) -> bool {
-    let mut seen = BTreeSet::new();
-    grid(keys).into_iter().skip(1).all(|row| seen.insert(row))
+/// Removes columns that have one short value for all rows, from the right and until the table fits.
+/// Returns those columns as pairs.
+fn take_common(columns: &mut Vec<Column>, width: usize) -> Vec<String> {
+    let mut pairs = Vec::new();
+    for index in (1..columns.len()).rev() {
+        let column = &columns[index];
+        let is_common = column.cells.iter().all(|cell| *cell == column.cells[0]);
+        if is_common && column.width <= CUT_WIDTH && total_width(columns) > width {
+            pairs.push(format!("{}={}", column.heading, column.cells[0]));
+            columns.remove(index);
+        }
+    }
+    pairs.reverse();
+    pairs
+}
+
+/// Divides `width` among as many leading columns as possible, and returns their widths. The first
+/// column identifies the rows, so that column may take half of the line.
+fn shares(columns: &[Column], width: usize) -> Vec<usize> {
+    let mut shares = Vec::new();
+    let mut left = width + GAP;
+    for column in columns {
+        let cut_width = if shares.is_empty() {
+            CUT_WIDTH.max(width / 2)
+        } else {
+            CUT_WIDTH
+        };
+        let wanted = column.width.min(cut_width);
+        let room = left.saturating_sub(GAP);
+        // A number or a time is useless when cut.
+        let needed = if column.width > CUT_WIDTH {
+            REMAINDER_MIN
+        } else {
+            wanted
+        };
+        if room < needed && !shares.is_empty() {
+            break;
+        }
+        let share = wanted.min(room);
+        shares.push(share);
+        left = room - share;
+    }
+    for (share, column) in shares.iter_mut().zip(columns) {
+        let extra = left.min(column.width - *share);
+        *share += extra;
+        left -= extra;
+    }
+    shares
+}
+
+/// Renders `label` and `items` in lines of at most `width`. Without items there is no line.
+fn note(label: &str, items: &[String], width: usize) -> Vec<String> {
+    if items.is_empty() {
+        return Vec::new();
+    }
+    let mut lines = Vec::new();
+    let mut line = label.to_owned();
+    for item in items {
+        if display_width(&line) + 1 + display_width(item) > width {
+            lines.push(std::mem::replace(&mut line, " ".to_owned()));
+        }
+        line.push(' ');
+        line.push_str(item);
+    }
+    lines.push(line);
+    lines
+}
+
+/// Shortens `text` to `width`, and marks the cut.
+fn cut(text: &str, width: usize) -> String {
+    if display_width(text) <= width {
+        return text.to_owned();
+    }
+    let mut used = character_width(CUT_MARK);
+    let kept = text.chars().take_while(|character| {
+        used += character_width(*character);
+        used <= width
+    });
+    kept.chain([CUT_MARK]).collect()
 }
 
 /// Pads `text` to `width`, and appends the column gap.
@@ -166,19 +254,22 @@ fn padded(text: &str, width: usize) -> String {
     format!("{text}{:blanks$}", "")
 }
 
-/// Returns the number of terminal cells that `text` occupies. The count is correct for accents,
-/// East Asian scripts and most emoji.
 fn display_width(text: &str) -> usize {
-    let width = |c: char| match c {
+    text.chars().map(character_width).sum()
+}
+
+/// Returns the number of terminal cells that `character` occupies. The count is correct for accents,
+/// East Asian scripts and most emoji.
+fn character_width(character: char) -> usize {
+    match character {
         '\u{300}'..='\u{36f}' | '\u{fe00}'..='\u{fe0f}' => 0,
         '\u{2e80}'..='\u{a4cf}'
         | '\u{ac00}'..='\u{d7a3}'
         | '\u{ff01}'..='\u{ff60}'
         | '\u{1f300}'..='\u{1faff}'
         | '\u{20000}'..='\u{3fffd}' => 2,
-        _ => 1_usize,
-    };
-    text.chars().map(width).sum()
+        _ => 1,
+    }
 }
 
 /// Splits at the blanks outside double quotes.
@@ -245,11 +336,12 @@ impl<'a> Row<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::remote_command::readable;
     use mainstem_process::escape;
 
     fn shown(text: &str, width: usize) -> String {
         let lines: Vec<_> = text.lines().map(str::to_owned).collect();
-        lay_out(&lines, width).join("\n")
+        lay_out(&lines, width, readable::with_unit).join("\n")
     }
 
     #[test]
@@ -277,24 +369,30 @@ mod tests {
     }
 
     #[test]
-    fn a_narrow_terminal_loses_no_value() {
+    fn a_single_wide_row_is_vertical() {
         assert_eq!(
             shown("id=a left=1 right=2", 10),
             "ID     a\nLEFT   1\nRIGHT  2"
         );
+    }
+
+    #[test]
+    fn a_wide_table_says_what_it_leaves_out() {
+        let note = "0123456789".repeat(4);
+        let text = &format!("id=a same=1 note={note} last=2\nid=b same=1 note=x last=3");
+        let whole = shown(text, 50);
+        assert!(whole.contains(&format!("\na   {note}  2\n")), "{whole}");
+        assert!(whole.ends_with("  3\nIn every row: SAME=1"), "{whole}");
         assert_eq!(
-            shown("id=a left=1 right=2\nid=b left=3 right=4", 10),
-            "ID  LEFT\na   1\nb   3\n\nID  RIGHT\na   2\nb   4"
-        );
-        assert_eq!(
-            shown("id=a left=1 right=2\nid=a left=1 right=4", 10),
-            "ID  LEFT  RIGHT\na   1     2\na   1     4"
+            shown(text, 20),
+            "ID  NOTE\na   012345678901234…\nb   x\nIn every row: SAME=1\nNot shown: LAST\n\
+             Add `| cat` to see everything."
         );
     }
 
     #[test]
     fn a_pair_can_lead_its_line() {
-        let line = leading_with("node", "a=\"x node=0\" b=2 node=1");
+        let line = leading_with(&["node"], "a=\"x node=0\" b=2 node=1");
         assert_eq!(line, "node=1 a=\"x node=0\" b=2");
     }
 }

@@ -1,13 +1,13 @@
 //! `mainstem user` adds, changes, removes, lists and imports users.
 
 use std::{
-    io::{self, IsTerminal as _},
     path::{Path, PathBuf},
     process::ExitCode,
     time::Duration,
 };
 
 use clap::{Args, Subcommand};
+use hyper::StatusCode;
 use mainstem_admin_api::api::{
     HashedUser, ImportUsers, RemoveUser, SetUser, USERS_PAGE_MAX, User, UserChanged, UsersImported,
     UsersPage, UsersQuery,
@@ -19,6 +19,7 @@ use mainstem_process::{escape, settings::path};
 use super::{
     Action, CommandError,
     client::{Client, RESPONSE_WAIT_MAX},
+    confirm::{self, Confirmation},
     emqx_users::{self, HashArguments},
     input,
     options::ConnectionOptions,
@@ -28,8 +29,6 @@ use super::{
 
 /// The timeout for counting the retained messages that a removal would withhold.
 const COUNT_WAIT: Duration = Duration::from_secs(5);
-/// The time that a person has to interrupt a removal that withholds messages.
-const REMOVAL_PAUSE: Duration = Duration::from_secs(5);
 
 /// The number of users in one request of an import.
 const IMPORT_BATCH_USERS: usize = 10_000;
@@ -69,6 +68,8 @@ pub(crate) enum UserAction {
         /// Change nothing, and print how many retained messages would be withheld.
         #[arg(long)]
         dry_run: bool,
+        #[command(flatten)]
+        confirmation: Confirmation,
     },
     /// List the stored users with their roles and kinds of credentials.
     List,
@@ -109,38 +110,58 @@ pub(crate) struct UserArguments {
     roles: Vec<String>,
 }
 
-/// Warns about the retained messages that a removal will withhold. No confirmation is requested,
-/// because a script may also run on a terminal.
-fn announce_removal(client: &Client, name: &str) {
-    let body = RemoveUser {
-        name: name.to_owned(),
-        keep_retained: false,
+/// Counts the retained messages that the removal `body` would withhold, in a dry run.
+fn count_withheld(client: &Client, body: &RemoveUser) -> Result<Option<usize>, CommandError> {
+    let trial = RemoveUser {
+        name: body.name.clone(),
+        keep_retained: body.keep_retained,
         dry_run: true,
     };
-    // A failure must not stop a revocation, and an older node does not support dry runs.
-    let counted = client.post::<UserRemoved>("/users/remove", &body).ok();
-    let count = counted.and_then(|counted| counted.retained_withheld);
-    let Some(count) = count.filter(|count| *count > 0) else {
-        return;
-    };
-    let messages = output::counted(count, "retained message");
-    output::warn(&format!(
-        "this would withhold {messages}; --keep-retained keeps them"
-    ));
-    if io::stderr().is_terminal() {
-        output::warn(&format!(
-            "removing in {} s; press Ctrl-C to stop",
-            REMOVAL_PAUSE.as_secs()
-        ));
-        std::thread::sleep(REMOVAL_PAUSE);
-    }
+    let counted: UserRemoved = client.post("/users/remove", &trial)?;
+    Ok(counted.retained_withheld)
 }
 
-fn remove(options: &ConnectionOptions, body: &RemoveUser) -> Result<ExitCode, CommandError> {
+/// Asks a terminal before a removal, or else warns about the retained messages that the removal
+/// will withhold.
+fn announce_removal(
+    client: &Client,
+    body: &RemoveUser,
+    confirmation: &Confirmation,
+) -> Result<(), CommandError> {
+    let asks = confirmation.is_needed();
+    if body.keep_retained && !asks {
+        return Ok(());
+    }
+    let count = match count_withheld(client, body) {
+        Err(error) if asks && error.status() == Some(StatusCode::NOT_FOUND) => return Err(error),
+        // A failure must not stop a revocation, and an older node does not support dry runs.
+        counted => counted.ok().flatten(),
+    };
+    if let Some(count) = count.filter(|count| *count > 0) {
+        let messages = output::counted(count, "retained message");
+        output::warn(&format!(
+            "this would withhold {messages}; --keep-retained keeps them"
+        ));
+    }
+    if asks {
+        confirm::ask(&format!(
+            "This removes user {} with its password and roles, and ends its MQTT sessions with \
+             their waiting messages.",
+            escape::value(&body.name)
+        ))?;
+    }
+    Ok(())
+}
+
+fn remove(
+    options: &ConnectionOptions,
+    body: &RemoveUser,
+    confirmation: &Confirmation,
+) -> Result<ExitCode, CommandError> {
     let mut client = Client::new(options)?;
-    if !body.dry_run && !body.keep_retained {
+    if !body.dry_run {
         client = client.waiting(COUNT_WAIT);
-        announce_removal(&client, &body.name);
+        announce_removal(&client, body, confirmation)?;
         client = client.waiting(RESPONSE_WAIT_MAX);
     }
     let removed: UserRemoved = client.post("/users/remove", body)?;
@@ -178,6 +199,7 @@ fn list(options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
         users.extend(page.users);
         query.after = page.next;
         if query.after.is_none() {
+            output::note_if_empty(options, &users, "no users; try `mainstem user add NAME`");
             return output::show(options, &users, |users| users.iter().map(line).collect());
         }
     }
@@ -326,13 +348,14 @@ impl Action for UserAction {
                 name,
                 keep_retained,
                 dry_run,
+                confirmation,
             } => {
                 let body = RemoveUser {
                     name: name.clone(),
                     keep_retained: *keep_retained,
                     dry_run: *dry_run,
                 };
-                remove(options, &body)
+                remove(options, &body, confirmation)
             }
             Self::List => list(options),
             Self::Test(arguments) => arguments.run(options),

@@ -3,8 +3,10 @@
 import json
 import os
 import pty
+import select
 import subprocess
 import tempfile
+import termios
 import tty
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -55,9 +57,28 @@ class CommandLine(Operator):
                 running.process.kill()
                 running.process.wait(LIMIT_S)
 
-    def on_terminal(self, *arguments: object) -> str:
-        """What it writes to a terminal."""
+    def answered(self, answer: str, *arguments: object, prompt: str = "[y/N] ") -> tuple[int, str]:
+        """Types `answer` at each prompt of a command on a terminal. Returns the exit code and all that was shown."""
         ours, theirs = pty.openpty()
+        command = ["setsid", "--ctty", "--wait", *self.command(arguments)]
+        process = subprocess.Popen(command, stdin=theirs, stdout=theirs, stderr=theirs)
+        os.close(theirs)
+        shown = b""
+        with process, open(ours, "r+b", 0) as terminal:
+            # Linux reports the end of a terminal as an error.
+            with suppress(OSError):
+                while select.select([terminal], [], [], LIMIT_S)[0] and (chunk := terminal.read(1 << 16)):
+                    shown += chunk
+                    if shown.endswith(prompt.encode()):
+                        terminal.write(f"{answer}\n".encode())
+                process.kill()
+            process.wait(LIMIT_S)
+        return process.returncode, shown.decode().replace("\r\n", "\n")
+
+    def on_terminal(self, *arguments: object, columns: int = 0) -> str:
+        """What it writes to a terminal. A terminal of 0 columns reports no width."""
+        ours, theirs = pty.openpty()
+        termios.tcsetwinsize(theirs, (24, columns))
         tty.setraw(theirs)
         with subprocess.Popen(self.command(arguments), stdout=theirs) as process, open(ours, "rb", 0) as terminal:
             os.close(theirs)

@@ -7,7 +7,12 @@ use mainstem_admin_api::cluster::{Drain, NodeQuery, Remove};
 use mainstem_broker::{DrainState, DrainStatus};
 
 use crate::remote_command::{
-    CommandError, client::Client, options::ConnectionOptions, output, progress::ProgressLines,
+    CommandError,
+    client::Client,
+    confirm::{self, Confirmation},
+    options::ConnectionOptions,
+    output,
+    progress::ProgressLines,
 };
 
 /// The interval between status requests.
@@ -32,6 +37,8 @@ pub(crate) struct RemoveArguments {
     /// Remove an offline broker even if it has the last copy of some records. They are lost.
     #[arg(long)]
     force: bool,
+    #[command(flatten)]
+    confirmation: Confirmation,
 }
 
 fn progress(status: &DrainStatus) -> String {
@@ -118,6 +125,17 @@ impl RemoveArguments {
             validate_only: true,
         };
         let status: DrainStatus = client.post("/cluster/remove", &remove)?;
+        if self.confirmation.is_needed() {
+            let records = if self.force && status.fenced {
+                " Records whose last copy is on that node are lost."
+            } else {
+                ""
+            };
+            let node = self.node;
+            confirm::ask(&format!(
+                "This takes node {node} out of the cluster for good.{records}"
+            ))?;
+        }
         if status.broker && !status.fenced {
             wait(&client, start(&client, self.node)?)?;
         }

@@ -19,6 +19,8 @@ use super::{Action, CommandError, client::Client, options::ConnectionOptions, ou
 /// The timeout of a status request. The node waits at most a second for other nodes, and scripts
 /// poll the status.
 const RESPONSE_WAIT_MAX: Duration = Duration::from_secs(10);
+/// The columns of `cluster nodes` that a narrow terminal must not lose.
+const NODE_COLUMNS_FIRST: [&str; 5] = ["node", "address", "fenced", "voter", "draining"];
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterAction {
@@ -51,8 +53,8 @@ pub(crate) enum ClusterAction {
     Wait(wait::WaitArguments),
     /// Show or change the broker configs that need no restart, for all nodes or for one.
     ///
-    /// With --node, it also shows that node's other configs. Example: mainstem cluster config
-    /// log.retention.ms=30d. Exit codes: 0 success, 1 rejected or failed, 2 usage error.
+    /// A KEY without a value shows that config. With --node, it also shows that node's other configs.
+    /// Exit codes: 0 success, 1 rejected or failed, 2 usage error.
     Config(super::configs::BrokerConfigArguments),
     /// Return partitions to their preferred leaders, which loses nothing.
     ///
@@ -95,7 +97,7 @@ impl Action for ClusterAction {
         output::show(options, &answer, |answer| {
             let line = |line: &str| {
                 if answer.is_array() && output::has_tables() {
-                    table::leading_with("node", line)
+                    table::leading_with(&NODE_COLUMNS_FIRST, line)
                 } else {
                     line.to_owned()
                 }

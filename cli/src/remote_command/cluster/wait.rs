@@ -26,8 +26,9 @@ const NAMED_MAX: usize = 20;
 
 #[derive(Debug, Args)]
 pub(crate) struct WaitArguments {
-    /// Give up after this long. With 0, look only once.
-    #[arg(long, value_name = "SECONDS", default_value_t = 300)]
+    /// Give up after this long. A number counts seconds. With 0, look only once.
+    #[arg(long, value_name = "DURATION", default_value = "5m")]
+    #[arg(value_parser = crate::units::seconds::<u32>)]
     timeout: u32,
     /// Wait only until the other metadata voters are a majority without this node.
     #[arg(long)]

@@ -4,12 +4,13 @@ use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 use mainstem_admin_api::mqtt::{delayed::CancelDelayed, requests::RetainedQuery};
-use mainstem_broker::mqtt_api::{Cancelled, Delayed};
+use mainstem_broker::mqtt_api::{Cancelled, Delayed, PAGE_ITEMS_MAX, Page};
 use mainstem_process::escape;
 
 use crate::remote_command::{
     CommandError,
     client::Client,
+    confirm::{self, Confirmation},
     listing::{self, PageArguments, time},
     options::ConnectionOptions,
     output,
@@ -46,6 +47,8 @@ enum DelayedAction {
         /// A topic filter, without $delayed/SECONDS/.
         #[arg(long)]
         filter: Option<String>,
+        #[command(flatten)]
+        confirmation: Confirmation,
     },
 }
 
@@ -62,8 +65,39 @@ fn line(delayed: &Delayed) -> String {
     )
 }
 
-fn cancel(body: &CancelDelayed, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
+/// Describes the messages that `body` cancels. Only the first page of the listing is counted.
+fn loss(client: &Client, body: &CancelDelayed) -> Result<String, CommandError> {
+    let Some(filter) = &body.filter else {
+        let id = escape::value(body.id.as_deref().unwrap_or_default());
+        return Ok(format!("This cancels the delayed message {id}."));
+    };
+    let query = RetainedQuery {
+        filter: Some(filter.clone()),
+        limit: Some(PAGE_ITEMS_MAX.to_string()),
+        cursor: None,
+    };
+    let page = client.look_up::<Page<Delayed>>("/api/v1/mqtt/delayed", &query);
+    let count = confirm::figures(page)?.map(|page| {
+        let is_complete = page.next.is_none() && page.unreachable.is_empty();
+        let bound = if is_complete { "" } else { "at least " };
+        format!(", of which there are {bound}{} now", page.items.len())
+    });
+    let count = count.unwrap_or_default();
+    let filter = escape::value(filter);
+    Ok(format!(
+        "This cancels all delayed messages for {filter}{count}."
+    ))
+}
+
+fn cancel(
+    body: &CancelDelayed,
+    confirmation: &Confirmation,
+    options: &ConnectionOptions,
+) -> Result<ExitCode, CommandError> {
     let client = Client::new(options)?;
+    if confirmation.is_needed() {
+        confirm::ask(&loss(&client, body)?)?;
+    }
     let mut total: Cancelled = client.post("/api/v1/mqtt/delayed/cancel", body)?;
     while total.more {
         let next: Cancelled = client.post("/api/v1/mqtt/delayed/cancel", body)?;
@@ -109,10 +143,14 @@ impl DelayedArguments {
         listing::check_unused(&self.selection)?;
         match action {
             DelayedAction::List(selection) => selection.list(options),
-            DelayedAction::Cancel { id, filter } => {
+            DelayedAction::Cancel {
+                id,
+                filter,
+                confirmation,
+            } => {
                 let id = id.clone();
                 let filter = filter.clone();
-                cancel(&CancelDelayed { id, filter }, options)
+                cancel(&CancelDelayed { id, filter }, confirmation, options)
             }
         }
     }

@@ -19,7 +19,10 @@ use self::{
     sessions::{Selection, SessionsArguments, SubscriptionsArguments},
     trace::TraceArguments,
 };
-use super::{Action, CommandError, options::ConnectionOptions, telemetry::TreeArguments};
+use super::{
+    Action, CommandError, options::ConnectionOptions, telemetry::TreeArguments,
+    topic::SubscribeArguments,
+};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum MqttAction {
@@ -51,6 +54,12 @@ pub(crate) enum MqttAction {
     },
     /// Publish one message, and wait until it is durable. Needs Write on its topic.
     Publish(PublishArguments),
+    /// Print the messages that a topic filter matches as they arrive, until Ctrl-C.
+    ///
+    /// It reads the log through the admin listener, so it has no session, and gets no retained
+    /// messages and no $SYS topics. A terminal gets the time, the topic and the payload, and a pipe
+    /// gets the payloads as they are. With --json each message is one line.
+    Subscribe(SubscribeArguments),
     /// Print the packets of one client id at all nodes, and why its connections close.
     ///
     /// Payloads are cut at 256 bytes, and need Read on their topic. Passwords and authentication data
@@ -74,6 +83,7 @@ impl Action for MqttAction {
             Self::Delayed(arguments) => arguments.run(options),
             Self::Kick { client_id } => sessions::kick(client_id, options),
             Self::Publish(arguments) => arguments.run(options),
+            Self::Subscribe(arguments) => arguments.run(options),
             Self::Trace(arguments) => arguments.run(options),
             Self::Tree(arguments) => arguments.run(options),
         }

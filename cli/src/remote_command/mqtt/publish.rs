@@ -22,8 +22,8 @@ pub(crate) struct PublishArguments {
     /// Make it the retained message of its topic.
     #[arg(long, short)]
     retain: bool,
-    /// The Message Expiry Interval.
-    #[arg(long, value_name = "SECONDS")]
+    /// The Message Expiry Interval, such as 10m. A number counts seconds.
+    #[arg(long, value_name = "DURATION", value_parser = crate::units::seconds::<u32>)]
     expiry: Option<u32>,
     /// The Content Type.
     #[arg(long, value_name = "TEXT")]

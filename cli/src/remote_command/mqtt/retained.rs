@@ -13,6 +13,7 @@ use mainstem_process::escape;
 use crate::remote_command::{
     CommandError,
     client::Client,
+    confirm::{self, Confirmation},
     listing::{self, PageArguments, binary, time},
     options::ConnectionOptions,
     output,
@@ -53,6 +54,8 @@ enum RetainedAction {
     Delete {
         /// The topic name.
         topic: String,
+        #[command(flatten)]
+        confirmation: Confirmation,
     },
 }
 
@@ -120,6 +123,32 @@ fn show(topic: &str, is_raw: bool, options: &ConnectionOptions) -> Result<ExitCo
     listing::print(|out| out.write_all(&payload).map_err(CommandError::Output))
 }
 
+fn delete(
+    topic: &str,
+    confirmation: &Confirmation,
+    options: &ConnectionOptions,
+) -> Result<ExitCode, CommandError> {
+    let client = Client::new(options)?;
+    let body = OfTopic {
+        topic: topic.to_owned(),
+    };
+    let topic = escape::value(topic);
+    if confirmation.is_needed() {
+        let message = confirm::figures(client.look_up::<Message>("/mqtt/retained/show", &body))?;
+        let payload = message.and_then(|message| message.payload.into_bytes());
+        let size = payload.map(|bytes| format!(" ({})", output::counted(bytes.len(), "byte")));
+        let size = size.unwrap_or_default();
+        confirm::ask(&format!(
+            "This deletes the retained message of {topic}{size}."
+        ))?;
+    }
+    let deleted: OfTopic = client.post("/mqtt/retained/delete", &body)?;
+    output::show(options, &deleted, |deleted| {
+        let topic = escape::value(&deleted.topic);
+        vec![format!("deleted the retained message of {topic}")]
+    })
+}
+
 // === impl TopicSelection ===
 
 impl TopicSelection {
@@ -148,15 +177,10 @@ impl RetainedArguments {
         match action {
             RetainedAction::List(selection) => selection.list(options),
             RetainedAction::Show { topic, raw } => show(topic, *raw, options),
-            RetainedAction::Delete { topic } => {
-                let client = Client::new(options)?;
-                let topic = topic.clone();
-                let deleted: OfTopic = client.post("/mqtt/retained/delete", &OfTopic { topic })?;
-                output::show(options, &deleted, |deleted| {
-                    let topic = escape::value(&deleted.topic);
-                    vec![format!("deleted the retained message of {topic}")]
-                })
-            }
+            RetainedAction::Delete {
+                topic,
+                confirmation,
+            } => delete(topic, confirmation, options),
         }
     }
 }

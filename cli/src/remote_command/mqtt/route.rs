@@ -107,6 +107,8 @@ impl Action for RouteAction {
             }
             Self::List => {
                 let routes: Vec<MqttRoute> = client.get("/mqtt/routes")?;
+                let note = "no routes; the first level of an MQTT topic names its Kafka topic";
+                output::note_if_empty(options, &routes, note);
                 output::show(options, &routes, |all| all.iter().map(line).collect())
             }
             Self::Test { topic } => {

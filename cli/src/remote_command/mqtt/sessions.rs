@@ -1,22 +1,29 @@
 //! `mainstem mqtt clients`, `sessions`, `subscriptions` and `kick`.
 
-use std::process::ExitCode;
+use std::{process::ExitCode, time::Duration};
 
 use clap::{Args, Subcommand};
-use mainstem_admin_api::mqtt::requests::{OfClient, SessionsQuery, SubscriptionsQuery};
+use hyper::StatusCode;
+use mainstem_admin_api::mqtt::{
+    device::Described,
+    requests::{DevicesQuery, OfClient, SessionsQuery, SubscriptionsQuery},
+};
 use mainstem_broker::{
     mqtt_api as api,
-    mqtt_api::{Ended, Session, Subscription},
+    mqtt_api::{Ended, ListedDevice, Page, Session, Subscription},
 };
 use mainstem_process::escape;
-use serde::{Serialize, de::DeserializeOwned};
 
-use crate::remote_command::{
-    CommandError,
-    client::Client,
-    listing::{self, PageArguments, optional, time},
-    options::ConnectionOptions,
-    output, spelling,
+use crate::{
+    remote_command::{
+        CommandError,
+        client::Client,
+        confirm::{self, Confirmation},
+        listing::{self, PageArguments, PagePosition, number, optional, time},
+        options::ConnectionOptions,
+        output, spelling,
+    },
+    units::readable_duration,
 };
 
 #[derive(Debug, Default, PartialEq, Eq, Args)]
@@ -34,18 +41,28 @@ pub(crate) struct Selection {
     page: PageArguments,
 }
 
+#[derive(Debug, Default, PartialEq, Eq, Args)]
+struct SessionSelection {
+    /// Only those for which messages wait. With `--online false`, the offline devices that have
+    /// commands waiting.
+    #[arg(long)]
+    waiting: bool,
+    #[command(flatten)]
+    clients: Selection,
+}
+
 #[derive(Debug, Args)]
 pub(crate) struct SessionsArguments {
     #[command(subcommand)]
     action: Option<SessionAction>,
     #[command(flatten)]
-    selection: Selection,
+    selection: SessionSelection,
 }
 
 #[derive(Debug, Subcommand)]
 enum SessionAction {
     /// List the sessions, as without a subcommand.
-    List(Selection),
+    List(SessionSelection),
     /// Show one session with its connection and its will.
     Show {
         /// The client id.
@@ -57,6 +74,8 @@ enum SessionAction {
     Delete {
         /// The client id.
         client_id: String,
+        #[command(flatten)]
+        confirmation: Confirmation,
     },
 }
 
@@ -76,7 +95,9 @@ pub(super) fn clients(
     selection: &Selection,
     options: &ConnectionOptions,
 ) -> Result<ExitCode, CommandError> {
-    selection.list(options, "/mqtt/clients", client_line)
+    let client = selection.connect(options)?;
+    let fetch = |position| client.look_up("/mqtt/clients", &selection.query(position));
+    selection.page.list(options, fetch, client_line)
 }
 
 pub(super) fn kick(client_id: &str, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
@@ -95,6 +116,28 @@ fn end(
         let client_id = escape::value(&ended.client_id);
         vec![format!("{done} {client_id} at node {}", ended.node)]
     })
+}
+
+/// Describes what the deletion of a session loses.
+fn deletion_loss(client_id: &str, options: &ConnectionOptions) -> Result<String, CommandError> {
+    let query = OfClient {
+        client_id: client_id.to_owned(),
+    };
+    let device = Client::new(options)?.look_up::<Described>("/api/v1/mqtt/device", &query);
+    let contents = confirm::figures(device)?.and_then(|described| {
+        let session = described.device.session?;
+        let backlog = described.device.backlog?;
+        let subscriptions = output::counted(session.subscriptions, "subscription");
+        let bound = if backlog.complete { "" } else { "at least " };
+        let waiting = backlog.messages + session.in_flight as u64;
+        let messages = output::counted(waiting, "waiting message");
+        Some(format!("{subscriptions} and {bound}{messages}"))
+    });
+    let contents = contents.unwrap_or_else(|| "its subscriptions and waiting messages".to_owned());
+    let client_id = escape::value(client_id);
+    Ok(format!(
+        "This deletes the session of {client_id} with {contents}."
+    ))
 }
 
 fn client_line(client: &api::Client) -> String {
@@ -130,6 +173,52 @@ fn session_line(session: &Session) -> String {
         time(session.expires_at_ms),
         session.subscriptions,
         session.in_flight,
+        session.awaiting_release,
+        optional(session.will.as_ref().map(|will| will.topic.as_str())),
+    )
+}
+
+fn disconnect_reason(device: &ListedDevice) -> String {
+    let disconnect = device.last_disconnect.as_ref();
+    optional(disconnect.map(|disconnect| disconnect.reason.as_str()))
+}
+
+/// Formats a listed session for a pipe, where new pairs must come last.
+fn device_line(device: &ListedDevice) -> String {
+    let waiting = device.waiting;
+    format!(
+        "{} waiting={} waiting_complete={} disconnect_reason={}",
+        session_line(&device.session),
+        number(waiting.map(|count| count.messages)),
+        number(waiting.map(|count| count.complete)),
+        disconnect_reason(device),
+    )
+}
+
+/// Formats a listed session for a terminal, which omits the last columns if the table is too wide.
+fn device_row(device: &ListedDevice) -> String {
+    let session = &device.session;
+    let waiting = device.waiting.map(|count| {
+        let more = if count.complete { "" } else { "+" };
+        format!("{}{more}", count.messages)
+    });
+    let expiry = match session.expiry_seconds {
+        u32::MAX => "never".to_owned(),
+        seconds => readable_duration(Duration::from_secs(seconds.into())),
+    };
+    format!(
+        "client_id={} online={} waiting={} offline_since={} disconnect_reason={} user={} node={} \
+         subscriptions={} in_flight={} expiry={expiry} expires_at={} awaiting_release={} will={}",
+        escape::value(&session.client_id),
+        session.online,
+        number(waiting),
+        time(session.offline_since_ms),
+        disconnect_reason(device),
+        optional(session.user.as_deref()),
+        session.node,
+        session.subscriptions,
+        session.in_flight,
+        time(session.expires_at_ms),
         session.awaiting_release,
         optional(session.will.as_ref().map(|will| will.topic.as_str())),
     )
@@ -171,27 +260,73 @@ fn subscription_line(subscription: &Subscription) -> String {
 // === impl Selection ===
 
 impl Selection {
-    fn list<T: Serialize + DeserializeOwned>(
-        &self,
-        options: &ConnectionOptions,
-        path: &str,
-        line: fn(&T) -> String,
-    ) -> Result<ExitCode, CommandError> {
+    /// Checks the selection, and creates the client that lists it.
+    fn connect(&self, options: &ConnectionOptions) -> Result<Client, CommandError> {
         if let Some(user) = &self.user {
             spelling::check_user(user)?;
         }
-        let client = Client::new(options)?;
-        let fetch = |(limit, cursor)| {
-            let query = SessionsQuery {
-                prefix: self.prefix.clone(),
-                user: self.user.clone(),
-                online: self.online.map(|online| online.to_string()),
-                limit,
-                cursor,
-            };
-            client.look_up(path, &query)
+        Client::new(options)
+    }
+
+    fn query(&self, position: PagePosition) -> SessionsQuery {
+        let (limit, cursor) = position;
+        SessionsQuery {
+            prefix: self.prefix.clone(),
+            user: self.user.clone(),
+            online: self.online.map(|online| online.to_string()),
+            limit,
+            cursor,
+        }
+    }
+}
+
+// === impl SessionSelection ===
+
+impl SessionSelection {
+    fn list(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
+        let client = self.clients.connect(options)?;
+        let fetch = |position| self.fetch(&client, position);
+        let line = if output::has_tables() {
+            device_row
+        } else {
+            device_line
         };
-        self.page.list(options, fetch, line)
+        self.clients.page.list(options, fetch, line)
+    }
+
+    fn fetch(
+        &self,
+        client: &Client,
+        position: PagePosition,
+    ) -> Result<Page<ListedDevice>, CommandError> {
+        let sessions = self.clients.query(position);
+        let devices = DevicesQuery {
+            prefix: sessions.prefix.clone(),
+            user: sessions.user.clone(),
+            online: sessions.online.clone(),
+            waiting: self.waiting.then(|| true.to_string()),
+            limit: sessions.limit.clone(),
+            cursor: sessions.cursor.clone(),
+        };
+        let error = match client.look_up("/api/v1/mqtt/devices", &devices) {
+            Ok(page) => return Ok(page),
+            Err(error) => error,
+        };
+        let lacks_route = error.status() == Some(StatusCode::NOT_FOUND);
+        // A node without `/api/v1` is reported as unreachable.
+        let may_be_older = lacks_route || matches!(error, CommandError::Unreachable { .. });
+        if may_be_older && !self.waiting {
+            return client.look_up("/mqtt/sessions", &sessions);
+        }
+        if lacks_route {
+            let what = "this node does not count waiting messages; upgrade it to use --waiting";
+            return Err(CommandError::Rejected {
+                reason: what.to_owned(),
+                index: None,
+                status: None,
+            });
+        }
+        Err(error)
     }
 }
 
@@ -199,20 +334,25 @@ impl Selection {
 
 impl SessionsArguments {
     pub(super) fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
-        let list = |selection: &Selection| selection.list(options, "/mqtt/sessions", session_line);
         let Some(action) = &self.action else {
-            return list(&self.selection);
+            return self.selection.list(options);
         };
         listing::check_unused(&self.selection)?;
         match action {
-            SessionAction::List(selection) => list(selection),
+            SessionAction::List(selection) => selection.list(options),
             SessionAction::Show { client_id } => {
                 let client_id = client_id.clone();
                 let query = OfClient { client_id };
                 let session = Client::new(options)?.look_up("/mqtt/sessions/show", &query)?;
                 output::show(options, &session, session_lines)
             }
-            SessionAction::Delete { client_id } => {
+            SessionAction::Delete {
+                client_id,
+                confirmation,
+            } => {
+                if confirmation.is_needed() {
+                    confirm::ask(&deletion_loss(client_id, options)?)?;
+                }
                 let done = "deleted the session of";
                 end(client_id, options, "/mqtt/sessions/delete", done)
             }

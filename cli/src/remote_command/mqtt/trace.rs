@@ -16,6 +16,7 @@ use crate::remote_command::{
     options::ConnectionOptions,
     output,
 };
+use crate::units;
 
 /// The interval between reads of the trace's events.
 const READ_PAUSE: Duration = Duration::from_millis(200);
@@ -24,14 +25,23 @@ const READ_PAUSE: Duration = Duration::from_millis(200);
 pub(crate) struct TraceArguments {
     /// The client id. It need not be connected.
     client_id: String,
-    /// How long to follow it, at most 3600.
+    /// How long to follow it, such as 5m, and at most 1h. A number counts seconds.
     #[arg(
         long = "for",
-        value_name = "SECONDS",
+        value_name = "DURATION",
         default_value_t = TRACE_SECONDS_DEFAULT,
-        value_parser = clap::value_parser!(u32).range(1..=i64::from(TRACE_SECONDS_MAX)),
+        value_parser = parse_length,
     )]
     seconds: u32,
+}
+
+fn parse_length(text: &str) -> Result<u32, String> {
+    let seconds = units::seconds(text)?;
+    if (1..=TRACE_SECONDS_MAX).contains(&seconds) {
+        Ok(seconds)
+    } else {
+        Err(format!("expected 1 to {TRACE_SECONDS_MAX} seconds"))
+    }
 }
 
 fn line(event: &Event) -> String {

@@ -13,7 +13,31 @@ use crate::remote_command::{
 };
 
 /// The length of the bar for the greatest mean, in characters.
-const BAR_WIDTH: f64 = 30.0;
+const BAR_WIDTH: usize = 30;
+/// The length to which a narrow terminal may shorten that bar.
+const BAR_WIDTH_MIN: usize = 8;
+const SECOND_MS: i64 = 1_000;
+const MINUTE_MS: i64 = 60 * SECOND_MS;
+const HOUR_MS: i64 = 60 * MINUTE_MS;
+/// The steps of a plot on a terminal. Each step is a multiple of the step before.
+const ROUND_STEPS_MS: [i64; 16] = [
+    5,
+    10,
+    50,
+    100,
+    500,
+    SECOND_MS,
+    5 * SECOND_MS,
+    10 * SECOND_MS,
+    30 * SECOND_MS,
+    MINUTE_MS,
+    5 * MINUTE_MS,
+    10 * MINUTE_MS,
+    30 * MINUTE_MS,
+    HOUR_MS,
+    3 * HOUR_MS,
+    6 * HOUR_MS,
+];
 
 #[derive(Debug, Args)]
 pub(crate) struct PlotArguments {
@@ -41,10 +65,12 @@ struct Point {
     max: f64,
 }
 
-/// A time series whose step doubles whenever there are too many points. Steps begin at multiples of
-/// the step length, so two steps merge exactly into one.
+/// A time series whose step is multiplied whenever there are too many points. Steps begin at
+/// multiples of the step length, so shorter steps merge exactly into a longer one.
 struct Series {
     step_ms: i64,
+    /// Whether the plot is for a person. Scripts get steps that are powers of two.
+    is_round: bool,
     points: BTreeMap<i64, Point>,
 }
 
@@ -61,15 +87,29 @@ impl Series {
         entry.or_insert(Point { time_ms, ..point });
     }
 
-    /// Doubles the step until at most `points_max` points remain. `points_max` must be at least 2,
-    /// which a step of 2^62 ms reaches for any timestamps.
+    /// Lengthens the step until at most `points_max` points remain. `points_max` must be at least 2,
+    /// which a step of 2^62 ms or more reaches for any timestamps.
     fn coarsen(&mut self, points_max: usize) {
         while self.points.len() > points_max {
-            self.step_ms = self.step_ms.saturating_mul(2);
+            let mut round = ROUND_STEPS_MS.into_iter().filter(|_| self.is_round);
+            let next = round.find(|step_ms| *step_ms > self.step_ms);
+            self.step_ms = next.unwrap_or_else(|| self.step_ms.saturating_mul(2));
             for point in std::mem::take(&mut self.points).into_values() {
                 self.add(point);
             }
         }
+    }
+
+    /// Formats the start of a step, without the digits that a round step leaves at zero.
+    fn label(&self, time_ms: i64) -> String {
+        let time = listing::time(Some(time_ms));
+        let zeros = match self.step_ms {
+            _ if !self.is_round => return time,
+            MINUTE_MS.. => ":00.000Z",
+            SECOND_MS.. => ".000Z",
+            _ => return time,
+        };
+        time.replace(zeros, "Z")
     }
 }
 
@@ -89,6 +129,7 @@ impl PlotArguments {
         query["step_ms"] = json!("1");
         let mut series = Series {
             step_ms: 1,
+            is_round: output::has_tables() && !options.json && !self.csv,
             points: BTreeMap::new(),
         };
         let each =
@@ -118,46 +159,64 @@ impl PlotArguments {
                 Ok(ControlFlow::Continue(()))
             };
         let read = self.reading.pages(&client, SUMMARY_PATH, query, each);
-        let points: Vec<_> = series.points.into_values().collect();
+        let points: Vec<_> = series.points.values().copied().collect();
         if points.is_empty() && read.is_ok() {
             eprintln!("mainstem: no record has a number there; check --field and --from");
         }
         let code = if options.json {
             output::show_lines(options, &points, |_| String::new())
         } else {
-            output::show(options, &points, |points| self.lines(points))
+            output::show(options, &points, |points| self.lines(&series, points))
         };
         read.and(code)
     }
 
-    fn lines(&self, points: &[Point]) -> Vec<String> {
-        let means = || points.iter().map(|point| point.mean);
-        let low = means().fold(f64::MAX, f64::min);
-        let high = means().fold(f64::MIN, f64::max);
-        let line = |point: &Point| {
-            let Point {
-                count,
-                min,
-                mean,
-                max,
-                ..
-            } = *point;
+    fn lines(&self, series: &Series, points: &[Point]) -> Vec<String> {
+        if !self.csv {
+            return bars(series, points);
+        }
+        let header = csv::row(["time", "count", "min", "mean", "max"]);
+        let rows = points.iter().map(|point| {
             let time = listing::time(Some(point.time_ms));
-            if self.csv {
-                return format!("{time},{count},{min},{mean},{max}");
-            }
-            let share = if high > low {
-                (mean - low) / (high - low)
-            } else {
-                1.0
-            };
-            let bar = "#".repeat(1 + (share.clamp(0.0, 1.0) * (BAR_WIDTH - 1.0)) as usize);
-            let width = BAR_WIDTH as usize;
-            format!("{time} {bar:<width$} mean={mean:.3} min={min} max={max} count={count}")
-        };
-        let header = self
-            .csv
-            .then(|| csv::row(["time", "count", "min", "mean", "max"]));
-        header.into_iter().chain(points.iter().map(line)).collect()
+            format!(
+                "{time},{},{},{},{}",
+                point.count, point.min, point.mean, point.max
+            )
+        });
+        std::iter::once(header).chain(rows).collect()
     }
+}
+
+/// Renders one line for each point, with a bar for the point's mean.
+fn bars(series: &Series, points: &[Point]) -> Vec<String> {
+    let figures = |point: &Point| {
+        format!(
+            "mean={:.3} min={} max={} count={}",
+            point.mean, point.min, point.max, point.count
+        )
+    };
+    let mut width = BAR_WIDTH;
+    if series.is_round {
+        // Two blanks surround the bar.
+        let text_width =
+            |point: &Point| series.label(point.time_ms).len() + 2 + figures(point).len();
+        let widest = points.iter().map(text_width).max().unwrap_or(0);
+        width = output::width()
+            .saturating_sub(widest)
+            .clamp(BAR_WIDTH_MIN, BAR_WIDTH);
+    }
+    let means = || points.iter().map(|point| point.mean);
+    let low = means().fold(f64::MAX, f64::min);
+    let high = means().fold(f64::MIN, f64::max);
+    let line = |point: &Point| {
+        let share = if high > low {
+            (point.mean - low) / (high - low)
+        } else {
+            1.0
+        };
+        let bar = "#".repeat(1 + (share.clamp(0.0, 1.0) * (width - 1) as f64) as usize);
+        let time = series.label(point.time_ms);
+        format!("{time} {bar:<width$} {}", figures(point))
+    };
+    points.iter().map(line).collect()
 }

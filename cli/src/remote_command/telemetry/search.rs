@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::{Reading, Source, csv};
 use crate::remote_command::{
-    CommandError, client::Client, listing, options::ConnectionOptions, output,
+    CommandError, client::Client, listing, options::ConnectionOptions, output, readable, table,
 };
 
 const COLUMNS: [&str; 6] = ["time", "topic", "partition", "offset", "mqtt_topic", "key"];
@@ -53,6 +53,30 @@ fn cells(record: &Record) -> Vec<String> {
     cells
 }
 
+/// Formats a record's cells as pairs for a terminal's table. The requested fields and the payload
+/// come first, because a table that is too wide loses its last columns.
+fn terminal_line(names: &[&str], cells: &[String]) -> String {
+    let fields = COLUMNS.len()..names.len() - 1;
+    let mut pairs = Vec::new();
+    for (index, (name, cell)) in names.iter().zip(cells).enumerate() {
+        let is_field = fields.contains(&index);
+        let rank = match *name {
+            _ if is_field => 1,
+            "time" => 0,
+            "mqtt_topic" => 2,
+            "value" => 3,
+            _ => 4,
+        };
+        // A table needs distinct names.
+        let is_taken = is_field && (COLUMNS.contains(name) || *name == "value");
+        let prefix = if is_taken { "field." } else { "" };
+        pairs.push((rank, format!("{prefix}{name}={}", escape::value(cell))));
+    }
+    pairs.sort_by_key(|(rank, _)| *rank);
+    let pairs: Vec<_> = pairs.into_iter().map(|(_, pair)| pair).collect();
+    pairs.join(" ")
+}
+
 impl SearchArguments {
     pub(in crate::remote_command) fn run(
         &self,
@@ -75,6 +99,7 @@ impl SearchArguments {
                 (true, _) => listing::json(record)?,
                 (_, true) if is_terminal => escape::line(&csv::row(cells(record))),
                 (_, true) => csv::row(cells(record)),
+                _ if is_terminal => terminal_line(&names, &cells(record)),
                 _ => {
                     let pair =
                         |(name, cell): (&&str, String)| format!("{name}={}", escape::value(&cell));
@@ -95,10 +120,10 @@ impl SearchArguments {
                     let lines = records.iter().take(left).map(line);
                     let mut lines = lines.collect::<Result<Vec<_>, _>>()?;
                     printed += lines.len() as u64;
-                    if !options.json && !self.csv {
+                    if is_terminal && !options.json && !self.csv {
                         // Each page is a separate table, so that a match appears as soon as the
                         // node finds the match.
-                        lines = output::laid_out(lines);
+                        lines = table::lay_out(&lines, output::width(), readable::without_unit);
                     }
                     for text in lines {
                         writeln!(out, "{text}").map_err(CommandError::Output)?;

@@ -8,7 +8,12 @@ use mainstem_broker::{RestoreStatus, TopicOutcome};
 use mainstem_process::escape;
 
 use crate::remote_command::{
-    CommandError, client::Client, options::ConnectionOptions, output, progress::ProgressLines,
+    CommandError,
+    client::Client,
+    confirm::{self, Confirmation},
+    options::ConnectionOptions,
+    output,
+    progress::ProgressLines,
 };
 
 /// The interval between status requests.
@@ -24,6 +29,8 @@ pub(crate) struct RestoreArguments {
     /// of its own, which a warning then names.
     #[arg(long)]
     force: bool,
+    #[command(flatten)]
+    confirmation: Confirmation,
 }
 
 fn line(outcome: &TopicOutcome) -> String {
@@ -44,6 +51,12 @@ fn line(outcome: &TopicOutcome) -> String {
 impl RestoreArguments {
     pub(super) fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
         let client = Client::new(options)?;
+        if self.confirmation.is_needed() {
+            confirm::ask(
+                "This takes the object store over. The cluster that wrote it loses its tiered \
+                 records for good.",
+            )?;
+        }
         let topics = self.topics.iter().cloned().collect();
         let body = StartRestore {
             topics,

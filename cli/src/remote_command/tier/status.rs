@@ -9,6 +9,7 @@ use crate::remote_command::{CommandError, client::Client, options::ConnectionOpt
 
 pub(super) fn run(options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
     let partitions: Vec<TierStatus> = Client::new(options)?.get("/tier/status")?;
+    output::note_if_empty(options, &partitions, "no tiered topics");
     output::show_lines(options, &partitions, line)
 }
 

@@ -14,7 +14,8 @@ use crate::remote_command::{
     CommandError,
     client::Client,
     configs::{EditArguments, show_altered},
-    listing,
+    confirm::{self, Confirmation},
+    hints, listing,
     options::ConnectionOptions,
     origin, output,
 };
@@ -29,9 +30,11 @@ pub(crate) struct AlterArguments {
     edit: EditArguments,
     /// Add partitions up to this total. Keys and MQTT topics may then go to another partition than
     /// their earlier records.
-    #[arg(long, short, value_name = "N", conflicts_with_all = ["set", "unset", "dry_run"])]
+    #[arg(long, short, value_name = "N", conflicts_with_all = ["set", "set_by_flag", "unset", "dry_run"])]
     #[arg(value_parser = clap::value_parser!(i32).range(1..))]
     partitions: Option<i32>,
+    #[command(flatten)]
+    confirmation: Confirmation,
 }
 
 #[derive(Debug, Args)]
@@ -47,8 +50,8 @@ pub(crate) struct ProtectArguments {
 pub(crate) struct TrimArguments {
     /// The topic's name.
     topic: String,
-    /// The first record that stays: an offset, an age (90s, 15m, 2h, 7d), an RFC 3339 time, a date
-    /// in UTC, or @MILLISECONDS since the Unix epoch. With latest, none stays.
+    /// The first record that stays: an offset, an age (90s, 1h30m, 7d), a time (local unless it has
+    /// a zone), a date in UTC, or @MILLISECONDS since the Unix epoch. With latest, none stays.
     #[arg(long, value_name = "PLACE", value_parser = origin::parse)]
     before: Origin,
     /// Only this partition.
@@ -57,6 +60,8 @@ pub(crate) struct TrimArguments {
     /// Print how many records would be deleted, and change nothing.
     #[arg(long)]
     dry_run: bool,
+    #[command(flatten)]
+    confirmation: Confirmation,
 }
 
 #[derive(Debug, Args)]
@@ -80,14 +85,12 @@ pub(crate) struct ReassignArguments {
     dry_run: bool,
 }
 
-fn alter(options: &ConnectionOptions, body: &AlterTopic) -> Result<ExitCode, CommandError> {
-    let altered = Client::new(options)?.post("/api/v1/topics/alter", body)?;
-    show_altered(options, &altered)
+fn record_count(deleted: &RecordsDeleted) -> i64 {
+    deleted.partitions.iter().map(|one| one.records).sum()
 }
 
 fn trim_lines(deleted: &RecordsDeleted) -> Vec<String> {
-    let records: i64 = deleted.partitions.iter().map(|one| one.records).sum();
-    let records = output::counted(usize::try_from(records).unwrap_or(0), "record");
+    let records = output::counted(record_count(deleted), "record");
     let topic = escape::value(&deleted.topic);
     let summary = if deleted.dry_run {
         format!("dry run: would delete {records} of topic {topic}")
@@ -135,7 +138,11 @@ impl AlterArguments {
             unset: self.edit.unset.clone(),
             dry_run: self.edit.dry_run,
         };
-        alter(options, &body)
+        let client = Client::new(options)?;
+        let path = "/api/v1/topics/alter";
+        let altered = self.edit.send(&client, path, &body, &self.confirmation);
+        let altered = altered.map_err(|error| hints::for_topic_keys(error, self.edit.keys()))?;
+        show_altered(options, &altered)
     }
 }
 
@@ -153,21 +160,50 @@ impl ProtectArguments {
             unset,
             dry_run: false,
         };
-        alter(options, &body)
+        let altered = Client::new(options)?.post("/api/v1/topics/alter", &body)?;
+        show_altered(options, &altered)
     }
 }
 
 impl TrimArguments {
     pub(super) fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
-        let body = DeleteRecords {
-            topic: self.topic.clone(),
-            partition: self.partition,
-            before: self.before,
-            at_most: None,
-            dry_run: self.dry_run,
+        let client = Client::new(options)?;
+        let trim = |at_most, dry_run| {
+            let body = DeleteRecords {
+                topic: self.topic.clone(),
+                partition: self.partition,
+                before: self.before,
+                at_most,
+                dry_run,
+            };
+            client.post::<RecordsDeleted>("/api/v1/records/delete", &body)
         };
-        let deleted = Client::new(options)?.post("/api/v1/records/delete", &body)?;
-        output::show(options, &deleted, trim_lines)
+        let mut at_most = None;
+        if !self.dry_run && self.confirmation.is_needed() {
+            let planned = trim(None, true)?;
+            if record_count(&planned) > 0 {
+                confirm::ask(&self.loss(&planned))?;
+            }
+            // Records that arrive while the person answers must not be deleted.
+            let partitions = planned.partitions.iter();
+            let starts = partitions.map(|one| (one.partition, one.start_offset));
+            at_most = Some(starts.collect());
+        }
+        output::show(options, &trim(at_most, self.dry_run)?, trim_lines)
+    }
+
+    /// Describes the planned deletion, with the meaning that `--before` was given.
+    fn loss(&self, planned: &RecordsDeleted) -> String {
+        let records = output::counted(record_count(planned), "record");
+        let topic = escape::value(&self.topic);
+        let partition = self.partition.map(|index| format!(" in partition {index}"));
+        let partition = partition.unwrap_or_default();
+        let end = match self.before {
+            Origin::Offset(offset) => format!("before offset {offset}"),
+            Origin::TimeMs(time_ms) => format!("before {}", listing::time(Some(time_ms))),
+            Origin::Earliest | Origin::Latest => "up to the present end".to_owned(),
+        };
+        format!("This deletes {records} of topic {topic}{partition}: everything {end}.")
     }
 }
 

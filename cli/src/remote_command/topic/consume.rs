@@ -1,4 +1,4 @@
-//! `mainstem topic consume`.
+//! `mainstem topic consume`, and `mainstem mqtt subscribe`, which follows a filter in the same way.
 
 use std::{
     io::{self, IsTerminal as _, Write},
@@ -7,6 +7,7 @@ use std::{
 };
 
 use clap::Args;
+use hyper::StatusCode;
 use mainstem_broker::operator_api::{Origin, RECORDS_PAGE_MAX, RecordPage, Unavailable};
 use mainstem_env::Env;
 use serde_json::{Value, json};
@@ -40,9 +41,9 @@ pub(crate) struct ConsumeArguments {
     /// Only this partition.
     #[arg(long, short, value_name = "N", value_parser = clap::value_parser!(i32).range(0..))]
     partition: Option<i32>,
-    /// Where to begin: earliest, latest, an offset, an age (90s, 15m, 2h, 7d), an RFC 3339 time, a
-    /// date in UTC, or @MILLISECONDS since the Unix epoch. `latest` implies --follow, and -N is
-    /// --last N.
+    /// Where to begin: earliest, latest, an offset, an age (90s, 1h30m, 7d), a time (local unless it
+    /// has a zone), a date in UTC, or @MILLISECONDS since the Unix epoch. `latest` implies --follow,
+    /// and -N is --last N.
     #[arg(long, value_name = "PLACE", default_value = "earliest", value_parser = last::parse_begin)]
     #[arg(allow_negative_numbers = true)]
     from: Begin,
@@ -55,7 +56,30 @@ pub(crate) struct ConsumeArguments {
     /// At the end, wait for new records.
     #[arg(long, short)]
     follow: bool,
-    /// Print values in CBOR or MessagePack as JSON. With --json, it is added as `decoded`.
+    /// Print values in CBOR or MessagePack as JSON. With --json, it is added as `decoded` [default:
+    /// auto on a terminal].
+    #[arg(long, value_name = "ENCODING", value_parser = ["auto", "cbor", "msgpack"])]
+    decode: Option<String>,
+    #[command(flatten)]
+    format: FormatArguments,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct SubscribeArguments {
+    /// An MQTT topic filter, such as 'sensors/+/temp'. Needs the rights of a subscriber.
+    filter: String,
+    /// Begin with stored messages: from earliest, an age (90s, 1h30m, 7d), a time (local unless it
+    /// has a zone), or a date in UTC.
+    #[arg(long, value_name = "PLACE", default_value = "latest", value_parser = last::parse_begin)]
+    #[arg(allow_negative_numbers = true)]
+    from: Begin,
+    /// Begin with the newest N stored messages, at most 100000.
+    #[arg(long, value_name = "N", conflicts_with = "from", value_parser = last::parse_count)]
+    last: Option<usize>,
+    /// Stop after this many messages.
+    #[arg(long, short = 'n', value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    count: Option<u64>,
+    /// Print payloads in CBOR or MessagePack as JSON [default: auto on a terminal].
     #[arg(long, value_name = "ENCODING", value_parser = ["auto", "cbor", "msgpack"])]
     decode: Option<String>,
     #[command(flatten)]
@@ -85,6 +109,26 @@ fn parameters_of(origin: Origin) -> Value {
         Origin::Latest => json!({ "from": "latest" }),
         Origin::Offset(offset) => json!({ "offset": offset.to_string() }),
         Origin::TimeMs(time_ms) => json!({ "time_ms": time_ms.to_string() }),
+    }
+}
+
+impl SubscribeArguments {
+    pub(in crate::remote_command) fn run(
+        &self,
+        options: &ConnectionOptions,
+    ) -> Result<ExitCode, CommandError> {
+        let consume = ConsumeArguments {
+            topic: None,
+            filter: Some(self.filter.clone()),
+            partition: None,
+            from: self.from,
+            last: self.last,
+            count: self.count,
+            follow: true,
+            decode: self.decode.clone(),
+            format: self.format.clone(),
+        };
+        consume.run(options)
     }
 }
 
@@ -205,9 +249,17 @@ impl ConsumeArguments {
         query["bytes_max"] = json!(format.bytes_max().map(|bytes| bytes.to_string()));
         if let Some(encoding) = &self.decode {
             query["decode"] = json!(encoding);
+        } else if matches!(format, Format::Readable { .. }) {
+            let mut decoding = query.clone();
+            decoding["decode"] = json!("auto");
+            match client.look_up::<RecordPage>("/api/v1/records", &decoding) {
+                // An older node cannot decode, and rejects the parameter.
+                Err(error) if error.status() == Some(StatusCode::BAD_REQUEST) => {}
+                page => return page,
+            }
         }
         let mut page: RecordPage = client.look_up("/api/v1/records", &query)?;
-        if !matches!(format, Format::Json) {
+        if matches!(format, Format::Details | Format::Values(_)) {
             for record in &mut page.items {
                 if let Some(decoded) = record.decoded.take() {
                     record.value = Some(decoded.json);

@@ -9,7 +9,7 @@ use mainstem_process::escape;
 use serde::Serialize;
 
 use crate::remote_command::{
-    CommandError, client::Client, input, options::ConnectionOptions, output,
+    CommandError, client::Client, hints, input, options::ConnectionOptions, output,
 };
 
 #[derive(Debug, Args)]
@@ -87,7 +87,8 @@ impl CreateArguments {
             Err(error) if self.if_not_exists && error.status() == Some(StatusCode::CONFLICT) => {
                 None
             }
-            result => Some(result?),
+            Err(error) => return Err(hints::for_topic_keys(error, body.configs.keys())),
+            Ok(topic) => Some(topic),
         };
         let outcome = CreateOutcome {
             name: &self.topic,

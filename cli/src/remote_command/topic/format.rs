@@ -5,18 +5,18 @@ use std::{ffi::OsString, io::Write};
 use clap::Args;
 use mainstem_broker::{
     mqtt_api::Binary,
-    operator_api::{Excerpt, Record},
+    operator_api::{Encoding, Excerpt, Record},
 };
 use mainstem_process::escape;
 
 use crate::remote_command::{CommandError, listing};
 
-/// The length at which a terminal's details truncate an MQTT topic, a key, a value or a header.
+/// The length at which a terminal's line truncates an MQTT topic, a key or a value.
 const TERMINAL_BYTES_MAX: usize = 1_024;
 
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 pub(super) struct FormatArguments {
-    /// Print each key and a tab before its value. With --filter, print the MQTT topic instead.
+    /// Print each key and a tab before its value. With an MQTT filter, print the MQTT topic instead.
     #[arg(long, short)]
     keys: bool,
     /// As --keys, with this text in place of the tab.
@@ -25,17 +25,20 @@ pub(super) struct FormatArguments {
     /// Print this after each value [default: a line feed].
     #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
     delimiter: Option<OsString>,
-    /// Print the details that a terminal gets, also to a pipe, and uncut.
+    /// Print the partition, offset, key, headers and value of each record, uncut.
     #[arg(long, conflicts_with_all = ["keys", "key_separator", "delimiter"])]
     details: bool,
 }
 
 pub(super) enum Format<'a> {
     Json,
-    /// `name=value` pairs.
-    Details {
-        is_cut: bool,
+    /// The time, the topic and the value, for a person.
+    Readable {
+        /// Whether the records are read as MQTT messages, without their place in the log.
+        is_mqtt: bool,
     },
+    /// `name=value` pairs.
+    Details,
     Values(Values<'a>),
 }
 
@@ -62,7 +65,65 @@ fn pair(name: &str, excerpt: Option<&Excerpt>) -> String {
     }
 }
 
-fn details(record: &Record, is_cut: bool) -> String {
+/// Formats a value as escaped text without quotes, or as `base64:…`.
+fn readable_value(excerpt: Option<&Excerpt>) -> String {
+    let Some(excerpt) = excerpt else {
+        return "(null)".to_owned();
+    };
+    let text = match &excerpt.content {
+        Binary::Text(text) if text.is_empty() => "(empty)".to_owned(),
+        Binary::Text(text) => escape::line(text),
+        Binary::Base64(text) => format!("base64:{}", escape::line(text)),
+    };
+    if excerpt.truncated {
+        format!("{text}... ({} bytes)", excerpt.bytes)
+    } else {
+        text
+    }
+}
+
+/// Formats the time, the topic and the value. The topic is the MQTT topic, if the record has one.
+fn readable(record: &Record, is_mqtt: bool) -> String {
+    let time = listing::time(Some(record.timestamp_ms).filter(|ms| *ms >= 0));
+    let name = record
+        .mqtt
+        .as_ref()
+        .map_or(&record.topic, |mqtt| &mqtt.topic);
+    let start = &name[..name.floor_char_boundary(TERMINAL_BYTES_MAX)];
+    let rest = if start == name { "" } else { "..." };
+    let topic = escape::value(start);
+    let decoded = record.decoded.as_ref();
+    let value = readable_value(
+        decoded
+            .map(|payload| &payload.json)
+            .or(record.value.as_ref()),
+    );
+    let mut notes = Vec::new();
+    match decoded.map(|payload| payload.encoding) {
+        Some(Encoding::Cbor) => notes.push("encoding=cbor".to_owned()),
+        Some(Encoding::Msgpack) => notes.push("encoding=msgpack".to_owned()),
+        Some(Encoding::Auto | Encoding::Json) | None => {}
+    }
+    if !is_mqtt {
+        notes.push(format!("partition={}", record.partition));
+        notes.push(format!("offset={}", record.offset));
+        // The key and the headers of an MQTT publish are derived by the broker.
+        if let Some(kafka) = record.kafka.as_ref().filter(|_| record.source == "kafka") {
+            notes.extend(kafka.key.as_ref().map(|key| pair("key", Some(key))));
+            if kafka.header_count > 0 {
+                notes.push(format!("headers={}", kafka.header_count));
+            }
+        }
+    }
+    let line = format!("{time}  {topic}{rest}  {value}");
+    if notes.is_empty() {
+        line
+    } else {
+        format!("{line}  ({})", notes.join(" "))
+    }
+}
+
+fn details(record: &Record) -> String {
     let time = listing::time(Some(record.timestamp_ms).filter(|ms| *ms >= 0));
     let topic = escape::value(&record.topic);
     let partition = record.partition;
@@ -71,13 +132,7 @@ fn details(record: &Record, is_cut: bool) -> String {
         "{time} topic={topic} partition={partition} offset={offset}"
     )];
     if let Some(mqtt) = &record.mqtt {
-        let name = if is_cut {
-            &mqtt.topic[..mqtt.topic.floor_char_boundary(TERMINAL_BYTES_MAX)]
-        } else {
-            &mqtt.topic
-        };
-        let rest = if name == mqtt.topic { "" } else { "..." };
-        words.push(format!("mqtt_topic={}{rest}", escape::value(name)));
+        words.push(format!("mqtt_topic={}", escape::value(&mqtt.topic)));
     }
     if let Some(kafka) = &record.kafka {
         words.extend(kafka.key.as_ref().map(|key| pair("key", Some(key))));
@@ -116,9 +171,10 @@ impl FormatArguments {
         }
         Ok(if is_json {
             Format::Json
-        } else if self.details || (is_terminal && !wants_values) {
-            let is_cut = !self.details;
-            Format::Details { is_cut }
+        } else if self.details {
+            Format::Details
+        } else if is_terminal && !wants_values {
+            Format::Readable { is_mqtt }
         } else {
             Format::Values(Values {
                 key_separator,
@@ -135,13 +191,14 @@ impl FormatArguments {
 impl Format<'_> {
     /// Returns the number of bytes needed of each key, value or header, or `None` for all bytes.
     pub(super) fn bytes_max(&self) -> Option<usize> {
-        matches!(self, Self::Details { is_cut: true }).then_some(TERMINAL_BYTES_MAX)
+        matches!(self, Self::Readable { .. }).then_some(TERMINAL_BYTES_MAX)
     }
 
     pub(super) fn write(&self, record: Record, out: &mut dyn Write) -> Result<(), CommandError> {
         let bytes = match self {
             Self::Json => (listing::json(&record)? + "\n").into_bytes(),
-            Self::Details { is_cut } => (details(&record, *is_cut) + "\n").into_bytes(),
+            Self::Readable { is_mqtt } => (readable(&record, *is_mqtt) + "\n").into_bytes(),
+            Self::Details => (details(&record) + "\n").into_bytes(),
             Self::Values(values) => {
                 let place = (record.topic.clone(), record.partition, record.offset);
                 values.render(record).ok_or_else(|| {

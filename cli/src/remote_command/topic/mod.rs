@@ -3,6 +3,7 @@
 mod change;
 mod consume;
 mod create;
+mod delete;
 mod describe;
 mod format;
 mod last;
@@ -11,9 +12,9 @@ mod produce;
 use std::process::ExitCode;
 
 use clap::Subcommand;
-use mainstem_broker::operator_api::{Topic, TopicDetails};
+use mainstem_broker::operator_api::Topic;
 use mainstem_process::escape;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use self::{
     consume::ConsumeArguments, create::CreateArguments, describe::DescribeArguments,
@@ -28,7 +29,7 @@ use super::{
     telemetry::{PlotArguments, SearchArguments},
 };
 
-pub(crate) use self::create::rename_topic_configs;
+pub(crate) use self::{consume::SubscribeArguments, create::rename_topic_configs};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TopicAction {
@@ -49,7 +50,7 @@ pub(crate) enum TopicAction {
     Describe(DescribeArguments),
     /// Change a topic's configs, or add partitions.
     ///
-    /// Warns if the new values delete records. Example: mainstem topic alter sensors retention.ms=7d
+    /// If the new values delete records, a terminal is asked first, and a script gets a warning.
     Alter(change::AlterArguments),
     /// Protect a topic against deletion, also by Kafka clients.
     Protect(change::ProtectArguments),
@@ -60,14 +61,8 @@ pub(crate) enum TopicAction {
     /// Without --replicas, --replication-factor and --cancel, it lists the moves in progress.
     /// Balancing leaves a reassigned partition where it is.
     Reassign(change::ReassignArguments),
-    /// Delete a topic with all its records, without asking.
-    Delete {
-        /// The topic's name.
-        topic: String,
-        /// Print how many records would be lost, and change nothing.
-        #[arg(long)]
-        dry_run: bool,
-    },
+    /// Delete a topic with all its records.
+    Delete(delete::DeleteArguments),
     /// Append each line of standard input as a record, with acks=all. Needs Write on the topic.
     ///
     /// A line ends at a line feed, and may hold any other bytes. Lines are sent as they arrive, in
@@ -75,9 +70,9 @@ pub(crate) enum TopicAction {
     Produce(ProduceArguments),
     /// Print the committed records of a Kafka topic, or the messages of an MQTT topic filter.
     ///
-    /// Reads from the start to the present end, and joins no group. A terminal gets one escaped
-    /// line with the details of each record, and a pipe gets the values as they are. With --json
-    /// each record is one line. Fails if a partition cannot be read.
+    /// Reads from the start to the present end, and joins no group. A terminal gets the time, the
+    /// topic and the value of each record, and a pipe gets the values as they are. With --json each
+    /// record is one line. Fails if a partition cannot be read.
     Consume(ConsumeArguments),
     /// Find records by text or by a field's value, or export them as JSON lines or CSV.
     ///
@@ -108,34 +103,6 @@ fn listed_line(topic: &Topic) -> String {
     } else {
         line(topic)
     }
-}
-
-/// Prints what a deletion would lose. Fails for an internal or protected topic.
-fn preview_deletion(name: &str, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
-    let query = json!({ "name": name });
-    let found: TopicDetails = Client::new(options)?.look_up("/api/v1/topics/show", &query)?;
-    if found.topic.internal {
-        return Err(CommandError::rejected("cannot delete an internal topic"));
-    }
-    let mut configs = found.configs.iter().flatten();
-    if configs
-        .any(|config| config.name == change::PROTECTION && config.value.as_deref() == Some("true"))
-    {
-        return Err(CommandError::rejected(
-            "the topic is protected against deletion; see `mainstem topic protect --off`",
-        ));
-    }
-    output::show(options, &found.topic, |topic| {
-        let records = match topic
-            .records
-            .and_then(|records| usize::try_from(records).ok())
-        {
-            Some(count) => output::counted(count, "record"),
-            None => "an unknown number of records".to_owned(),
-        };
-        let name = escape::value(name);
-        vec![format!("dry run: would delete topic {name} with {records}")]
-    })
 }
 
 // === impl TopicAction ===
@@ -170,17 +137,7 @@ impl Action for TopicAction {
             Self::Protect(arguments) => arguments.run(options),
             Self::Trim(arguments) => arguments.run(options),
             Self::Reassign(arguments) => arguments.run(options),
-            Self::Delete {
-                topic,
-                dry_run: true,
-            } => preview_deletion(topic, options),
-            Self::Delete { topic, .. } => {
-                let body = json!({ "name": topic });
-                let deleted: Value = Client::new(options)?.post("/api/v1/topics/delete", &body)?;
-                output::show(options, &deleted, |_| {
-                    vec![format!("deleted topic {}", escape::value(topic))]
-                })
-            }
+            Self::Delete(arguments) => arguments.run(options),
             Self::Produce(arguments) => arguments.run(options),
             Self::Consume(arguments) => arguments.run(options),
             Self::Search(arguments) => arguments.run(options),
