@@ -21,7 +21,7 @@ CLIENTS = BROKER_BINARY="$(TEST_BINARY)" ./scripts/client-tests --dist loadfile 
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help run cluster build build-static build-tarball package package-test print-binary tools test test-durability test-long test-scheduler test-binary \
+.PHONY: help run demo cluster build build-static build-tarball package package-test print-binary tools test test-durability test-long test-scheduler test-binary \
 	test-properties unit clients clients-install suites chaos chaos-log sim sim-metadata fuzz bench bench-log bench-cluster profile lint fmt \
 	test-extra simulations smoke durability-rust durability-clients
 
@@ -30,6 +30,9 @@ help: ## list the targets
 
 run: build ## build and run one node on 127.0.0.1, data in ./data
 	@exec "$(BINARY)" serve --data-dir ./data $(ARGS)
+
+demo: build ## build and run a temporary node with a simulated fleet; Ctrl-C removes it
+	@exec "$(BINARY)" demo $(ARGS)
 
 cluster: build ## build and run three nodes (NODES, GATEWAYS) of one cluster on 127.0.0.1, data in ./data-cluster; Ctrl-C stops all
 	@BROKER_BINARY="$(BINARY)" exec ./scripts/cluster $(ARGS)

@@ -1,6 +1,7 @@
 //! The `mainstem` binary. The binary connects the command line to the node that the library wires
 //! up, and runs the node as a process.
 
+mod demo;
 mod restart;
 mod serve;
 mod systemd;
@@ -9,7 +10,7 @@ use std::{io::Write as _, num::NonZeroUsize, process::ExitCode, sync::Arc, time:
 
 use mainstem::{Node, NodeDeps, unusable_files};
 use mainstem_cli::{ServeArguments, Wiring};
-use mainstem_config::{Config, SchedulerKind};
+use mainstem_config::{Config, Loaded, SchedulerKind};
 use mainstem_env::{Env, Scheduler, SchedulerOptions, TokioWorkers, Workers};
 use mainstem_import::{Failure, ImportNode};
 use mainstem_metadata::StoreKind;
@@ -17,6 +18,8 @@ use mainstem_process::{
     BLOCKED_THREADS_WAIT_MAX, data_dir, escape, logging, settings,
     watchdog::{self, Limits},
 };
+
+use crate::serve::{ServeError, Signals};
 
 /// Tokio's variable for the number of workers that run at once.
 const WORKERS_VARIABLE: &str = "TOKIO_WORKER_THREADS";
@@ -27,6 +30,7 @@ fn main() -> ExitCode {
     exit_on_panic();
     mainstem_cli::run(&Wiring {
         serve: serve_command,
+        demo: demo::command,
         start_import_node: |env, config| Box::pin(start_import_node(env, config)),
         unusable_files: |env, config| Box::pin(unusable_files(env, config)),
     })
@@ -54,13 +58,20 @@ async fn start_import_node(env: Env, config: Config) -> Result<ImportNode, Failu
     })
 }
 
-/// Runs a node until a signal stops the node. The exit code is 0 after a drain, 1 on a failure, and
-/// 2 for an invalid configuration.
 fn serve_command(arguments: &ServeArguments) -> ExitCode {
     let loaded = settings::load(arguments.file().as_deref(), arguments.sources());
+    run_process(&loaded, serve::serve)
+}
+
+/// Sets up the process for a node, and calls `run`, which runs the node until a signal. The exit
+/// code is 0 after a drain, 1 on a failure, and 2 for an invalid configuration.
+fn run_process(
+    loaded: &Loaded,
+    run: impl AsyncFnOnce(Env, Config, Signals) -> Result<(), ServeError>,
+) -> ExitCode {
     let Ok(config) = &loaded.config else {
         eprintln!("mainstem: invalid configuration:");
-        settings::report(&loaded);
+        settings::report(loaded);
         return ExitCode::from(settings::INVALID);
     };
     let Some(workers) = workers() else {
@@ -75,7 +86,7 @@ fn serve_command(arguments: &ServeArguments) -> ExitCode {
         tracing::warn!(%warning, "check the configuration");
     }
     stop_the_process_on_panic();
-    let code = run_node(config.clone(), workers).unwrap_or_else(|error| {
+    let code = run_node(config.clone(), workers, run).unwrap_or_else(|error| {
         eprintln!("mainstem: failed to start the async runtime: {error}");
         ExitCode::FAILURE
     });
@@ -83,7 +94,11 @@ fn serve_command(arguments: &ServeArguments) -> ExitCode {
     code
 }
 
-fn run_node(config: Config, count: NonZeroUsize) -> std::io::Result<ExitCode> {
+fn run_node(
+    config: Config,
+    count: NonZeroUsize,
+    run: impl AsyncFnOnce(Env, Config, Signals) -> Result<(), ServeError>,
+) -> std::io::Result<ExitCode> {
     let workers = match config.scheduler {
         SchedulerKind::Mainstem => {
             Workers::Scheduler(Scheduler::start(SchedulerOptions::new(count))?)
@@ -92,10 +107,10 @@ fn run_node(config: Config, count: NonZeroUsize) -> std::io::Result<ExitCode> {
     };
     // The handlers are registered before the watchdog takes over the signals, so that no signal is
     // missed.
-    let signals = workers.block_on(async { serve::Signals::listen() })?;
+    let signals = workers.block_on(async { Signals::listen() })?;
     let limits = Limits::new(Duration::from_millis(config.drain_ms));
     watchdog::start(workers.clone(), limits)?;
-    let served = workers.block_on(serve::serve(workers.env(), config, signals));
+    let served = workers.block_on(run(workers.env(), config, signals));
     workers.shut_down(BLOCKED_THREADS_WAIT_MAX);
     let Err(error) = served else {
         return Ok(ExitCode::SUCCESS);

@@ -10,6 +10,7 @@ import pytest
 from harness import disk, matrix, network, tier
 from harness.broker import Broker
 from harness.cluster import Cluster
+from harness.demo import Demo
 from harness.secured import SecuredNode
 
 KEPT = []
@@ -178,6 +179,16 @@ def secured(request, make_secured):
     name = request.module.__name__.rsplit(".", 1)[-1]
     node = make_secured(f"{name}-secured", getattr(request.module, "SETTINGS", None))
     yield node
+    node.stop()
+
+
+@pytest.fixture(scope="module")
+def demo(request):
+    """One `mainstem demo` for the module."""
+    name = request.module.__name__.rsplit(".", 1)[-1]
+    node = Demo(request.session.directory / f"{name}-demo")
+    request.session.brokers.append(node)
+    yield node.start()
     node.stop()
 
 

@@ -9,6 +9,7 @@
 //!   supervisor.rs  which links run at this node             remote.rs  TCP, TLS and secrets
 //!   running.rs     one link: attempts and checkpoints       condition.rs  its state for operators
 //!   ownership.rs   whether this node may still act for it   loops.rs   what keeps links from copying in a circle
+//!   client.rs      the same clients, for `mainstem demo` and `mainstem bench`
 //!
 //!   log ─► feeds.rs, decode.rs ─► outbox.rs ─► mqtt/ or kafka/ ─► remote
 //!                                  ▲ ▲ ▲ acknowledgements ◄────────────┘
@@ -29,6 +30,7 @@
 mod admin;
 pub mod api;
 mod checkpoint;
+pub mod client;
 mod condition;
 mod decode;
 mod failure;

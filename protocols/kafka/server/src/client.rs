@@ -69,6 +69,12 @@ calls! {
     "Produce" ProduceRequest 3..=8, NEVER, PRODUCE;
     "ListOffsets" ListOffsetsRequest 2..=5, NEVER, LIST_OFFSETS;
     "Fetch" FetchRequest 4..=13, 12, FETCH;
+    // Only the consumer group of `mainstem demo` sends these.
+    "FindCoordinator" FindCoordinatorRequest 1..=1, NEVER, FIND_COORDINATOR;
+    "JoinGroup" JoinGroupRequest 3..=3, NEVER, JOIN_GROUP;
+    "SyncGroup" SyncGroupRequest 1..=1, NEVER, SYNC_GROUP;
+    "Heartbeat" HeartbeatRequest 1..=1, NEVER, HEARTBEAT;
+    "OffsetCommit" OffsetCommitRequest 3..=3, NEVER, OFFSET_COMMIT;
 }
 
 /// Encodes a request as a frame, including the length prefix.

@@ -32,7 +32,7 @@ const BUFFERED_BYTES_MAX: usize = 64 << 20;
 /// alive.
 const REFRESH_EVERY: Duration = Duration::from_secs(30);
 /// The first version of Fetch with topic ids.
-const FETCH_IDS_FROM: i16 = 13;
+pub(super) const FETCH_IDS_FROM: i16 = 13;
 /// The first version of Metadata with the user's rights.
 const OPERATIONS_FROM: i16 = 8;
 const CREATE_TIMEOUT_MS: i32 = 15_000;

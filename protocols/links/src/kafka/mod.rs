@@ -5,6 +5,7 @@
 //! unacknowledged batches with the same sequences, so the remote stores each batch once. Only a
 //! lasting failure ends the attempt.
 
+pub(crate) mod client;
 mod cluster;
 mod committed;
 mod connection;

@@ -23,10 +23,10 @@ use crate::{
     spec::is_two_way,
 };
 
-const KEEP_ALIVE_S: u16 = 30;
+pub(super) const KEEP_ALIVE_S: u16 = 30;
 const INFLIGHT: u16 = 100;
 /// The time that the remote has for CONNACK.
-const CONNACK_WAIT: Duration = Duration::from_secs(15);
+pub(super) const CONNACK_WAIT: Duration = Duration::from_secs(15);
 /// The room in the buffer for one read.
 pub(super) const READ_BYTES: usize = 32 << 10;
 /// The return code of MQTT 3 for a protocol level that the server does not know.
@@ -173,13 +173,7 @@ impl<'a> Login<'a> {
         if let Some(link) = self.link {
             Box::pin(link.ownership.confirm()).await?;
         }
-        let exchange = async {
-            send(&mut stream, &connect).await?;
-            match receive(&mut stream, &mut frames).await? {
-                Incoming::Packet(ServerPacket::ConnAck(connack)) => Ok(connack),
-                _ => Err(malformed("its first packet is not CONNACK")),
-            }
-        };
+        let exchange = exchange(&mut stream, &mut frames, &connect);
         let answered = remote.env.timeout(CONNACK_WAIT, exchange).await;
         if let Some(link) = self.link
             && !matches!(answered, Ok(Ok(_)))
@@ -189,11 +183,7 @@ impl<'a> Login<'a> {
             link.note_unanswered_login(address);
         }
         let answered = answered.map_err(|_| Failure::retry("the remote did not answer CONNECT"))?;
-        let answered = answered.map_err(|Failure { reason, .. }| {
-            let hint = "check the port, TLS, the client certificate and --protocol";
-            Failure::retry(format!("no answer to the login: {reason}; {hint}"))
-        });
-        Ok((stream, frames, answered))
+        Ok((stream, frames, answered.map_err(unanswered)))
     }
 
     fn connect_packet(
@@ -241,7 +231,11 @@ impl<'a> Login<'a> {
     }
 }
 
-fn terms(spec: &LinkSpec, connack: &ConnAck, has_echoes: bool) -> Result<Terms, Failure> {
+pub(super) fn terms(
+    spec: &LinkSpec,
+    connack: &ConnAck,
+    has_echoes: bool,
+) -> Result<Terms, Failure> {
     let granted = &connack.properties;
     let reason = match connack.reason.0 {
         1 => ReasonCode::UNSUPPORTED_PROTOCOL_VERSION,
@@ -285,6 +279,25 @@ fn terms(spec: &LinkSpec, connack: &ConnAck, has_echoes: bool) -> Result<Terms, 
         aliases_max: granted.u16(PropertyId::TopicAliasMaximum).unwrap_or(0),
         has_echoes,
     })
+}
+
+/// Sends CONNECT, and reads CONNACK.
+pub(super) async fn exchange(
+    stream: &mut Box<dyn Io>,
+    frames: &mut Frames,
+    connect: &[u8],
+) -> Result<ConnAck, Failure> {
+    send(stream, connect).await?;
+    match receive(stream, frames).await? {
+        Incoming::Packet(ServerPacket::ConnAck(connack)) => Ok(connack),
+        _ => Err(malformed("its first packet is not CONNACK")),
+    }
+}
+
+/// Adds the usual causes to a failure of [`exchange`].
+pub(super) fn unanswered(Failure { reason, .. }: Failure) -> Failure {
+    let hint = "check the port, TLS, the client certificate and --protocol";
+    Failure::retry(format!("no answer to the login: {reason}; {hint}"))
 }
 
 async fn send(stream: &mut Box<dyn Io>, bytes: &[u8]) -> Result<(), Failure> {

@@ -8,9 +8,11 @@
 //!   inbound.rs        storing what the remote sends       encode.rs    topics and properties
 //!   two_way.rs        echoes and crossing messages        aliases.rs   topic aliases
 //!   conflicts.rs      whose retained message stays        overwritten.rs  values to store again
+//!   client.rs         an ordinary client, which is no link
 //! ```
 
 mod aliases;
+pub(crate) mod client;
 mod conflicts;
 mod connection;
 mod encode;

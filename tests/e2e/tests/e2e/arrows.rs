@@ -213,6 +213,16 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "mainstem-process",
         ],
     ),
+    // The demo's clients reach a node only through its listeners.
+    (
+        "mainstem-demo",
+        &[
+            "mainstem-env",
+            "mainstem-config",
+            "mainstem-links",
+            "mainstem-process",
+        ],
+    ),
     ("mainstem-mosquitto", &["mainstem-broker"]),
     (
         "mainstem-import",
@@ -239,6 +249,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "mainstem-links",
             "mainstem-process",
             "mainstem-admin-api",
+            "mainstem-demo",
             "mainstem-import",
             "mainstem-mosquitto",
             "mainstem-http-client",
@@ -251,6 +262,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "mainstem-process",
             "mainstem-admin-api",
             "mainstem-mosquitto",
+            "mainstem-demo",
             "mainstem-import",
             "mainstem-cli",
             "mainstem-clock",

@@ -108,6 +108,34 @@ pub(crate) static FETCH: Struct = plain(&[
     all(Structs(&FETCH_TOPIC)),
 ]);
 
+pub(crate) static FIND_COORDINATOR: Struct = plain(&[
+    all(One(I32)),
+    all(One(I16)),
+    all(One(Str)),
+    all(One(I32)),
+    all(One(Str)),
+    all(One(I32)),
+]);
+
+static MEMBER: Struct = plain(&[all(One(Str)), all(One(Bytes))]);
+pub(crate) static JOIN_GROUP: Struct = plain(&[
+    all(One(I32)),
+    all(One(I16)),
+    all(One(I32)),
+    all(One(Str)),
+    all(One(Str)),
+    all(One(Str)),
+    all(Structs(&MEMBER)),
+]);
+
+pub(crate) static SYNC_GROUP: Struct = plain(&[all(One(I32)), all(One(I16)), all(One(Bytes))]);
+
+pub(crate) static HEARTBEAT: Struct = plain(&[all(One(I32)), all(One(I16))]);
+
+static COMMITTED_PARTITION: Struct = plain(&[all(One(I32)), all(One(I16))]);
+static COMMITTED_TOPIC: Struct = plain(&[all(One(Str)), all(Structs(&COMMITTED_PARTITION))]);
+pub(crate) static OFFSET_COMMIT: Struct = plain(&[all(One(I32)), all(Structs(&COMMITTED_TOPIC))]);
+
 const fn nested(tag: u32, schema: &'static Struct) -> Tag {
     Tag {
         tag,

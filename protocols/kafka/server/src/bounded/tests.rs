@@ -233,6 +233,11 @@ proptest! {
         responses_round_trip::<m::ProduceRequest>(&dice);
         responses_round_trip::<m::ListOffsetsRequest>(&dice);
         responses_round_trip::<m::FetchRequest>(&dice);
+        responses_round_trip::<m::FindCoordinatorRequest>(&dice);
+        responses_round_trip::<m::JoinGroupRequest>(&dice);
+        responses_round_trip::<m::SyncGroupRequest>(&dice);
+        responses_round_trip::<m::HeartbeatRequest>(&dice);
+        responses_round_trip::<m::OffsetCommitRequest>(&dice);
     }
 
     #[test]

@@ -1,0 +1,91 @@
+//! The settings and the temporary directory of the demo's node.
+//!
+//! The settings come from no file and no environment variable, so the demo can neither touch a real
+//! node's data nor listen beyond loopback.
+
+use std::{
+    fs::{self, DirBuilder},
+    io,
+    net::{Ipv4Addr, SocketAddr, TcpListener},
+    os::unix::fs::DirBuilderExt as _,
+    path::{Path, PathBuf},
+};
+
+use mainstem_config::Sources;
+use mainstem_env::Env;
+
+use super::DemoArguments;
+
+/// The key and the default port of each listener.
+const LISTENERS: [(&str, u16); 4] = [
+    ("admin.listen", 9404),
+    ("kafka.listen", 9092),
+    ("mqtt.listen", 1883),
+    ("mqtt.ws.listen", 8083),
+];
+
+const SETTINGS: [(&str, &str); 5] = [
+    ("mainstem.log.level", "warn"),
+    // Temporary data needs no sync, and so no preallocated journal.
+    ("mainstem.flush", "os"),
+    // These two bound each partition, so that the demo may run for days.
+    ("log.retention.bytes", "67108864"),
+    ("log.segment.bytes", "8388608"),
+    ("group.initial.rebalance.delay.ms", "0"),
+];
+
+/// The data directory of a demo, under a random name in the system's temporary directory.
+pub struct DemoDirectory {
+    path: PathBuf,
+    is_created: bool,
+}
+
+impl DemoDirectory {
+    /// Chooses the name, and creates nothing yet.
+    pub fn choose() -> Self {
+        let name = format!("mainstem-demo-{:016x}", Env::real().random_u64());
+        Self {
+            path: std::env::temp_dir().join(name),
+            is_created: false,
+        }
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Creates the directory, for this user only. Fails if the name exists.
+    pub fn create(&mut self) -> io::Result<()> {
+        DirBuilder::new().mode(0o700).create(&self.path)?;
+        self.is_created = true;
+        Ok(())
+    }
+
+    /// Removes the directory with its content, if this value has created the directory.
+    pub fn remove(&self) -> io::Result<()> {
+        if self.is_created {
+            fs::remove_dir_all(&self.path)?;
+        }
+        Ok(())
+    }
+}
+
+impl DemoArguments {
+    /// Returns all the settings of the demo's node.
+    pub fn sources(&self, directory: &DemoDirectory) -> Sources {
+        let data_dir = directory.path.to_string_lossy().into_owned();
+        let mut flags = vec![("data.dir".to_owned(), data_dir)];
+        for (key, port) in LISTENERS {
+            let mut address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+            if self.free_ports || TcpListener::bind(address).is_err() {
+                address.set_port(0);
+            }
+            flags.push((key.to_owned(), address.to_string()));
+        }
+        flags.extend(SETTINGS.map(|(key, value)| (key.to_owned(), value.to_owned())));
+        Sources {
+            flags,
+            ..Sources::default()
+        }
+    }
+}
