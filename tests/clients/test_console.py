@@ -170,6 +170,8 @@ def test_a_topic_is_created_inspected_and_deleted(console, broker):
     console.main.get_by_role("link", name="segments").click()
     expect(cell(console.rows("Segments"), "State")).to_have_text("Active")
     expect(cell(console.rows("Segments"), "Copies")).to_have_text(f"Node {broker.status()['node_id']}, leader")
+    Api(broker).post("/records/produce", topic="orders", partition=0, records=[{"value": {"text": "x" * 2000}}])
+    expect(cell(console.rows("Segments"), "Size")).to_have_text("2 KiB")
     console.main.get_by_role("link", name="configs").click()
     expect(cell(console.rows("Configs").first, "Value")).to_have_text("1d")
 

@@ -109,7 +109,7 @@ def test_why_a_link_is_stuck(console, broker):
         publish_all(broker, "stuck/a", ["secret", "behind"])
         expect(console.tile("Links")).to_contain_text("1 stuck")
         concern = console.main.get_by_role("list", name="Needs attention").get_by_role("link", name="link stuck")
-        expect(concern).to_contain_text("not authorized", timeout=COUNTED_MS)
+        expect(concern).to_contain_text("is blocked")
 
         concern.click()
         explanation = console.main.get_by_role("alert")
@@ -126,7 +126,8 @@ def test_a_link_is_added_paused_resumed_retried_and_removed(visit, broker):
     console = visit(broker, NARROW)
     console.expected |= {"400", "404"}
     topic = f"site/{HTML}"
-    with ScriptedRemote(lambda _: NOT_AUTHORIZED) as remote:
+    rejected = {"never", "later"}
+    with ScriptedRemote(lambda message: NOT_AUTHORIZED if message.payload in rejected else ACCEPT) as remote:
         console.open("/links")
         console.press("Add link")
         console.submit("Add", {"Name": "centre", "Remote URL": "tcp://127.0.0.1", "Send": "site/#\nother/#\n"})
@@ -140,23 +141,21 @@ def test_a_link_is_added_paused_resumed_retried_and_removed(visit, broker):
         console.press("Pause")
         console.submit("Pause")
         expect(console.main).to_contain_text("The link is paused.")
-        publish_all(broker, topic, ["1", "2", "3"])
+        publish_all(broker, topic, ["later"])
+        publish_all(broker, "site/camera", ["never"])
         console.press("Resume")
         console.submit("Resume")
-        expect(cell(console.rows("Set aside"), "Topic")).to_have_text(topic)
-        expect(cell(console.rows("Set aside"), "Messages")).to_have_text("3")
+        expect(console.rows("Set aside")).to_have_count(2)
         assert console.overflow() == 0
 
+        rejected.remove("later")
+        console.press("Retry", console.row("Set aside", topic))
+        console.submit("Retry")
+        remote.wait_for(f"berlin/{topic}", "later")
+        expect(cell(console.rows("Set aside"), "Topic")).to_have_text(["site/camera"])
         console.press("Skip")
         console.submit("Skip")
-        expect(cell(console.rows("Set aside"), "Messages")).to_have_text("2")
-        # The skip retries the other messages, and the remote must reject that attempt first.
-        until(lambda: any(message.payload == "2" for message in remote.seen), "the rejected retry")
-        remote.answer = lambda _: ACCEPT
-        console.press("Retry all")
-        console.submit("Retry")
-        remote.wait_for(f"berlin/{topic}", "3")
-        assert remote.payloads(f"berlin/{topic}") == ["2", "3"]
+        expect(console.fact("Skipped: operator")).to_have_text("1")
 
         console.press("Remove")
         console.submit("Remove")

@@ -78,7 +78,10 @@ function Schedule({ of: backups }: { of: Backups }) {
       <div class="part columns">
         <Facts
           of={[
-            ["Last full backup", newest ? `${dateTime(newest.time_ms)}, ${ago(newest.time_ms)}` : "None"],
+            url !== null && [
+              "Last full backup",
+              newest ? `${dateTime(newest.time_ms)}, ${ago(newest.time_ms)}` : "None",
+            ],
             job && ["Last job", <LastJob of={job} />],
           ]}
         />
@@ -132,6 +135,7 @@ export function BackupsPage() {
       <Failure error={error} isStale={!!backups} />
       {!backups && !error && <Loading />}
       {backups && backups.url !== null && <Stored of={backups} url={backups.url} />}
+      {backups?.url === null && backups.last_job && <Schedule of={backups} />}
       {backups?.url === null && (
         <Card>
           <Empty title="Backups are not set up" command="mainstem serve --set mainstem.backup.url=file:///srv/backups">

@@ -1,4 +1,4 @@
-import { isDenial } from "../../api/client";
+import { isDenial, session } from "../../api/client";
 import { recent } from "../../lib/format";
 import { link } from "../../lib/router";
 import { Card } from "../../ui/layout";
@@ -25,7 +25,9 @@ export function Published({ id }: { id: string }) {
       <Failure error={error} />
       <Unavailable partitions={unavailable} />
       {!items && !error && <Loading />}
-      {items?.length === 0 && <Empty title="No recent messages that you may read" />}
+      {items?.length === 0 && (
+        <Empty title={session.value ? "No recent messages that you may read" : "No recent messages"} />
+      )}
       {!!items?.length && (
         <Table
           label="Published"

@@ -135,7 +135,7 @@ function Chart({ series, version }: { series: Series; version: number }) {
   return (
     <>
       <div class="plot tall" ref={host} aria-hidden="true" />
-      <p class="part faint">{time === undefined ? `${about} Drag across the plot to zoom.` : moment(time)}</p>
+      <p class="part faint">{time === undefined ? `${about} Drag to zoom.` : moment(time)}</p>
       <Table label="Lines" columns={columns(series.isMerged)} id={(row) => row.name} items={rows} />
     </>
   );

@@ -46,6 +46,8 @@ export class Series {
       this.isMerged = true;
       this.regroup();
     }
+    // A line's place decides its colour, which must not depend on whose reading came first.
+    this.lines = new Map([...this.lines].sort(([one], [other]) => one.localeCompare(other)));
     while (this.times().length > STEPS_MAX) {
       this.stepMs *= 2;
       this.regroup();

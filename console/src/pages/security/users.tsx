@@ -154,6 +154,7 @@ export function Users({ query: { prefix } }: Place) {
           of={users}
           id={(user) => user.name}
           empty={prefix ? <NoMatch hint="Search looks at the start of a name." /> : none}
+          minor={["Credentials"]}
           columns={[
             [
               "Name",

@@ -1,4 +1,4 @@
-import { useListing } from "../../api/hooks";
+import { useListing, useRead } from "../../api/hooks";
 import type { Segment, Topic } from "../../api/types";
 import { count, dateTime, NONE, size } from "../../lib/format";
 import { amend, link } from "../../lib/router";
@@ -13,6 +13,8 @@ const STATES: Record<Segment["state"], [string, Tone]> = {
   sealed: ["Sealed", "plain"],
   tiered: ["Tiered", "kafka"],
 };
+
+const PARTITIONS_READ_MAX = 1_000;
 
 const idOf = (segment: Segment) => `${segment.base_offset}/${segment.epoch ?? ""}`;
 
@@ -56,8 +58,17 @@ function Chain({ segments }: { segments: Segment[] }) {
   );
 }
 
+/** The metadata has no size for the active segment, so it is the part of its partition that is not sealed. */
+function useActiveBytes(name: string, partition: number, segments: Segment[] = []): number | null {
+  const { data } = useRead("/topics/partitions", { name, limit: Math.min(partition + 1, PARTITIONS_READ_MAX) });
+  const own = data?.items.find((one) => one.partition === partition);
+  if (typeof own?.size_bytes !== "number" || segments.some(({ state }) => state === "sealing")) return null;
+  return Math.max(0, own.size_bytes - own.sealed_bytes);
+}
+
 export function Segments({ topic: { name, partitions }, partition }: { topic: Topic; partition: number }) {
   const segments = useListing("/topics/segments", { name, partition });
+  const activeBytes = useActiveBytes(name, partition, segments.data?.items);
   const tools = (
     <form
       class="inline"
@@ -91,7 +102,7 @@ export function Segments({ topic: { name, partitions }, partition }: { topic: To
                 ["Copies", (it) => <Copies segment={it} />],
                 ["Newest record", (it) => dateTime(it.max_timestamp_ms)],
                 ["Epoch", (it) => it.epoch ?? NONE, "number"],
-                ["Size", (it) => size(it.bytes), "number"],
+                ["Size", ({ state, bytes }) => size(state === "active" ? activeBytes : bytes), "number"],
                 ["Messages", (it) => <a href={read(it)}>Messages</a>, "action"],
               ]}
             />
