@@ -116,8 +116,9 @@ def walk_mqtt(api):
         client.store("pumps/1", "on")
         properties = {"expiry_seconds": 60, "correlation_data": {"base64": "AAE="}, "user_properties": [["by", "ann"]]}
         api.post("/mqtt/publish", topic="pumps/2", payload={"text": "off"}, qos=1, retain=True, properties=properties)
-        for listing in ("clients", "sessions", "subscriptions", "retained", "retained/tree"):
+        for listing in ("clients", "sessions", "devices", "subscriptions", "retained", "retained/tree"):
             assert api.items(f"/mqtt/{listing}")
+        assert api.get("/mqtt/fleet")["online"] == api.get("/mqtt/retained/count")["messages"] == 1
         assert api.get("/mqtt/sessions/show", client_id="pump")["will"]
         assert api.get("/mqtt/device", client_id="pump")["rights"]["super_user"]
         api.post("/cluster/configs/alter", set={"mqtt.presence.enable": "true"})
@@ -144,7 +145,7 @@ def walk_kafka(api):
     api.get("/topics/rates", name="kept")
     api.get("/topics/segments", name="kept", partition=0)
     api.post("/groups/reset", id="readers", topic="kept", to={"offset": 1})
-    assert api.items("/groups")
+    assert api.items("/groups") == api.get("/groups/lagging")["items"] != []
     for part in ("show", "members", "offsets"):
         api.get(f"/groups/{part}", id="readers")
     api.post("/groups/offsets/delete", id="readers", topic="kept", dry_run=True)
@@ -193,7 +194,7 @@ def walk_restore(api, catalog):
 def test_every_route_answers_as_described(make_secured, make_store):
     settings = make_store("api-walk").settings() | {"mqtt.emqx.topics": "true"}
     api = Api(make_secured("api-walk", settings))
-    for path in ("", "openapi.yaml", "info", "healthz", "readyz", "metrics", "status", "traffic", "denials"):
+    for path in ("", "openapi.yaml", "info", "healthz", "readyz", "metrics", "status", "traffic", "denials", "backups"):
         api.get(f"/{path}")
     for path in ("status", "nodes", "usage", "history", "health"):
         api.get(f"/cluster/{path}")

@@ -227,6 +227,7 @@ def test_a_cluster_prunes_only_its_own_backups_and_a_restored_one_is_paused(make
     ask(rehearsal, "restore", "--from", url)
     assert values(rehearsal, "orders") == tier.numbered(100)
     until(lambda: rehearsal.metric("mainstem_backup_age_seconds") >= 1, "an overdue backup")
+    assert "paused after a restore" in Api(rehearsal).get("/backups")["reason"]
     assert store.objects() == objects
     Api(rehearsal).post("/backup/start", to=url)
     seen.clear()

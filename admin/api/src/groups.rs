@@ -4,9 +4,18 @@ use serde::Deserialize;
 
 use super::{
     call::{BODY_BYTES_MAX, Call},
-    query::{SearchQuery, paging},
+    query::{SearchQuery, paging, parsed},
     reply::{Reply, as_json},
 };
+
+/// The number of groups that `/groups/lagging` lists unless the caller asks for another.
+const LAGGING_DEFAULT: usize = 5;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct LaggingQuery {
+    limit: Option<String>,
+}
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -28,6 +37,14 @@ pub(super) async fn list(mut call: Call) -> Reply {
     let paging = paging(query.limit, query.cursor)?;
     let page = operator.groups(&call.caller, &query.search, &paging);
     Ok(as_json(&page.await?))
+}
+
+pub(super) async fn lagging(call: Call) -> Reply {
+    let LaggingQuery { limit } = call.query()?;
+    let limit = parsed("limit", limit)?.unwrap_or(LAGGING_DEFAULT);
+    let operator = call.operator()?;
+    let lagging = operator.lagging_groups(&call.caller, limit);
+    Ok(as_json(&lagging.await?))
 }
 
 pub(super) async fn show(mut call: Call) -> Reply {

@@ -80,6 +80,7 @@ const VERSIONED: &[Route] = &[
     lookup("/records/summary", |call| Box::pin(records::summary(call))),
     publish("/records/produce", |call| Box::pin(records::produce(call))),
     lookup("/groups", |call| Box::pin(groups::list(call))),
+    read("/groups/lagging", |call| Box::pin(groups::lagging(call))),
     lookup("/groups/show", |call| Box::pin(groups::show(call))),
     lookup("/groups/members", |call| Box::pin(groups::members(call))),
     lookup("/groups/offsets", |call| Box::pin(groups::offsets(call))),
@@ -111,6 +112,12 @@ const VERSIONED: &[Route] = &[
     change("/links/skip", |call| Box::pin(links::skip(call))),
     change("/links/retry", |call| Box::pin(links::retry(call))),
     change("/links/remove", |call| Box::pin(links::remove(call))),
+    read("/backups", |call| Box::pin(backup::list(call))),
+    read("/mqtt/fleet", |call| Box::pin(mqtt::device::fleet(call))),
+    lookup("/mqtt/devices", |call| Box::pin(mqtt::device::list(call))),
+    lookup("/mqtt/retained/count", |call| {
+        Box::pin(inspect::retained_count(call))
+    }),
     lookup("/mqtt/device", |call| Box::pin(mqtt::device::show(call))),
     lookup("/mqtt/presence", |call| {
         Box::pin(mqtt::device::presence(call))

@@ -14,6 +14,7 @@ use super::{
 struct ListQuery {
     search: Option<String>,
     internal: Option<String>,
+    rates: Option<String>,
     limit: Option<String>,
     cursor: Option<String>,
 }
@@ -47,8 +48,14 @@ pub(super) async fn list(mut call: Call) -> Reply {
     let paging = paging(query.limit, query.cursor)?;
     let with_internal = parsed("internal", query.internal)?.unwrap_or(false);
     let search = query.search.unwrap_or_default();
+    let with_rates = parsed("rates", query.rates)?.unwrap_or(false);
     let page = operator.topics(&call.caller, &search, with_internal, &paging);
-    Ok(as_json(&page.await?))
+    let page = page.await?;
+    Ok(if with_rates {
+        as_json(&operator.with_rates(page).await)
+    } else {
+        as_json(&page)
+    })
 }
 
 pub(super) async fn show(mut call: Call) -> Reply {

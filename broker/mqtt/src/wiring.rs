@@ -18,7 +18,9 @@ use crate::{
     limits::WILLS_AT_ONCE,
     links::LinkCheckpoints,
     metrics::MqttMetrics,
-    operator::{AdminParts, MqttAdmin, Tracer, backlog_gauge, sessions::SessionAdmin},
+    operator::{
+        AdminParts, MqttAdmin, Tracer, backlog_gauge, fleet::WaitingTotals, sessions::SessionAdmin,
+    },
     presence::Reporter,
     publish::{DuePublisher, Publisher},
     rules::Rules,
@@ -243,6 +245,7 @@ impl Mqtt {
             drops: metrics.drops.clone(),
         });
         backlog_gauge::start(&session_admin)?;
+        let waiting = WaitingTotals::start(&session_admin)?;
         core.spawn("mqtt metadata", changes.follow_metadata());
         presence.start(events).await?;
         let admin = MqttAdmin::start(AdminParts {
@@ -257,6 +260,7 @@ impl Mqtt {
             starts,
             security,
             tracer: Arc::new(Tracer::new(core)),
+            waiting,
         });
         Ok(Self {
             connections,

@@ -27,13 +27,13 @@ use super::{
     groups::{Commit, Snapshot},
     produce::Appended,
 };
-use crate::backup::NewestJob;
+use crate::backup::{Backups, NewestJob};
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) enum Request {
     Ends(Vec<PartitionId>),
     Produce(PartitionId, Binary),
-    /// Lists the groups whose id contains the text.
+    /// Asks a coordinator for a page of the consumer and share groups whose id contains the text.
     Groups(String, Range),
     Group(String),
     Commit(String, Vec<Commit>),
@@ -44,13 +44,18 @@ pub(crate) enum Request {
     Usage,
     History,
     Transactions,
-    /// Requires feature level 4.
+    /// Asks a node for its newest backup or restore job. Requires feature level 4.
     BackupJob,
+    /// Asks a node for the backup schedule and the list of backups in the schedule's store.
+    /// Requires feature level 4.
+    Backups,
+    /// Asks a node for its traffic rates of these topics. Requires feature level 4.
+    RatesOfTopics(Vec<TopicId>),
 }
 
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Answer {
-    /// The bounds of the requested partitions that the node leads.
+    /// The start and end offsets of those requested partitions that the answering node leads.
     Ends(Vec<(PartitionId, Bounds)>),
     Appended(Appended),
     Groups(Scan<Snapshot>),
@@ -65,6 +70,9 @@ pub(crate) enum Answer {
     History(Vec<NodeSample>),
     Transactions(Vec<OpenTransaction>),
     BackupJob(Option<Box<NewestJob>>),
+    Backups(Box<Backups>),
+    /// The answering node's traffic rates of each requested topic, in the order of the request.
+    RatesOfTopics(Vec<TopicRates>),
 }
 
 /// Returns the error for a response that does not match the request.
@@ -104,6 +112,13 @@ impl Responder for OperatorState {
                 Request::Traffic => Answer::Traffic(here.own_traffic()),
                 Request::Denials => Answer::Denials(here.own_denials()),
                 Request::Rates(topic) => Answer::Rates(here.core().traffic.rates(topic)),
+                Request::RatesOfTopics(topics) => {
+                    let traffic = &here.core().traffic;
+                    Answer::RatesOfTopics(topics.iter().map(|id| traffic.rates(*id)).collect())
+                }
+                Request::Backups => {
+                    Answer::Backups(Box::new(Box::pin(here.0.broker.backup_overview()).await))
+                }
                 Request::Usage => Answer::Usage(Box::new(here.own_usage())),
                 Request::History => Answer::History(here.own_history()),
                 Request::Transactions => Answer::Transactions(here.own_transactions()?),

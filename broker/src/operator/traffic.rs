@@ -1,17 +1,21 @@
 //! Collects the client traffic and the recent denials of all nodes.
 
-use std::cmp::Reverse;
+use std::{cmp::Reverse, collections::BTreeMap};
 
 use mainstem_broker_core::{
     Caller,
-    query::{common::Error, fanout},
+    query::{
+        common::{Error, Page},
+        fanout,
+    },
 };
 use mainstem_broker_security::{Denial, Operation};
+use mainstem_metadata::FeatureLevel;
 use prometheus::proto::MetricFamily;
 
 use super::{
     Operator,
-    api::{NodeTraffic, Rates, Reports, TopicRates, Traffic},
+    api::{NodeTraffic, RatedTopic, Rates, Reports, Topic, TopicRates, Traffic},
     rpc::{Answer, Request},
 };
 
@@ -32,8 +36,16 @@ fn field_of<'a>(metric: &str, traffic: &'a mut Traffic) -> Option<&'a mut u64> {
     })
 }
 
+fn add(sum: &mut TopicRates, rates: TopicRates) {
+    sum.records_in += rates.records_in;
+    sum.bytes_in += rates.bytes_in;
+    sum.records_out += rates.records_out;
+    sum.bytes_out += rates.bytes_out;
+}
+
 impl Operator {
-    /// Returns the counters of every broker and gateway, sorted by node.
+    /// Returns the Kafka and MQTT client traffic counters of every broker and gateway, sorted by
+    /// node.
     pub async fn traffic(&self) -> Reports<NodeTraffic> {
         let ask = |answer| match answer {
             Answer::Traffic(traffic) => Some(vec![traffic]),
@@ -42,7 +54,8 @@ impl Operator {
         self.reports(Request::Traffic, ask).await
     }
 
-    /// Returns the recent denials of every broker and gateway, newest first.
+    /// Returns the requests that the ACLs have recently denied at every broker and gateway, newest
+    /// first.
     pub async fn denials(&self) -> Reports<Denial> {
         let ask = |answer| match answer {
             Answer::Denials(denials) => Some(denials),
@@ -66,14 +79,36 @@ impl Operator {
         let Reports { items, unreachable } = self.reports(Request::Rates(topic.id), ask).await;
         let mut per_second = TopicRates::default();
         for rates in items {
-            per_second.records_in += rates.records_in;
-            per_second.bytes_in += rates.bytes_in;
-            per_second.records_out += rates.records_out;
-            per_second.bytes_out += rates.bytes_out;
+            add(&mut per_second, rates);
         }
         Ok(Rates {
             per_second,
             unreachable,
+        })
+    }
+
+    /// Adds each topic's traffic rates to a page of [`Operator::topics`], with one request to each
+    /// node.
+    pub async fn with_rates(&self, page: Page<Topic>) -> Page<RatedTopic> {
+        let image = self.core().image();
+        let id_of = |topic: &Topic| image.topics.get(&topic.name).copied();
+        let mut sums = BTreeMap::new();
+        if image.feature_level >= FeatureLevel::V4 {
+            let ids: Vec<_> = page.items.iter().filter_map(id_of).collect();
+            let answers = fanout::ask_all(&self.0, Request::RatesOfTopics(ids.clone())).await;
+            let is_whole = answers.unreachable.is_empty();
+            for (_, answer) in answers.answered.into_iter().filter(|_| is_whole) {
+                let Answer::RatesOfTopics(all) = answer else {
+                    continue;
+                };
+                for (id, rates) in ids.iter().zip(all) {
+                    add(sums.entry(*id).or_default(), rates);
+                }
+            }
+        }
+        page.filter_map(|topic| {
+            let per_second = id_of(&topic).and_then(|id| sums.get(&id).copied());
+            Some(RatedTopic { topic, per_second })
         })
     }
 

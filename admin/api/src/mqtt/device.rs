@@ -1,16 +1,17 @@
-//! The routes that describe one device.
+//! The routes that describe devices.
 
 use mainstem_broker::{
     Principal,
-    mqtt_api::Device,
+    mqtt_api::{Device, Selection},
     security::{AclFilter, Security},
 };
 use serde::{Deserialize, Serialize};
 
-use super::requests::{OfClient, PresenceQuery};
+use super::requests::{DevicesQuery, OfClient, PresenceQuery};
 use crate::{
     api::Rule,
     call::Call,
+    query::{paging, parsed},
     reply::{Reply, as_json},
 };
 
@@ -84,6 +85,27 @@ fn rights(security: &Security, device: &Device, allow_without_acl: bool) -> Opti
         acl_count: acls.len(),
         acls: listed.map(|acl| Rule::from(&**acl)).collect(),
     })
+}
+
+pub(crate) async fn fleet(call: Call) -> Reply {
+    let mqtt = call.mqtt()?;
+    Ok(as_json(&mqtt.admin().fleet().await?))
+}
+
+pub(crate) async fn list(mut call: Call) -> Reply {
+    let query: DevicesQuery = call.parameters().await?;
+    let selection = Selection {
+        prefix: query.prefix.unwrap_or_default(),
+        user: query.user,
+        online: parsed("online", query.online)?,
+    };
+    let only_waiting = parsed("waiting", query.waiting)?.unwrap_or(false);
+    let paging = paging(query.limit, query.cursor)?;
+    let mqtt = call.mqtt()?;
+    let page = mqtt
+        .admin()
+        .devices(&call.caller, selection, only_waiting, &paging);
+    Ok(as_json(&page.await?))
 }
 
 pub(crate) async fn show(mut call: Call) -> Reply {

@@ -1,6 +1,7 @@
 //! The routes that read clients, sessions, subscriptions, retained messages and traces.
 
 use mainstem_broker::mqtt_api::{Paging, Selection};
+use serde::Deserialize;
 
 use super::requests::{
     EventsQuery, OfClient, OfTopic, RetainedQuery, SessionsQuery, SubscriptionsQuery, TreeQuery,
@@ -10,6 +11,21 @@ use crate::{
     query::{paging, parsed},
     reply::{Rejection, Reply, as_json},
 };
+
+/// The parameters of a listing of retained messages, which may ask for their payloads.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct WithValues<T> {
+    #[serde(flatten)]
+    listing: T,
+    values: Option<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct CountQuery {
+    filter: Option<String>,
+}
 
 pub(crate) async fn clients(mut call: Call) -> Reply {
     let (selection, paging) = selection(call.parameters().await?)?;
@@ -42,23 +58,38 @@ pub(crate) async fn subscriptions(mut call: Call) -> Reply {
 }
 
 pub(crate) async fn retained(mut call: Call) -> Reply {
-    let query: RetainedQuery = call.parameters().await?;
-    let filter = query.filter.as_deref().unwrap_or("#");
+    let WithValues::<RetainedQuery> { listing, values } = call.parameters().await?;
+    let filter = listing.filter.as_deref().unwrap_or("#");
     let mqtt = call.mqtt()?;
-    let paging = paging(query.limit, query.cursor)?;
-    Ok(as_json(
-        &mqtt.admin().retained(&call.caller, filter, &paging).await?,
-    ))
+    let admin = mqtt.admin();
+    let paging = paging(listing.limit, listing.cursor)?;
+    Ok(if parsed("values", values)?.unwrap_or(false) {
+        as_json(&admin.retained_values(&call.caller, filter, &paging).await?)
+    } else {
+        as_json(&admin.retained(&call.caller, filter, &paging).await?)
+    })
 }
 
 pub(crate) async fn retained_tree(mut call: Call) -> Reply {
-    let query: TreeQuery = call.parameters().await?;
+    let WithValues::<TreeQuery> { listing, values } = call.parameters().await?;
+    let parent = listing.parent.as_deref();
     let mqtt = call.mqtt()?;
-    let paging = paging(query.limit, query.cursor)?;
-    let page = mqtt
-        .admin()
-        .retained_tree(&call.caller, query.parent.as_deref(), &paging);
-    Ok(as_json(&page.await?))
+    let admin = mqtt.admin();
+    let paging = paging(listing.limit, listing.cursor)?;
+    Ok(if parsed("values", values)?.unwrap_or(false) {
+        let page = admin.retained_tree_values(&call.caller, parent, &paging);
+        as_json(&page.await?)
+    } else {
+        as_json(&admin.retained_tree(&call.caller, parent, &paging).await?)
+    })
+}
+
+pub(crate) async fn retained_count(mut call: Call) -> Reply {
+    let CountQuery { filter } = call.parameters().await?;
+    let mqtt = call.mqtt()?;
+    let filter = filter.as_deref().unwrap_or("#");
+    let count = mqtt.admin().count_retained(&call.caller, filter);
+    Ok(as_json(&count.await?))
 }
 
 pub(crate) async fn retained_message(mut call: Call) -> Reply {

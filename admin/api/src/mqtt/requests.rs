@@ -15,6 +15,18 @@ pub struct SessionsQuery {
     pub cursor: Option<String>,
 }
 
+/// The parameters of `/mqtt/devices`.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DevicesQuery {
+    pub prefix: Option<String>,
+    pub user: Option<String>,
+    pub online: Option<String>,
+    pub waiting: Option<String>,
+    pub limit: Option<String>,
+    pub cursor: Option<String>,
+}
+
 /// The parameters of `/mqtt/subscriptions`.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -25,7 +37,7 @@ pub struct SubscriptionsQuery {
     pub cursor: Option<String>,
 }
 
-/// The parameters of `/mqtt/retained` and `/mqtt/delayed`.
+/// The parameters of `/mqtt/delayed`, and of `/mqtt/retained` without `values`.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RetainedQuery {
@@ -34,7 +46,7 @@ pub struct RetainedQuery {
     pub cursor: Option<String>,
 }
 
-/// The parameters of `/mqtt/retained/tree`.
+/// The parameters of `/mqtt/retained/tree` without `values`.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TreeQuery {

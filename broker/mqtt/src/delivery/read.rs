@@ -20,12 +20,14 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use super::{Deliverer, ReadFilters};
 use crate::limits::CATCH_UP_READ_BYTES;
 
-/// The time and the number of reads for which a reader that finds nothing keeps its turn.
+/// The longest time for which a catching-up subscriber keeps a read permit while the reads find no
+/// matching record. `TURN_READS_MAX` limits the number of such reads.
 const TURN_TIME: Duration = Duration::from_millis(10);
 const TURN_READS_MAX: u32 = 64;
 
-/// The maximum local and remote reads in flight for each kind. Further reads wait. A local read
-/// needs only CPU, whereas a remote read mostly waits.
+/// The maximum number of concurrent catch-up reads of the local log, for each kind of read. Further
+/// reads wait. A local read needs only CPU, whereas a remote read mostly waits and so has a higher
+/// limit.
 const LOCAL_READS_AT_ONCE: usize = 8;
 const REMOTE_READS_AT_ONCE: usize = 32;
 
@@ -33,11 +35,12 @@ const REMOTE_READS_AT_ONCE: usize = 32;
 pub(crate) enum Reading {
     /// Records were read, and the next read begins at `Chunk::next`.
     Chunk(Chunk),
-    /// No record is available below this offset.
+    /// The records below this offset are lost for the given reason, so the subscriber skips to the
+    /// offset.
     Gap(Offset, Lost),
     /// The partition does not exist on this node.
     Gone,
-    /// The read is to be repeated later.
+    /// The partition cannot be read at the moment, so the subscriber repeats the read later.
     Retry,
 }
 
@@ -51,8 +54,8 @@ pub(super) struct CatchUpTurns {
     replays: ReadTurns,
 }
 
-/// The turns of one kind of read, split by where the records are, so that a slow peer or store
-/// holds up no local read.
+/// The semaphores that limit one kind of catch-up read. Reads of the local log, of a peer and of
+/// the object store have separate permits, so that a slow peer or store holds up no local read.
 #[derive(Debug)]
 struct ReadTurns {
     local: Semaphore,
@@ -60,16 +63,18 @@ struct ReadTurns {
     store: Semaphore,
 }
 
-/// A permit to read, which lasts until dropped.
+/// A lagging subscriber's permit to read the log. Dropping the permit lets the next subscriber
+/// read.
 pub(crate) struct ReadTurn<'a> {
     turns: &'a Semaphore,
     _permit: Option<SemaphorePermit<'a>>,
     reads: u32,
-    /// The node's monotonic time after which no further read begins in this turn.
+    /// The node's monotonic time after which the subscriber must queue for a new permit before
+    /// reading the log again.
     until: Duration,
 }
 
-/// A guard that counts a read as waiting.
+/// A guard that counts a catch-up read in the gauge of reads that wait for a permit, until dropped.
 struct WaitingReadGuard<'a>(&'a IntGauge);
 
 impl Default for ReadTurns {
@@ -112,9 +117,10 @@ impl Deliverer {
         skipped.filter(knows_routes).unwrap_or(request.from)
     }
 
-    /// Waits for a turn to read, which lasts until the result is dropped. A reader that has found
-    /// nothing may pass in its `present` turn, and briefly keeps that turn. A fleet would otherwise
-    /// queue once for each partition whose index is being built.
+    /// Waits for a permit for a catch-up read of the log, which lasts until the result is dropped.
+    /// A subscriber whose last read found nothing may pass in the `present` permit, and briefly
+    /// keeps that permit. A fleet would otherwise queue once for each partition whose index is
+    /// being built.
     pub(crate) async fn turn<'a>(
         &'a self,
         present: Option<ReadTurn<'a>>,
@@ -159,9 +165,23 @@ impl Deliverer {
         }
     }
 
-    /// Reads the part of `request` that subscribers may get. Records that `filters` do not match
-    /// may be left out.
+    /// Reads the log for a lagging subscriber, within the range of `request` and up to the end that
+    /// the topic's isolation level allows. Records that `filters` do not match may be left out.
     pub(crate) async fn read_behind(
+        &self,
+        request: &ReadRequest,
+        filters: &ReadFilters,
+    ) -> Reading {
+        let reading = self.read_unmetered(request, filters).await;
+        if let Reading::Chunk(chunk) = &reading {
+            self.metrics.catch_up_scanned.inc_by(record_count(chunk));
+        }
+        reading
+    }
+
+    /// Like [`Deliverer::read_behind`], for a reader that delivers nothing and therefore must not
+    /// appear in the metrics of delivery.
+    pub(crate) async fn read_unmetered(
         &self,
         request: &ReadRequest,
         filters: &ReadFilters,
@@ -190,7 +210,6 @@ impl Deliverer {
             Reading::Chunk(chunk) if chunk.next <= from => Reading::Retry,
             Reading::Chunk(_) if !self.router.knows_changes(id, known).await => Reading::Retry,
             Reading::Chunk(chunk) => {
-                self.metrics.catch_up_scanned.inc_by(record_count(&chunk));
                 self.until_granted().await;
                 Reading::Chunk(chunk)
             }
@@ -248,7 +267,8 @@ impl Deliverer {
         }
     }
 
-    /// As [`Deliverer::scan_of`]; `None` if the partition's topic is deleted.
+    /// Returns the context for decoding a partition's records into MQTT messages, or `None` if the
+    /// partition's topic is deleted.
     pub(crate) fn scan_in<'a>(&'a self, image: &'a Image, id: PartitionId) -> Option<Scan<'a>> {
         Some(self.scan_of(image, &image.topic_by_id(id.topic)?.name, id))
     }

@@ -2,6 +2,7 @@
 //! admin HTTP and out of the command line. Every key of a response is always present, and is `null`
 //! if the key does not apply. Times are milliseconds since the Unix epoch.
 
+mod fleet;
 mod login;
 
 use std::net::{IpAddr, SocketAddr};
@@ -13,7 +14,10 @@ pub use mainstem_broker_core::query::common::{
 use mainstem_broker_mapping::{MessageProperties, USER_PROPERTIES_MAX};
 use serde::{Deserialize, Serialize};
 
-pub use self::login::{ShownRights, ShownRule};
+pub use self::{
+    fleet::{CountedBranch, Fleet, FleetWaiting, ListedDevice, MessageCount, RetainedValue},
+    login::{ShownRights, ShownRule},
+};
 
 /// The duration of a trace unless the caller asks for another, in seconds.
 pub const TRACE_SECONDS_DEFAULT: u32 = 60;
@@ -25,7 +29,8 @@ pub const TRACE_SECONDS_MAX: u32 = 3_600;
 pub struct Selection {
     /// The prefix that the client id must have.
     pub prefix: String,
-    /// The user's name. `None` selects all users.
+    /// Restricts a listing of MQTT clients or sessions to the user with this name. `None` selects
+    /// all users.
     pub user: Option<String>,
     /// True selects online sessions, false offline sessions, and `None` both.
     #[serde(default)]
@@ -45,7 +50,7 @@ pub struct Client {
     pub protocol: String,
     /// `tcp`, `tls`, `ws` or `wss`.
     pub transport: String,
-    /// The keep alive in force. 0 turns keep alive off.
+    /// The MQTT keep alive interval that applies to the connection. 0 turns keep alive off.
     pub keep_alive_seconds: u16,
     pub connected_at_ms: i64,
     /// The number of QoS 1 and 2 messages that the client has not acknowledged.
@@ -79,20 +84,21 @@ pub struct Session {
     pub awaiting_release: usize,
     /// The session's will, until the will is published or dropped.
     pub will: Option<Will>,
-    /// The connection. `None` while the session is offline.
+    /// The client's current MQTT connection. `None` while the session is offline.
     pub client: Option<Client>,
 }
 
 /// The cluster's knowledge of a client id: a session, a last disconnect, or both.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Device {
-    /// The session. `None` if the session has ended.
+    /// The MQTT session of this client id. `None` if the session has ended.
     pub session: Option<Session>,
-    /// The traffic of the current connection.
+    /// The message and byte counts of the client's current connection. `None` while the client is
+    /// offline.
     pub counters: Option<Counters>,
-    /// The end of the last connection. `None` if no node remembers one.
+    /// The time and reason of the client's last disconnect. `None` if no node remembers one.
     pub last_disconnect: Option<LastDisconnect>,
-    /// The session's backlog. `None` without a session.
+    /// The QoS 1 and 2 messages that are yet to be sent to the session. `None` without a session.
     pub backlog: Option<Backlog>,
     /// The rights that came with the session's last login. `None` if the login brought none.
     #[serde(default)]
@@ -109,21 +115,22 @@ pub struct Device {
 pub struct Counters {
     /// The number of accepted publishes from the client.
     pub messages_in: u64,
-    /// The payload bytes of `messages_in`.
+    /// The total payload bytes of the publishes that were accepted from the client.
     pub bytes_in: u64,
     /// The number of messages that were dispatched to the client.
     pub messages_out: u64,
-    /// The payload bytes of `messages_out`.
+    /// The total payload bytes of the messages that were dispatched to the client.
     pub bytes_out: u64,
 }
 
-/// The end of a connection.
+/// The time, reason and traffic totals of an MQTT client's most recent disconnect.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct LastDisconnect {
     pub at_ms: i64,
     /// The node that had the connection.
     pub node: i32,
-    /// The `reason` label of `mainstem_mqtt_disconnects_total`.
+    /// The reason why the connection ended, spelled as the `reason` label of
+    /// `mainstem_mqtt_disconnects_total`.
     pub reason: String,
     /// The traffic of the connection.
     pub counters: Counters,
@@ -135,16 +142,18 @@ pub struct LastDisconnect {
 pub struct Backlog {
     pub messages: u64,
     pub payload_bytes: u64,
-    /// True if the log was read to the end. Otherwise more messages may be waiting.
+    /// True if the count of the session's backlog read the log to the end. Otherwise more messages
+    /// may be waiting.
     pub complete: bool,
-    /// The oldest messages by timestamp, limited to the messages that the caller may read.
+    /// The oldest messages in the session's backlog by timestamp, limited to the messages that the
+    /// caller may read.
     pub oldest: Vec<Waiting>,
 }
 
-/// A message of a [`Backlog`].
+/// A message that is yet to be sent to an MQTT session, as listed in the session's [`Backlog`].
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Waiting {
-    /// The MQTT topic.
+    /// The MQTT topic of the waiting message.
     pub topic: String,
     /// The QoS with which the message will be sent.
     pub qos: u8,
@@ -152,7 +161,7 @@ pub struct Waiting {
     pub timestamp_ms: i64,
     /// The first 256 bytes of the payload.
     pub payload: Binary,
-    /// The size of the whole payload.
+    /// The size of the message's whole payload in bytes, although only the start is shown.
     pub payload_bytes: usize,
     pub kafka_topic: String,
     pub partition: i32,
@@ -181,7 +190,7 @@ pub struct Subscription {
     pub node: i32,
     /// True if the session has a connection.
     pub online: bool,
-    /// The maximum QoS.
+    /// The highest QoS with which the subscription gets messages.
     pub qos: u8,
     pub no_local: bool,
     pub retain_as_published: bool,
@@ -198,7 +207,8 @@ pub struct Retained {
     pub published_at_ms: i64,
     /// The time at which the message expires. `None` if the message never expires.
     pub expires_at_ms: Option<i64>,
-    /// True if no subscriber gets the message, because the publisher is removed or lacks Write.
+    /// True if no subscriber gets this retained message, because the publishing user is removed or
+    /// lacks Write.
     #[serde(default)]
     pub withheld: bool,
 }
@@ -207,10 +217,10 @@ pub struct Retained {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct UserRemoved {
     pub name: String,
-    /// The number of retained messages that no subscriber gets afterwards. `None` if the count
-    /// failed.
+    /// The number of the removed user's retained messages that subscribers no longer get. `None` if
+    /// the count failed.
     pub retained_withheld: Option<usize>,
-    /// The number of retained messages that subscribers still get.
+    /// The number of the removed user's retained messages that subscribers still get.
     #[serde(default)]
     pub retained_kept: usize,
 }
@@ -218,20 +228,24 @@ pub struct UserRemoved {
 /// The options for removing a user.
 #[derive(Debug, Clone, Copy)]
 pub struct Removal {
-    /// True if subscribers keep getting the retained messages that the user may currently write.
+    /// True if, after the user's removal, subscribers keep getting the user's retained messages on
+    /// topics that the user may currently write.
     pub keeps_retained: bool,
-    /// True to only count the messages, and change nothing.
+    /// True to only count the retained messages that the user's removal would affect, and change
+    /// nothing.
     pub is_dry_run: bool,
 }
 
 /// A topic that has a retained message, or has retained messages below it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Branch {
-    /// The whole topic name.
+    /// The full MQTT topic name of this node in the tree of retained topics, including all parent
+    /// levels.
     pub topic: String,
     /// True if there are retained messages below the topic.
     pub has_children: bool,
-    /// The topic's own retained message.
+    /// The retained message of exactly this topic. `None` if only topics below have retained
+    /// messages.
     pub retained: Option<Retained>,
 }
 
@@ -261,12 +275,12 @@ pub struct Properties {
     pub content_type: Option<String>,
     pub response_topic: Option<String>,
     pub correlation_data: Option<Binary>,
-    /// Names and values, in order.
+    /// The MQTT 5 User Properties as pairs of name and value, in order.
     #[serde(deserialize_with = "list::<USER_PROPERTIES_MAX, _, _>")]
     pub user_properties: Vec<(String, String)>,
 }
 
-/// A message that is stored durably.
+/// The response to an operator's publish, sent once the message is stored durably.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Published {
     pub topic: String,
@@ -281,26 +295,28 @@ pub struct Ended {
     pub node: i32,
 }
 
-/// A trace that has started.
+/// The response to starting a packet trace of one MQTT client.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Trace {
-    /// The id of the trace at every node.
+    /// The id by which the packet trace is read and stopped, at any node.
     pub id: String,
     /// The client id that is traced.
     pub client_id: String,
     /// The duration of the trace.
     pub seconds: u32,
-    /// The nodes that are not recording yet. Each read asks these nodes again.
+    /// The nodes that did not answer and so are not recording the packet trace yet. Each read of
+    /// the trace asks these nodes again.
     pub unreachable: Vec<Unreachable>,
 }
 
 /// The events that a trace has recorded since a cursor.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct TracePage {
-    /// The events. `next` is `None` when the trace is over.
+    /// The traced packets of this page. `next` is `None` when the trace is over.
     #[serde(flatten)]
     pub page: Page<Event>,
-    /// The number of events since the cursor that were overwritten before being read.
+    /// The number of trace events since the cursor that were overwritten in the ring buffer before
+    /// being read.
     pub dropped: u64,
 }
 
@@ -309,16 +325,16 @@ pub struct TracePage {
 pub struct Event {
     /// The time of the event, by the clock of the connection's node.
     pub time_ms: i64,
-    /// The node of the connection.
+    /// The id of the node that has the traced client's connection.
     pub node: i32,
     /// The client's address, which tells connections apart.
     pub address: SocketAddr,
     pub kind: EventKind,
     /// The packet type, such as `PUBLISH`.
     pub packet: Option<String>,
-    /// Names and values, in order. A name may repeat.
+    /// The fields of the traced packet as pairs of name and value, in order. A name may repeat.
     pub fields: Vec<(String, String)>,
-    /// The message of a PUBLISH.
+    /// The topic, payload and properties of a traced PUBLISH. `None` for other packets.
     pub message: Option<TracedMessage>,
 }
 
@@ -326,13 +342,13 @@ pub struct Event {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum EventKind {
-    /// A packet from the client.
+    /// The broker received a packet from the traced client.
     Received,
-    /// A packet to the client.
+    /// The broker sent a packet to the traced client.
     Sent,
-    /// A message that was dropped instead of being sent.
+    /// The broker dropped a message instead of sending it to the traced client.
     Unsent,
-    /// The connection has ended.
+    /// The traced client's connection has ended.
     Closed,
 }
 
@@ -342,11 +358,13 @@ pub struct TracedMessage {
     /// The topic name. Empty if the topic alias is unknown, or if the reader may not describe the
     /// topic.
     pub topic: String,
-    /// The size of the whole payload.
+    /// The size of the traced message's whole payload in bytes, although only the start is
+    /// recorded.
     pub payload_bytes: usize,
     /// The start of the payload; `None` if the reader of the trace may not read the topic.
     pub payload: Option<Binary>,
-    /// Names and values; empty if the reader of the trace may not read the topic.
+    /// The MQTT 5 properties of the traced message as pairs of name and value. Empty if the reader
+    /// of the trace may not read the topic.
     pub properties: Vec<(String, String)>,
 }
 
@@ -379,9 +397,9 @@ pub struct MqttView {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum PresenceEvent {
-    /// The client was sent a successful CONNACK.
+    /// The presence record reports that the client was sent a successful CONNACK.
     Connected,
-    /// The connection has ended.
+    /// The presence record reports that the client's connection has ended.
     Disconnected,
 }
 
@@ -392,9 +410,9 @@ pub struct Presence {
     pub event: PresenceEvent,
     /// The node that had the connection.
     pub node: i32,
-    /// A sequence number that rises with each record of the client.
+    /// A sequence number that rises with each presence record of the client.
     pub seq: i64,
-    /// The time of the event.
+    /// The time of the connect or disconnect, in milliseconds since the Unix epoch.
     pub ts: i64,
     pub clientid: String,
     /// The user; `None` if the client is anonymous.
@@ -402,10 +420,11 @@ pub struct Presence {
     pub ipaddress: IpAddr,
     /// The protocol level: 3, 4 or 5.
     pub proto_ver: u8,
-    /// The port of the listener. A record of release 0.3.0 lacks this key and the next two.
+    /// The port of the listener that the client connected to. A record of release 0.3.0 lacks this
+    /// key, `protocol` and `proto_name`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sockport: Option<u16>,
-    /// Always `mqtt`.
+    /// The client's protocol in a presence record, which is always `mqtt`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub protocol: Option<String>,
     /// The protocol name in CONNECT: `MQTT`, or `MQIsdp` for level 3.
@@ -422,14 +441,15 @@ pub struct Presence {
     /// The Session Expiry Interval, in seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expiry_interval: Option<u32>,
-    /// Session Present.
+    /// The Session Present flag of the client's CONNACK. Only a `connected` record has this key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub session_present: Option<bool>,
     /// The time at which the connection ended, or at which the connection's node was found to be
     /// lost.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disconnected_at: Option<i64>,
-    /// The label of `mainstem_mqtt_disconnects_total`, or `node_lost`.
+    /// The reason why the client's connection ended: a `reason` label of
+    /// `mainstem_mqtt_disconnects_total`, or `node_lost`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
 }
@@ -437,7 +457,7 @@ pub struct Presence {
 /// A waiting delayed message, without the payload.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Delayed {
-    /// The id by which the message can be cancelled.
+    /// The id by which an operator can cancel the delayed message.
     pub id: String,
     /// The topic that the message will be published to.
     pub topic: String,
@@ -450,13 +470,15 @@ pub struct Delayed {
     pub client_id: String,
 }
 
-/// The outcome of a cancellation.
+/// The response to an operator's request to cancel delayed messages.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Cancelled {
-    /// The number of messages that will not be published.
+    /// The number of delayed messages that were cancelled, and will not be published.
     pub cancelled: usize,
-    /// The number of selected messages that are already published or being published.
+    /// The number of delayed messages that could not be cancelled, because they are already
+    /// published or being published.
     pub too_late: usize,
-    /// True if the cancellation ran out of time, and must be repeated.
+    /// True if cancelling delayed messages ran out of time, and the operator must repeat the
+    /// request for the rest.
     pub more: bool,
 }

@@ -1,7 +1,12 @@
 //! Counts a session's backlog for operators by reading the log from the session's positions. The
 //! count moves no cursor.
 
-use std::{ops::ControlFlow, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, btree_map::Entry},
+    ops::ControlFlow,
+    sync::Arc,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use mainstem_broker_core::query::common::Binary;
@@ -18,7 +23,7 @@ use mainstem_record::{Offset, PartitionId};
 use super::{sessions::SessionAdmin, tracer::cut};
 use crate::{
     delivery::Reading,
-    mqtt_api::{Backlog, Waiting},
+    mqtt_api::{Backlog, MessageCount, Waiting},
     session::{
         inbox::matcher::Matcher,
         state::{SessionEntry, subscription::Subscription},
@@ -26,38 +31,125 @@ use crate::{
     trie::Scratch,
 };
 
-/// The maximum number of reads for one count. That is 32 MiB, unless single batches are larger than
-/// a read.
-const READS_MAX: usize = 128;
-/// The longest time that one count may take, including the wait for a turn. A calling node waits
-/// twice as long.
+/// The bytes of records that one count may read for a device's own page.
+const DEVICE_BYTES_MAX: usize = 32 << 20;
+/// The bytes of records that may be read for each of many sessions.
+const FLEET_BYTES_MAX: usize = 4 << 20;
+/// The longest time that counting a session's backlog may take, including the wait for other
+/// counts. A calling node waits twice as long.
 const COUNT_WAIT: Duration = Duration::from_secs(5);
-/// The number of messages that are listed.
+/// The number of a session's oldest undelivered messages that a backlog report lists.
 const LISTED_MAX: usize = 20;
 
+/// The use of a count, which decides the effort.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Device,
+    Listing,
+    /// The background pass. The pass repeats for ever, so it never reads the object store. The pass
+    /// paces itself, and takes no turn from an operator.
+    Totals,
+}
+
+/// Counts the backlogs of sessions, each up to the same ends of the partitions.
+pub(super) struct BacklogCounter<'a> {
+    admin: &'a SessionAdmin,
+    purpose: Purpose,
+    /// The end of each partition when a count first needed the end. `None` if the leader has not
+    /// answered.
+    ends: BTreeMap<PartitionId, Option<Offset>>,
+}
+
+/// The count of one session.
 struct BacklogCount<'a> {
     admin: &'a SessionAdmin,
-    /// The session's rights. `None` without security.
+    /// The session's rights, which the first read compiles. `None` without security.
     rights: Option<MqttRights>,
     backlog: Backlog,
 }
 
-impl BacklogCount<'_> {
-    /// Counts the backlog. Returns whether every partition was read to the end.
-    async fn run(&mut self, entry: &SessionEntry) -> bool {
+/// Returns the filters of a session's plain subscriptions of QoS 1 and 2.
+fn reliable_filters(entry: &SessionEntry) -> Vec<Arc<str>> {
+    let state = entry.state.lock();
+    let subscriptions = state.subscriptions.values();
+    let reliable = subscriptions.filter(|one| one.is_plain() && one.options.qos != QoS::AtMostOnce);
+    reliable.map(|one| one.filter.clone()).collect()
+}
+
+// === impl BacklogCounter ===
+
+impl<'a> BacklogCounter<'a> {
+    pub(super) fn new(admin: &'a SessionAdmin, purpose: Purpose) -> Self {
+        Self {
+            admin,
+            purpose,
+            ends: BTreeMap::new(),
+        }
+    }
+
+    /// Counts the QoS 1 and 2 messages that are yet to be sent to a session.
+    pub(super) async fn backlog(&mut self, entry: &SessionEntry) -> Backlog {
         let admin = self.admin;
-        let _turn = admin.sessions.devices.counting.lock().await;
+        let mut count = BacklogCount {
+            admin,
+            rights: None,
+            backlog: Backlog::default(),
+        };
+        let counting = Box::pin(self.run(entry, &mut count));
+        let counted = admin.core.env.timeout(COUNT_WAIT, counting).await;
+        Backlog {
+            complete: matches!(counted, Ok(true)),
+            ..count.backlog
+        }
+    }
+
+    /// Counts the backlog, and the messages in flight if the session is offline. Those messages
+    /// were sent to a connection that was probably dead already, and will be sent again.
+    pub(super) async fn waiting(&mut self, entry: &SessionEntry) -> MessageCount {
+        let backlog = self.backlog(entry).await;
+        let state = entry.state.lock();
+        let unacknowledged = if state.online {
+            0
+        } else {
+            state.inbox.inflight_count()
+        };
+        MessageCount {
+            messages: backlog.messages + unacknowledged as u64,
+            complete: backlog.complete,
+        }
+    }
+
+    /// Fills `count`. Returns whether every partition was read to the end.
+    async fn run(&mut self, entry: &SessionEntry, count: &mut BacklogCount<'_>) -> bool {
+        let filters = reliable_filters(entry);
+        if filters.is_empty() {
+            return true;
+        }
+        let admin = self.admin;
+        let _turn = match self.purpose {
+            Purpose::Device | Purpose::Listing => {
+                Some(admin.sessions.devices.counting.lock().await)
+            }
+            Purpose::Totals => None,
+        };
+        let mut bytes_left = match self.purpose {
+            Purpose::Device => DEVICE_BYTES_MAX,
+            Purpose::Listing | Purpose::Totals => FLEET_BYTES_MAX,
+        };
         let mut matcher = Matcher::default();
         matcher.refresh(&entry.state.lock(), None);
-        let mut reads = 0;
         let mut is_complete = true;
+        let image = admin.core.image();
+        // A topic that is followed only at QoS 0 has no backlog, and must not use up the budget.
+        let topics = (admin.delivery).relevant_topics(&image, filters.iter().map(|text| &**text));
         for (id, mut from) in admin.positions(entry) {
-            let topic = admin.core.image().topic_by_id(id.topic).cloned();
-            let (Some(topic), Ok(ends)) = (topic, admin.core.leader_ends(id).await) else {
+            let Ok(place) = topics.binary_search_by_key(&id.topic, |topic| topic.id) else {
+                continue;
+            };
+            let Some(end) = self.end_of(id).await else {
                 is_complete = false;
                 continue;
             };
-            let end = admin.delivery.isolation_of(id).end_of(&ends);
             while from < end {
                 let request = ReadRequest {
                     tail: end,
@@ -68,15 +160,25 @@ impl BacklogCount<'_> {
                     from = skipped_to;
                     continue;
                 }
-                if reads == READS_MAX {
+                if self.purpose == Purpose::Totals && admin.core.needs_store(id, from) {
+                    is_complete = false;
+                    let local_start = image
+                        .partition(id)
+                        .map(|record| record.local_start())
+                        .filter(|start| *start > from);
+                    from = local_start.unwrap_or(end);
+                    continue;
+                }
+                if bytes_left == 0 {
                     return false;
                 }
-                let Some((next, has_records)) = self.read(entry, &matcher, &topic, &request).await
+                let Some((next, bytes)) =
+                    count.read(entry, &matcher, topics[place], &request).await
                 else {
                     is_complete = false;
                     break;
                 };
-                reads += usize::from(has_records);
+                bytes_left = bytes_left.saturating_sub(bytes);
                 from = next;
                 tokio::task::yield_now().await;
             }
@@ -84,22 +186,44 @@ impl BacklogCount<'_> {
         is_complete
     }
 
-    /// Counts the messages of one read. Returns the next offset and whether the read had records,
-    /// or `None` if the read failed.
+    async fn end_of(&mut self, id: PartitionId) -> Option<Offset> {
+        let admin = self.admin;
+        match self.ends.entry(id) {
+            Entry::Occupied(known) => *known.get(),
+            Entry::Vacant(unknown) => {
+                // If the count times out here, the next session does not wait for the same leader.
+                let end = unknown.insert(None);
+                let ends = admin.core.leader_ends(id).await.ok()?;
+                *end = Some(admin.delivery.isolation_of(id).end_of(&ends));
+                *end
+            }
+        }
+    }
+}
+
+// === impl BacklogCount ===
+
+impl BacklogCount<'_> {
+    /// Counts the messages of one read. Returns the next offset and the bytes that were read, or
+    /// `None` if the read failed.
     async fn read(
         &mut self,
         entry: &SessionEntry,
         matcher: &Matcher,
         topic: &Topic,
         request: &ReadRequest,
-    ) -> Option<(Offset, bool)> {
+    ) -> Option<(Offset, usize)> {
         let deliverer = &self.admin.delivery;
         let id = request.partition;
-        let chunk = match deliverer.read_behind(request, &matcher.filters).await {
+        let chunk = match deliverer.read_unmetered(request, &matcher.filters).await {
             Reading::Chunk(chunk) => chunk,
-            Reading::Gap(next, _) if next > request.from => return Some((next, false)),
+            Reading::Gap(next, _) if next > request.from => return Some((next, 0)),
             Reading::Gap(..) | Reading::Gone | Reading::Retry => return None,
         };
+        if let (None, Some(rules)) = (&self.rights, &self.admin.rules) {
+            let caller = entry.state.lock().caller.clone();
+            self.rights = Some(rules.compile(&caller));
+        }
         let image = deliverer.core.image();
         let how = deliverer.scan_of(&image, &topic.name, id);
         let mut scratch = Scratch::default();
@@ -120,10 +244,11 @@ impl BacklogCount<'_> {
             }
             ControlFlow::Continue(())
         });
-        Some((chunk.next, chunk.bytes > 0))
+        Some((chunk.next, chunk.bytes))
     }
 
-    /// Counts a record that matches a subscription whose maximum QoS is `qos`.
+    /// Adds a record to the session's backlog, unless the message has QoS 0, has expired or is
+    /// denied. `qos` is the maximum QoS of the matching subscriptions.
     fn add(&mut self, topic: &Topic, id: PartitionId, record: &Scanned<'_>, qos: QoS) {
         let core = &self.admin.core;
         let name = record.topic;
@@ -191,24 +316,5 @@ impl SessionAdmin {
             }
         }
         found
-    }
-
-    /// Counts the QoS 1 and 2 messages that are yet to be sent to a session.
-    pub(crate) async fn backlog(&self, entry: &SessionEntry) -> Backlog {
-        let caller = entry.state.lock().caller.clone();
-        let mut count = BacklogCount {
-            admin: self,
-            rights: self.rules.as_ref().map(|rules| rules.compile(&caller)),
-            backlog: Backlog::default(),
-        };
-        let counted = self
-            .core
-            .env
-            .timeout(COUNT_WAIT, Box::pin(count.run(entry)));
-        let complete = matches!(counted.await, Ok(true));
-        Backlog {
-            complete,
-            ..count.backlog
-        }
     }
 }

@@ -7,7 +7,9 @@ use mainstem_broker_core::{
 use mainstem_env::BoxFuture;
 
 use super::{
-    MqttAdmin, check_client_id,
+    MqttAdmin,
+    backlog::{BacklogCounter, Purpose},
+    check_client_id,
     rpc::{Answer, Request},
     sessions::{Scope, SessionAdmin},
 };
@@ -17,7 +19,8 @@ use crate::mqtt_api::Device;
 pub(super) async fn here(sessions: &SessionAdmin, client_id: &str) -> Option<Device> {
     let mut device = Device::default();
     if let Some(view) = sessions.view(client_id, Scope::All) {
-        device.backlog = Some(sessions.backlog(&view.entry).await);
+        let mut counter = BacklogCounter::new(sessions, Purpose::Device);
+        device.backlog = Some(counter.backlog(&view.entry).await);
         (device.session, device.counters) = (Some(view.session()), view.counters());
         let caller = view.entry.state.lock().caller.clone();
         let rights = caller.login_rights.as_deref();

@@ -2,7 +2,7 @@
 
 use mainstem_broker_core::query::page::Item;
 
-use crate::mqtt_api::{Client, Retained, Session, Subscription};
+use crate::mqtt_api::{Client, ListedDevice, Retained, Session, Subscription};
 
 /// Returns the sort key of a subscription. No client id contains the separator, and no character
 /// sorts before the separator.
@@ -28,6 +28,16 @@ impl Item for Session {
 
     fn is_stale(&self) -> bool {
         !self.online
+    }
+}
+
+impl Item for ListedDevice {
+    fn key(&self) -> String {
+        self.session.key()
+    }
+
+    fn is_stale(&self) -> bool {
+        self.session.is_stale()
     }
 }
 

@@ -14,8 +14,8 @@ use crate::mqtt_api::{Selection, Session, Subscription};
 /// The subscriptions that are read under a lock at once. Other tasks run in between.
 const STEP: usize = 256;
 
-/// The client ids of this node's sessions, in order.
-struct ClientIds<'a> {
+/// An iterator over the client ids of this node's MQTT sessions, in sorted order.
+pub(super) struct ClientIds<'a> {
     sessions: &'a SessionAdmin,
     scope: Scope,
     from: Bound<Arc<str>>,
@@ -23,7 +23,7 @@ struct ClientIds<'a> {
 }
 
 impl<'a> ClientIds<'a> {
-    fn new(sessions: &'a SessionAdmin, from: Bound<&str>, scope: Scope) -> Self {
+    pub(super) fn new(sessions: &'a SessionAdmin, from: Bound<&str>, scope: Scope) -> Self {
         Self {
             sessions,
             scope,
@@ -32,7 +32,19 @@ impl<'a> ClientIds<'a> {
         }
     }
 
-    async fn next(&mut self) -> Option<Arc<str>> {
+    /// Starts at the first client id that a page of the selection may have.
+    pub(super) fn of_page(
+        sessions: &'a SessionAdmin,
+        of: &Selection,
+        scope: Scope,
+        range: &Range,
+    ) -> Self {
+        let after = range.after.as_deref().filter(|after| **after >= *of.prefix);
+        let from = after.map_or(Bound::Included(of.prefix.as_str()), Bound::Excluded);
+        Self::new(sessions, from, scope)
+    }
+
+    pub(super) async fn next(&mut self) -> Option<Arc<str>> {
         if self.read.len() == 0 {
             tokio::task::yield_now().await;
             let from = self.from.as_ref().map(|from| &**from);
@@ -44,6 +56,12 @@ impl<'a> ClientIds<'a> {
     }
 }
 
+/// Whether a session has the state and the user that `of` asks for.
+pub(super) fn is_selected(of: &Selection, session: &Session) -> bool {
+    let has_state = of.online.is_none_or(|online| online == session.online);
+    has_state && (of.user.is_none() || of.user == session.user)
+}
+
 /// Lists the selected sessions within `scope`, each converted by `item`.
 pub(super) async fn sessions<T: Item>(
     sessions: &SessionAdmin,
@@ -52,9 +70,7 @@ pub(super) async fn sessions<T: Item>(
     range: &Range,
     item: impl Fn(Session) -> Option<T>,
 ) -> Scan<T> {
-    let after = range.after.as_deref().filter(|after| **after >= *of.prefix);
-    let from = after.map_or(Bound::Included(of.prefix.as_str()), Bound::Excluded);
-    let mut ids = ClientIds::new(sessions, from, scope);
+    let mut ids = ClientIds::of_page(sessions, of, scope, range);
     let mut collector = Collector::new(range.limit);
     while let Some(id) = ids.next().await {
         let mut decoded = 0;
@@ -63,8 +79,7 @@ pub(super) async fn sessions<T: Item>(
             if !session.online {
                 decoded = session.subscriptions;
             }
-            let has_state = of.online.is_none_or(|online| online == session.online);
-            (has_state && (of.user.is_none() || of.user == session.user)).then(|| item(session))?
+            is_selected(of, &session).then(|| item(session))?
         };
         if !id.starts_with(&of.prefix) || !collector.examine(&id, select) {
             break;
@@ -97,8 +112,8 @@ pub(super) async fn subscriptions(
     collector.finish()
 }
 
-/// Examines a session's subscriptions after the filter `after`. Returns `false` if the page has
-/// ended.
+/// Adds one session's subscriptions to a listing, starting after the filter `after`. With `topic`,
+/// only matching subscriptions are added. Returns `false` if the page is full.
 async fn subscriptions_of(
     sessions: &SessionAdmin,
     id: &str,

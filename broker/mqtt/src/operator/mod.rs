@@ -9,12 +9,15 @@ mod backlog;
 pub(crate) mod backlog_gauge;
 mod delayed;
 mod device;
+mod device_list;
+pub(crate) mod fleet;
 mod keys;
 mod lens;
 mod list;
 mod presence;
 mod publish;
 mod retained;
+mod retained_values;
 mod rpc;
 pub(crate) mod sessions;
 mod sight;
@@ -45,6 +48,7 @@ pub use self::{
     tracer::{Traced, Tracer},
 };
 use self::{
+    fleet::WaitingTotals,
     rpc::{Answer, Request},
     sessions::{Scope, SessionAdmin},
 };
@@ -62,11 +66,12 @@ const STRING_BYTES_MAX: usize = 65_535;
 /// The minimum number of subscriptions to request at once when some may be hidden from the caller.
 const SIFTED_MIN: usize = 1_000;
 
-/// The operator's side of MQTT. Cheap to clone.
+/// The interface by which operators list and manage MQTT clients, sessions, retained messages and
+/// traces. Cheap to clone.
 #[derive(Clone)]
 pub struct MqttAdmin(Arc<AdminParts>);
 
-/// The parts of the engine that operators see and change.
+/// The shared components of the MQTT engine that the operator's commands use.
 pub(crate) struct AdminParts {
     pub(crate) core: Arc<Core>,
     /// The access rules. `None` without security.
@@ -80,6 +85,7 @@ pub(crate) struct AdminParts {
     pub(crate) starts: Arc<StartFinder>,
     pub(crate) security: Option<Security>,
     pub(crate) tracer: Arc<Tracer>,
+    pub(crate) waiting: Arc<WaitingTotals>,
 }
 
 fn check_client_id(client_id: &str) -> Result<(), Error> {
@@ -114,7 +120,8 @@ fn check_filter(filter: &str) -> Result<(), Error> {
 // === impl AdminParts ===
 
 impl AdminParts {
-    /// See [`Rules::is_withheld`]. Without security, no message is withheld.
+    /// Whether no subscriber gets a retained message, because the publisher is removed or lacks
+    /// Write. Without security, no message is withheld.
     fn is_withheld(&self, entry: &RetainedEntry) -> bool {
         self.rules
             .as_ref()
@@ -310,7 +317,8 @@ impl MqttAdmin {
         }
     }
 
-    /// Runs this node's part of a request.
+    /// Executes an operator's request on this node's own sessions, traces and delayed messages. The
+    /// asking node merges the answers of all nodes.
     async fn answer(&self, request: Request) -> Result<Answer, Error> {
         let AdminParts {
             core,
@@ -352,6 +360,17 @@ impl MqttAdmin {
             Request::Device(client_id) => Box::pin(device::here(sessions, &client_id))
                 .await
                 .map_or(Answer::Absent, |device| Answer::Device(Box::new(device))),
+            Request::Devices {
+                of,
+                only_waiting,
+                range,
+            } => Answer::Devices(
+                Box::pin(device_list::here(sessions, &of, only_waiting, &range)).await,
+            ),
+            Request::LastDisconnects(ids) => {
+                Answer::LastDisconnects(ids.iter().map(|id| sessions.last_disconnect(id)).collect())
+            }
+            Request::Fleet => Answer::Fleet(self.own_fleet()),
             Request::Kick(client_id) => done(sessions.kick(&client_id).await),
             Request::Delete(client_id) => match sessions.delete(&client_id).await {
                 Ok(is_found) => done(is_found),

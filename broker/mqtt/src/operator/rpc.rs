@@ -17,9 +17,12 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     AdminParts, MqttAdmin,
+    fleet::NodeFleet,
     tracer::{Cursor, Definition, Recorded},
 };
-use crate::mqtt_api::{Client, Device, Selection, Session, Subscription};
+use crate::mqtt_api::{
+    Client, Device, LastDisconnect, ListedDevice, Selection, Session, Subscription,
+};
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) enum Request {
@@ -34,11 +37,22 @@ pub(crate) enum Request {
     Device(String),
     Kick(String),
     Delete(String),
-    /// Starts the trace unless it is running, and reads the events.
+    /// Starts a client's packet trace on the receiving node unless the trace is running, and reads
+    /// the events after the cursor.
     Trace(Definition, Cursor),
     StopTrace(String),
     /// Cancels delayed messages by id. From feature level 3.
     CancelDelayed(Vec<String>),
+    /// From feature level 4.
+    Devices {
+        of: Selection,
+        only_waiting: bool,
+        range: Range,
+    },
+    /// Asks for the last disconnect of each client id. From feature level 4.
+    LastDisconnects(Vec<String>),
+    /// From feature level 4.
+    Fleet,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -48,11 +62,16 @@ pub(crate) enum Answer {
     Subscriptions(Scan<Subscription>),
     Session(Box<Session>),
     Device(Box<Device>),
+    Devices(Scan<ListedDevice>),
+    /// One element for each client id of the request.
+    LastDisconnects(Vec<Option<LastDisconnect>>),
+    Fleet(NodeFleet),
     Events(Recorded),
     /// The number of delayed messages that are cancelled, and the number that are being published.
     Cancelled(usize, usize),
     Done,
-    /// The node does not have the item that the request names.
+    /// The answering node does not have the session, connection or trace that the operator's
+    /// request names.
     Absent,
 }
 

@@ -2,6 +2,7 @@
 //! the topics that the caller may not describe.
 
 mod coordinator;
+mod lagging;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,6 +21,7 @@ use mainstem_record::{Offset, PartitionId, PartitionIndex};
 use self::coordinator::in_use;
 pub(crate) use self::coordinator::{Commit, Snapshot};
 pub(super) use self::coordinator::{SHARE, error_of};
+pub use self::lagging::LaggingGroups;
 use super::{
     Operator,
     api::{Group, GroupOffset, GroupReset, Member, MovedOffset, ResetGroup},
@@ -59,6 +61,20 @@ impl Operator {
         search: &str,
         paging: &Paging,
     ) -> Result<Page<Group>, Error> {
+        let page = self.snapshots(caller, search, paging).await?;
+        Ok(Page {
+            items: self.with_lag(page.items).await,
+            next: page.next,
+            unreachable: page.unreachable,
+        })
+    }
+
+    async fn snapshots(
+        &self,
+        caller: &Caller,
+        search: &str,
+        paging: &Paging,
+    ) -> Result<Page<Snapshot>, Error> {
         let range = paging.range()?;
         let request = Request::Groups(search.to_owned(), range.clone());
         let answers = fanout::ask_all(&self.0, request).await;
@@ -66,16 +82,11 @@ impl Operator {
             Answer::Groups(scan) => Some(scan),
             _ => None,
         });
-        let page = page::merge(scans, range.limit).filter_map(|snapshot| {
+        Ok(page::merge(scans, range.limit).filter_map(|snapshot| {
             let resource = Resource::Group(&snapshot.group.id);
             let is_allowed = self.allows(caller, Operation::Describe, resource);
             is_allowed.then(|| self.restricted(caller, snapshot))
-        });
-        Ok(Page {
-            items: self.with_lag(page.items).await,
-            next: page.next,
-            unreachable: page.unreachable,
-        })
+        }))
     }
 
     /// Returns one group, including the lag.

@@ -1,0 +1,133 @@
+//! Lists sessions together with their waiting messages and their last disconnects. The messages are
+//! counted for each request, so the list is current but a page is bounded in time.
+
+use std::time::Duration;
+
+use mainstem_broker_core::{
+    Caller,
+    query::{
+        common::{Error, Page, Paging},
+        page::{self, Collector, Range, Scan},
+    },
+};
+use mainstem_env::BoxFuture;
+
+use super::{
+    MqttAdmin,
+    backlog::{BacklogCounter, Purpose},
+    list::{ClientIds, is_selected},
+    rpc::{Answer, Request},
+    sessions::{Scope, SessionAdmin},
+};
+use crate::mqtt_api::{ListedDevice, Selection};
+
+/// The time after which a node counts no further session for a page.
+const PAGE_TIME: Duration = Duration::from_secs(1);
+
+/// Returns this node's part of a page, without the last disconnects.
+pub(super) async fn here(
+    sessions: &SessionAdmin,
+    of: &Selection,
+    only_waiting: bool,
+    range: &Range,
+) -> Scan<ListedDevice> {
+    let env = &sessions.core.env;
+    let deadline = env.now() + PAGE_TIME;
+    let mut ids = ClientIds::of_page(sessions, of, Scope::All, range);
+    let mut counter = BacklogCounter::new(sessions, Purpose::Listing);
+    let mut collector = Collector::new(range.limit);
+    while let Some(id) = ids.next().await.filter(|id| id.starts_with(&of.prefix)) {
+        let mut device = None;
+        if let Some(view) = sessions.view(&id, Scope::All)
+            && let session = view.session()
+            && is_selected(of, &session)
+        {
+            let waiting = counter.waiting(&view.entry).await;
+            // A device whose count is incomplete may have messages, and must not be overlooked.
+            let may_have_messages = waiting.messages > 0 || !waiting.complete;
+            device = (may_have_messages || !only_waiting).then_some(ListedDevice {
+                session,
+                waiting: Some(waiting),
+                last_disconnect: None,
+            });
+        }
+        if !collector.examine(&id, || device) {
+            break;
+        }
+        if env.now() >= deadline {
+            collector.stop_at(&id);
+            break;
+        }
+        tokio::task::consume_budget().await;
+    }
+    collector.finish()
+}
+
+impl MqttAdmin {
+    /// Lists the sessions by client id. With `only_waiting`, omits the sessions for which certainly
+    /// no message waits.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] for a bad limit or cursor, or [`Error::Unavailable`] for `only_waiting`
+    /// below feature level 4.
+    pub fn devices<'a>(
+        &'a self,
+        caller: &'a Caller,
+        of: Selection,
+        only_waiting: bool,
+        paging: &'a Paging,
+    ) -> BoxFuture<'a, Result<Page<ListedDevice>, Error>> {
+        Box::pin(async move {
+            let range = paging.range()?;
+            if let Err(error) = self.check_counts_waiting() {
+                if only_waiting {
+                    return Err(error);
+                }
+                let page = self.sessions(caller, of, paging).await?;
+                return Ok(page.filter_map(|session| {
+                    Some(ListedDevice {
+                        session,
+                        waiting: None,
+                        last_disconnect: None,
+                    })
+                }));
+            }
+            let limit = range.limit;
+            let request = Request::Devices {
+                of,
+                only_waiting,
+                range,
+            };
+            let scans = self.ask_all(request).await.of(|answer| match answer {
+                Answer::Devices(scan) => Some(scan),
+                _ => None,
+            });
+            let mut page = page::merge(scans, limit);
+            self.add_last_disconnects(&mut page.items).await;
+            let sight = self.sight(caller);
+            for device in &mut page.items {
+                sight.hide_will(&mut device.session);
+            }
+            Ok(page)
+        })
+    }
+
+    /// Asks every node, because a client's last connection need not have been at the node that has
+    /// the session now.
+    async fn add_last_disconnects(&self, devices: &mut [ListedDevice]) {
+        if devices.is_empty() {
+            return;
+        }
+        let ids = devices.iter().map(|one| one.session.client_id.clone());
+        let answers = self.ask_all(Request::LastDisconnects(ids.collect())).await;
+        for (_, answer) in answers.answered {
+            let Answer::LastDisconnects(disconnects) = answer else {
+                continue;
+            };
+            for (device, disconnect) in devices.iter_mut().zip(disconnects) {
+                let known = device.last_disconnect.take().into_iter().chain(disconnect);
+                device.last_disconnect = known.max_by_key(|disconnect| disconnect.at_ms);
+            }
+        }
+    }
+}

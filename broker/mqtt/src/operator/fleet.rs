@@ -1,0 +1,209 @@
+//! The totals of online and offline sessions, and of the messages that wait for offline sessions.
+//!
+//! An offline session is only a cursor in the log, so counting its messages takes a look-up in the
+//! index of MQTT topics. That is too slow for a request that covers a fleet. Each node therefore
+//! counts its offline sessions in a paced background pass, and a request adds up the last results.
+
+use std::{ops::Bound, sync::Arc, time::Duration};
+
+use mainstem_broker_core::{gauges::count, query::common::Error};
+use mainstem_env::BoxFuture;
+use mainstem_metadata::FeatureLevel;
+use parking_lot::Mutex;
+use prometheus::IntGauge;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    MqttAdmin,
+    backlog::{BacklogCounter, Purpose},
+    list::ClientIds,
+    rpc::{Answer, Request},
+    sessions::{Scope, SessionAdmin},
+};
+use crate::mqtt_api::{Fleet, FleetWaiting};
+
+/// The pause between two passes.
+const PASS_PAUSE: Duration = Duration::from_secs(5);
+/// A pass works for about this long at a time, and then pauses.
+const SLICE: Duration = Duration::from_millis(2);
+/// The ratio of a pause to the slice before it, which limits a pass to about 5% of a thread.
+const REST_FACTOR: u32 = 20;
+/// The longest pause after a slice. A longer slice has waited rather than worked.
+const SLICE_PAUSE_MAX: Duration = Duration::from_millis(500);
+
+/// The result of one pass over a node's offline sessions.
+#[derive(Clone, Copy, Default)]
+struct Pass {
+    /// The node's monotonic time at the start of the pass.
+    began: Duration,
+    /// The number of sessions for which a message waits.
+    sessions: u64,
+    messages: u64,
+    /// The number of sessions whose count is only a lower bound.
+    uncounted: u64,
+}
+
+/// Counts the messages that wait for this node's offline sessions.
+pub(crate) struct WaitingTotals {
+    /// The last finished pass.
+    last: Mutex<Option<Pass>>,
+    sessions: IntGauge,
+    messages: IntGauge,
+    uncounted: IntGauge,
+}
+
+/// One node's part of a [`Fleet`].
+#[derive(Serialize, Deserialize)]
+pub(crate) struct NodeFleet {
+    online: usize,
+    offline: usize,
+    waiting: Option<FleetWaiting>,
+}
+
+async fn run_pass(admin: &SessionAdmin) -> Pass {
+    let env = &admin.core.env;
+    let mut pass = Pass {
+        began: env.now(),
+        ..Pass::default()
+    };
+    let mut counter = BacklogCounter::new(admin, Purpose::Totals);
+    let mut ids = ClientIds::new(admin, Bound::Unbounded, Scope::All);
+    let mut resumed = pass.began;
+    while let Some(id) = ids.next().await {
+        let worked = env.now().saturating_sub(resumed);
+        if worked >= SLICE {
+            env.sleep(SLICE_PAUSE_MAX.min(worked * REST_FACTOR)).await;
+            resumed = env.now();
+        }
+        let view = admin.view(&id, Scope::All);
+        let Some(view) = view.filter(|view| !view.entry.state.lock().online) else {
+            continue;
+        };
+        let waiting = counter.waiting(&view.entry).await;
+        pass.messages += waiting.messages;
+        if waiting.messages > 0 {
+            pass.sessions += 1;
+        }
+        if !waiting.complete {
+            pass.uncounted += 1;
+        }
+    }
+    pass
+}
+
+// === impl WaitingTotals ===
+
+impl WaitingTotals {
+    /// Registers the gauges and starts the passes.
+    pub(crate) fn start(admin: &Arc<SessionAdmin>) -> Result<Arc<Self>, prometheus::Error> {
+        let gauge = |name: &str, help: &str| -> Result<IntGauge, prometheus::Error> {
+            let gauge = IntGauge::new(name, help)?;
+            admin.core.registry.register(Box::new(gauge.clone()))?;
+            Ok(gauge)
+        };
+        let totals = Arc::new(Self {
+            last: Mutex::new(None),
+            sessions: gauge(
+                "mainstem_mqtt_offline_waiting_sessions",
+                "Offline MQTT sessions of this node for which a message waits.",
+            )?,
+            messages: gauge(
+                "mainstem_mqtt_offline_waiting_messages",
+                "Unsent and unacknowledged messages of QoS 1 and 2 that wait for the offline MQTT \
+                 sessions of this node.",
+            )?,
+            uncounted: gauge(
+                "mainstem_mqtt_offline_uncounted_sessions",
+                "Offline MQTT sessions of this node for which more messages may wait than were \
+                 counted.",
+            )?,
+        });
+        let refresh = totals.clone().refresh(admin.clone());
+        let stop = admin.core.stop.clone();
+        admin.core.spawn("mqtt waiting totals", async move {
+            stop.run_until_cancelled(refresh).await;
+        });
+        Ok(totals)
+    }
+
+    async fn refresh(self: Arc<Self>, admin: Arc<SessionAdmin>) {
+        loop {
+            admin.core.env.sleep(PASS_PAUSE).await;
+            let pass = Box::pin(run_pass(&admin)).await;
+            self.sessions.set(count(pass.sessions));
+            self.messages.set(count(pass.messages));
+            self.uncounted.set(count(pass.uncounted));
+            *self.last.lock() = Some(pass);
+        }
+    }
+}
+
+// === impl MqttAdmin ===
+
+impl MqttAdmin {
+    /// Returns the totals of all nodes. The cost does not depend on the number of sessions.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] below feature level 4.
+    pub fn fleet(&self) -> BoxFuture<'_, Result<Fleet, Error>> {
+        Box::pin(async move {
+            self.check_counts_waiting()?;
+            let answers = self.ask_all(Request::Fleet).await;
+            let answers = answers.of(|answer| match answer {
+                Answer::Fleet(part) => Some(part),
+                _ => None,
+            });
+            let parts = || answers.answered.iter().map(|(_, part)| part);
+            let nothing = FleetWaiting {
+                devices: 0,
+                messages: 0,
+                complete: answers.unreachable.is_empty(),
+                age_ms: 0,
+            };
+            let waiting = parts().try_fold(nothing, |sum, part| {
+                let waiting = part.waiting?;
+                Some(FleetWaiting {
+                    devices: sum.devices + waiting.devices,
+                    messages: sum.messages + waiting.messages,
+                    complete: sum.complete && waiting.complete,
+                    age_ms: sum.age_ms.max(waiting.age_ms),
+                })
+            });
+            Ok(Fleet {
+                online: parts().map(|part| part.online).sum(),
+                offline: parts().map(|part| part.offline).sum(),
+                waiting,
+                unreachable: answers.unreachable,
+            })
+        })
+    }
+
+    /// Fails unless every node understands the requests that count waiting messages.
+    pub(super) fn check_counts_waiting(&self) -> Result<(), Error> {
+        if self.0.core.image().feature_level >= FeatureLevel::V4 {
+            return Ok(());
+        }
+        let text = "waiting messages are not counted until the whole cluster is upgraded";
+        Err(Error::Unavailable(text.to_owned()))
+    }
+
+    pub(super) fn own_fleet(&self) -> NodeFleet {
+        let parts = &self.0;
+        let last = *parts.waiting.last.lock();
+        let waiting = last.map(|pass| {
+            let age = parts.core.env.now().saturating_sub(pass.began);
+            FleetWaiting {
+                devices: pass.sessions,
+                messages: pass.messages,
+                complete: pass.uncounted == 0,
+                age_ms: u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
+            }
+        });
+        let sessions = &parts.sessions.sessions;
+        NodeFleet {
+            online: sessions.online.len(),
+            offline: sessions.offline_count(),
+            waiting,
+        }
+    }
+}

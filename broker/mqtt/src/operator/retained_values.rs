@@ -1,0 +1,157 @@
+//! Adds payloads and counts to the listings of retained messages. A count walks only the index in
+//! memory, and has a budget.
+
+use std::{cell::Cell, sync::Arc};
+
+use mainstem_broker_core::{
+    Caller,
+    query::common::{Binary, Error, Page, Paging},
+};
+use mainstem_broker_mapping::topic;
+use mainstem_env::BoxFuture;
+
+use super::{MqttAdmin, check_filter, retained::unreadable, tracer::cut};
+use crate::mqtt_api::{CountedBranch, MessageCount, Retained, RetainedValue};
+
+/// The steps through the index that the counts of one request share, beyond the first step of each
+/// count. That is about a million topics.
+const COUNT_STEPS_MAX: usize = 256;
+
+impl MqttAdmin {
+    /// Like [`MqttAdmin::retained`], with the payloads that `caller` may read.
+    ///
+    /// # Errors
+    /// As [`MqttAdmin::retained`].
+    pub fn retained_values<'a>(
+        &'a self,
+        caller: &'a Caller,
+        filter: &'a str,
+        paging: &'a Paging,
+    ) -> BoxFuture<'a, Result<Page<RetainedValue>, Error>> {
+        Box::pin(async move {
+            let page = self.retained(caller, filter, paging).await?;
+            let mut items = Vec::new();
+            for listed in &page.items {
+                items.extend(self.retained_value(caller, &listed.topic).await?);
+            }
+            Ok(Page {
+                items,
+                next: page.next,
+                unreachable: page.unreachable,
+            })
+        })
+    }
+
+    /// Like [`MqttAdmin::retained_tree`], with counts and the payloads that `caller` may read.
+    ///
+    /// # Errors
+    /// As [`MqttAdmin::retained_tree`].
+    pub fn retained_tree_values<'a>(
+        &'a self,
+        caller: &'a Caller,
+        parent: Option<&'a str>,
+        paging: &'a Paging,
+    ) -> BoxFuture<'a, Result<Page<CountedBranch>, Error>> {
+        Box::pin(async move {
+            let page = self.retained_tree(caller, parent, paging).await?;
+            let sight = self.sight(caller);
+            let mut steps_left = COUNT_STEPS_MAX;
+            let mut items = Vec::new();
+            for branch in page.items {
+                let prefix = format!("{}/", branch.topic);
+                let is_shown = |name: &str| sight.shows(name);
+                let mut below = self.count_under(&prefix, is_shown, &mut steps_left).await;
+                below.complete &= page.unreachable.is_empty();
+                let retained = match branch.retained {
+                    Some(_) => self.retained_value(caller, &branch.topic).await?,
+                    None => None,
+                };
+                items.push(CountedBranch {
+                    topic: branch.topic,
+                    has_children: branch.has_children,
+                    retained,
+                    below,
+                });
+            }
+            Ok(Page {
+                items,
+                next: page.next,
+                unreachable: page.unreachable,
+            })
+        })
+    }
+
+    /// Counts the retained messages that `filter` matches and `caller` may describe.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] for a bad filter.
+    pub fn count_retained<'a>(
+        &'a self,
+        caller: &'a Caller,
+        filter: &'a str,
+    ) -> BoxFuture<'a, Result<MessageCount, Error>> {
+        Box::pin(async move {
+            check_filter(filter)?;
+            let is_loaded = self.load_retained(filter).await;
+            let sight = self.sight(caller);
+            let literal = filter.split(['+', '#']).next().unwrap_or_default();
+            // The filter `a/#` also matches the topic `a`.
+            let prefix = literal.strip_suffix('/').unwrap_or(literal);
+            let is_counted = |name: &str| topic::matches(filter, name) && sight.shows(name);
+            let mut steps_left = COUNT_STEPS_MAX;
+            let mut count = self.count_under(prefix, is_counted, &mut steps_left).await;
+            count.complete &= is_loaded;
+            Ok(count)
+        })
+    }
+
+    /// Counts the retained topics that start with `prefix` and pass `is_counted`.
+    async fn count_under(
+        &self,
+        prefix: &str,
+        is_counted: impl Fn(&str) -> bool,
+        steps_left: &mut usize,
+    ) -> MessageCount {
+        let mut messages = 0;
+        let mut after = None::<Arc<str>>;
+        loop {
+            tokio::task::yield_now().await;
+            let found = Cell::new(0);
+            // No topic is selected, so the search takes a whole step.
+            let visit = |name: &str| {
+                if is_counted(name) {
+                    found.set(found.get() + 1);
+                }
+                false
+            };
+            (_, after) = self.0.retained.first_under(prefix, after.as_deref(), visit);
+            messages += found.get();
+            if after.is_none() || *steps_left == 0 {
+                let complete = after.is_none();
+                return MessageCount { messages, complete };
+            }
+            *steps_left -= 1;
+        }
+    }
+
+    /// Returns the retained message of a topic, or `None` if the message has just been removed.
+    async fn retained_value(
+        &self,
+        caller: &Caller,
+        name: &str,
+    ) -> Result<Option<RetainedValue>, Error> {
+        let parts = &self.0;
+        tokio::task::consume_budget().await;
+        let page = parts.retained.page(name, None, 1).await;
+        let entry = page.map_err(unreadable)?.entries.pop();
+        Ok(entry.map(|entry| {
+            let message = &entry.message;
+            let may_read = (parts.rules.as_ref())
+                .is_none_or(|rules| rules.may_read_stored(caller, message, entry.partition.topic));
+            RetainedValue {
+                retained: Retained::of(parts, &entry),
+                payload: may_read.then(|| Binary::of(cut(&message.payload))),
+            }
+        }))
+    }
+}
