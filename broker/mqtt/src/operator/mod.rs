@@ -43,14 +43,14 @@ use mainstem_broker_mqtt_routes::Router;
 use mainstem_broker_security::Security;
 use mainstem_env::BoxFuture;
 
-pub use self::{
-    lens::Lens,
-    tracer::{Traced, Tracer},
-};
 use self::{
     fleet::WaitingTotals,
     rpc::{Answer, Request},
     sessions::{Scope, SessionAdmin},
+};
+pub use self::{
+    lens::Lens,
+    tracer::{Traced, Tracer},
 };
 use crate::{
     mqtt_api::{Client, Ended, Selection, Session, Subscription},
