@@ -229,9 +229,9 @@ def test_the_remotes_messages_do_not_undo_what_the_link_has_yet_to_read(broker, 
         assert retained(broker, valve) == expected
 
 
-@pytest.mark.parametrize("value", ["new", ""], ids=["value", "deletion"])
-def test_an_unread_last_value_outlasts_messages_without_retain_and_a_restart(broker, cli, tmp_path, value):
-    name = f"restarted-{len(value)}"
+@pytest.mark.parametrize(("value", "expiry"), [("new", None), ("", None), ("new", 2)], ids=str)
+def test_an_unread_last_value_outlasts_messages_without_retain_and_a_restart(broker, cli, tmp_path, value, expiry):
+    name = f"restarted-{len(value)}-{expiry}"
     valve, filters = f"{name}/valve", ("--out", f"{name}/#", "--in", f"{name}/#")
     expected = {valve: value} if value else {}
     Side(broker.librdkafka()).create(name, config={"mqtt.retained": "last-value"})
@@ -246,15 +246,39 @@ def test_an_unread_last_value_outlasts_messages_without_retain_and_a_restart(bro
         assert retained(broker, valve) == expected
         # The link starts anew, and so forgets that it has stored the site's value again.
         cli.run("link", "alter", name, "--max-messages-per-second", 2, "--no-check")
-        with device(broker) as here:
+        with device(broker) as here, device(remote) as there:
             here.subscribe(valve, retainHandling=2)
-            retain(remote, {valve: "crossing"})
-            until(lambda: here.received, "the crossing message is stored", LIMIT_S)
+
+            def cross():
+                there.publish(valve, b"crossing", retain=True, expiry=expiry)
+                return here.received
+
+            until(cross, "a crossing message is stored", LIMIT_S, every_s=1)
+            if expiry:
+                until(lambda: retained(broker, valve) != {valve: "crossing"}, "the message has expired", LIMIT_S)
             cli.run("link", "alter", name, "--reset", "max-messages-per-second", "--no-check")
             wait_drained(broker, name)
             wait_retained(remote, valve, expected)
             wait_retained(broker, valve, expected)
             assert b"superseded" not in [message.payload for message in here.settled()]
+
+
+def test_a_deleted_kafka_topic_takes_its_unsent_last_values_with_it(broker, cli, tmp_path):
+    create = ("topic", "create", "recreated", "-c", "mqtt.retained=last-value")
+    cli.run(*create)
+    with mosquitto(tmp_path) as remote, BadLine(remote.mqtt_port) as line:
+        both = ("--out", "recreated/#", "--in", "recreated/#")
+        cli.run("link", "add", "recreated", "--url", f"mqtt://{line.address}", *both)
+        wait_retained(broker, "recreated/#", retain(remote, {"recreated/valve": "subscribed"}))
+        line.cut(stay_down=True)
+        values = retain(broker, {"recreated/valve": "ours"})
+        retain(remote, {"recreated/valve": "theirs"})
+        line.heal()
+        wait_retained(remote, "recreated/#", values)
+        until(lambda: "theirs" in stored(broker, "recreated"), "the remote's message arrives", LIMIT_S)
+        cli.run("topic", "delete", "recreated")
+        cli.run(*create)
+        wait_retained(broker, "recreated/#", retain(remote, {"recreated/valve": "newest"}))
 
 
 def test_values_that_both_sides_publish_at_once_end_the_same_on_both(broker, cli, tmp_path):

@@ -35,6 +35,8 @@ pub(crate) struct Decoder<'a> {
     mqtt_topic: String,
     /// Whether each record is a retained message, as in a topic of last values and in presence.
     is_retained: bool,
+    /// Whether the messages that the link itself has stored become items too.
+    has_inbound: bool,
 }
 
 impl<'a> Decoder<'a> {
@@ -49,6 +51,7 @@ impl<'a> Decoder<'a> {
         let of_mqtt = selection.view.as_ref().zip(stored_in);
         Self {
             is_retained: of_mqtt.is_some_and(|(view, topic)| view.retains_last_values(topic)),
+            has_inbound: false,
             selection,
             image,
             topic: from.topic,
@@ -58,6 +61,12 @@ impl<'a> Decoder<'a> {
             bytes: 0,
             mqtt_topic: String::new(),
         }
+    }
+
+    /// Also returns the MQTT messages that the link itself has stored, as [`Item::Retained`].
+    pub(crate) fn with_inbound(mut self) -> Self {
+        self.has_inbound = true;
+        self
     }
 
     /// Returns the items of `chunk`, and the offset of the next read.
@@ -173,15 +182,24 @@ impl<'a> Decoder<'a> {
                 .iter()
                 .any(|filter| topic::matches(filter, name))
         };
-        let is_wanted = topic_of.write(record, &mut self.mqtt_topic)
-            && matches(&self.mqtt_topic)
-            && marks.publisher() != Some(self.selection.caller.client_id.as_bytes());
-        is_wanted.then(|| {
-            let batch = &Bytes::new();
-            let (mut message, _) = marks.message(&self.mqtt_topic, &mapping::Source { batch });
-            message.retain |= self.is_retained;
-            Body::Message(Arc::new(message))
-        })
+        let is_inbound = marks.publisher() == Some(self.selection.caller.client_id.as_bytes());
+        let is_wanted = (self.has_inbound || !is_inbound)
+            && topic_of.write(record, &mut self.mqtt_topic)
+            && matches(&self.mqtt_topic);
+        if !is_wanted {
+            return None;
+        }
+        let batch = &Bytes::new();
+        let (mut message, _) = marks.message(&self.mqtt_topic, &mapping::Source { batch });
+        message.retain |= self.is_retained;
+        let message = Arc::new(message);
+        if is_inbound {
+            self.bytes += message.queued_bytes();
+            let item = Item::Retained(self.source(record.offset), message, Progress::None);
+            self.items.push(item);
+            return None;
+        }
+        Some(Body::Message(message))
     }
 }
 

@@ -7,10 +7,7 @@
 //! there the link stores the site's value again behind the message. [`super::overwritten`] repairs
 //! the conflicts that the retained index does not show.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use mainstem_broker::{LinkView, Message, Publish, PublishError, QoS, RetainedRecord};
 use mainstem_record::{Offset, PartitionId};
@@ -29,13 +26,21 @@ pub(crate) struct Conflicts {
     /// aside, each with the original's position. The retained index shows such a value as the
     /// link's own.
     restored: BTreeMap<String, (PartitionId, Offset)>,
-    /// The partitions of which the retained index has every record that the link has stored.
-    pub(super) indexed: BTreeSet<PartitionId>,
 }
 
 impl Conflicts {
     pub(super) fn note_restored(&mut self, topic: String, partition: PartitionId, offset: Offset) {
         self.restored.insert(topic, (partition, offset));
+    }
+
+    /// Forgets the values whose original records the link has read, or which were deleted with
+    /// their Kafka topic.
+    pub(super) fn forget_sent(&mut self, link: &Running) {
+        let image = link.broker.image();
+        self.restored.retain(|topic, (partition, offset)| {
+            image.partition(*partition).is_some()
+                && (link.feeds.is_unread(*partition, *offset) || link.outbox.is_held(topic))
+        });
     }
 
     /// Whether the link has stored the site's record at `source` again, or a later value.
@@ -66,10 +71,7 @@ pub(super) async fn resolve(
     let now = link.remote.env.now();
     let refill = &link.feeds.refill;
     let open = link.outbox.open_retained();
-    conflicts.indexed.clear();
-    conflicts.restored.retain(|topic, (partition, offset)| {
-        link.feeds.is_unread(*partition, *offset) || link.outbox.is_held(topic)
-    });
+    conflicts.forget_sent(link);
     let mut must_save = false;
     for arrival in batch {
         let (Content::Message(publish), Some(begun)) =

@@ -10,8 +10,9 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use mainstem_broker::{Isolation, LinkView, Message, PublishError, RetainedRecord};
+use mainstem_broker::{Isolation, LinkView, Message, PublishError};
 use mainstem_log::{Read, ReadError};
+use mainstem_mqtt::codec;
 use tokio::sync::MutexGuard;
 
 use super::{
@@ -29,6 +30,19 @@ use crate::{
 /// The site's last retained record of each two-way topic among some records.
 #[derive(Default)]
 pub(crate) struct SiteValues(BTreeMap<String, (Source, Arc<Message>)>);
+
+/// A value of the site that a message from the remote may have replaced.
+struct Suspect {
+    /// The position of `value`.
+    source: Source,
+    /// The site's newest retained message or deletion of the topic, as far as the log has been read.
+    value: Arc<Message>,
+    /// The link's own last retained record behind `value` in the log.
+    logged: Option<Arc<Message>>,
+    /// The link's own retained message in the index. This message may be in another partition, or
+    /// behind an open transaction.
+    indexed: Option<Arc<Message>>,
+}
 
 impl SiteValues {
     /// Adds a record, if the record is a retained message of a two-way topic.
@@ -54,165 +68,185 @@ impl SiteValues {
     /// Stores the values again that the remote's messages have replaced. The caller puts the
     /// records into the outbox before dropping the guard, which holds back further such messages.
     pub(crate) async fn reclaim(
-        self,
+        mut self,
         link: &Running,
     ) -> Result<Option<MutexGuard<'_, Conflicts>>, Failure> {
-        let Some(view) = link.selection.view.as_ref().filter(|_| !self.0.is_empty()) else {
+        if self.0.is_empty() {
             return Ok(None);
-        };
+        }
         let mut conflicts = link.conflicts.lock().await;
-        let mut replaced = SiteValues::default();
-        let mut replacements = BTreeMap::new();
-        for (topic, (source, message)) in self.0 {
-            if conflicts.has_restored(&topic, &source) {
-                continue;
-            }
-            if let Some(record) = replacement(link, view, &mut conflicts, &topic, &source).await? {
-                replacements.insert(topic.clone(), record.message);
-                replaced.0.insert(topic, (source, message));
-            }
-        }
-        if replaced.0.is_empty() {
-            return Ok(Some(conflicts));
-        }
-        Box::pin(replaced.advance_to_newest(link)).await?;
-        for (topic, (source, message)) in replaced.0 {
-            if replacements[&topic].payload != message.payload {
-                conflicts.indexed.clear();
-                Box::pin(store_again(link, &message)).await?;
-            }
+        conflicts.forget_sent(link);
+        self.0
+            .retain(|topic, (source, _)| !conflicts.has_restored(topic, source));
+        let mut suspects = Box::pin(self.into_suspects(link)).await?;
+        Box::pin(read_later_records(link, &mut suspects)).await?;
+        let replaced = suspects
+            .values()
+            .filter(|suspect| suspect.is_replaced(link));
+        let values = replaced.map(|suspect| &*suspect.value).collect();
+        Box::pin(store_again(link, values)).await?;
+        for (topic, Suspect { source, .. }) in suspects {
             conflicts.note_restored(topic, source.partition, source.offset);
         }
         Ok(Some(conflicts))
     }
 
-    /// Replaces each value with the site's newest one in the same partition, so that the site does
-    /// not go through the values of a backlog once more.
-    async fn advance_to_newest(&mut self, link: &Running) -> Result<(), Failure> {
-        let selection = &link.selection;
-        let topics = self.0.keys().map(|topic| topic.as_str().into()).collect();
-        let view = link.broker.mqtt().link_view(link.caller.clone(), topics);
-        let image = selection.node.image();
-        let sources = self.0.values().map(|(source, _)| source.clone());
-        let mut starts: Vec<Source> = sources.collect();
-        starts.sort_unstable_by_key(|source| (source.partition, source.offset));
-        starts.dedup_by_key(|source| source.partition);
-        for mut from in starts {
-            let Some(topic) = image.topic_by_id(from.partition.topic) else {
-                continue;
+    /// Returns the values for which the retained index has a later record of the link, or nothing.
+    /// The index has nothing if the remote's message has expired, or was a deletion long ago.
+    async fn into_suspects(self, link: &Running) -> Result<BTreeMap<String, Suspect>, Failure> {
+        let mut suspects = BTreeMap::new();
+        if self.0.is_empty() {
+            return Ok(suspects);
+        }
+        let view = view_of(link, self.0.keys());
+        let partitions = self.0.values().map(|(source, _)| source.partition);
+        if !view.knows_retained(partitions.collect()).await {
+            return Err(Failure::retry("the retained messages are not known yet"));
+        }
+        for (topic, (source, value)) in self.0 {
+            let latest = view.latest_retained(&topic).await;
+            let indexed = match latest.map_err(|error| Failure::retry(error.to_string()))? {
+                Some((record, true))
+                    if record.partition != source.partition || record.offset > source.offset =>
+                {
+                    Some(record.message)
+                }
+                None if !value.payload.is_empty() => None,
+                _ => continue,
             };
-            let unreadable = |_| Failure::retry(format!("failed to read topic {}", topic.name));
-            let reader = selection.node.reader(from.partition);
-            let reader = reader.map_err(drop).map_err(unreadable)?;
-            let end = reader.ends().stable_end;
-            while from.offset < end {
-                let read = Read {
-                    from: from.offset,
-                    bytes_max: READ_BYTES,
-                    at_least_one_batch: true,
-                    end,
-                };
-                let isolation = Isolation::ReadCommitted;
-                let found = match view.labels(topic) {
-                    Some(labels) => reader.read_matching(labels, read, isolation).await,
-                    None => reader.read_isolated(read, isolation).await,
-                };
-                from.offset = match found {
-                    Ok(chunk) if chunk.next > from.offset => {
-                        let until = chunk.next.min(end);
-                        let decoder = Decoder::new(selection, &image, from.clone(), until);
-                        let (items, next) = decoder.decode(&chunk);
-                        self.take_newer(items);
-                        next
-                    }
-                    Err(ReadError::OutOfRange { log_start, .. }) if log_start > from.offset => {
-                        log_start
-                    }
-                    Err(ReadError::Damaged { end, .. }) => end.max(from.offset.next()),
-                    _ => return Err(unreadable(())),
-                };
-                tokio::task::yield_now().await;
-            }
+            let suspect = Suspect {
+                source,
+                value,
+                logged: None,
+                indexed,
+            };
+            suspects.insert(topic, suspect);
         }
-        Ok(())
-    }
-
-    fn take_newer(&mut self, items: Vec<Item>) {
-        for item in items {
-            if let Item::Record(source, _, Body::Message(message)) = item
-                && message.retain
-                && let Some(known) = self.0.get_mut(&message.topic)
-                && known.0.partition == source.partition
-                && known.0.offset < source.offset
-            {
-                *known = (source, message);
-            }
-        }
+        Ok(suspects)
     }
 }
 
-/// Returns the retained message or deletion of `topic`, if this link has stored that record after
-/// the site's record at `source`.
-async fn replacement(
+impl Suspect {
+    fn is_replaced(&self, link: &Running) -> bool {
+        let has_expired = self.value.seconds_left(&link.remote.env.timeline()) == Some(0);
+        let inbound = self.logged.as_ref().or(self.indexed.as_ref());
+        // A deleted link of the same name has stored the records from before this link's creation.
+        let inbound = inbound.filter(|message| message.timestamp_ms >= link.link.created_ms);
+        !has_expired && inbound.is_some_and(|message| message.payload != self.value.payload)
+    }
+}
+
+/// Returns a view of exactly `topics`, which does not wait for the link's other Kafka topics.
+fn view_of<'a>(link: &Running, topics: impl Iterator<Item = &'a String>) -> LinkView {
+    let filters = topics.map(|topic| topic.as_str().into()).collect();
+    link.broker.mqtt().link_view(link.caller.clone(), filters)
+}
+
+/// Reads the rest of each suspect's partition. The link restores only the site's newest value, so
+/// that the site does not go through the values of a backlog once more.
+async fn read_later_records(
     link: &Running,
-    view: &LinkView,
-    conflicts: &mut Conflicts,
-    topic: &str,
-    source: &Source,
-) -> Result<Option<RetainedRecord>, Failure> {
-    let mut is_joined = false;
-    loop {
-        if !conflicts.indexed.contains(&source.partition) {
-            if !view.knows_retained(vec![source.partition]).await {
-                return Err(Failure::retry("the retained messages are not known yet"));
-            }
-            conflicts.indexed.insert(source.partition);
-            is_joined = true;
-        }
-        let latest = view.latest_retained(topic).await;
-        let latest = latest.map_err(|error| Failure::retry(error.to_string()))?;
-        let Some((record, true)) = latest else {
-            return Ok(None);
+    suspects: &mut BTreeMap<String, Suspect>,
+) -> Result<(), Failure> {
+    let selection = &link.selection;
+    let view = view_of(link, suspects.keys());
+    let image = selection.node.image();
+    let sources = suspects.values().map(|suspect| suspect.source.clone());
+    let mut starts: Vec<Source> = sources.collect();
+    starts.sort_unstable_by_key(|source| (source.partition, source.offset));
+    starts.dedup_by_key(|source| source.partition);
+    for mut from in starts {
+        let Some(topic) = image.topic_by_id(from.partition.topic) else {
+            continue;
         };
-        // A deleted link of the same name has stored the values from before this link's creation.
-        let is_foreign = !record.message.payload.is_empty()
-            && record.message.timestamp_ms < link.link.created_ms;
-        if is_foreign {
-            return Ok(None);
+        let unreadable = |_| Failure::retry(format!("failed to read topic {}", topic.name));
+        let reader = selection.node.reader(from.partition);
+        let reader = reader.map_err(drop).map_err(unreadable)?;
+        let end = reader.ends().stable_end;
+        while from.offset < end {
+            let read = Read {
+                from: from.offset,
+                bytes_max: READ_BYTES,
+                at_least_one_batch: true,
+                end,
+            };
+            let isolation = Isolation::ReadCommitted;
+            let found = match view.labels(topic) {
+                Some(labels) => reader.read_matching(labels, read, isolation).await,
+                None => reader.read_isolated(read, isolation).await,
+            };
+            from.offset = match found {
+                Ok(chunk) if chunk.next > from.offset => {
+                    let until = chunk.next.min(end);
+                    let decoder = Decoder::new(selection, &image, from.clone(), until);
+                    let (items, next) = decoder.with_inbound().decode(&chunk);
+                    note_later_records(suspects, items);
+                    next
+                }
+                Err(ReadError::OutOfRange { log_start, .. }) if log_start > from.offset => {
+                    log_start
+                }
+                Err(ReadError::Damaged { end, .. }) => end.max(from.offset.next()),
+                _ => return Err(unreadable(())),
+            };
+            tokio::task::yield_now().await;
         }
-        if record.partition == source.partition {
-            return Ok((record.offset > source.offset).then_some(record));
+    }
+    Ok(())
+}
+
+fn note_later_records(suspects: &mut BTreeMap<String, Suspect>, items: Vec<Item>) {
+    for item in items {
+        let (source, message, is_inbound) = match item {
+            Item::Record(source, _, Body::Message(message)) => (source, message, false),
+            Item::Retained(source, message, _) => (source, message, true),
+            _ => continue,
+        };
+        let Some(suspect) = suspects.get_mut(&message.topic) else {
+            continue;
+        };
+        let is_later =
+            suspect.source.partition == source.partition && suspect.source.offset < source.offset;
+        if !is_later || !message.retain {
+            continue;
         }
-        // Offsets of two partitions have no order, so the index must have seen the site's record.
-        if is_joined {
-            return Ok(Some(record));
+        if is_inbound {
+            suspect.logged = Some(message);
+        } else {
+            suspect.source = source;
+            suspect.value = message;
+            suspect.logged = None;
         }
-        conflicts.indexed.remove(&source.partition);
     }
 }
 
-/// Stores a value or a deletion of the site as the link's own retained message, which the link
-/// does not send.
-async fn store_again(link: &Running, value: &Message) -> Result<(), Failure> {
-    let topic = &value.topic;
-    let mut publish = restoration(link, topic, Some(value));
-    if publish.properties.expiry_s == Some(0) {
-        return Ok(());
+/// Stores values and deletions of the site as the link's own retained messages, which the link does
+/// not send.
+async fn store_again(link: &Running, values: Vec<&Message>) -> Result<(), Failure> {
+    let mut arrivals = Vec::new();
+    for value in &values {
+        let mut publish = restoration(link, &value.topic, Some(value));
+        publish.retain = true;
+        let content = Content::Message(publish);
+        arrivals.push(Arrival::new(codec::QoS::AtLeastOnce, None, content, 0));
     }
-    publish.retain = true;
-    let guard = link.admit_appends().await?;
-    let content = Content::Message(publish);
-    let arrival = Arrival::new(mainstem_mqtt::codec::QoS::AtLeastOnce, None, content, 0);
-    let link_name = &link.name;
-    match inbound::append(link, guard.as_ref(), &[arrival]).await {
-        (_, None) => {
-            tracing::info!(link = %link_name, ?topic, "link stored a value again that the remote's message had replaced");
-            Ok(())
+    let mut next = 0;
+    while next < arrivals.len() {
+        let guard = link.admit_appends().await?;
+        let (count, error) = inbound::append(link, guard.as_ref(), &arrivals[next..]).await;
+        if count > 0 {
+            tracing::info!(link = %link.name, count, "link stored values again that the remote's messages had replaced");
         }
-        (_, Some(PublishError::Rejected(reason))) => {
-            tracing::warn!(link = %link_name, ?topic, %reason, "link cannot store a value again that the remote's message has replaced");
-            Ok(())
+        next += count;
+        match error {
+            None => {}
+            Some(PublishError::Rejected(reason)) => {
+                let topic = &values[next].topic;
+                tracing::warn!(link = %link.name, ?topic, %reason, "link cannot store a value again that the remote's message has replaced");
+                next += 1;
+            }
+            Some(error) => return Err(Failure::retry(error.to_string())),
         }
-        (_, Some(error)) => Err(Failure::retry(error.to_string())),
     }
+    Ok(())
 }
