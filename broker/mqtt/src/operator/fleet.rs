@@ -66,6 +66,9 @@ async fn run_pass(admin: &SessionAdmin) -> Pass {
         began: env.now(),
         ..Pass::default()
     };
+    if admin.sessions.sessions.offline_count() == 0 {
+        return pass;
+    }
     let mut counter = BacklogCounter::new(admin, Purpose::Totals);
     let mut ids = ClientIds::new(admin, Bound::Unbounded, Scope::All);
     let mut resumed = pass.began;
