@@ -7,6 +7,7 @@ import pytest
 
 from harness.device import V5, V31, V311
 from harness.kafka_clients import Confluent
+from harness.packet_client import connect_packet
 from harness.records import Message, Record
 from harness.wait import until
 
@@ -238,18 +239,11 @@ def test_message_expiry_counts_down(devices):
 # === keep alive ===
 
 
-def connect_packet(client_id, keep_alive, level=5):
-    body = b"\x00\x04MQTT" + bytes([level, 2]) + keep_alive.to_bytes(2, "big")
-    body += b"\x00" if level == 5 else b""
-    body += len(client_id).to_bytes(2, "big") + client_id.encode()
-    return bytes([0x10, len(body)]) + body
-
-
 @pytest.mark.parametrize("level", (4, 5))
 def test_a_silent_client_is_closed_after_one_and_a_half_keep_alives(broker, level):
     with socket.create_connection(("127.0.0.1", broker.mqtt_port), 10) as silent:
         began = time.monotonic()
-        silent.sendall(connect_packet(f"silent{level}", 1, level))
+        silent.sendall(connect_packet(f"silent{level}", level, keep_alive=1))
         silent.settimeout(10)
         assert silent.recv(1)[0] == 0x20
         data = b""
@@ -263,7 +257,7 @@ def test_a_silent_client_is_closed_after_one_and_a_half_keep_alives(broker, leve
 
 def test_pings_keep_a_connection_open(broker):
     with socket.create_connection(("127.0.0.1", broker.mqtt_port), 10) as client:
-        client.sendall(connect_packet("pinging", 1, 4))
+        client.sendall(connect_packet("pinging", keep_alive=1))
         client.settimeout(10)
         assert client.recv(4) == b"\x20\x02\x00\x00"
         deadline = time.monotonic() + 3.5
@@ -313,7 +307,7 @@ def test_messages_of_many_subscribers_are_not_mixed_up(devices):
 def fire_and_forget(broker, client_id, topic):
     """CONNECT, PUBLISH at QoS 0, DISCONNECT and close, without waiting for more than CONNACK."""
     with socket.create_connection(("127.0.0.1", broker.mqtt_port), 10) as client:
-        client.sendall(connect_packet(client_id, 60, 4))
+        client.sendall(connect_packet(client_id, keep_alive=60))
         client.settimeout(10)
         assert client.recv(4) == b"\x20\x02\x00\x00"
         name = topic.encode()

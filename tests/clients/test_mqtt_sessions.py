@@ -6,6 +6,7 @@ import pytest
 
 from harness.device import V5, V311
 from harness.kafka_clients import Confluent
+from harness.packet_client import connect_packet
 from harness.records import Message, Record
 from harness.wait import let_pass, until
 
@@ -26,9 +27,7 @@ class Hasty:
 
     def __init__(self, broker, client_id):
         self.connection = socket.create_connection((broker.host, broker.mqtt_port), timeout=15)
-        name = client_id.encode()
-        body = b"\0\x04MQTT\x04\0\0\x3c" + len(name).to_bytes(2) + name
-        self.connection.sendall(bytes([0x10, len(body)]) + body)
+        self.connection.sendall(connect_packet(client_id, clean=False, keep_alive=60))
         assert self._packet() == (0x20, b"\x01\0"), "a session is present"
 
     def _packet(self):

@@ -181,10 +181,12 @@ fn list(options: &ConnectionOptions, principal: Option<String>) -> Result<ExitCo
 
 fn check(options: &ConnectionOptions, query: &CheckQuery) -> Result<ExitCode, CommandError> {
     let checked: Checked = Client::new(options)?.query("/acls/check", query)?;
-    let (verdict, code) = match checked.allowed {
-        true if checked.partly => ("partly allowed", ExitCode::SUCCESS),
-        true => ("allowed", ExitCode::SUCCESS),
-        false => ("denied", ExitCode::from(DENIED)),
+    let (verdict, code) = if !checked.allowed {
+        ("denied", ExitCode::from(DENIED))
+    } else if checked.partly {
+        ("partly allowed", ExitCode::SUCCESS)
+    } else {
+        ("allowed", ExitCode::SUCCESS)
     };
     output::show(options, &checked, |checked| {
         vec![format!("{verdict}: {}", escape::line(&checked.reason))]

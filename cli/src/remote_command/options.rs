@@ -99,12 +99,12 @@ pub(crate) fn hoist_command(mut arguments: Vec<OsString>) -> Vec<OsString> {
             arguments[1..=index].rotate_right(1);
             break;
         }
-        index += match VALUED_OPTIONS.contains(&name) {
-            true if name == argument => 2,
-            true => 1,
-            false if name == "--json" => 1,
-            false => break,
-        };
+        let takes_value = VALUED_OPTIONS.contains(&name);
+        if !takes_value && name != "--json" {
+            break;
+        }
+        let is_value_next = takes_value && name == argument;
+        index += if is_value_next { 2 } else { 1 };
     }
     arguments
 }

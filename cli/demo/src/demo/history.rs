@@ -19,7 +19,8 @@ use super::{
 
 const CLIENT_ID: &str = "history";
 const SENSOR_PARTITIONS: i32 = 3;
-/// With repacking, the bytes that a partition retains hold more than a day.
+/// The configs of the sensors' topic. With repacking, the bytes that a partition retains hold more
+/// than a day.
 const SENSOR_CONFIGS: [(&str, &str); 2] = [
     ("retention.ms", "90000000"),
     ("mqtt.history.compression", "gzip"),

@@ -20,7 +20,7 @@ use super::{CommandError, client::Client, origin, progress::ProgressLines};
 
 const SUMMARY_PATH: &str = "/api/v1/records/summary";
 
-/// Where the records are.
+/// The flags that name the topic, partition or MQTT topic filter to read.
 #[derive(Debug, Args)]
 struct Source {
     /// The Kafka topic. Needs Read on it.
@@ -35,7 +35,7 @@ struct Source {
     partition: Option<i32>,
 }
 
-/// Which of them count.
+/// The flags that select records by position, text and condition, and that limit the scan.
 #[derive(Debug, Args)]
 struct Reading {
     /// Where to begin: earliest, an offset, an age (90s, 1h30m, 7d), a time (local unless it has a

@@ -224,11 +224,14 @@ impl ReassignArguments {
         let done: Reassigned = Client::new(options)?.post("/api/v1/topics/reassign", &body)?;
         output::show(options, &done, |done| {
             let count = output::counted(done.partitions.len(), "partition");
-            let summary = match done.dry_run {
-                true if self.cancel => format!("dry run: would cancel the reassignment of {count}"),
-                false if self.cancel => format!("cancelling the reassignment of {count}"),
-                true => format!("dry run: would reassign {count}"),
-                false => format!("reassigning {count} in the background"),
+            let summary = if done.dry_run && self.cancel {
+                format!("dry run: would cancel the reassignment of {count}")
+            } else if done.dry_run {
+                format!("dry run: would reassign {count}")
+            } else if self.cancel {
+                format!("cancelling the reassignment of {count}")
+            } else {
+                format!("reassigning {count} in the background")
             };
             move_lines(summary, &done.partitions)
         })
