@@ -147,7 +147,9 @@ impl StateLog for InternalTopic {
         let indexes = (0..self.partition_count()).map(PartitionIndex);
         let followed = indexes.filter(|index| {
             let record = image.partition(self.partition_id(*index));
-            record.is_some_and(|it| it.is_open_on(me.broker) && !leads_since(it, me, it.epoch()))
+            record.is_some_and(|record| {
+                record.is_open_on(me.broker) && !leads_since(record, me, record.epoch())
+            })
         });
         followed.collect()
     }
