@@ -155,8 +155,8 @@ pub fn of_removed_user(
     }
 }
 
-/// Gives `user` the id that the restore assigned. A user that the backup lacks was removed, and
-/// stays removed.
+/// Replaces the id of a stored session's or message's `user` with the id that the restore assigned
+/// to that user name. A user that the backup lacks was removed, and stays removed.
 fn renumber(user: &mut User, users: Option<&Users>) {
     if let (Some(id), Some(users)) = (&mut user.id, users)
         && ![UserId::OF_SERVICE, UserId::REMOVED].contains(id)

@@ -16,7 +16,8 @@ use crate::{
     trie::Scratch,
 };
 
-/// The subscriptions of the sessions that are online, and of the groups that this node coordinates.
+/// The topic filters that this node's dispatchers match new records against: those of the online
+/// MQTT sessions, and of the share groups that this node coordinates.
 #[derive(Clone, Default)]
 pub(crate) struct Subscribers {
     pub(crate) sessions: Arc<SessionTrie>,

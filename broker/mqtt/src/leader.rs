@@ -42,8 +42,9 @@ pub(crate) struct LeaderAppends {
 // === impl LeaderAppends ===
 
 impl LeaderAppends {
-    /// Enqueues `items` in order. Nothing is enqueued after the first transient failure, so that no
-    /// item overtakes the retry.
+    /// Checks MQTT publishes or session records on the partition's leader, and enqueues them for
+    /// appending in order. Nothing is enqueued after the first transient failure, so that no item
+    /// overtakes the retry.
     pub(super) async fn enqueue_items(
         &self,
         id: PartitionId,

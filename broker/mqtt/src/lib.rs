@@ -97,7 +97,8 @@ pub use types::{
     ConnectError, ConnectRequest, Disconnect, Follower, MqttStats, SubscriptionIds, Will,
 };
 
-/// The MQTT side of one node. Cheap to clone.
+/// The MQTT engine of one node, which runs sessions, delivery, retained messages, wills and shared
+/// subscriptions. Cheap to clone.
 #[derive(Clone)]
 pub struct Mqtt {
     connections: Arc<Connections>,

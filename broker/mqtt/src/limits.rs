@@ -70,7 +70,8 @@ pub(crate) const SUBSCRIPTION_BYTES_MAX: usize = 128 << 20;
 /// The estimated memory of one level of a filter: a node of the trie.
 pub(crate) const FILTER_LEVEL_BYTES: usize = 256;
 
-/// Bytes of subscription records that are appended as one batch.
+/// The size in bytes at which a session's subscription records are split into another batch for
+/// `__mqtt_sessions`.
 pub(crate) const SUBSCRIPTION_BATCH_BYTES: usize = 256 << 10;
 
 /// The number of topic filters of one SUBSCRIBE or UNSUBSCRIBE that are handled before yielding to
@@ -84,7 +85,7 @@ pub(crate) const DELIVERIES_PER_CALL_MAX: usize = 512;
 /// them. Two whole `$SYS` trees fit.
 pub(crate) const BROADCAST_RESERVE: usize = 128;
 
-/// Wills that are published at once; more wait.
+/// The maximum number of wills that a node publishes concurrently. Further wills wait.
 pub(crate) const WILLS_AT_ONCE: usize = 1024;
 
 /// The time for which a client's unpublished will holds back all publishes of the client's next
@@ -121,7 +122,8 @@ pub(crate) const CLAIM_ATTEMPTS_MAX: u32 = 10;
 /// claim is not committed yet.
 pub(crate) const CLAIM_PAUSE: Duration = Duration::from_millis(50);
 
-/// The pause before a partition's leader asks again for the end of a partition of `__mqtt_sessions`.
+/// The pause before a partition's leader tries again to catch up on the session claims in
+/// `__mqtt_sessions`, which it needs for checking who owns a publishing session.
 pub(crate) const CATCH_UP_PAUSE: Duration = Duration::from_millis(10);
 
 /// The time for which a node does not reuse the ownership term of a session claim that failed.
@@ -174,8 +176,8 @@ pub(crate) const SHARE_JOIN_WAIT: Duration = Duration::from_secs(20);
 /// publish matching the filter is routed to.
 pub(crate) const OTHER_PARTITIONS_WAIT: Duration = Duration::from_millis(500);
 
-/// The maximum number of open transactions that a new subscription or share group lists, counted
-/// once per partition.
+/// The maximum number of open Kafka transactions that a new subscription or share group tracks in
+/// order to deliver them whole. A transaction counts once per partition.
 pub(crate) const OPEN_TRANSACTIONS_MAX: usize = 4096;
 
 /// The longest time that a CONNACK waits for the ends of a resumed session's partitions that have
@@ -204,7 +206,8 @@ pub(crate) const GRANT_WAIT: Duration = Duration::from_millis(100);
 /// The shortest pause between two searches for the offline sessions of removed and banned users.
 pub(crate) const REVOKE_PAUSE_MIN: Duration = Duration::from_millis(100);
 
-/// The ratio of the pause after a search for revoked sessions to the duration of that search.
+/// The factor by which the pause after a search for the sessions of removed and banned users
+/// exceeds that search's duration, which bounds the CPU share of the searches.
 pub(crate) const REVOKE_PAUSE_FACTOR: u32 = 9;
 
 /// The number of publishers of retained messages whose compiled rights are cached. Beyond this
@@ -215,5 +218,6 @@ pub(crate) const AUTHOR_RIGHTS_MAX: usize = 16_384;
 /// runtime get to run.
 pub(crate) const RESUMES_PER_ROUND: usize = 16;
 
-/// The longest time that a due will makes the CONNECTs of other client ids wait.
+/// The longest time that a CONNECT waits for the unpublished wills of other client ids, because the
+/// client may be the same device under a new id.
 pub(crate) const WILL_HOLDS_CONNECTS: Duration = Duration::from_millis(500);

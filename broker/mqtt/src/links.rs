@@ -49,7 +49,8 @@ const RETAINED_PAGE: usize = 256;
 #[derive(Default)]
 pub(crate) struct LinkCheckpoints(Mutex<BTreeMap<String, Bytes>>);
 
-/// The checkpoints of links. The leader of a link's partition runs that link. Cheap to clone.
+/// The durable store of the replication checkpoints of links to other brokers. The leader of the
+/// partition that holds a link's checkpoint runs that link. Cheap to clone.
 #[derive(Clone)]
 pub struct LinkStore(pub(crate) Arc<LinkStoreParts>);
 
@@ -65,7 +66,7 @@ pub struct LinkView {
     core: Arc<Core>,
     router: Arc<Router>,
     retained: Arc<Retained>,
-    /// The access rules. `None` without security.
+    /// The ACLs that decide which messages the link may read. `None` if security is off.
     rules: Option<Arc<Rules>>,
     filters: Vec<Arc<str>>,
     read_filters: ReadFilters,
@@ -84,9 +85,11 @@ pub struct RetainedRecord {
 
 /// A page of retained messages, ordered by topic.
 pub struct RetainedPage {
-    /// The messages. The list may be empty although more messages follow.
+    /// The retained messages of this page, for a link to another broker. The list may be empty
+    /// although more messages follow.
     pub records: Vec<RetainedRecord>,
-    /// The topic after which to continue; `None` on the last page.
+    /// The MQTT topic after which the link's next page of retained messages begins. `None` on the
+    /// last page.
     pub next: Option<Arc<str>>,
 }
 
@@ -101,7 +104,8 @@ fn record_of(entry: RetainedEntry) -> RetainedRecord {
 // === impl LinkCheckpoints ===
 
 impl LinkCheckpoints {
-    /// Applies a committed record of `__mqtt_sessions`.
+    /// Updates a link's checkpoint in memory from a committed record of `__mqtt_sessions`. Records
+    /// of other kinds are ignored.
     pub(crate) fn apply(&self, record: &ReplayRecord<'_>) {
         let key = Reader::versioned(record.key, CHECKPOINT);
         let Some(name) = key.and_then(|mut key| key.text()) else {
@@ -124,8 +128,9 @@ impl LinkStore {
         store.partition_id(store.partition_of(name.as_bytes()))
     }
 
-    /// Returns the current leader epoch of a link's partition, if this node has led the partition
-    /// without a break since the epoch `since`. `None` for `since` means the current epoch.
+    /// Returns the current leader epoch of the partition that stores a link's checkpoint, if this
+    /// node has led the partition without a break since the epoch `since`, and so still runs the
+    /// link. `None` for `since` means the current epoch.
     pub fn term(&self, name: &str, since: Option<LeaderEpoch>) -> Option<LeaderEpoch> {
         let image = self.0.core.image();
         let record = image.partition(self.partition(name))?;
@@ -133,7 +138,7 @@ impl LinkStore {
         leads_since(record, self.0.core.me(), since).then(|| record.epoch())
     }
 
-    /// The links that have a checkpoint.
+    /// Returns the names of the links to other brokers that have a stored checkpoint.
     pub fn names(&self) -> Vec<String> {
         self.0.checkpoints.0.lock().keys().cloned().collect()
     }

@@ -13,22 +13,25 @@ pub(crate) struct MqttMetrics {
     pub(crate) sessions_online: IntGauge,
     pub(crate) sessions_offline: IntGauge,
     pub(crate) sessions_expired: IntCounter,
-    /// The number of MQTT sessions that are fully in memory, rather than reduced to their stored
-    /// records.
+    /// The gauge of this node's MQTT sessions that are fully in memory, rather than reduced to
+    /// their stored records.
     pub(crate) sessions_loaded: IntGauge,
     pub(crate) offset_vectors: IntGauge,
     pub(crate) subscriptions: IntGauge,
     pub(crate) inflight: IntGauge,
-    /// Offsets between the last stable offset and the high watermark that delivery waits for.
+    /// The gauge of the records that open Kafka transactions currently hold back from this node's
+    /// MQTT subscribers, summed over the partitions.
     pub(crate) held_back: IntGauge,
-    /// The number of `$replay` subscriptions that are still reading history from the log.
+    /// The gauge of this node's `$replay` subscriptions that are still reading history from the
+    /// log.
     pub(crate) replays: IntGauge,
-    /// The number of log records that were read for subscribers that are catching up.
+    /// The number of log records, matching or not, that this node has read for lagging MQTT
+    /// subscribers since starting.
     pub(crate) catch_up_scanned: IntCounter,
-    /// The number of messages that catching-up subscribers have found in the log and queued for
-    /// delivery.
+    /// The number of messages that this node's lagging MQTT subscribers have found in the log and
+    /// queued for delivery, since the node started.
     pub(crate) catch_up_delivered: IntCounter,
-    /// The number of catching-up subscribers that wait for a permit to read the log.
+    /// The gauge of this node's lagging MQTT subscribers that wait for a permit to read the log.
     pub(crate) catch_up_waiting: IntGauge,
     pub(crate) progress_records: IntCounter,
     pub(crate) received: [IntCounter; 3],

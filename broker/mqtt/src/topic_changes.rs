@@ -32,7 +32,8 @@ struct TopicState {
     /// the overflow topic.
     is_closed: bool,
     isolation: Isolation,
-    /// The metadata version at which the last route into the topic was added.
+    /// The metadata version at which the newest MQTT route into this Kafka topic was added. `None`
+    /// if no route leads to the topic.
     last_route: Option<u64>,
 }
 
@@ -51,7 +52,8 @@ fn topics_to_look_at(before: &Image, image: &Image) -> Vec<TopicId> {
     ids
 }
 
-/// Applies changes of the topics to sessions and share groups.
+/// The service that makes this node's MQTT sessions and share groups start or stop reading Kafka
+/// topics when topics, their configs or the routes change.
 pub(crate) struct TopicChanges {
     pub(crate) core: Arc<Core>,
     pub(crate) router: Arc<Router>,

@@ -7,9 +7,9 @@ use crate::metrics::MqttMetrics;
 /// The MQTT and storage totals of this node that `$SYS` reports.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct MqttTotals {
-    /// The number of MQTT sessions that have expired since the node started.
+    /// The number of MQTT sessions that have expired at this node since the node started.
     pub sessions_expired: u64,
-    /// The number of MQTT messages that were dropped since the node started.
+    /// The number of MQTT messages that this node has dropped since the node started.
     pub messages_dropped: u64,
     /// The number of offsets in the partitions that the node leads, excluding internal topics.
     /// Because of compaction and transaction markers, this exceeds the number of readable records.
@@ -19,7 +19,8 @@ pub struct MqttTotals {
 }
 
 impl MqttTotals {
-    /// Computes the totals, and visits every partition that the node leads.
+    /// Computes this node's totals of expired sessions, dropped messages and stored records for
+    /// `$SYS`. The call visits every partition that the node leads.
     pub(crate) fn of(core: &Core, metrics: &MqttMetrics) -> Self {
         let mut totals = Self {
             sessions_expired: metrics.sessions_expired.get(),

@@ -79,7 +79,8 @@ impl<T> Trie<T> {
         self.len == 0
     }
 
-    /// Sets the value of (`filter`, `id`), and returns the former value. `filter` must be valid.
+    /// Adds `value` to the trie under the topic `filter` and `id`, and returns the value that it
+    /// replaces. `filter` must be valid.
     pub(crate) fn insert(&mut self, filter: &str, id: u64, value: T) -> Option<T> {
         let mut node = ROOT;
         for level in filter.split('/') {

@@ -8,7 +8,7 @@ use mainstem_broker_mapping::{MessageProperties, QoS};
 /// The contents of a CONNECT that the codec has checked.
 #[derive(Debug, Clone)]
 pub struct ConnectRequest {
-    /// The client id. If empty, the broker assigns one.
+    /// The client id in the CONNECT. If the id is empty, the broker assigns one.
     pub client_id: String,
     /// True to discard any earlier session (Clean Start, or Clean Session of MQTT 3).
     pub clean_start: bool,
@@ -20,9 +20,10 @@ pub struct ConnectRequest {
     /// True if the connection finishes its received packets when [`crate::Session::superseded`]
     /// announces a takeover. Otherwise a takeover does not wait for the connection.
     pub hands_over: bool,
-    /// The message to publish if the connection is lost.
+    /// The will in the CONNECT, which the broker publishes if the connection is lost.
     pub will: Option<Will>,
-    /// The number of unacknowledged QoS 1 and 2 messages that the client accepts.
+    /// The client's Receive Maximum: the number of unacknowledged QoS 1 and 2 messages that the
+    /// broker may have in flight on this connection.
     pub receive_maximum: u16,
 }
 
@@ -42,22 +43,24 @@ pub struct Will {
 /// The reason why a CONNECT is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ConnectError {
-    /// The client identifier is not acceptable (v5 0x85).
+    /// The CONNECT is rejected because the client id is too long, reserved or contains U+0000 (v5
+    /// 0x85).
     #[error("client identifier not valid")]
     ClientIdentifier,
-    /// The session is another user's, or the user is removed (v5 0x87).
+    /// The CONNECT is rejected because the client id's session belongs to another user, or the
+    /// connecting user is removed (v5 0x87).
     #[error("not authorized")]
     NotAuthorized,
-    /// The user may not publish the will (v5 0x87).
+    /// The CONNECT is rejected because the user may not publish to the will's topic (v5 0x87).
     #[error("not authorized to publish the will")]
     WillDenied,
-    /// The will's topic is not one that may be published to (v5 0x90).
+    /// The CONNECT is rejected because the will's topic is invalid or reserved (v5 0x90).
     #[error("will topic is invalid or not allowed")]
     WillTopic,
-    /// The will is larger than `mqtt.will.max.bytes` (v5 0x95).
+    /// The CONNECT is rejected because the will is larger than `mqtt.will.max.bytes` (v5 0x95).
     #[error("will message is too large")]
     WillTooLarge,
-    /// The node has reached the limit on sessions (v5 0x97).
+    /// The CONNECT is rejected because the node has reached the limit on sessions (v5 0x97).
     #[error("too many sessions")]
     TooManySessions,
     /// The CONNECT is rejected because the session's state cannot be stored now (v5 0x88).
@@ -81,7 +84,8 @@ pub struct Follower<'a> {
 /// The subscription identifiers of a delivery; nearly always none or one.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum SubscriptionIds {
-    /// No matching subscription has an identifier.
+    /// None of the subscriptions that matched the delivered message has an MQTT 5 Subscription
+    /// Identifier.
     #[default]
     None,
     One(u32),
@@ -102,11 +106,12 @@ pub struct Disconnect {
 /// `/status`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct MqttStats {
-    /// Sessions with a connection.
+    /// The number of MQTT sessions that have a connection to this node now.
     pub sessions_online: usize,
-    /// Persistent sessions without a connection.
+    /// The number of persistent MQTT sessions without a connection that this node is responsible
+    /// for now.
     pub sessions_offline: usize,
-    /// Subscriptions of online sessions.
+    /// The number of subscriptions that the online MQTT sessions of this node have now.
     pub subscriptions: usize,
     pub retained: usize,
 }

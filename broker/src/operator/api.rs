@@ -47,20 +47,23 @@ pub struct Topic {
     /// Whether the topic is one of the broker's internal topics.
     pub internal: bool,
     pub partitions: usize,
-    /// The intended number of replicas of each segment.
+    /// The intended number of replicas of each of the topic's segments.
     pub replication_factor: i16,
-    /// The number of partitions without a leader.
+    /// The number of the topic's partitions that have no leader.
     pub leaderless: usize,
-    /// The number of partitions with fewer in-sync replicas than the replication factor.
+    /// The number of the topic's partitions that have fewer in-sync replicas than the replication
+    /// factor.
     pub under_replicated: usize,
-    /// The number of offsets between start and end, summed over the partitions. Transaction markers
-    /// and compacted records count. `None` if a leader did not respond.
+    /// The number of offsets between start and end, summed over the topic's partitions. Transaction
+    /// markers and compacted records count. `None` if a leader did not respond.
     pub records: Option<i64>,
-    /// The size of one copy of the sealed segments on brokers.
+    /// The bytes that one copy of the topic's sealed segments takes on brokers, summed over all
+    /// partitions.
     pub sealed_bytes: u64,
-    /// The size in the object store. `None` if the topic is not tiered.
+    /// The bytes that the whole topic takes in the object store. `None` if the topic is not tiered.
     pub tiered_bytes: Option<u64>,
-    /// The size of one copy of all segments on brokers. `None` if a leader did not respond.
+    /// The bytes that one copy of the whole topic takes on brokers, including the active segments.
+    /// `None` if a leader did not respond.
     pub size_bytes: Option<u64>,
 }
 
@@ -69,7 +72,8 @@ pub struct Topic {
 pub struct TopicDetails {
     #[serde(flatten)]
     pub topic: Topic,
-    /// The configs, sorted by name. `None` if the caller lacks DescribeConfigs on the topic.
+    /// The topic's configs, sorted by name. `None` if the caller lacks DescribeConfigs on the
+    /// topic.
     pub configs: Option<Vec<Config>>,
     /// The percentage of a disk that all topics created by MQTT may use together, beyond which the
     /// oldest records are deleted. `None` if only the topic's own retention applies.
@@ -87,7 +91,8 @@ pub struct Config {
     pub source: String,
     /// The one-line description of the config.
     pub doc: String,
-    /// The value with a unit, such as `7d`, `10GB` or `unlimited`; `None` if no unit fits.
+    /// The config's value for display with a unit, such as `7d`, `10GB` or `unlimited`. `None` if
+    /// no unit fits.
     pub display: Option<String>,
     /// True if changing the config requires a restart of the node.
     #[serde(default)]
@@ -101,33 +106,35 @@ pub struct NewTopic {
     pub name: String,
     pub partitions: Option<i32>,
     pub replication_factor: Option<i16>,
-    /// The topic configs, by Kafka's keys.
+    /// The configs of the topic to create, by Kafka's keys.
     #[serde(default)]
     pub configs: BTreeMap<String, String>,
 }
 
-/// The state of a partition.
+/// A partition's leader, replicas, offsets and sizes, as the admin API shows them.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Partition {
-    /// The partition index.
+    /// The partition's index within the topic.
     pub partition: i32,
-    /// The leader of the active segment, if any.
+    /// The id of the broker that leads the partition's active segment. `None` if the partition has
+    /// no leader.
     pub leader: Option<i32>,
-    /// The replicas of the newest segment.
+    /// The ids of the brokers that hold the partition's newest segment.
     pub replicas: Vec<i32>,
-    /// The in-sync replicas.
+    /// The ids of the brokers that are the partition's in-sync replicas.
     pub isr: Vec<i32>,
-    /// The log start offset.
+    /// The partition's log start offset.
     pub start_offset: i64,
-    /// The high watermark. `None` if the leader did not respond.
+    /// The partition's high watermark. `None` if the leader did not respond.
     pub end_offset: Option<i64>,
-    /// The number of segments on brokers, including the active segment.
+    /// The number of the partition's segments on brokers, including the active segment.
     pub segments: usize,
-    /// The size of one copy of the sealed segments.
+    /// The bytes that one copy of this partition's sealed segments takes.
     pub sealed_bytes: u64,
-    /// The size in the object store. `None` if nothing was uploaded.
+    /// The bytes that this partition takes in the object store. `None` if nothing was uploaded.
     pub tiered_bytes: Option<u64>,
-    /// The size of one copy of all segments on brokers. `None` if the leader did not respond.
+    /// The bytes that one copy of this partition takes on brokers, including the active segment.
+    /// `None` if the leader did not respond.
     pub size_bytes: Option<u64>,
 }
 
@@ -135,19 +142,20 @@ pub struct Partition {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Segment {
     pub state: SegmentState,
-    /// The offset of the first record.
+    /// The offset of the segment's first record.
     pub base_offset: i64,
-    /// The offset after the last record. `None` until the segment is sealed.
+    /// The offset after the segment's last record. `None` until the segment is sealed.
     pub end_offset: Option<i64>,
-    /// The leader epoch. `None` for [`SegmentState::Tiered`].
+    /// The leader epoch in which the segment was written. `None` for [`SegmentState::Tiered`].
     pub epoch: Option<i32>,
     /// The broker that writes the segment. `None` once the segment is sealed.
     pub leader: Option<i32>,
     /// The segment's size in bytes. `None` until the segment is sealed.
     pub bytes: Option<u64>,
-    /// The highest timestamp. `None` unless the segment is sealed and has a timestamp.
+    /// The highest record timestamp in the segment, in milliseconds since the Unix epoch. `None`
+    /// unless the segment is sealed and has a timestamp.
     pub max_timestamp_ms: Option<i64>,
-    /// The replicas on brokers.
+    /// The segment's replicas on brokers.
     pub copies: Vec<Replica>,
     /// Whether the object store has the segment.
     pub in_store: bool,
@@ -159,7 +167,7 @@ pub struct Segment {
 pub enum SegmentState {
     /// The segment accepts appends.
     Active,
-    /// The segment's end is being decided.
+    /// The segment is being sealed, and its end offset is not decided yet.
     Sealing,
     /// The segment is immutable.
     Sealed,
@@ -173,7 +181,7 @@ pub struct Replica {
     pub node: i32,
     /// Whether the replica is in the ISR of an open segment, or has the whole of a sealed segment.
     pub complete: bool,
-    /// Whether the broker is up.
+    /// Whether the broker that holds this replica of the segment is up.
     pub live: bool,
 }
 
@@ -182,22 +190,25 @@ pub struct Replica {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Origin {
-    /// The log start.
+    /// A read or a group's reset begins at the partition's log start offset.
     Earliest,
-    /// The end of the partition.
+    /// A read or a group's reset begins at the end of the partition.
     Latest,
-    /// This offset, or the nearest that the partition has.
+    /// A read or a group's reset begins at this offset, or at the nearest offset that the partition
+    /// has.
     Offset(i64),
-    /// The first record with this timestamp or a later one.
+    /// A read or a group's reset begins at the first record with this timestamp or a later one, in
+    /// milliseconds since the Unix epoch.
     TimeMs(i64),
 }
 
 /// The Kafka topic or MQTT topic filter whose records the admin API reads.
 #[derive(Debug, Clone)]
 pub enum Selector {
-    /// A Kafka topic, or one partition of the topic.
+    /// Reads the records of the Kafka topic with this name, from all partitions or only from the
+    /// given one.
     Topic(String, Option<i32>),
-    /// The records that an MQTT topic filter matches.
+    /// Reads the records that this MQTT topic filter matches.
     Filter(String),
 }
 
@@ -221,11 +232,12 @@ pub struct ReadRecords {
     /// The cursor at which a forward read of records ends, which is the `tail` of an earlier page.
     /// `None` reads to the current end.
     pub until: Option<String>,
-    /// The maximum number of records, from 1 to [`RECORDS_PAGE_MAX`].
+    /// The maximum number of records in the requested page, from 1 to [`RECORDS_PAGE_MAX`].
     pub limit: usize,
-    /// The size at which keys, values and headers are truncated.
+    /// The size in bytes at which each returned record's key, value and headers are truncated.
     pub bytes_max: usize,
-    /// The conditions on the records' content, and the fields to extract.
+    /// The conditions that a record's content must meet to be returned, and the payload fields to
+    /// extract.
     pub search: Search,
 }
 
@@ -233,7 +245,7 @@ pub struct ReadRecords {
 /// partitions. A page may be short or empty although more records follow.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RecordPage<T = Record> {
-    /// The records, or summaries of the records.
+    /// The records of this page, or summaries of the records.
     pub items: Vec<T>,
     /// The cursor for the next page of records in the same direction.
     pub next: String,
@@ -241,7 +253,8 @@ pub struct RecordPage<T = Record> {
     pub more: bool,
     /// The cursor that reads the records which arrive after the current end of the partitions.
     pub tail: String,
-    /// The partitions that could not be read, at most 100. `next` retries these partitions.
+    /// The partitions that could not be read for this page of records, at most 100. The cursor
+    /// `next` retries these partitions.
     pub unavailable: Vec<Unavailable>,
     /// The number of offsets that this page has scanned, whether or not the records matched.
     #[serde(default)]
@@ -251,7 +264,7 @@ pub struct RecordPage<T = Record> {
     pub remaining: u64,
 }
 
-/// A partition that could not be read.
+/// A partition that could not be read for a page of records, with the error.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Unavailable {
     pub topic: String,
@@ -262,15 +275,15 @@ pub struct Unavailable {
 /// A record, in both the Kafka view and the MQTT view.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Record {
-    /// The Kafka topic.
+    /// The Kafka topic that stores the record.
     pub topic: String,
     pub partition: i32,
     pub offset: i64,
-    /// The timestamp, or -1 if the record has none.
+    /// The record's timestamp in milliseconds since the Unix epoch, or -1 if the record has none.
     pub timestamp_ms: i64,
     /// The protocol that wrote the record: `kafka` or `mqtt`.
     pub source: String,
-    /// The value, which is the MQTT payload; `None` for a tombstone.
+    /// The record's value, which is the MQTT payload. `None` for a tombstone.
     pub value: Option<Excerpt>,
     /// The record's key and headers as a Kafka consumer gets them. `None` if the caller may read
     /// the record only over MQTT.
@@ -278,12 +291,12 @@ pub struct Record {
     /// The record's topic, QoS and properties as an MQTT subscriber gets them. `None` if MQTT
     /// subscribers do not receive the record.
     pub mqtt: Option<MqttView>,
-    /// The decoded value. Absent unless the read requests decoding and the value is CBOR or
-    /// MessagePack.
+    /// The record's value, decoded for display. Absent unless the read requests decoding and the
+    /// value is CBOR or MessagePack.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub decoded: Option<Decoded>,
-    /// The text of each requested field, or `None` if the payload lacks the field. Absent if no
-    /// fields were requested.
+    /// The text of each field that the read asked to extract from the record's payload, or `None`
+    /// if the payload lacks the field. Absent if no fields were requested.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub fields: Vec<Option<Excerpt>>,
 }
@@ -303,9 +316,9 @@ pub struct Excerpt {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct KafkaView {
     pub key: Option<Excerpt>,
-    /// The names and values of the first [`HEADERS_MAX`] headers.
+    /// The names and values of the record's first [`HEADERS_MAX`] headers.
     pub headers: Vec<(Excerpt, Option<Excerpt>)>,
-    /// The total number of headers.
+    /// The total number of the record's headers, including the headers that are not shown.
     pub header_count: usize,
 }
 
@@ -313,10 +326,10 @@ pub struct KafkaView {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Produce {
-    /// The Kafka topic.
+    /// The Kafka topic to append the records to.
     pub topic: String,
-    /// The partition. If absent, Kafka's partitioner decides, and all records without a key go to
-    /// one partition.
+    /// The partition to append the records to. If absent, Kafka's partitioner decides, and all
+    /// records without a key go to one partition.
     pub partition: Option<i32>,
     /// The records to append: from 1 to [`PRODUCE_RECORDS_MAX`].
     #[serde(deserialize_with = "list::<PRODUCE_RECORDS_MAX, _, _>")]
@@ -328,9 +341,10 @@ pub struct Produce {
 #[serde(deny_unknown_fields, default)]
 pub struct NewRecord {
     pub key: Option<Binary>,
-    /// The value; `None` for a tombstone.
+    /// The value of the record to append. `None` appends a tombstone.
     pub value: Option<Binary>,
-    /// The names and values of at most [`HEADERS_MAX`] headers, in order.
+    /// The names and values of the headers of the record to append, in order and at most
+    /// [`HEADERS_MAX`].
     #[serde(deserialize_with = "list::<HEADERS_MAX, _, _>")]
     pub headers: Vec<(String, Option<Binary>)>,
 }
@@ -339,9 +353,9 @@ pub struct NewRecord {
 /// record.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Produced {
-    /// The Kafka topic.
+    /// The Kafka topic that the records were appended to.
     pub topic: String,
-    /// The position of each record, in the order of the request.
+    /// The partition and offset of each appended record, in the order of the request.
     pub records: Vec<Position>,
 }
 
@@ -369,8 +383,8 @@ pub struct Group {
     /// The sum of the lag of the group's [`GroupOffset`]s. `None` without commits, or if a leader
     /// did not respond.
     pub lag: Option<i64>,
-    /// The number of partitions that have no commit, and are therefore missing from `lag`. Absent
-    /// if zero.
+    /// The number of the group's partitions that have no committed offset, and are therefore
+    /// missing from the group's `lag`. Absent if zero.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uncommitted_partitions: Option<usize>,
 }
@@ -379,12 +393,12 @@ pub struct Group {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Member {
     pub member_id: String,
-    /// The member's `group.instance.id`.
+    /// The `group.instance.id` of a static member of a consumer group. `None` for other members.
     pub instance_id: Option<String>,
     pub client_id: String,
-    /// The client's address.
+    /// The network address from which the group member's client connects.
     pub host: String,
-    /// The assigned partitions, by topic.
+    /// The partitions that are assigned to this group member, by topic.
     pub assignment: BTreeMap<String, Vec<i32>>,
 }
 
@@ -393,16 +407,19 @@ pub struct Member {
 pub struct GroupOffset {
     pub topic: String,
     pub partition: i32,
-    /// The committed offset, or the start offset of a share group.
+    /// The offset that the consumer group has committed in this partition, or a share group's start
+    /// offset there. `None` without a commit.
     pub committed: Option<i64>,
-    /// The high watermark. `None` if the leader did not respond.
+    /// The high watermark of the partition that the group reads. `None` if the leader did not
+    /// respond.
     pub end_offset: Option<i64>,
-    /// The number of offsets from the commit, or from the log start if that is later, to the end.
-    /// Records that a share group has finished do not count.
+    /// The group's lag in this partition: the number of offsets from the commit, or from the log
+    /// start if that is later, to the end. Records that a share group has finished do not count.
     pub lag: Option<i64>,
     /// The member that the partition is assigned to. Always `None` in a share group.
     pub member_id: Option<String>,
-    /// The log start offset. `None` if the leader did not respond.
+    /// The log start offset of the partition that the group reads. `None` if the leader did not
+    /// respond.
     pub start_offset: Option<i64>,
 }
 
@@ -410,9 +427,10 @@ pub struct GroupOffset {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ResetGroup {
-    /// The group id. With `topic`, the group need not exist.
+    /// The id of the group whose offsets are reset. With `topic`, the group need not exist.
     pub id: String,
-    /// The topic to reset. If absent, every partition with a commit is reset.
+    /// The topic in which the group's offsets are reset. If absent, every partition with a commit
+    /// is reset.
     pub topic: Option<String>,
     /// The one partition of `topic` whose group offset is reset. If absent, all partitions are
     /// reset.
@@ -426,7 +444,7 @@ pub struct ResetGroup {
 /// The result of a [`ResetGroup`], or the preview for a dry run.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GroupReset {
-    /// The group id.
+    /// The id of the group whose offsets were reset.
     pub id: String,
     pub dry_run: bool,
     /// The group's previous and new offset in each partition, sorted by topic and partition.
@@ -438,7 +456,8 @@ pub struct GroupReset {
 pub struct MovedOffset {
     pub topic: String,
     pub partition: i32,
-    /// The previously committed offset, if any.
+    /// The group's committed offset in the partition before the reset. `None` if there was no
+    /// commit.
     pub previous: Option<i64>,
     /// The group's committed offset in the partition after the reset.
     pub offset: i64,
@@ -449,7 +468,7 @@ pub struct MovedOffset {
 pub struct Rates {
     /// The topic's records and bytes per second, summed over the nodes that responded.
     pub per_second: TopicRates,
-    /// The nodes whose traffic is missing.
+    /// The nodes that did not respond, so that their traffic is missing from the topic's rates.
     pub unreachable: Vec<Unreachable>,
 }
 
@@ -457,7 +476,7 @@ pub struct Rates {
 /// usage.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Reports<T> {
-    /// The items from the nodes that responded.
+    /// The reports, such as traffic or usage, of the nodes that responded.
     pub items: Vec<T>,
     /// The nodes that did not respond, so that their reports are missing.
     pub unreachable: Vec<Unreachable>,
@@ -467,7 +486,8 @@ pub struct Reports<T> {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct NodeTraffic {
     pub node: i32,
-    /// The time of the measurement, by the node's clock.
+    /// The time at which the node read its traffic counters, in milliseconds since the Unix epoch
+    /// by the node's clock.
     pub time_ms: i64,
     pub kafka: Traffic,
     pub mqtt: Traffic,
@@ -476,20 +496,22 @@ pub struct NodeTraffic {
 /// A sample of one node's usage. Counters begin at 0 when the node starts.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct NodeSample {
-    /// The node, the time and the client counters.
+    /// The node's id, the time of this usage sample, and the node's counters of Kafka and MQTT
+    /// traffic.
     #[serde(flatten)]
     pub traffic: NodeTraffic,
-    /// The CPU time of the process.
+    /// The CPU time that this node's process has used since starting, in seconds.
     pub cpu_seconds: f64,
-    /// The resident memory of the process.
+    /// The current resident memory of this node's process, in bytes.
     pub memory_bytes: u64,
-    /// The size of the file system of the data directory.
+    /// The total size of the file system that holds this node's data directory, in bytes.
     pub disk_size_bytes: u64,
-    /// The free space on the file system of the data directory.
+    /// The free space on the file system that holds this node's data directory, in bytes.
     pub disk_available_bytes: u64,
-    /// MQTT messages that were dropped instead of delivered or stored.
+    /// The number of MQTT messages that this node has dropped instead of delivering or storing,
+    /// since the node started.
     pub dropped_messages: u64,
-    /// Failed logins by any protocol.
+    /// The number of failed logins at this node since the node started, over all protocols.
     pub failed_logins: u64,
 }
 
@@ -498,9 +520,9 @@ pub struct NodeSample {
 pub struct NodeUsage {
     #[serde(flatten)]
     pub sample: NodeSample,
-    /// The node's release.
+    /// The version of Mainstem that the node runs.
     pub version: String,
-    /// The CPU use over about the last minute, where 100 is one core.
+    /// The CPU use of this node's process over about the last minute, where 100 is one core.
     pub cpu_percent: f64,
 }
 
@@ -508,14 +530,19 @@ pub struct NodeUsage {
 /// MQTT.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Traffic {
-    /// Open connections.
+    /// The number of client connections of one protocol, Kafka or MQTT, that are open at this node
+    /// now.
     pub connections: u64,
-    /// Records produced or published.
+    /// The number of records that the clients of one protocol have produced or published to this
+    /// node since the node started.
     pub records_in: u64,
-    /// Records fetched or delivered.
+    /// The number of records that this node has sent to the clients of one protocol, by fetch or
+    /// delivery, since the node started.
     pub records_out: u64,
-    /// Bytes read from connections.
+    /// The bytes that this node has read from the client connections of one protocol since the node
+    /// started.
     pub bytes_in: u64,
-    /// Bytes written to connections.
+    /// The bytes that this node has written to the client connections of one protocol since the
+    /// node started.
     pub bytes_out: u64,
 }

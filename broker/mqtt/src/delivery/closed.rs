@@ -25,10 +25,12 @@ use super::Deliverer;
 /// level's Kafka topic is closed to MQTT.
 #[derive(Default)]
 pub(crate) struct ClosedLevels {
-    /// The wall time at which a level was last reopened. No earlier closure has later messages.
+    /// The time at which this node last saw a Kafka topic reopened to MQTT, in milliseconds since
+    /// the Unix epoch. No earlier closure has diverted messages to the overflow topic after this
+    /// time.
     pub(crate) reopened_ms: AtomicI64,
-    /// The offset at which each level's closure began, by partition of the overflow topic. `None`
-    /// while the offset is being looked up.
+    /// For each partition of the overflow topic, the offset from which each closed first MQTT
+    /// level's publishes are stored there. `None` while the offset is being looked up.
     starts: Mutex<BTreeMap<PartitionId, BTreeMap<String, Option<Offset>>>>,
 }
 

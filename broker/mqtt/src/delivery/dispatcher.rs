@@ -37,8 +37,9 @@ pub(crate) trait Round: Send {
     /// round holds enough deliveries. Returns the offset of the first record that was not matched.
     fn plan(&mut self, scan: &Scan<'_>, chunk: &Chunk, from: Offset) -> Offset;
 
-    /// Pushes the planned messages to the followers, and returns the number of messages. Each woken
-    /// connection holds a clone of `wakeup` until the connection runs.
+    /// Pushes the messages that a dispatcher has matched in this batch to the subscribers' queues,
+    /// and returns the number of messages. Each woken connection holds a clone of `wakeup` until
+    /// the connection runs.
     fn hand_over(&mut self, image: &Image, tail: &TailPosition, wakeup: &Wakeup) -> usize;
 }
 
@@ -79,7 +80,8 @@ struct Woken {
     all_ran: mpsc::Receiver<()>,
 }
 
-/// The reason why a dispatcher stops using a reader.
+/// The reason why a dispatcher stops reading a partition through its current log reader: the
+/// dispatcher ends, or needs a new reader.
 enum FollowEnd {
     /// The dispatcher ends, because the partition has no subscriber left or is deleted.
     Over,
@@ -139,7 +141,8 @@ impl Dispatcher {
         }
     }
 
-    /// Follows the partition until no follower is left, the partition is deleted or the node stops.
+    /// Pushes the partition's new records to this node's MQTT subscribers, until no subscriber is
+    /// left, the partition is deleted or the node stops.
     pub(super) async fn run(mut self) {
         let core = self.deliverer.core.clone();
         while !self.stop.is_cancelled() {
@@ -266,7 +269,8 @@ impl Dispatcher {
         self.tail.jump(to);
     }
 
-    /// Pushes a chunk to the subscribers, in rounds of a bounded size.
+    /// Pushes the records of one log read to the matching MQTT subscribers of this node, in batches
+    /// of a bounded size.
     async fn dispatch(&mut self, chunk: &Chunk) {
         let deliverer = &*self.deliverer;
         let tail = &*self.tail;

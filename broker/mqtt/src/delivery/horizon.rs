@@ -16,8 +16,8 @@ pub(super) struct Horizon {
     /// The offset at which MQTT delivery stops: the last stable offset, or the high watermark with
     /// `read_uncommitted`.
     end: Offset,
-    /// The number of offsets between `end` and the high watermark, which is this partition's share
-    /// of `gauge`.
+    /// The number of committed offsets in this partition that open Kafka transactions currently
+    /// hold back from MQTT subscribers. `gauge` sums this number over the node's partitions.
     held_back: i64,
     gauge: IntGauge,
     lag_max: i64,
@@ -45,7 +45,8 @@ impl Deliverer {
 // === impl Horizon ===
 
 impl Horizon {
-    /// Creates the horizon of a dispatcher that starts at `end`.
+    /// Creates the tracker of how far a dispatcher may deliver a partition to MQTT subscribers,
+    /// starting at the offset `end`.
     pub(super) fn new(deliverer: &Deliverer, end: Offset) -> Self {
         Self {
             end,
@@ -55,8 +56,8 @@ impl Horizon {
         }
     }
 
-    /// Takes the partition's current ends and isolation level, and returns the offset at which
-    /// delivery stops.
+    /// Returns the offset up to which the partition may now be delivered to MQTT subscribers, and
+    /// updates the gauge of the records that open transactions hold back.
     pub(super) fn advance(
         &mut self,
         ends: &Ends,

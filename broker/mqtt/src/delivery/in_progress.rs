@@ -16,8 +16,9 @@ pub(crate) struct OpenTransaction {
     pub(crate) partition: PartitionId,
     pub(crate) producer: ProducerId,
     pub(crate) first: Offset,
-    /// The partition's end when the subscription began. The same for all transactions of the
-    /// partition.
+    /// The partition's end offset when the MQTT subscription began. Below this offset, the
+    /// subscriber gets only the records of transactions that were open then. The value is the same
+    /// for all transactions of the partition.
     pub(crate) end: Offset,
 }
 

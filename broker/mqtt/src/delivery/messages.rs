@@ -65,7 +65,8 @@ impl Deliverer {
         self.core.env.timeout(KNOWN_AFTER, reading).await.ok()?
     }
 
-    /// Stores each message of `chunk` that lies at one of `offsets` at the same index of `found`.
+    /// Decodes the records of a log read that lie at `offsets` into MQTT messages, and stores each
+    /// message in `found` at the index of its offset.
     fn decode(
         &self,
         client_id: &str,

@@ -30,11 +30,12 @@ pub(crate) use self::{
 };
 use crate::{metrics::MqttMetrics, rules::Rules};
 
-/// Reads the log for the subscribers of a node.
+/// The service that reads the log for this node's MQTT subscribers, through one dispatcher per
+/// partition and through catch-up reads.
 pub(crate) struct Deliverer {
     pub(crate) core: Arc<Core>,
     pub(crate) metrics: Arc<MqttMetrics>,
-    /// The access rules. `None` without security.
+    /// The ACLs that apply to MQTT clients. `None` if security is off.
     pub(crate) rules: Option<Arc<Rules>>,
     pub(crate) dispatchers: Dispatchers,
     pub(crate) closed: ClosedLevels,

@@ -31,14 +31,15 @@ const TURN_READS_MAX: u32 = 64;
 const LOCAL_READS_AT_ONCE: usize = 8;
 const REMOTE_READS_AT_ONCE: usize = 32;
 
-/// The result of a read of the log.
+/// The result of reading the log for an MQTT subscriber: records, a gap to skip, or a failure.
 pub(crate) enum Reading {
-    /// Records were read, and the next read begins at `Chunk::next`.
+    /// The subscriber's read of the log has returned these records, and the next read begins at
+    /// `Chunk::next`.
     Chunk(Chunk),
     /// The records below this offset are lost for the given reason, so the subscriber skips to the
     /// offset.
     Gap(Offset, Lost),
-    /// The partition does not exist on this node.
+    /// The subscriber's read of the log has failed, because this node does not know the partition.
     Gone,
     /// The partition cannot be read at the moment, so the subscriber repeats the read later.
     Retry,
@@ -96,8 +97,8 @@ impl Drop for WaitingReadGuard<'_> {
 // === impl Deliverer ===
 
 impl Deliverer {
-    /// Returns the offset below which `filters` match nothing in the range of `request`, as far as
-    /// the node knows without reading.
+    /// Returns the offset to which a lagging subscriber may skip, because the log's in-memory index
+    /// shows that `filters` match no earlier record in the range of `request`. The log is not read.
     pub(crate) fn skip_unmatched(&self, request: &ReadRequest, filters: &ReadFilters) -> Offset {
         let id = request.partition;
         let range = request.from..request.end.min(request.tail);
@@ -304,7 +305,8 @@ fn record_count(chunk: &Chunk) -> u64 {
 // === impl Reading ===
 
 impl Reading {
-    /// Classifies the result of a read that began at `from`.
+    /// Converts the result of a log read that began at `from` into what an MQTT subscriber does
+    /// next: take the records, skip lost offsets, give up the partition, or retry.
     pub(super) fn of(read: Result<Chunk, ReadError>, from: Offset) -> Self {
         match read {
             Ok(chunk) => Self::Chunk(chunk),

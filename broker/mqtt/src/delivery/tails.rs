@@ -35,7 +35,8 @@ struct DispatcherRegistry {
 /// handle stops the task.
 pub(crate) struct RunningDispatcher {
     pub(crate) tail: Arc<TailPosition>,
-    /// The offset at which the dispatcher began.
+    /// The offset of the partition at which this dispatcher began pushing records to MQTT
+    /// subscribers.
     pub(crate) origin: Offset,
     notify: Arc<Notify>,
     _stop: DropGuard,
@@ -65,7 +66,8 @@ impl Dispatchers {
         all.filter_map(Weak::upgrade).collect()
     }
 
-    /// Unregisters a dispatcher that has ended. A successor stays registered.
+    /// Removes a partition's ended dispatcher from the node's registry. A newer dispatcher of the
+    /// same partition stays registered.
     fn forget(&self, partition: PartitionId) {
         let DispatcherRegistry { partitions, topics } = &mut *self.0.lock();
         if partitions.get(&partition).map(Weak::strong_count) == Some(0) {
@@ -183,7 +185,8 @@ impl OpenTopic<'_> {
         Some(self.core.reader(partition).ok()?.ends())
     }
 
-    /// Returns the offset at which a subscriber resumes after leaving a partition at `left`.
+    /// Returns the offset at which a subscriber resumes a partition that it last read up to `left`.
+    /// In a cluster that accepts no other nodes, the offset is capped at the log's end.
     pub(crate) fn resume_at(&self, left: Offset, ends: &Ends) -> Offset {
         // On a single node, a position is above the end only if a power cut has taken unsynced records. In a
         // cluster, the subscriber may come from a node that knew of more records, which must not come again.

@@ -4,48 +4,57 @@ use serde::{Deserialize, Serialize};
 
 use super::{Binary, LastDisconnect, Retained, Session, Unreachable};
 
-/// A number of messages that was counted with a bounded effort.
+/// A count of retained messages or of a session's waiting messages, which may have stopped early to
+/// bound the work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MessageCount {
     pub messages: u64,
-    /// False if `messages` is only a lower bound.
+    /// True if all messages were counted. False if counting stopped early, so that `messages` is
+    /// only a lower bound.
     pub complete: bool,
 }
 
-/// The totals of the cluster's sessions.
+/// The cluster-wide numbers of online and offline MQTT sessions, and of the messages that wait for
+/// the offline ones.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Fleet {
-    /// The number of sessions with a connection.
+    /// The number of MQTT sessions in the whole cluster that have a connection now.
     pub online: usize,
-    /// The number of persistent sessions without a connection.
+    /// The number of persistent MQTT sessions in the whole cluster that have no connection now.
     pub offline: usize,
-    /// `None` until every node that has answered has counted once.
+    /// The cluster-wide count of the messages that wait for offline sessions. `None` until every
+    /// node that has answered has finished its first count.
     pub waiting: Option<FleetWaiting>,
-    /// The nodes whose sessions are missing from the totals.
+    /// The nodes that did not answer, so that their MQTT sessions are missing from the cluster's
+    /// totals.
     pub unreachable: Vec<Unreachable>,
 }
 
-/// The messages that wait for offline sessions.
+/// The cluster-wide count of the messages that wait for offline MQTT sessions.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct FleetWaiting {
-    /// The number of offline sessions for which a message waits.
+    /// The number of offline MQTT sessions in the whole cluster for which at least one message
+    /// waits.
     pub devices: u64,
     pub messages: u64,
-    /// False if both numbers are only lower bounds.
+    /// True if the messages that wait for offline sessions were all counted. False if `devices` and
+    /// `messages` are only lower bounds.
     pub complete: bool,
-    /// The time since the oldest node's count began.
+    /// The age of the cluster's count of waiting messages: the milliseconds since the oldest of the
+    /// nodes' counts began.
     pub age_ms: u64,
 }
 
-/// A session in the list of devices.
+/// An entry of the operator's list of devices: an MQTT session, with the number of waiting messages
+/// and the last disconnect.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ListedDevice {
     #[serde(flatten)]
     pub session: Session,
-    /// The session's [`Backlog`](super::Backlog), and the messages in flight if the session is
-    /// offline. `None` below feature level 4.
+    /// The number of messages that wait for this session: the [`Backlog`](super::Backlog), plus the
+    /// messages in flight if the session is offline. `None` below feature level 4.
     pub waiting: Option<MessageCount>,
-    /// The end of the last connection. `None` if no node remembers one.
+    /// The time and reason of this client's last disconnect. `None` if no node remembers one.
     pub last_disconnect: Option<LastDisconnect>,
 }
 
@@ -54,18 +63,23 @@ pub struct ListedDevice {
 pub struct RetainedValue {
     #[serde(flatten)]
     pub retained: Retained,
-    /// The first 256 bytes. `None` if the caller may not read the message.
+    /// The first 256 bytes of the retained message's payload. `None` if the caller may not read the
+    /// message.
     pub payload: Option<Binary>,
 }
 
-/// A [`Branch`](super::Branch) with a payload and a count.
+/// A node in the tree of retained topics, like [`Branch`](super::Branch), with the start of the
+/// payload and the number of retained messages below.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct CountedBranch {
-    /// The whole topic name.
+    /// The full MQTT topic name of this node in the tree of retained topics, including all parent
+    /// levels.
     pub topic: String,
     pub has_children: bool,
-    /// The topic's own retained message.
+    /// The retained message of exactly this topic. `None` if only topics below have retained
+    /// messages.
     pub retained: Option<RetainedValue>,
-    /// The retained messages of all deeper levels.
+    /// The number of retained messages at all levels below this topic in the tree of retained
+    /// topics.
     pub below: MessageCount,
 }

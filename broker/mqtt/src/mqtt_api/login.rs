@@ -19,16 +19,17 @@ pub struct ShownRights {
     pub denies_rest: bool,
 }
 
-/// A rule in the form in which a login service sends it.
+/// One publish or subscribe rule that came with an MQTT client's login, in the form in which a
+/// login service sends it.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ShownRule {
     /// The effect of a login's access rule: `allow` or `deny`.
     pub permission: String,
     /// The MQTT operation that a login's access rule applies to: `publish`, `subscribe` or `all`.
     pub action: String,
-    /// The topic filter, with placeholders unexpanded.
+    /// The MQTT topic filter that a login's access rule applies to, with placeholders unexpanded.
     pub topic: String,
-    /// The QoS levels that the rule applies to.
+    /// The QoS levels of the publishes or subscriptions that a login's access rule applies to.
     pub qos: Vec<u8>,
     /// The RETAIN flag that a publish must have to match this access rule. `None` matches both
     /// values.

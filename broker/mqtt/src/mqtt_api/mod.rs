@@ -27,60 +27,67 @@ pub const TRACE_SECONDS_MAX: u32 = 3_600;
 /// The criteria that select the clients or sessions of a listing.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Selection {
-    /// The prefix that the client id must have.
+    /// Restricts a listing of MQTT clients or sessions to the client ids with this prefix.
     pub prefix: String,
     /// Restricts a listing of MQTT clients or sessions to the user with this name. `None` selects
     /// all users.
     pub user: Option<String>,
-    /// True selects online sessions, false offline sessions, and `None` both.
+    /// Restricts a listing to online MQTT sessions if true, and to offline sessions if false.
+    /// `None` lists both.
     #[serde(default)]
     pub online: Option<bool>,
 }
 
-/// The connection of a client.
+/// The current connection of an MQTT client, as the admin API shows it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Client {
     pub client_id: String,
-    /// The node that the client is connected to.
+    /// The id of the node that the MQTT client is connected to.
     pub node: i32,
     pub address: SocketAddr,
-    /// The user's name. `None` for an anonymous client.
+    /// The name of the user that the connected MQTT client logged in as. `None` for an anonymous
+    /// client.
     pub user: Option<String>,
-    /// The protocol version: `3.1`, `3.1.1` or `5`.
+    /// The MQTT version of the client's connection: `3.1`, `3.1.1` or `5`.
     pub protocol: String,
-    /// `tcp`, `tls`, `ws` or `wss`.
+    /// The transport of the MQTT client's connection: `tcp`, `tls`, `ws` or `wss`.
     pub transport: String,
     /// The MQTT keep alive interval that applies to the connection. 0 turns keep alive off.
     pub keep_alive_seconds: u16,
     pub connected_at_ms: i64,
-    /// The number of QoS 1 and 2 messages that the client has not acknowledged.
+    /// The number of QoS 1 and 2 messages that were sent to this connected client and are not
+    /// acknowledged yet.
     pub in_flight: usize,
     /// The number of messages in the session's memory queue. Messages that are yet to be read from
     /// the log are not counted.
     pub queued: usize,
 }
 
-/// A session, with or without a connection.
+/// An MQTT session, online or offline, as the admin API shows it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Session {
     pub client_id: String,
     /// The node that owns the session.
     pub node: i32,
-    /// The user's name. `None` for an anonymous client.
+    /// The name of the user that the MQTT session belongs to. `None` for an anonymous client.
     pub user: Option<String>,
     /// True if the session has a connection.
     pub online: bool,
-    /// The Session Expiry Interval. `u32::MAX` means that the session never expires.
+    /// The seconds for which the MQTT session outlives its connection (Session Expiry Interval).
+    /// `u32::MAX` means that the session never expires.
     pub expiry_seconds: u32,
-    /// The time at which the connection ended. `None` while the session is online.
+    /// The time at which the session's last connection ended, in milliseconds since the Unix epoch.
+    /// `None` while the session is online.
     pub offline_since_ms: Option<i64>,
-    /// The time at which the session expires. `None` while the session is online, or if it never
-    /// expires.
+    /// The time at which the offline session expires, in milliseconds since the Unix epoch. `None`
+    /// while the session is online, or if the session never expires.
     pub expires_at_ms: Option<i64>,
     pub subscriptions: usize,
-    /// The number of QoS 1 and 2 messages that the client has not acknowledged.
+    /// The number of this session's QoS 1 and 2 messages that were sent to the client and are not
+    /// acknowledged yet.
     pub in_flight: usize,
-    /// The number of QoS 2 publishes that the client has not released.
+    /// The number of QoS 2 publishes that this session has received from the client, and that still
+    /// await the client's PUBREL.
     pub awaiting_release: usize,
     /// The session's will, until the will is published or dropped.
     pub will: Option<Will>,
@@ -88,7 +95,8 @@ pub struct Session {
     pub client: Option<Client>,
 }
 
-/// The cluster's knowledge of a client id: a session, a last disconnect, or both.
+/// The admin API's report on one MQTT client id: the session with its backlog, the last disconnect,
+/// or both.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Device {
     /// The MQTT session of this client id. `None` if the session has ended.
@@ -100,26 +108,33 @@ pub struct Device {
     pub last_disconnect: Option<LastDisconnect>,
     /// The QoS 1 and 2 messages that are yet to be sent to the session. `None` without a session.
     pub backlog: Option<Backlog>,
-    /// The rights that came with the session's last login. `None` if the login brought none.
+    /// The roles and access rules that a login service or token granted at the session's last
+    /// login. `None` if the login brought none.
     #[serde(default)]
     pub login_rights: Option<ShownRights>,
     /// True if the login service admitted the session's last login.
     #[serde(default)]
     pub by_service: bool,
-    /// The nodes that did not answer, and may know more.
+    /// The nodes that did not answer the query about this client id, and so may have a session or
+    /// disconnect that is missing here.
     pub unreachable: Vec<Unreachable>,
 }
 
-/// The traffic of one connection.
+/// The numbers of messages and payload bytes in each direction on one MQTT connection, since the
+/// connection began.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub struct Counters {
-    /// The number of accepted publishes from the client.
+    /// The number of publishes that the broker has accepted on this one MQTT connection, since the
+    /// connection began.
     pub messages_in: u64,
-    /// The total payload bytes of the publishes that were accepted from the client.
+    /// The payload bytes of the publishes that the broker has accepted on this one MQTT connection,
+    /// since the connection began.
     pub bytes_in: u64,
-    /// The number of messages that were dispatched to the client.
+    /// The number of messages that the broker has dispatched to the client on this one MQTT
+    /// connection, since the connection began.
     pub messages_out: u64,
-    /// The total payload bytes of the messages that were dispatched to the client.
+    /// The payload bytes of the messages that the broker has dispatched to the client on this one
+    /// MQTT connection, since the connection began.
     pub bytes_out: u64,
 }
 
@@ -127,12 +142,12 @@ pub struct Counters {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct LastDisconnect {
     pub at_ms: i64,
-    /// The node that had the connection.
+    /// The id of the node that the client was connected to before this disconnect.
     pub node: i32,
     /// The reason why the connection ended, spelled as the `reason` label of
     /// `mainstem_mqtt_disconnects_total`.
     pub reason: String,
-    /// The traffic of the connection.
+    /// The total messages and payload bytes of the MQTT connection that ended with this disconnect.
     pub counters: Counters,
 }
 
@@ -155,11 +170,12 @@ pub struct Backlog {
 pub struct Waiting {
     /// The MQTT topic of the waiting message.
     pub topic: String,
-    /// The QoS with which the message will be sent.
+    /// The QoS with which this message of the session's backlog will be sent to the client.
     pub qos: u8,
-    /// The timestamp of the message's record.
+    /// The record timestamp of this message in a session's backlog, in milliseconds since the Unix
+    /// epoch.
     pub timestamp_ms: i64,
-    /// The first 256 bytes of the payload.
+    /// The first 256 bytes of the payload of this message in a session's backlog.
     pub payload: Binary,
     /// The size of the message's whole payload in bytes, although only the start is shown.
     pub payload_bytes: usize,
@@ -168,27 +184,28 @@ pub struct Waiting {
     pub offset: i64,
 }
 
-/// A will, without the payload.
+/// The will message of an MQTT session as the admin API shows it, without the payload.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Will {
     pub topic: String,
-    /// The QoS: 0, 1 or 2.
+    /// The QoS with which the will is to be published: 0, 1 or 2.
     pub qos: u8,
     pub retain: bool,
-    /// The Will Delay Interval.
+    /// The seconds between the loss of the connection and the publishing of the will (Will Delay
+    /// Interval).
     pub delay_seconds: u32,
     pub payload_bytes: usize,
 }
 
-/// A subscription of a session.
+/// One subscription of an MQTT session, as the admin API lists it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Subscription {
     pub client_id: String,
     /// The filter as the client wrote it, including a prefix such as `$share/GROUP/`.
     pub filter: String,
-    /// The node that owns the session.
+    /// The id of the node that owns the subscribing session.
     pub node: i32,
-    /// True if the session has a connection.
+    /// True if the session that holds this subscription has a connection.
     pub online: bool,
     /// The highest QoS with which the subscription gets messages.
     pub qos: u8,
@@ -201,11 +218,12 @@ pub struct Subscription {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Retained {
     pub topic: String,
-    /// The QoS: 0, 1 or 2.
+    /// The QoS with which the retained message was published: 0, 1 or 2.
     pub qos: u8,
     pub payload_bytes: usize,
     pub published_at_ms: i64,
-    /// The time at which the message expires. `None` if the message never expires.
+    /// The time at which the retained message expires, in milliseconds since the Unix epoch. `None`
+    /// if the message never expires.
     pub expires_at_ms: Option<i64>,
     /// True if no subscriber gets this retained message, because the publishing user is removed or
     /// lacks Write.
@@ -255,7 +273,7 @@ pub struct Branch {
 pub struct Message {
     pub topic: String,
     pub payload: Binary,
-    /// The QoS: 0, 1 or 2.
+    /// The QoS of the message to publish, or of the retained message: 0, 1 or 2.
     #[serde(default)]
     pub qos: u8,
     #[serde(default)]
@@ -270,7 +288,8 @@ pub struct Message {
 pub struct Properties {
     /// The Payload Format Indicator. 1 means that the payload is UTF-8.
     pub payload_format: Option<u8>,
-    /// The Message Expiry Interval. For a retained message, the remaining time.
+    /// The message's lifetime in seconds (Message Expiry Interval). For a retained message, this is
+    /// the remaining time.
     pub expiry_seconds: Option<u32>,
     pub content_type: Option<String>,
     pub response_topic: Option<String>,
@@ -287,11 +306,11 @@ pub struct Published {
     pub payload_bytes: usize,
 }
 
-/// A client that was disconnected, or a session that was deleted.
+/// The response to an operator who has disconnected an MQTT client or deleted a session.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Ended {
     pub client_id: String,
-    /// The node that had the connection or the session.
+    /// The id of the node that had the connection or session which the operator has ended.
     pub node: i32,
 }
 
@@ -300,16 +319,17 @@ pub struct Ended {
 pub struct Trace {
     /// The id by which the packet trace is read and stopped, at any node.
     pub id: String,
-    /// The client id that is traced.
+    /// The id of the MQTT client whose packets are traced.
     pub client_id: String,
-    /// The duration of the trace.
+    /// The number of seconds for which the packet trace records.
     pub seconds: u32,
     /// The nodes that did not answer and so are not recording the packet trace yet. Each read of
     /// the trace asks these nodes again.
     pub unreachable: Vec<Unreachable>,
 }
 
-/// The events that a trace has recorded since a cursor.
+/// The packets and other events that the trace of one MQTT client has recorded since a reader's
+/// cursor.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct TracePage {
     /// The traced packets of this page. `next` is `None` when the trace is over.
@@ -323,14 +343,15 @@ pub struct TracePage {
 /// A packet of a traced client, or the end of its connection.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Event {
-    /// The time of the event, by the clock of the connection's node.
+    /// The time of the traced event, in milliseconds since the Unix epoch by the clock of the
+    /// connection's node.
     pub time_ms: i64,
     /// The id of the node that has the traced client's connection.
     pub node: i32,
-    /// The client's address, which tells connections apart.
+    /// The traced client's IP address and port, which tell the client's connections apart.
     pub address: SocketAddr,
     pub kind: EventKind,
-    /// The packet type, such as `PUBLISH`.
+    /// The type of the traced MQTT packet, such as `PUBLISH`. `None` if the event is not a packet.
     pub packet: Option<String>,
     /// The fields of the traced packet as pairs of name and value, in order. A name may repeat.
     pub fields: Vec<(String, String)>,
@@ -355,13 +376,14 @@ pub enum EventKind {
 /// The message of a traced PUBLISH.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct TracedMessage {
-    /// The topic name. Empty if the topic alias is unknown, or if the reader may not describe the
-    /// topic.
+    /// The MQTT topic of the traced PUBLISH. Empty if the topic alias is unknown, or if the reader
+    /// of the trace may not describe the topic.
     pub topic: String,
     /// The size of the traced message's whole payload in bytes, although only the start is
     /// recorded.
     pub payload_bytes: usize,
-    /// The start of the payload; `None` if the reader of the trace may not read the topic.
+    /// The start of the traced message's payload. `None` if the reader of the trace may not read
+    /// the topic.
     pub payload: Option<Binary>,
     /// The MQTT 5 properties of the traced message as pairs of name and value. Empty if the reader
     /// of the trace may not read the topic.
@@ -385,11 +407,11 @@ impl From<MessageProperties> for Properties {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct MqttView {
     pub topic: String,
-    /// The QoS: 0, 1 or 2.
+    /// The QoS of the record when read as an MQTT message: 0, 1 or 2.
     pub qos: u8,
-    /// The RETAIN flag, as published.
+    /// The RETAIN flag with which the record's MQTT message was published.
     pub retain: bool,
-    /// The MQTT 5 properties, as published.
+    /// The MQTT 5 properties with which the record's message was published.
     pub properties: Properties,
 }
 
@@ -408,17 +430,18 @@ pub enum PresenceEvent {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Presence {
     pub event: PresenceEvent,
-    /// The node that had the connection.
+    /// The id of the node that had the connection which this presence record reports.
     pub node: i32,
     /// A sequence number that rises with each presence record of the client.
     pub seq: i64,
     /// The time of the connect or disconnect, in milliseconds since the Unix epoch.
     pub ts: i64,
     pub clientid: String,
-    /// The user; `None` if the client is anonymous.
+    /// The name of the user that the client of this presence record logged in as. `None` for an
+    /// anonymous client.
     pub username: Option<String>,
     pub ipaddress: IpAddr,
-    /// The protocol level: 3, 4 or 5.
+    /// The MQTT protocol level of the connection that this presence record reports: 3, 4 or 5.
     pub proto_ver: u8,
     /// The port of the listener that the client connected to. A record of release 0.3.0 lacks this
     /// key, `protocol` and `proto_name`.
@@ -430,22 +453,26 @@ pub struct Presence {
     /// The protocol name in CONNECT: `MQTT`, or `MQIsdp` for level 3.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub proto_name: Option<String>,
-    /// The time at which the connection began.
+    /// The time at which the connection of this presence record began, in milliseconds since the
+    /// Unix epoch.
     pub connected_at: i64,
-    /// The keep alive in force, in seconds.
+    /// The MQTT keep alive interval of the reported connection, in seconds. Only a `connected`
+    /// presence record has this key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub keepalive: Option<u16>,
-    /// Clean Start, or Clean Session of MQTT 3.
+    /// The Clean Start flag of the client's CONNECT, or Clean Session of MQTT 3. Only a `connected`
+    /// presence record has this key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub clean_start: Option<bool>,
-    /// The Session Expiry Interval, in seconds.
+    /// The Session Expiry Interval of the client's session, in seconds. Only a `connected` presence
+    /// record has this key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expiry_interval: Option<u32>,
     /// The Session Present flag of the client's CONNACK. Only a `connected` record has this key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub session_present: Option<bool>,
-    /// The time at which the connection ended, or at which the connection's node was found to be
-    /// lost.
+    /// The time at which the connection ended or its node was found to be lost, in milliseconds
+    /// since the Unix epoch. Only a `disconnected` presence record has this key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disconnected_at: Option<i64>,
     /// The reason why the client's connection ended: a `reason` label of
@@ -459,14 +486,14 @@ pub struct Presence {
 pub struct Delayed {
     /// The id by which an operator can cancel the delayed message.
     pub id: String,
-    /// The topic that the message will be published to.
+    /// The MQTT topic that the delayed message will be published to when due.
     pub topic: String,
     pub due_at_ms: i64,
-    /// The QoS: 0, 1 or 2.
+    /// The QoS with which the delayed message will be published: 0, 1 or 2.
     pub qos: u8,
     pub retain: bool,
     pub payload_bytes: usize,
-    /// The publisher's client id. Empty for an operator's publish.
+    /// The id of the client that published the delayed message. Empty for an operator's publish.
     pub client_id: String,
 }
 

@@ -31,9 +31,11 @@ use crate::{
     trie::Scratch,
 };
 
-/// The bytes of records that one count may read for a device's own page.
+/// The maximum bytes of the log that are read to count one session's backlog, when an operator
+/// inspects that single device.
 const DEVICE_BYTES_MAX: usize = 32 << 20;
-/// The bytes of records that may be read for each of many sessions.
+/// The maximum bytes of the log that are read to count each session's backlog, for a list of
+/// devices or the node's totals.
 const FLEET_BYTES_MAX: usize = 4 << 20;
 /// The longest time that counting a session's backlog may take, including the wait for other
 /// counts. A calling node waits twice as long.
@@ -41,13 +43,14 @@ const COUNT_WAIT: Duration = Duration::from_secs(5);
 /// The number of a session's oldest undelivered messages that a backlog report lists.
 const LISTED_MAX: usize = 20;
 
-/// The use of a count, which decides the effort.
+/// The reason why a session's backlog is counted, which decides how much of the log may be read.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
     Device,
     Listing,
-    /// The background pass. The pass repeats for ever, so it never reads the object store. The pass
-    /// paces itself, and takes no turn from an operator.
+    /// The backlog is counted for the node's totals of waiting messages, in the background. That
+    /// scan repeats for ever, so it never reads the object store. The scan paces itself, and takes
+    /// no turn from an operator.
     Totals,
 }
 
@@ -55,15 +58,16 @@ pub(super) enum Purpose {
 pub(super) struct BacklogCounter<'a> {
     admin: &'a SessionAdmin,
     purpose: Purpose,
-    /// The end of each partition when a count first needed the end. `None` if the leader has not
-    /// answered.
+    /// The offset in each partition up to which all sessions' backlogs are counted: the end when a
+    /// count first needed the partition. `None` if the leader has not answered.
     ends: BTreeMap<PartitionId, Option<Offset>>,
 }
 
-/// The count of one session.
+/// The running count of the undelivered messages in one MQTT session's backlog.
 struct BacklogCount<'a> {
     admin: &'a SessionAdmin,
-    /// The session's rights, which the first read compiles. `None` without security.
+    /// The ACL rights of the session whose backlog is counted, so that denied messages are left
+    /// out. The first read compiles the rights. `None` without security.
     rights: Option<MqttRights>,
     backlog: Backlog,
 }
@@ -119,7 +123,8 @@ impl<'a> BacklogCounter<'a> {
         }
     }
 
-    /// Fills `count`. Returns whether every partition was read to the end.
+    /// Counts a session's undelivered messages into `count`, by reading the log from the session's
+    /// positions. Returns whether every partition was read to the end.
     async fn run(&mut self, entry: &SessionEntry, count: &mut BacklogCount<'_>) -> bool {
         let filters = reliable_filters(entry);
         if filters.is_empty() {
@@ -204,8 +209,9 @@ impl<'a> BacklogCounter<'a> {
 // === impl BacklogCount ===
 
 impl BacklogCount<'_> {
-    /// Counts the messages of one read. Returns the next offset and the bytes that were read, or
-    /// `None` if the read failed.
+    /// Reads the log once, and adds the messages that match the session's subscriptions to the
+    /// backlog count. Returns the next offset and the bytes that were read, or `None` if the read
+    /// failed.
     async fn read(
         &mut self,
         entry: &SessionEntry,

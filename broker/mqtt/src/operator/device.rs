@@ -15,7 +15,8 @@ use super::{
 };
 use crate::mqtt_api::Device;
 
-/// Returns this node's knowledge of a client, or `None` if the node knows nothing.
+/// Returns the session, backlog and last disconnect that this node has for an MQTT client id, or
+/// `None` if the node has neither a session nor a disconnect.
 pub(super) async fn here(sessions: &SessionAdmin, client_id: &str) -> Option<Device> {
     let mut device = Device::default();
     if let Some(view) = sessions.view(client_id, Scope::All) {

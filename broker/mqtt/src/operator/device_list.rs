@@ -21,10 +21,12 @@ use super::{
 };
 use crate::mqtt_api::{ListedDevice, Selection};
 
-/// The time after which a node counts no further session for a page.
+/// The time after which a node stops counting the waiting messages of further sessions, and ends
+/// its part of a page of the device list.
 const PAGE_TIME: Duration = Duration::from_secs(1);
 
-/// Returns this node's part of a page, without the last disconnects.
+/// Lists this node's MQTT sessions for one page of the device list, each with the count of waiting
+/// messages. The last disconnects are added later.
 pub(super) async fn here(
     sessions: &SessionAdmin,
     of: &Selection,
@@ -112,8 +114,8 @@ impl MqttAdmin {
         })
     }
 
-    /// Asks every node, because a client's last connection need not have been at the node that has
-    /// the session now.
+    /// Fills in the last disconnect of each listed device. Every node is asked, because a client's
+    /// last connection need not have been at the node that has the session now.
     async fn add_last_disconnects(&self, devices: &mut [ListedDevice]) {
         if devices.is_empty() {
             return;

@@ -22,37 +22,47 @@ use super::{
 };
 use crate::mqtt_api::{Fleet, FleetWaiting};
 
-/// The pause between two passes.
+/// The pause between two background scans that count the messages waiting for this node's offline
+/// sessions.
 const PASS_PAUSE: Duration = Duration::from_secs(5);
-/// A pass works for about this long at a time, and then pauses.
+/// The time for which the background count of messages waiting for offline sessions works before
+/// pausing.
 const SLICE: Duration = Duration::from_millis(2);
-/// The ratio of a pause to the slice before it, which limits a pass to about 5% of a thread.
+/// The factor by which each pause of the background count of waiting messages exceeds the work
+/// before it, which limits the count to about 5% of a thread.
 const REST_FACTOR: u32 = 20;
-/// The longest pause after a slice. A longer slice has waited rather than worked.
+/// The longest pause between two bursts of the background count of waiting messages. A burst that
+/// would earn a longer pause has waited rather than worked.
 const SLICE_PAUSE_MAX: Duration = Duration::from_millis(500);
 
-/// The result of one pass over a node's offline sessions.
+/// The result of one background scan that counts the messages waiting for this node's offline MQTT
+/// sessions.
 #[derive(Clone, Copy, Default)]
 struct Pass {
-    /// The node's monotonic time at the start of the pass.
+    /// The node's monotonic time at which this count of the messages waiting for offline sessions
+    /// began.
     began: Duration,
-    /// The number of sessions for which a message waits.
+    /// The number of this node's offline sessions for which the scan found at least one waiting
+    /// message.
     sessions: u64,
     messages: u64,
-    /// The number of sessions whose count is only a lower bound.
+    /// The number of this node's offline sessions whose waiting messages the scan could not count
+    /// completely.
     uncounted: u64,
 }
 
 /// Counts the messages that wait for this node's offline sessions.
 pub(crate) struct WaitingTotals {
-    /// The last finished pass.
+    /// The latest finished count of the messages that wait for this node's offline sessions. `None`
+    /// until the first count has finished.
     last: Mutex<Option<Pass>>,
     sessions: IntGauge,
     messages: IntGauge,
     uncounted: IntGauge,
 }
 
-/// One node's part of a [`Fleet`].
+/// One node's numbers of online and offline MQTT sessions and of waiting messages, which are summed
+/// into a [`Fleet`].
 #[derive(Serialize, Deserialize)]
 pub(crate) struct NodeFleet {
     online: usize,
@@ -97,7 +107,8 @@ async fn run_pass(admin: &SessionAdmin) -> Pass {
 // === impl WaitingTotals ===
 
 impl WaitingTotals {
-    /// Registers the gauges and starts the passes.
+    /// Registers the gauges of the messages that wait for this node's offline sessions, and starts
+    /// the background task that counts those messages.
     pub(crate) fn start(admin: &Arc<SessionAdmin>) -> Result<Arc<Self>, prometheus::Error> {
         let gauge = |name: &str, help: &str| -> Result<IntGauge, prometheus::Error> {
             let gauge = IntGauge::new(name, help)?;
@@ -144,7 +155,8 @@ impl WaitingTotals {
 // === impl MqttAdmin ===
 
 impl MqttAdmin {
-    /// Returns the totals of all nodes. The cost does not depend on the number of sessions.
+    /// Returns the cluster's numbers of online and offline MQTT sessions, and of the messages that
+    /// wait for offline sessions. The cost does not depend on the number of sessions.
     ///
     /// # Errors
     /// [`Error::Unavailable`] below feature level 4.

@@ -18,7 +18,8 @@ use crate::mqtt_api::MqttView;
 pub struct Lens {
     parts: Arc<AdminParts>,
     image: Arc<Image>,
-    /// The caller's rights. `None` without security.
+    /// The ACL rights of the operator who views Kafka records as MQTT messages. `None` without
+    /// security.
     rights: Option<MqttRights>,
 }
 

@@ -11,7 +11,8 @@ use super::{
 };
 use crate::mqtt_api::{Selection, Session, Subscription};
 
-/// The subscriptions that are read under a lock at once. Other tasks run in between.
+/// The number of a session's subscriptions that an operator's listing reads while holding the
+/// session's lock. Other tasks run in between.
 const STEP: usize = 256;
 
 /// An iterator over the client ids of this node's MQTT sessions, in sorted order.
@@ -32,7 +33,8 @@ impl<'a> ClientIds<'a> {
         }
     }
 
-    /// Starts at the first client id that a page of the selection may have.
+    /// Creates an iterator over this node's MQTT client ids that begins where the requested page of
+    /// a listing does: after the cursor, and not before the selected prefix.
     pub(super) fn of_page(
         sessions: &'a SessionAdmin,
         of: &Selection,
@@ -56,13 +58,14 @@ impl<'a> ClientIds<'a> {
     }
 }
 
-/// Whether a session has the state and the user that `of` asks for.
+/// Whether a session passes a listing's filters on online status and user name.
 pub(super) fn is_selected(of: &Selection, session: &Session) -> bool {
     let has_state = of.online.is_none_or(|online| online == session.online);
     has_state && (of.user.is_none() || of.user == session.user)
 }
 
-/// Lists the selected sessions within `scope`, each converted by `item`.
+/// Returns this node's part of a page of MQTT sessions: those within `scope` that `of` selects,
+/// each converted by `item`.
 pub(super) async fn sessions<T: Item>(
     sessions: &SessionAdmin,
     of: &Selection,

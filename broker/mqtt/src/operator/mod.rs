@@ -63,7 +63,8 @@ use crate::{
 /// The longest client identifier or string property: MQTT's strings carry a 16-bit length.
 const STRING_BYTES_MAX: usize = 65_535;
 
-/// The minimum number of subscriptions to request at once when some may be hidden from the caller.
+/// The minimum number of subscriptions that a listing requests from the nodes at once, if the ACLs
+/// may hide some subscriptions from the operator.
 const SIFTED_MIN: usize = 1_000;
 
 /// The interface by which operators list and manage MQTT clients, sessions, retained messages and
@@ -74,7 +75,8 @@ pub struct MqttAdmin(Arc<AdminParts>);
 /// The shared components of the MQTT engine that the operator's commands use.
 pub(crate) struct AdminParts {
     pub(crate) core: Arc<Core>,
-    /// The access rules. `None` without security.
+    /// The ACLs that decide which MQTT topics an operator may see and change. `None` if security is
+    /// off.
     pub(crate) rules: Option<Arc<Rules>>,
     pub(crate) router: Arc<Router>,
     pub(crate) retained: Arc<Retained>,
@@ -145,7 +147,8 @@ impl MqttAdmin {
         &self.0.tracer
     }
 
-    /// The connected clients, by client id.
+    /// Lists one page of the cluster's connected MQTT clients that `of` selects, ordered by client
+    /// id.
     ///
     /// # Errors
     /// [`Error::Invalid`] for a bad limit or cursor.
@@ -162,7 +165,8 @@ impl MqttAdmin {
         })
     }
 
-    /// The sessions, online and offline, by client id.
+    /// Lists one page of the cluster's MQTT sessions that `of` selects, online and offline, ordered
+    /// by client id.
     ///
     /// # Errors
     /// [`Error::Invalid`] for a bad limit or cursor.
@@ -242,7 +246,7 @@ impl MqttAdmin {
         })
     }
 
-    /// Returns one session.
+    /// Returns the MQTT session of a client id, from whichever node owns the session.
     ///
     /// # Errors
     /// [`Error::NotFound`], or [`Error::Unavailable`] if a node that may have the session does not

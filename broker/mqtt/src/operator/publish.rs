@@ -16,7 +16,8 @@ use crate::{
     publish::Sender,
 };
 
-/// The longest time that a publish may take, including retries.
+/// The longest time that an operator's MQTT publish through the admin API may take, including
+/// retries.
 const PUBLISH_WAIT: Duration = Duration::from_secs(30);
 
 fn invalid(text: &str) -> Error {

@@ -204,8 +204,8 @@ impl MqttAdmin {
         })
     }
 
-    /// Waits for the retained messages that were acknowledged before, as a new subscription does.
-    /// Returns whether all have arrived.
+    /// Waits until this node has all acknowledged retained messages that match `filter`, as a new
+    /// subscription does. Returns whether all have arrived.
     pub(super) async fn load_retained(&self, filter: &str) -> bool {
         let parts = &self.0;
         let retained = &parts.retained;

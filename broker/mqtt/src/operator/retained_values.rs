@@ -13,8 +13,9 @@ use mainstem_env::BoxFuture;
 use super::{MqttAdmin, check_filter, retained::unreadable, tracer::cut};
 use crate::mqtt_api::{CountedBranch, MessageCount, Retained, RetainedValue};
 
-/// The steps through the index that the counts of one request share, beyond the first step of each
-/// count. That is about a million topics.
+/// The budget of steps through the retained index that one operator's request has for counting
+/// retained messages, beyond the first step of each count. The budget covers about a million
+/// topics.
 const COUNT_STEPS_MAX: usize = 256;
 
 impl MqttAdmin {

@@ -43,7 +43,8 @@ pub(crate) enum Request {
     StopTrace(String),
     /// Cancels delayed messages by id. From feature level 3.
     CancelDelayed(Vec<String>),
-    /// From feature level 4.
+    /// Asks a node for a page of its MQTT sessions, each with the count of waiting messages. From
+    /// feature level 4.
     Devices {
         of: Selection,
         only_waiting: bool,
@@ -51,6 +52,7 @@ pub(crate) enum Request {
     },
     /// Asks for the last disconnect of each client id. From feature level 4.
     LastDisconnects(Vec<String>),
+    /// Asks a node for its numbers of online and offline MQTT sessions and of waiting messages.
     /// From feature level 4.
     Fleet,
 }
@@ -63,7 +65,8 @@ pub(crate) enum Answer {
     Session(Box<Session>),
     Device(Box<Device>),
     Devices(Scan<ListedDevice>),
-    /// One element for each client id of the request.
+    /// The answering node's last disconnect of each requested client id, in the order of the
+    /// request. `None` where the node remembers none.
     LastDisconnects(Vec<Option<LastDisconnect>>),
     Fleet(NodeFleet),
     Events(Recorded),

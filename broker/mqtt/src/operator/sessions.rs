@@ -33,7 +33,8 @@ const RUN_MAX: usize = 32;
 /// in memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Scope {
-    /// Only the sessions that are fully in memory, which includes every online session.
+    /// The operator's lookup covers only the sessions that are fully in memory, which includes
+    /// every online session.
     Unparked,
     All,
 }
@@ -49,7 +50,8 @@ pub(crate) struct View {
 /// Describes this node's sessions to operators, and ends sessions on request.
 pub(crate) struct SessionAdmin {
     pub(crate) core: Arc<Core>,
-    /// The access rules. `None` without security.
+    /// The ACLs, by which denied messages are left out of a session's backlog. `None` if security
+    /// is off.
     pub(crate) rules: Option<Arc<Rules>>,
     pub(crate) delivery: Arc<Deliverer>,
     pub(crate) sessions: Arc<Sessions>,
@@ -144,7 +146,9 @@ impl View {
 // === impl SessionAdmin ===
 
 impl SessionAdmin {
-    /// Returns a view of a session that this node owns.
+    /// Returns an MQTT session of this node for an operator to inspect, rebuilt from the stored
+    /// records if needed and `scope` allows. Returns `None` if the node has no such session, or the
+    /// session has ended.
     pub(crate) fn view(&self, client_id: &str, scope: Scope) -> Option<View> {
         let entry = self.sessions.entries.get(client_id).or_else(|| {
             let parked = (scope == Scope::All).then(|| self.sessions.parked(client_id))??;

@@ -18,7 +18,8 @@ const HIDDEN: &str = "(hidden)";
 pub(super) struct VisibleTopics<'a> {
     parts: &'a AdminParts,
     image: Arc<Image>,
-    /// The caller's rights. `None` if nothing is hidden.
+    /// The ACL rights of the operator, which decide the MQTT topics that listings and traces show.
+    /// `None` if nothing is hidden.
     rights: Option<MqttRights>,
 }
 
@@ -44,7 +45,7 @@ impl VisibleTopics<'_> {
         self.rights.is_none()
     }
 
-    /// Whether the caller may describe a topic.
+    /// Whether the operator's ACLs allow the MQTT topic `name` to appear in listings and traces.
     pub(super) fn shows(&self, name: &str) -> bool {
         self.rights.as_ref().is_none_or(|rights| {
             rights.may_describe(name, self.parts.router.read_from(&self.image, name))

@@ -23,7 +23,8 @@ use crate::mqtt_api::{Event, EventKind, TracedMessage};
 
 /// The maximum number of client packet traces that a node keeps at a time.
 const TRACES_MAX: usize = 16;
-/// The events that a node keeps of one trace.
+/// The maximum number of events that a node keeps of one client's packet trace. The oldest events
+/// are dropped first.
 const EVENTS_MAX: usize = 10_000;
 /// The limit on the estimated memory of one trace's events.
 const EVENT_BYTES_MAX: usize = 4 << 20;
@@ -31,7 +32,7 @@ const EVENT_BYTES_MAX: usize = 4 << 20;
 const VALUE_BYTES_MAX: usize = 256;
 /// The maximum number of fields, and of message properties, that a trace keeps of one packet.
 const FIELDS_MAX: usize = 64;
-/// A trace that is not read for this long is removed.
+/// The time after which a node removes a client's packet trace that no operator has read.
 const UNREAD_MAX: Duration = Duration::from_secs(30);
 
 /// The recorder to which connections report packets. While nothing is traced, the cost is one
@@ -54,7 +55,8 @@ pub struct Traced {
     message: Option<TracedMessage>,
 }
 
-/// The parameters that a node needs to record a trace.
+/// The id, the client id and the remaining duration of a packet trace, which is all that a node
+/// needs to start recording.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Definition {
     pub(super) id: String,
@@ -129,7 +131,7 @@ fn memory_of(event: &Event) -> usize {
 // === impl Traced ===
 
 impl Traced {
-    /// Creates the report of a packet of type `name`.
+    /// Starts the description of a traced MQTT packet of type `name`, such as `PUBLISH`.
     pub fn packet(name: &'static str) -> Self {
         Self {
             packet: Some(name),
@@ -155,7 +157,8 @@ impl Traced {
         self
     }
 
-    /// Adds a property to the message, or adds a field if the packet has no message.
+    /// Adds an MQTT 5 property to the traced packet's message, or adds the property as a field if
+    /// the packet has no message.
     pub fn property(&mut self, name: &str, value: &str) {
         let of_message = self.message.as_mut().map(|message| &mut message.properties);
         push_field(of_message.unwrap_or(&mut self.fields), name, value);

@@ -24,14 +24,17 @@ const CLIENT_OVERHEAD_BYTES: usize = 64;
 pub(super) struct PresenceOutput {
     pub(super) client: String,
     pub(super) id: ConnectionId,
-    /// The JSON value. `None` for a tombstone.
+    /// The JSON value of the presence record to append. `None` for a tombstone, which removes the
+    /// client from `mqtt.presence`.
     pub(super) value: Option<Vec<u8>>,
 }
 
-/// The state of a client's latest record in `mqtt.presence`.
+/// A summary of a client's latest record in `mqtt.presence`: the connection, the time, and whether
+/// the client is still connected.
 struct LastRecord {
     id: ConnectionId,
-    /// The time of the append, in milliseconds since the Unix epoch.
+    /// The time at which the client's latest presence record was appended, in milliseconds since
+    /// the Unix epoch.
     at_ms: i64,
     /// The client's `connected` presence record while the connection is open. `None` after a
     /// disconnect.
@@ -41,7 +44,7 @@ struct LastRecord {
 #[derive(Default)]
 pub(super) struct Ledger {
     clients: BTreeMap<String, LastRecord>,
-    /// The number of open connections at each node.
+    /// The number of clients that this partition of `mqtt.presence` shows as connected, by node.
     open: BTreeMap<Member, usize>,
     /// The bytes that the offline clients count against `mqtt.presence.max.bytes`.
     offline_bytes: usize,
@@ -143,12 +146,13 @@ impl Ledger {
         }
     }
 
-    /// The nodes that have open connections.
+    /// Returns the nodes at which this partition of `mqtt.presence` shows a client as connected.
     pub(super) fn owners(&self) -> impl Iterator<Item = Member> {
         self.open.keys().copied()
     }
 
-    /// The clients with an open connection, and their nodes.
+    /// Returns the clients that this partition of `mqtt.presence` shows as connected, each with its
+    /// node.
     pub(super) fn connected(&self) -> impl Iterator<Item = (&str, Member)> {
         let open = self.clients.iter().filter(|(_, last)| last.open.is_some());
         open.map(|(client, last)| (client.as_str(), last.id.owner))
@@ -185,8 +189,8 @@ impl Ledger {
         self.output_bytes
     }
 
-    /// Takes the records to append. If the append fails, the ledger is ahead of the partition and
-    /// must be loaded again.
+    /// Removes and returns the presence records that wait to be appended to `mqtt.presence`. If the
+    /// append fails, the ledger is ahead of the partition and must be loaded again.
     pub(super) fn take(&mut self) -> Vec<PresenceOutput> {
         self.output_bytes = 0;
         std::mem::take(&mut self.outputs)
@@ -222,7 +226,8 @@ impl Ledger {
         self.outputs.push(PresenceOutput { client, id, value });
     }
 
-    /// Replaces or removes the last record of a client, and returns the former one.
+    /// Replaces or removes a client's latest presence record in memory, updates the counts of
+    /// connected and offline clients, and returns the former record.
     fn set(&mut self, client: &str, last: Option<LastRecord>) -> Option<LastRecord> {
         let bytes = client.len() + CLIENT_OVERHEAD_BYTES;
         match &last {

@@ -61,7 +61,8 @@ pub(crate) struct Reporter {
     lag: IntGauge,
 }
 
-/// The presence state that this node has applied from one partition of `__mqtt_sessions`.
+/// The progress of copying presence events from one partition of `__mqtt_sessions` to
+/// `mqtt.presence`: where the events end, and how far they are copied.
 #[derive(Default, Clone, Copy)]
 struct CopyProgress {
     /// The offset after the last presence event in this partition of `__mqtt_sessions`. `None`
@@ -91,8 +92,8 @@ impl Reporter {
         })
     }
 
-    /// Creates the topic if presence is enabled, and then follows changes of the config key and the
-    /// topic.
+    /// Starts presence reporting on this node: creates `mqtt.presence` if presence is enabled, and
+    /// then follows changes of the config key and the topic in the background.
     pub(crate) async fn start(
         self: &Arc<Self>,
         connections: Arc<ConnectionEvents>,

@@ -159,7 +159,8 @@ impl Presence {
         serde_json::from_slice(json).ok()
     }
 
-    /// Records the end of the connection. The first reason stands.
+    /// Turns a `connected` presence record into a `disconnected` one with this reason and time. A
+    /// record that already has an end keeps the first reason.
     pub(crate) fn end(&mut self, reason: &str, at_ms: i64) {
         if self.event == PresenceEvent::Connected {
             self.event = PresenceEvent::Disconnected;

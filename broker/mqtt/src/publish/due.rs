@@ -293,8 +293,8 @@ impl LaneRound<'_> {
         Ok(())
     }
 
-    /// Appends the messages in order, and stops after a transient failure. Returns the finished
-    /// messages and the first such failure.
+    /// Publishes due delayed messages to their Kafka topics in order, and stops after a transient
+    /// failure. Returns the published or dropped messages, and the first such failure.
     async fn append_all(&self, planned: Vec<Planned>) -> (Vec<Finished>, Result<(), PublishError>) {
         let chain = AppendChain::default();
         let mut tickets = Vec::new();

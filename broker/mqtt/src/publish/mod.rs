@@ -41,7 +41,8 @@ use tokio::sync::oneshot;
 pub(crate) use self::due::DuePublisher;
 use crate::rules::Rules;
 
-/// The most bytes that a record takes besides its encoded part: length, attributes, deltas.
+/// The most bytes that a Kafka record adds around the encoded key, value and headers of a publish:
+/// the length, attributes and deltas.
 const RECORD_FRAME_BYTES_MAX: usize = 21;
 
 /// Appends MQTT messages, locally or through the partition's leader.
@@ -59,11 +60,13 @@ pub struct Publisher {
 /// The identity in whose name a message is appended.
 #[derive(Clone, Copy)]
 pub struct Sender<'a> {
-    /// The caller whose rights and client id apply.
+    /// The caller in whose name the MQTT message is published, whose rights are checked and whose
+    /// client id is stored.
     pub caller: &'a Caller,
     /// The id of the caller's stored user, whose removal withholds the user's retained messages.
     pub user_id: Option<UserId>,
-    /// The quotas to charge. Wills and an operator's publishes have none.
+    /// The publisher's byte and message quotas, which the publish is charged to. `None` for wills
+    /// and an operator's publishes.
     pub meter: Option<&'a Meter>,
     /// True to reject a message beyond the limit on retained messages. Otherwise such a message
     /// loses RETAIN.
@@ -85,7 +88,8 @@ pub struct AppendOrder {
     routed_since: Option<u64>,
 }
 
-/// A session whose publishes a leader admits only while this node owns the session.
+/// The source of a publish's proof of session ownership, by which a partition's leader accepts the
+/// publish only while this node owns the session.
 pub(crate) trait SessionClaim: Sync {
     /// Returns the proof of session ownership that the partition's leader checks before appending
     /// the session's publish.
@@ -107,7 +111,8 @@ pub(crate) struct PublishAuthor<'a> {
     pub(crate) login_rights: Option<&'a LoginRights>,
 }
 
-/// The Kafka topic that an MQTT topic goes to.
+/// The Kafka topic in which publishes to an MQTT topic are stored, with the rule that chose the
+/// topic and the limit on a record's size.
 #[derive(Debug, Clone)]
 pub(crate) struct Destination {
     topic: Arc<Topic>,
@@ -118,16 +123,18 @@ pub(crate) struct Destination {
     pub(crate) stamp: Stamp,
 }
 
-/// The access to a destination's partition, and the routing information that appends carry.
+/// The handle for appending a publish to its partition, and the version of the MQTT routes that the
+/// partition's leader checks.
 pub(crate) struct RoutedAccess {
     pub(crate) access: PartitionAccess,
     routed: Option<Routed>,
 }
 
-/// An append that is enqueued on its partition.
+/// An MQTT publish that is enqueued on its partition, with the means to wait for the outcome.
 #[derive(Debug)]
 pub(crate) enum Enqueued {
-    /// A plain append, which is acknowledged when the ticket completes.
+    /// A publish without a retained entry, which may be acknowledged when the append's ticket
+    /// completes.
     Append(AccessTicket),
     /// A retained publish. A task waits for the append and for the retained entry.
     Task(oneshot::Receiver<Result<(), PublishError>>),
@@ -178,7 +185,8 @@ impl AppendOrder {
 // === impl Destination ===
 
 impl Destination {
-    /// Returns a destination in `__mqtt_delayed`. Publishes are not joined into bursts there.
+    /// Returns the destination of a `$delayed` publish, which is a partition of `__mqtt_delayed`.
+    /// Publishes are not joined into bursts there.
     fn delayed(topic: Arc<Topic>, index: PartitionIndex, stamp: Stamp) -> Self {
         Self {
             topic,
@@ -230,7 +238,8 @@ impl Destination {
         record_bytes + RECORD_FRAME_BYTES_MAX <= self.record_bytes_max
     }
 
-    /// Whether both destinations have the same Kafka topic, and both or neither count as overflow.
+    /// Whether two publishes go to the same Kafka topic, and both or neither count as overflow, so
+    /// that they may share one append.
     pub(crate) fn is_like(&self, other: &Self) -> bool {
         self.topic.id == other.topic.id && self.is_overflow() == other.is_overflow()
     }
@@ -253,7 +262,8 @@ impl Publisher {
         self.append_for(None, None, None, sender, publish)
     }
 
-    /// As [`Publisher::append`], behind the earlier messages of `order`.
+    /// Enqueues an MQTT publish as [`Publisher::append`] does, so that the message is stored only
+    /// after the earlier messages of `order`.
     pub fn append_in<'a>(
         &'a self,
         order: &'a mut AppendOrder,

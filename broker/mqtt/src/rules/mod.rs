@@ -35,13 +35,15 @@ pub(crate) use self::{
 };
 use crate::limits::{APPLY_WAIT, GRANT_WAIT};
 
-/// The state that the engine needs to enforce the ACLs.
+/// Enforces the ACLs, user removals and bans on this node's MQTT sessions, publishes and
+/// deliveries. Exists only with security.
 pub(crate) struct Rules {
     core: Arc<Core>,
     pub(crate) security: Security,
     /// True if a session passes to whichever user connects with the session's client id.
     allows_user_change: bool,
-    /// The author of the retained messages of anonymous clients.
+    /// The anonymous user, which is stored as the publisher of the retained messages of clients
+    /// that have not logged in.
     anonymous: Arc<User>,
     authors: Mutex<AuthorRights>,
     /// The version of the ACLs that the subscriptions of all online sessions have been checked
@@ -140,7 +142,8 @@ impl Rules {
         audit.denied(caller, operation, &format_args!("mqtt:{topic}"));
     }
 
-    /// Counts deliveries that failed the read check.
+    /// Adds `count` messages that the ACLs have withheld from MQTT subscribers to the audit's count
+    /// of skipped deliveries.
     pub(crate) fn count_skipped(&self, count: usize) {
         if count > 0 {
             self.security.audit().skipped_deliveries(count as u64);

@@ -17,7 +17,8 @@ use mainstem_record::TopicId;
 
 use super::Rules;
 
-/// The compiled rights of an online session.
+/// The compiled ACL rights of an online MQTT session, against which each message is checked before
+/// delivery.
 pub(crate) struct SessionRights {
     rights: Arc<MqttRights>,
     /// True if the session's subscriptions, and so its share group memberships, have been checked
@@ -27,7 +28,7 @@ pub(crate) struct SessionRights {
     last: Option<(TopicId, StoredIn)>,
 }
 
-/// The verdict of the read check on a message for a session.
+/// The decision whether the ACLs allow a message to be delivered to an MQTT session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Offer {
     Allowed,
@@ -37,7 +38,8 @@ pub(crate) enum Offer {
     NotMember,
 }
 
-/// The Kafka topic in which a message is stored, as far as the read check is concerned.
+/// The Kafka topic in which a message is stored, whose ACLs decide whether an MQTT subscriber may
+/// get the message.
 enum StoredIn {
     /// The message is not in the log, because the node generated it.
     Nowhere,
@@ -135,8 +137,8 @@ impl SessionRights {
         self.is_granted = self.rights.decides_like(rights);
     }
 
-    /// Runs the read check on a message that is stored in the topic `id` and is to be sent with
-    /// `qos`.
+    /// Whether the ACLs allow this session to get a message that is stored in the Kafka topic `id`
+    /// and is to be sent with `qos`.
     pub(crate) fn may_deliver(
         &mut self,
         rules: &Rules,

@@ -8,21 +8,24 @@ use mainstem_broker_mapping::{User, UserId};
 use super::Rules;
 use crate::types::ConnectError;
 
-/// The relation of an existing session to a client that connects with the same client id.
+/// The decision whether a connecting client may resume the existing session with its client id,
+/// must start a new session, or is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Standing {
-    /// The session may be resumed: it belongs to the client's user or to no user, or may change its
-    /// user.
+    /// The connecting client may resume the existing session, because the session belongs to the
+    /// client's user or to no user, or may change its user.
     Own,
-    /// The session belonged to a user that is gone. The client id is free, and nothing is
-    /// inherited.
+    /// The connecting client gets a new session and inherits nothing, because the existing session
+    /// has ended or belonged to a user that is gone.
     Over,
-    /// The session belongs to another user.
+    /// The CONNECT is rejected, because the existing session with this client id belongs to another
+    /// user.
     Foreign,
 }
 
-/// Returns the relation of a session of `user` to `claimant`, which is `None` for an anonymous
-/// client.
+/// Decides whether the connecting user `claimant` may resume a session that belongs to `user`, must
+/// start a new session because `user` is gone, or is rejected. `claimant` is `None` for an
+/// anonymous client.
 fn standing(user: &User, claimant: Option<&User>, is_removed: impl Fn() -> bool) -> Standing {
     let namesake = claimant.filter(|claimant| claimant.principal == user.principal);
     match namesake.map(|claimant| (user.id, claimant.id)) {
@@ -41,8 +44,9 @@ fn standing(user: &User, claimant: Option<&User>, is_removed: impl Fn() -> bool)
 // === impl Standing ===
 
 impl Standing {
-    /// Returns the relation of a session of `user` to `claimant`. Without security, any client may
-    /// resume any session.
+    /// Decides whether the connecting user `claimant` may resume a session that belongs to `user`,
+    /// must start a new session, or is rejected. Without security, any client may resume any
+    /// session.
     pub(crate) fn of(
         rules: Option<&Rules>,
         user: Option<&User>,

@@ -42,7 +42,8 @@ impl Broadcasts {
         }
     }
 
-    /// Queues a message for the current subscribers, and keeps the message for later ones.
+    /// Queues a `$SYS` message for this node's current subscribers, and keeps the message as the
+    /// topic's latest for new subscriptions.
     pub(crate) fn publish(&self, topic: &str, payload: Bytes) {
         let flags = (QoS::AtMostOnce, true);
         let properties = MessageProperties::default();
@@ -70,7 +71,8 @@ impl Broadcasts {
         }
     }
 
-    /// Queues the latest messages that match a new subscription, with the retain flag.
+    /// Queues the latest message of each `$SYS` topic that a session's new subscription matches,
+    /// with the retain flag.
     pub(crate) fn send_latest(&self, entry: &SessionEntry, subscription: &Subscription) {
         if !subscription.filter.starts_with("$SYS/") {
             return;

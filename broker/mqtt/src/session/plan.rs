@@ -23,7 +23,8 @@ use crate::{
 /// next batch.
 const SPARE_LISTS_MAX: usize = 64;
 
-/// The subscriptions of the sessions that are online, except shared ones.
+/// The index by topic filter of the subscriptions of this node's online MQTT sessions, except
+/// shared subscriptions.
 pub(crate) type SessionTrie = RwLock<Trie<Subscriber>>;
 
 /// An entry of the node's subscription trie: a subscription, and the online session that holds it.
@@ -47,7 +48,8 @@ pub(crate) struct SessionPlan {
 }
 
 impl SessionPlan {
-    /// Plans the delivery of `record`, which matches a filter of `subscriber`.
+    /// Adds a log record that matches a filter of `subscriber` to the session's deliveries in the
+    /// dispatcher's current batch. A session with several matching subscriptions gets one copy.
     pub(crate) fn add(
         &mut self,
         subscriber: &Subscriber,

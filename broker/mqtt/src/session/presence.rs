@@ -31,7 +31,8 @@ use crate::{
 /// which the append was made.
 type Attempt = (Result<AccessTicket, AppendError>, Option<Claim>);
 
-/// Stores the beginning and the end of each connection for presence.
+/// The service that writes a presence event to `__mqtt_sessions` when an MQTT connection of this
+/// node begins or ends.
 pub(crate) struct ConnectionEvents {
     pub(crate) core: Arc<Core>,
     pub(crate) sessions: Arc<Sessions>,

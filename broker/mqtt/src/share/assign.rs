@@ -145,7 +145,9 @@ impl Consumer {
         self.limit += room;
     }
 
-    /// Notes that the member has discarded every record after `received`, and has no room.
+    /// Resets the member's flow control at the coordinator, after the member has discarded every
+    /// record beyond `received` for lack of room. The member gets no more records until it grants
+    /// new credit.
     pub(super) fn rewind(&mut self, received: Amount) {
         self.sent = received;
         self.set_credit(received, Amount::default());

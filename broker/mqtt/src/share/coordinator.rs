@@ -44,7 +44,8 @@ pub(crate) struct Coordinator {
     pub(super) sessions: Arc<Sessions>,
     pub(super) delivery: Arc<Deliverer>,
     pub(super) starts: Arc<StartFinder>,
-    /// The access rules. `None` without security.
+    /// The security rules, used to count the records that the ACLs let no member of a share group
+    /// read. `None` if security is off.
     pub(super) rules: Option<Arc<Rules>>,
     /// The topic filters of the share groups that this node coordinates and that currently read the
     /// log.
@@ -58,8 +59,9 @@ pub(crate) struct Coordinator {
     pub(super) local: Arc<Peer>,
 }
 
-/// The authority by which this node coordinates a share group. The group ends when that authority
-/// does.
+/// The reason why this node coordinates a share group: the node leads the group's partition of
+/// `__mqtt_sessions`, or each node runs its own groups. The group ends at this node when the reason
+/// no longer holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum CoordinatorTerm {
     /// Below feature level 2, each node coordinates a share group separately for the members
@@ -75,7 +77,8 @@ pub(super) enum CoordinatorTerm {
 pub(super) struct Peer {
     pub(super) node: Node,
     pub(super) outbox: Outbox<Event>,
-    /// The bytes of the records that are assigned to the node's members and not yet sent.
+    /// The bytes of the share group records that this coordinator has assigned to members at one
+    /// node, and has not yet sent to that node.
     queued_bytes: AtomicUsize,
     members: Mutex<BTreeMap<JoinId, (Arc<Group>, MemberId)>>,
 }

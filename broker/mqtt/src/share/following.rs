@@ -422,7 +422,8 @@ impl GroupState {
         self.follower.forget(keep);
     }
 
-    /// Returns the number of records that the group has yet to read.
+    /// Returns the share group's lag: the number of log records, matching or not, that the group
+    /// has yet to read, summed over the partitions.
     pub(super) fn lag(&self) -> i64 {
         let lags = self.follower.behind().filter_map(|(tail, _)| {
             let from = self.ledger.fetch_offset(tail.partition())?;

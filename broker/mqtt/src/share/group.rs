@@ -33,7 +33,7 @@ use crate::{
 pub(crate) struct Group {
     /// The share group's id in the trie of group filters, unique at this node.
     pub(crate) number: u64,
-    /// The group's name, as `{group}/{filter}`.
+    /// The share group's name and topic filter, as `{group}/{filter}`.
     pub(crate) name: Arc<str>,
     pub(crate) strategy: ShareStrategy,
     pub(super) term: CoordinatorTerm,
@@ -46,7 +46,7 @@ pub(crate) struct Group {
     /// Held while a checkpoint of the share group is built and enqueued, so that checkpoints are
     /// written in order.
     pub(super) writing: tokio::sync::Mutex<()>,
-    /// Cancelled when the group ends.
+    /// Cancelled when this node stops coordinating the share group, which ends the group's task.
     pub(super) ended: CancellationToken,
 }
 
@@ -68,7 +68,8 @@ pub(super) struct GroupState {
     /// The nodes whose members have lost contact with the share group and may join again, each with
     /// the time until which the group is kept for them.
     pub(super) expected: BTreeMap<Node, Duration>,
-    /// True if the group is in the trie and follows the log.
+    /// True while the share group reads the log, and its filter is in the trie that dispatchers
+    /// match records against.
     pub(super) is_following: bool,
     pub(super) follower: LogFollower,
     /// The partitions in which the share group has yet to move its read position back to records
@@ -77,14 +78,15 @@ pub(super) struct GroupState {
     /// The records of the share group's last log read that are still unassigned, because no member
     /// had credit.
     pub(super) prefetched: Option<Prefetched>,
-    /// True if the group has changed since the last checkpoint.
+    /// True if the share group's position or members have changed since the group's last
+    /// checkpoint, so that another checkpoint is needed.
     pub(super) is_dirty: bool,
 }
 
 // === impl Group ===
 
 impl Group {
-    /// Creates a group, and starts the task that loads and runs the group.
+    /// Creates a share group at its coordinator, and starts the task that loads and runs the group.
     pub(super) fn start(
         coordinator: &Arc<Coordinator>,
         name: Arc<str>,
@@ -162,7 +164,8 @@ impl Group {
         self.resume(state);
     }
 
-    /// Removes a member. Returns the member if it was admitted and taking records.
+    /// Removes a member from the share group, whether admitted or still joining. Returns the member
+    /// if it was admitted and taking records.
     fn remove_member(&self, state: &mut GroupState, member: MemberId) -> Option<Consumer> {
         state.joining.retain(|joining| joining.id != member);
         state.is_dirty = true;

@@ -455,8 +455,8 @@ impl Lifecycle<'_> {
         Ok(())
     }
 
-    /// Stores this node's own position for the group's coordinator, after the feature level has
-    /// risen.
+    /// Stores the position of a share group that this node ran only for its own members, so that
+    /// the cluster-wide coordinator can continue from there after the feature level has risen to 2.
     async fn hand_over(&self) -> Result<(), ErrorCode> {
         let group = self.group;
         if group.term != CoordinatorTerm::Node || !group.state.lock().exists {
@@ -472,7 +472,8 @@ impl Lifecycle<'_> {
 // === impl Group ===
 
 impl Group {
-    /// Builds the checkpoint of the group's current state.
+    /// Builds a checkpoint of the share group: the progress in each partition, the nodes with
+    /// members, and the open transactions. The group then counts as unchanged.
     fn snapshot(&self) -> Checkpoint {
         let state = &mut *self.state.lock();
         state.skip_passed();
@@ -507,8 +508,9 @@ impl Group {
         KeyValue { key, value }
     }
 
-    /// Enqueues records of the group. A leader appends only within its term. The returned future
-    /// waits until the records are durable.
+    /// Enqueues a share group's records for `__mqtt_sessions`. A cluster-wide coordinator appends
+    /// only while it still leads the group's partition. The returned future waits until the records
+    /// are durable.
     async fn append(
         &self,
         coordinator: &Coordinator,

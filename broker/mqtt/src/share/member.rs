@@ -213,14 +213,15 @@ impl Member {
         Some((route.link.node, route.id))
     }
 
-    /// Returns the link to the coordinator, and the member's join id there.
+    /// Returns the share group member's channel to the coordinator, and the id of the member's
+    /// current attempt to join. Returns `None` while the member has no coordinator.
     pub(super) fn link(&self) -> Option<(Arc<CoordinatorLink>, JoinId)> {
         let state = self.state.lock();
         let route = state.route.as_ref()?;
         Some((route.link.clone(), route.id))
     }
 
-    /// Returns the group's name, as `{group}/{filter}`.
+    /// Returns the name of the member's share group, as `{group}/{filter}`.
     pub(crate) fn group_name(&self) -> &Arc<str> {
         &self.group.name
     }

@@ -45,7 +45,8 @@ use std::sync::Arc;
 use self::{coordinator::Coordinator, following::GroupTrie, members::Members};
 use crate::{session::store::Sessions, starts::StartFinder};
 
-/// The shared subscriptions of one node.
+/// The shared subscriptions of one node: the share group memberships of the node's sessions, and
+/// the groups that the node coordinates.
 pub(crate) struct Shares {
     /// The share group memberships of this node's connected sessions.
     pub(crate) members: Arc<Members>,

@@ -25,7 +25,7 @@ impl ShareGroup {
         topic::split_first_level(&self.name).0
     }
 
-    /// Whether a session with these rights may be a member.
+    /// Whether a session with these ACL rights may be a member of this share group.
     pub(super) fn admits(&self, rights: &MqttRights) -> bool {
         rights.may_share(self.group_name(), filter_of(&self.name))
     }

@@ -30,7 +30,8 @@ pub(super) const VERSION: u8 = 1;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct JoinId(pub(super) u64);
 
-/// A number of messages, and the bytes that the messages take in a queue.
+/// A number of messages and their bytes in a queue, which is the unit of flow-control credit
+/// between a share group and a member.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Amount {
     pub(super) messages: u64,
@@ -49,12 +50,14 @@ pub(super) enum Request {
     /// Grants flow-control credit: the member can take `room` beyond the total that it has
     /// `received` from the share group since joining.
     Credit { received: Amount, room: Amount },
-    /// The member has no room, and discards every record after `received`.
+    /// Tells the share group that the member's queue is full and the member discards every record
+    /// after `received`, so that the group assigns those records again.
     Rewind { received: Amount },
     /// Reports that the member has acknowledged, released or declined these records of the share
     /// group.
     Settle(Outcome, Vec<(PartitionId, Offset)>),
-    /// The member takes no new records, and keeps the records that it holds.
+    /// Tells the share group to assign the member no new records. The member keeps the records that
+    /// it holds.
     Leave,
     /// Ends the share group membership, and releases every record that the member still holds. This
     /// is the last request of a join id.
@@ -75,13 +78,14 @@ pub(super) enum Event {
     /// The member is admitted to the share group. Every record that is committed from here on goes
     /// to the group.
     Joined,
-    /// The node does not coordinate the group. The member has to join again.
+    /// Tells a member that this node does not coordinate the share group, so that the member has to
+    /// join again.
     Ended,
     /// Says durably whether the session got the QoS 2 messages that it asked for with
     /// [`Request::Take`]. An [`Event::Ended`] in place of the answer leaves the outcome unknown.
     Taken(bool),
-    /// Records for the member. `sequence` is the number of records that were sent to the member
-    /// before.
+    /// Delivers records that the share group has assigned to the member. `sequence` is the number
+    /// of records that were sent to the member before, since it joined.
     Deliver {
         sequence: u64,
         records: Vec<Assigned>,

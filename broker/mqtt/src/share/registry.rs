@@ -136,7 +136,8 @@ impl GroupRegistry {
         self.groups.lock().contains_key(name)
     }
 
-    /// Whether a persistent session subscribes to a group.
+    /// Whether any persistent session, online or offline, has a stored subscription to the share
+    /// group `name`.
     pub(super) fn has_subscribers(&self, name: &str) -> bool {
         let groups = self.groups.lock();
         groups
@@ -144,7 +145,8 @@ impl GroupRegistry {
             .is_some_and(|group| !group.subscribers.is_empty())
     }
 
-    /// Whether the persistent session of `client` subscribes to a group.
+    /// Whether the persistent session of `client` has a stored subscription to the share group
+    /// `name`.
     pub(super) fn has_subscriber(&self, name: &str, client: &str) -> bool {
         let groups = self.groups.lock();
         groups
@@ -162,7 +164,8 @@ impl GroupRegistry {
         all.any(|client| !present.contains(client.as_str()))
     }
 
-    /// The groups that have records and no persistent member.
+    /// Returns the names of the share groups that have stored records but no persistent subscriber,
+    /// and so may be due for removal.
     pub(super) fn without_subscribers(&self) -> Vec<Arc<str>> {
         let groups = self.groups.lock();
         let found = groups

@@ -39,8 +39,8 @@ use crate::limits::SHARE_TAKE_KEPT_FOR;
 const KIND: u8 = 11;
 const FORMAT: u8 = 1;
 
-/// A share group's state for takes. A take is a session's request to get some QoS 2 messages alone,
-/// so that no other member gets them again.
+/// A share group's waiting, granted and rejected takes. A take is a session's request to get some
+/// QoS 2 messages alone, so that no other member gets them again.
 #[derive(Default)]
 pub(super) struct Takes {
     /// The sessions' requests for QoS 2 messages that the share group has not decided yet, in

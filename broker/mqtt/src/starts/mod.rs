@@ -30,7 +30,7 @@ use crate::{
 /// open there.
 #[derive(Clone)]
 pub(crate) struct Starts {
-    /// The start offsets, sorted by partition.
+    /// The offset at which the new subscription starts in each partition, sorted by partition.
     pub(crate) offsets: Arc<[(PartitionId, Offset)]>,
     pub(crate) in_progress: InProgress,
     /// The partitions whose leaders did not answer, so that the subscription's start offset there
@@ -255,7 +255,8 @@ impl StartFinder {
         Ok(ends)
     }
 
-    /// Opens a reader, or returns `None` if the partition is gone.
+    /// Opens a reader of a partition in order to find a new subscription's start offset. Returns
+    /// `None` if the partition is gone, and fails transiently if the partition has no leader.
     async fn open_reader(&self, id: PartitionId) -> Result<Option<Reader>, PublishError> {
         match self.core.reader_when_open(id).await {
             // A partition whose end is unknown would be mistaken for one that is created later, and
@@ -310,7 +311,8 @@ impl StartFinder {
         }))
     }
 
-    /// Returns an end above every record that was acknowledged before, and the last stable offset.
+    /// Returns the end of a partition at which a new subscription may start, which lies above every
+    /// record that was acknowledged before, and the partition's last stable offset.
     ///
     /// An in-sync replica has all acknowledged records. So the leader is asked only if there is no
     /// local in-sync replica, or if that replica has records that are not known to be committed.

@@ -11,12 +11,13 @@ use crate::operator::api::{Config, Origin};
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AlterTopic {
-    /// The topic's name, or the group id.
+    /// The name of the topic, or the id of the group, whose configs are changed.
     pub name: String,
-    /// The configs to set, by key. Sizes and durations may have units.
+    /// The configs to set on the topic or group, by key. Sizes and durations may have units.
     #[serde(default)]
     pub set: BTreeMap<String, String>,
-    /// The keys of the configs to remove, which then revert to the inherited value.
+    /// The keys of the configs to remove from the topic or group, which then revert to the
+    /// inherited value.
     #[serde(default)]
     pub unset: Vec<String>,
     #[serde(default)]
@@ -43,7 +44,7 @@ pub struct AlterBrokers {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ConfigsAltered {
     pub dry_run: bool,
-    /// The current state of the configs that the request names.
+    /// The current value and source of each config that the request for a change names.
     pub configs: Vec<Config>,
     /// Warnings that describe the records that the new config values delete, as after lowering the
     /// retention.
@@ -55,7 +56,7 @@ pub struct ConfigsAltered {
 #[serde(deny_unknown_fields)]
 pub struct GrowTopic {
     pub name: String,
-    /// The new total number of partitions.
+    /// The total number of partitions that the topic is to have after growing.
     pub partitions: i32,
 }
 
@@ -90,9 +91,10 @@ pub struct RecordsDeleted {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct TrimmedPartition {
     pub partition: i32,
-    /// The new log start offset.
+    /// The partition's log start offset after the deletion of the oldest records.
     pub start_offset: i64,
-    /// The number of deleted offsets. Transaction markers and compacted records count.
+    /// The number of offsets that the request deletes from this partition. Transaction markers and
+    /// compacted records count.
     pub records: i64,
 }
 
@@ -100,7 +102,7 @@ pub struct TrimmedPartition {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Reassign {
-    /// The topic's name.
+    /// The name of the topic whose partitions are to be reassigned.
     pub name: String,
     /// The partition to reassign. `None` means all partitions of the topic.
     pub partition: Option<i32>,
@@ -118,14 +120,15 @@ pub enum Destination {
     Replicas(Vec<i32>),
     /// Reassign the partition to this number of brokers, preferring the current replicas.
     ReplicationFactor(usize),
-    /// The previous replicas, which cancels the reassignments in progress.
+    /// Reassign the partition back to the previous replicas, which cancels a reassignment in
+    /// progress.
     Previous,
 }
 
 /// The response to reassigning a topic's partitions. Copying the data continues in the background.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Reassigned {
-    /// The topic's name.
+    /// The name of the topic whose partitions were reassigned.
     pub name: String,
     pub dry_run: bool,
     /// The previous and new replicas of each reassigned partition, sorted by index.
@@ -136,9 +139,10 @@ pub struct Reassigned {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Move {
     pub partition: i32,
-    /// The replicas before the move.
+    /// The ids of the brokers that held the partition before the reassignment.
     pub previous: Vec<i32>,
-    /// The replicas after the move, with the preferred leader first.
+    /// The ids of the brokers that hold the partition after the reassignment, with the preferred
+    /// leader first.
     pub replicas: Vec<i32>,
 }
 
@@ -146,7 +150,7 @@ pub struct Move {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DeleteGroup {
-    /// The group id.
+    /// The id of the group to delete.
     pub id: String,
     #[serde(default)]
     pub dry_run: bool,
@@ -156,7 +160,7 @@ pub struct DeleteGroup {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DeleteOffsets {
-    /// The group id.
+    /// The id of the group whose committed offsets are to be deleted.
     pub id: String,
     pub topic: String,
     /// The partition whose committed offset is deleted. `None` means all partitions of the topic.
@@ -168,10 +172,11 @@ pub struct DeleteOffsets {
 /// The response to deleting a group or some of its committed offsets.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct OffsetsDeleted {
-    /// The group id.
+    /// The id of the group that was deleted, or whose committed offsets were deleted.
     pub id: String,
     pub dry_run: bool,
-    /// The deleted offsets, limited to topics that the caller may describe.
+    /// The group's committed offsets that were deleted, limited to topics that the caller may
+    /// describe.
     pub offsets: Vec<DeletedOffset>,
 }
 
@@ -191,8 +196,8 @@ pub struct Elect {
     pub topic: Option<String>,
     /// The partition of `topic` whose leader is elected. `None` means all partitions.
     pub partition: Option<i32>,
-    /// If true, a partition without a leader gets any live replica, which may lose acknowledged
-    /// records.
+    /// True to allow an unclean election, in which any live replica may become the leader of a
+    /// partition without one. Acknowledged records may be lost.
     #[serde(default)]
     pub unclean: bool,
 }
@@ -201,25 +206,26 @@ pub struct Elect {
 /// out.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Elected {
-    /// The number of partitions that have a new leader.
+    /// The number of partitions that got a new leader in this election.
     pub elected: usize,
-    /// The partition name and the reason, for each failed election.
+    /// The name of each partition whose leader election failed, with the reason.
     pub failures: Vec<String>,
 }
 
 /// A transaction that the coordinator has not completed.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct OpenTransaction {
-    /// The transactional id.
+    /// The `transactional.id` of the producer that has this transaction open.
     pub id: String,
-    /// The transaction's coordinator.
+    /// The id of the node that coordinates the transaction.
     pub node: i32,
     /// The transaction's state: `Ongoing`, `PrepareCommit` or `PrepareAbort`.
     pub state: String,
     pub producer_id: i64,
-    /// The start time, in milliseconds since the Unix epoch.
+    /// The time at which the transaction began, in milliseconds since the Unix epoch.
     pub started_ms: i64,
-    /// The time after the start at which the transaction is aborted.
+    /// The transaction's timeout: the milliseconds after the start at which the coordinator aborts
+    /// the transaction.
     pub timeout_ms: i32,
     /// The transaction's topics, limited to topics that the caller may describe.
     pub topics: Vec<String>,

@@ -57,7 +57,8 @@ const PROGRESS_AGE_MAX: Duration = Duration::from_secs(60);
 /// The maximum number of partitions in which a session may lag and still take its other stored
 /// positions from the node's shared progress record.
 const EXCEPTED_MAX: usize = 64;
-/// The longest time that a checkpoint of session positions waits for its writes to become durable.
+/// The longest time that a checkpoint of session positions waits for its writes to
+/// `__mqtt_sessions` to become durable.
 const DURABLE_WAIT: Duration = Duration::from_secs(2);
 
 /// The task that periodically stores the log positions of this node's online MQTT sessions.
@@ -87,8 +88,8 @@ struct Checkpoints {
 struct Referrer {
     entry: Arc<SessionEntry>,
     index: PartitionIndex,
-    /// The session's state at the last checkpoint, to detect whether the session must be written
-    /// again. `None` unless that checkpoint is known to be durable.
+    /// The summary of the session at its last checkpoint, to detect whether the session's positions
+    /// must be written again. `None` unless that checkpoint is known to be durable.
     stored: Option<SessionSummary>,
 }
 
@@ -99,9 +100,11 @@ struct SessionSummary {
     reference: ProgressReference,
     epoch: u32,
     subscriptions_version: u64,
-    /// The number of partitions that the session follows.
+    /// The number of partitions that the session reads. A change requires a new checkpoint of the
+    /// session.
     followed: usize,
-    /// The number of messages that the session has had in flight so far.
+    /// The number of QoS 1 and 2 messages that the session has put in flight so far. A change
+    /// requires a new checkpoint of the session.
     flights: u64,
 }
 
@@ -128,7 +131,8 @@ pub(crate) async fn run(writer: Arc<SessionWriter>, delivery: Arc<Deliverer>) {
     core.stop.run_until_cancelled(running).await;
 }
 
-/// Enqueues the positions of all online sessions, as the node stops.
+/// Enqueues a last checkpoint of the log positions of all online persistent sessions, as the node
+/// stops.
 pub(crate) async fn write_all(writer: &SessionWriter) {
     for entry in writer.sessions.all_online() {
         let epoch = entry.state.lock().epoch;

@@ -24,13 +24,15 @@ pub struct Queued {
     pub location: Location,
     /// The MQTT packet id to send the imported message with, which must be neither 0 nor in use.
     pub packet_id: u16,
-    /// The QoS to send the message with: 1 or 2.
+    /// The QoS with which the message imported from another broker is sent to the client: 1 or 2.
     pub qos: QoS,
-    /// The RETAIN flag to send.
+    /// The RETAIN flag with which the message imported from another broker is sent to the client.
     pub retain: bool,
-    /// True if the client's PUBREC has arrived, so that only PUBREL is sent.
+    /// True if the other broker already had the client's PUBREC for this imported QoS 2 message, so
+    /// that only PUBREL is sent.
     pub is_released: bool,
-    /// The identifier of the subscription that matched.
+    /// The MQTT 5 Subscription Identifier to send with the imported message. `None` if the matching
+    /// subscription has none.
     pub subscription_id: Option<u32>,
 }
 

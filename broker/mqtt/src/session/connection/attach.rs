@@ -312,10 +312,12 @@ pub struct Connected {
     pub session_present: bool,
     /// The client id, which the broker assigns if the client gave none.
     pub client_id: String,
-    /// The granted Session Expiry Interval, in seconds.
+    /// The Session Expiry Interval that the broker grants to the connecting client, in seconds.
     pub session_expiry_s: u32,
-    /// Packet ids of QoS 2 publishes that were received and not yet released.
+    /// The packet ids of the resumed session's QoS 2 publishes that were received from the client
+    /// and still await PUBREL.
     pub inbound_qos2: Vec<u16>,
-    /// The packets to send again, in this order, before any new message.
+    /// The PUBLISH and PUBREL packets that the resumed session had in flight. The connection must
+    /// resend these in order, before any new message.
     pub outbound: Vec<Resume>,
 }

@@ -39,7 +39,8 @@ pub(crate) struct CatchUp<'a> {
 /// or the reason why the log no longer has the record.
 type Reloaded = ((PartitionId, Offset), Result<Arc<Message>, Lost>);
 
-/// The result of one read of the log for a session.
+/// The result of one log read for a lagging session: the matching messages, the reloaded evicted
+/// messages, or a failure.
 enum ReadOutcome {
     /// The messages for the session in a range of offsets, and the reason if the log no longer has
     /// that range.
@@ -117,8 +118,9 @@ impl CatchUp<'_> {
         }
     }
 
-    /// Skips the records that the in-memory index rules out, one partition after another. Returns
-    /// the job that needs a real read, if one is left.
+    /// Advances a lagging session past the records that the log's in-memory topic index shows not
+    /// to match, one partition after another. Returns the job that needs a real read, if one is
+    /// left.
     fn skip_all(&self, mut job: ReadJob) -> Option<ReadJob> {
         for _ in 0..SKIPS_AT_ONCE {
             let Some(found) = self.skip(&job) else {

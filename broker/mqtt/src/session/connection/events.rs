@@ -5,12 +5,14 @@ use crate::session::inbox::delivery::Delivery;
 /// A message that was in flight to the client when the last connection ended.
 #[derive(Debug, Clone)]
 pub struct Resume {
-    /// The packet id, the same as before.
+    /// The MQTT packet id under which the message was in flight on the last connection, and must be
+    /// resent.
     pub packet_id: u16,
     pub phase: OutboundPhase,
 }
 
-/// The delivery phase of a message in flight to a client.
+/// The packet that a resumed connection must resend for a message in flight: the PUBLISH or the
+/// PUBREL.
 #[derive(Debug, Clone)]
 pub enum OutboundPhase {
     /// PUBLISH was sent, or was about to be. Send the PUBLISH again with DUP.
@@ -28,6 +30,7 @@ pub enum SessionEvent {
     TakenOver,
     /// The node is stopping: close (v5 0x8B).
     Shutdown,
-    /// A clean session is too far behind: close (v5 0x97).
+    /// The connection must close (v5 0x97), because its clean session has fallen too far behind the
+    /// log.
     SlowConsumer,
 }

@@ -41,7 +41,7 @@ pub struct Session {
     /// The session's epoch for this connection. Once a later connection has raised the session's
     /// epoch, calls through this handle are rejected.
     pub(crate) epoch: u32,
-    /// The connection's user. `None` for an anonymous client.
+    /// The user that this MQTT connection logged in as. `None` for an anonymous client.
     pub(crate) user: Option<Arc<User>>,
     /// True if the client's login came with its own access rules ([`Caller::login_rights`]).
     pub(crate) has_login_rights: bool,

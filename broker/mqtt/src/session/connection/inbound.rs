@@ -53,7 +53,8 @@ pub(crate) struct QueuedQos2 {
     reply: oneshot::Sender<Result<Enqueued, PublishError>>,
 }
 
-/// The action to take for a QoS 2 publish.
+/// The decision whether a client's QoS 2 publish must be appended, or is a stored repeat that is
+/// only acknowledged.
 enum Qos2Action {
     /// The QoS 2 publish is a resend whose record is already stored, so it is only acknowledged.
     Stored,

@@ -40,7 +40,7 @@ use crate::{
 pub(crate) struct Connections {
     pub(crate) core: Arc<Core>,
     pub(crate) metrics: Arc<MqttMetrics>,
-    /// The access rules. `None` without security.
+    /// The ACLs that apply to connecting and connected MQTT clients. `None` if security is off.
     pub(crate) rules: Option<Arc<Rules>>,
     pub(crate) router: Arc<Router>,
     pub(crate) retained: Arc<Retained>,

@@ -93,7 +93,8 @@ impl Session {
         }
     }
 
-    /// Counts a publish of this connection that was accepted.
+    /// Adds one accepted publish and its payload bytes to this connection's traffic counters, which
+    /// operators see.
     pub fn count_published(&self, payload_bytes: usize) {
         self.counters.received(payload_bytes as u64);
     }

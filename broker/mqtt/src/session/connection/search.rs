@@ -78,7 +78,9 @@ impl Session {
         Ok(())
     }
 
-    /// The offsets that may have a publish from `since_ms` on. `None` if the leader does not answer.
+    /// Returns the range of a partition's offsets that were written from `since_ms` on, in which to
+    /// search for an earlier attempt of a resent QoS 2 publish. Returns `None` if the leader does
+    /// not answer.
     async fn written_since(&self, id: PartitionId, since_ms: i64) -> Option<Range<Offset>> {
         let since = TimestampMs(since_ms.saturating_sub(CLOCK_SKEW_MS_MAX));
         let start = self.connections.core.leader_offset_at(id, since).await?;

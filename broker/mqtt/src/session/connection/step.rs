@@ -20,16 +20,17 @@ const STEPS_PER_TURN: u32 = 256;
 
 /// The next action of the loop that produces a connection's deliveries and events.
 enum Step {
-    /// Return this event to the connection.
+    /// The delivery loop returns this event, such as messages to send, to the MQTT connection.
     Event(SessionEvent),
-    /// Start a read of the log.
+    /// The delivery loop starts this background read of the log for the session.
     Read(ReadJob),
     /// Count this many messages as dropped, because they exceeded the limits on the session's
     /// backlog.
     Skipped(u64),
-    /// Queue the next retained messages for this subscription.
+    /// The delivery loop queues the next retained messages for this subscription.
     Retained(Box<Phase>),
-    /// All retained messages are sent, which the next checkpoint must record.
+    /// The session has sent all retained messages of its subscriptions, which the next checkpoint
+    /// must record.
     RetainedSent,
     /// Free the start offsets of new subscriptions, because delivery has passed those offsets.
     DropStarts,

@@ -61,7 +61,8 @@ impl Session {
         }
     }
 
-    /// Fails if the session went to another node while this node was paused.
+    /// Confirms that this node still owns the session, if the node's process was paused since this
+    /// connection's last check. Fails if another node has claimed the session meanwhile.
     pub(crate) async fn confirm_after_stall(&self) -> Result<(), PublishError> {
         let stall = self.connections.sessions.last_stall();
         if self.confirmed_stall.load(Ordering::Relaxed) != stall {

@@ -16,7 +16,8 @@ use mainstem_record::{Offset, PartitionId};
 
 use super::{Inbox, MatchedRange, delivery::Delivery, stream::DeliveryStream};
 
-/// The limits on one session's backlog. `None` means no limit.
+/// The limits on the number, bytes and age of one session's undelivered messages, beyond which the
+/// oldest are dropped. `None` means no limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct BacklogLimits {
     pub(crate) messages: Option<usize>,
@@ -34,8 +35,8 @@ pub(super) struct Backlog {
     /// version discards the count.
     version: u64,
     counted: BTreeMap<PartitionId, Counted>,
-    /// The number and payload bytes of the unread backlog messages that are counted, over all
-    /// partitions.
+    /// The number and payload bytes of the messages that this session has counted in the log and
+    /// not yet queued, summed over all partitions.
     size: Size,
     /// True if the offsets at which counting the backlog stops are up to date, because the session
     /// has not waited for the client or for messages since they were set.

@@ -18,7 +18,8 @@ pub(crate) struct Token {
     pub(crate) offset: Offset,
 }
 
-/// The path by which a delivery reached the session.
+/// The source of a message that is delivered to a session: a plain subscription, a `$replay`
+/// subscription, the retained messages or a share group.
 #[derive(Debug, Clone)]
 pub(crate) enum Origin {
     /// The delivery was read from the log for the session's plain subscriptions, which are neither
@@ -51,7 +52,8 @@ impl Token {
         matches!(self.origin, Origin::Retained(_))
     }
 
-    /// Returns the number of the delivery's replay, if a replay found the record.
+    /// Returns the number of the `$replay` subscription that produced this delivery, or `None` for
+    /// a delivery from any other source.
     pub(crate) fn replay(&self) -> Option<u64> {
         match self.origin {
             Origin::Replay(number) => Some(number),
@@ -101,13 +103,16 @@ impl Record for Delivery {
 /// identifiers for that session.
 #[derive(Debug, Clone)]
 pub struct Delivery {
-    /// The message, which all recipients share.
+    /// The MQTT message to send to the client, which is shared with all other subscribers that get
+    /// the same record.
     pub message: Arc<Message>,
-    /// The QoS to send the message with.
+    /// The QoS with which this subscriber is sent the message: the lower of the publish's QoS and
+    /// the subscription's.
     pub qos: QoS,
-    /// The RETAIN flag to send.
+    /// The RETAIN flag to set in the PUBLISH to this subscriber.
     pub retain: bool,
-    /// The identifiers of the subscriptions that matched.
+    /// The MQTT 5 Subscription Identifiers of this session's subscriptions that matched the
+    /// message, to send in the PUBLISH.
     pub subscription_ids: SubscriptionIds,
     /// The partition and offset of the delivered record, and the kind of subscription that produced
     /// the delivery.

@@ -17,8 +17,9 @@ use crate::{
     limits::{FIRST_BATCH_BYTES, FLIGHT_BYTES, UNACKNOWLEDGED_WINDOW_MIN},
 };
 
-/// The divisor that limits a batch to a fraction of the bytes that the connection has taken before.
-/// Socket buffers accept a few megabytes even for a client that does not read.
+/// The divisor that limits each batch of messages, for a client that has acknowledged nothing yet,
+/// to a fraction of the bytes that the connection has taken before. Socket buffers accept a few
+/// megabytes even for a client that does not read.
 const BATCH_PART: usize = 256;
 
 /// The node-wide limit on the memory that is held for MQTT clients that do not read their socket or
@@ -29,7 +30,8 @@ pub(crate) struct StallBudget {
     used: AtomicUsize,
 }
 
-/// The flow control state of the current connection.
+/// The flow control of a session's current connection: the in-flight window, whether the client
+/// reads and acknowledges, and the memory charged to the node's budget for clients that do not.
 #[derive(Debug, Default)]
 pub(super) struct Flow {
     /// The node-wide memory budget for clients that do not read. `None` while the session has no
@@ -130,7 +132,8 @@ impl Inbox {
         self.flow.is_resending = self.inflight.len() > self.flow.window;
     }
 
-    /// The most messages that the present connection may have in flight.
+    /// Returns the maximum number of unacknowledged QoS 1 and 2 messages on the session's current
+    /// connection, which is the client's Receive Maximum.
     pub(crate) fn window(&self) -> usize {
         self.flow.window
     }
@@ -194,7 +197,8 @@ impl Inbox {
         self.own.queue.bytes() > self.flow.batch_bytes_max()
     }
 
-    /// Records whether the connection waits for messages.
+    /// Records whether the session's connection is idle and waiting for messages, and releases any
+    /// dispatcher that waits for the connection to run.
     pub(crate) fn set_waiting(&mut self, is_waiting: bool) {
         self.flow.is_waiting = is_waiting;
         self.flow.wakeup = None;

@@ -147,7 +147,8 @@ impl Inbox {
         }
     }
 
-    /// Handles a PUBREC. Returns whether the packet id is in flight.
+    /// Notes that the client has sent PUBREC for the QoS 2 message `packet_id`, so that only PUBREL
+    /// is resent from now on. Returns whether the packet id is in flight.
     pub(crate) fn received(&mut self, packet_id: u16) -> bool {
         let Some(flight) = self.inflight.get_mut(&packet_id) else {
             return false;

@@ -23,7 +23,8 @@ pub(crate) const SUBSCRIPTIONS_MIN: usize = 64;
 /// plain subscriptions or of one `$replay` subscription.
 #[derive(Debug, Default)]
 pub(crate) struct Matcher {
-    /// The version of the session's subscriptions that this copy reflects.
+    /// The version of the session's subscriptions from which this private filter trie was built, to
+    /// detect that the trie is outdated. `None` before the first build.
     pub(crate) version: Option<u64>,
     pub(crate) trie: Trie<Arc<Subscription>>,
     pub(crate) filters: ReadFilters,
@@ -100,7 +101,8 @@ impl Matcher {
         })
     }
 
-    /// Gives `visit` each subscription by which a client gets a record.
+    /// Calls `visit` with each of the session's subscriptions that matches a log record and is
+    /// entitled to it, given the subscription's start and No Local option.
     #[inline]
     pub(crate) fn for_each(
         &self,

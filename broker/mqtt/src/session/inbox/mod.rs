@@ -84,7 +84,8 @@ pub(crate) struct Inbox {
     /// The count of the session's undelivered messages, for enforcing the backlog limits. `None` if
     /// no such limit is configured.
     backlog: Option<Box<Backlog>>,
-    /// The QoS 1 and 2 messages that are handed to the connection and not yet in flight.
+    /// The session's QoS 1 and 2 messages that have left the queues for the connection, and have no
+    /// packet id in flight yet.
     pub(super) handed: VecDeque<Token>,
     pub(super) inflight: FxHashMap<u16, InflightMessage>,
     pub(super) flights: u64,
@@ -117,7 +118,8 @@ impl Inbox {
         }
     }
 
-    /// Returns the number of messages that are queued in memory.
+    /// Returns the number of this session's messages that wait in memory to be sent, including
+    /// those of `$replay` subscriptions.
     pub(crate) fn queued(&self) -> usize {
         self.streams().map(|stream| stream.queue.pinned()).sum()
     }
@@ -234,7 +236,8 @@ impl Inbox {
         }
     }
 
-    /// Whether a retained message is queued or handed out.
+    /// Whether the session has a retained message that is not sent yet, either in the queue or
+    /// handed to the connection.
     pub(super) fn holds_retained(&self) -> bool {
         let queued = self.own.queue.iter().map(|(_, delivery)| &delivery.token);
         self.handed.iter().chain(queued).any(Token::is_retained)
@@ -252,7 +255,8 @@ impl Inbox {
         self.own.follower.lag() <= self.own.queue.limits.messages as i64
     }
 
-    /// Whether the session is too far behind, and dropping QoS 0 does not help.
+    /// Whether the session counts as a slow consumer: the session lags behind the log by more than
+    /// the limit, and dropping QoS 0 messages does not help.
     pub(crate) fn is_too_slow(&self) -> bool {
         let queue = &self.own.queue;
         let waiting = queue.windowed().len();

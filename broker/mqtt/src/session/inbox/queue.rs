@@ -45,7 +45,8 @@ pub(super) struct DeliveryQueue {
     /// window.
     may_hold_retained: bool,
     sequence: u64,
-    /// The memory of the queued messages that are not evicted, in bytes.
+    /// The bytes of memory that the messages in this delivery queue take. Evicted messages do not
+    /// count.
     bytes: usize,
     /// True from when a message did not fit the delivery queue until the connection takes some
     /// messages.
@@ -55,7 +56,8 @@ pub(super) struct DeliveryQueue {
 /// The batch of messages that one call collects for the connection, from all delivery queues of a
 /// session.
 pub(super) struct DeliveryBatch {
-    /// The number of QoS 1 and 2 messages that may still be added.
+    /// The number of QoS 1 and 2 messages that may still be added to this batch before the client's
+    /// in-flight window is full.
     window: usize,
     count_max: usize,
     bytes_max: usize,
@@ -99,7 +101,8 @@ impl DeliveryQueue {
         }
     }
 
-    /// Returns the number of entries whose message is in memory.
+    /// Returns the number of this delivery queue's messages that are in memory, rather than
+    /// evicted.
     pub(super) fn pinned(&self) -> usize {
         self.passing.len() + self.windowed.len()
     }
@@ -115,7 +118,8 @@ impl DeliveryQueue {
         self.windowed.iter().chain(&self.passing)
     }
 
-    /// The entries that wait for the client's window, in order.
+    /// Iterates in order over the queued deliveries that wait for a free slot in the client's
+    /// in-flight window.
     pub(super) fn windowed(&self) -> impl ExactSizeIterator<Item = &Delivery> {
         self.windowed.iter().map(|(_, delivery)| delivery)
     }
@@ -173,7 +177,8 @@ impl DeliveryQueue {
         Ok(())
     }
 
-    /// Queues a delivery whatever the limits.
+    /// Adds a message to the session's delivery queue, even if the queue's limits on messages and
+    /// bytes are exceeded.
     pub(super) fn enqueue(&mut self, delivery: Delivery) {
         self.withdraw_replaced(&delivery);
         self.bytes += delivery.message.queued_bytes();
@@ -273,7 +278,8 @@ impl DeliveryQueue {
         (window > 0 || delivery.qos == QoS::AtMostOnce).then_some(*sequence)
     }
 
-    /// Moves the messages that may be sent now to `batch`.
+    /// Moves messages from this delivery queue to the connection's `batch` in order, as far as the
+    /// client's in-flight window and the batch's limits allow. Expired messages are set aside.
     pub(super) fn take(&mut self, batch: &mut DeliveryBatch) {
         self.is_full = false;
         let due = self.passing.len() + self.windowed.len().min(batch.window);
@@ -344,7 +350,8 @@ impl DeliveryQueue {
         }
     }
 
-    /// The records of the log that have not been sent, and that a stored position must not pass.
+    /// Returns the partitions and offsets of the queued log records that the session's stored
+    /// position must not pass, because the messages have not been sent.
     pub(super) fn unsent(&self) -> impl Iterator<Item = (PartitionId, Offset)> {
         let pinned = self.windowed().map(|delivery| &delivery.token);
         let pinned = pinned.filter(|token| token.is_from_own_follower());

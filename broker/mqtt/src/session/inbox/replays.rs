@@ -19,7 +19,7 @@ use crate::{limits::REPLAY_QUEUE_BYTES, session::records::ReplayRecord};
 /// separate position and queue.
 #[derive(Debug)]
 pub(super) struct Replay {
-    /// The subscription's filter, as the client wrote it.
+    /// The topic filter of the `$replay` subscription as the client wrote it, including the prefix.
     filter: Arc<str>,
     pub(super) start: Arc<ReplayStart>,
     pub(super) stream: DeliveryStream,
@@ -113,7 +113,8 @@ impl Inbox {
         self.replays.iter().map(|replay| &replay.filter)
     }
 
-    /// Returns the state of the replays that must be stored together with the messages in flight.
+    /// Returns the filter, start time and log positions of each of the session's `$replay`
+    /// subscriptions, which must be stored together with the messages in flight.
     pub(crate) fn replay_records(&self) -> Vec<ReplayRecord> {
         let record = |replay: &Replay| ReplayRecord {
             filter: replay.filter.to_string(),

@@ -46,7 +46,8 @@ pub(crate) struct ReadJob {
     pub(crate) matcher: Box<Matcher>,
 }
 
-/// The reason why a stream reads the log.
+/// The reason why a session reads the log: to catch up, to count its backlog, or to reload evicted
+/// messages.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum ReadPurpose {
     /// The session is behind in the log, and the delivery queue has room for this many messages.
@@ -74,13 +75,15 @@ pub(crate) struct ReadCounts {
     /// counted.
     pub(crate) reached: Offset,
     pub(crate) queued: u64,
-    /// The number of QoS 0 messages that were dropped as too far behind.
+    /// The number of QoS 0 messages that this one catch-up read has dropped, because the session is
+    /// too far behind the log.
     pub(crate) shed: u64,
     pub(crate) expired: u64,
 }
 
 impl ReadPurpose {
-    /// Returns the request for the first record to read.
+    /// Returns the partition and offset at which the session's read of the log begins, as a read
+    /// request.
     pub(crate) fn request(&self) -> ReadRequest {
         match self {
             Self::CatchUp(request, _) | Self::Count(request) => *request,
@@ -253,7 +256,8 @@ impl DeliveryStream {
         self.queue.unsent().chain(own)
     }
 
-    /// For each partition, the lowest offset that has not gone out (I-MQTT-1). Sorted.
+    /// Returns the log positions to store for this delivery stream: for each partition, sorted, the
+    /// lowest offset that has not been sent to the client (I-MQTT-1).
     pub(super) fn positions(&self, handed: &VecDeque<Token>) -> Vec<(PartitionId, Offset)> {
         let mut positions = self.follower.positions();
         for (partition, offset) in self.unsent(handed) {

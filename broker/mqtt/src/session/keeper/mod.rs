@@ -33,10 +33,12 @@ use crate::{
     rules::Rules,
 };
 
-/// Loads sessions, and acts for offline sessions at expiry or when the rules change.
+/// The service that loads this node's stored MQTT sessions into memory when needed, publishes their
+/// due wills, and ends them at expiry or when their user is removed.
 pub(crate) struct Keeper {
     pub(crate) core: Arc<Core>,
-    /// The access rules. `None` without security.
+    /// The ACLs, users and bans whose changes are applied to this node's sessions. `None` if
+    /// security is off.
     pub(crate) rules: Option<Arc<Rules>>,
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) writer: Arc<SessionWriter>,

@@ -46,7 +46,9 @@ impl SessionLifecycle {
         self.leave(entry, end).await;
     }
 
-    /// Takes a detached session offline, or ends a clean session. The caller holds `control`.
+    /// Takes a persistent session offline after delivery to it has stopped, by storing the session
+    /// and starting the will and expiry timers. A clean session is ended instead. The caller holds
+    /// the `control` lock.
     pub(crate) async fn leave(self: &Arc<Self>, entry: &Arc<SessionEntry>, end: &Disconnect) {
         self.events.report_end(entry).await;
         let (epoch, expiry_s, delay_s) = {

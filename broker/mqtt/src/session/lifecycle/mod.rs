@@ -20,11 +20,13 @@ use super::{
 };
 use crate::{metrics::MqttMetrics, rules::Rules};
 
-/// Begins, hands over and ends sessions.
+/// The service that acquires MQTT sessions for this node, hands them to a new connection or another
+/// node, takes them offline, and ends them.
 pub(crate) struct SessionLifecycle {
     pub(crate) core: Arc<Core>,
     pub(crate) metrics: Arc<MqttMetrics>,
-    /// The access rules. `None` without security.
+    /// The security rules that decide which user may take over an MQTT session. `None` if security
+    /// is off.
     pub(crate) rules: Option<Arc<Rules>>,
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) writer: Arc<SessionWriter>,

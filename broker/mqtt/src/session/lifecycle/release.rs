@@ -36,14 +36,17 @@ use crate::{
 /// and of the response.
 const VERSION: u8 = 1;
 
-/// Asks a session's owner to release the session.
+/// The request by which the node that a client has just connected to asks the session's current
+/// owner to give the session up.
 struct ReleaseRequest<'a> {
     client: &'a str,
-    /// The connecting user. `None` for an anonymous client.
+    /// The user who is connecting at the requesting node, so that the owner keeps another user's
+    /// session. `None` for an anonymous client.
     user: Option<User>,
 }
 
-/// The encoding of a user at the end of a body. No bytes mean no user.
+/// The wire encoding of the optional user at the end of a request to release a session. No bytes
+/// mean an anonymous client.
 struct TrailingUser;
 
 layout! {

@@ -46,8 +46,9 @@ impl SessionLifecycle {
         }
     }
 
-    /// Takes the session from its connection, and returns whether there was a connection. The
-    /// caller holds `control`.
+    /// Cuts a session's current connection off, by stopping delivery and raising the session's
+    /// epoch so that the connection's further calls are rejected. Returns whether there was a
+    /// connection. The caller holds the `control` lock.
     pub(crate) fn fence(self: &Arc<Self>, entry: &Arc<SessionEntry>) -> bool {
         {
             let mut state = entry.state.lock();

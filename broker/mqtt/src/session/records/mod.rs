@@ -116,8 +116,8 @@ pub(crate) struct SessionRecord {
     pub(crate) id: [u8; 16],
     pub(crate) epoch: u32,
     pub(crate) expiry_s: u32,
-    /// The time at which the connection ended, in milliseconds since the Unix epoch. `None` while
-    /// the session is online.
+    /// The time at which the stored session's last connection ended, in milliseconds since the Unix
+    /// epoch. `None` while the session is online.
     pub(crate) offline_since_ms: Option<i64>,
     pub(crate) will: Option<Will>,
     /// The partition to which the will may already have been published. Set only in the record of a
@@ -125,7 +125,8 @@ pub(crate) struct SessionRecord {
     pub(crate) will_intent: Option<WillIntent>,
     /// The session's user, and the address of the last connection. `None` for an anonymous client.
     pub(crate) user: Option<(User, IpAddr)>,
-    /// The rights that came with the last login. Set only together with `user`.
+    /// The access rules and roles that came with the stored session's last login. Set only together
+    /// with `user`.
     pub(crate) login_rights: Option<Arc<LoginRights>>,
 }
 
@@ -138,7 +139,8 @@ pub(crate) struct WillIntent {
     pub(crate) since_ms: i64,
 }
 
-/// The fields of a [`SessionRecord`] that can be read without allocating.
+/// The expiry interval, the offline time and the presence of a will in a stored [`SessionRecord`],
+/// which can be read without allocating.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SessionHead {
     pub(crate) expiry_s: u32,
@@ -146,7 +148,8 @@ pub(crate) struct SessionHead {
     pub(crate) has_will: bool,
 }
 
-/// The options of a subscription.
+/// The MQTT options of one subscription: the maximum QoS, No Local, Retain As Published and the
+/// Subscription Identifier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Options {
     pub(crate) qos: QoS,
@@ -371,14 +374,14 @@ fn read_options(reader: &mut Reader<'_>) -> Option<Options> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Intent {
     pub(crate) sequence: u64,
-    /// True if the publish's record is durable. Stored as a trailing byte, which readers may
-    /// ignore.
+    /// True if this unreleased QoS 2 publish is durable in its partition, so that a resend is only
+    /// acknowledged. Stored as a trailing byte, which readers may ignore.
     pub(crate) is_stored: bool,
-    /// The partition that the publish is appended to, which is the only one that can recognise a
-    /// repeat. Stored after the trailing byte, from feature level 3.
+    /// The partition that this QoS 2 publish is appended to, which is the only one that can
+    /// recognise a resend. Stored after the trailing byte, from feature level 3.
     pub(crate) partition: Option<PartitionId>,
-    /// The time at which the publish first arrived, in milliseconds since the Unix epoch. Stored
-    /// after the partition.
+    /// The time at which this QoS 2 publish first arrived, in milliseconds since the Unix epoch,
+    /// from which the log is searched after a resend. Stored after the partition.
     pub(crate) since_ms: Option<i64>,
 }
 

@@ -25,10 +25,11 @@ pub(crate) enum FlightOrigin {
     Taking(Take),
 }
 
-/// One attempt of a session to take QoS 2 messages from a share group (`share/takes.rs`).
+/// The identity of one request of a session to a share group, to get some QoS 2 messages that no
+/// other member may then get (`share/takes.rs`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Take {
-    /// The share group's name, as `{group}/{filter}`.
+    /// The share group that the session asks for QoS 2 messages, as `{group}/{filter}`.
     pub(crate) group: Arc<str>,
     /// A random number that identifies this request to the share group for QoS 2 messages, so that
     /// the session can ask for the outcome later.
@@ -41,7 +42,8 @@ pub(crate) struct Take {
 pub(crate) struct FlightRecord {
     pub(crate) packet_id: u16,
     pub(crate) qos: QoS,
-    /// True if the PUBREC has arrived.
+    /// True if the client has sent PUBREC for this QoS 2 message in flight, so that a resumed
+    /// session resends PUBREL instead of the PUBLISH.
     pub(crate) released: bool,
     pub(crate) retain: bool,
     pub(crate) origin: FlightOrigin,
@@ -55,7 +57,8 @@ pub(crate) struct FlightRecord {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct OutboundRecord {
     pub(crate) feeds: Vec<(PartitionId, Offset)>,
-    /// The messages in flight, in the order in which they were sent.
+    /// The session's stored QoS 1 and 2 messages that the client has not fully acknowledged, in the
+    /// order in which they were sent.
     pub(crate) inflight: Vec<FlightRecord>,
     /// The positions of the session's `$replay` subscriptions. Stored here so that the positions
     /// are written together with the messages in flight.
@@ -74,7 +77,8 @@ pub(crate) struct OutboundRecord {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct WalkRecord {
     pub(crate) filter: Arc<str>,
-    /// The topic of the last retained message that was sent.
+    /// The topic of the last retained message that was sent to this QoS 2 subscription, after which
+    /// sending resumes. `None` before the first message.
     pub(crate) after: Option<Arc<str>>,
     /// For a new subscription with retained messages to come, the offsets at which live messages
     /// begin, in the partitions where that is above the subscription's start. Sorted. The filters
@@ -82,15 +86,18 @@ pub(crate) struct WalkRecord {
     pub(crate) live_from: Option<Arc<[(PartitionId, Offset)]>>,
 }
 
-/// The progress of a `$replay` subscription.
+/// The stored progress of a `$replay` subscription: the filter, the start time and the position in
+/// each partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ReplayRecord {
-    /// The subscription's filter, as the client wrote it.
+    /// The topic filter of the stored `$replay` subscription as the client wrote it, including the
+    /// prefix.
     pub(crate) filter: String,
     /// The time from which the `$replay` subscription delivers messages, in milliseconds since the
     /// Unix epoch.
     pub(crate) from_ms: i64,
-    /// The lowest offset not yet sent, for each partition that the replay has begun.
+    /// The offset at which the `$replay` subscription resumes in each partition that it has begun,
+    /// which is the lowest offset not yet sent.
     pub(crate) positions: Vec<(PartitionId, Offset)>,
 }
 

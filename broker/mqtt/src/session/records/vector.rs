@@ -17,7 +17,7 @@ use mainstem_record::{Offset, PartitionId, PartitionIndex};
 
 use super::{FORMAT, open};
 
-/// An offset in a partition. Lists of positions are sorted.
+/// A partition, and a session's offset in that partition. Lists of positions are sorted.
 pub(crate) type Position = (PartitionId, Offset);
 
 /// The id of an offset vector that session records share: the first half of the SHA-256 of the
@@ -32,7 +32,8 @@ pub(super) struct Difference {
     pub(super) extra: Vec<Position>,
 }
 
-/// Writes bits, the most significant first.
+/// A buffer that packs variable-length codes bit by bit, the most significant bit first, for
+/// encoding a session's differences from an offset vector.
 #[derive(Default)]
 struct BitWriter {
     bytes: Vec<u8>,

@@ -96,7 +96,8 @@ impl<'a> Subscribing<'a> {
         left.is_some()
     }
 
-    /// Notes that a subscription is to get retained messages.
+    /// Notes that a subscription of this SUBSCRIBE is to be sent the matching retained messages.
+    /// `is_new` is false if the session already had the filter.
     pub(crate) fn want(&mut self, subscription: Arc<Subscription>, is_new: bool) {
         self.wanted.push((subscription, is_new));
     }
@@ -246,8 +247,8 @@ impl Interrupted {
 // === impl PendingRetained ===
 
 impl PendingRetained {
-    /// Removes and returns the state of retained delivery for `subscription`, unless that state has
-    /// left `stage` or a later SUBSCRIBE has replaced it.
+    /// Removes and returns the progress of sending retained messages to `subscription`, unless the
+    /// progress has left `stage` or a later SUBSCRIBE has replaced the subscription.
     fn take_at(&mut self, subscription: &Arc<Subscription>, stage: Stage) -> Option<Phase> {
         let phase = self.phases.get(&subscription.full);
         phase.filter(|phase| phase.stage == stage && phase.is_for(subscription))?;

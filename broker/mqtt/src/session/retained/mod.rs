@@ -53,8 +53,8 @@ pub(crate) struct PendingRetained {
     /// The filters of the QoS 2 subscriptions that have a stored cursor over their retained
     /// messages, by cursor id.
     walks: BTreeMap<WalkId, Arc<str>>,
-    /// The last number that was allocated to order a subscription's retained delivery, or to
-    /// identify a stored cursor.
+    /// The last number that this session has allocated as a subscription's place in the line for
+    /// retained messages, or as the id of a stored cursor over them.
     last_number: u64,
     /// The id of the stored cursor that the last sent retained message belongs to. `None` after
     /// retained delivery has restarted.
@@ -91,8 +91,8 @@ impl PendingRetained {
         self.is_active() || self.is_interrupted || self.is_subscribing || self.is_joining
     }
 
-    /// Returns the state of the subscription that gets retained messages next, unless that
-    /// subscription is paused.
+    /// Returns the progress of the subscription that is next in line for its retained messages, or
+    /// `None` if there is none or that subscription is paused.
     pub(super) fn ready(&self) -> Option<&Phase> {
         let first = self.first()?;
         matches!(first.stage, Stage::Walking(_)).then_some(first)
@@ -111,9 +111,9 @@ impl PendingRetained {
         self.take(filter);
     }
 
-    /// Removes and returns the state of retained delivery for the subscription `filter`. That state
-    /// may change its turn or cursor id only between this call and [`Self::insert`], which maintain
-    /// the indexes.
+    /// Removes and returns the progress of sending retained messages to the subscription `filter`.
+    /// The progress may change its turn or cursor id only between this call and [`Self::insert`],
+    /// which maintain the indexes.
     fn take(&mut self, filter: &str) -> Option<Phase> {
         let phase = self.phases.remove(filter)?;
         if let Stage::Walking(turn) | Stage::Paused(turn) = phase.stage {
@@ -126,8 +126,8 @@ impl PendingRetained {
         Some(phase)
     }
 
-    /// Adds the state of a subscription's retained delivery in `stage`, replacing any earlier state
-    /// of the same subscription.
+    /// Registers a subscription's progress through its retained messages at `stage`, replacing any
+    /// earlier progress of the same subscription.
     fn insert(&mut self, mut phase: Phase, stage: Stage) {
         let filter = phase.subscription.full.clone();
         self.remove(&filter);

@@ -22,7 +22,7 @@ pub(super) const LOG_WAITS_MAX: u16 = 200;
 
 pub(super) type Offsets = BTreeMap<PartitionId, Offset>;
 
-/// The state of sending one subscription the retained messages that it is still to get.
+/// The progress of sending one subscription the retained messages that it is still to get.
 #[derive(Debug, Clone)]
 pub(crate) struct Phase {
     /// The subscription that gets the retained messages, with the options and start offsets that it
@@ -49,12 +49,14 @@ pub(crate) struct Phase {
 /// The stage of sending a subscription's retained messages. See the diagram in the parent module.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stage {
-    /// The SUBSCRIBE waits until the index has all committed retained publishes.
+    /// The subscription gets no retained messages yet, because its SUBSCRIBE waits until the node's
+    /// retained index has all committed retained publishes.
     Joining,
-    /// A background task of the session waits until the index has all committed retained publishes.
+    /// The subscription's retained messages wait for a background task that brings the node's
+    /// retained index up to date, after a timeout or a reconnect.
     JoiningLate,
-    /// The subscription's retained messages are queued once this number is first in the session's
-    /// line.
+    /// The subscription is in the session's line for retained messages, at the place with this
+    /// number. Only the first subscription in the line is sent messages.
     Walking(u64),
     /// Sending retained messages is paused until a timer fires, and live messages are delivered
     /// meanwhile. The subscription keeps this place in the line.
@@ -66,10 +68,12 @@ pub(super) enum Stage {
     Interrupted,
 }
 
-/// The part of the retained index that one scan delivers to a subscription.
+/// Selects which of the matching retained messages one scan of the retained index sends to a
+/// subscription: all, or only a part after a timeout or a reconnect.
 #[derive(Debug, Clone)]
 pub(super) enum Pass {
-    /// All matching retained messages, because the index caught up with the log in time.
+    /// The scan sends the subscription all matching retained messages, because the retained index
+    /// caught up with the log in time.
     Whole,
     /// The retained messages that the node had when the wait for the index to catch up timed out. A
     /// scan for the rest, [`Pass::Missed`], follows.

@@ -132,8 +132,8 @@ pub(crate) fn has_unsent_retained(inbox: &Inbox) -> bool {
     inbox.retained.as_ref().is_some_and(|all| all.has_work()) || inbox.holds_retained()
 }
 
-/// Frees the retained state that is no longer needed. Returns whether the stored record has to
-/// change, because all retained messages are sent.
+/// Frees the session's tracking of unsent retained messages once all are sent. Returns whether the
+/// session's stored record has to be rewritten because of that.
 pub(crate) fn settle_retained(inbox: &mut Inbox) -> bool {
     let Some(pending) = inbox.retained.as_deref_mut() else {
         return false;

@@ -23,7 +23,8 @@ const SUBSCRIPTIONS_PER_CHANGE: usize = 4;
 
 /// The addition, replacement or removal of one subscription.
 pub(crate) struct SubscriptionChange {
-    /// The version of the subscriptions after this change.
+    /// The version number that the session's set of subscriptions has after this addition,
+    /// replacement or removal.
     version: u64,
     pub(crate) removed: Option<Arc<Subscription>>,
     pub(crate) added: Option<Arc<Subscription>>,

@@ -11,19 +11,22 @@ use crate::mqtt_api::Counters;
 /// reports for operators' listings.
 #[derive(Debug, Clone, Copy)]
 pub struct ConnectionInfo {
-    /// The protocol version: `3.1`, `3.1.1` or `5`.
+    /// The MQTT version of the connection: `3.1`, `3.1.1` or `5`.
     pub protocol: &'static str,
-    /// `tcp`, `tls`, `ws` or `wss`.
+    /// The transport of the MQTT connection: `tcp`, `tls`, `ws` or `wss`.
     pub transport: &'static str,
-    /// The keep alive in force, in seconds. 0 turns keep alive off.
+    /// The keep alive interval that applies to the MQTT connection, in seconds. 0 turns keep alive
+    /// off.
     pub keep_alive_s: u16,
 }
 
-/// The connection of an online session.
+/// The details of an online session's current connection that operators and presence report:
+/// protocol, start time and traffic counters.
 pub(crate) struct OnlineConnection {
     pub(crate) info: ConnectionInfo,
     pub(crate) connected_at_ms: i64,
-    /// The details for presence. `None` if presence does not report this connection.
+    /// The CONNECT and CONNACK fields that go into this connection's presence records. `None` if
+    /// presence does not report this connection.
     pub(crate) arrival: Option<Arrival>,
     pub(crate) listener_port: Option<u16>,
     pub(crate) is_kicked: bool,
@@ -33,15 +36,17 @@ pub(crate) struct OnlineConnection {
 /// The fields of a CONNECT and its CONNACK that presence reports.
 #[derive(Debug, Clone, Copy)]
 pub struct Arrival {
-    /// The protocol level: 3, 4 or 5.
+    /// The MQTT protocol level in the client's CONNECT: 3 for MQTT 3.1, 4 for 3.1.1, or 5.
     pub protocol_level: u8,
-    /// Clean Start, or Clean Session of MQTT 3.
+    /// The Clean Start flag of the client's CONNECT, or Clean Session of MQTT 3, as presence
+    /// reports it.
     pub clean_start: bool,
     /// The Session Present flag of the connection's CONNACK.
     pub session_present: bool,
 }
 
-/// The stage of the current connection in a takeover.
+/// Whether a session's current connection has been asked to make way for a new connection with the
+/// same client id, and whether it is ready to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Handover {
     /// No new connection is waiting to take over the session.

@@ -30,7 +30,8 @@ pub(crate) const OVER: u8 = 2;
 /// The will of an ended connection that is due to be published, and is not stored in the log yet.
 pub(crate) struct DueWill {
     pub(crate) will: Box<Will>,
-    /// The attempts to store a QoS 2 will. `None` before the first attempt.
+    /// The partition to which this QoS 2 will may already have been published, and how far that
+    /// partition has been searched for a copy. `None` before the first attempt.
     pub(crate) attempts: Mutex<Option<Attempts>>,
     pub(crate) caller: Caller,
     pub(crate) user: Option<Arc<User>>,
@@ -111,7 +112,8 @@ impl DueWill {
 // === impl SessionState ===
 
 impl SessionState {
-    /// Marks the will of the last connection as due.
+    /// Adds the will of the session's last connection to the wills that are due to be published,
+    /// and returns the new entry.
     pub(crate) fn make_due(&mut self, will: Box<Will>) -> Arc<DueWill> {
         let due = Arc::new(DueWill {
             will,
@@ -127,7 +129,8 @@ impl SessionState {
     }
 }
 
-/// The state of the attempts to store a QoS 2 will.
+/// The record of earlier attempts to publish a QoS 2 will, by which a retry avoids a duplicate: the
+/// target partition, and how far the partition has been searched.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Attempts {
     pub(crate) intent: WillIntent,

@@ -24,7 +24,8 @@ pub(crate) struct Inbound {
     pub(crate) sequence: u64,
     /// The partition to which the QoS 2 publish was last appended, if known.
     pub(crate) partition: Option<PartitionId>,
-    /// The time at which the publish first arrived, in milliseconds since the Unix epoch, if known.
+    /// The time at which this QoS 2 publish first arrived, in milliseconds since the Unix epoch,
+    /// from which the log is searched after a resend. `None` if the stored intent has no time.
     pub(crate) since_ms: Option<i64>,
     /// The offset up to which `partition` has been searched without finding an earlier copy of the
     /// QoS 2 publish.

@@ -46,12 +46,14 @@ use super::{
 };
 use crate::{presence::records::Event, rules::SessionRights, types::Will};
 
-/// The key of a running timer: the expiry time, and a number that makes the key unique.
+/// The key of a session's will delay or expiry timer: the node's monotonic time at which the timer
+/// fires, and a number that makes the key unique.
 pub(crate) type TimerKey = (Duration, u64);
 
 /// One client's MQTT session in memory: the state, and the locks that guard the state.
 pub(crate) struct SessionEntry {
-    /// The session's id in the trie, unique in this process.
+    /// The number that identifies this in-memory session within the process, in the subscription
+    /// trie and the table of online sessions.
     pub(crate) number: u64,
     pub(crate) client_id: Arc<str>,
     /// The lock that serialises a session's connects, subscribes and disconnects.
@@ -69,58 +71,69 @@ pub(crate) struct SessionEntry {
 /// The mutable state of one MQTT session: ownership, connection, will, subscriptions and messages
 /// in flight.
 pub(crate) struct SessionState {
-    /// The session's identity. A clean start creates a new one.
+    /// The random id of the MQTT session, under which partitions deduplicate the session's QoS 2
+    /// publishes. A clean start creates a new id.
     pub(crate) id: [u8; 16],
     /// The session's epoch, which rises at each connect and takeover, and so fences earlier
     /// connections.
     pub(crate) epoch: u32,
-    /// The owner epoch of the current or last connection, which identifies that connection's will.
+    /// The session's epoch when the current or last connection began, which identifies that
+    /// connection's will.
     pub(crate) connection_epoch: u32,
     /// The claim by which this node owns the session. `None` while no claim is needed
     /// (`../store/owners.rs`).
     pub(crate) claim: Option<Claim>,
-    /// True if the session had no claim before, and the new claim is not known to be committed.
+    /// True while this node's first ownership claim on the session is written but not known to be
+    /// committed, so that publishes do not carry the claim yet.
     pub(crate) is_claim_in_flight: bool,
-    /// The user that the claim names, which keeps other users from claiming the session at other
-    /// nodes.
+    /// The user that this node's ownership claim on the session names, which keeps other users from
+    /// claiming the session at other nodes.
     pub(crate) claimed_for: Option<Arc<User>>,
-    /// True once the entry has left the table of sessions. A task that still holds the entry must
-    /// look the session up again.
+    /// True once this in-memory session has been removed from the node's table, because the session
+    /// ended, moved to another node or was reduced to its stored records. A task that still holds
+    /// the entry must look the session up again.
     pub(crate) gone: bool,
     /// True while the session has a connection.
     pub(crate) online: bool,
     /// True while the session is online, but does not yet follow the topics of its stored subscriptions.
     pub(crate) is_resuming: bool,
-    /// The details of the connection that operators see.
+    /// The protocol, start time and traffic counters of the session's current connection, which
+    /// operators see. `None` while the session is offline.
     pub(crate) link: Option<Box<OnlineConnection>>,
     /// The presence event that was reported for the current connection. Kept until the
     /// `disconnected` event is enqueued.
     pub(crate) presence: Option<Box<Event>>,
     /// The time at which the session went offline, in milliseconds since the Unix epoch.
     pub(crate) offline_since_ms: i64,
-    /// The Session Expiry Interval. 0 for a session that ends with the connection.
+    /// The seconds for which the session outlives its connection (Session Expiry Interval). 0 for a
+    /// session that ends with the connection.
     pub(crate) expiry_s: u32,
-    /// True if records of the session other than the claim may be in the log.
+    /// True if `__mqtt_sessions` may have records of this session other than the ownership claim,
+    /// which must be deleted when the session ends.
     pub(crate) durable: bool,
-    /// True if the session has been persistent, so that the subscriptions may have records.
+    /// True if this session has had a nonzero expiry interval at some time, so that its
+    /// subscriptions may have records in `__mqtt_sessions`.
     pub(crate) was_persistent: bool,
-    /// The keys of the client's earlier session whose tombstones may not be stored.
+    /// The keys in `__mqtt_sessions` of the same client's earlier session that may still have to be
+    /// deleted, because their tombstones are not known to be stored.
     pub(crate) undeleted: Vec<bytes::Bytes>,
     /// The will of the current or last connection, until the will is published or dropped.
     pub(crate) will: Option<Box<Will>>,
     /// The principal, address and client id of the session's current or last connection.
     pub(crate) caller: Caller,
-    /// The session's user. `None` for an anonymous client.
+    /// The user that this MQTT session belongs to. `None` for an anonymous client.
     pub(crate) user: Option<Arc<User>>,
     /// The compiled ACL rights of the connected client. Set only with security, while the session
     /// is online.
     pub(crate) rights: Option<Box<SessionRights>>,
-    /// The subscriptions by filter, including any `$share/{group}/` prefix.
+    /// The session's subscriptions by topic filter, including any `$share/{group}/` prefix.
     pub(crate) subscriptions: BTreeMap<Arc<str>, Arc<Subscription>>,
-    /// A counter that rises when the subscriptions change.
+    /// A counter that rises whenever this session's subscriptions change, by which copies and
+    /// caches of the subscriptions detect that they are outdated.
     pub(crate) subscriptions_version: u64,
     pub(crate) notes: SubscriptionNotes,
-    /// QoS 2 publishes that are not released, by packet id.
+    /// The QoS 2 publishes that this session has received from the client and that await PUBREL, by
+    /// packet id.
     pub(crate) inbound: HashMap<u16, Inbound>,
     /// The number of QoS 2 publishes that the current connection has sent, which forms the low half
     /// of the next sequence.
@@ -128,11 +141,14 @@ pub(crate) struct SessionState {
     /// The messages that are queued for the client or in flight.
     pub(crate) inbox: LazyInbox,
     pub(crate) order: PublishOrder,
-    /// The stage of the current connection in a takeover.
+    /// Whether the session's current connection has been asked to make way for a new connection
+    /// with the same client id, and whether it is ready to.
     pub(crate) handover: Handover,
-    /// True if another node has asked for the session, and may have claimed it since.
+    /// True if this node has given the session up at another node's request, so that the other node
+    /// may own the session by now.
     pub(crate) is_released: bool,
-    /// True while the session's delivery state has changed and waits for the next checkpoint.
+    /// True while the session's log positions or messages in flight have changed since the last
+    /// checkpoint, and the session is listed for the next one.
     pub(crate) is_dirty: bool,
     /// True if the session's state was durably stored at the end of the last connection, so that
     /// the session may be dropped from memory.
@@ -148,14 +164,16 @@ pub(crate) struct PublishOrder {
     pub(crate) appends: Option<Arc<Appends>>,
     /// The publishes and wills that earlier connections have left in flight.
     pub(crate) pending: Option<Pending>,
-    /// The wills that are being published, oldest first.
+    /// The wills of this client's ended connections that are due and not yet stored in the log,
+    /// oldest first.
     pub(crate) due_wills: Vec<Arc<DueWill>>,
 }
 
 /// Cached facts about a session's subscriptions, which save time or memory and are never stored.
 #[derive(Default)]
 pub(crate) struct SubscriptionNotes {
-    /// The latest changes of the subscriptions.
+    /// The log of the latest changes to the session's subscriptions, from which a catching-up
+    /// session updates its private filter trie.
     pub(crate) changes: Changes,
     /// The estimated bytes of memory that the session's subscriptions take, and the version of the
     /// subscriptions that the estimate is for.
@@ -254,7 +272,8 @@ impl SessionState {
         self.expiry_s > 0
     }
 
-    /// Whether any record of the session may be in the log, including the claim.
+    /// Whether `__mqtt_sessions` may have any record of this session, including the ownership
+    /// claim.
     pub(crate) fn is_stored(&self) -> bool {
         self.durable || self.claim.is_some()
     }

@@ -132,7 +132,9 @@ impl Appends {
         self.turns.try_write().is_ok() && self.unconfirmed.lock().is_empty()
     }
 
-    /// Waits until no publish of a connection that has ended can be overtaken any more.
+    /// Waits until all publishes of an ended connection are enqueued, and the forwarded ones are
+    /// answered, so that the will or the next connection cannot overtake them. Failed QoS 0
+    /// publishes are counted as dropped.
     pub(crate) async fn settle(&self, metrics: &MqttMetrics, client_id: &str) {
         drop(self.turns.write().await);
         let unconfirmed = std::mem::take(&mut *self.unconfirmed.lock());

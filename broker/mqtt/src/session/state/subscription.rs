@@ -22,7 +22,8 @@ use crate::{
 pub(crate) struct Subscription {
     /// The topic filter as the client wrote it, including any `$share` or `$replay` prefix.
     pub(crate) full: Arc<str>,
-    /// The filter without `$share/{group}/` or `$replay/{from}/`.
+    /// The subscription's plain MQTT topic filter, without any `$share/{group}/` or
+    /// `$replay/{from}/` prefix.
     pub(crate) filter: Arc<str>,
     /// The part of the topic filter that the ACLs allow. `None` if the whole filter is allowed. See
     /// [`Subscription::filters`].
@@ -32,9 +33,11 @@ pub(crate) struct Subscription {
     /// The time from which a `$replay` subscription delivers history. `None` for other
     /// subscriptions.
     pub(crate) replay: Option<Arc<ReplayStart>>,
-    /// The options that the client asked for.
+    /// The subscription's MQTT options from the SUBSCRIBE: maximum QoS, No Local, Retain As
+    /// Published and Subscription Identifier.
     pub(crate) options: Options,
-    /// The start offsets, sorted by partition. No earlier record belongs to this subscription.
+    /// The offset at which this subscription begins in each partition, sorted by partition. No
+    /// earlier record belongs to the subscription.
     pub(crate) starts: Arc<[(PartitionId, Offset)]>,
     /// The Kafka transactions that were open when the subscription was made. The subscription
     /// starts early enough to get them whole.

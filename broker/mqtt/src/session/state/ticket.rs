@@ -28,8 +28,8 @@ use crate::publish::Enqueued;
 pub struct PublishTicket {
     ticket: Ticket,
     count: usize,
-    /// The number of publishes that are lost if `ticket` fails. For forwarded QoS 0 this is the
-    /// size of the previous append.
+    /// The number of the client's publishes that are lost if the awaited append fails. For
+    /// forwarded QoS 0, that append is the connection's previous one.
     reported_count: usize,
     /// For a publish that is forwarded to another leader: the connection's tracker that takes over
     /// the wait if this ticket is dropped, and the partition and QoS to file it under.
@@ -39,7 +39,8 @@ pub struct PublishTicket {
     chain: Option<AppendChain>,
 }
 
-/// The operation that a [`PublishTicket`] waits for.
+/// The pending step, such as a log append, that must finish before a client's PUBLISH may be
+/// acknowledged. A [`PublishTicket`] waits for this step.
 #[derive(Debug)]
 pub(crate) enum Ticket {
     /// The publish's outcome has been reported or handed over, so there is nothing left to wait
@@ -51,7 +52,8 @@ pub(crate) enum Ticket {
     /// The append of a QoS 1 or 2 publish, which is acknowledged when durable. For QoS 2, the
     /// reference names the session state to mark as stored.
     Append(AccessTicket, Option<InboundRef>),
-    /// A QoS 0 append, which is not acknowledged.
+    /// The append of a QoS 0 publish. The client gets no acknowledgement, and the ticket only
+    /// reports a loss.
     Unacked(AccessTicket),
     /// A retained publish, whose outcome a separate task reports once the retained entry is stored
     /// too.
@@ -81,7 +83,8 @@ impl Enqueued {
 // === impl PublishTicket ===
 
 impl PublishTicket {
-    /// Creates a ticket. `forwarded` is the partition, if the publish waits in a forwarding queue.
+    /// Creates the ticket that reports the outcome of `count` enqueued publishes of a connection.
+    /// `forwarded` is the partition, if the append waits in the queue to another node's leader.
     pub(crate) fn new(
         ticket: Ticket,
         count: usize,

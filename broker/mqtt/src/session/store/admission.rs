@@ -256,8 +256,9 @@ fn is_contested(sessions: &Sessions, client: &str) -> bool {
         .is_some()
 }
 
-/// Whether every shared offset vector that the session `records` refer to is already in the log, or
-/// earlier in the same batch.
+/// Checks that every shared offset vector which a batch of session `records` refers to is in the
+/// log or earlier in the batch, and returns whether the batch may be appended. If so, the vectors
+/// that the batch writes are remembered in `known` as accepted.
 fn admit_vectors(known: &mut SessionIndex, records: &Payload) -> bool {
     let mut written = Vec::new();
     for (key, value) in key_values(records) {

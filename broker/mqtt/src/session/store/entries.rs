@@ -49,7 +49,8 @@ impl Entries {
         }
     }
 
-    /// Removes `entry`, but not a later entry of the same client.
+    /// Removes a session from the node's in-memory table, unless a later session of the same client
+    /// id has replaced it.
     pub(crate) fn remove(&self, entry: &SessionEntry) {
         let mut shard = self.shard(&entry.client_id).write();
         let listed = shard.get(&entry.client_id);
@@ -70,7 +71,8 @@ impl Entries {
         all
     }
 
-    /// Returns the first `count` client ids from `from` on, for each shard.
+    /// Returns, for each shard of the node's table of in-memory sessions, the first `count` client
+    /// ids from `from` on, for a paged listing.
     pub(crate) fn client_ids(&self, from: Bound<&str>, count: usize) -> Vec<Vec<Arc<str>>> {
         let first = |shard: &Shard| {
             let shard = shard.read();

@@ -38,8 +38,8 @@ use crate::{
     session::state::SessionEntry,
 };
 
-/// The state by which a partition leader rejects publishes from nodes that no longer own the
-/// publishing MQTT session.
+/// The bookkeeping by which this node, as a partition leader, rejects publishes from nodes that no
+/// longer own the publishing MQTT session.
 #[derive(Default)]
 pub(crate) struct Fences {
     /// The lock and state for checking session ownership before an append, for each partition that
@@ -59,7 +59,8 @@ struct FenceGate {
     /// The partitions of `__mqtt_sessions` that this node must catch up on before trusting its
     /// session claims, because an earlier leader may have applied more.
     behind: Vec<PartitionIndex>,
-    /// True if this node's metadata is known to be as new as that of every earlier leader.
+    /// True if this node's metadata is known to be as new as that of the partition's earlier
+    /// leaders, so that the metadata can decide which node runs a link.
     has_current_image: bool,
 }
 

@@ -73,8 +73,8 @@ impl Sessions {
         (brokers.collect(), led.collect(), private.count())
     }
 
-    /// Returns the in-memory sessions that have no ownership claim and now need one, because their
-    /// partition of `__mqtt_sessions` has got other replicas.
+    /// Returns the in-memory sessions that have no ownership claim and now need one, because this
+    /// node is no longer the only replica of their partition of `__mqtt_sessions`.
     pub(crate) fn unclaimed(&self) -> Vec<Arc<SessionEntry>> {
         let owners = &self.owners;
         if owners.parts().iter().all(|part| owners.is_private(part)) {

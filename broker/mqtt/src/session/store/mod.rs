@@ -48,19 +48,22 @@ pub const SESSIONS_TOPIC: &str = "__mqtt_sessions";
 pub(crate) struct Sessions {
     pub(crate) core: Arc<Core>,
     pub(crate) metrics: Arc<MqttMetrics>,
-    /// The access rules. `None` without security.
+    /// The security rules that decide whose session a client may resume, and which sessions and
+    /// wills are revoked. `None` if security is off.
     pub(crate) rules: Option<Arc<Rules>>,
     numbers: AtomicU64,
-    /// The topic `__mqtt_sessions`.
+    /// The handle for appending to and reading the internal topic `__mqtt_sessions`, which stores
+    /// the sessions.
     pub(crate) store: InternalTopic,
     /// The stored state and owner of every session in the cluster, as applied from
     /// `__mqtt_sessions`.
     pub(crate) owners: Owners,
-    /// The sessions that are fully in memory, by client id.
+    /// This node's MQTT sessions that are fully in memory, by client id.
     pub(crate) entries: Entries,
-    /// The sessions with a connection, by number.
+    /// The MQTT sessions that have a connection to this node, by session number.
     pub(crate) online: DashMap<u64, Arc<SessionEntry>>,
-    /// The sessions whose positions are to be checkpointed.
+    /// This node's persistent sessions whose log positions have changed, and that the next
+    /// checkpoint must write.
     dirty: Mutex<Vec<Arc<SessionEntry>>>,
     pub(crate) timers: Timers,
     pub(crate) devices: Devices,
@@ -195,7 +198,8 @@ impl Sessions {
         }
     }
 
-    /// Returns a number that is unique at this node and never 0.
+    /// Returns a new id for a session, subscription, share group member or similar object. The id
+    /// is unique within this process and never 0.
     pub(crate) fn next_number(&self) -> u64 {
         self.numbers.fetch_add(1, Ordering::Relaxed)
     }

@@ -70,7 +70,8 @@ pub(crate) struct Owners {
     contest: Notify,
 }
 
-/// This node's applied state of one partition of `__mqtt_sessions`.
+/// This node's in-memory copy of one partition of `__mqtt_sessions`: the stored sessions, the
+/// applied offset, and the leader's lock for accepting records.
 pub(crate) struct SessionsPartition {
     pub(crate) index: PartitionIndex,
     /// The stored sessions of this partition of `__mqtt_sessions`. This lock is taken before the
@@ -87,7 +88,8 @@ pub(crate) struct SessionsPartition {
     is_private: AtomicBool,
 }
 
-/// This node's knowledge of the sessions of one partition.
+/// The stored MQTT sessions of one partition of `__mqtt_sessions` at this node, with the claims and
+/// session ends that are not applied yet.
 #[derive(Default)]
 pub(crate) struct SessionIndex {
     pub(crate) table: SessionTable,
@@ -190,7 +192,8 @@ impl Owners {
         known.session(client)?.user().map(Arc::new)
     }
 
-    /// Decodes the applied records of a session.
+    /// Returns a client's stored session, decoded from this node's copy of `__mqtt_sessions`, or
+    /// `None` if there is no such session.
     pub(crate) fn session(&self, client: &str) -> Option<ReplayedSession> {
         let known = self.part_of(client).known.lock();
         known.session(client)?;

@@ -29,7 +29,8 @@ use crate::{
     share::name::ShareGroup,
 };
 
-/// The decoded records of one session.
+/// One MQTT session as decoded from its records in `__mqtt_sessions`, from which the in-memory
+/// session is rebuilt.
 #[derive(Default)]
 pub(crate) struct ReplayedSession {
     pub(crate) claim: Option<Claim>,
@@ -46,7 +47,8 @@ pub(crate) struct ReplayedSession {
 // === impl ReplayedSession ===
 
 impl ReplayedSession {
-    /// Adds one of the session's records. Returns `None` if the record is corrupt.
+    /// Decodes one record of `__mqtt_sessions` into the session that is being rebuilt. Returns
+    /// `None` if the record is corrupt.
     pub(crate) fn apply(&mut self, key: &[u8], value: &[u8]) -> Option<()> {
         match Key::decode(key)? {
             Key::Session { .. } => self.record = Some(SessionRecord::decode(value)?),

@@ -11,7 +11,8 @@ use std::{
 
 use mainstem_broker_core::Core;
 
-/// The interval at which the node records that it is running.
+/// The interval at which the node notes that its process is running, so that a longer gap reveals a
+/// pause of the process.
 const TICK: Duration = Duration::from_millis(250);
 /// The gap between two liveness ticks beyond which the node's process counts as having been paused.
 /// No other node claims a session that soon without asking.

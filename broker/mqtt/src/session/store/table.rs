@@ -47,7 +47,8 @@ pub(crate) type Due = (i64, Arc<str>);
 pub(crate) struct SessionTable {
     sessions: BTreeMap<Arc<str>, StoredSession>,
     due: BTreeSet<Due>,
-    /// The number of offline sessions, by the owner that the claim names.
+    /// The number of offline sessions in this partition of `__mqtt_sessions`, by the node that owns
+    /// them. The key `None` counts the sessions without an ownership claim.
     offline: BTreeMap<Option<Member>, usize>,
     vectors: BTreeMap<VectorId, Vector>,
     /// The nodes' progress records, which advance the positions of quiet sessions, each with its
@@ -166,7 +167,8 @@ impl SessionTable {
         self.sessions.get(client)
     }
 
-    /// The sessions from a client id on, in order.
+    /// Iterates over the stored sessions of this partition of `__mqtt_sessions` in the order of
+    /// client ids, starting at `from`.
     pub(crate) fn sessions(
         &self,
         from: Bound<&str>,
@@ -180,7 +182,8 @@ impl SessionTable {
         self.due.range((after, Bound::Unbounded))
     }
 
-    /// The number of offline sessions of each owner.
+    /// Returns the number of offline sessions that each node owns in this partition of
+    /// `__mqtt_sessions`. The owner `None` stands for the sessions without a claim.
     pub(crate) fn offline(&self) -> impl Iterator<Item = (Option<Member>, usize)> {
         self.offline.iter().map(|(owner, count)| (*owner, *count))
     }
@@ -328,7 +331,8 @@ impl StoredSession {
         }
     }
 
-    /// Sets or removes a record, and returns the former record.
+    /// Sets one record of this stored session, or removes the record if `value` is `None`. Returns
+    /// the former record of that key.
     fn set(&mut self, key: &[u8], value: Option<&[u8]>) -> Option<PackedRecord> {
         let record = value.map(|value| PackedRecord::new(key, value));
         let few = match (&mut *self, record.is_some()) {

@@ -13,7 +13,7 @@ use crate::session::state::{SessionEntry, TimerKey};
 /// further away is checked again afterwards.
 const SLEEP_MAX: Duration = Duration::from_secs(3600);
 
-/// The event that an offline session's timer triggers.
+/// The action that an offline session's timer triggers: publishing the will, or ending the session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum TimerKind {
     /// The Will Delay Interval has passed, so the session's will is published.

@@ -20,7 +20,8 @@ use crate::{
     session::state::{SessionEntry, SessionState, encode::outbound},
 };
 
-/// Bytes of keys and values that are appended at once when a session is deleted.
+/// The bytes of keys at which the tombstones of a deleted session are split into another batch for
+/// `__mqtt_sessions`.
 const DELETE_BYTES: usize = 256 << 10;
 
 /// Appends the records of the sessions that this node owns, each under the session's claim.
@@ -84,7 +85,8 @@ impl SessionWriter {
         }
     }
 
-    /// Writes the positions and the messages in flight, and waits until the record is durable.
+    /// Writes a session's log positions and messages in flight to `__mqtt_sessions`, and waits
+    /// until the record is durable.
     pub(crate) async fn write_outbound(
         &self,
         entry: &SessionEntry,
@@ -135,7 +137,8 @@ impl SessionWriter {
         ticket
     }
 
-    /// Appends records of a session under the owner's claim.
+    /// Enqueues records of a session for `__mqtt_sessions`. The partition's leader accepts the
+    /// records only if `guard` shows that this node owns the session or validly claims it.
     pub(crate) async fn append_owned(
         &self,
         guard: Guard,

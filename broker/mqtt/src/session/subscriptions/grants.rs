@@ -74,7 +74,8 @@ impl Subscriptions {
         filters.any(|filter| self.router.is_relevant(image, filter, topic))
     }
 
-    /// Replaces `removed` by `added` in the trie, in one step. Neither subscription may be shared.
+    /// Replaces a session's subscription `removed` by `added` in the node's subscription trie, in
+    /// one step, so that dispatchers see no gap. Neither subscription may be shared.
     pub(crate) fn relist(
         &self,
         entry: &Arc<SessionEntry>,

@@ -28,11 +28,13 @@ use crate::{
     starts::StartFinder,
 };
 
-/// Connects the subscriptions of sessions to delivery.
+/// The service that handles SUBSCRIBE and UNSUBSCRIBE for this node's sessions, and keeps the
+/// subscription trie, the share group memberships and the followed partitions in step with the
+/// subscriptions.
 pub(crate) struct Subscriptions {
     pub(crate) core: Arc<Core>,
     pub(crate) metrics: Arc<MqttMetrics>,
-    /// The access rules. `None` without security.
+    /// The ACLs that decide which part of each subscription is granted. `None` if security is off.
     pub(crate) rules: Option<Arc<Rules>>,
     pub(crate) router: Arc<Router>,
     pub(crate) retained: Arc<Retained>,

@@ -417,7 +417,8 @@ impl Subscriptions {
         self.relist(entry, None, Some(subscription));
     }
 
-    /// Removes subscriptions, and returns whether each existed.
+    /// Handles an UNSUBSCRIBE: removes the session's subscriptions to `filters`, durably for a
+    /// persistent session, and returns whether each subscription existed.
     pub(crate) async fn unsubscribe(
         self: &Arc<Self>,
         entry: &Arc<SessionEntry>,

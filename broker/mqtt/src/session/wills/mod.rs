@@ -35,7 +35,7 @@ use crate::{
 pub(crate) struct Wills {
     pub(crate) core: Arc<Core>,
     pub(crate) metrics: Arc<MqttMetrics>,
-    /// The access rules. `None` without security.
+    /// The ACLs that decide whether a client may publish its will. `None` if security is off.
     pub(crate) rules: Option<Arc<Rules>>,
     pub(crate) router: Arc<Router>,
     pub(crate) publisher: Arc<Publisher>,
