@@ -119,8 +119,9 @@ impl Reporter {
         self.is_on.load(Ordering::SeqCst)
     }
 
-    /// Notes a committed presence event or copy position of `__mqtt_sessions`. Other records are
-    /// ignored.
+    /// Tracks how far the presence events of partition `index` of `__mqtt_sessions` are copied to
+    /// the presence topic. A committed event moves the end of the events, and a committed position
+    /// records the copied part. Other records are ignored.
     #[inline]
     pub(crate) fn apply(&self, index: PartitionIndex, record: &ReplayRecord<'_>) {
         if record.key != EVENT && record.key != POSITION {

@@ -61,8 +61,8 @@ impl SessionState {
         removed
     }
 
-    /// Returns the changes since the subscriptions had `version`, or `None` if some are no longer
-    /// kept.
+    /// Returns the changes of this session's subscriptions after `version`, or `None` if the session
+    /// no longer keeps all of those changes.
     pub(crate) fn changes_since(
         &self,
         version: u64,
