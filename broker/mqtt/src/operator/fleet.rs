@@ -76,7 +76,7 @@ async fn run_pass(admin: &SessionAdmin) -> Pass {
         began: env.now(),
         ..Pass::default()
     };
-    if admin.sessions.sessions.offline_count() == 0 {
+    if admin.sessions.offline_count() == 0 {
         return pass;
     }
     let mut counter = BacklogCounter::new(admin, Purpose::Totals);
