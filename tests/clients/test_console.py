@@ -233,7 +233,8 @@ def test_the_retained_tree_opens_level_by_level_and_is_searched(console, broker,
     for room in ("attic", "cellar"):
         device.publish(f"home/{room}/temp", room.encode(), retain=True)
     console.open("/retained")
-    console.press("home/ 2 messages")
+    only = console.main.get_by_role("button", name="home/ 2 messages")
+    expect(only).to_have_attribute("aria-expanded", "true")
     console.press("cellar/ 1 message")
     expect(console.main.locator(".leaf .last")).to_have_text("cellar")
     console.main.get_by_role("button", name="temp").click()
@@ -365,3 +366,5 @@ def test_a_dead_node_is_shown(visit, make_cluster):
     expect(console.main).to_contain_text(f"Node {dead_id} is down")
     expect(console.fact("Health")).not_to_have_text("Healthy")
     expect(console.main).not_to_contain_text("unreachable: node is unreachable")
+    console.open("/devices")
+    expect(console.main.locator(".total").first).to_have_text("0+")

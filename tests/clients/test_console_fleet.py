@@ -8,7 +8,7 @@ import pytest
 from playwright.sync_api import expect
 
 from harness.api import Api, commit
-from harness.broker import binary
+from harness.broker import binary, free_ports
 from harness.browser import NARROW, cell
 from harness.device import Device
 from harness.mqtt_link import publish_all
@@ -119,7 +119,30 @@ def test_why_a_link_is_stuck(console, broker):
         remote.wait_for("stuck/a", "behind")
         expect(console.fact("State")).to_have_text("connected")
         expect(console.fact("Skipped: operator")).to_have_text("1")
+        console.open("/")
+        expect(console.tile("Links")).to_have_text("Links 1 of 1 connected")
         Api(broker).post("/links/remove", name="stuck")
+
+
+def test_a_link_that_has_never_connected_needs_attention_at_once(console):
+    console.expected |= {"400", "404"}
+    (port,) = free_ports(1)
+    console.open("/links")
+    console.press("Add link")
+    console.submit("Add", {"Name": "down", "Remote URL": f"mqtt://127.0.0.1:{port}", "Send": "down/#"})
+    expect(console.dialog.get_by_role("alert")).to_contain_text('clear "Try the connection first"')
+    console.dialog.get_by_label("Try the connection first").uncheck()
+    console.submit("Add")
+    expect(console.main).to_contain_text("Connection refused")
+
+    console.open("/")
+    expect(console.tile("Links")).to_contain_text("1 stuck")
+    concern = console.main.get_by_role("list", name="Needs attention").get_by_role("link", name="link down")
+    expect(concern).to_contain_text("connected")
+    concern.click()
+    console.press("Remove")
+    console.submit("Remove")
+    expect(console.main).to_contain_text("No links")
 
 
 def test_a_link_is_added_paused_resumed_retried_and_removed(visit, broker):
@@ -188,6 +211,11 @@ def test_whether_the_last_backup_is_good(visit, make_broker, make_store):
     expect(console.main.get_by_role("alert")).to_contain_text(re.compile(f"^Failed.*{descriptor.name}"))
     console.open("/")
     expect(console.tile("Last backup")).to_contain_text("Failed")
+    console.main.get_by_role("list", name="Needs attention").get_by_role("link", name=descriptor.name).click()
+
+    # A store that cannot be listed is not an empty one.
+    expect(console.fact("Last full backup")).to_have_text("Unknown")
+    expect(console.main).not_to_contain_text("No backups in this store")
     console.page.goto("about:blank")
     node.stop()
 
@@ -207,7 +235,7 @@ def test_a_user_who_may_only_describe_the_cluster_gets_pages_without_errors(visi
         ("/", {}, "No groups that you may describe"),
         ("/devices", {}, "till"),
         ("/devices/show", {"id": "till"}, re.compile("may (not )?read")),
-        ("/retained", {}, "0 messages"),
+        ("/retained", {}, "No retained messages that you may read"),
         ("/links", {}, "No links"),
         ("/backups", {}, "Backups are not set up"),
     ]
@@ -218,3 +246,26 @@ def test_a_user_who_may_only_describe_the_cluster_gets_pages_without_errors(visi
         expect(console.main.get_by_role("alert")).to_have_count(0)
         expect(console.main).not_to_contain_text("takings")
     device.stop()
+
+
+def test_a_device_with_hidden_subscriptions_is_not_said_to_have_none(visit, secured):
+    password = secured.add_user("guest")
+    secured.allow("User:guest", "describe", "--cluster")
+    device = Device(secured, "gate")
+    device.client.username_pw_set(ADMIN, secured.admin_password)
+    device.start(clean=False, expiry=3600).subscribe("orders/gate", qos=1)
+    device.stop()
+    api = Api(secured)
+    api.post("/mqtt/publish", topic="orders/gate", payload={"text": "open"}, qos=1)
+    console = visit(secured)
+    console.expected.add("403")
+    console.open("/devices/show", id="gate")
+    console.log_in("guest", password)
+    expect(console.main).to_contain_text("1 subscription that you may not see")
+    expect(console.fact("Waiting")).to_have_text("1 message, 4 B")
+    expect(console.fact("Listed")).to_have_text("None that you may read")
+    console.press("Send command")
+    console.submit("Send", {"Topic": "orders/gate", "Payload": "close"})
+    expect(console.dialog.get_by_role("alert")).to_contain_text("Denied")
+    console.page.goto("about:blank")
+    api.post("/mqtt/sessions/delete", client_id="gate")

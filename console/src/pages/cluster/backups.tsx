@@ -73,6 +73,7 @@ function LastJob({ of: job }: { of: NonNullable<Backups["last_job"]> }) {
 function Schedule({ of: backups }: { of: Backups }) {
   const { url, interval_ms: intervalMs, keep, node, last_job: job } = backups;
   const newest = newestWhole(backups);
+  const withoutNewest = backups.state === "failed" ? "Unknown" : "None";
   return (
     <Card>
       <div class="part columns">
@@ -80,7 +81,7 @@ function Schedule({ of: backups }: { of: Backups }) {
           of={[
             url !== null && [
               "Last full backup",
-              newest ? `${dateTime(newest.time_ms)}, ${ago(newest.time_ms)}` : "None",
+              newest ? `${dateTime(newest.time_ms)}, ${ago(newest.time_ms)}` : withoutNewest,
             ],
             job && ["Last job", <LastJob of={job} />],
           ]}
@@ -106,6 +107,8 @@ function Schedule({ of: backups }: { of: Backups }) {
 function Stored({ of: backups, url }: { of: Backups; url: string }) {
   const [word, tone] = BACKUP_STATES[backups.state];
   const pages = useSlices({ data: backups.items, isLoading: false });
+  // A store that cannot be listed may well have backups.
+  const isListed = backups.items.length > 0 || backups.state !== "failed";
   const none = (
     <Empty title="No backups in this store" command={mainstem(`backup --to ${quoted(url)}`)}>
       Take one now:
@@ -120,9 +123,18 @@ function Stored({ of: backups, url }: { of: Backups; url: string }) {
         </div>
       </Notice>
       <Schedule of={backups} />
-      <Card>
-        <Listing label="Backups" of={pages} id={(backup) => backup.id} empty={none} columns={COLUMNS} minor={["Id"]} />
-      </Card>
+      {isListed && (
+        <Card>
+          <Listing
+            label="Backups"
+            of={pages}
+            id={(backup) => backup.id}
+            empty={none}
+            columns={COLUMNS}
+            minor={["Id"]}
+          />
+        </Card>
+      )}
     </>
   );
 }

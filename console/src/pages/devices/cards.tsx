@@ -80,14 +80,12 @@ function Backlog({ of: { backlog, session } }: { of: Device }) {
     resent > 0
       ? `${plural(messages + resent, "message")}: ${count(resent)} unacknowledged, ${count(messages)} unsent`
       : unsent;
+  const listed = `${oldest.length > 0 ? `The oldest ${count(oldest.length)}` : "None"} that you may read`;
   return (
     <Card title="Waiting messages">
       <div class="part columns">
         <Facts
-          of={[
-            ["Waiting", `${complete ? "" : "At least "}${waiting}`],
-            oldest.length < messages && ["Listed", `The oldest ${count(oldest.length)} that you may read`],
-          ]}
+          of={[["Waiting", `${complete ? "" : "At least "}${waiting}`], oldest.length < messages && ["Listed", listed]]}
         />
       </div>
       {!complete && <Notice tone="warn">The count has not reached the end of the log, so more may wait.</Notice>}

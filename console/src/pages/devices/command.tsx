@@ -13,19 +13,20 @@ const SUBSCRIPTIONS_MAX = 1_000;
 const exampleOf = (filter: string) => filter.replace(/[+#]/g, "command");
 
 /** Publishes at QoS 1, so that the command waits for an offline device. */
-export function SendCommand({ to: { client_id: id, online } }: { to: Session }) {
+export function SendCommand({ to: { client_id: id, online, subscriptions: total } }: { to: Session }) {
   const subscriptions = useRead("/mqtt/subscriptions", { client_id: id, limit: SUBSCRIPTIONS_MAX }).data;
   const filters = subscriptions?.items.map(({ filter }) => plainFilter(filter)) ?? [];
   // A filter without the client id may be that of the whole fleet, so the user must pick it on purpose.
   const own = filters.find((filter) => filter.split("/").includes(id));
   const send = async (fields: Fields) => {
     const topic = fields.text("topic");
-    const isListed = subscriptions?.next === null && subscriptions.unreachable.length === 0;
+    // The list omits the subscriptions that the user may not see, and one of those may match.
+    const isListed = subscriptions?.next === null && subscriptions.items.length >= total;
     // Whether `$queue/` is a prefix or a level depends on the node's configuration.
     const isSubscribed = subscriptions?.items.some(
       ({ filter }) => matches(filter, topic) || matches(plainFilter(filter), topic),
     );
-    if (isListed && !isSubscribed) throw new Error("None of the device's listed subscriptions matches this topic.");
+    if (isListed && !isSubscribed) throw new Error("None of the device's subscriptions matches this topic.");
     await change("/mqtt/publish", { topic, payload: payloadOf(fields), qos: 1 });
     return {
       done: (

@@ -1,7 +1,7 @@
 import { useListing, useRead } from "../../api/hooks";
 import type { Item } from "../../api/types";
 import { mosquitto } from "../../lib/commands";
-import { atLeast, count, dateTime, NONE } from "../../lib/format";
+import { atLeast, dateTime, NONE } from "../../lib/format";
 import { link, type Place } from "../../lib/router";
 import { Search } from "../../ui/form";
 import { Card, Heading, Tabs } from "../../ui/layout";
@@ -54,11 +54,12 @@ function States({ query, current }: { query: Place["query"]; current: State }) {
   const fleet = useRead("/mqtt/fleet", undefined).data;
   // The totals are those of the whole fleet, so they would be wrong for a search.
   const totals = (query.prefix ?? query.user) ? undefined : fleet;
+  const isComplete = totals?.unreachable.length === 0;
   const waiting = totals?.waiting;
   const labels: Record<State, [name: string, total?: string | null]> = {
-    all: ["All", totals && count(totals.online + totals.offline)],
-    online: ["Online", totals && count(totals.online)],
-    offline: ["Offline", totals && count(totals.offline)],
+    all: ["All", totals && atLeast(totals.online + totals.offline, isComplete)],
+    online: ["Online", totals && atLeast(totals.online, isComplete)],
+    offline: ["Offline", totals && atLeast(totals.offline, isComplete)],
     waiting: ["Offline with commands", waiting && atLeast(waiting.devices, waiting.complete)],
   };
   return (

@@ -1,7 +1,7 @@
 import { change } from "../../api/client";
 import { useListing, useRead } from "../../api/hooks";
 import type { Session } from "../../api/types";
-import { count, dateTime, duration, NONE, size, yesNo } from "../../lib/format";
+import { count, dateTime, duration, NONE, plural, size, yesNo } from "../../lib/format";
 import { go, link, type Place } from "../../lib/router";
 import { plainFilter } from "../../lib/topics";
 import { Change } from "../../ui/dialog";
@@ -17,16 +17,22 @@ import { Presence } from "./state";
 
 const FOREVER_SECONDS = 0xffff_ffff;
 
-function Subscriptions({ id }: { id: string }) {
+function Subscriptions({ of: { client_id: id, subscriptions: total } }: { of: Session }) {
   const subscriptions = useListing("/mqtt/subscriptions", { client_id: id });
   const watch = (filter: string) => link("/messages", { filter: plainFilter(filter) });
+  const none =
+    total > 0 ? (
+      <Empty title={`${plural(total, "subscription")} that you may not see`} />
+    ) : (
+      <Empty title="No subscriptions">This client receives nothing until it subscribes.</Empty>
+    );
   return (
     <Card title="Subscriptions">
       <Listing
         label="Subscriptions"
         of={subscriptions}
         id={(it) => it.filter}
-        empty={<Empty title="No subscriptions">This client receives nothing until it subscribes.</Empty>}
+        empty={none}
         columns={[
           ["Filter", (it) => <Code of={it.filter} max={300} />],
           ["QoS", (it) => it.qos],
@@ -136,7 +142,7 @@ export function DevicePage({ query }: Place) {
       {session ? <Details session={session} /> : !error && <Loading />}
       <DeviceCards key={id} id={id} hasSession={!!session}>
         <Published id={id} />
-        {session && <Subscriptions id={id} />}
+        {session && <Subscriptions of={session} />}
       </DeviceCards>
     </>
   );

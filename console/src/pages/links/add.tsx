@@ -1,10 +1,13 @@
 import { useState } from "preact/hooks";
 
 import { change, session } from "../../api/client";
+import { asError } from "../../api/hooks";
 import { go } from "../../lib/router";
 import { Change } from "../../ui/dialog";
 import { Check, type Fields, Input, Lines } from "../../ui/form";
 import { Notice } from "../../ui/notices";
+
+const CHECK_LABEL = "Try the connection first";
 
 async function add(fields: Fields) {
   const options = {
@@ -20,7 +23,13 @@ async function add(fields: Fields) {
     from: fields.isChecked("earliest") ? "earliest" : undefined,
     on_reject: fields.isChecked("set-aside") ? ("set-aside" as const) : undefined,
   };
-  const { name } = await change("/links/add", { name: fields.text("name"), options, check: fields.isChecked("check") });
+  const request = { name: fields.text("name"), options, check: fields.isChecked("check") };
+  const { name } = await change("/links/add", request).catch((thrown: unknown) => {
+    // The node names the flag of the command line, for which the dialog has a checkbox.
+    const error = asError(thrown);
+    error.message = error.message.replace("--no-check skips this test", `clear "${CHECK_LABEL}" to add it anyway`);
+    throw error;
+  });
   go("/links/show", { name });
   return { done: "Added the link." };
 }
@@ -70,7 +79,7 @@ export function AddLink() {
           <small>The command mainstem link alter sets all further options.</small>
         </div>
       </details>
-      <Check label="Try the connection first" name="check" initial />
+      <Check label={CHECK_LABEL} name="check" initial />
     </Change>
   );
 }

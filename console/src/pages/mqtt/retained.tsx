@@ -1,6 +1,6 @@
 import { useState } from "preact/hooks";
 
-import { change } from "../../api/client";
+import { change, session } from "../../api/client";
 import { useListing, useRead } from "../../api/hooks";
 import type { Item, Read, Retained } from "../../api/types";
 import { mosquitto } from "../../lib/commands";
@@ -48,8 +48,9 @@ function Leaf({ name, retained, selected }: Picking & { name: string; retained: 
   );
 }
 
-function Branch({ node, selected }: Picking & { node: Item<"/mqtt/retained/tree"> }) {
-  const [isOpen, setOpen] = useState(false);
+function Branch({ node, selected, isOnly }: Picking & { node: Item<"/mqtt/retained/tree">; isOnly: boolean }) {
+  // A level without siblings offers no choice, so it opens by itself and shows its values.
+  const [isOpen, setOpen] = useState(isOnly && node.topic.split("/").length <= INDENT_MAX);
   const name = node.topic.slice(node.topic.lastIndexOf("/") + 1);
   return (
     <li>
@@ -76,7 +77,10 @@ function Branch({ node, selected }: Picking & { node: Item<"/mqtt/retained/tree"
 function Level({ parent, selected }: Picking & { parent?: string }) {
   const level = useListing("/mqtt/retained/tree", { parent, values: true });
   const none = (
-    <Empty title="No retained messages" command={mosquitto("pub", "-r -q 1 -t sensors/kitchen/temp -m 21.5")}>
+    <Empty
+      title={session.value ? "No retained messages that you may read" : "No retained messages"}
+      command={mosquitto("pub", "-r -q 1 -t sensors/kitchen/temp -m 21.5")}
+    >
       Publish one with the retain flag:
     </Empty>
   );
@@ -85,7 +89,7 @@ function Level({ parent, selected }: Picking & { parent?: string }) {
       {(nodes) => (
         <ul class="tree">
           {nodes.map((node) => (
-            <Branch key={node.topic} node={node} selected={selected} />
+            <Branch key={node.topic} node={node} selected={selected} isOnly={nodes.length === 1} />
           ))}
         </ul>
       )}

@@ -1,12 +1,13 @@
 import { useState } from "preact/hooks";
 
-import type { Read } from "../../api/types";
+import type { Link, Read } from "../../api/types";
 import { count } from "../../lib/format";
 import { link } from "../../lib/router";
 import { Icon } from "../../ui/icon";
 import { Card } from "../../ui/layout";
 import { Badge, Empty, Loading } from "../../ui/notices";
 import { Text } from "../../ui/text";
+import { isStuck } from "../links/state";
 
 type Health = Read<"/cluster/health">;
 type Concern = NonNullable<Health["attention"]>[number];
@@ -46,9 +47,32 @@ function Line({ of: concern, href }: { of: Concern; href?: string }) {
   );
 }
 
-export function Attention({ health, reporting }: { health?: Health; reporting: number[] }) {
+interface AttentionProps {
+  health?: Health;
+  links?: Link[];
+  backups?: Read<"/backups">;
+  reporting: number[];
+}
+
+/** The health lags behind the tiles, and ignores backups without a schedule. Notes fill that gap. */
+function concernsOf({ health, links = [], backups }: AttentionProps): Concern[] {
+  const reported = health?.attention ?? [];
+  const notes = links.filter(isStuck).map(({ name, state, last_error: cause }): Concern => {
+    const text = `Link ${name} is ${state === "connecting" ? "not connected" : state}`;
+    return { kind: "link", subject: name, severity: "note", node: null, text: cause ? `${text}: ${cause}` : text };
+  });
+  if (backups && ["incomplete", "overdue", "failed"].includes(backups.state)) {
+    notes.push({ kind: "backup", subject: null, severity: "note", node: null, text: backups.reason });
+  }
+  const isNew = (note: Concern) =>
+    !reported.some(({ kind, subject }) => kind === note.kind && subject === note.subject);
+  return [...reported, ...notes.filter(isNew)];
+}
+
+export function Attention(props: AttentionProps) {
+  const { health, reporting } = props;
   const [shown, setShown] = useState(SHOWN_STEP);
-  const concerns = health?.attention ?? [];
+  const concerns = concernsOf(props);
   return (
     <Card title="Needs attention">
       {!health && <Loading />}

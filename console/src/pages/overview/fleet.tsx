@@ -8,7 +8,7 @@ import { ago, atLeast, count, duration, NONE, plural } from "../../lib/format";
 import { link } from "../../lib/router";
 import type { Tone } from "../../ui/notices";
 import { Text } from "../../ui/text";
-import { BACKUP_STATES, newestWhole, useBackups } from "../cluster/backups";
+import { BACKUP_STATES, newestWhole } from "../cluster/backups";
 import { isStuck } from "../links/state";
 
 /** The age of an older count of waiting commands is shown. */
@@ -64,9 +64,9 @@ function links(all: Read<"/links">): Reading {
   const stuck = all.filter(isStuck).length;
   const connected = all.filter(({ state }) => state === "connected").length;
   const paused = all.length - stuck - connected;
-  const note = paused > 0 ? `of ${count(all.length)}, ${count(paused)} paused` : `of ${count(all.length)}`;
-  if (stuck > 0) return { value: `${count(stuck)} stuck`, note, tone: "bad" };
-  return { value: `${count(connected)} connected`, note };
+  const andPaused = paused > 0 ? `, ${count(paused)} paused` : "";
+  if (stuck > 0) return { value: `${count(stuck)} stuck`, note: `of ${count(all.length)}${andPaused}`, tone: "bad" };
+  return { value: count(connected), note: `of ${count(all.length)} connected${andPaused}` };
 }
 
 function backup(backups: Read<"/backups">): Reading {
@@ -75,10 +75,14 @@ function backup(backups: Read<"/backups">): Reading {
   return { value, tone, note: newest ? `last full one ${ago(newest.time_ms)}` : "no full backup is listed" };
 }
 
-export function FleetTiles() {
+export function FleetTiles({
+  allLinks,
+  backups,
+}: {
+  allLinks: Loaded<Read<"/links">>;
+  backups: Loaded<Read<"/backups">>;
+}) {
   const fleet = useRead("/mqtt/fleet", undefined);
-  const allLinks = useRead("/links", undefined);
-  const backups = useBackups();
   return (
     <section class="tiles" aria-label="Fleet">
       <Tile name="Devices online" href={link("/devices", { state: "online" })} of={fleet} read={online} />

@@ -7,6 +7,7 @@ import { useStore } from "../../lib/store";
 import { Card, Facts, Figures, Heading } from "../../ui/layout";
 import { Failure, Loading, Missing, Notice } from "../../ui/notices";
 import { Code } from "../../ui/text";
+import { useBackups } from "../cluster/backups";
 import { Drains } from "../cluster/drain";
 import { Attention, VERDICTS } from "./attention";
 import { TrafficCharts } from "./charts";
@@ -95,6 +96,31 @@ function useUsage(hasTraffic: boolean) {
   return (node: ClusterNode) => usage.data?.items.find((one) => one.node === node.node);
 }
 
+interface FleetProps {
+  health?: Read<"/cluster/health">;
+  reporting: number[];
+  isStale: boolean;
+}
+
+/** The tiles and the concerns share their data, so that they agree. */
+function Fleet({ health, reporting, isStale }: FleetProps) {
+  const links = useRead("/links", undefined);
+  const backups = useBackups();
+  const traffic = useStore(latest);
+  return (
+    <>
+      <FleetTiles allLinks={links} backups={backups} />
+      <Missing nodes={traffic.data?.unreachable} />
+      {!isStale && (
+        <div class="concerns">
+          <Attention health={health} links={links.data} backups={backups.data} reporting={reporting} />
+          <LaggingGroups />
+        </div>
+      )}
+    </>
+  );
+}
+
 function ClusterPage() {
   const status = useRead("/status", undefined);
   const cluster = useRead("/cluster/status", undefined);
@@ -110,12 +136,10 @@ function ClusterPage() {
       <Heading title="Overview" about="See how your fleet is doing, and what needs attention." />
       <Failure error={error ?? (hasTraffic ? traffic.error : undefined)} isStale={!!status.data} />
       {!status.data && !error && <Loading />}
-      {hasTraffic && <FleetTiles />}
-      <Missing nodes={traffic.data?.unreachable} />
-      {status.data && !error && (
+      {hasTraffic && <Fleet health={health.data} reporting={reporting} isStale={!!error} />}
+      {status.data && !hasTraffic && !error && (
         <div class="concerns">
           <Attention health={health.data} reporting={reporting} />
-          {hasTraffic && <LaggingGroups />}
         </div>
       )}
       {hasTraffic && <TrafficCharts />}
