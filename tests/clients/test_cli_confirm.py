@@ -98,7 +98,7 @@ def test_a_link(broker, cli, tmp_path):
         assert code == 1 and "This deletes 2 set-aside messages of big/a" in shown
         assert cli.answered("y", *skip)[0] == 0
         wait_link(broker, "central", "one is left", lambda link: link.get("set_aside") == 1)
-        assert "did you mean central?" in cli.error("link", "show", "centrl")
+        assert "did you mean central?" in cli.error("link", "show", "centr")
         code, shown = cli.answered("n", "link", "remove", "central")
         assert code == 1 and "It deletes 1 set-aside message." in shown
         assert cli.answered("y", "link", "remove", "central")[0] == 0

@@ -96,6 +96,7 @@ def test_waiting_commands_are_counted_and_then_delivered(make_broker: Callable[.
     rows = [dict(word.split("=") for word in line.split()) for line in cli.text(*question).splitlines()]
     assert {row["client_id"]: int(row["waiting"]) for row in rows} == stuck
     assert json.loads(cli.text(*question, "--json"))["items"][0]["waiting"] == {"messages": 3, "complete": True}
+    assert cli.text("mqtt", "sessions", "--prefix", "pump").endswith(" awaiting_release=0 will=-\n")
     table = [line.split()[:3] for line in cli.on_terminal(*question).splitlines()]
     assert table[:2] == [["CLIENT_ID", "ONLINE", "WAITING"], ["pump", "false", "3"]]
 
@@ -190,6 +191,15 @@ def test_the_verdict_on_backups_follows_the_store(
     found = api.get("/backups")
     assert (found["state"], found["url"], found["interval_ms"]) == ("good", url, None)
     assert (found["items"], found["last_job"]["backup"]) == ([whole, partial], whole)
+    assert found["reason"].endswith("It is 0 h old; without a schedule, none is overdue.")
+
+    # Without a schedule, the earlier backup does not hide a failure.
+    root.rename(root.with_name("fleet-backups-away"))
+    CommandLine(node).run("backup", "--to", url, code=1)
+    root.with_name("fleet-backups-away").rename(root)
+    assert CommandLine(node).run("backup", "status", code=1).stdout.startswith(b"failed: The last job has failed: ")
+    whole = back_up()
+    assert api.get("/backups")["state"] == "good"
 
     # The verdict survives a restart, and a scheduled backup that makes no progress does not hide the age.
     produce(api, "orders", 5, "x" * 100_000)

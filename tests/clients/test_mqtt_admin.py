@@ -135,9 +135,7 @@ def test_sessions_and_subscriptions_are_listed_online_and_offline(site):
     operator = site.operator
     until(lambda: not operator.get("sessions/show", client_id="fleet-away")[1]["online"], "the session is offline")
     offline, online, idle = operator.items("sessions", "--prefix", "fleet-")
-    shown = operator.json("sessions", "show", "fleet-away")
-    added = {"waiting": {"messages": 0, "complete": True}, "last_disconnect": offline["last_disconnect"]}
-    assert offline == shown | added
+    assert offline == operator.json("sessions", "show", "fleet-away")
     assert (offline["subscriptions"], offline["client"], offline["node"]) == (2, None, len(site.nodes))
     assert offline["expires_at_ms"] == offline["offline_since_ms"] + 600_000
     will = {"topic": "fleet/gone", "qos": 1, "retain": False, "delay_seconds": 300, "payload_bytes": 3}

@@ -20,6 +20,7 @@ const LISTED_MAX: usize = 1_000;
 const LIST_WAIT: Duration = Duration::from_secs(8);
 /// The age at which a backup is overdue, in intervals. The alert on the age uses the same factor.
 const OVERDUE_INTERVALS: u64 = 2;
+const HOUR_MS: u64 = 3_600_000;
 
 /// The schedule of backups, and this cluster's backups in the schedule's store.
 #[derive(Debug, Serialize, Deserialize)]
@@ -57,7 +58,7 @@ pub enum BackupState {
     /// The backup is older than two intervals.
     Overdue,
     /// The store cannot be used, or the schedule is paused or has failed to take a backup that is
-    /// due.
+    /// due. Without a schedule, the last job has failed.
     Failed,
 }
 
@@ -185,6 +186,11 @@ impl Broker {
             (BackupState::Good, "has all records of all topics")
         };
         let time = rfc3339(newest.time_ms);
-        (state, format!("The newest backup, of {time}, {finding}."))
+        let mut reason = format!("The newest backup, of {time}, {finding}.");
+        if interval_ms.is_none() {
+            let hours = self.core.env.wall_ms().abs_diff(newest.time_ms) / HOUR_MS;
+            reason = format!("{reason} It is {hours} h old; without a schedule, none is overdue.");
+        }
+        (state, reason)
     }
 }

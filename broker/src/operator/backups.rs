@@ -8,7 +8,7 @@ use super::{
     Operator,
     rpc::{Answer, Request, unexpected},
 };
-use crate::backup::{Backups, JobStatus, scheduler};
+use crate::backup::{BackupState, Backups, JobStatus, scheduler};
 
 impl Operator {
     /// Returns the schedule, the backups in the schedule's store, and a verdict. The broker that
@@ -24,10 +24,17 @@ impl Operator {
         let Answer::Backups(backups) = fanout::ask(&self.0, node, Request::Backups).await? else {
             return Err(unexpected());
         };
-        Ok(Backups {
-            last_job: self.newest_backup_job().await?,
-            ..*backups
-        })
+        let mut backups = *backups;
+        backups.last_job = self.newest_backup_job().await?;
+        // Without a schedule no backup becomes overdue, so an earlier one would hide every failure.
+        if backups.state == BackupState::Good
+            && backups.interval_ms.is_none()
+            && let Some(error) = backups.last_job.as_ref().and_then(|job| job.error.as_ref())
+        {
+            backups.state = BackupState::Failed;
+            backups.reason = format!("The last job has failed: {error}. {}", backups.reason);
+        }
+        Ok(backups)
     }
 
     /// Returns the newest backup or restore job, scheduled or not.

@@ -46,6 +46,16 @@ const OFFSETS_WARNING: &str = "take a new backup now, so that a later restore kn
     cluster; if another cluster was restored from this backup and then recovered uncleanly, reset \
     consumers that keep their own offsets";
 
+/// Words that people try as subcommands, each with the subcommand that does the job.
+const SYNONYMS: [(&str, &str); 6] = [
+    ("ls", "list"),
+    ("check", "verify"),
+    ("validate", "verify"),
+    ("info", "status"),
+    ("show", "status"),
+    ("stat", "status"),
+];
+
 #[derive(Debug, Args)]
 pub(crate) struct BackupArguments {
     /// The file to write, without records. It must not exist.
@@ -275,7 +285,9 @@ fn check_is_no_subcommand(path: &Path) -> Result<(), CommandError> {
     let name = path.to_string_lossy();
     let is_near = |word: &&str| {
         let is_scrambled = sorted_letters(&name) == sorted_letters(word);
-        edit_distance(&name, word) <= 1 || is_scrambled || (name == "ls" && *word == "list")
+        let mut synonyms = SYNONYMS.into_iter();
+        let is_synonym = synonyms.any(|(typed, meant)| typed == name && meant == *word);
+        edit_distance(&name, word) <= 1 || is_scrambled || is_synonym
     };
     match ["list", "status", "verify"].into_iter().find(is_near) {
         Some(word) if !name.contains('/') => Err(CommandError::Usage(format!(

@@ -173,10 +173,17 @@ fn similar_keys<'a>(key: &str, known: &'a [String]) -> Vec<&'a str> {
 
 /// Suggests the entry of `names` that is similar to `name`, or else the listing `command`.
 fn suggestion(name: &str, names: &[String], command: &str) -> String {
-    match nearest(name, names) {
+    match nearest(name, names).or_else(|| completion(name, names)) {
         Some(meant) => format!("did you mean {}?", escape::value(meant)),
         None => see(command),
     }
+}
+
+/// Returns the only entry of `names` that begins with `name`, if `name` is most of that entry.
+fn completion<'a>(name: &str, names: &'a [String]) -> Option<&'a str> {
+    let mut longer = names.iter().filter(|other| other.starts_with(name));
+    let only = longer.next().filter(|_| longer.next().is_none())?;
+    (only != name && name.len() * 2 > only.len()).then_some(only.as_str())
 }
 
 fn between<'a>(text: &'a str, before: &str, after: &str) -> Option<&'a str> {

@@ -44,7 +44,7 @@ pub(crate) struct Selection {
 #[derive(Debug, Default, PartialEq, Eq, Args)]
 struct SessionSelection {
     /// Only those for which messages wait. With `--online false`, the offline devices that have
-    /// commands waiting.
+    /// commands waiting. A pipe and --json get the counts only with this flag.
     #[arg(long)]
     waiting: bool,
     #[command(flatten)]
@@ -183,7 +183,7 @@ fn disconnect_reason(device: &ListedDevice) -> String {
     optional(disconnect.map(|disconnect| disconnect.reason.as_str()))
 }
 
-/// Formats a listed session for a pipe, where new pairs must come last.
+/// Formats a session of `--waiting` for a pipe.
 fn device_line(device: &ListedDevice) -> String {
     let waiting = device.waiting;
     format!(
@@ -285,6 +285,11 @@ impl Selection {
 impl SessionSelection {
     fn list(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
         let client = self.clients.connect(options)?;
+        // A script gets the counts only if it asks, because counting reads the log.
+        if !self.waiting && (options.json || !output::has_tables()) {
+            let fetch = |position| client.look_up("/mqtt/sessions", &self.clients.query(position));
+            return self.clients.page.list(options, fetch, session_line);
+        }
         let fetch = |position| self.fetch(&client, position);
         let line = if output::has_tables() {
             device_row

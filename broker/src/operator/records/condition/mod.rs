@@ -120,7 +120,8 @@ impl Condition {
     /// Returns the findings about the payloads that were tested.
     ///
     /// # Errors
-    /// [`Error::Invalid`] if a number had to be ordered against a text without quotes.
+    /// [`Error::Invalid`] if a number had to be ordered against a text, or compared with a mistyped
+    /// number.
     pub(super) fn report(&self) -> Result<ConditionReport, Error> {
         if let Some(mismatch) = self.mismatch.get() {
             return Err(Error::Invalid(mismatch.clone()));
@@ -159,22 +160,50 @@ impl Condition {
             Operand::Number(wanted) => {
                 payload::number(found).and_then(|found| compare(&found, wanted))
             }
-            Operand::Bare(text) => match (found.as_number(), loose_number(text)) {
-                (Some(found), Some(wanted)) => compare(found, &wanted),
-                _ if operator.orders() && payload::number(found).is_some() => {
-                    self.mismatch.get_or_init(|| {
-                        format!(
-                            "invalid condition: the field `{path}` holds a number, but `{text}` is \
-                             none; write a number like 30.5, or use quotes to compare texts"
-                        )
-                    });
-                    None
-                }
-                _ => Some(str::cmp(&payload::text(found), text)),
-            },
+            Operand::Bare(text) => self.order_of_bare(comparison, found, text),
+            Operand::Quoted(_) if operator.orders() && found.is_number() => {
+                self.note_mismatch(
+                    path,
+                    "a value in quotes is a text; write a number without quotes",
+                );
+                None
+            }
             Operand::Quoted(text) => Some(str::cmp(&payload::text(found), text)),
         };
         operator.truth(order)
+    }
+
+    /// Compares the value of a field with `text`, an operand without quotes that is no JSON number.
+    fn order_of_bare(
+        &self,
+        comparison: &Comparison,
+        found: &Value,
+        text: &str,
+    ) -> Option<Ordering> {
+        let orders = comparison.operator.orders();
+        // The strings "007" and "7" are different ids, so equality does not read them as numbers.
+        let number = payload::number(found).filter(|_| orders || found.is_number());
+        let Some(number) = number else {
+            return Some(str::cmp(&payload::text(found), text));
+        };
+        if let Some(wanted) = loose_number(text) {
+            return compare(&number, &wanted);
+        }
+        // A word is merely unequal to a number, but `4,31` and `30C` are mistyped numbers.
+        let unsigned = text.trim_start_matches(['-', '+']);
+        if orders || unsigned.starts_with(|first: char| first.is_ascii_digit()) {
+            let problem = format!(
+                "`{text}` is none; write a number like 30.5, or use quotes to compare texts"
+            );
+            self.note_mismatch(&comparison.path, &problem);
+        }
+        None
+    }
+
+    fn note_mismatch(&self, path: &str, problem: &str) {
+        self.mismatch.get_or_init(|| {
+            format!("invalid condition: the field `{path}` holds a number, but {problem}")
+        });
     }
 }
 
