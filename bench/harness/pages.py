@@ -19,8 +19,7 @@ def conditions(command: str, results: Results) -> str:
     return (
         f"`{command}`, {rounds}, on {facts['cores']} cores of {facts['cpu']} "
         f"({facts['memory_gib']} GiB, Linux {facts['kernel']}).\n"
-        f"fdatasync took {during['fdatasync after 64 KiB, p50']}, and "
-        f"{during['CPU time stolen']} of CPU time was stolen."
+        f"An fdatasync took {during['fdatasync after 64 KiB, p50']}."
     )
 
 

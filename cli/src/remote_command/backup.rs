@@ -43,7 +43,7 @@ const PARTIAL_RESTORE_ADVICE: &str = "the cluster is restored without these reco
     over them; an older backup may have them, which `mainstem backup verify` shows";
 /// The warning printed at the end of every restore.
 const OFFSETS_WARNING: &str = "take a new backup now, so that a later restore knows the offsets of this \
-    cluster; if another cluster was restored from this backup and then recovered uncleanly, reset \
+    cluster; if this backup has been restored before, offsets may be used twice, so reset the \
     consumers that keep their own offsets";
 
 /// Words that people try as subcommands, each with the subcommand that does the job.
