@@ -343,7 +343,12 @@ const CONFINED: &[(&str, &[&str])] = &[
     ("openraft", &["mainstem-metadata"]),
     (
         "kafka-protocol",
-        &["mainstem-kafka-server", "mainstem-links", "mainstem-fuzz"],
+        &[
+            "mainstem-kafka-server",
+            "mainstem-links",
+            "mainstem-demo",
+            "mainstem-fuzz",
+        ],
     ),
     ("tokio-tungstenite", &["mainstem-mqtt"]),
     ("hmac", &["mainstem-peers"]),
@@ -354,6 +359,7 @@ const CONFINED: &[(&str, &[&str])] = &[
         &[
             "mainstem-admin-api",
             "mainstem-cli",
+            "mainstem-demo",
             "mainstem-import",
             "mainstem-mosquitto",
             "mainstem-process",
