@@ -156,6 +156,9 @@ def test_a_request_in_flight_gets_no_rights_from_a_new_user_of_its_name(request,
 def test_a_user_is_served_between_a_released_node_and_a_new_one(request, released, tmp_path, old):  # noqa: F811
     cluster = SecuredCluster(tmp_path, 1, {"mainstem.feature.level.max": 2} if old == "gateway" else {})
     request.session.clusters.append(cluster)
+    # The nodes share the file of `mainstem init`, and a released node does not know this key.
+    config = cluster.nodes[1].config
+    config.write_text(config.read_text().replace("mqtt.header.format", "# mqtt.header.format"))
     if old == "broker":
         run_release(cluster.nodes[1], released)
     broker = cluster.start().nodes[1]
