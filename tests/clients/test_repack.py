@@ -223,6 +223,8 @@ def test_replicas_copy_the_result_and_serve_it_after_the_leader_is_killed(make_c
     publish(other, "t", range(1500))
     before = kafka_view(cluster, "t")
     away.kill()
+    # librdkafka keeps waiting for a dead node that the metadata has named as the controller.
+    until(lambda: leader.cluster_status()["fenced"], "the killed node is fenced")
     alter(leader, "t", {CODEC: "zstd"})
     wait_repacked(other)
     away.start()
