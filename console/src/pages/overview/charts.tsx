@@ -36,8 +36,8 @@ export function TrafficCharts() {
   const live = useStore(samples);
   const history = useMemo(() => {
     if (span === "live" || points.length === 0) return live;
-    // The first sample has no rates yet, and would cut the lines.
-    const recent = live.slice(1);
+    // The first sample has no rates yet, and would cut the lines. While it is the only one, it keeps the legend current.
+    const recent = live.length > 1 ? live.slice(1) : live;
     const since = recent[0]?.seconds ?? Infinity;
     return [...points.filter((one) => one.seconds < since), ...recent];
   }, [span, points, live]);
