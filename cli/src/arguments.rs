@@ -35,8 +35,8 @@ pub(crate) enum Command {
     /// Run a temporary node with a simulated fleet, to look around.
     ///
     /// The node listens on 127.0.0.1, on each default port that is free and otherwise on another.
-    /// It reads no configuration file and no MAINSTEM_ variable. Ctrl-C stops it and removes its
-    /// data.
+    /// The demo reads no configuration file and no MAINSTEM_ variable. Ctrl-C stops the node and
+    /// removes its data.
     Demo(mainstem_demo::demo::DemoArguments),
     /// Create the configuration and certificates of a secured node.
     ///

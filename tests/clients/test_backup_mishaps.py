@@ -72,7 +72,8 @@ def test_the_commands_say_what_a_file_lacks_and_take_a_plain_path(make_broker, t
         command = [binary(), "backup", *arguments, *at(node)]
         return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
 
-    for name, meant in (("ls", "list"), ("verfy", "verify"), ("stauts", "status"), ("check", "verify")):
+    near = {"ls": "list", "verfy": "verify", "stauts": "status", "check": "verify", "describe": "status"}
+    for name, meant in near.items():
         done = in_directory(name)
         assert done.returncode == 2 and f"mainstem backup {meant}" in done.stderr and f"./{name}" in done.stderr
     assert not list(tmp_path.iterdir())

@@ -96,6 +96,13 @@ def test_a_link(broker, cli, tmp_path):
         skip = ("link", "skip", "central", "--topic", "big/a", "--all")
         code, shown = cli.answered("n", *skip)
         assert code == 1 and "This deletes 2 set-aside messages of big/a" in shown
+
+        def set_another_aside():
+            cli.run("mqtt", "publish", "big/a", "-q", 1, "-m", "x" * 300)
+            wait_link(broker, "central", "another is set aside", lambda link: link.get("set_aside") == 4)
+
+        code, shown = cli.answered("y", *skip, meanwhile=set_another_aside)
+        assert code == 1 and "has moved on since the question" in shown
         assert cli.answered("y", *skip)[0] == 0
         wait_link(broker, "central", "one is left", lambda link: link.get("set_aside") == 1)
         assert "did you mean central?" in cli.error("link", "show", "centr")

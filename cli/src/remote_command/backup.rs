@@ -47,10 +47,12 @@ const OFFSETS_WARNING: &str = "take a new backup now, so that a later restore kn
     consumers that keep their own offsets";
 
 /// Words that people try as subcommands, each with the subcommand that does the job.
-const SYNONYMS: [(&str, &str); 6] = [
+const SYNONYMS: [(&str, &str); 8] = [
     ("ls", "list"),
     ("check", "verify"),
     ("validate", "verify"),
+    ("describe", "status"),
+    ("get", "status"),
     ("info", "status"),
     ("show", "status"),
     ("stat", "status"),
@@ -89,7 +91,7 @@ enum Action {
     Store(StoreAction),
     /// Say whether the newest backup at mainstem.backup.url is good, and show the newest backup or restore job.
     ///
-    /// Exit codes: 0 it is good, 1 it has failed, is overdue or does not exist, 2 usage error, 3 it lacks records.
+    /// Exit codes: 0 for a good backup, 1 for a failed, overdue or missing one, 2 for a usage error, 3 for one that lacks records.
     Status,
 }
 

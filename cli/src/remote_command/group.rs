@@ -57,7 +57,7 @@ pub(crate) struct ResetArguments {
     /// The group id. With --topic, a group that does not exist is created as a consumer group, after
     /// a warning.
     group: String,
-    /// Where to: earliest, latest, an offset, an age (90s, 1h30m, 7d), a time (local unless it has a
+    /// The new position: earliest, latest, an offset, an age (90s, 1h30m, 7d), a time (local unless it has a
     /// zone), a date in UTC, or @MILLISECONDS since the Unix epoch.
     #[arg(long, value_name = "PLACE", value_parser = origin::parse)]
     to: Origin,

@@ -446,7 +446,14 @@ impl Action for LinkAction {
                     all: *all,
                 };
                 if confirmation.is_needed() {
-                    confirm::ask(&skip_loss(&link.look_up(options)?, &body))?;
+                    let loss = skip_loss(&link.look_up(options)?, &body);
+                    confirm::ask(&loss)?;
+                    // The link keeps running while the question waits for its answer.
+                    if skip_loss(&link.look_up(options)?, &body) != loss {
+                        return Err(CommandError::rejected(
+                            "the link has moved on since the question, so nothing was changed",
+                        ));
+                    }
                 }
                 change("skip", serde_json::to_value(body)?, "")
             }

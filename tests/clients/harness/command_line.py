@@ -8,7 +8,7 @@ import subprocess
 import tempfile
 import termios
 import tty
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -57,7 +57,9 @@ class CommandLine(Operator):
                 running.process.kill()
                 running.process.wait(LIMIT_S)
 
-    def answered(self, answer: str, *arguments: object, prompt: str = "[y/N] ") -> tuple[int, str]:
+    def answered(
+        self, answer: str, *arguments: object, prompt: str = "[y/N] ", meanwhile: Callable[[], object] | None = None
+    ) -> tuple[int, str]:
         """Types `answer` at each prompt of a command on a terminal. Returns the exit code and all that was shown."""
         ours, theirs = pty.openpty()
         command = ["setsid", "--ctty", "--wait", *self.command(arguments)]
@@ -70,6 +72,8 @@ class CommandLine(Operator):
                 while select.select([terminal], [], [], LIMIT_S)[0] and (chunk := terminal.read(1 << 16)):
                     shown += chunk
                     if shown.endswith(prompt.encode()):
+                        if meanwhile:
+                            meanwhile()
                         terminal.write(f"{answer}\n".encode())
                 process.kill()
             process.wait(LIMIT_S)

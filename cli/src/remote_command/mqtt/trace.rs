@@ -25,7 +25,7 @@ const READ_PAUSE: Duration = Duration::from_millis(200);
 pub(crate) struct TraceArguments {
     /// The client id. It need not be connected.
     client_id: String,
-    /// How long to follow it, such as 5m, and at most 1h. A number counts seconds.
+    /// The duration of the trace, such as 5m, and at most 1h. A number counts seconds.
     #[arg(
         long = "for",
         value_name = "DURATION",

@@ -38,7 +38,7 @@ struct Source {
 /// The flags that select records by position, text and condition, and that limit the scan.
 #[derive(Debug, Args)]
 struct Reading {
-    /// Where to begin: earliest, an offset, an age (90s, 1h30m, 7d), a time (local unless it has a
+    /// The first record: earliest, an offset, an age (90s, 1h30m, 7d), a time (local unless it has a
     /// zone), a date in UTC, or @MILLISECONDS since the Unix epoch.
     #[arg(long, value_name = "PLACE", default_value = "earliest", value_parser = origin::parse)]
     from: Origin,

@@ -41,7 +41,7 @@ pub(crate) struct ConsumeArguments {
     /// Only this partition.
     #[arg(long, short, value_name = "N", value_parser = clap::value_parser!(i32).range(0..))]
     partition: Option<i32>,
-    /// Where to begin: earliest, latest, an offset, an age (90s, 1h30m, 7d), a time (local unless it
+    /// The first record: earliest, latest, an offset, an age (90s, 1h30m, 7d), a time (local unless it
     /// has a zone), a date in UTC, or @MILLISECONDS since the Unix epoch. `latest` implies --follow,
     /// and -N is --last N.
     #[arg(long, value_name = "PLACE", default_value = "earliest", value_parser = last::parse_begin)]
