@@ -2,6 +2,7 @@
 
 use std::{ops::ControlFlow, sync::Arc};
 
+use mainstem_broker_core::routing::Omitted;
 use mainstem_broker_follower::TailPosition;
 use mainstem_broker_mqtt_base::scan::{Scan, Scanned, scan};
 use mainstem_log::Chunk;
@@ -47,9 +48,19 @@ impl Fanout for Subscribers {
 }
 
 impl Round for Plans {
-    fn plan(&mut self, how: &Scan<'_>, chunk: &Chunk, from: Offset) -> Offset {
+    fn plan(
+        &mut self,
+        how: &Scan<'_>,
+        chunk: &Chunk,
+        omitted: Option<&Omitted>,
+        from: Offset,
+    ) -> Option<Offset> {
         let sessions = self.subscribers.sessions.read();
         let groups = self.subscribers.groups.read();
+        // I-MQTT-14: no filter can be added between this check and the last match.
+        if omitted.is_some_and(|omitted| !how.core.wants_none_of(how.partition, omitted)) {
+            return None;
+        }
         let mut reached = chunk.next;
         let mut records = 0;
         scan(how, chunk, from, &mut self.topic, |scanned| {
@@ -75,7 +86,7 @@ impl Round for Plans {
             }
             ControlFlow::Continue(())
         });
-        reached
+        Some(reached)
     }
 
     fn hand_over(&mut self, image: &Image, tail: &TailPosition, wakeup: &Wakeup) -> usize {

@@ -33,6 +33,10 @@ pub(crate) struct MqttMetrics {
     pub(crate) catch_up_delivered: IntCounter,
     /// The gauge of this node's lagging MQTT subscribers that wait for a permit to read the log.
     pub(crate) catch_up_waiting: IntGauge,
+    /// The number of filtered answers of leaders that this node's dispatchers have delivered.
+    pub(crate) partial_reads_used: IntCounter,
+    /// The number of filtered answers whose offsets a dispatcher has read again with all records.
+    pub(crate) partial_reads_repeated: IntCounter,
     pub(crate) progress_records: IntCounter,
     pub(crate) received: [IntCounter; 3],
     pub(crate) sent: [IntCounter; 3],
@@ -71,6 +75,12 @@ impl MqttMetrics {
             "mainstem_mqtt_messages_sent_total",
             "PUBLISH messages dispatched to MQTT clients, by QoS.",
             "qos",
+        )?;
+        let partial_reads = counters(
+            "mainstem_mqtt_partial_reads_total",
+            "Live reads from which a leader omitted records, by result (used, or repeated for a \
+             new subscription).",
+            "result",
         )?;
         let counter = |name: &str, help: &str| {
             let counter = IntCounter::new(name, help)?;
@@ -133,6 +143,8 @@ impl MqttMetrics {
                 "MQTT sessions, replays and shared subscriptions that wait for their turn to read \
                  the log.",
             )?,
+            partial_reads_used: partial_reads.with_label_values(&["used"]),
+            partial_reads_repeated: partial_reads.with_label_values(&["repeated"]),
             progress_records: counter(
                 "mainstem_mqtt_progress_records_total",
                 "Records by which this node has advanced the stored positions of its quiet MQTT \

@@ -31,7 +31,7 @@ use crate::{
     OffsetQuery, Placement, ProduceError, ProduceTicket, Quorum, TopicError, TopicRef,
     TransactionRef, Verified,
     rights::{Checked, Cluster, Permit, Resource, Rights, op},
-    routing::{Access, Appender, Leader, PartitionAccess, Reader},
+    routing::{Access, Appender, Leader, Omitted, PartitionAccess, Reader},
     tier::{Tier, upload::LocalReader},
     topics::{History, NewTopic},
 };
@@ -497,6 +497,22 @@ impl Core {
     /// Returns a reader for a partition of this or another node.
     pub fn reader(self: &Arc<Self>, id: PartitionId) -> Result<Reader, ErrorCode> {
         self.routing.reader(id)
+    }
+
+    /// Asks the leaders of partitions without a local replica for the records that an MQTT filter
+    /// matches.
+    pub fn add_tail_filter(&self, filter: &str) {
+        self.routing.add_tail_filter(filter);
+    }
+
+    /// Reverts one [`Core::add_tail_filter`].
+    pub fn remove_tail_filter(&self, filter: &str) {
+        self.routing.remove_tail_filter(filter);
+    }
+
+    /// Whether no filter of [`Core::add_tail_filter`] matches a record that a partial chunk lacks.
+    pub fn wants_none_of(&self, id: PartitionId, omitted: &Omitted) -> bool {
+        self.routing.wants_none_of(id, omitted)
     }
 
     /// Returns the topics in which [`Core::reader`] has found an unopened partition since the last

@@ -9,15 +9,17 @@
 //! the leader ([`tail`]), or by a request to a broker that holds the records. Locally missing
 //! records are read from other replicas ([`remote_read`]) or from the object store
 //! (`tier::stored`). A reader with filters gets only matching records from each source
-//! ([`selecting`]).
+//! ([`selecting`]), and a tail that only MQTT subscribers read gets only their records
+//! ([`interest`]).
 //!
-//! The messages between nodes are in [`wire`], and the handlers are in [`serve_reads`] and
-//! [`serve_appends`].
+//! The messages between nodes are in [`wire`], and the handlers are in [`serve_reads`],
+//! [`serve_tails`] and [`serve_appends`].
 
 mod evicted_qos2;
 mod forward;
 #[cfg(test)]
 mod golden;
+mod interest;
 mod matching;
 mod open_transactions;
 mod read_wire;
@@ -28,6 +30,7 @@ mod selecting;
 mod sequence;
 mod serve_appends;
 mod serve_reads;
+mod serve_tails;
 mod tail;
 pub mod wire;
 
@@ -49,12 +52,13 @@ use mainstem_metadata::FeatureLevel;
 use mainstem_peers::{CALLS_PER_CONNECTION_MAX, Peers};
 use mainstem_record::{BrokerId, Offset, PartitionId, TopicId};
 use mainstem_replication::NotLed;
+use rustc_hash::FxBuildHasher;
 use tokio::sync::{Semaphore, oneshot, watch};
 
 pub(crate) use self::{
     forward::Forwarder, reader::ReaderSubscription, remote_read::is_missing_locally,
 };
-pub use self::{matching::Lookup, reader::Reader};
+pub use self::{interest::Omitted, matching::Lookup, reader::Reader};
 use self::{
     tail::Tails,
     wire::{Guard, Item},
@@ -118,7 +122,7 @@ pub trait Appender: Send + Sync {
 /// other nodes.
 pub struct Access {
     peers: Peers,
-    forwarders: DashMap<PartitionId, Arc<Forwarder>>,
+    forwarders: DashMap<PartitionId, Arc<Forwarder>, FxBuildHasher>,
     /// The number of further batches that may be forwarded to each leader now.
     call_credits: DashMap<BrokerId, Arc<Semaphore>>,
     tails: Arc<Tails>,
@@ -206,7 +210,7 @@ impl Access {
         Self {
             peers,
             waiting_readers: Arc::default(),
-            forwarders: DashMap::new(),
+            forwarders: DashMap::default(),
             call_credits: DashMap::new(),
             tails: Arc::default(),
             awaited: Default::default(),

@@ -10,11 +10,16 @@ use tokio::sync::Notify;
 
 use super::{
     CALL_TIMEOUT, Leader, Routing,
+    interest::Omitted,
     read_wire::ReadRequest,
     remote_read::not_held_if_unanswered,
-    tail::{Tail, TailSubscription},
+    tail::{Demand, IDLE, Tail, TailSubscription},
 };
 use crate::{Isolation, error_code::ErrorCode};
+
+/// The time for which a tail asks for all records after a plain read has met a partial chunk. A
+/// reader that is behind can reach the end of a busy partition only through cached records.
+const DEMAND_AFTER_MISS: Duration = Duration::from_millis(100);
 
 /// A handle for reading the committed records of a partition. Cheap to clone.
 #[derive(Clone)]
@@ -24,7 +29,7 @@ pub struct Reader {
     /// The local replica. Without a tail, the replica includes the open segment. With a tail, the
     /// replica has at most older segments.
     pub(super) here: Option<Partition>,
-    tail: Option<Arc<Tail>>,
+    pub(super) tail: Option<Arc<Tail>>,
 }
 
 /// A subscription that wakes a reader when there is more to read. Dropping the value ends the
@@ -98,12 +103,43 @@ impl Routing {
     /// Returns a reader that follows the leader, even before the leader has answered. See
     /// [`Reader::tail_ends`].
     pub(crate) fn tail_reader(self: &Arc<Self>, id: PartitionId) -> Option<Reader> {
+        let tail = self.access()?.tails.tail(self, id);
+        // A Kafka consumer needs all records, and holds no subscription between two Fetches.
+        tail.demand_all_until(self.node.env.now() + IDLE);
         Some(Reader {
             routing: self.clone(),
             id,
             here: None,
-            tail: Some(self.access()?.tails.tail(self, id)),
+            tail: Some(tail),
         })
+    }
+
+    /// Asks the leaders for the records that an MQTT filter matches, until a matching call of
+    /// [`Self::remove_tail_filter`].
+    pub(crate) fn add_tail_filter(&self, filter: &str) {
+        if let Some(access) = self.access() {
+            access.tails.interest.add(filter);
+        }
+    }
+
+    /// Reverts one [`Self::add_tail_filter`].
+    pub(crate) fn remove_tail_filter(&self, filter: &str) {
+        if let Some(access) = self.access() {
+            access.tails.interest.remove(filter);
+        }
+    }
+
+    /// Whether no filter of [`Self::add_tail_filter`] matches a record that a partial chunk of the
+    /// partition `id` lacks.
+    pub(crate) fn wants_none_of(&self, id: PartitionId, omitted: &Omitted) -> bool {
+        let excludes = |access: &super::Access| access.tails.interest.excludes(omitted);
+        self.labels_alike(id, omitted) && self.access().is_some_and(excludes)
+    }
+
+    /// Whether this node's routes give the omitted records the labels that the leader has used.
+    pub(super) fn labels_alike(&self, id: PartitionId, omitted: &Omitted) -> bool {
+        let selector = self.node.log.selector();
+        selector.fingerprint(id, omitted.from..omitted.end) == Some(omitted.fingerprint)
     }
 
     /// Like [`Self::reader`], but waits a few seconds for the leader's first answer.
@@ -252,10 +288,26 @@ impl Reader {
         since.is_some_and(|since| self.routing.node.env.now().saturating_sub(since) >= limit)
     }
 
-    /// Estimates the tail's bytes between two offsets. Returns `None` if the tail does not have
-    /// `from`.
+    /// Estimates the tail's bytes between two offsets. Returns `None` if a plain read of `from`
+    /// cannot use the tail.
     pub(crate) fn tail_bytes(&self, from: Offset, end: Offset) -> Option<u64> {
-        self.tail.as_ref()?.bytes(from, end)
+        let tail = self.tail.as_ref()?;
+        tail.bytes(from, end).filter(|_| !tail.is_partial_at(from))
+    }
+
+    /// Returns the tail's records from `read.from` on, if the leader has omitted some of those
+    /// records. Returns `None` if a plain read must be made.
+    ///
+    /// I-MQTT-14: the caller may use the chunk only after checking that no omitted record is wanted,
+    /// as [`crate::Core::wants_none_of`] does.
+    pub fn read_partial(&self, read: &Read, isolation: Isolation) -> Option<(Chunk, Arc<Omitted>)> {
+        let tail = self.tail.as_ref()?;
+        let end = read.end.min(isolation.end_of(&self.ends()));
+        let found = tail.read_partial(&self.routing.node.image(), read.from..end);
+        // The tail does not know which transactions were aborted.
+        found.filter(|(chunk, _)| {
+            isolation == Isolation::ReadUncommitted || !chunk.is_transactional()
+        })
     }
 
     /// Reads the tail within the limits of `read`. Returns `None` if the tail does not have the
@@ -309,10 +361,13 @@ impl Reader {
     /// # Errors
     /// The same as for [`Routing::read_replica`].
     pub async fn read(&self, read: Read) -> Result<Chunk, ReadError> {
-        if let Some(tail) = &self.tail
-            && let Some(chunk) = tail.read(&self.routing.node.image(), read.from)
-        {
-            return Ok(chunk);
+        if let Some(tail) = &self.tail {
+            if let Some(chunk) = tail.read(&self.routing.node.image(), read.from) {
+                return Ok(chunk);
+            }
+            if tail.is_partial_at(read.from) {
+                tail.demand_all_until(self.routing.node.env.now() + DEMAND_AFTER_MISS);
+            }
         }
         if let Some(here) = &self.here {
             // A replica may not yet know of records that the leader has acknowledged and another
@@ -379,9 +434,22 @@ impl Reader {
 
     /// Wakes `notify` whenever the committed end moves, until the returned subscription is dropped.
     pub fn subscribe(&self, notify: &Arc<Notify>) -> ReaderSubscription {
+        self.subscribe_to(notify, Demand::All)
+    }
+
+    /// Like [`Reader::subscribe`], for a reader that uses [`Reader::read_partial`]. On a node without
+    /// a replica, the wake-up for records that no filter of the node matches may come late.
+    pub fn subscribe_partial(&self, notify: &Arc<Notify>) -> ReaderSubscription {
+        self.subscribe_to(notify, Demand::Matching)
+    }
+
+    fn subscribe_to(&self, notify: &Arc<Notify>, demand: Demand) -> ReaderSubscription {
         ReaderSubscription {
             _here: self.local().map(|partition| partition.subscribe(notify)),
-            _tail: self.tail.as_ref().map(|tail| tail.subscribe(notify)),
+            _tail: self
+                .tail
+                .as_ref()
+                .map(|tail| tail.subscribe(notify, demand)),
         }
     }
 }

@@ -22,6 +22,9 @@ use crate::{
 const NEAR_BYTES: u64 = 8 << 10;
 const NEAR_RECORDS: i64 = 64;
 
+/// The same limit for a tail whose chunks are partial. Omitted records count only with their keys.
+const NEAR_PARTIAL_BYTES: u64 = 64 << 10;
+
 /// The plain reads of a reader at one isolation level.
 struct PlainReads<'a> {
     reader: &'a Reader,
@@ -69,6 +72,9 @@ impl Reader {
                 if let Some(view) = self.readable_view(read.from).await? {
                     return self.select(view, filters, read, isolation).await;
                 }
+                if let Some(chunk) = self.read_near_partial(filters, &read, isolation) {
+                    return Ok(chunk);
+                }
                 let is_near = end.0 - read.from.0 <= NEAR_RECORDS
                     && (self.tail_bytes(read.from, end)).is_some_and(|bytes| bytes <= NEAR_BYTES);
                 if !is_near
@@ -79,6 +85,23 @@ impl Reader {
             }
             self.plain(isolation).read(read).await
         })
+    }
+
+    /// Returns a partial chunk near the end of the tail, if `filters` match no record that the chunk
+    /// lacks (I-MQTT-14).
+    fn read_near_partial(
+        &self,
+        filters: &LabelFilters,
+        read: &Read,
+        isolation: Isolation,
+    ) -> Option<Chunk> {
+        let (chunk, omitted) = self.read_partial(read, isolation)?;
+        let bytes = self.tail.as_ref()?.bytes(read.from, read.end)?;
+        let mut filters = filters.filters()?.iter();
+        let is_usable = bytes <= NEAR_PARTIAL_BYTES
+            && self.routing.labels_alike(self.id, &omitted)
+            && filters.all(|filter| omitted.excludes(filter));
+        is_usable.then_some(chunk)
     }
 
     /// Reads the committed records at `offsets`, which ascend, and possibly others. A requested record

@@ -1,21 +1,17 @@
-//! Serves the read requests and tail streams of other nodes.
+//! Serves the read requests of other nodes.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Weak},
-};
+use std::sync::{Arc, Weak};
 
-use mainstem_log::{Ends, Partition, Read, ReadError, Subscription};
+use mainstem_log::{Partition, Read, ReadError};
 use mainstem_metadata::FeatureLevel;
-use mainstem_peers::{PeerStream, Rejection, Service, StreamSender};
-use mainstem_record::{Offset, PartitionId};
-use tokio::sync::Notify;
+use mainstem_peers::{Rejection, Service};
+use mainstem_record::Offset;
 
 use super::{
     Leader, Routing, is_missing_locally, open_transactions,
-    read_wire::{Answer, ReadRequest, TailResponse, decode_tail_request},
+    read_wire::{Answer, ReadRequest},
     remote_read::shorter_damage,
-    remote_select,
+    remote_select, serve_tails,
 };
 use crate::{
     Isolation,
@@ -25,18 +21,11 @@ use crate::{
 /// The maximum size of the records in one answer. A larger batch is sent alone.
 pub(super) const READ_BYTES_MAX: u32 = 1 << 20;
 
-/// A tail request that waits for records.
-struct PendingRequest {
-    from: Offset,
-    partition: Partition,
-    _subscription: Subscription,
-}
-
 /// Serves [`Service::FETCH`].
 pub(super) fn serve(routing: &Arc<Routing>) {
     Endpoint::calls(Arc::downgrade(routing), reply)
-        .streams(Arc::downgrade(routing), |routing, _, stream| {
-            follow(routing, stream)
+        .streams(Arc::downgrade(routing), |routing, _, stream| async {
+            serve_tails::serve(routing, stream).await;
         })
         .serve_on(&routing.node, Service::FETCH);
 }
@@ -106,121 +95,9 @@ async fn reply(routing: Weak<Routing>, call: Incoming) -> Reply {
     }
 }
 
-async fn follow(routing: Weak<Routing>, stream: PeerStream) {
-    let Some(routing) = routing.upgrade() else {
-        return;
-    };
-    let (sender, mut receiver) = stream.split();
-    let notify = Arc::new(Notify::new());
-    let mut changes = routing.node.metadata.changes();
-    // The map has at most one request for each partition that this node leads.
-    let mut requests: BTreeMap<PartitionId, PendingRequest> = BTreeMap::new();
-    loop {
-        tokio::select! {
-            biased;
-            () = routing.node.stop.cancelled() => return,
-            message = receiver.recv() => {
-                let request = message.and_then(|body| decode_tail_request(&body));
-                let Some((id, from)) = request else {
-                    return;
-                };
-                match routing.leader(id) {
-                    Leader::Here(partition) => {
-                        let subscription = partition.subscribe(&notify);
-                        let request =
-                            PendingRequest { from, partition, _subscription: subscription };
-                        requests.insert(id, request);
-                    }
-                    _ => if send(&sender, id, None).await.is_none() { return },
-                }
-                if respond(&routing, &mut requests, &sender, Some(id)).await.is_none() { return }
-            }
-            () = notify.notified() => {
-                if respond(&routing, &mut requests, &sender, None).await.is_none() { return }
-            }
-            changed = changes.changed() => {
-                if changed.is_err() { return }
-                let lost: Vec<PartitionId> =
-                    requests.keys().copied().filter(|id| !routing.partitions.leads(*id)).collect();
-                for id in lost {
-                    requests.remove(&id);
-                    if send(&sender, id, None).await.is_none() { return }
-                }
-            }
-        }
-    }
-}
-
-/// Answers all requests that are ready, or just the request for `only`. Returns `None` if the
-/// stream has ended.
-async fn respond(
-    routing: &Routing,
-    requests: &mut BTreeMap<PartitionId, PendingRequest>,
-    sender: &StreamSender,
-    only: Option<PartitionId>,
-) -> Option<()> {
-    let is_ready = |(_, request): &(&PartitionId, &PendingRequest)| {
-        let ends = request.partition.ends();
-        ends.committed_end > request.from || ends.log_start > request.from
-    };
-    let ready: Vec<PartitionId> = match only {
-        Some(id) => requests
-            .get_key_value(&id)
-            .filter(|entry| is_ready(entry))
-            .map(|(id, _)| *id)
-            .into_iter()
-            .collect(),
-        None => requests
-            .iter()
-            .filter(is_ready)
-            .map(|(id, _)| *id)
-            .collect(),
-    };
-    for id in ready {
-        let Some(request) = requests.remove(&id) else {
-            continue;
-        };
-        let from = request.from;
-        let isolation = Isolation::ReadUncommitted;
-        let answer = if routing.partitions.leads(id) {
-            match read(
-                routing,
-                &request.partition,
-                from,
-                READ_BYTES_MAX,
-                isolation,
-                false,
-            )
-            .await
-            {
-                Ok(answer) => Some(answer),
-                Err(error) => answer_past_missing(request.partition.ends(), &error),
-            }
-        } else {
-            None
-        };
-        send(sender, id, answer).await?;
-    }
-    Some(())
-}
-
-/// Builds the answer of a leader that lacks the requested records: the offset after the missing
-/// range. A reader that wants those records asks the other replicas.
-fn answer_past_missing(ends: Ends, error: &ReadError) -> Option<Answer> {
-    let (ReadError::NotHeld { end: Some(end), .. } | ReadError::Damaged { end, .. }) = error else {
-        return None;
-    };
-    Some(Answer::empty(ends, ends.committed_end.min(*end)))
-}
-
-async fn send(sender: &StreamSender, partition: PartitionId, answer: Option<Answer>) -> Option<()> {
-    let response = TailResponse { partition, answer };
-    sender.send(response.encode()).await.ok()
-}
-
 /// Reads the local replica for another node. With `reads_remotely`, locally missing records are read from
 /// other brokers or the store.
-async fn read(
+pub(super) async fn read(
     routing: &Routing,
     partition: &Partition,
     from: Offset,

@@ -1,9 +1,14 @@
 //! Caches the newest records of partitions that have no replica on this node. One tail for each
 //! partition serves all local readers, and one stream to each leader feeds the tails of all
 //! partitions of that leader.
+//!
+//! While no reader needs all records, the leader omits those that no MQTT subscriber of this node
+//! wants ([`super::interest`]). Only [`Tail::read_partial`] returns such a partial chunk. To every
+//! other read, the chunk's offsets are not cached.
 
 use std::{
     collections::{HashMap, VecDeque},
+    ops::Range,
     sync::{
         Arc, Weak,
         atomic::{AtomicBool, Ordering},
@@ -13,15 +18,16 @@ use std::{
 
 use bytes::Bytes;
 use mainstem_log::{Chunk, Ends, Read};
-use mainstem_metadata::{Image, PartitionRecord};
-use mainstem_peers::{PeerStream, Service};
-use mainstem_record::{BatchHeader, BrokerId, Offset, PartitionId};
+use mainstem_metadata::{FeatureLevel, Image, PartitionRecord};
+use mainstem_peers::Service;
+use mainstem_record::{BatchHeader, Batches, BrokerId, Offset, PartitionId};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, oneshot};
 
 use super::{
     Leader, Routing,
-    read_wire::{Answer, ReadRequest, TailResponse, encode_tail_request},
+    interest::{Interest, Omitted, TailAnswer, TailMessage, decode_tail_answer},
+    read_wire::ReadRequest,
 };
 
 /// The maximum size of the records that a tail keeps for slightly lagging readers.
@@ -32,7 +38,7 @@ const GATEWAY_TAILS_BYTES_MAX: usize = 512 << 20;
 /// The pause before a leader is looked up again.
 const PAUSE: Duration = Duration::from_millis(50);
 /// The interval at which an idle tail checks whether any reader is left.
-const IDLE: Duration = Duration::from_secs(30);
+pub(super) const IDLE: Duration = Duration::from_secs(30);
 /// The maximum number of requests that wait for the stream to a leader.
 const REQUESTS_QUEUED_MAX: usize = 1024;
 
@@ -41,6 +47,7 @@ const REQUESTS_QUEUED_MAX: usize = 1024;
 pub(super) struct Tails {
     tails: Mutex<HashMap<PartitionId, Weak<Tail>>>,
     streams: Mutex<HashMap<BrokerId, mpsc::Sender<TailRequest>>>,
+    pub(super) interest: Interest,
 }
 
 /// The newest committed records and the end offsets of one partition, as the leader reports them.
@@ -58,32 +65,55 @@ pub(super) struct Tail {
 struct Subscribers {
     last_number: u64,
     list: Vec<(u64, Arc<Notify>)>,
+    /// The number of subscriptions with [`Demand::All`].
+    needing_all: usize,
+}
+
+/// The records that the holder of a [`TailSubscription`] reads.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Demand {
+    All,
+    /// The records that the filters of the node's [`Interest`] match.
+    Matching,
 }
 
 /// A subscription that wakes a reader of a tail. Dropping the value ends the subscription.
 pub(super) struct TailSubscription {
     tail: Arc<Tail>,
     number: u64,
+    demand: Demand,
 }
 
 #[derive(Default)]
 struct TailState {
     /// `None` until the leader has answered for the first time.
     ends: Option<Ends>,
-    /// The base offset, the end offset and the batches of each chunk. A chunk may repeat batches of
-    /// earlier chunks, because a request that is sent again after [`IDLE`] can get two responses.
-    chunks: VecDeque<(Offset, Offset, Bytes)>,
+    /// In the order of their offsets, which do not overlap.
+    chunks: VecDeque<CachedChunk>,
     bytes: usize,
     /// See [`Tail::detached_since`].
     detached_since: Option<Duration>,
+    /// See [`Tail::demand_all_until`].
+    needs_all_until: Duration,
+}
+
+/// One answer of the leader.
+struct CachedChunk {
+    offsets: Range<Offset>,
+    /// The batches may repeat those of earlier chunks, because a request that is sent again after
+    /// [`IDLE`] can get two responses.
+    batches: Bytes,
+    /// `None` if the chunk has all records of `offsets`.
+    omitted: Option<Arc<Omitted>>,
 }
 
 /// A tail's request to a leader.
 struct TailRequest {
     partition: PartitionId,
     from: Offset,
+    is_filtered: bool,
     /// Dropped without an answer if the stream has ended.
-    reply: oneshot::Sender<Option<Answer>>,
+    reply: oneshot::Sender<Option<TailAnswer>>,
 }
 
 // === impl Tails ===
@@ -109,18 +139,34 @@ impl Tails {
         self: &Arc<Self>,
         routing: &Arc<Routing>,
         leader: BrokerId,
-        partition: PartitionId,
+        tail: &Tail,
         from: Offset,
-    ) -> Option<Answer> {
+    ) -> Option<TailAnswer> {
         let (reply, receiver) = oneshot::channel();
         let request = TailRequest {
-            partition,
+            partition: tail.id,
             from,
+            is_filtered: self.may_filter(routing, tail),
             reply,
         };
         let sender = self.stream(routing, leader);
         sender.send(request).await.ok()?;
         receiver.await.ok().flatten()
+    }
+
+    /// Whether the leader should omit records from its next answer. The choice affects only the
+    /// cost of reads, and not their results.
+    fn may_filter(&self, routing: &Routing, tail: &Tail) -> bool {
+        let image = routing.node.image();
+        let Some(topic) = image.topic_by_id(tail.id.topic) else {
+            return false;
+        };
+        // I-MQTT-14: the labels of a presence record lack the record's `$SYS` alias.
+        let has_labels = !topic.internal && !topic.is_presence();
+        has_labels
+            && image.feature_level >= FeatureLevel::V4
+            && !tail.needs_all(routing.node.env.now())
+            && self.interest.is_selective(&topic.name)
     }
 
     fn stream(
@@ -148,36 +194,53 @@ async fn carry(routing: Arc<Routing>, leader: BrokerId, mut requests: mpsc::Rece
         return;
     };
     let opening = access.peers.open(leader, Service::FETCH, Bytes::new());
-    let mut stream: PeerStream = match opening.await {
-        Ok(stream) => stream,
+    let (sender, mut receiver) = match opening.await {
+        Ok(stream) => stream.split(),
         Err(error) => {
             tracing::debug!(%leader, %error, "failed to open fetch stream to leader");
             return;
         }
     };
-    let mut open: HashMap<PartitionId, oneshot::Sender<Option<Answer>>> = HashMap::new();
-    loop {
-        tokio::select! {
-            biased;
-            () = routing.node.stop.cancelled() => return,
-            request = requests.recv() => {
-                let Some(request) = request else { return };
-                let message = encode_tail_request(request.partition, request.from);
-                open.insert(request.partition, request.reply);
-                if stream.send(message).await.is_err() {
-                    return;
+    let interest = &access.tails.interest;
+    let open = Mutex::new(HashMap::new());
+    let sending = async {
+        let mut feed = None;
+        while let Some(request) = requests.recv().await {
+            if request.is_filtered {
+                let feed = feed.get_or_insert_with(|| interest.feed());
+                for update in feed.take_updates(interest) {
+                    let message = TailMessage::Update(update);
+                    sender.send(message.encode()).await.ok()?;
                 }
             }
-            message = stream.recv() => {
-                let Some(response) = message.as_ref().and_then(TailResponse::decode) else {
-                    return;
-                };
-                if let Some(reply) = open.remove(&response.partition) {
-                    // A failed send means that the tail no longer waits for the answer.
-                    let _ = reply.send(response.answer);
-                }
+            let message = TailMessage::Request {
+                partition: request.partition,
+                from: request.from,
+                is_filtered: request.is_filtered,
+            };
+            open.lock().insert(request.partition, request.reply);
+            sender.send(message.encode()).await.ok()?;
+        }
+        Some(())
+    };
+    // Answers are received while a send waits. Otherwise a large update and a large answer could
+    // each wait for the other side to read.
+    let receiving = async {
+        while let Some(message) = receiver.recv().await
+            && let Some((partition, answer)) = decode_tail_answer(&message)
+        {
+            let reply = open.lock().remove(&partition);
+            if let Some(reply) = reply {
+                // A failed send means that the tail no longer waits for the answer.
+                let _ = reply.send(answer);
             }
         }
+    };
+    tokio::select! {
+        biased;
+        () = routing.node.stop.cancelled() => {}
+        _ = sending => {}
+        () = receiving => {}
     }
 }
 
@@ -189,7 +252,10 @@ async fn run(routing: Arc<Routing>, tails: Arc<Tails>, tail: Arc<Tail>) {
         let known = tail.ends().map(|ends| ends.committed_end);
         let step = async {
             match (routing.leader(id), known) {
-                (Leader::At(leader), None) => routing.ask(leader, ReadRequest::Ends(id)).await,
+                (Leader::At(leader), None) => {
+                    let answer = routing.ask(leader, ReadRequest::Ends(id)).await;
+                    answer.map(TailAnswer::whole)
+                }
                 (Leader::At(leader), Some(from)) => {
                     // A tail request may wait for records, so a separate call must show that the
                     // leader is back.
@@ -197,7 +263,7 @@ async fn run(routing: Arc<Routing>, tails: Arc<Tails>, tail: Arc<Tail>) {
                         routing.ask(leader, ReadRequest::Ends(id)).await?;
                         tail.state.lock().detached_since = None;
                     }
-                    tails.request(&routing, leader, id, from).await
+                    tails.request(&routing, leader, &tail, from).await
                 }
                 // The partition may move to this node, and is then read locally.
                 (Leader::Here(_) | Leader::Nobody, _) => None,
@@ -281,6 +347,40 @@ impl Tail {
         self.state.lock().detached_since
     }
 
+    /// Asks the leader for all records until the time `until`, for a reader without a subscription.
+    pub(super) fn demand_all_until(&self, until: Duration) {
+        let mut state = self.state.lock();
+        state.needs_all_until = state.needs_all_until.max(until);
+    }
+
+    fn needs_all(&self, now: Duration) -> bool {
+        let has_subscriber = self.subscribers.lock().needing_all > 0;
+        has_subscriber || now < self.state.lock().needs_all_until
+    }
+
+    /// Whether `offset` lies in a partial chunk.
+    pub(super) fn is_partial_at(&self, offset: Offset) -> bool {
+        let state = self.state.lock();
+        let cached = state.chunk_at(offset);
+        cached.is_some_and(|cached| cached.omitted.is_some())
+    }
+
+    /// Returns the partial chunk at the start of `range`, without the batches that begin at or above
+    /// the end of `range`. Returns `None` if no partial chunk holds that offset.
+    pub(super) fn read_partial(
+        &self,
+        image: &Image,
+        range: Range<Offset>,
+    ) -> Option<(Chunk, Arc<Omitted>)> {
+        let state = self.state.lock();
+        let cached = state.chunk_at(range.start)?;
+        let omitted = cached.omitted.clone()?;
+        if range.is_empty() || !is_as_appended(image.partition(self.id)?, range.start) {
+            return None;
+        }
+        Some((cached.below(range.end), omitted))
+    }
+
     /// Returns the cached records from `from` on, or `None` if the offset needs a remote read.
     pub(super) fn read(&self, image: &Image, from: Offset) -> Option<Chunk> {
         let state = self.state.lock();
@@ -290,17 +390,8 @@ impl Tail {
         if !is_as_appended(image.partition(self.id)?, from) {
             return None;
         }
-        let (_, next, batches) = state
-            .chunks
-            .iter()
-            .find(|(base, next, _)| *base <= from && from < *next)?;
-        Some(Chunk {
-            bytes: batches.len(),
-            batches: vec![batches.clone()],
-            next: *next,
-            from_cache: true,
-            aborted: Vec::new(),
-        })
+        let cached = state.chunk_at(from)?;
+        cached.omitted.is_none().then(|| cached.to_chunk())
     }
 
     /// Like [`Tail::read`], but starts at the batch that holds `read.from`, and keeps to the limits
@@ -312,26 +403,35 @@ impl Tail {
         self.state.lock().read(read)
     }
 
-    /// Estimates the bytes between two offsets. Returns `None` if `from` needs a remote read.
+    /// Estimates the bytes between two offsets. Returns `None` if no chunk holds `from`.
     pub(super) fn bytes(&self, from: Offset, end: Offset) -> Option<u64> {
         let state = self.state.lock();
         let chunks = state.chunks.range(state.position(from)?..);
-        let chunks = chunks.take_while(|(base, ..)| *base < end);
-        Some(chunks.map(|(.., batches)| batches.len() as u64).sum())
+        let chunks = chunks.take_while(|cached| cached.offsets.start < end);
+        Some(chunks.map(|cached| cached.size_bytes() as u64).sum())
     }
 
-    pub(super) fn subscribe(self: &Arc<Self>, notify: &Arc<Notify>) -> TailSubscription {
+    pub(super) fn subscribe(
+        self: &Arc<Self>,
+        notify: &Arc<Notify>,
+        demand: Demand,
+    ) -> TailSubscription {
         let mut subscribers = self.subscribers.lock();
         subscribers.last_number += 1;
         let number = subscribers.last_number;
         subscribers.list.push((number, notify.clone()));
+        if demand == Demand::All {
+            subscribers.needing_all += 1;
+        }
         TailSubscription {
             tail: self.clone(),
             number,
+            demand,
         }
     }
 
-    fn take(&self, answer: Answer) {
+    fn take(&self, received: TailAnswer) {
+        let TailAnswer { answer, omitted } = received;
         {
             let mut state = self.state.lock();
             let TailState {
@@ -348,9 +448,15 @@ impl Tail {
                 reported.committed_end = answer.next.max(from);
                 let stable = reported.stable_end.min(reported.committed_end);
                 reported.stable_end = stable.max(known.stable_end);
-                if answer.next > from && !answer.batches.is_empty() {
-                    *bytes += answer.batches.len();
-                    chunks.push_back((from.max(reported.log_start), answer.next, answer.batches));
+                let cached = CachedChunk {
+                    offsets: from.max(reported.log_start)..answer.next,
+                    batches: answer.batches,
+                    omitted: omitted.map(Arc::new),
+                };
+                // An answer with neither records nor a summary passes records that the leader lacks.
+                if !cached.offsets.is_empty() && cached.size_bytes() > 0 {
+                    *bytes += cached.size_bytes();
+                    chunks.push_back(cached);
                 }
             }
             *ends = Some(reported);
@@ -362,6 +468,36 @@ impl Tail {
     }
 }
 
+// === impl CachedChunk ===
+
+impl CachedChunk {
+    fn size_bytes(&self) -> usize {
+        self.batches.len() + self.omitted.as_deref().map_or(0, Omitted::size_bytes)
+    }
+
+    fn to_chunk(&self) -> Chunk {
+        let mut chunk = Chunk::empty(self.offsets.end);
+        chunk.bytes = self.batches.len();
+        chunk.batches.push(self.batches.clone());
+        chunk
+    }
+
+    /// Returns the batches that begin below `end`.
+    fn below(&self, end: Offset) -> Chunk {
+        if self.offsets.end <= end {
+            return self.to_chunk();
+        }
+        let mut chunk = Chunk::empty(end);
+        let batches = Batches::new(self.batches.clone()).map_while(Result::ok);
+        for (header, batch) in batches.take_while(|(header, _)| header.base_offset < end) {
+            chunk.next = chunk.next.max(header.next_offset());
+            chunk.bytes += batch.len();
+            chunk.batches.push(batch);
+        }
+        chunk
+    }
+}
+
 // === impl TailState ===
 
 impl TailState {
@@ -369,27 +505,31 @@ impl TailState {
     fn trim(&mut self, bytes_max: usize, chunks_min: usize) {
         while self.bytes > bytes_max
             && self.chunks.len() > chunks_min
-            && let Some((_, _, oldest)) = self.chunks.pop_front()
+            && let Some(oldest) = self.chunks.pop_front()
         {
-            self.bytes -= oldest.len();
+            self.bytes -= oldest.size_bytes();
         }
     }
 
     /// Returns the index of the chunk that holds `offset`.
     fn position(&self, offset: Offset) -> Option<usize> {
-        let at = self.chunks.partition_point(|(_, next, _)| *next <= offset);
-        let (base, ..) = self.chunks.get(at)?;
-        (*base <= offset).then_some(at)
+        let at = (self.chunks).partition_point(|cached| cached.offsets.end <= offset);
+        (self.chunks.get(at)?.offsets.start <= offset).then_some(at)
+    }
+
+    fn chunk_at(&self, offset: Offset) -> Option<&CachedChunk> {
+        self.chunks.get(self.position(offset)?)
     }
 
     fn read(&self, read: &Read) -> Option<Chunk> {
         let mut found = Chunk::empty(read.from);
         found.from_cache = true;
-        for (base, _, run) in self.chunks.range(self.position(read.from)?..) {
-            // The leader has skipped records that were missing locally.
-            if *base > found.next {
+        for cached in self.chunks.range(self.position(read.from)?..) {
+            // The leader has skipped records that were missing locally, or has omitted records.
+            if cached.offsets.start > found.next || cached.omitted.is_some() {
                 break;
             }
+            let run = &cached.batches;
             let mut start = 0;
             let mut end = 0;
             while let Some(Ok(header)) = run.get(end..).map(BatchHeader::parse) {
@@ -431,6 +571,9 @@ impl Drop for TailSubscription {
         subscribers
             .list
             .retain(|(number, _)| *number != self.number);
+        if self.demand == Demand::All {
+            subscribers.needing_all -= 1;
+        }
     }
 }
 

@@ -6,7 +6,10 @@
 
 use std::{ops::ControlFlow, sync::Arc};
 
-use mainstem_broker_core::{ErrorCode, routing::Reader};
+use mainstem_broker_core::{
+    ErrorCode,
+    routing::{Omitted, Reader},
+};
 use mainstem_broker_follower::TailPosition;
 use mainstem_broker_mapping::Message;
 use mainstem_broker_mqtt_base::{
@@ -35,7 +38,15 @@ pub(crate) trait Fanout: Send + Sync {
 pub(crate) trait Round: Send {
     /// Matches the records of `chunk` against the subscriptions, starting at `from`, until the
     /// round holds enough deliveries. Returns the offset of the first record that was not matched.
-    fn plan(&mut self, scan: &Scan<'_>, chunk: &Chunk, from: Offset) -> Offset;
+    /// Returns `None`, and matches nothing, if a subscription may want a record that is `omitted`
+    /// from the chunk.
+    fn plan(
+        &mut self,
+        scan: &Scan<'_>,
+        chunk: &Chunk,
+        omitted: Option<&Omitted>,
+        from: Offset,
+    ) -> Option<Offset>;
 
     /// Pushes the messages that a dispatcher has matched in this batch to the subscribers' queues,
     /// and returns the number of messages. Each woken connection holds a clone of `wakeup` until
@@ -66,6 +77,9 @@ pub(super) struct Dispatcher {
     horizon: Horizon,
     round: Box<dyn Round>,
     woken: Woken,
+    /// True if a subscription may want a record that the leader has omitted from the last read, so
+    /// that the next read must return all records.
+    needs_omitted: bool,
 }
 
 /// The subscriber connections that a dispatcher has woken since last waiting for woken connections
@@ -138,6 +152,7 @@ impl Dispatcher {
             stop,
             round: deliverer.fanout.new_round(),
             woken: Woken::default(),
+            needs_omitted: false,
         }
     }
 
@@ -165,7 +180,7 @@ impl Dispatcher {
         let core = &deliverer.core;
         let id = self.tail.partition();
         // Subscribe before reading the ends, so that no change is missed.
-        let _subscription = reader.subscribe(&self.notify);
+        let _subscription = reader.subscribe_partial(&self.notify);
         // Cache the isolation level by metadata version. Otherwise all partitions of a topic would
         // take the lock of the topic's config.
         let mut known_isolation: Option<(u64, _)> = None;
@@ -192,8 +207,16 @@ impl Dispatcher {
                     at_least_one_batch: true,
                     end,
                 };
-                let found = reader.read_isolated(read, isolation).await;
-                match self.handle(reader, found).await {
+                let partial = if std::mem::take(&mut self.needs_omitted) {
+                    None
+                } else {
+                    reader.read_partial(&read, isolation)
+                };
+                let (found, omitted) = match partial {
+                    Some((chunk, omitted)) => (Ok(chunk), Some(omitted)),
+                    None => (reader.read_isolated(read, isolation).await, None),
+                };
+                match self.handle(reader, found, omitted.as_deref()).await {
                     ControlFlow::Break(end) => return end,
                     ControlFlow::Continue(false) => continue,
                     ControlFlow::Continue(true) => {}
@@ -227,6 +250,7 @@ impl Dispatcher {
         &mut self,
         reader: &Reader,
         found: Result<Chunk, ReadError>,
+        omitted: Option<&Omitted>,
     ) -> ControlFlow<FollowEnd, bool> {
         let id = self.tail.partition();
         let from = self.tail.done();
@@ -237,7 +261,14 @@ impl Dispatcher {
                     self.deliverer.core.env.sleep(RETRY_PAUSE).await;
                     return ControlFlow::Continue(false);
                 }
-                self.dispatch(&chunk).await;
+                if self.dispatch(&chunk, omitted).await.is_none() {
+                    self.deliverer.metrics.partial_reads_repeated.inc();
+                    self.needs_omitted = true;
+                    return ControlFlow::Continue(false);
+                }
+                if omitted.is_some() {
+                    self.deliverer.metrics.partial_reads_used.inc();
+                }
             }
             Err(ReadError::OutOfRange { log_start, .. }) => {
                 self.pass(log_start.max(from), Lost::Retention);
@@ -270,18 +301,19 @@ impl Dispatcher {
     }
 
     /// Pushes the records of one log read to the matching MQTT subscribers of this node, in batches
-    /// of a bounded size.
-    async fn dispatch(&mut self, chunk: &Chunk) {
+    /// of a bounded size. Stops and returns `None` if a subscriber may want an `omitted` record.
+    async fn dispatch(&mut self, chunk: &Chunk, omitted: Option<&Omitted>) -> Option<()> {
         let deliverer = &*self.deliverer;
         let tail = &*self.tail;
         while tail.done() < chunk.next {
             // I-MQTT-1: the tail must announce the read before the subscriptions are matched.
-            tail.begin(chunk.next);
+            // A partial chunk that was given up may have announced more.
+            tail.begin(chunk.next.max(tail.begun()));
             deliverer.until_granted().await;
             let reached = {
                 let image = deliverer.core.image();
                 let scan = deliverer.scan_of(&image, &self.topic_name, tail.partition());
-                self.round.plan(&scan, chunk, tail.done())
+                self.round.plan(&scan, chunk, omitted, tail.done())?
             };
             if self.woken.deliveries >= ROUND_DELIVERIES {
                 let mut all_ran = std::mem::take(&mut self.woken).all_ran;
@@ -293,5 +325,6 @@ impl Dispatcher {
             self.woken.deliveries += self.round.hand_over(&image, tail, &self.woken.wakeup);
             tail.finish(reached);
         }
+        Some(())
     }
 }

@@ -87,10 +87,16 @@ impl Group {
         // The trie comes first, see `TailPosition::begin`. The image comes second, so that a topic that is
         // created meanwhile is seen here or by the task that follows the metadata.
         let filter = filter_of(&self.name);
-        trie.write().insert(filter, self.number, self.clone());
+        {
+            // I-MQTT-14: the node's tail filters change under the trie's lock.
+            let mut trie = trie.write();
+            if trie.insert(filter, self.number, self.clone()).is_none() {
+                self.deliverer.core.add_tail_filter(filter);
+            }
+        }
         self.state.lock().is_following = true;
         let image = self.deliverer.core.image();
-        for topic in self.deliverer.relevant_topics(&image, [filter]) {
+        for topic in self.deliverer.router.relevant_topics(&image, [filter]) {
             self.follow_topic(&image, topic, start);
         }
     }
@@ -105,7 +111,11 @@ impl Group {
             state.is_new = false;
             state.retain_topics(|_| false);
         }
-        trie.write().remove(filter_of(&self.name), self.number);
+        let filter = filter_of(&self.name);
+        let mut trie = trie.write();
+        if trie.remove(filter, self.number).is_some() {
+            self.deliverer.core.remove_tail_filter(filter);
+        }
     }
 
     /// Makes the share group read the partitions of a Kafka topic, if the group's filter may match

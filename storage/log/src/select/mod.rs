@@ -66,7 +66,7 @@ use crate::{
         Partition,
         read::{Chunk, Read},
     },
-    segment::labels::Labels,
+    segment::labels::{Indexer, Labels},
 };
 
 /// The threads that scan, merge and decode at the same time.
@@ -156,6 +156,11 @@ impl Selector {
     /// The present [`Labels::fingerprint`], or `None` if the log has no labels.
     pub fn fingerprint(&self, partition: PartitionId, offsets: Range<Offset>) -> Option<u64> {
         Some(self.labels()?.fingerprint(partition, offsets))
+    }
+
+    /// Returns the present [`Labels::indexer`], or `None` if the partition has no labels.
+    pub fn indexer(&self, partition: PartitionId) -> Option<Box<dyn Indexer>> {
+        self.labels()?.indexer(partition)
     }
 
     /// Returns the lowest offset of `range` that may hold a record which `filters` match, or the

@@ -3,6 +3,7 @@
 use mainstem_record::{BatchBuilder, LeaderEpoch, PartitionIndex, TimestampMs, TopicId, stamp};
 
 use super::*;
+use crate::routing::read_wire::Answer;
 
 /// A batch of two records.
 fn batch(base: i64) -> Vec<u8> {
@@ -22,7 +23,11 @@ fn batches(bases: &[i64]) -> Vec<u8> {
 #[test]
 fn reads_span_chunks_and_stop_at_limits_and_holes() {
     let run = |base: i64| Bytes::from(batches(&[base, base + 2]));
-    let chunk = |base: i64| (Offset(base), Offset(base + 4), run(base));
+    let chunk = |base: i64| CachedChunk {
+        offsets: Offset(base)..Offset(base + 4),
+        batches: run(base),
+        omitted: None,
+    };
     let state = TailState {
         chunks: [10, 14, 30].map(chunk).into(),
         ..TailState::default()
@@ -75,10 +80,10 @@ fn responses_to_a_repeated_request_give_each_batch_once() {
             committed_end: next,
             stable_end: next,
         };
-        tail.take(Answer {
+        tail.take(TailAnswer::whole(Answer {
             batches: batches(bases).into(),
             ..Answer::empty(ends, next)
-        });
+        }));
     }
     for (from, bases) in [(10, &[10, 12, 14][..]), (12, &[12, 14]), (15, &[14])] {
         let read = Read {

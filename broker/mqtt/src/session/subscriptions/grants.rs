@@ -76,6 +76,8 @@ impl Subscriptions {
 
     /// Replaces a session's subscription `removed` by `added` in the node's subscription trie, in
     /// one step, so that dispatchers see no gap. Neither subscription may be shared.
+    ///
+    /// I-MQTT-14: the node's tail filters change under the trie's lock.
     pub(crate) fn relist(
         &self,
         entry: &Arc<SessionEntry>,
@@ -85,7 +87,9 @@ impl Subscriptions {
         let mut trie = self.trie.write();
         if let Some(removed) = removed {
             for filter in removed.filters() {
-                trie.remove(filter, removed.number(entry.number));
+                if trie.remove(filter, removed.number(entry.number)).is_some() {
+                    self.core.remove_tail_filter(filter);
+                }
             }
         }
         if let Some(added) = added {
@@ -94,7 +98,10 @@ impl Subscriptions {
                     entry: entry.clone(),
                     subscription: added.clone(),
                 };
-                trie.insert(filter, added.number(entry.number), subscriber);
+                let replaced = trie.insert(filter, added.number(entry.number), subscriber);
+                if replaced.is_none() {
+                    self.core.add_tail_filter(filter);
+                }
             }
         }
     }
@@ -197,7 +204,7 @@ impl Subscriptions {
         let mut opened = Vec::new();
         let granted = changes.iter().flat_map(|change| change.granted.filters());
         for topic in self
-            .delivery
+            .router
             .relevant_topics(&image, granted.map(|filter| &**filter))
         {
             let wants = |own: &Subscription| own.is_plain() && self.wants(&image, own, topic);
@@ -273,7 +280,7 @@ impl Subscriptions {
         let mut topics = HashSet::new();
         let mut ends = Vec::new();
         let asked = self
-            .delivery
+            .router
             .relevant_topics(&image, own.iter().map(|sub| &*sub.filter));
         for topic in asked.into_iter().filter(is_ungranted) {
             topics.insert(topic.id);

@@ -8,6 +8,7 @@ mod delayed;
 mod hints;
 mod mishaps;
 mod operator;
+mod partial_tails;
 mod placement;
 mod presence;
 mod scenes;
