@@ -93,13 +93,14 @@ section! {
         /// Maximum milliseconds that appends wait for the next segment during a planned seal.
         "seal.freeze.max.ms" => seal_freeze_ms_max: u64 = 1000, Long, ints(1, 600_000);
         /// Seconds from a change of the live brokers, or from the last check, until the controller
-        /// checks whether replicas and leaders are balanced. Kafka's default is 300.
+        /// checks whether replicas and leaders are balanced. A new, empty broker waits a tenth of that.
+        /// Kafka's default is 300.
         "leader.imbalance.check.interval.seconds" => leader_imbalance_s_max: u64 = 30, Long,
             ints(0, 86_400);
         /// Whether the controller spreads preferred leaders evenly, and returns leadership to them.
         "auto.leader.rebalance.enable" => rebalances_leaders: bool = true, Boolean, BOOLEAN;
         /// Whether the controller places new segments so that brokers hold equal numbers of them, which
-        /// fills a new broker. Sealed segments are not copied for that.
+        /// fills a new broker. Sealed segments are copied for that only in compacted topics.
         "auto.replica.rebalance.enable" => rebalances_replicas: bool = true, Boolean, BOOLEAN;
         /// The rack or availability zone of this broker. Replicas are spread over racks, and a consumer
         /// with the same `client.rack` fetches from a replica in it.

@@ -246,11 +246,11 @@ pub(crate) mod group {
             /// one at each broker from which it fetches.
             "group.share.max.share.sessions" => share_sessions_max: usize = 2000, Int, int_from(1);
             /// The number of partitions of `__share_group_state`, fixed when the topic is created.
-            /// Kafka's default is 50.
+            /// With `cluster.listen` or `cluster.seeds` the default is 30. Kafka's default is 50.
             "share.coordinator.state.topic.num.partitions" => share_state_partitions: i32 = 16, Int,
                 ints(1, 10_000);
             /// The number of partitions of `__consumer_offsets`, fixed when the topic is created.
-            /// Kafka's default is 50.
+            /// With `cluster.listen` or `cluster.seeds` the default is 30. Kafka's default is 50.
             "offsets.topic.num.partitions" => offsets_partitions: i32 = 16, Int, ints(1, 10_000);
             /// Minutes that the committed offsets of an empty group are retained.
             "offsets.retention.minutes" => offsets_retention_minutes: i64 = 10_080, Int, int_from(1);

@@ -31,6 +31,7 @@ mod env;
 mod error;
 mod explicit;
 mod file;
+mod internal_topics;
 mod kafka;
 mod link;
 mod listeners;

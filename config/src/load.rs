@@ -275,6 +275,7 @@ impl Loader {
     fn finish(mut self) -> Loaded {
         self.config.settle();
         self.config.explicit.0.extend(self.places.keys());
+        self.config.fit_internal_topics();
         if !self.places.contains_key(INTERVAL_KEY) && self.places.contains_key(KAFKA_INTERVAL_KEY) {
             self.config.topic.take_kafka_interval();
             self.inherit_place(INTERVAL_KEY, KAFKA_INTERVAL_KEY);

@@ -125,7 +125,7 @@ section! {
         /// back this far by QoS 1 or 2 messages is disconnected.
         "mqtt.max.subscriber.lag" => subscriber_lag_max: i64 = 1_000_000, Long, long_from(1);
         /// The maximum number of retained messages across all topics.
-        "mqtt.retained.max.messages" => retained_messages_max: usize = 1_000_000, Int, int_from(0);
+        "mqtt.retained.max.messages" => retained_messages_max: usize = 2_000_000, Int, int_from(0);
         /// The maximum payload size of a retained message in bytes. By default only the packet size
         /// limits it.
         "mqtt.retained.max.payload.bytes" => retained_bytes_max: usize = 268_435_455, Int,
@@ -163,6 +163,7 @@ section! {
         /// disconnected.
         "mqtt.write.stall.ms" => write_stall_ms: u64 = 30_000, Long, ints(1, 3_600_000);
         /// The number of partitions of `__mqtt_sessions`, fixed when the topic is created.
+        /// With `cluster.listen` or `cluster.seeds` the default is 30.
         "mqtt.sessions.partitions" => sessions_partitions: i32 = 8, Int, ints(1, 10_000);
         /// The number of partitions of `__mqtt_retained`, fixed when the topic is created.
         "mqtt.retained.partitions" => retained_partitions: i32 = 4, Int, ints(1, 10_000);

@@ -12,7 +12,7 @@ section! {
         /// holds back `read_committed` consumers for up to its timeout.
         "transaction.max.timeout.ms" => timeout_ms_max: i32 = 900_000, Int, int_from(1);
         /// The number of partitions of `__transaction_state`, fixed when the topic is created.
-        /// Kafka's default is 50.
+        /// With `cluster.listen` or `cluster.seeds` the default is 30. Kafka's default is 50.
         "transaction.state.log.num.partitions" => state_partitions: i32 = 16, Int, ints(1, 10_000);
         /// Milliseconds without a transaction after which a transactional id expires.
         "transactional.id.expiration.ms" => id_expiration_ms: i64 = 604_800_000, Int, int_from(1);

@@ -72,8 +72,7 @@ def test_a_node_joins_without_copying_history_and_is_removed_under_load(make_clu
         until(lambda: cluster.led_by(EVENTS, 4), "the new node leads partitions", LIMIT_S, every_s=0.3)
         drill.wait_flowing()
         assert holdings(first)[4]["open_segments"] > 0
-        for metric in ("mainstem_repair_segments_copied_total", "mainstem_repair_copied_bytes_total"):
-            assert [node.metric(metric) for node in cluster.brokers()] == [0] * 4, metric
+        assert not fourth.metric("mainstem_topic_size_bytes", topic="old")
         drain_with_clients(cluster, fourth)
         remove(cluster, fourth, first)
         drill.wait_flowing()

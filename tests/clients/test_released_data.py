@@ -8,7 +8,8 @@ import pytest
 from confluent_kafka import ConsumerGroupTopicPartitions, ConsumerGroupType, KafkaError, TopicPartition
 
 from harness import backups, presence, share_workers, tier, transactional
-from harness.cluster import crc32c
+from harness.broker import free_ports
+from harness.cluster import SECRET, crc32c
 from harness.device import V311, Device
 from harness.history import Client
 from harness.kafka_connection import errors
@@ -91,12 +92,19 @@ def test_released_data_is_served_and_takes_new_writes(archive, rebooted, tmp_pat
             node.verify()
 
 
+def with_default_counts(settings):
+    """The settings of a node that begins a cluster, and so gets other partition counts than the fixture has."""
+    kept = {key: value for key, value in settings.items() if not key.endswith(".partitions")}
+    return kept | {"cluster.listen": f"127.0.0.1:{free_ports(1)[0]}", "cluster.secret": SECRET}
+
+
+@pytest.mark.parametrize("adapt", [dict, with_default_counts])
 @pytest.mark.parametrize("release", RELEASES[1:])
-def test_a_released_backup_and_store_are_restored(release, tmp_path):
+def test_a_released_backup_and_store_are_restored(release, adapt, tmp_path):
     contents = unpack(FIXTURES / release / "metadata-snapshot.tar.xz", tmp_path)
     assert all([contents.transactions, contents.members, contents.routes, contents.shares, contents.users])
     shutil.rmtree(tmp_path / "node-1")
-    with Deployment(tmp_path, 1, contents.settings_in(tmp_path) | PATIENT) as deployment:
+    with Deployment(tmp_path, 1, adapt(contents.settings_in(tmp_path)) | PATIENT) as deployment:
         deployment.start()
         deployment.command("tier", "restore", "--force")
         deployment.command("restore", tmp_path / BACKUP)
@@ -125,15 +133,16 @@ def test_a_released_backup_and_store_are_restored(release, tmp_path):
         check_links_are_paused(deployment, contents)
 
 
+@pytest.mark.parametrize("adapt", [dict, with_default_counts])
 @pytest.mark.parametrize("release", [release for release, level in LEVELS.items() if level >= 3])
-def test_a_released_backup_with_records_is_restored(release, tmp_path):
+def test_a_released_backup_with_records_is_restored(release, adapt, tmp_path):
     contents = unpack(FIXTURES / release / "metadata-snapshot.tar.xz", tmp_path)
     assert all([contents.links, contents.share_groups, contents.presence, contents.delayed, contents.repacked])
     assert all([contents.takes, contents.unreleased])
     for name in ("node-1", "store"):
         shutil.rmtree(tmp_path / name)
     (tmp_path / "store").mkdir()
-    with Deployment(tmp_path, 1, contents.settings_in(tmp_path) | PATIENT) as deployment:
+    with Deployment(tmp_path, 1, adapt(contents.settings_in(tmp_path)) | PATIENT) as deployment:
         deployment.start()
         deployment.command("restore", "--from", f"file://{tmp_path / BACKUPS}")
         until(deployment.nodes[0].ready, "the end of the restore", LIMIT_S)

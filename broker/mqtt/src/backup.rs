@@ -5,15 +5,18 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use mainstem_broker_core::{ErrorCode, codec::Reader, coordinator::KeyValue};
 use mainstem_broker_mapping::{User, UserId};
 use mainstem_broker_mqtt_delayed::{Envelope, Id};
 use mainstem_broker_mqtt_retained::{kafka_topic_of, with_user};
 use mainstem_broker_security::Users;
 use mainstem_metadata::Image;
+use mainstem_record::PartitionIndex;
 
 use crate::{
+    Mqtt,
     presence::records::{EVENT, POSITION},
-    session::records::{Key, SessionHead, SessionRecord},
+    session::records::{Key, SessionHead, SessionRecord, is_of_partition, packed::reference},
 };
 pub use mainstem_broker_mqtt_delayed::{DELAYED_PARTITIONS, DELAYED_TOPIC};
 pub use mainstem_broker_mqtt_retained::RETAINED_TOPIC;
@@ -81,6 +84,46 @@ pub fn persistent<'a>(records: impl Iterator<Item = (&'a [u8], &'a [u8])> + Clon
     let mut kept: Vec<Vec<u8>> = kept.map(<[u8]>::to_vec).collect();
     kept.sort_by_key(|key| !matches!(Key::decode(key), Some(Key::Vector { .. })));
     kept
+}
+
+/// Returns the client id, share group or link name that decides the partition of a key of
+/// `__mqtt_sessions`. Returns `None` for a record that belongs to its partition as a whole.
+pub fn hashed_name(key: &[u8]) -> Option<&str> {
+    let mut reader = Reader::new(key);
+    reader.u8().filter(|kind| !is_of_partition(*kind))?;
+    reader.text()
+}
+
+/// Puts the offset vectors that `records` refer to in front of them, so that the records can be
+/// restored into any partition of `__mqtt_sessions`. The vectors are read from the partition `home`.
+///
+/// # Errors
+/// The partition `home` is unavailable.
+pub async fn prepend_vectors(
+    mqtt: &Mqtt,
+    home: PartitionIndex,
+    records: &mut Vec<KeyValue>,
+) -> Result<(), ErrorCode> {
+    let ids: BTreeSet<_> = records
+        .iter()
+        .filter_map(|record| reference(&record.key, record.value.as_ref()?))
+        .collect();
+    if ids.is_empty() {
+        return Ok(());
+    }
+    let owners = &mqtt.connections.sessions.owners;
+    let part = owners.part(home);
+    let part = part.ok_or(ErrorCode::UnknownTopicOrPartition)?;
+    owners.apply_committed(part).await?;
+    let known = part.known.lock();
+    // A session whose vector the backup lacks resumes earlier, as it would have in the old cluster.
+    let vectors = ids.into_iter().filter_map(|id| {
+        let key = Key::Vector { id }.encode();
+        let value = Some(Bytes::copy_from_slice(known.table.vector(id)?));
+        Some(KeyValue { key, value })
+    });
+    records.splice(..0, vectors);
+    Ok(())
 }
 
 /// Adapts a value of `__mqtt_sessions` for a restore, or returns `None` if the value is corrupt. A

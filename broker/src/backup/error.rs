@@ -109,8 +109,6 @@ pub(super) enum BackupError {
     FeatureLevel(ApplyError),
     #[error("the backup has users and ACLs; start this cluster with mainstem.security.enable")]
     NeedsSecurity,
-    #[error("create this cluster with {key}={count}")]
-    PartitionCount { key: &'static str, count: i32 },
     #[error(
         "topic {0} is tiered; run `mainstem tier restore` first, or give its history up with --without-tier"
     )]

@@ -151,13 +151,14 @@ impl Broker {
             .await;
         let Verified {
             mut catalog,
-            partitions,
+            mut partitions,
             left_out,
         } = read.map_err(|error| unverified(error, &backup))?;
         let is_known = |name: &&String| catalog.topics.iter().any(|topic| topic.name == **name);
         if let Some(name) = asked.skip_topics.iter().find(|name| !is_known(name)) {
             return Err(BackupError::TopicNotInBackup(name.clone()));
         }
+        let presence = self.take_moved_presence(&catalog, &mut partitions);
         if resumed.is_some_and(|state| state.backup == catalog.id) {
             self.check_same_records(&catalog, &partitions)?;
         }
@@ -176,6 +177,8 @@ impl Broker {
         let rest = async {
             job.update(|status| status.bytes = 0);
             self.load_all(archive, &backup, &partitions, job).await?;
+            self.restore_moved_presence(archive, &backup, &presence, job)
+                .await?;
             job.begin_step("restoring users, sessions and offsets", 0);
             let mut state = archive.state(&backup);
             while let Some(line) = state.next_line().await? {

@@ -8,6 +8,7 @@
 //!
 //! A backup in an object store ([`Archive`]) consists of such a file and the records of topics.
 //! `take` writes the backup, using `cut`, `causes`, `source` and `copy`, and `load` restores it.
+//! `repartition` restores records into other partition counts than the backup has.
 //! `schedule` and `prune` maintain a series of backups, and `writer` keeps cloned machines out.
 
 mod archive;
@@ -21,6 +22,7 @@ mod load;
 mod overview;
 mod prune;
 mod records;
+mod repartition;
 mod restore;
 mod routes;
 mod schedule;

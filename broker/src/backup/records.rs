@@ -18,7 +18,7 @@ use super::{BackupError, MissingRange, cut::PartitionCut, source::Source, unavai
 use crate::Broker;
 
 /// The bytes of an internal topic's keys and values at which one line of a backup file is full.
-const CHUNK_BYTES: usize = 256 << 10;
+pub(super) const CHUNK_BYTES: usize = 256 << 10;
 /// The timeout for reading one page of an internal topic's records for a backup.
 const PAGE_WAIT_MAX: Duration = Duration::from_secs(20);
 

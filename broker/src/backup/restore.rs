@@ -14,10 +14,10 @@ use mainstem_broker_core::{
 };
 use mainstem_broker_mqtt::backup as mqtt;
 use mainstem_metadata::{
-    ApplyError, Command, FeatureLevel, Image, RestoreState, RestoredTopic, RouteTarget,
-    security::QuotaChange,
+    ApplyError, Command, FeatureLevel, Image, PRESENCE_TOPIC, RestoreState, RestoredTopic,
+    RouteTarget, TopicOrigin, security::QuotaChange,
 };
-use mainstem_record::{Offset, PartitionIndex};
+use mainstem_record::{Offset, PartitionId, PartitionIndex};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -26,7 +26,6 @@ use super::{
     archive::Partitions,
     error::ClusterUse,
     routes::{check_routes, restore_routes},
-    unavailable,
 };
 use crate::Broker;
 
@@ -222,16 +221,6 @@ impl Broker {
         if catalog.security.was_enabled && self.security().is_none() {
             return Err(BackupError::NeedsSecurity);
         }
-        for (store, key) in [
-            (Store::Offsets, "offsets.topic.num.partitions"),
-            (Store::Sessions, "mqtt.sessions.partitions"),
-            (Store::Retained, "mqtt.retained.partitions"),
-        ] {
-            let count = catalog.stores.get(&store).copied().unwrap_or(0);
-            if count != store.partition_count(&self.core) {
-                return Err(BackupError::PartitionCount { key, count });
-            }
-        }
         let present = Store::Shares.partition_count(&self.core);
         if present > 0
             && catalog
@@ -257,6 +246,16 @@ impl Broker {
             }
         }
         Ok(())
+    }
+
+    /// Returns the partition count with which a topic is restored. The count of `mqtt.presence` is
+    /// that of this cluster's `__mqtt_sessions`.
+    pub(super) fn restored_partitions(&self, topic: &CatalogTopic) -> usize {
+        if topic.origin == TopicOrigin::Internal && topic.name == PRESENCE_TOPIC {
+            Store::Sessions.partition_count(&self.core).unsigned_abs() as usize
+        } else {
+            topic.ends.len()
+        }
     }
 
     async fn restore_backed_up(
@@ -297,8 +296,20 @@ impl Broker {
             ));
             configs.insert(key.to_owned(), value);
         }
+        let count = self.restored_partitions(topic);
+        if count != topic.ends.len() {
+            warnings.push(format!(
+                "topic {name}: has {count} partitions instead of {}, as mqtt.sessions.partitions \
+                 requires; its consumers read any restored records again, at new offsets",
+                topic.ends.len()
+            ));
+        }
         let level = self.core.image().feature_level;
-        let histories = topic.partitions().map(|id| {
+        let histories = (0..).take(count).map(|index| {
+            let id = PartitionId {
+                topic: topic.id,
+                index: PartitionIndex(index),
+            };
             let stored = stored.get(&id);
             History {
                 base: continuation.base,
@@ -378,16 +389,10 @@ impl Broker {
         });
         let records: Option<Vec<KeyValue>> = records.collect();
         let records = records.filter(|records| !records.is_empty());
-        let topic = InternalTopic::find(&self.core, chunk.store.topic_name());
-        let (topic, records) = topic.zip(records).ok_or(BackupError::InvalidRecords)?;
-        let index = PartitionIndex(chunk.partition);
-        let id = topic.partition_id(index);
-        let ticket = topic.append_anywhere(index, records).await;
-        let stored = ticket
-            .map_err(|code| unavailable(&self.core, id, code))?
-            .await;
-        stored.map_err(|error| unavailable(&self.core, id, error))?;
-        Ok(())
+        let records = records.ok_or(BackupError::InvalidRecords)?;
+        let source = PartitionIndex(chunk.partition);
+        let restored = self.restore_records(chunk.store, source, records);
+        Ok(Box::pin(restored).await?)
     }
 
     /// Ends a restore, after which the cluster serves clients.

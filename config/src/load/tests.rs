@@ -39,6 +39,20 @@ fn nothing_set_is_the_default() {
 }
 
 #[test]
+fn a_node_that_others_can_join_has_more_partitions_unless_their_count_is_set() {
+    let settings = [
+        ("cluster.listen", "127.0.0.1:9301"),
+        ("offsets.topic.num.partitions", "16"),
+    ];
+    let config = load(flags(&settings)).expect("valid");
+    assert_eq!(config.group.offsets_partitions, 16);
+    assert_eq!(config.group.share_state_partitions, 30);
+    assert_eq!(config.transaction.state_partitions, 30);
+    assert_eq!(config.mqtt.sessions_partitions, 30);
+    assert_eq!(config.mqtt.retained_partitions, 4);
+}
+
+#[test]
 fn defaults_are_those_that_are_documented() {
     let config = Config::default();
     assert_eq!(config.kafka_listen, "127.0.0.1:9092".parse().ok());

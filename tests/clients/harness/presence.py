@@ -4,11 +4,14 @@ import json
 from collections import defaultdict
 from typing import Any
 
+from confluent_kafka.admin import AdminClient
+
 from .backups import records
 from .tier import Target
 from .wait import until
 
 TOPIC = "mqtt.presence"
+# The partition count on a single node.
 PARTITIONS = 8
 LIMIT_S = 90.0
 
@@ -19,7 +22,9 @@ History = dict[str, list[Any]]
 def history(target: Target) -> History:
     """All of the topic, as confluent-kafka reads it. Fails unless each client's records alternate and `seq` rises."""
     found: History = defaultdict(list)
-    for *_, key, value in records(target, TOPIC, PARTITIONS):
+    admin = AdminClient({**target.librdkafka(), "log_level": 0})
+    partitions = admin.list_topics(TOPIC, LIMIT_S).topics[TOPIC].partitions
+    for *_, key, value in records(target, TOPIC, len(partitions)):
         found[key.decode()].append(value and json.loads(value))
     for client_id, values in found.items():
         events = [value for value in values if value]

@@ -3,6 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     time::Duration,
 };
 
@@ -31,6 +32,12 @@ const PAUSE: Duration = Duration::from_secs(1);
 const SETTLED_AFTER: Duration = Duration::from_secs(2);
 /// The delay before a roll order that was not carried out is repeated.
 const ROLL_AGAIN_AFTER: Duration = Duration::from_secs(5);
+/// The divisor of the balancing interval after an empty broker has joined. The interval waits for a
+/// restarted broker to stay up, and an empty broker only has to wait for those that join with it.
+const FILLING_SPEEDUP: u32 = 10;
+/// The number of brokers that must hold replicas before an empty broker is filled early. A smaller
+/// cluster first raises the replication factors of its topics.
+const FILLING_HOLDERS_MIN: usize = 3;
 
 /// The state of the brokers at one check.
 pub(crate) struct BrokerStates<'a> {
@@ -53,11 +60,16 @@ pub(crate) struct Moves {
     looked: Duration,
     /// The time at which the cluster was last found to be balanced.
     balanced: Duration,
+    /// True from the arrival of an empty broker until the cluster is found to be balanced.
+    is_filling: bool,
     /// The roll orders that are not yet delivered, by leader.
     rolls: BTreeMap<BrokerId, BTreeMap<PartitionId, RollOrder>>,
     /// The segments whose roll order was delivered and that are still open, with the time of
     /// delivery.
     ordered: BTreeMap<PartitionId, (SegmentId, Duration)>,
+    /// The image and the overdue brokers of the last check, if that check found no segment to seal
+    /// or repair. The segments are not searched again until those or the healthy brokers change.
+    in_order: Option<(Arc<Image>, BTreeSet<BrokerId>)>,
 }
 
 // === impl Moves ===
@@ -70,8 +82,10 @@ impl Moves {
             settled: now,
             looked: now,
             balanced: now,
+            is_filling: false,
             rolls: BTreeMap::new(),
             ordered: BTreeMap::new(),
+            in_order: None,
         }
     }
 
@@ -80,13 +94,16 @@ impl Moves {
     /// others.
     pub(crate) fn look(
         &mut self,
-        image: &Image,
+        image: &Arc<Image>,
         brokers: &BrokerStates<'_>,
         now: Duration,
     ) -> Vec<Command> {
         if !self.healthy.iter().eq(brokers.healthy.keys()) {
             self.healthy = brokers.healthy.keys().copied().collect();
             self.settled = now;
+            self.in_order = None;
+            let holders = brokers.healthy.values().filter(|load| load.replicas > 0);
+            self.is_filling = (FILLING_HOLDERS_MIN..self.healthy.len()).contains(&holders.count());
         }
         if now < self.looked.saturating_add(PAUSE) {
             return Vec::new();
@@ -103,24 +120,51 @@ impl Moves {
             }
             is_open && !is_late
         });
+        let mut commands = self.find_repairs(image, brokers, &not_rolled, now);
+        // A balancing plan assumes that the previous plan has been carried out.
+        let is_quiet = self.rolls.is_empty() && self.ordered.is_empty() && brokers.are_ready;
+        let since = self.settled.max(self.balanced);
+        let wait = if self.is_filling {
+            self.balancing.interval / FILLING_SPEEDUP
+        } else {
+            self.balancing.interval
+        };
+        if is_quiet && has_placed_orders(image) && now >= since + wait {
+            commands.extend(self.balance(image, brokers, now));
+        }
+        commands
+    }
+
+    /// Returns the commands that seal segments, and orders the rolls of misplaced segments.
+    fn find_repairs(
+        &mut self,
+        image: &Arc<Image>,
+        brokers: &BrokerStates<'_>,
+        not_rolled: &BTreeSet<PartitionId>,
+        now: Duration,
+    ) -> Vec<Command> {
+        let is_unchanged = self.in_order.as_ref().is_some_and(|(known, overdue)| {
+            Arc::ptr_eq(known, image) && *overdue == brokers.overdue
+        });
+        if is_unchanged && not_rolled.is_empty() {
+            return Vec::new();
+        }
         let mut seals = stranded(image, brokers.healthy);
-        seals.extend(held_up_by_disks(image, brokers.healthy, &not_rolled));
+        seals.extend(held_up_by_disks(image, brokers.healthy, not_rolled));
         let seals = seals.chunks(CHANGES_PER_COMMAND);
-        let mut commands: Vec<Command> = seals
+        let commands: Vec<Command> = seals
             .map(|seals| Command::BeginSeal {
                 seals: seals.to_vec(),
                 reason: SealReason::Requested,
             })
             .collect();
-        if now >= self.settled.saturating_add(SETTLED_AFTER) {
+        let is_settled = now >= self.settled.saturating_add(SETTLED_AFTER);
+        if is_settled {
             self.order_repairs(image, brokers);
         }
-        // A balancing plan assumes that the previous plan has been carried out.
-        let is_quiet = self.rolls.is_empty() && self.ordered.is_empty() && brokers.are_ready;
-        let since = self.settled.max(self.balanced);
-        if is_quiet && has_placed_orders(image) && now >= since + self.balancing.interval {
-            commands.extend(self.balance(image, brokers, now));
-        }
+        let is_in_order =
+            is_settled && commands.is_empty() && self.rolls.is_empty() && self.ordered.is_empty();
+        self.in_order = is_in_order.then(|| (Arc::clone(image), brokers.overdue.clone()));
         commands
     }
 
@@ -208,7 +252,10 @@ impl Moves {
             }
         }
         match self.rolls.values().map(BTreeMap::len).sum::<usize>() {
-            0 => self.balanced = now,
+            0 => {
+                self.balanced = now;
+                self.is_filling = false;
+            }
             partitions => tracing::info!(partitions, "rebalancing partitions"),
         }
         Vec::new()

@@ -68,10 +68,23 @@ fn open_segments(
     })
 }
 
+/// Whether every replica of the segment `open` has all of the partition's sealed segments. A
+/// segment of which no broker has a copy does not count.
+fn has_history(record: &PartitionRecord, open: &SegmentRecord) -> bool {
+    let segments = record.segments.iter();
+    let mut copied = segments.filter(|segment| !segment.complete.is_empty());
+    copied.all(|sealed| {
+        let holds = |broker: &BrokerId| sealed.complete.iter().any(|copy| copy.broker == *broker);
+        open.replicas.iter().all(holds)
+    })
+}
+
 /// Returns the partitions whose next segment should have other replicas, each with the new
-/// replicas. One replica of each partition changes, and never to fewer racks. Compacted topics are
-/// not moved, because their replicas need the whole history. Partitions with an assignment are not
-/// moved either.
+/// replicas. One replica of each partition changes, and never to fewer racks. Partitions with an
+/// assignment are not moved.
+///
+/// A new replica of a compacted topic copies the partition's history. The partition is not moved
+/// again until that copy is complete, so that enough replicas share the history to compact it.
 pub fn replica_moves(
     image: &Image,
     brokers: &[BrokerId],
@@ -82,9 +95,8 @@ pub fn replica_moves(
         .values()
         .filter(|topic| is_compacted(topic));
     let compacted: BTreeSet<TopicId> = topics.map(|topic| topic.id).collect();
-    let movable = || open_segments(image).filter(|(id, ..)| !compacted.contains(&id.topic));
     let mut shares = Shares::default();
-    for (_, topic, _, open) in movable() {
+    for (_, topic, _, open) in open_segments(image) {
         for broker in &open.replicas {
             shares.add(topic, *broker, 1);
         }
@@ -94,8 +106,15 @@ pub fn replica_moves(
         .filter(|broker| image.is_short_of_space(**broker));
     let short: BTreeSet<BrokerId> = short.copied().collect();
     let mut planned = Vec::new();
-    for (id, topic, _, open) in movable().filter(|(_, _, record, _)| record.assignment.is_none()) {
+    for (id, topic, record, open) in open_segments(image) {
         let replicas = &open.replicas;
+        let is_copying = compacted.contains(&id.topic) && !has_history(record, open);
+        // An internal topic with one replica is about to get more. Until then, its only replica
+        // owns sessions without claims, which no other node could take over.
+        let is_growing = topic.is_brokers_own() && replicas.len() == 1;
+        if record.assignment.is_some() || is_copying || is_growing {
+            continue;
+        }
         let after = |from, to| {
             let replicas = replicas.iter();
             replicas.map(move |replica| if *replica == from { to } else { *replica })

@@ -1,6 +1,9 @@
 //! Plans the repair of one partition's sealed segments, by comparing the image with the local log.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, HashMap},
+    time::Duration,
+};
 
 use mainstem_log::{DamageKind, SegmentInfo};
 use mainstem_metadata::{
@@ -90,15 +93,31 @@ impl PartitionView<'_> {
         if !self.image.is_current(self.me) {
             return Vec::new();
         }
-        let sealed = self.record.segments.iter();
-        sealed
+        self.sealed()
+            .filter_map(|(segment, here)| self.step(segment, here.held))
+            .collect()
+    }
+
+    /// Returns the segments that are sealed both in the metadata and in the log, oldest first.
+    fn sealed(&self) -> impl Iterator<Item = (&SegmentRecord, &SegmentInfo)> {
+        let local = self.segments.iter().filter(|here| here.end.is_some());
+        let mut by_id = HashMap::with_capacity(self.segments.len());
+        by_id.extend(local.map(|here| (here.id, here)));
+        let segments = self.record.segments.iter();
+        segments
             .filter(|segment| segment.state == SegmentState::Sealed)
-            .filter_map(|segment| {
-                let here = self.segments.iter().find(|here| here.id == segment.id)?;
-                // The log has not learned of the seal yet.
-                here.end?;
-                self.step(segment, here.held)
-            })
+            .filter_map(move |segment| Some((segment, *by_id.get(&segment.id)?)))
+    }
+
+    /// Returns the sealed segments that are not held locally, and whose highest timestamp the log
+    /// does not know yet.
+    pub(super) fn undated(&self) -> Vec<&SegmentRecord> {
+        if self.segments.iter().all(|here| here.held) {
+            return Vec::new();
+        }
+        self.sealed()
+            .filter(|(segment, here)| !here.held && here.max_timestamp != segment.max_timestamp)
+            .map(|(segment, _)| segment)
             .collect()
     }
 
@@ -134,7 +153,10 @@ impl PartitionView<'_> {
                 digest: segment.digest,
                 sources: sources(image, &others),
                 copies: complete.len(),
-                is_spare: !held && !is_wanted && self.has_holders(segment),
+                is_spare: !held
+                    && !is_wanted
+                    && self.has_holders(segment)
+                    && !self.is_moving(segment),
                 is_corrupt: held,
                 not_before: Duration::ZERO,
             })
@@ -200,6 +222,15 @@ impl PartitionView<'_> {
             (!segment.replicas.contains(id), shares_rack, *id)
         });
         able.iter().take(missing).any(|id| *id == me)
+    }
+
+    /// Returns whether this node needs a segment of a compacted topic although no copy is missing.
+    /// The partition has then moved here, and there is no offline broker to wait for.
+    fn is_moving(&self, segment: &SegmentRecord) -> bool {
+        let copies = self.image.live_copies(self.record, segment).count();
+        self.needs_history
+            && !self.topic.is_tiered()
+            && copies >= self.record.replication_factor(self.topic)
     }
 
     /// Returns whether a segment has as many holders as the replication factor, of which one may be

@@ -236,6 +236,12 @@ pub(super) fn is_of_client(kind: u8) -> bool {
     )
 }
 
+/// Whether the records of `__mqtt_sessions` whose keys begin with the byte `kind` serve the other
+/// records of their partition, instead of being hashed by a name.
+pub(crate) fn is_of_partition(kind: u8) -> bool {
+    matches!(kind, VECTOR | PROGRESS)
+}
+
 // === impl SessionHead ===
 
 impl SessionHead {

@@ -108,7 +108,11 @@ impl Sessions {
         let parts = self.owners.parts();
         let mut earlier: Vec<BTreeSet<VectorId>> = vec![BTreeSet::new(); parts.len()];
         loop {
-            self.core.env.sleep(SWEEP_INTERVAL).await;
+            self.core.env.sleep_until_tick(SWEEP_INTERVAL).await;
+            // A restore writes the vectors long before the last records that refer to them.
+            if self.core.image().is_restoring() {
+                continue;
+            }
             for (part, earlier) in parts.iter().zip(&mut earlier) {
                 let unused: BTreeSet<_> = part.known.lock().table.unused_vectors().collect();
                 earlier.retain(|id| unused.contains(id));

@@ -3,7 +3,7 @@ use std::collections::BTreeSet;
 use super::world::*;
 use crate::{
     controller::term::{Effect, Term},
-    machine::Timers,
+    machine::{Timers, balance::replica_moves},
 };
 use mainstem_metadata::{AlterIsr, Command, DiskFault, DiskState, FeatureLevel};
 use mainstem_record::{BrokerId, Incarnation, Member, Offset};
@@ -151,6 +151,37 @@ fn replicas_leave_only_a_broker_that_has_much_less_space_than_another() {
         let moved = Vec::from_iter(is_moved.then_some(partition(1, 0)));
         assert_eq!(world.rolls, moved, "{percents:?}");
     }
+}
+
+#[test]
+fn an_empty_broker_is_filled_early_once_three_others_hold_replicas() {
+    for (holders, is_early) in [(&[1, 2, 3][..], true), (&[1, 2][..], false)] {
+        let mut world = World::new(4);
+        let level = FeatureLevel::V3;
+        let raised = world.apply(&Command::SetFeatureLevel { level });
+        raised.expect("raised");
+        world.create(1, 8, holders, 2);
+        world.run(ms(2_500));
+        assert_eq!(world.rolls, []);
+        world.run(ms(3_500));
+        assert_eq!(!world.rolls.is_empty(), is_early, "{holders:?}");
+    }
+}
+
+#[test]
+fn a_compacted_partition_moves_only_while_its_replicas_have_its_history() {
+    let mut world = World::new(4);
+    world.create(1, 8, &[1, 2, 3], 2);
+    let moved = |world: &World, is_compacted: bool| {
+        let brokers = [1, 2, 3, 4].map(BrokerId);
+        replica_moves(&world.image, &brokers, &|_| is_compacted).len()
+    };
+    assert_eq!(moved(&world, true), 5);
+    // The failover puts broker 4 into every open segment, without the sealed ones.
+    world.kill(1);
+    world.run(ms(5_000));
+    assert_ne!(moved(&world, false), 0);
+    assert_eq!(moved(&world, true), 0);
 }
 
 #[test]

@@ -86,7 +86,7 @@ fn history_is_copied_only_for_missing_copies_and_one_offline_broker_is_waited_fo
     assert_eq!(waits(&|id, it| it.decommissioning = id == 3), Some(false));
     let compacted = step(&image, &record, false, true);
     assert!(
-        matches!(compacted, Some(RepairStep::Copy(_))),
+        matches!(&compacted, Some(RepairStep::Copy(wanted)) if !wanted.is_spare),
         "{compacted:?}"
     );
 }

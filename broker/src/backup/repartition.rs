@@ -1,0 +1,198 @@
+//! Restores records into a topic whose partition count differs from the backup's.
+//!
+//! A cluster creates its internal topics as it starts, before it knows of any backup. So a restore
+//! hashes each record again, by the name by which the record's coordinator looks it up.
+//!
+//! Each partition of `mqtt.presence` is fed by the partition of `__mqtt_sessions` with the same
+//! index, so the two topics must have the same count. The backup's presence records then cannot
+//! keep their partitions and offsets, and are appended again.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use mainstem_broker_core::coordinator::{InternalTopic, KeyValue, wire};
+use mainstem_broker_mqtt::backup as mqtt;
+use mainstem_log::{Ack, Append};
+use mainstem_record::{
+    BatchError, Batches, EncodedRecord, Offset, PartitionId, PartitionIndex, TimestampMs,
+    check_stored, partition_for_key, records,
+};
+use mainstem_tier::ObjectError;
+
+use super::{
+    Archive, BackupError, Catalog, Descriptor, Store, archive::Partitions, jobs::Job,
+    records::CHUNK_BYTES, unavailable,
+};
+use crate::Broker;
+
+/// Records that wait to be appended, in order, by partition.
+type Pending = BTreeMap<PartitionId, Vec<(EncodedRecord, TimestampMs)>>;
+
+/// Returns the partition of `topic` for a key of a store with a configurable partition count.
+/// Returns `None` for a record that belongs to its partition as a whole.
+fn partition_of(topic: &InternalTopic, store: Store, key: &[u8]) -> Option<PartitionIndex> {
+    match store {
+        Store::Offsets => {
+            let mut key = wire::Reader::new(key);
+            let group = key.i16().and_then(|_| key.string()).ok()?;
+            Some(topic.partition_of(group.as_bytes()))
+        }
+        Store::Sessions => Some(topic.partition_of(mqtt::hashed_name(key)?.as_bytes())),
+        // The key is one byte and the MQTT topic.
+        Store::Retained => Some(topic.partition_of(key.get(1..)?)),
+        Store::Users | Store::Delayed | Store::Shares | Store::SetAside => None,
+    }
+}
+
+impl Broker {
+    /// Appends the `records` of the backup's partition `source` to the internal topic of `store`.
+    pub(super) async fn restore_records(
+        &self,
+        store: Store,
+        source: PartitionIndex,
+        records: Vec<KeyValue>,
+    ) -> Result<(), BackupError> {
+        let topic = InternalTopic::find(&self.core, store.topic_name());
+        let topic = topic.ok_or(BackupError::InvalidRecords)?;
+        // The home partition gets the offset vectors of `source`, to which later chunks refer.
+        let home = match store {
+            _ if source.0 < 0 => return Err(BackupError::InvalidRecords),
+            Store::Sessions => PartitionIndex(source.0 % topic.partition_count()),
+            _ => source,
+        };
+        let mut by_partition: BTreeMap<PartitionIndex, Vec<KeyValue>> = BTreeMap::new();
+        for record in records {
+            let index = partition_of(&topic, store, &record.key).unwrap_or(home);
+            by_partition.entry(index).or_default().push(record);
+        }
+        let now = TimestampMs(self.core.env.wall_ms());
+        let encode = |records: Vec<KeyValue>| {
+            let encoded = records
+                .iter()
+                .map(|record| EncodedRecord::new(Some(&record.key), record.value.as_deref(), []));
+            encoded.map(|record| (record, now)).collect()
+        };
+        let home_id = topic.partition_id(home);
+        if let Some(records) = by_partition.remove(&home) {
+            let pending = Pending::from([(home_id, encode(records))]);
+            self.append_pending(pending).await?;
+        }
+        let mut pending = Pending::new();
+        for (index, mut records) in by_partition {
+            if store == Store::Sessions {
+                let added = mqtt::prepend_vectors(&self.mqtt, home, &mut records).await;
+                added.map_err(|code| unavailable(&self.core, home_id, code))?;
+            }
+            pending.insert(topic.partition_id(index), encode(records));
+        }
+        self.append_pending(pending).await
+    }
+
+    /// Removes the records of `mqtt.presence` from `partitions` and returns them, if the backup's
+    /// topic has another partition count than the restored topic gets.
+    pub(super) fn take_moved_presence(
+        &self,
+        catalog: &Catalog,
+        partitions: &mut Partitions,
+    ) -> Partitions {
+        let moved = catalog
+            .topics
+            .iter()
+            .filter(|topic| self.restored_partitions(topic) != topic.ends.len());
+        let ids = moved.flat_map(|topic| topic.partitions());
+        ids.filter_map(|id| partitions.remove_entry(&id)).collect()
+    }
+
+    /// Appends the backup's presence records to the partitions of their client ids. All records of
+    /// a client come from one partition, and so keep their order.
+    pub(super) async fn restore_moved_presence(
+        &self,
+        archive: &Archive,
+        backup: &Descriptor,
+        moved: &Partitions,
+        job: &Job,
+    ) -> Result<(), BackupError> {
+        let data = archive.data(&backup.info.cluster_id);
+        for (id, stored) in moved {
+            for entry in &stored.entries {
+                let key = entry.pack.to_string();
+                let batches = mainstem_tier::Store::get(&data, &key, entry.log_range()).await;
+                let batches = batches
+                    .map_err(|error| backup.failed(ObjectError::of_request(entry.pack, error)))?;
+                let pending = self.split_presence(*id, batches, stored.log_start);
+                let pending = pending.map_err(|_| BackupError::InvalidRecords)?;
+                self.append_pending(pending).await?;
+                job.update(|status| status.bytes += entry.bytes);
+            }
+        }
+        Ok(())
+    }
+
+    /// Divides the records of the backup's presence partition `source` among the partitions of the
+    /// restored topic. Records below `log_start` are deleted, and are left out.
+    fn split_presence(
+        &self,
+        source: PartitionId,
+        batches: Bytes,
+        log_start: Offset,
+    ) -> Result<Pending, BatchError> {
+        let count = Store::Sessions.partition_count(&self.core);
+        let limit = self.core.config.storage.decompressed_batch_bytes_max;
+        let mut pending = Pending::new();
+        for batch in Batches::new(batches) {
+            let (_, batch) = batch?;
+            check_stored(&batch)?;
+            for record in records(&batch, limit)?.iter() {
+                let record = record?;
+                let Some(client) = record.key.filter(|_| record.offset >= log_start) else {
+                    continue;
+                };
+                let index = partition_for_key(client, count);
+                let encoded = EncodedRecord::new(record.key, record.value, record.headers.iter());
+                let target = pending.entry(PartitionId { index, ..source }).or_default();
+                target.push((encoded, record.timestamp));
+            }
+        }
+        Ok(pending)
+    }
+
+    /// Appends records in batches of about [`CHUNK_BYTES`], and waits until all are durable. The
+    /// appends follow a leader that moves, because a new cluster may still be balancing.
+    async fn append_pending(&self, pending: Pending) -> Result<(), BackupError> {
+        let core = &self.core;
+        let mut tickets = Vec::new();
+        for (id, records) in pending {
+            // The restore may have just created the partition.
+            let opened = core.reader_when_open(id).await;
+            let writer = opened.and_then(|_| core.queued_writer(id));
+            let writer = writer.map_err(|code| unavailable(core, id, code))?;
+            for records in into_batches(records) {
+                let ack = Ack::Durable;
+                let ticket = writer.append(Append::Records { records, ack }).await;
+                tickets.push((id, ticket.map_err(|error| unavailable(core, id, error))?));
+            }
+        }
+        for (id, ticket) in tickets {
+            ticket.await.map_err(|error| unavailable(core, id, error))?;
+        }
+        Ok(())
+    }
+}
+
+/// Splits records into batches of at most [`CHUNK_BYTES`]. A larger record is a batch of its own.
+fn into_batches(
+    records: Vec<(EncodedRecord, TimestampMs)>,
+) -> Vec<Vec<(EncodedRecord, TimestampMs)>> {
+    let mut batches: Vec<Vec<_>> = Vec::new();
+    let mut bytes = 0;
+    for (record, timestamp) in records {
+        bytes += record.size_bytes();
+        if let Some(batch) = batches.last_mut().filter(|_| bytes <= CHUNK_BYTES) {
+            batch.push((record, timestamp));
+        } else {
+            bytes = record.size_bytes();
+            batches.push(vec![(record, timestamp)]);
+        }
+    }
+    batches
+}

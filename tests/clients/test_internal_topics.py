@@ -1,0 +1,193 @@
+"""Internal and other compacted topics spread over nodes that join, and restores change their partition counts."""
+
+import json
+from collections import Counter
+
+import pytest
+from confluent_kafka import Producer
+
+from differential.cases.shapes import committing, named
+from harness import presence, tier
+from harness.backups import records
+from harness.device import Device
+from harness.kafka_connection import errors, values
+from harness.operations import BALANCE_SOON, LIMIT_S, ask, at, call, holdings, run
+from harness.wait import until
+
+SESSIONS, RETAINED, OFFSETS = "__mqtt_sessions", "__mqtt_retained", "__consumer_offsets"
+ALONE = {SESSIONS: 8, RETAINED: 4, OFFSETS: 16}
+IN_A_CLUSTER = {SESSIONS: 30, RETAINED: 4, OFFSETS: 30}
+# No node is fenced, and no replica leaves the ISR, just because the machine is busy.
+PATIENT = {"broker.session.timeout.ms": "30000", "replica.stall.max.ms": "30000"}
+PRESENCE = {"mqtt.presence.enable": "true"}
+# With this many names, a wrong partition for a kind of key cannot go unnoticed.
+NAMES = [f"n{number}" for number in range(12)]
+
+
+def partitions(node, topic):
+    return call(node, "Metadata v12", topics=named(topic))["topics"][0]["partitions"]
+
+
+def counts(node):
+    return {topic: len(partitions(node, topic)) for topic in ALONE}
+
+
+def coordinated(nodes, what, **fields):
+    """The response of the node that coordinates the request's group."""
+
+    def response():
+        responses = (call(node, what, **fields) for node in nodes)
+        return next((response for response in responses if not errors(response)), None)
+
+    return until(response, f"a response to {what} without errors", LIMIT_S, every_s=0.1)
+
+
+def publish_to_each(node, payload, retain=False):
+    publisher = Device(node, "publisher").start()
+    for name in NAMES:
+        assert publisher.publish(f"{'state' if retain else 'cmd'}/{name}", payload, retain=retain) == 0
+    publisher.stop()
+
+
+def write_state(nodes):
+    """Gives each name a retained message, a committed offset, and a session that has got one message."""
+    # The sessions' positions in several partitions are stored as references to offset vectors.
+    tier.create_topic(nodes[0], "cmd", partitions=6, config={})
+    publish_to_each(nodes[0], b"on", retain=True)
+    publish_to_each(nodes[0], b"before the subscription")
+    devices = [Device(nodes[-1], name).start(expiry=3600) for name in NAMES]
+    for device in devices:
+        device.subscribe(f"cmd/{device.client_id}", qos=1)
+    publish_to_each(nodes[0], b"received")
+    for offset, device in enumerate(devices):
+        device.expect_payloads(b"received")
+        device.stop()
+        coordinated(nodes, "OffsetCommit v8", **committing(device.client_id, "cmd", offset))
+
+
+def check_state(nodes, *waiting):
+    """Everything of `write_state` is there, and each session gets exactly the messages `waiting`."""
+    for offset, name in enumerate(NAMES):
+        committed = coordinated(nodes, "OffsetFetch v7", group_id=name, topics=None)
+        assert list(values(committed, "committed_offset")) == [offset]
+        device = Device(nodes[offset % len(nodes)], name).start(clean=False, expiry=3600)
+        assert device.session_present
+        device.expect_payloads(*waiting)
+        device.subscribe(f"state/{name}", qos=1)
+        device.expect_payloads(b"on")
+        device.unsubscribe(f"state/{name}")
+        device.stop()
+
+
+def wait_even(node, topic, brokers):
+    """Each of the brokers has the same number of a topic's in-sync replicas, and leads about its share."""
+
+    def shares():
+        found = partitions(node, topic)
+        replicas = Counter(broker for partition in found for broker in partition["isr_nodes"])
+        leaders = Counter(partition["leader_id"] for partition in found)
+        return len(found), [replicas[broker] for broker in brokers], [leaders[broker] for broker in brokers]
+
+    def is_even():
+        count, replicas, leaders = shares()
+        return set(replicas) == {3 * count // len(brokers)} and all(
+            led > 0 and abs(led - count // len(brokers)) <= 1 for led in leaders
+        )
+
+    until(is_even, lambda: f"{topic} is spread evenly: {shares()}", LIMIT_S, every_s=0.3)
+
+
+@pytest.mark.timeout(400)
+def test_compacted_topics_move_to_new_nodes_with_their_history(make_cluster, end_cluster):
+    settings = PATIENT | BALANCE_SOON | {"log.cleaner.backoff.ms": "100"}
+    cluster = make_cluster("internal-growth", 3, settings)
+    first = cluster.nodes[1]
+    assert counts(first) == IN_A_CLUSTER
+    cluster.create_topic("table", 10, config={"cleanup.policy": "compact", "internal.segment.bytes": "16384"})
+    producer = Producer({**cluster.librdkafka(), "enable.idempotence": True, "batch.num.messages": 10, "log_level": 0})
+    table = {}
+    for number in range(1000):
+        key = b"%d" % (number % 300)
+        table[key] = b"%0500d" % number
+        producer.produce("table", table[key], key)
+    assert producer.flush(LIMIT_S) == 0
+    write_state(cluster.brokers())
+    publish_to_each(first, b"waiting")
+
+    joined = [cluster.add(settings).start() for _ in range(2)]
+    for topic in (SESSIONS, OFFSETS, "table"):
+        wait_even(first, topic, cluster.nodes)
+    assert {4, 5} <= set().union(*values(partitions(first, RETAINED), "replica_nodes"))
+
+    def has_moved_history():
+        sizes = [node.metric("mainstem_topic_size_bytes", topic="table") for node in cluster.brokers()]
+        return min(sizes) > max(sizes) / 3 and all(holdings(first)[node.number]["sealed_bytes"] for node in joined)
+
+    until(has_moved_history, "the new nodes have copied the history", LIMIT_S, every_s=0.3)
+    first.stop()
+    assert {key: value for *_, key, value in records(cluster, "table", 10)} == table
+    check_state(cluster.running(), b"waiting")
+    first.start()
+    end_cluster(cluster)
+
+
+@pytest.mark.timeout(400)
+def test_a_backup_goes_from_a_single_node_to_a_cluster_and_back(make_broker, make_cluster, make_store):
+    url = f"file://{make_store('internal-counts').root}"
+    source = make_broker("internal-source", PRESENCE)
+    assert counts(source) == ALONE
+    write_state([source])
+    watcher = Device(source, "watcher").start(expiry=3600)
+    watcher.subscribe("$presence/late", qos=1)
+    watcher.stop()
+    publish_to_each(source, b"first")
+    online = Device(source, "online").start()
+    presence.wait_story(source, "online", "connected")
+    before = {name: presence.wait_story(source, name, "connected", "client") for name in NAMES}
+    ask(source, "backup", "--to", url)
+    online.stop()
+    source.stop()
+
+    cluster = make_cluster("internal-target", 3, PATIENT | PRESENCE)
+    restored = run("restore", "--from", url, *at(cluster.nodes[2]))
+    assert "mqtt.presence: has 30 partitions instead of 8" in restored.stderr
+    assert counts(cluster.nodes[1]) == IN_A_CLUSTER
+    presence.wait_story(cluster, "online", "connected", "node_lost")
+    check_state(cluster.brokers(), b"first")
+    for name in NAMES:
+        assert presence.wait_story(cluster, name, *["connected", "client"] * 2)[:2] == before[name]
+    publish_to_each(cluster.nodes[1], b"second")
+    backup = ask(cluster.nodes[1], "backup", "--to", url)
+    cluster.kill()
+
+    single = make_broker("internal-single", PRESENCE | {"mqtt.retained.partitions": "3"})
+    ask(single, "restore", "--from", url, "--backup", backup["id"])
+    assert counts(single) == ALONE | {RETAINED: 3}
+    check_state([single], b"second")
+    for name in NAMES:
+        assert presence.wait_story(single, name, *["connected", "client"] * 3)[:2] == before[name]
+    watcher = Device(single, "watcher").start(clean=False, expiry=3600)
+    late = Device(single, "late").start()
+    assert [json.loads(message.payload)["event"] for message in watcher.expect(1)] == ["connected"]
+    watcher.subscribe("$presence/online", qos=1)
+    assert [json.loads(message.payload)["reason"] for message in watcher.expect(1)] == ["node_lost"]
+    watcher.stop()
+    late.stop()
+    single.stop()
+
+
+def test_a_backup_file_is_restored_into_other_partition_counts(make_broker, tmp_path):
+    file = tmp_path / "cluster.backup"
+    keys = ("mqtt.sessions.partitions", "mqtt.retained.partitions", "offsets.topic.num.partitions")
+    source = make_broker("internal-file-source", PRESENCE | dict.fromkeys(keys, "30"))
+    write_state([source])
+    ask(source, "backup", file)
+    source.stop()
+    target = make_broker("internal-file-target", PRESENCE)
+    ask(target, "restore", file)
+    assert counts(target) == ALONE
+    publish_to_each(target, b"new")
+    check_state([target], b"new")
+    for name in NAMES:
+        presence.wait_story(target, name, "connected", "client")
+    target.stop()
