@@ -14,7 +14,8 @@ use std::{
 use mainstem::Node;
 use mainstem_config::Config;
 use mainstem_env::{Fs, OpenMode};
-use mainstem_metadata::{MetadataError, STORE_DIR};
+use mainstem_log::Log;
+use mainstem_metadata::{Metadata, MetadataError, STORE_DIR};
 use prometheus::{IntGauge, Registry};
 
 /// The interval between health checks of the node, and between disk probes.
@@ -73,9 +74,7 @@ impl Restart {
     pub(crate) async fn due(&mut self, node: &Node) {
         let env = &node.env;
         let began = node.env.now();
-        while node.config.cluster.roles.is_gateway() || !has_failed(node) {
-            env.sleep(INTERVAL).await;
-        }
+        wait_for_failure(node).await;
         if env.now().saturating_sub(began) >= RELAPSE {
             self.count = 0;
         }
@@ -110,13 +109,25 @@ impl Restart {
     }
 }
 
-fn has_failed(node: &Node) -> bool {
-    node.metadata.health().store_failed
-        || node
-            .log
-            .health()
-            .iter()
-            .any(|shard| shard.failure.is_some())
+/// Waits until the log or the metadata store has failed. A task makes the checks, because each
+/// check would otherwise wake the main thread as well as a worker.
+async fn wait_for_failure(node: &Node) {
+    let env = node.env.clone();
+    let metadata = node.metadata.clone();
+    let log = node.log.clone();
+    let checking = async move {
+        while !has_failed(&metadata, &log) {
+            env.sleep_until_tick(INTERVAL).await;
+        }
+    };
+    let is_gateway = node.config.cluster.roles.is_gateway();
+    if is_gateway || node.env.start("storage health", checking).await.is_err() {
+        std::future::pending::<()>().await;
+    }
+}
+
+fn has_failed(metadata: &Metadata, log: &Log) -> bool {
+    metadata.health().store_failed || log.health().iter().any(|shard| shard.failure.is_some())
 }
 
 async fn probe(node: &Node) -> Result<(), ProbeError> {

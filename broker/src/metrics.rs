@@ -89,7 +89,7 @@ pub(crate) fn start(core: &Arc<Core>, groups: Option<&Groups>) -> Result<(), pro
             tokio::select! {
                 biased;
                 () = task_core.stop.cancelled() => return,
-                () = task_core.env.sleep(REFRESH_INTERVAL) => {}
+                () = task_core.env.sleep_until_tick(REFRESH_INTERVAL) => {}
             }
         }
     });
@@ -136,7 +136,7 @@ async fn refresh_lag(core: Arc<Core>, groups: Groups, total: IntGaugeVec, by_top
             }
             room = room.saturating_sub(topics.len());
         }
-        core.env.sleep(pause).await;
+        core.env.sleep_until_tick(pause).await;
     }
 }
 

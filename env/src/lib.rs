@@ -18,6 +18,7 @@ mod random;
 mod scheduler;
 mod seldom;
 mod tasks;
+mod tick;
 mod timeline;
 mod timer;
 mod unfinished;
@@ -34,6 +35,7 @@ pub use random::{Random, RealRandom, SeededRandom};
 pub use scheduler::{Scheduler, SchedulerOptions};
 pub use seldom::Seldom;
 pub use tasks::{RealTasks, Tasks};
+pub use tick::next_tick;
 pub use timeline::{ClockStep, ClockSteps, Timeline};
 pub use timer::Timer;
 pub use unfinished::{Unfinished, UnfinishedWork};
@@ -118,6 +120,13 @@ impl Env {
     #[inline]
     pub fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
         self.clock.sleep(duration)
+    }
+
+    /// Completes at the [`next_tick`] of work that repeats every `period`. Periodic tasks pause with
+    /// this method, so that they share one wake-up.
+    pub fn sleep_until_tick(&self, period: Duration) -> BoxFuture<'static, ()> {
+        let now = self.now();
+        self.sleep(next_tick(now, period).saturating_sub(now))
     }
 
     /// Runs `future` for at most `duration`.

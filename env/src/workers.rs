@@ -55,6 +55,14 @@ impl Workers {
         }
     }
 
+    /// Waits until [`Workers::progress`] may show a stuck worker. Returns at once for tokio's
+    /// workers, which nothing else observes.
+    pub async fn wait_until_suspect(&self) {
+        if let Self::Scheduler(scheduler) = self {
+            scheduler.wait_for_stuck_worker().await;
+        }
+    }
+
     /// Stops the workers and drops all tasks. Waits at most `timeout` for blocked threads.
     pub fn shut_down(&self, timeout: Duration) {
         match self {

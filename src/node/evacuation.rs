@@ -12,6 +12,8 @@ use mainstem_net::{COHORTS, Listening};
 
 /// The interval at which the node checks whether its clients must move to other nodes.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// The same interval while the node is neither draining nor near isolation.
+const CALM_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The running client listeners of a node.
 #[derive(Clone, Default)]
@@ -34,8 +36,21 @@ impl RunningListeners {
         let mut isolated_checks = 0_u32;
         let mut cohort = 0;
         let mut credit = 0.0;
+        let mut images = core.metadata.changes();
         loop {
-            env.sleep(CHECK_INTERVAL).await;
+            images.borrow_and_update();
+            let is_calm = isolated_checks == 0
+                && !core.is_decommissioning()
+                && !core.replication.is_near_isolation(CALM_INTERVAL);
+            if is_calm {
+                tokio::select! {
+                    biased;
+                    () = env.sleep_until_tick(CALM_INTERVAL) => {}
+                    Ok(()) = images.changed() => {}
+                }
+            } else {
+                env.sleep(CHECK_INTERVAL).await;
+            }
             // Isolation counts only from the second check, because after a pause of the process the
             // connections may be back by then.
             let was_isolated = isolated_checks >= 2;

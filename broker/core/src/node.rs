@@ -123,12 +123,12 @@ impl LocalNode {
         })
     }
 
-    /// Sleeps for `interval`. Returns false if the node stops first.
+    /// Pauses work that repeats every `interval`. Returns false if the node stops first.
     pub(crate) async fn sleep_unless_stopped(&self, interval: Duration) -> bool {
         tokio::select! {
             biased;
             () = self.stop.cancelled() => false,
-            () = self.env.sleep(interval) => true,
+            () = self.env.sleep_until_tick(interval) => true,
         }
     }
 }

@@ -237,7 +237,7 @@ impl TimekeeperTask {
             if self.is_record_due() {
                 self.record(None, self.clock.wall_ms()).await;
             }
-            let mut look = self.host.sleep(LOOK_INTERVAL);
+            let mut look = self.host.sleep_until_tick(LOOK_INTERVAL);
             while !self.take_recorded_steps() {
                 tokio::select! {
                     biased;

@@ -29,8 +29,20 @@ impl Contact {
     /// Returns whether no controller has answered for `broker.session.timeout.ms`. A controller
     /// that the other nodes still hear has fenced this node by then.
     pub(crate) fn has_lost_controller(&self) -> bool {
+        self.loses_controller_by(self.env.now())
+    }
+
+    /// Returns whether this node shows a sign that it may be isolated within `time`.
+    pub(crate) fn is_near_isolation(&self, time: Duration) -> bool {
+        self.loses_controller_by(self.env.now() + time) || self.disk.borrow().is_suspect
+    }
+
+    fn loses_controller_by(&self, time: Duration) -> bool {
+        if self.peers.is_none() {
+            return false;
+        }
         let answered = self.controller.last_answered();
-        let silent = (self.env.now()).saturating_sub(answered.unwrap_or(self.registered_at));
+        let silent = time.saturating_sub(answered.unwrap_or(self.registered_at));
         silent >= self.host.timers().session_timeout && self.has_others()
     }
 

@@ -541,6 +541,12 @@ impl Replication {
             || self.contact.has_failed_metadata()
     }
 
+    /// Returns whether this node shows a sign that it may be isolated within `time`: the controller
+    /// is silent, or the disk is suspect.
+    pub fn is_near_isolation(&self, time: Duration) -> bool {
+        self.contact.is_near_isolation(time)
+    }
+
     /// Returns the reasons why this node is not ready to serve. The list is empty if the node is
     /// ready.
     pub fn readiness(&self) -> Vec<String> {

@@ -17,6 +17,8 @@
 //! worker without tasks takes the runtime and waits there for events. Tasks that libraries spawn on
 //! tokio run there too.
 
+#[cfg(not(all(test, scheduler_model)))]
+mod alarm;
 #[cfg(all(test, scheduler_model))]
 mod model;
 mod monitor;
@@ -104,6 +106,12 @@ impl Scheduler {
     pub fn busy_since(&self) -> Vec<Option<Duration>> {
         let workers = self.pool.workers.read();
         workers.iter().map(|worker| worker.busy_since()).collect()
+    }
+
+    /// Waits until the monitor has found a worker stuck in a task that must not block. A find since
+    /// the previous call counts too.
+    pub(crate) async fn wait_for_stuck_worker(&self) {
+        self.pool.monitor.found_stuck.notified().await;
     }
 
     /// Stops the workers and drops all tasks. Waits at most `timeout` for blocked threads.

@@ -70,7 +70,7 @@ impl Pool {
         Ok(Self {
             options,
             handle: driver.handle().clone(),
-            monitor: Monitor::default(),
+            monitor: Monitor::new(options.slice)?,
             workers: RwLock::default(),
             tasks: Mutex::default(),
             state: Mutex::new(PoolState {

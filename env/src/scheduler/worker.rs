@@ -43,6 +43,8 @@ struct WorkerState {
     queue: VecDeque<Runnable>,
     /// The waker that ends this worker's wait in the driver.
     poller: Option<Waker>,
+    /// The worker's last reading of the clock. The end of one poll counts as the start of the next.
+    now: Duration,
     /// The time at which the poll of the current task began.
     polling_since: Option<Duration>,
     may_block: bool,
@@ -121,11 +123,11 @@ pub(super) fn hand_over() {
 pub(super) fn observe<T>(profile: &mut Profile, poll: impl FnOnce() -> T) -> T {
     CURRENT.with(|current| {
         let worker = current.get().expect("only workers run tasks");
-        let began = worker.begin_poll(profile);
+        worker.begin_poll(profile);
         let output = poll();
-        worker.end_poll();
+        let elapsed = worker.end_poll();
         let limit = worker.pool.options.slice * profile.slices_per_poll_max();
-        profile.slow_polls = if worker.pool.now() - began > limit {
+        profile.slow_polls = if elapsed > limit {
             SLOW_POLLS
         } else {
             profile.slow_polls.saturating_sub(1)
@@ -157,6 +159,12 @@ impl Worker {
         local.polling_since.filter(|_| !local.may_block)
     }
 
+    /// Returns whether the worker polls a task, or has one in its queue.
+    pub(super) fn has_task(&self) -> bool {
+        let local = self.local.lock();
+        local.polling_since.is_some() || !local.queue.is_empty()
+    }
+
     /// Detaches the worker if the current poll began before `limit`.
     pub(super) fn detach_if_blocked(&self, limit: Duration) {
         let mut local = self.local.lock();
@@ -181,23 +189,22 @@ impl Worker {
 
     fn work(self: &Arc<Self>) {
         // A slice begins only with a poll of the driver, however often the queue runs empty.
-        let mut slice_end = Duration::ZERO;
+        let mut slice_end = Some(Duration::ZERO);
         while self.wait_for_tasks(&mut slice_end) {
-            if self.pool.now() >= slice_end {
+            let mut now = self.pool.now();
+            if slice_end.take_if(|end| now >= *end).is_some() {
                 self.share_backlog();
-                slice_end = self.new_slice();
+                now = self.pool.now();
             }
-            self.run_until(slice_end);
+            self.local.lock().now = now;
+            self.run_until(*slice_end.get_or_insert(now + self.pool.options.slice));
+            self.pool.monitor.disarm_if_idle(&self.pool);
         }
     }
 
-    /// The end of a slice that begins now.
-    fn new_slice(&self) -> Duration {
-        self.pool.now() + self.pool.options.slice
-    }
-
-    /// Returns `true` once the worker's queue has tasks, and `false` if the pool is closed.
-    fn wait_for_tasks(self: &Arc<Self>, slice_end: &mut Duration) -> bool {
+    /// Returns `true` once the worker's queue has tasks, and `false` if the pool is closed. A poll
+    /// of the driver clears `slice_end`.
+    fn wait_for_tasks(self: &Arc<Self>, slice_end: &mut Option<Duration>) -> bool {
         loop {
             let mut local = self.local.lock();
             let mut state = self.pool.state.lock();
@@ -217,9 +224,11 @@ impl Worker {
                 drop(state);
                 driver.block_on(poll_fn(|context| self.poll_queues(context)));
                 self.pool.state.lock().driver = Some(driver);
-                *slice_end = self.new_slice();
+                *slice_end = None;
                 continue;
             }
+            // The driver's events are stale after a sleep.
+            slice_end.get_or_insert(Duration::ZERO);
             state.active -= 1;
             state.sleepers.push(self.clone());
             self.woken.wait_while(&mut state, |state| {
@@ -251,9 +260,11 @@ impl Worker {
                 return Poll::Ready(());
             };
             task.run();
-            if self.pool.now() >= end {
+            let local = self.local.lock();
+            if local.queue.is_empty() || local.now >= end {
                 return Poll::Ready(());
             }
+            drop(local);
             context.waker().wake_by_ref();
             Poll::Pending
         }));
@@ -281,21 +292,22 @@ impl Worker {
         self.pool.state.lock().driver = Some(driver);
     }
 
-    fn begin_poll(&self, profile: &Profile) -> Duration {
-        let now = self.pool.now();
+    fn begin_poll(&self, profile: &Profile) {
         let mut local = self.local.lock();
-        local.polling_since = Some(now);
+        local.polling_since = Some(local.now);
         local.may_block = profile.may_block;
         if profile.slow_polls > 0 || (profile.may_block && self.pool.stalled.load(Relaxed) > 0) {
             self.detach(&mut local);
         }
         drop(local);
         self.pool.monitor.arm();
-        now
     }
 
-    fn end_poll(&self) {
+    /// Returns the duration of the poll.
+    fn end_poll(&self) -> Duration {
+        let now = self.pool.now();
         let mut local = self.local.lock();
+        let began = std::mem::replace(&mut local.now, now);
         local.polling_since = None;
         if std::mem::take(&mut local.is_stalled) {
             self.pool.stalled.fetch_sub(1, Relaxed);
@@ -303,6 +315,7 @@ impl Worker {
         if std::mem::take(&mut local.is_detached) {
             self.pool.state.lock().active += 1;
         }
+        now.saturating_sub(began)
     }
 
     fn detach(&self, local: &mut WorkerState) {

@@ -2,7 +2,7 @@
 //! SIGTERM.
 //!
 //! Time is counted in the thread's own ticks, so a process that was suspended as a whole does not
-//! count as stalled.
+//! count as stalled. The thread ticks only while a worker may be stuck, and after a signal.
 
 #[cfg(test)]
 mod tests;
@@ -71,10 +71,17 @@ pub fn start(watched: Workers, limits: Limits) -> io::Result<()> {
         let mut watch = StallDetector::new(limits);
         let clock = RealClock::new();
         loop {
+            let is_calm = watch.is_calm();
+            let next_tick = async {
+                if is_calm {
+                    watched.wait_until_suspect().await;
+                }
+                clock.sleep(TICK).await;
+            };
             tokio::select! {
                 _ = terminate.recv() => watch.signalled(),
                 _ = interrupt.recv() => watch.signalled(),
-                () = clock.sleep(TICK) => {
+                () = next_tick => {
                     if let Some(why) = watch.tick(&watched.progress()) {
                         abort(why);
                     }
@@ -109,6 +116,11 @@ impl StallDetector {
 
     fn signalled(&mut self) {
         self.since_signal.get_or_insert_default();
+    }
+
+    /// Returns whether no signal has arrived, and no worker was busy at the last tick.
+    fn is_calm(&self) -> bool {
+        self.since_signal.is_none() && self.workers.iter().all(|(progress, _)| progress.is_none())
     }
 
     /// Logs changes of the workers' state. Returns a reason if the process must end.

@@ -37,6 +37,18 @@ fn idle_and_busy_workers_are_not_stalled_and_a_stall_alone_ends_nothing() {
 }
 
 #[test]
+fn ticks_are_needed_only_for_a_busy_worker_or_after_a_signal() {
+    let mut watch = StallDetector::new(LIMITS);
+    assert!(watch.is_calm());
+    watch.tick(&[PARKED, busy_since(1)]);
+    assert!(!watch.is_calm());
+    watch.tick(&[PARKED, PARKED]);
+    assert!(watch.is_calm());
+    watch.signalled();
+    assert!(!watch.is_calm());
+}
+
+#[test]
 fn a_shutdown_gets_its_time_however_many_signals_come() {
     let mut watch = StallDetector::new(LIMITS);
     for _ in 0..LIMITS.shutdown.div_duration_f64(TICK) as u32 {

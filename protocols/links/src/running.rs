@@ -129,7 +129,7 @@ impl Running {
         let env = &self.remote.env;
         let checkpoints = async {
             loop {
-                env.sleep(CHECKPOINT_INTERVAL).await;
+                env.sleep_until_tick(CHECKPOINT_INTERVAL).await;
                 if let Err(Failure { reason, .. }) = self.save().await {
                     tracing::warn!(link = %self.name, %reason, "failed to store link checkpoint");
                 }
@@ -139,7 +139,7 @@ impl Running {
             loop {
                 self.watch_progress();
                 metrics.show(&self.name, &self.status());
-                env.sleep(CHECKPOINT_INTERVAL).await;
+                env.sleep_until_tick(CHECKPOINT_INTERVAL).await;
             }
         };
         tokio::select! {

@@ -120,7 +120,7 @@ impl Supervisor {
                 () = self.stop.cancelled() => {}
                 Ok(()) = changes.changed() => {}
                 Ok(()) = led.changed() => {}
-                () = async { node.env().sleep(CHECK_INTERVAL).await }, if !is_idle => {}
+                () = async { node.env().sleep_until_tick(CHECK_INTERVAL).await }, if !is_idle => {}
             }
         }
     }

@@ -31,6 +31,7 @@ struct State {
     /// By deadline, then in the order in which they were made.
     timers: BTreeMap<(Duration, u64), Waker>,
     timers_made: u64,
+    wake_ups: u64,
 }
 
 /// The clock of one host: it may run fast or slow, and people may set it. Clones are the same clock.
@@ -83,6 +84,11 @@ impl SimClock {
         due.into_iter().for_each(Waker::wake);
     }
 
+    /// Returns how often every task has waited, and time has passed until a timer was due.
+    pub fn wake_ups(&self) -> u64 {
+        self.state.lock().wake_ups
+    }
+
     /// Wakes `waker` at `deadline`, once.
     pub(crate) fn wake_at(&self, deadline: Duration, waker: Waker) {
         let mut state = self.state.lock();
@@ -98,7 +104,10 @@ impl SimClock {
             let Some((&(deadline, _), _)) = state.timers.first_key_value() else {
                 return false;
             };
-            state.now = state.now.max(deadline);
+            if deadline > state.now {
+                state.now = deadline;
+                state.wake_ups += 1;
+            }
             state.take_due()
         };
         // Without the lock: what is woken may look at the clock.

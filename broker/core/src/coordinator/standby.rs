@@ -73,7 +73,7 @@ pub(super) async fn follow<C: Coordinated>(
             log.read_followed(index, position, &mut each).await;
         }
         if !followed.is_empty() {
-            log.env().sleep(PAUSE).await;
+            log.env().sleep_until_tick(PAUSE).await;
         } else if changes.changed().await.is_err() {
             return;
         }

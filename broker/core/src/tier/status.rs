@@ -97,7 +97,7 @@ pub(super) async fn refresh_gauges(tiering: Arc<Tiering>, tier: Arc<Tier>) {
                 let _ = pending.remove_label_values(&[&name]);
             }
             tier.metrics.ahead.set(count(tier.uploads.count_ahead()));
-            node.env.sleep(interval).await;
+            node.env.sleep_until_tick(interval).await;
         }
     };
     node.stop.run_until_cancelled(rounds).await;

@@ -41,7 +41,7 @@ impl Coordinator {
         self.core.spawn("transactional id expiry", async move {
             let interval = Duration::from_millis(this.core.config.transaction.expiration_check_ms);
             while this
-                .until_stop(this.core.env.sleep(interval))
+                .until_stop(this.core.env.sleep_until_tick(interval))
                 .await
                 .is_some()
             {

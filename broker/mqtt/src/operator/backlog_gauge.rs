@@ -1,21 +1,30 @@
 //! The gauge of the session that is furthest behind. The gauge compares offsets and reads no
 //! records, because counting the matching messages would read the log once per session.
 
-use std::{collections::BTreeMap, ops::Bound, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use mainstem_log::Ends;
 use mainstem_record::PartitionId;
 use prometheus::{IntGaugeVec, Opts};
 
-use super::sessions::{Scope, SessionAdmin};
+use super::{offline::OfflineSessions, pacer::Pacer, sessions::SessionAdmin};
+use crate::session::state::SessionEntry;
 
 /// The pause between two scans of all sessions for the gauge of the longest backlog.
 const PASS_PAUSE: Duration = Duration::from_secs(10);
-/// The time for which the scan for the longest session backlog works before pausing.
-const SLICE: Duration = Duration::from_millis(1);
-/// The pause between two bursts of the scan for the longest session backlog, which limits the scan
-/// to about 2% of a thread.
-const SLICE_PAUSE: Duration = Duration::from_millis(50);
+/// The factor by which each pause of a scan exceeds the work before it, which limits the scan to
+/// about 2% of a thread.
+const REST_FACTOR: u32 = 50;
+
+/// One scan for the longest backlog. A partition without a leader does not count.
+struct BacklogScan<'a> {
+    admin: &'a SessionAdmin,
+    pacer: Pacer<'a>,
+    /// The ends of each partition when the scan first needed them. `None` if the leader has not
+    /// answered.
+    ends: BTreeMap<PartitionId, Option<Ends>>,
+    longest: i64,
+}
 
 /// Registers the gauge of the longest MQTT session backlog, and starts the task that refreshes the
 /// gauge.
@@ -27,61 +36,74 @@ pub(crate) fn start(admin: &Arc<SessionAdmin>) -> Result<(), prometheus::Error> 
     );
     let gauge = IntGaugeVec::new(options, &["state"])?;
     admin.core.registry.register(Box::new(gauge.clone()))?;
-    let gauges = ["offline", "online"].map(|state| gauge.with_label_values(&[state]));
-    let own = admin.clone();
-    let stop = admin.core.stop.clone();
-    let refresh = async move {
-        loop {
-            own.core.env.sleep(PASS_PAUSE).await;
-            let longest = Box::pin(longest(&own)).await;
-            for (gauge, records) in gauges.iter().zip(longest) {
-                gauge.set(records);
+    // Each state has its own task, so that a large offline fleet does not delay the online figure.
+    for state in ["offline", "online"] {
+        let gauge = gauge.with_label_values(&[state]);
+        let own = admin.clone();
+        let stop = admin.core.stop.clone();
+        let refresh = async move {
+            loop {
+                own.core.env.sleep_until_tick(PASS_PAUSE).await;
+                let scan = BacklogScan::new(&own);
+                gauge.set(if state == "online" {
+                    Box::pin(scan.longest_online()).await
+                } else {
+                    Box::pin(scan.longest_offline()).await
+                });
             }
-        }
-    };
-    admin.core.spawn("mqtt backlog gauge", async move {
-        stop.run_until_cancelled(refresh).await;
-    });
+        };
+        admin.core.spawn("mqtt backlog gauge", async move {
+            stop.run_until_cancelled(refresh).await;
+        });
+    }
     Ok(())
 }
 
-/// Returns the longest backlog among offline sessions and among online sessions, in that order. A
-/// partition without a leader does not count.
-async fn longest(admin: &SessionAdmin) -> [i64; 2] {
-    let core = &admin.core;
-    let mut longest = [0; 2];
-    let mut known = BTreeMap::<PartitionId, Option<Ends>>::new();
-    let mut after = None::<Arc<str>>;
-    let mut resumed = core.env.now();
-    loop {
-        let from = after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
-        let ids = admin.client_ids(from, Scope::All);
-        after = ids.last().cloned();
-        if after.is_none() {
-            return longest;
+impl<'a> BacklogScan<'a> {
+    fn new(admin: &'a SessionAdmin) -> Self {
+        Self {
+            admin,
+            pacer: Pacer::new(&admin.core.env, REST_FACTOR),
+            ends: BTreeMap::new(),
+            longest: 0,
         }
-        for client_id in ids {
-            if core.env.now().saturating_sub(resumed) >= SLICE {
-                core.env.sleep(SLICE_PAUSE).await;
-                resumed = core.env.now();
+    }
+
+    async fn longest_online(mut self) -> i64 {
+        for entry in self.admin.sessions.all_online() {
+            let is_online = entry.state.lock().online;
+            if is_online {
+                self.measure(&entry).await;
             }
-            let Some(view) = admin.view(&client_id, Scope::All) else {
-                continue;
+        }
+        self.longest
+    }
+
+    async fn longest_offline(mut self) -> i64 {
+        let mut offline = OfflineSessions::new(&self.admin.sessions);
+        while let Some(entries) = offline.step() {
+            for entry in entries {
+                self.measure(&entry).await;
+            }
+            self.pacer.rest().await;
+        }
+        self.longest
+    }
+
+    async fn measure(&mut self, entry: &SessionEntry) {
+        let core = &self.admin.core;
+        let mut behind = 0_i64;
+        for (id, from) in self.admin.positions(entry) {
+            let ends = match self.ends.get(&id) {
+                Some(ends) => *ends,
+                None => core.leader_ends(id).await.ok(),
             };
-            let is_online = view.entry.state.lock().online;
-            let mut behind = 0_i64;
-            for (id, from) in admin.positions(&view.entry) {
-                let ends = match known.get(&id) {
-                    Some(ends) => *ends,
-                    None => core.leader_ends(id).await.ok(),
-                };
-                known.insert(id, ends);
-                let unread = ends.map(|ends| from.max(ends.log_start)..ends.committed_end);
-                let unread = unread.map_or(0, |range| core.image().count_offsets(id, range));
-                behind = behind.saturating_add(unread);
-            }
-            let longest = &mut longest[usize::from(is_online)];
-            *longest = behind.max(*longest);
+            self.ends.insert(id, ends);
+            let unread = ends.map(|ends| from.max(ends.log_start)..ends.committed_end);
+            let unread = unread.map_or(0, |range| core.image().count_offsets(id, range));
+            behind = behind.saturating_add(unread);
         }
+        self.longest = self.longest.max(behind);
+        self.pacer.rest().await;
     }
 }

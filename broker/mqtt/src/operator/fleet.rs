@@ -4,7 +4,7 @@
 //! index of MQTT topics. That is too slow for a request that covers a fleet. Each node therefore
 //! counts its offline sessions in a paced background pass, and a request adds up the last results.
 
-use std::{ops::Bound, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use mainstem_broker_core::{gauges::count, query::common::Error};
 use mainstem_env::BoxFuture;
@@ -16,24 +16,19 @@ use serde::{Deserialize, Serialize};
 use super::{
     MqttAdmin,
     backlog::{BacklogCounter, Purpose},
-    list::ClientIds,
+    offline::OfflineSessions,
+    pacer::Pacer,
     rpc::{Answer, Request},
-    sessions::{Scope, SessionAdmin},
+    sessions::SessionAdmin,
 };
 use crate::mqtt_api::{Fleet, FleetWaiting};
 
 /// The pause between two background scans that count the messages waiting for this node's offline
 /// sessions.
 const PASS_PAUSE: Duration = Duration::from_secs(5);
-/// The time for which the background count of messages waiting for offline sessions works before
-/// pausing.
-const SLICE: Duration = Duration::from_millis(2);
 /// The factor by which each pause of the background count of waiting messages exceeds the work
 /// before it, which limits the count to about 5% of a thread.
 const REST_FACTOR: u32 = 20;
-/// The longest pause between two bursts of the background count of waiting messages. A burst that
-/// would earn a longer pause has waited rather than worked.
-const SLICE_PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// The result of one background scan that counts the messages waiting for this node's offline MQTT
 /// sessions.
@@ -76,30 +71,22 @@ async fn run_pass(admin: &SessionAdmin) -> Pass {
         began: env.now(),
         ..Pass::default()
     };
-    if admin.sessions.offline_count() == 0 {
-        return pass;
-    }
     let mut counter = BacklogCounter::new(admin, Purpose::Totals);
-    let mut ids = ClientIds::new(admin, Bound::Unbounded, Scope::All);
-    let mut resumed = pass.began;
-    while let Some(id) = ids.next().await {
-        let worked = env.now().saturating_sub(resumed);
-        if worked >= SLICE {
-            env.sleep(SLICE_PAUSE_MAX.min(worked * REST_FACTOR)).await;
-            resumed = env.now();
+    let mut offline = OfflineSessions::new(&admin.sessions);
+    let mut pacer = Pacer::new(env, REST_FACTOR);
+    while let Some(entries) = offline.step() {
+        for entry in entries {
+            let waiting = counter.waiting(&entry).await;
+            pass.messages += waiting.messages;
+            if waiting.messages > 0 {
+                pass.sessions += 1;
+            }
+            if !waiting.complete {
+                pass.uncounted += 1;
+            }
+            pacer.rest().await;
         }
-        let view = admin.view(&id, Scope::All);
-        let Some(view) = view.filter(|view| !view.entry.state.lock().online) else {
-            continue;
-        };
-        let waiting = counter.waiting(&view.entry).await;
-        pass.messages += waiting.messages;
-        if waiting.messages > 0 {
-            pass.sessions += 1;
-        }
-        if !waiting.complete {
-            pass.uncounted += 1;
-        }
+        pacer.rest().await;
     }
     pass
 }
@@ -142,7 +129,7 @@ impl WaitingTotals {
 
     async fn refresh(self: Arc<Self>, admin: Arc<SessionAdmin>) {
         loop {
-            admin.core.env.sleep(PASS_PAUSE).await;
+            admin.core.env.sleep_until_tick(PASS_PAUSE).await;
             let pass = Box::pin(run_pass(&admin)).await;
             self.sessions.set(count(pass.sessions));
             self.messages.set(count(pass.messages));

@@ -233,7 +233,7 @@ impl Reporter {
             tokio::select! {
                 biased;
                 changed = changes.changed() => if changed.is_err() { return },
-                () = core.env.sleep(REFRESH), if is_wanted || id.is_some() => {}
+                () = core.env.sleep_until_tick(REFRESH), if is_wanted || id.is_some() => {}
             }
         }
     }

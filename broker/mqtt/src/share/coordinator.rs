@@ -230,7 +230,7 @@ impl Coordinator {
     pub(super) async fn run(self: &Arc<Self>, joining: impl Fn() -> usize) {
         let sweeping = async {
             loop {
-                self.core.env.sleep(SHARE_SWEEP_INTERVAL).await;
+                self.core.env.sleep_until_tick(SHARE_SWEEP_INTERVAL).await;
                 self.load_abandoned();
                 self.measure();
                 self.metrics.joining.set(joining() as i64);

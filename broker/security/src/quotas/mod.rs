@@ -270,14 +270,14 @@ impl QuotasShared {
     async fn follow(self: Arc<Self>) {
         let core = &self.core;
         let mut changes = core.metadata.changes();
-        let mut prune = core.env.sleep(PRUNE_INTERVAL);
+        let mut prune = core.env.sleep_until_tick(PRUNE_INTERVAL);
         loop {
             self.refresh();
             tokio::select! {
                 biased;
                 () = core.stop.cancelled() => return,
                 () = &mut prune => {
-                    prune = core.env.sleep(PRUNE_INTERVAL);
+                    prune = core.env.sleep_until_tick(PRUNE_INTERVAL);
                     let now = core.env.now();
                     self.state.lock().buckets.retain(|_, bucket| {
                         Arc::strong_count(bucket) > 1 || !bucket.lock().is_full(now)

@@ -37,7 +37,7 @@ pub(crate) async fn care(hub: Arc<Hub>, log: Arc<RaftLog>) {
             }
             hub.set_rejection(outcome);
         }
-        hub.env().sleep(PAUSE).await;
+        hub.env().sleep_until_tick(PAUSE).await;
     }
 }
 

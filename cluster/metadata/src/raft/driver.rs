@@ -12,11 +12,13 @@ use super::{
     election::{PRE_VOTE_TTL, would_vote},
     heartbeat::HeartbeatSchedule,
     network::broker,
+    node::is_sole_voter,
     wire::Kind,
 };
 use crate::quorum::Leadership;
 
-/// The interval at which the loop checks its timers if the quorum has other members.
+/// The interval at which the loop checks its timers while this node neither leads nor hears a
+/// leader.
 const TICK: Duration = Duration::from_millis(25);
 /// The time that one round waits for pre-vote responses. Responses from distant voters still count
 /// after the round ([`PRE_VOTE_TTL`]).
@@ -70,8 +72,26 @@ impl RaftLog {
                 }
             } else {
                 // The loop continues after a change and after a timeout alike.
-                let _ = self.env.timeout(TICK, changed).await;
+                let _ = self
+                    .env
+                    .timeout(self.pause(&now, &pacemaker), changed)
+                    .await;
             }
+        }
+    }
+
+    /// Returns the time for which the loop has nothing to do, unless Raft's metrics change.
+    fn pause(&self, metrics: &Metrics, pacemaker: &HeartbeatSchedule) -> Duration {
+        let now = self.env.now();
+        if metrics.state == ServerState::Leader {
+            return pacemaker.next().saturating_sub(now);
+        }
+        let follows = metrics.current_leader.is_some_and(|id| id != self.node);
+        let election = self.election.lock();
+        if follows && election.hears(now) && !is_sole_voter(metrics, self.node) {
+            election.lease_end() - now
+        } else {
+            TICK
         }
     }
 

@@ -107,7 +107,12 @@ impl Election {
 
     /// Whether a leader was heard within the lease.
     pub(super) fn hears(&self, now: Duration) -> bool {
-        now < self.heard + LEASE
+        now < self.lease_end()
+    }
+
+    /// Returns the time at which the lease of the last heard leader ends. The time never decreases.
+    pub(super) fn lease_end(&self) -> Duration {
+        self.heard + LEASE
     }
 }
 

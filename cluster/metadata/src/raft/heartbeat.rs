@@ -19,6 +19,7 @@ use std::{
     time::Duration,
 };
 
+use mainstem_env::next_tick;
 use openraft::ServerState;
 use parking_lot::Mutex;
 
@@ -28,9 +29,8 @@ use super::{
 };
 use crate::quorum::QuorumContact;
 
-/// The minimum interval between two heartbeats. The loop checks the clock every 25 ms. More
-/// frequent heartbeats would only delay the detection of a dead leader, whose last heartbeat would
-/// be more recent.
+/// The interval between two heartbeats. More frequent heartbeats would only delay the detection of
+/// a dead leader, whose last heartbeat would be more recent.
 const INTERVAL: Duration = Duration::from_millis(125);
 /// The period at the start of a leadership during which heartbeats need no answering majority.
 const BEGINS_MAX: Duration = Duration::from_millis(QUORUM_SILENCE_MS_MAX);
@@ -64,10 +64,15 @@ impl HeartbeatSchedule {
             .is_some_and(|(_, since)| now < since + BEGINS_MAX)
     }
 
+    /// Returns the time at which a leader's next heartbeat is due.
+    pub(super) fn next(&self) -> Duration {
+        self.next
+    }
+
     fn is_due(&mut self, now: Duration) -> bool {
         let due = now >= self.next;
         if due {
-            self.next = now + INTERVAL;
+            self.next = next_tick(now, INTERVAL);
         }
         due
     }

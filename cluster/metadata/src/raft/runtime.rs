@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use mainstem_env::{BoxFuture, Elapsed, Env};
+use mainstem_env::{BoxFuture, Elapsed, Env, next_tick};
 use openraft::{AsyncRuntime, Raft, async_runtime::AsyncOneshotSendExt, error::Fatal};
 use parking_lot::Mutex;
 use tokio::{
@@ -159,10 +159,13 @@ impl AsyncRuntime for EnvRuntime {
         current(|env| Sleep(Mutex::new(env.sleep(duration))))
     }
 
+    /// openraft calls this function only for its tick, which may come early. So the tick shares the
+    /// wake-up of the node's other periodic work.
     fn sleep_until(deadline: EnvInstant) -> Sleep {
         current(|env| {
-            let left = deadline.0.saturating_sub(env.now());
-            Sleep(Mutex::new(env.sleep(left)))
+            let now = env.now();
+            let due = deadline.0.min(next_tick(now, Duration::from_secs(1)));
+            Sleep(Mutex::new(env.sleep(due.saturating_sub(now))))
         })
     }
 
@@ -174,10 +177,8 @@ impl AsyncRuntime for EnvRuntime {
     }
 
     fn timeout_at<R, F: Future<Output = R> + Send>(deadline: EnvInstant, future: F) -> Timeout<F> {
-        Timeout {
-            future: Box::pin(future),
-            limit: Self::sleep_until(deadline),
-        }
+        let left = current(|env| deadline.0.saturating_sub(env.now()));
+        Self::timeout(left, future)
     }
 
     fn is_panic(_lost: &TaskLost) -> bool {

@@ -64,7 +64,7 @@ impl RaftLog {
 
     async fn keep_upgrading(self: Arc<Self>) {
         while !self.is_stopped() && !self.is_upgraded() {
-            self.env.sleep(PAUSE).await;
+            self.env.sleep_until_tick(PAUSE).await;
             self.raise_feature_level().await;
         }
     }

@@ -7,11 +7,11 @@ use std::{
 };
 
 use bytes::Bytes;
-use mainstem_env::BoxFuture;
+use mainstem_env::{BoxFuture, next_tick};
 use mainstem_peers::{Handler, PeerIdentity, Rejection, Service};
 use mainstem_record::BrokerId;
 
-use super::{ControllerInner, party::rejection};
+use super::{ALONE_PAUSE, ControllerInner, party::rejection};
 use crate::wire::{Heartbeat, HeartbeatAnswer, Session, Suspect};
 
 /// The delay before a heartbeat that got no answer is sent again.
@@ -51,6 +51,11 @@ impl ControllerInner {
     pub(super) async fn send_heartbeats(self: Arc<Self>) {
         let mut leadership = self.metadata.leadership();
         let mut reached = self.peers.as_ref().map(|peers| peers.changes());
+        // Without peers the controller runs in this process, and has no failure to detect.
+        let interval = match self.peers {
+            Some(_) => self.interval,
+            None => self.interval.max(ALONE_PAUSE),
+        };
         let mut due = self.env.now();
         loop {
             leadership.borrow_and_update();
@@ -60,7 +65,7 @@ impl ControllerInner {
                 self.wake.notify_one();
             }
             if has_news || now >= due {
-                due = now + self.interval;
+                due = next_tick(now, interval);
                 self.send_heartbeat();
             }
             let changed = async {

@@ -43,7 +43,7 @@ use std::{
     time::Duration,
 };
 
-use mainstem_env::Env;
+use mainstem_env::{Env, next_tick};
 use mainstem_metadata::{Command, Image, Leadership, Metadata, SegmentFlush, Topic};
 use mainstem_peers::{Peers, Service};
 use mainstem_record::{BrokerId, Member, SegmentId};
@@ -71,6 +71,8 @@ use crate::{machine::Timers, wire::SealQuestion};
 const BUSY_PAUSE: Duration = Duration::from_millis(50);
 /// The pause between two ticks while no seal is in flight.
 const IDLE_PAUSE: Duration = Duration::from_millis(250);
+/// The same pause on a cluster's only node, where no session can end.
+const ALONE_PAUSE: Duration = Duration::from_secs(1);
 /// The maximum number of requests in flight to one broker. A request beyond the limit is dropped,
 /// and a later tick repeats it.
 const QUESTIONS_MAX: usize = 16;
@@ -298,7 +300,7 @@ impl ControllerInner {
                 return;
             }
             images.borrow_and_update();
-            let (effects, pause) = self.tick(&mut shown);
+            let (effects, due) = self.tick(&mut shown);
             for effect in effects {
                 self.perform(number, effect);
             }
@@ -311,12 +313,12 @@ impl ControllerInner {
                 changed = images.changed() => if changed.is_err() {
                     return;
                 },
-                () = self.env.sleep(pause) => {}
+                () = self.env.sleep(due.saturating_sub(self.env.now())) => {}
             }
         }
     }
 
-    /// Ticks the term, and returns the effects to perform and the pause until the next tick.
+    /// Ticks the term, and returns the effects to perform and the time of the next tick.
     fn tick(&self, shown: &mut ReportTimes) -> (Vec<Effect>, Duration) {
         let image = self.metadata.image();
         let refusing: Vec<_> = self.suspects.lock().refusing().collect();
@@ -332,12 +334,17 @@ impl ControllerInner {
             };
             let effects = term.tick(&mut known, now);
             self.show(term, shown, now);
+            let idle = if term.is_alone() {
+                ALONE_PAUSE
+            } else {
+                IDLE_PAUSE.min(self.timers.session_timeout / 4)
+            };
             let pause = if term.seals().is_empty() {
-                term.pause(IDLE_PAUSE.min(self.timers.session_timeout / 4), now)
+                term.pause(next_tick(now, idle) - now, now)
             } else {
                 BUSY_PAUSE
             };
-            (effects, pause)
+            (effects, now + pause)
         });
         ticked.unwrap_or_default()
     }

@@ -98,7 +98,8 @@ pub(crate) struct Term {
     warned: BTreeMap<Member, Duration>,
     seals: Seals,
     sealed: Vec<Sealed>,
-    ticked: Duration,
+    /// The time of the last tick. `None` if this node was alone then, and so missed no heartbeats.
+    ticked: Option<Duration>,
     moves: Moves,
     surplus: Surplus,
 }
@@ -124,7 +125,7 @@ impl Term {
             warned: BTreeMap::new(),
             seals: Seals::new(timers),
             sealed: Vec::new(),
-            ticked: now,
+            ticked: Some(now),
             moves: Moves::new(timers.balancing, now),
             surplus: Surplus::default(),
         };
@@ -146,6 +147,11 @@ impl Term {
     pub(crate) fn pause(&self, idle: Duration, now: Duration) -> Duration {
         let next_end = self.liveness.next_end(now);
         next_end.map_or(idle, |next_end| next_end.min(idle))
+    }
+
+    /// Returns whether no other node is registered.
+    pub(crate) fn is_alone(&self) -> bool {
+        self.census.image().brokers.len() == 1
     }
 
     pub(crate) fn seals(&self) -> &Seals {
@@ -344,8 +350,8 @@ impl Term {
     /// Gives every broker a full session again if the controller was paused or starved, because the
     /// controller could hear no heartbeats in that time.
     fn notice_own_absence(&mut self, now: Duration) {
-        let stalled = now.saturating_sub(self.ticked);
-        self.ticked = now;
+        let stalled = now.saturating_sub(self.ticked.unwrap_or(now));
+        self.ticked = (!self.is_alone()).then_some(now);
         if stalled >= self.timers.session_timeout / 2 {
             tracing::warn!(
                 away = ?stalled,

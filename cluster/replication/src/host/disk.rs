@@ -16,11 +16,17 @@ use tokio::sync::watch;
 use super::Host;
 use crate::machine::disk::{DiskMonitor, SAMPLE_INTERVAL, Sample};
 
+/// The time between two samples of a calm disk on a cluster's only node, which has no other broker
+/// to hand its partitions to.
+const ALONE_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+
 /// The result of the last disk sample.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Disk {
     pub(crate) state: DiskState,
     pub(crate) is_metadata_stalled: bool,
+    /// True if the disk has a recent fault, or a sign of a new one.
+    pub(crate) is_suspect: bool,
 }
 
 // === impl Host ===
@@ -109,6 +115,7 @@ impl Host {
             state.send_replace(Disk {
                 state: disk,
                 is_metadata_stalled: monitor.is_metadata_stalled(),
+                is_suspect: !monitor.is_calm(),
             });
             if fault != before.fault {
                 show(&gauges, fault);
@@ -121,7 +128,13 @@ impl Host {
                     None => tracing::info!("disk fault has ended: taking partitions again"),
                 }
             }
-            env.sleep(SAMPLE_INTERVAL).await;
+            if !monitor.is_calm() {
+                env.sleep(SAMPLE_INTERVAL).await;
+            } else if self.image().brokers.len() > 1 {
+                env.sleep_until_tick(SAMPLE_INTERVAL).await;
+            } else {
+                env.sleep_until_tick(ALONE_SAMPLE_INTERVAL).await;
+            }
         }
     }
 

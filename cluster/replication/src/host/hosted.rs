@@ -51,6 +51,8 @@ pub(super) struct HostedState {
     pub(super) synced: BTreeSet<SegmentId>,
     /// The subscription to the log's ends. `None` while the ends are not watched.
     watched: Option<Subscription>,
+    /// True if the partition is in the host's set of ticking partitions, or is being added.
+    is_ticking: bool,
 }
 
 /// A planned seal: the segment's end, and the next segment.
@@ -66,6 +68,28 @@ impl HostedState {
     /// Whether the ends of the log are watched.
     pub(super) fn is_watched(&self) -> bool {
         self.watched.is_some()
+    }
+
+    /// Returns whether the state machine has a deadline.
+    fn needs_ticks(&self) -> bool {
+        let leader = self.replica.as_ref().and_then(Replica::leader);
+        self.frozen.is_some()
+            || (self.is_watched() && leader.is_some_and(|leader| !leader.is_at_rest()))
+    }
+
+    /// Returns true if the partition has begun to need ticks. The caller must then call
+    /// [`Host::add_ticking`].
+    fn begins_ticking(&mut self) -> bool {
+        let begins = !self.is_ticking && self.needs_ticks();
+        self.is_ticking |= begins;
+        begins
+    }
+
+    /// Returns whether the partition still needs ticks. If not, the caller must remove the
+    /// partition from the host's set, under the set's lock.
+    pub(super) fn keeps_ticking(&mut self) -> bool {
+        self.is_ticking &= self.needs_ticks();
+        self.is_ticking
     }
 }
 
@@ -89,6 +113,7 @@ impl Hosted {
                 frozen_for_digest: None,
                 synced: BTreeSet::new(),
                 watched: None,
+                is_ticking: false,
             }),
             led: AtomicI32::new(LeaderEpoch::NONE.0),
         }
@@ -153,9 +178,18 @@ impl Hosted {
         let before = std::mem::replace(&mut state.watched, subscription);
         drop(state);
         drop(before);
-        host.set_ticking(self.id, watch);
+        self.tick_if_needed(host);
         if watch {
             host.inner.moved.add(self.id);
+        }
+    }
+
+    /// Has the partition ticked if its state machine has a deadline. Call this after each input
+    /// that does not pass through [`Hosted::feed`].
+    pub(super) fn tick_if_needed(&self, host: &Host) {
+        let begins_ticking = self.state.lock().begins_ticking();
+        if begins_ticking {
+            host.add_ticking(self.id);
         }
     }
 
@@ -168,7 +202,7 @@ impl Hosted {
         input: impl FnOnce(&mut Replica, Duration) -> (T, Vec<LeaderEffect>),
     ) -> Option<T> {
         let now = host.inner.env.now();
-        let (output, effects) = {
+        let (output, effects, begins_ticking) = {
             let mut state = self.state.lock();
             let attached = state.attached;
             let replica = state.replica.as_mut();
@@ -182,8 +216,11 @@ impl Hosted {
             };
             let (output, more) = input(replica, now);
             effects.extend(more);
-            (output, effects)
+            (output, effects, state.begins_ticking())
         };
+        if begins_ticking {
+            host.add_ticking(self.id);
+        }
         self.carry_out(host, effects);
         Some(output)
     }

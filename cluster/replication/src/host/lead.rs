@@ -125,36 +125,52 @@ impl Host {
 
     // === the clock ===
 
-    /// Sets whether the partition's state machine has deadlines, and so needs ticks.
-    pub(super) fn set_ticking(&self, id: PartitionId, ticks: bool) {
-        let mut ticking = self.inner.ticking.lock();
-        if ticks {
-            ticking.insert(id);
-            self.inner.ticks.notify_one();
-        } else {
-            ticking.remove(&id);
-        }
+    /// Has a partition ticked until its state machine has no deadline any more.
+    pub(super) fn add_ticking(&self, id: PartitionId) {
+        self.inner.ticking.lock().insert(id);
+        self.inner.ticks.notify_one();
     }
 
     /// Ticks all state machines that have deadlines. Sleeps while there are none.
     pub(super) async fn tick(&self) {
+        let mut images = self.metadata().changes();
         loop {
-            let ids: Vec<PartitionId> = self.inner.ticking.lock().iter().copied().collect();
+            images.borrow_and_update();
+            let image = self.image();
+            let mut ids = self.inner.ticking.lock().clone();
+            // A leader at rest also removes a follower whose disk has a fault.
+            if image.brokers.values().any(|node| node.disk.fault.is_some()) {
+                let all = self.all();
+                let leading = all.iter().filter(|hosted| hosted.state.lock().is_watched());
+                ids.extend(leading.map(|hosted| hosted.id()));
+            }
             if ids.is_empty() {
-                self.inner.ticks.notified().await;
+                tokio::select! {
+                    biased;
+                    () = self.inner.ticks.notified() => {}
+                    Ok(()) = images.changed() => {}
+                }
                 continue;
             }
-            let image = self.image();
             for id in ids {
                 self.tick_one(id, &image);
+                self.remove_ticking_if_at_rest(id);
             }
             self.inner.env.sleep(TICK).await;
         }
     }
 
+    fn remove_ticking_if_at_rest(&self, id: PartitionId) {
+        let mut ticking = self.inner.ticking.lock();
+        // The partition is looked up under the lock, because it may have been opened anew.
+        let hosted = self.hosted(id);
+        if !hosted.is_some_and(|hosted| hosted.state.lock().keeps_ticking()) {
+            ticking.remove(&id);
+        }
+    }
+
     fn tick_one(&self, id: PartitionId, image: &Image) {
         let Some(hosted) = self.hosted(id) else {
-            self.set_ticking(id, false);
             return;
         };
         if let Some(segment) = hosted.open_segment() {
@@ -178,11 +194,6 @@ impl Host {
                 }
                 ((), effects)
             });
-        }
-        let mut ticking = self.inner.ticking.lock();
-        let state = hosted.state.lock();
-        if state.frozen.is_none() && !state.is_watched() {
-            ticking.remove(&id);
         }
     }
 }

@@ -248,7 +248,7 @@ impl Host {
         let effects = {
             let mut state = hosted.state.lock();
             let open = Segment::open(image, id);
-            let last = hosted.log().segments().pop();
+            let last = hosted.log().last_segment();
             let active = last.filter(|last| last.end.is_none());
             let Some(open) = open.filter(|open| active.is_some_and(|active| active.id == open.id))
             else {
@@ -267,6 +267,7 @@ impl Host {
             let replica = state.replica.as_mut();
             replica.map(|replica| replica.image(image, id, now))
         };
+        hosted.tick_if_needed(self);
         hosted.carry_out(self, effects.unwrap_or_default());
     }
 

@@ -247,10 +247,7 @@ impl Host {
             }
         });
         match frozen.unwrap_or(Err(RollError::NotLeader)) {
-            Ok(()) => {
-                self.set_ticking(hosted.id(), true);
-                Ok(true)
-            }
+            Ok(()) => Ok(true),
             Err(rejected) => {
                 hosted.state.lock().frozen = None;
                 hosted.log().seal_abort().await;

@@ -127,6 +127,18 @@ impl DiskMonitor {
         self.metadata.waiting >= self.stall_samples
     }
 
+    /// Returns whether the disk has no recent fault, and no sign of a new one. No samples are being
+    /// counted then, so their interval does not matter.
+    pub(crate) fn is_calm(&self) -> bool {
+        let is_shard_calm =
+            |shard: &ShardHistory| shard.failing == 0 && shard.io.iter().all(|io| io.waiting == 0);
+        self.quiet >= self.quiet_needed + RELAPSE_SAMPLES
+            && self.metadata.waiting == 0
+            && self.space_errors.failing == 0
+            && self.file_errors.failing == 0
+            && self.shards.iter().all(is_shard_calm)
+    }
+
     fn symptom(&mut self, sample: &Sample) -> Option<DiskFault> {
         self.shards
             .resize(sample.shards.len(), ShardHistory::default());

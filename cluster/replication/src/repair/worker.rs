@@ -8,7 +8,7 @@ use std::{
 };
 
 use mainstem_log::{DamageKind, Moved, Partition, PartitionError};
-use mainstem_metadata::{Image, PartitionRecord, SegmentCopy, SegmentState};
+use mainstem_metadata::{Image, PartitionRecord, SegmentCopy};
 use mainstem_record::{PartitionId, SegmentId};
 use tokio::sync::mpsc;
 
@@ -91,7 +91,7 @@ impl<H: RepairHost> Worker<H> {
 
     pub(super) async fn run(mut self) {
         let env = self.repair.inner.env.clone();
-        let mut look = std::pin::pin!(env.sleep(LOOK_EVERY));
+        let mut look = std::pin::pin!(env.sleep_until_tick(LOOK_EVERY));
         loop {
             let mut due = self.next_due().map(|due| {
                 let wait = due.saturating_sub(env.now());
@@ -103,7 +103,7 @@ impl<H: RepairHost> Worker<H> {
                 ids = self.changed.next() => ids,
                 () = when(&mut due) => BTreeSet::new(),
                 () = &mut look => {
-                    look.set(env.sleep(LOOK_EVERY));
+                    look.set(env.sleep_until_tick(LOOK_EVERY));
                     self.repair.inner.sweep_staged().await;
                     self.repair.inner.sweep_remnants();
                     let mut ids = self.look_for_damage();
@@ -163,11 +163,6 @@ impl<H: RepairHost> Worker<H> {
             self.show_missing();
             return;
         };
-        for sealed in record.segments.iter() {
-            if sealed.state == SegmentState::Sealed {
-                log.tell_max_timestamp(sealed.id, sealed.max_timestamp);
-            }
-        }
         self.look_for_unlisted(id, record);
         self.report_synced(&image, &log);
         let segments = log.segments();
@@ -183,6 +178,9 @@ impl<H: RepairHost> Worker<H> {
             segments: &segments,
             damaged: self.damaged.get(&id).unwrap_or(&sound),
         };
+        for sealed in view.undated() {
+            log.tell_max_timestamp(sealed.id, sealed.max_timestamp);
+        }
         for copy in view.newly_corrupt() {
             host.mark_corrupt(copy);
         }

@@ -268,7 +268,7 @@ impl Connection {
     /// Sends pings if this side dialled. Returns when nothing was received for [`SILENCE_MAX`].
     async fn keep_alive(&self) {
         loop {
-            self.env.sleep(PING_INTERVAL).await;
+            self.env.sleep_until_tick(PING_INTERVAL).await;
             let heard = Duration::from_millis(self.heard_ms.load(Ordering::Relaxed));
             if self.env.now().saturating_sub(heard) > SILENCE_MAX {
                 return;

@@ -12,8 +12,8 @@ use std::{
 
 use shuttle::{rand::Rng, sync};
 pub(super) use shuttle::{
-    sync::atomic::{AtomicU8, AtomicUsize},
-    thread_local,
+    sync::atomic::{AtomicBool, AtomicUsize},
+    thread, thread_local,
 };
 
 use super::SLICE;
@@ -60,12 +60,32 @@ impl Clock for RealClock {
     }
 }
 
-pub(super) mod thread {
-    pub(crate) use shuttle::thread::{Builder, Thread, park};
+/// An alarm that may ring at any step after it was set.
+#[derive(Default)]
+pub(super) struct Alarm {
+    delay: Mutex<Option<Duration>>,
+    changed: Condvar,
+}
 
-    pub(crate) fn sleep(duration: super::Duration) {
-        super::NOW.set(super::NOW.get() + duration);
-        shuttle::thread::yield_now();
+impl Alarm {
+    pub(super) fn new() -> io::Result<Self> {
+        Ok(Self::default())
+    }
+
+    pub(super) fn set(&self, delay: Duration) {
+        *self.delay.lock() = Some(delay);
+        self.changed.notify_one();
+    }
+
+    pub(super) fn clear(&self) {
+        *self.delay.lock() = None;
+    }
+
+    pub(super) fn wait(&self) {
+        thread::yield_now();
+        let mut delay = self.delay.lock();
+        self.changed.wait_while(&mut delay, |delay| delay.is_none());
+        NOW.set(NOW.get() + delay.take().unwrap());
     }
 }
 

@@ -66,7 +66,7 @@ async fn run(
 ) {
     let began = env.now();
     loop {
-        env.sleep(interval).await;
+        env.sleep_until_tick(interval).await;
         let Some(context) = context.upgrade() else {
             return;
         };

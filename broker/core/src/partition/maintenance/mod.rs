@@ -44,6 +44,8 @@ const AGE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// The longest interval between two checks of the disk share. A small disk can fill between two
 /// retention checks.
 const SHARE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// The pause of the cleaner and of the disk share while disk space is scarce.
+const SCARCE_PAUSE: Duration = Duration::from_secs(1);
 
 /// Rolls, deletes and compacts the segments of the partitions that this node leads.
 pub(crate) struct Maintenance {
@@ -101,6 +103,22 @@ impl Maintenance {
             .in_force("log.cleaner.io.max.bytes.per.second", configured);
         // A rate that no disk reaches means no limit.
         (rate < u64::MAX as f64).then_some(rate as u64)
+    }
+
+    /// Waits for `pause`, which returns false if the node stops. Scarce disk space ends the wait
+    /// after [`SCARCE_PAUSE`], because a small disk can fill during a longer pause.
+    async fn hurry_if_space_is_scarce(&self, pause: impl Future<Output = bool>) -> bool {
+        let earliest = self.node.env.now() + SCARCE_PAUSE;
+        let hurry = async {
+            self.node.log.wait_until_space_is_scarce().await;
+            let left = earliest.saturating_sub(self.node.env.now());
+            self.node.env.sleep(left).await;
+        };
+        tokio::select! {
+            biased;
+            goes_on = pause => goes_on,
+            () = hurry => true,
+        }
     }
 
     /// Keeps compaction away from the records that `reader` has not read yet. Only the first call
@@ -170,10 +188,12 @@ async fn keep_retention(maintenance: Arc<Maintenance>, share: Arc<DiskShare>) {
     let node = &maintenance.node;
     let interval = Duration::from_millis(node.config.storage.retention_check_ms);
     let mut due = node.env.now() + interval;
-    while node
-        .sleep_unless_stopped(SHARE_CHECK_INTERVAL.min(due.saturating_sub(node.env.now())))
-        .await
-    {
+    loop {
+        let pause = SHARE_CHECK_INTERVAL.min(due.saturating_sub(node.env.now()));
+        let pause = node.sleep_unless_stopped(pause);
+        if !maintenance.hurry_if_space_is_scarce(pause).await {
+            return;
+        }
         if node.env.now() < due {
             share.enforce(&maintenance).await;
             continue;
@@ -187,7 +207,7 @@ async fn keep_retention(maintenance: Arc<Maintenance>, share: Arc<DiskShare>) {
     }
 }
 
-/// Sleeps for `interval`. Returns false if the node stops first.
+/// Pauses work that repeats every `interval`. Returns false if the node stops first.
 pub async fn wait(core: &Core, interval: Duration) -> bool {
     core.node.sleep_unless_stopped(interval).await
 }

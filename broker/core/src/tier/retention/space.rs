@@ -21,7 +21,9 @@ pub(in crate::tier) async fn watch_space(tiering: Arc<Tiering>) {
     let node = &tiering.node;
     let wanted = node.config.storage.low_space_bytes.saturating_mul(MARGIN);
     loop {
-        node.env.sleep(INTERVAL.min(round(&node.config))).await;
+        node.env
+            .sleep_until_tick(INTERVAL.min(round(&node.config)))
+            .await;
         let space = node.env.fs.space(&node.config.data_dir);
         let lacking = space.map_or(0, |space| wanted.saturating_sub(space.available));
         if lacking > 0 {

@@ -94,7 +94,9 @@ pub(super) async fn forward(tiering: Arc<Tiering>, tier: Arc<Tier>) {
             let calls: Vec<_> = calls.collect();
             join_all(calls).await;
         }
-        node.env.sleep(PAUSE.min(round(&node.config))).await;
+        node.env
+            .sleep_until_tick(PAUSE.min(round(&node.config)))
+            .await;
     }
 }
 

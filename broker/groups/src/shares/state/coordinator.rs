@@ -115,7 +115,7 @@ impl Coordinator {
         mut queue: mpsc::Receiver<Job>,
     ) {
         let core = &self.log.core;
-        let mut sweep = core.env.sleep(SWEEP_INTERVAL);
+        let mut sweep = core.env.sleep_until_tick(SWEEP_INTERVAL);
         let mut jobs = Vec::new();
         let mut answers = Vec::new();
         loop {
@@ -125,7 +125,7 @@ impl Coordinator {
                 () = &mut sweep => {
                     let image = core.image();
                     table.sweep(|id| image.partition(id).is_some());
-                    sweep = core.env.sleep(SWEEP_INTERVAL);
+                    sweep = core.env.sleep_until_tick(SWEEP_INTERVAL);
                 }
                 count = queue.recv_many(&mut jobs, QUEUE_MAX) => if count == 0 { return },
             }

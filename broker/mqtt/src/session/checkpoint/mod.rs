@@ -123,7 +123,7 @@ pub(crate) async fn run(writer: Arc<SessionWriter>, delivery: Arc<Deliverer>) {
     let interval = Duration::from_millis(core.config.mqtt.cursor_checkpoint_ms);
     let running = async {
         loop {
-            core.env.sleep(interval).await;
+            core.env.sleep_until_tick(interval).await;
             Box::pin(checkpoints.round()).await;
             checkpoints.sessions.update_gauges();
         }

@@ -143,7 +143,7 @@ impl Keeper {
             tokio::select! {
                 biased;
                 changed = changes.changed() => if changed.is_err() { return },
-                () = self.core.env.sleep(ADOPT_INTERVAL) => {}
+                () = self.core.env.sleep_until_tick(ADOPT_INTERVAL) => {}
             }
         }
     }

@@ -8,6 +8,7 @@ pub(crate) mod fence;
 pub(crate) mod keeping;
 pub(crate) mod owners;
 mod park;
+mod record_set;
 pub(crate) mod restore;
 mod rights;
 mod stalls;
@@ -172,6 +173,10 @@ impl Sessions {
     /// Returns an id of the node's last process pause. When the id changes, each connection must
     /// confirm that this node still owns the session.
     pub(crate) fn last_stall(&self) -> u64 {
+        // Without peers, no other node can claim a session during a pause.
+        if self.core.access().is_none() {
+            return 0;
+        }
         self.stalls.last(self.core.env.now())
     }
 

@@ -44,12 +44,15 @@ impl Stalls {
     }
 
     /// Periodically records that the node's process is running, so that a gap reveals a pause. Runs
-    /// until the node stops.
+    /// until the node stops. Does nothing on a node without peers.
     pub(crate) async fn watch(&self, core: &Core) {
+        if core.access().is_none() {
+            return;
+        }
         let ticking = async {
             loop {
                 self.tick(core.env.now());
-                core.env.sleep(TICK).await;
+                core.env.sleep_until_tick(TICK).await;
             }
         };
         core.stop.run_until_cancelled(ticking).await;

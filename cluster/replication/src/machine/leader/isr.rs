@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use mainstem_metadata::Rule;
-use mainstem_record::{Member, Offset, SegmentId};
+use mainstem_record::{BrokerId, Member, Offset, SegmentId};
 
 use super::{Leader, LeaderEffect, Progress};
 
@@ -45,6 +45,26 @@ impl Leader {
     /// The proposal in flight.
     pub fn pending(&self) -> Option<&IsrProposal> {
         self.pending.as_ref().map(|pending| &pending.proposal)
+    }
+
+    /// Returns whether [`Leader::tick`] has nothing to do until the next input, however much time
+    /// passes. Every record is then committed, and every known follower is a verified ISR member.
+    pub(crate) fn is_at_rest(&self) -> bool {
+        let image = &self.image;
+        let is_in_sync = |member: &Member| {
+            self.leo_of(*member) >= self.ends.log_end && !image.unverified.contains(&member.broker)
+        };
+        let is_member = |(broker, progress): (&BrokerId, &Progress)| {
+            image
+                .isr
+                .contains(&Member::new(*broker, progress.incarnation))
+        };
+        self.stopped
+            || (self.hw >= self.ends.log_end
+                && self.pending.is_none()
+                && self.freeze.is_none()
+                && image.isr.iter().all(is_in_sync)
+                && self.followers.iter().all(is_member))
     }
 
     /// Proposes an ISR without `member` (R16). Does nothing while another proposal (R15) or a seal

@@ -70,6 +70,21 @@ fn only_the_named_life_leads_an_active_segment() {
 }
 
 #[test]
+fn a_leader_rests_only_while_no_tick_can_have_an_effect() {
+    let mut leader = leader(&[1, 2]);
+    assert!(leader.is_at_rest());
+    leader.wrote(ends(5), ms(1));
+    assert!(!leader.is_at_rest(), "the member may begin to lag");
+    ack(&mut leader, 2, 5, ms(2));
+    assert!(leader.is_at_rest());
+    assert_eq!(leader.tick(ms(3_600_000), everybody), []);
+    ack(&mut leader, 3, 5, ms(3_600_001));
+    assert!(!leader.is_at_rest(), "the follower is to be added");
+    assert_eq!(leader.tick(ms(3_600_002), everybody).len(), 1);
+    assert!(!leader.is_at_rest(), "the proposal may have to be repeated");
+}
+
+#[test]
 fn the_watermark_needs_every_member_and_those_that_are_proposed() {
     let mut leader = leader(&[1, 2]);
     assert_eq!(leader.wrote(ends(5), ms(1)), []);
