@@ -3,7 +3,7 @@
 
 use mainstem_broker::Broker;
 
-use super::{evacuation::RunningListeners, log::set_producer_expiry};
+use super::{evacuation::RunningListeners, log::apply_metadata};
 
 /// Applies the settings after each metadata change, until the future is dropped or the metadata
 /// service stops.
@@ -14,7 +14,7 @@ pub(super) async fn follow(serving: RunningListeners, broker: Broker) {
     // The listeners have the same order as `serving.mqtt`.
     let mqtt = config.mqtt_listeners();
     loop {
-        set_producer_expiry(&core.log, config, &core.metadata);
+        apply_metadata(&core.log, config, &core.metadata);
         let per_ip = config.security.connections_per_ip_max;
         let per_ip = core.in_force("max.connections.per.ip", per_ip);
         let kafka = core.in_force("max.connections", config.kafka.connections_max);

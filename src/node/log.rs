@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use mainstem_config::Config;
 use mainstem_env::MemFs;
 use mainstem_log::{Log, LogError, LogEvent, LogOptions};
-use mainstem_metadata::{INCARNATION_FILE, Metadata};
+use mainstem_metadata::{FeatureLevel, INCARNATION_FILE, Metadata};
 use mainstem_record::BrokerId;
 use tokio::sync::mpsc;
 
@@ -41,9 +41,12 @@ pub(super) async fn start_log(
     }
 }
 
-/// Applies the current `producer.id.expiration.ms` to the log.
-pub(super) fn set_producer_expiry(log: &Log, config: &Config, metadata: &Metadata) {
+/// Applies the current feature level and `producer.id.expiration.ms` to the log.
+pub(super) fn apply_metadata(log: &Log, config: &Config, metadata: &Metadata) {
     let image = metadata.image();
+    if image.feature_level >= FeatureLevel::V4 {
+        log.allow_checkpoint_updates();
+    }
     let dynamic = image.dynamic_config(BrokerId(config.node_id), "producer.id.expiration.ms");
     let dynamic = dynamic.and_then(|text| text.parse().ok());
     log.set_producer_expiry_ms(dynamic.unwrap_or(config.kafka.producer_id_expiration_ms));

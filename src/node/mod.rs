@@ -30,7 +30,7 @@ use prometheus::Registry;
 
 use self::{
     cluster::{Cluster, start_metadata},
-    log::{set_producer_expiry, start_log},
+    log::{apply_metadata, start_log},
 };
 pub use self::{guards::unusable_files, listeners::Listeners};
 
@@ -195,7 +195,7 @@ impl Node {
             reconcile_setting(&deps.env, &deps.config, &metadata).await?;
             (deps.on_step)("recovering the log");
             let (log, log_events) = start_log(&deps, &metadata).await?;
-            set_producer_expiry(&log, &deps.config, &metadata);
+            apply_metadata(&log, &deps.config, &metadata);
             let broker_deps = BrokerDeps {
                 env: deps.env.clone(),
                 config: deps.config.clone(),

@@ -156,6 +156,7 @@ impl Log {
             files,
             pool,
             metrics,
+            newly_sealed: Arc::default(),
             readers: Arc::new(Semaphore::new(READERS_MAX)),
         };
         let env = &tools.env;
@@ -215,6 +216,12 @@ impl Log {
         self.inner.tools.producer_expiry.set(expiry_ms);
     }
 
+    /// Lets the log append changed synced points to the checkpoint, instead of rewriting the points
+    /// of all partitions. Releases up to 0.3.0 cannot read such a checkpoint.
+    pub fn allow_checkpoint_updates(&self) {
+        self.inner.checkpoint.allow_updates();
+    }
+
     /// Returns the indexes and caches for reads that select records by label.
     pub fn selector(&self) -> &Selector {
         &self.inner.selector
@@ -223,7 +230,8 @@ impl Log {
     fn start_upkeep(&self) {
         let log = WeakLog(Arc::downgrade(&self.inner));
         let env = &self.inner.tools.env;
-        env.spawn("log-upkeep", upkeep::run(env.clone(), log));
+        let newly_sealed = self.inner.tools.newly_sealed.clone();
+        env.spawn("log-upkeep", upkeep::run(env.clone(), log, newly_sealed));
     }
 
     pub(crate) fn tools(&self) -> &Tools {
@@ -396,6 +404,12 @@ impl Log {
     /// offset.
     pub fn damages(&self) -> Vec<Damage> {
         self.inner.tools.damages.all()
+    }
+
+    /// Waits for the next check that finds less than four times [`LogOptions::low_space_bytes`]
+    /// free. The log checks while appends arrive or are rejected.
+    pub async fn wait_until_space_is_scarce(&self) {
+        self.inner.tools.alarm.wait_until_scarce().await;
     }
 
     /// Returns the health of each shard.

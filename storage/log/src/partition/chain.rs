@@ -122,6 +122,7 @@ pub(super) async fn seal_commit(
         .inbox
         .ask(shared, |reply| Control::Install(install, reply))
         .await??;
+    inner.tools.newly_sealed.notify_one();
     if frozen_id.is_some() && !step.next.held {
         // No later file will show that the sealed segment may be deleted.
         let fs = inner.tools.env.fs.clone();
@@ -329,7 +330,8 @@ pub(super) async fn drop_segments(
 }
 
 /// Deletes the files of segments that have left the chain: at once, or after the partition's delete
-/// delay, so that readers can finish.
+/// delay, so that readers can finish. Scarce disk space ends the delay, which only spares those
+/// readers a retry.
 pub(super) async fn delete_files(
     inner: &PartitionInner,
     gone: Vec<Arc<Segment>>,
@@ -349,7 +351,8 @@ pub(super) async fn delete_files(
     let partition = inner.shared.name.clone();
     let dir = inner.shared.dir.clone();
     inner.tools.env.spawn("log-delete", async move {
-        tools.env.sleep(delay).await;
+        let scarce = tools.alarm.wait_until_scarce();
+        let _ = tools.env.timeout(delay, scarce).await;
         // A failure is logged, and the remaining files are removed when the partition is opened.
         let _ = blocking_in(&tools, &partition, &dir, delete).await;
     });

@@ -77,6 +77,8 @@ pub(crate) struct Tools {
     pub(crate) alarm: Arc<SpaceAlarm>,
     pub(crate) damages: Arc<Damages>,
     pub(crate) checkpoint: Arc<Checkpoint>,
+    /// Wakes the background work when a chain has gained a sealed segment.
+    pub(crate) newly_sealed: Arc<Notify>,
     /// Limits the threads that read files, since syncs need threads from the same pool.
     pub(crate) readers: Arc<Semaphore>,
     pub(crate) producer_expiry: ProducerExpiry,
@@ -304,6 +306,12 @@ impl Partition {
         chain.iter().map(|segment| segment.info()).collect()
     }
 
+    /// Returns the last of [`Partition::segments`], without visiting the others.
+    pub fn last_segment(&self) -> Option<SegmentInfo> {
+        let chain = self.inner.shared.chain.read();
+        chain.last().map(|segment| segment.info())
+    }
+
     /// Returns the total size of all segments.
     pub fn size_bytes(&self) -> u64 {
         let chain = self.inner.shared.chain.read();
@@ -412,8 +420,8 @@ impl Partition {
     }
 
     /// Sets the time for which the files of dropped or replaced segments are kept, so that readers
-    /// can finish. The default is zero. Files that remain at a stop are removed when the partition
-    /// is opened.
+    /// can finish. The default is zero, and scarce disk space ends the delay. Files that remain at a
+    /// stop are removed when the partition is opened.
     pub fn delete_files_after(&self, delay: Duration) {
         self.inner.shared.set_delete_delay(delay);
     }

@@ -157,6 +157,7 @@ async fn replace_segments(
     };
     let held = segment.held;
     let gone = splice(inner, old, segment)?;
+    inner.tools.newly_sealed.notify_one();
     shared.take_replacement(new.id);
     delete_files(inner, gone).await?;
     Ok(held)

@@ -9,7 +9,7 @@ use crate::{
     metrics::Metrics,
     partition::{
         read::{Chunk, Read},
-        shared::SharedPartition,
+        shared::{SharedPartition, Status},
     },
 };
 
@@ -23,6 +23,9 @@ const READ_BATCHES_MAX: usize = 4096;
 /// at the log end have already read older batches, so a modest load does not fill the whole limit.
 const RECENT: Duration = Duration::from_secs(5);
 const LASTING_PART: usize = 4;
+
+/// The most runs that the removal of a partition visits, on average.
+const RUNS_PER_REMOVAL: usize = 64;
 
 /// The cached batches of one partition: contiguous, the newest last.
 #[derive(Debug, Default)]
@@ -42,6 +45,8 @@ pub(crate) struct ShardCache {
     bytes_max: usize,
     bytes: usize,
     queue: VecDeque<Run>,
+    /// The partitions that were removed since the queue was last searched for their runs.
+    removals: usize,
 }
 
 /// Batches of one partition that were cached together.
@@ -120,6 +125,7 @@ impl ShardCache {
             bytes_max,
             bytes: 0,
             queue: VecDeque::new(),
+            removals: 0,
         }
     }
 
@@ -159,6 +165,22 @@ impl ShardCache {
             oldest.shared.cache.lock().pop(oldest.end);
         }
         metrics.cache_bytes.add(self.bytes as i64 - before as i64);
+    }
+
+    /// Evicts the batches of a removed partition. The partition's runs keep its state in memory, and
+    /// are dropped once enough removals share the cost of finding them.
+    pub(crate) fn remove(&mut self, shared: &SharedPartition, metrics: &Metrics) {
+        shared.cache.lock().clear();
+        self.removals += 1;
+        if self.removals * RUNS_PER_REMOVAL < self.queue.len() {
+            return;
+        }
+        self.removals = 0;
+        let before = self.bytes;
+        self.queue
+            .retain(|run| run.shared.status() != Status::Removed);
+        self.bytes = self.queue.iter().map(|run| run.bytes).sum();
+        metrics.cache_bytes.sub((before - self.bytes) as i64);
     }
 
     fn is_too_full(&self, now: Duration) -> bool {

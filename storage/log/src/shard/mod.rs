@@ -35,7 +35,7 @@ use crate::{
     planted::{Bug, planted},
     producer_state::ProducerExpiry,
     recovery::{
-        checkpoint::{CHECKPOINT_INTERVAL, Checkpoint, SyncedPoint},
+        checkpoint::{Checkpoint, SyncedPoint},
         points::{PointDraft, RecoveryPoints},
     },
     segment::{active::Active, open_files::Files, tail_cache::ShardCache},
@@ -184,12 +184,7 @@ impl ShardCore {
             point.offset = active.next;
             point.position = active.position;
         }
-        if self.checkpoint.set(id, point) {
-            // Write at once, since until then `verify` may treat this segment as left.
-            self.checkpoint_due = Some(self.now);
-        }
-        let due = self.now + CHECKPOINT_INTERVAL;
-        self.checkpoint_due.get_or_insert(due);
+        self.checkpoint_due = Some(self.checkpoint.note(id, point, self.now));
     }
 
     async fn save_points(&self, drafts: Vec<PointDraft>) {
@@ -327,7 +322,8 @@ impl Shard {
             }
         }
         let mut written = 0;
-        for slot in std::mem::take(&mut self.touched) {
+        let mut touched = std::mem::take(&mut self.touched);
+        for slot in touched.drain(..) {
             if let Some(Some(writer)) = self.writers.get_mut(slot) {
                 written += writer.commit(&mut self.core);
             }
@@ -339,6 +335,7 @@ impl Shard {
                 tokio::task::yield_now().await;
             }
         }
+        self.touched = touched;
         self.core.space.end();
     }
 
@@ -403,9 +400,8 @@ impl Shard {
                 shared.set_status(Status::Removed);
                 writer.fail_all(core, PartitionError::Removed);
                 writer.leave_journal(core);
-                shared.cache.lock().clear();
-                core.checkpoint.remove(shared.id);
-                core.checkpoint_due.get_or_insert(core.now);
+                core.cache.remove(&shared, &core.metrics);
+                core.checkpoint_due = Some(core.checkpoint.remove(shared.id, core.now));
                 core.points.track(slot, 0);
                 if let Some(place) = self.writers.get_mut(slot) {
                     *place = None;
@@ -451,8 +447,7 @@ impl Shard {
             self.core.space.begin(&self.core.env, now, 0);
         }
         if self.core.checkpoint_due.is_some_and(|due| due <= now) {
-            let started = self.core.checkpoint.write_soon();
-            self.core.checkpoint_due = (!started).then_some(now + CHECKPOINT_INTERVAL);
+            self.core.checkpoint_due = self.core.checkpoint.write_if_due(now);
         }
     }
 

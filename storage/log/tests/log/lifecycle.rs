@@ -498,3 +498,22 @@ fn readers_of_old_records_leave_threads_for_the_syncs() {
         }
     });
 }
+
+#[test]
+fn removed_partition_leaves_the_tail_cache() {
+    run(async {
+        let registry = prometheus::Registry::new();
+        let started = Log::start(inline_env(memory()), options(), &registry);
+        let (log, _events) = started.await.unwrap();
+        let is_cache_empty = || {
+            let text = prometheus::TextEncoder::new().encode_to_string(&registry.gather());
+            text.unwrap().contains("mainstem_log_tail_cache_bytes 0\n")
+        };
+        let partition = log.open_partition(spec(Flush::Os)).await.unwrap();
+        let ticket = partition.append(append(batch(&["a"]))).await.unwrap();
+        ticket.await.unwrap();
+        assert!(!is_cache_empty());
+        log.remove_partition(partition_id(0)).await.unwrap();
+        assert!(is_cache_empty());
+    });
+}

@@ -4,14 +4,16 @@ use std::{
     io::IoSlice,
     path::{Path, PathBuf},
     sync::Arc,
+    time::Duration,
 };
 
 use mainstem_env::{Fs, MemFs, OpenMode};
-use mainstem_log::{CompactError, CompactOptions, Flush, Log, Partition, ReadError};
+use mainstem_log::{CompactError, CompactOptions, Flush, Log, LogOptions, Partition, ReadError};
 use mainstem_record::{Codec, Offset, TimestampMs};
 
 use crate::support::{
-    append, batch_of, options, partition_id, read_batches, run, segment_spec, spec, start, values,
+    append, batch, batch_of, options, partition_id, read_batches, run, segment_spec, spec, start,
+    values,
 };
 
 /// Bytes of a block, as the format says.
@@ -225,5 +227,34 @@ fn damage_that_is_older_than_the_digest_is_told_and_nobody_waits_for_its_mend() 
         assert!(matches!(found, Err(ReadError::Damaged { .. })), "{found:?}");
         let behind = read_batches(&partition, Offset(1), 1 << 20).await;
         assert_eq!(behind.unwrap().len(), 2);
+    });
+}
+
+#[test]
+fn parity_follows_a_seal_soon_and_any_other_cause_at_the_next_tick() {
+    mainstem_simulation::run(0, |world| async move {
+        let fs = world.disk();
+        let env = world.process(&fs, 0).env.clone();
+        let options = LogOptions {
+            scrub_bytes_per_second: 1 << 20,
+            ..options()
+        };
+        let registry = prometheus::Registry::new();
+        let (log, _events) = Log::start(env.clone(), options, &registry).await.unwrap();
+        let partition = log.open_partition(spec(Flush::Os)).await.unwrap();
+        for (number, is_kept_at_seal) in [(1, true), (2, false)] {
+            partition.keep_parity(is_kept_at_seal);
+            let appended = partition.append(append(batch(&["a"]))).await.unwrap();
+            appended.await.unwrap();
+            partition.seal_begin().await.unwrap();
+            let next = segment_spec(number, number.into());
+            partition.seal_commit(next).await.unwrap();
+            env.sleep(Duration::from_secs(3)).await;
+            if !is_kept_at_seal {
+                partition.keep_parity(true);
+                env.sleep(Duration::from_secs(11)).await;
+            }
+            assert_eq!(log.make_parities().await, 0, "segment {number} has parity");
+        }
     });
 }

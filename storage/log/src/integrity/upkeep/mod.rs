@@ -12,9 +12,10 @@ mod missing;
 mod repair;
 mod scrub;
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use mainstem_env::Env;
+use tokio::sync::Notify;
 
 pub(crate) use repair::repair_segment;
 pub(crate) use scrub::ScrubState;
@@ -23,14 +24,13 @@ pub(crate) use scrub::{MAGIC as SCRUB_MAGIC, VERSION as SCRUB_VERSION};
 
 use crate::log::{Log, WeakLog};
 
-/// The interval between searches for segments without parity or dictionary.
-const SEALED_INTERVAL: Duration = Duration::from_secs(2);
+/// The delay from a seal to the search for segments without parity or dictionary. One search then
+/// serves many seals.
+const SEALED_DELAY: Duration = Duration::from_secs(2);
 
-/// The interval between checks whether a scrub or a search for missing files is due.
-const DAMAGE_INTERVAL: Duration = Duration::from_secs(10);
-
-/// The interval at which the caches of selecting reads drop idle entries.
-const EXPIRY_INTERVAL: Duration = Duration::from_secs(10);
+/// The interval of the only timer of an idle log. At each tick the caches of selecting reads drop
+/// idle entries, and the other work checks whether anything is due.
+const TICK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The interval between searches for missing files.
 const MISSING_INTERVAL: Duration = Duration::from_secs(10 * 60);
@@ -45,18 +45,42 @@ fn pause(bytes: u64, per_second: u64) -> Duration {
 }
 
 /// Runs the log's background work until the log is closed or dropped.
-pub(crate) async fn run(env: Env, log: WeakLog) {
+pub(crate) async fn run(env: Env, log: WeakLog, newly_sealed: Arc<Notify>) {
+    let build_tick = Notify::new();
+    let scrub_tick = Notify::new();
     // A scrub pass may take days, so the work on new segments runs concurrently.
     tokio::join!(
-        build_parities_and_dictionaries(&env, &log),
-        scrub_periodically(&env, &log),
-        expire_caches(&env, &log)
+        build_parities_and_dictionaries(&env, &log, &build_tick, &newly_sealed),
+        scrub_periodically(&env, &log, &scrub_tick),
+        tick(&env, &log, [&build_tick, &scrub_tick])
     );
 }
 
-async fn build_parities_and_dictionaries(env: &Env, log: &WeakLog) {
+async fn tick(env: &Env, log: &WeakLog, listeners: [&Notify; 2]) {
     loop {
-        env.sleep(SEALED_INTERVAL).await;
+        env.sleep_until_tick(TICK_INTERVAL).await;
+        // The last tick lets the listeners see that the log is closed.
+        listeners.into_iter().for_each(Notify::notify_one);
+        let Some(log) = log.upgrade().filter(Log::is_open) else {
+            return;
+        };
+        log.selector().expire();
+    }
+}
+
+async fn build_parities_and_dictionaries(
+    env: &Env,
+    log: &WeakLog,
+    tick: &Notify,
+    newly_sealed: &Notify,
+) {
+    loop {
+        tokio::select! {
+            biased;
+            () = newly_sealed.notified() => env.sleep(SEALED_DELAY).await,
+            // A tick finds the rest, such as a copied segment or a failed attempt.
+            () = tick.notified() => {}
+        }
         let Some(log) = log.upgrade().filter(Log::is_open) else {
             return;
         };
@@ -65,20 +89,10 @@ async fn build_parities_and_dictionaries(env: &Env, log: &WeakLog) {
     }
 }
 
-async fn expire_caches(env: &Env, log: &WeakLog) {
-    loop {
-        env.sleep(EXPIRY_INTERVAL).await;
-        let Some(log) = log.upgrade().filter(Log::is_open) else {
-            return;
-        };
-        log.selector().expire();
-    }
-}
-
-async fn scrub_periodically(env: &Env, log: &WeakLog) {
+async fn scrub_periodically(env: &Env, log: &WeakLog, tick: &Notify) {
     let mut looked = env.now();
     loop {
-        env.sleep(DAMAGE_INTERVAL).await;
+        tick.notified().await;
         let Some(log) = log.upgrade().filter(Log::is_open) else {
             return;
         };

@@ -44,6 +44,7 @@ impl Node {
         let env = process.env.clone();
         let started = Log::start(env, options.clone(), &registry);
         let (log, events) = finish(&process.env, started).await?;
+        log.allow_checkpoint_updates();
         let opening: Vec<_> = models
             .iter()
             .map(|model| {

@@ -4,22 +4,23 @@
 //! Recovery truncates a torn tail only above the synced point. The file is written periodically,
 //! not at each sync: an older point is still true, since synced data stays synced.
 //!
+//! If the log's owner allows it, a periodic write appends only the points that have changed, so
+//! that its cost does not grow with the number of partitions. Losing such an **update** leaves an
+//! older point. Every write on which a deletion or a truncation relies replaces the whole file.
+//!
 //! Before deleting a segment that the checkpoint or a journal may name, either a later segment has
 //! a file, or the checkpoint records that the node has **left** the segment. Otherwise `verify`
 //! would report the segment as missing. If that write fails, the leftover temporary file shows
 //! `verify` that the checkpoint is outdated. A disk that cannot create a file can still rename the
 //! empty **spare** file to the temporary name.
-//!
-//! ```text
-//! "MSCP"  version u32  { topic 16  index i32  segment 16  offset i64  position u64 }*  crc32c u32
-//! ```
-//! An entry with topic 0 names a ring: the index is the shard, and the rest is 0. An entry with
-//! segment 0 records that the node has left the partition's segments below the offset. Recovery
-//! uses a partition's last entry, and `verify` the first.
+
+mod format;
+#[cfg(test)]
+mod tests;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io,
+    io::{self, IoSlice},
     path::{Path, PathBuf},
     sync::Arc,
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
@@ -27,22 +28,23 @@ use std::{
 };
 
 use mainstem_env::{Env, Fs, OpenMode};
-use mainstem_record::{
-    LeaderEpoch, Offset, PartitionId, PartitionIndex, SegmentId, TopicId, fields::Fields,
-};
+use mainstem_record::{LeaderEpoch, Offset, PartitionId, SegmentId};
 use parking_lot::Mutex;
 use uuid::Uuid;
+
+#[cfg(test)]
+pub(crate) use format::{MAGIC, VERSION};
+pub(crate) use format::{decode, encode};
+
+use format::Tail;
 
 use crate::{directory::paths, partition::spec::SegmentSpec};
 
 /// The longest delay between a sync and the checkpoint write that records the sync.
-pub(crate) const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The largest file that is read, enough for some millions of partitions.
 pub(crate) const FILE_BYTES_MAX: usize = 256 << 20;
-
-pub(crate) const MAGIC: [u8; 4] = *b"MSCP";
-pub(crate) const VERSION: u32 = 1;
 
 /// The synced point of each partition. The map is sorted, so that equal points give an identical
 /// file.
@@ -59,6 +61,14 @@ pub(crate) struct CheckpointContents {
     /// journal and names a segment that begins at that offset. Only the metadata shows whether that
     /// segment is active, or was sealed empty and deleted.
     pub(crate) maybe_left: SyncedPoints,
+}
+
+impl CheckpointContents {
+    /// Sets a partition's synced point, and returns the point that `verify` went by until now.
+    fn set(&mut self, id: PartitionId, point: SyncedPoint) -> Option<SyncedPoint> {
+        let before = self.points.insert(id, point);
+        self.maybe_left.remove(&id).or(before)
+    }
 }
 
 /// The offset and byte position up to which a segment is synced.
@@ -81,20 +91,62 @@ impl SyncedPoint {
 pub(crate) struct Checkpoint {
     env: Env,
     path: PathBuf,
-    saved: Mutex<CheckpointContents>,
+    current: Mutex<CurrentPoints>,
     /// True if the file or a journal was lost, so that segments may exist that no point names.
     is_incomplete: AtomicBool,
     /// True if a journal that was in use is missing, so that segments may lack records that no
     /// point covers.
     is_journal_lost: AtomicBool,
+    allows_updates: AtomicBool,
     writing: AtomicBool,
     /// The number of times that a segment was left. `left_written` is the count that the file
     /// reflects.
     left: AtomicU64,
     left_written: AtomicU64,
-    /// Held while the file is written, since two writers would share the temporary file. True once
-    /// the log is closed.
-    is_closed: Mutex<bool>,
+    /// Held while the file is written, since two writers would share the temporary file.
+    file: Mutex<CheckpointFile>,
+}
+
+/// The checkpoint in memory, which is ahead of the file.
+struct CurrentPoints {
+    contents: CheckpointContents,
+    /// The partitions whose points have changed since the last write began.
+    changed: BTreeSet<PartitionId>,
+    /// The time of the next periodic write, for all shards. `None` if no change waits for one.
+    due: Option<Duration>,
+}
+
+#[derive(Default)]
+struct CheckpointFile {
+    is_closed: bool,
+    /// The place of the next update. `None` unless this process has written the file in a format
+    /// that takes updates, and no write has failed since.
+    tail: Option<Tail>,
+}
+
+// === impl CurrentPoints ===
+
+impl CurrentPoints {
+    /// Sets a partition's synced point. Returns true if the node had left the partition's segments.
+    fn set(&mut self, id: PartitionId, point: SyncedPoint) -> bool {
+        let before = self.contents.set(id, point);
+        if before != Some(point) {
+            self.changed.insert(id);
+        }
+        before.and_then(SyncedPoint::left_at).is_some()
+    }
+
+    fn schedule(&mut self, latest: Duration) -> Duration {
+        let due = self.due.map_or(latest, |due| due.min(latest));
+        self.due = Some(due);
+        due
+    }
+
+    fn take_changed(&mut self) -> SyncedPoints {
+        let changed = std::mem::take(&mut self.changed);
+        let with_point = |id| Some((id, *self.contents.points.get(&id)?));
+        changed.into_iter().filter_map(with_point).collect()
+    }
 }
 
 // === impl Checkpoint ===
@@ -122,12 +174,22 @@ impl Checkpoint {
             path,
             is_incomplete: AtomicBool::new(saved.is_none()),
             is_journal_lost: AtomicBool::new(false),
-            saved: Mutex::new(saved.unwrap_or_default()),
+            current: Mutex::new(CurrentPoints {
+                contents: saved.unwrap_or_default(),
+                changed: BTreeSet::new(),
+                due: None,
+            }),
+            allows_updates: AtomicBool::new(false),
             writing: AtomicBool::new(false),
             left: AtomicU64::new(0),
             left_written: AtomicU64::new(0),
-            is_closed: Mutex::new(false),
+            file: Mutex::default(),
         })
+    }
+
+    /// Lets later writes use the format that takes updates.
+    pub(crate) fn allow_updates(&self) {
+        self.allows_updates.store(true, Ordering::Release);
     }
 
     pub(crate) fn is_incomplete(&self) -> bool {
@@ -144,15 +206,24 @@ impl Checkpoint {
     }
 
     pub(crate) fn get(&self, id: PartitionId) -> Option<SyncedPoint> {
-        self.saved.lock().points.get(&id).copied()
+        self.current.lock().contents.points.get(&id).copied()
     }
 
-    /// Sets a partition's synced point. Returns true if the node had left the partition's segments.
-    pub(crate) fn set(&self, id: PartitionId, point: SyncedPoint) -> bool {
-        let mut saved = self.saved.lock();
-        let before = saved.points.insert(id, point);
-        let before = saved.maybe_left.remove(&id).or(before);
-        before.and_then(SyncedPoint::left_at).is_some()
+    /// Sets a partition's synced point. The caller writes the file.
+    pub(crate) fn set(&self, id: PartitionId, point: SyncedPoint) {
+        self.current.lock().set(id, point);
+    }
+
+    /// Sets a partition's synced point. Returns the time at which the caller must call
+    /// [`Checkpoint::write_if_due`].
+    pub(crate) fn note(&self, id: PartitionId, point: SyncedPoint, now: Duration) -> Duration {
+        let mut current = self.current.lock();
+        if current.set(id, point) {
+            // Until the file is written, `verify` may treat this segment as left.
+            current.schedule(now)
+        } else {
+            current.schedule(now + CHECKPOINT_INTERVAL)
+        }
     }
 
     /// Applies a journal's point for a segment that begins at `base`, unless the node has left that
@@ -162,14 +233,14 @@ impl Checkpoint {
             if left.offset > base {
                 return;
             }
-            self.saved.lock().maybe_left.insert(id, left);
+            self.current.lock().contents.maybe_left.insert(id, left);
         }
         self.raise(id, point);
     }
 
     /// Applies `point` if newer than the known point. A partition's offsets only rise.
-    pub(crate) fn raise(&self, id: PartitionId, point: SyncedPoint) {
-        let mut saved = self.saved.lock();
+    fn raise(&self, id: PartitionId, point: SyncedPoint) {
+        let saved = &mut self.current.lock().contents;
         let known = saved.points.entry(id).or_insert(point);
         let is_newer = (known.offset, known.position) < (point.offset, point.position);
         if known.offset < point.offset || (known.segment == point.segment && is_newer) {
@@ -177,11 +248,14 @@ impl Checkpoint {
         }
     }
 
-    pub(crate) fn remove(&self, id: PartitionId) {
-        let mut saved = self.saved.lock();
-        saved.points.remove(&id);
-        saved.maybe_left.remove(&id);
+    /// Forgets a partition. Returns the time at which the caller must call
+    /// [`Checkpoint::write_if_due`].
+    pub(crate) fn remove(&self, id: PartitionId, now: Duration) -> Duration {
+        let mut current = self.current.lock();
+        current.contents.points.remove(&id);
+        current.contents.maybe_left.remove(&id);
         self.left.fetch_add(1, Ordering::AcqRel);
+        current.schedule(now)
     }
 
     /// Records that the segments written here are sealed, and that the next segment begins at
@@ -205,7 +279,7 @@ impl Checkpoint {
             return;
         }
         // A journal may name a segment of a partition that was removed and has come back.
-        let is_named = known.is_some() || !self.saved.lock().rings.is_empty();
+        let is_named = known.is_some() || !self.current.lock().contents.rings.is_empty();
         if is_named {
             self.leave(id, last.base);
         }
@@ -220,10 +294,10 @@ impl Checkpoint {
         if !is_behind() {
             return;
         }
-        let is_closed = self.is_closed.lock();
-        if !*is_closed
+        let mut file = self.file.lock();
+        if !file.is_closed
             && is_behind()
-            && let Err(error) = self.replace_file(fs)
+            && let Err(error) = self.replace_file(fs, &mut file)
         {
             let path = self.path.display();
             tracing::warn!(%error, %path, "failed to write the checkpoint file");
@@ -232,7 +306,7 @@ impl Checkpoint {
 
     /// Forgets the points of all segments except `segments`. Returns true if anything changed.
     pub(crate) fn retain(&self, segments: &BTreeSet<SegmentId>) -> bool {
-        let mut saved = self.saved.lock();
+        let saved = &mut self.current.lock().contents;
         let before = saved.points.len();
         saved
             .points
@@ -247,62 +321,101 @@ impl Checkpoint {
 
     /// Durably records that a shard's ring is in use. Blocks.
     pub(crate) fn use_ring(&self, fs: &dyn Fs, shard: usize) -> io::Result<()> {
-        self.saved.lock().rings.insert(shard);
+        self.current.lock().contents.rings.insert(shard);
         self.write(fs)
     }
 
     /// Takes the set of shards whose rings were in use, so that the next write omits those shards.
     pub(crate) fn take_rings(&self) -> BTreeSet<usize> {
-        std::mem::take(&mut self.saved.lock().rings)
+        std::mem::take(&mut self.current.lock().contents.rings)
     }
 
-    /// Starts writing the file in the background, unless a write is in flight.
-    ///
-    /// Returns true if the write was started. Otherwise the caller should try again later.
-    pub(crate) fn write_soon(self: &Arc<Self>) -> bool {
-        if self.writing.swap(true, Ordering::AcqRel) {
-            return false;
+    /// Starts the periodic write in the background, if that write is due and none is in flight.
+    /// Returns the time at which the caller must call again, if any.
+    pub(crate) fn write_if_due(self: &Arc<Self>, now: Duration) -> Option<Duration> {
+        let mut current = self.current.lock();
+        let due = current.due?;
+        if now < due {
+            return Some(due);
         }
+        if self.writing.swap(true, Ordering::AcqRel) {
+            return Some(now + CHECKPOINT_INTERVAL);
+        }
+        current.due = None;
+        drop(current);
         let this = self.clone();
         self.env.tasks.blocking(
             "log-checkpoint",
             Box::new(move || {
-                if let Err(error) = this.write_unless_closed(&*this.env.fs) {
+                if let Err(error) = this.write_changes(&*this.env.fs) {
                     let path = this.path.display();
                     tracing::warn!(%error, %path, "failed to write the checkpoint file");
                 }
                 this.writing.store(false, Ordering::Release);
             }),
         );
-        true
+        None
     }
 
-    /// Writes the file; blocks.
+    /// Replaces the file. Blocks.
     pub(crate) fn write(&self, fs: &dyn Fs) -> io::Result<()> {
-        let _file = self.is_closed.lock();
-        self.replace_file(fs)
+        self.replace_file(fs, &mut self.file.lock())
     }
 
-    fn write_unless_closed(&self, fs: &dyn Fs) -> io::Result<()> {
-        let is_closed = self.is_closed.lock();
-        if *is_closed {
-            Ok(())
-        } else {
-            self.replace_file(fs)
+    /// Appends the changed points if that is enough, and otherwise replaces the file. Blocks.
+    fn write_changes(&self, fs: &dyn Fs) -> io::Result<()> {
+        let mut file = self.file.lock();
+        if file.is_closed {
+            return Ok(());
         }
+        let left = self.left.load(Ordering::Acquire);
+        if self.left_written.load(Ordering::Acquire) == left
+            && let Some(tail) = file.tail.take()
+        {
+            let changed = self.current.lock().take_changed();
+            // If the append fails, the replacement either repairs the file or reports the error.
+            if tail.has_room_for(&changed)
+                && let Ok(tail) = self.append(fs, tail, &changed)
+            {
+                file.tail = Some(tail);
+                return Ok(());
+            }
+        }
+        self.replace_file(fs, &mut file)
+    }
+
+    /// Durably appends `changed` at `tail`, and returns the new tail.
+    fn append(&self, fs: &dyn Fs, tail: Tail, changed: &SyncedPoints) -> io::Result<Tail> {
+        if changed.is_empty() {
+            return Ok(tail);
+        }
+        let (bytes, next) = tail.encode_updates(changed);
+        let file = fs.open(&self.path, OpenMode::ReadWrite)?;
+        file.write_all_vectored_at(&[IoSlice::new(&bytes)], tail.position())?;
+        file.sync_data()?;
+        Ok(next)
     }
 
     /// Writes the file for the last time. A background write that is still queued then does
     /// nothing, since the directory may belong to the next log.
     pub(crate) fn close(&self, fs: &dyn Fs) -> io::Result<()> {
-        let mut is_closed = self.is_closed.lock();
-        *is_closed = true;
-        self.replace_file(fs)
+        let mut file = self.file.lock();
+        file.is_closed = true;
+        self.replace_file(fs, &mut file)
     }
 
-    fn replace_file(&self, fs: &dyn Fs) -> io::Result<()> {
+    fn replace_file(&self, fs: &dyn Fs, file: &mut CheckpointFile) -> io::Result<()> {
+        file.tail = None;
         let left = self.left.load(Ordering::Acquire);
-        let bytes = encode(&self.saved.lock());
+        let mut current = self.current.lock();
+        current.changed.clear();
+        let (bytes, tail) = if self.allows_updates.load(Ordering::Acquire) && !file.is_closed {
+            let (bytes, tail) = format::encode_for_updates(&current.contents);
+            (bytes, Some(tail))
+        } else {
+            (encode(&current.contents), None)
+        };
+        drop(current);
         let spare = self.path.with_added_extension(paths::SPARE);
         if let Err(error) = fs.write_atomic(&self.path, &bytes) {
             if self.left_written.load(Ordering::Acquire) < left {
@@ -311,6 +424,7 @@ impl Checkpoint {
             }
             return Err(error);
         }
+        file.tail = tail;
         self.left_written.store(left, Ordering::Release);
         if matches!(fs.exists(&spare), Ok(false)) {
             // The file that was replaced has just freed an inode. After a failure, the next write tries again.
@@ -328,152 +442,5 @@ impl Checkpoint {
         }
         fs.rename(spare, &temporary)?;
         self.path.parent().map_or(Ok(()), |dir| fs.sync_dir(dir))
-    }
-}
-
-/// The all-zero point that follows the shard number in a ring's entry.
-const IN_USE: SyncedPoint = SyncedPoint {
-    segment: SegmentId(Uuid::nil()),
-    offset: Offset::ZERO,
-    position: 0,
-};
-
-pub(crate) fn encode(saved: &CheckpointContents) -> Vec<u8> {
-    let entries = saved.rings.len() + saved.points.len();
-    let mut out = Vec::with_capacity(12 + entries * 52);
-    out.extend_from_slice(&MAGIC);
-    out.extend_from_slice(&VERSION.to_le_bytes());
-    let rings = saved.rings.iter().filter_map(|shard| {
-        let index = PartitionIndex(i32::try_from(*shard).ok()?);
-        let topic = TopicId(Uuid::nil());
-        Some((PartitionId { topic, index }, IN_USE))
-    });
-    let points = saved.maybe_left.iter().chain(&saved.points);
-    let points = points.map(|(id, point)| (*id, *point));
-    for (id, point) in rings.chain(points) {
-        out.extend_from_slice(id.topic.0.as_bytes());
-        out.extend_from_slice(&id.index.0.to_le_bytes());
-        out.extend_from_slice(point.segment.0.as_bytes());
-        out.extend_from_slice(&point.offset.0.to_le_bytes());
-        out.extend_from_slice(&point.position.to_le_bytes());
-    }
-    let crc = crc32c::crc32c(&out);
-    out.extend_from_slice(&crc.to_le_bytes());
-    out
-}
-
-/// Decodes a checkpoint file. Returns `None` if the file is corrupt.
-pub(crate) fn decode(file: &[u8]) -> Option<CheckpointContents> {
-    let (body, trailer) = file.split_last_chunk::<4>()?;
-    if crc32c::crc32c(body) != u32::from_le_bytes(*trailer) {
-        return None;
-    }
-    let mut fields = Fields(body);
-    if fields.take()? != MAGIC || fields.u32()? != VERSION {
-        return None;
-    }
-    let mut saved = CheckpointContents::default();
-    while !fields.0.is_empty() {
-        let id = PartitionId {
-            topic: TopicId(Uuid::from_bytes(fields.take()?)),
-            index: PartitionIndex(fields.i32()?),
-        };
-        let point = SyncedPoint {
-            segment: SegmentId(Uuid::from_bytes(fields.take()?)),
-            offset: Offset(fields.i64()?),
-            position: fields.u64()?,
-        };
-        if id.topic.0.is_nil() {
-            saved.rings.insert(usize::try_from(id.index.0).ok()?);
-        } else if let Some(first) = saved.points.insert(id, point) {
-            saved.maybe_left.insert(id, first);
-        }
-    }
-    Some(saved)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_late_write_leaves_the_directory_of_a_closed_log_alone() {
-        let (dir, env) = (tempfile::tempdir().unwrap(), Env::real());
-        let path = dir.path().join("checkpoint");
-        let checkpoint = Checkpoint::load(env.clone(), path.clone()).unwrap();
-        checkpoint.close(&*env.fs).unwrap();
-        env.fs.remove_file(&path).unwrap();
-        checkpoint.write_unless_closed(&*env.fs).unwrap();
-        assert!(!env.fs.exists(&path).unwrap());
-    }
-
-    #[test]
-    fn write_that_cannot_create_the_temporary_file_leaves_one() {
-        let (dir, env) = (tempfile::tempdir().unwrap(), Env::real());
-        let (fs, temporary) = (&*env.fs, dir.path().join("checkpoint.tmp"));
-        let checkpoint = Checkpoint::load(env.clone(), dir.path().join("checkpoint")).unwrap();
-        let id = PartitionId {
-            topic: TopicId(Uuid::from_u128(3)),
-            index: PartitionIndex(0),
-        };
-        checkpoint.write(fs).unwrap();
-        for offset in [5, 9] {
-            // No file can be created through this link.
-            std::os::unix::fs::symlink("missing/file", &temporary).unwrap();
-            checkpoint.leave(id, Offset(offset));
-            checkpoint.write_if_left(fs);
-            assert!(fs.exists(&temporary).unwrap());
-            checkpoint.write_if_left(fs);
-            assert!(!fs.exists(&temporary).unwrap());
-        }
-    }
-
-    #[test]
-    fn segment_at_the_offset_that_was_left_is_in_doubt_until_the_metadata_tells() {
-        let (dir, env) = (tempfile::tempdir().unwrap(), Env::real());
-        let checkpoint = Checkpoint::load(env, dir.path().join("checkpoint")).unwrap();
-        let id = PartitionId {
-            topic: TopicId(Uuid::from_u128(3)),
-            index: PartitionIndex(0),
-        };
-        let point = SyncedPoint {
-            segment: SegmentId(Uuid::from_u128(4)),
-            offset: Offset(9),
-            position: 1,
-        };
-        let is_in_doubt = || checkpoint.saved.lock().maybe_left.contains_key(&id);
-        checkpoint.leave(id, Offset(5));
-        checkpoint.replay(id, point, Offset(5));
-        assert_eq!((checkpoint.get(id), is_in_doubt()), (Some(point), true));
-        assert!(checkpoint.retain(&BTreeSet::from([point.segment])));
-        assert_eq!((checkpoint.get(id), is_in_doubt()), (Some(point), false));
-    }
-
-    #[test]
-    fn file_round_trips_and_damage_is_found() {
-        let id = |index| PartitionId {
-            topic: TopicId(Uuid::from_u128(3)),
-            index: PartitionIndex(index),
-        };
-        let point = |position| SyncedPoint {
-            segment: SegmentId(Uuid::from_u128(4)),
-            offset: Offset(9),
-            position,
-        };
-        let points = BTreeMap::from([(id(0), point(1)), (id(1), point(2))]);
-        let rings = BTreeSet::from([0, 3]);
-        let maybe_left = BTreeMap::from([(id(1), IN_USE)]);
-        let saved = CheckpointContents {
-            points,
-            rings,
-            maybe_left,
-        };
-        let file = encode(&saved);
-        assert_eq!(decode(&file), Some(saved));
-        for at in 0..file.len() {
-            let mut bad = file.clone();
-            bad[at] ^= 1;
-            assert_eq!(decode(&bad), None);
-        }
     }
 }
