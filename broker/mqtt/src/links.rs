@@ -252,9 +252,8 @@ impl LinkView {
     pub fn kafka_topic_of(&self, image: &Image, mqtt_topic: &str) -> Option<Arc<Topic>> {
         let routed = self.router.known_route(image, mqtt_topic);
         routed.map(|(topic, _)| topic).or_else(|| {
-            let mut topics = image.topics_by_id.values().filter(|topic| !topic.internal);
-            let found = topics.find(|topic| self.router.is_relevant(image, mqtt_topic, topic));
-            found.cloned()
+            let topics = self.router.relevant_topics(image, [mqtt_topic]);
+            topics.into_iter().next().cloned()
         })
     }
 

@@ -143,6 +143,38 @@ impl Router {
             || mapping::is_routed_to(image, filter, kafka_topic)
     }
 
+    /// Returns the non-internal topics that one of `filters` may match, ordered by id. All topics
+    /// are visited only if a first level is a wildcard.
+    pub fn relevant_topics<'i, 'f>(
+        &self,
+        image: &'i Image,
+        filters: impl IntoIterator<Item = &'f str>,
+    ) -> Vec<&'i Arc<Topic>> {
+        let levels = filters
+            .into_iter()
+            .map(|filter| topic::split_first_level(filter).0);
+        let mut levels: Vec<&str> = levels.collect();
+        levels.sort_unstable();
+        levels.dedup();
+        let mut found = Vec::new();
+        for level in levels {
+            let is_wanted =
+                |topic: &&Arc<Topic>| !topic.internal && self.is_relevant(image, level, topic);
+            if matches!(level, "+" | "#") {
+                found.extend(image.topics_by_id.values().filter(is_wanted));
+                continue;
+            }
+            let routes = image.mqtt_routes.with_closures();
+            let routes = routes.filter(|route| mapping::shares_first_level(route, level));
+            let names = routes.map(|route| route.topic.as_str());
+            let names = names.chain([level, OVERFLOW_TOPIC, mainstem_metadata::PRESENCE_TOPIC]);
+            found.extend(names.filter_map(|name| image.topic(name)).filter(is_wanted));
+        }
+        found.sort_unstable_by_key(|topic| topic.id);
+        found.dedup_by_key(|topic| topic.id);
+        found
+    }
+
     /// Whether a filter may match records that a Kafka topic holds without a route, judged by the
     /// filter's first level.
     pub fn holds_by_default(&self, image: &Image, filter: &str, kafka_topic: &Topic) -> bool {

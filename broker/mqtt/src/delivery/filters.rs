@@ -1,12 +1,8 @@
-//! Finds the Kafka topics that a filter can match, and the labels that a read looks up in the log's
-//! index.
+//! Finds the labels that a read looks up in the log's index.
 
-use std::sync::Arc;
-
-use mainstem_broker_mapping::{self as mapping, presence, topic::split_first_level};
-use mainstem_config::OVERFLOW_TOPIC;
+use mainstem_broker_mapping::{presence, topic::split_first_level};
 use mainstem_log::LabelFilters;
-use mainstem_metadata::{Image, Topic};
+use mainstem_metadata::Topic;
 
 use super::Deliverer;
 use crate::limits::INDEXED_FILTERS_MAX;
@@ -61,38 +57,5 @@ impl Deliverer {
     /// Whether MQTT subscribers may get the records of a Kafka topic.
     pub(crate) fn is_readable(&self, topic: &Topic) -> bool {
         mainstem_broker_mqtt_base::is_readable(&self.core, topic)
-    }
-
-    /// Returns the non-internal topics that one of `filters` may match, ordered by id. All topics
-    /// are visited only if a first level is a wildcard.
-    pub(crate) fn relevant_topics<'i, 'f>(
-        &self,
-        image: &'i Image,
-        filters: impl IntoIterator<Item = &'f str>,
-    ) -> Vec<&'i Arc<Topic>> {
-        let levels = filters
-            .into_iter()
-            .map(|filter| split_first_level(filter).0);
-        let mut levels: Vec<&str> = levels.collect();
-        levels.sort_unstable();
-        levels.dedup();
-        let mut found = Vec::new();
-        for level in levels {
-            let is_wanted = |topic: &&Arc<Topic>| {
-                !topic.internal && self.router.is_relevant(image, level, topic)
-            };
-            if matches!(level, "+" | "#") {
-                found.extend(image.topics_by_id.values().filter(is_wanted));
-                continue;
-            }
-            let routes = image.mqtt_routes.with_closures();
-            let routes = routes.filter(|route| mapping::shares_first_level(route, level));
-            let names = routes.map(|route| route.topic.as_str());
-            let names = names.chain([level, OVERFLOW_TOPIC, mainstem_metadata::PRESENCE_TOPIC]);
-            found.extend(names.filter_map(|name| image.topic(name)).filter(is_wanted));
-        }
-        found.sort_unstable_by_key(|topic| topic.id);
-        found.dedup_by_key(|topic| topic.id);
-        found
     }
 }

@@ -146,7 +146,10 @@ impl<'a> BacklogCounter<'a> {
         let mut is_complete = true;
         let image = admin.core.image();
         // A topic that is followed only at QoS 0 has no backlog, and must not use up the budget.
-        let topics = (admin.delivery).relevant_topics(&image, filters.iter().map(|text| &**text));
+        let topics = admin
+            .delivery
+            .router
+            .relevant_topics(&image, filters.iter().map(|text| &**text));
         for (id, mut from) in admin.positions(entry) {
             let Ok(place) = topics.binary_search_by_key(&id.topic, |topic| topic.id) else {
                 continue;
@@ -303,7 +306,9 @@ impl SessionAdmin {
         let deliverer = &self.delivery;
         let image = self.core.image();
         let mut found = Vec::new();
-        let topics = deliverer.relevant_topics(&image, own.iter().map(|one| &*one.filter));
+        let topics = deliverer
+            .router
+            .relevant_topics(&image, own.iter().map(|one| &*one.filter));
         for topic in topics
             .into_iter()
             .filter(|topic| deliverer.is_readable(topic))

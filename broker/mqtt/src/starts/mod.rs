@@ -152,7 +152,7 @@ impl StartFinder {
         let mut all = Vec::new();
         let mut others = Vec::new();
         let mut may_ask = true;
-        for topic in self.delivery.relevant_topics(image, [filter]) {
+        for topic in self.router.relevant_topics(image, [filter]) {
             let has_last_values = self.retained.retains_last_values(topic);
             all.reserve(topic.partitions.len());
             for id in partitions_of(topic) {

@@ -86,7 +86,7 @@ impl StartFinder {
                 }
             }
         }
-        for topic in self.delivery.relevant_topics(image, levels.iter().copied()) {
+        for topic in self.router.relevant_topics(image, levels.iter().copied()) {
             for &level in levels.iter().filter(|&&level| may_hold(level, topic)) {
                 if !is_ruled_out(level, topic) {
                     partitions.extend(partitions_of(topic));

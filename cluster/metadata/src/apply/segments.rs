@@ -26,6 +26,7 @@ pub(super) fn delete(
     let partition = partition_mut(image, id)?;
     partition.segments = partition.segments.split_off(segments.len());
     partition.log_start = partition.log_start.max(log_start).max(ends);
+    partition.prune_restore_gaps();
     // Without a recorded hole, a gap before the chain would look like records that only the store
     // has.
     let front = partition.segments.front();
@@ -48,7 +49,9 @@ pub(super) fn set_log_start(
     if log_start <= now {
         return Ok(Applied::LogStartSet { log_start: now });
     }
-    partition_mut(image, id)?.log_start = log_start;
+    let partition = partition_mut(image, id)?;
+    partition.log_start = log_start;
+    partition.prune_restore_gaps();
     Ok(Applied::LogStartSet { log_start })
 }
 

@@ -231,6 +231,7 @@ pub(super) fn turn_off(topic: &mut Topic) {
             partition.segments = partition.segments.split_off(last + 1);
         }
         partition.log_start = partition.local_start();
+        partition.prune_restore_gaps();
         partition.tier = Some(TierRecord::empty(partition.tier_seq().saturating_add(1)));
     }
 }

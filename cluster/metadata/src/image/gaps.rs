@@ -73,6 +73,11 @@ impl PartitionRecord {
         let log_start = self.log_start.0;
         Gaps { log_start, ranges }
     }
+
+    /// Forgets the gaps of a restore that lie below the log start, and so affect no count.
+    pub(crate) fn prune_restore_gaps(&mut self) {
+        self.restore_gaps.retain(|gap| gap.end > self.log_start);
+    }
 }
 
 // === impl Image ===

@@ -41,7 +41,7 @@ impl Host {
         record: &PartitionRecord,
     ) -> Result<(), NotReconciled> {
         loop {
-            let Some(last) = hosted.log().segments().pop() else {
+            let Some(last) = hosted.log().last_segment() else {
                 return Ok(());
             };
             let is_last = record

@@ -28,7 +28,7 @@ impl Host {
             return;
         };
         let change_guard = hosted.change_lock.lock().await;
-        let last = hosted.log().segments().pop();
+        let last = hosted.log().last_segment();
         let Some(last) = last.filter(|last| last.held && last.end.is_none()) else {
             return;
         };

@@ -254,7 +254,7 @@ fn missing_producer_state<H: RepairHost>(
     let open = image.partition(id)?.active()?;
     let log = inner.host.log(id)?;
     let is_mine = open.leader_member() == inner.host.me();
-    let writes = log.segments().last().map(|last| last.id);
+    let writes = log.last_segment().map(|last| last.id);
     (is_mine && log.needs_producer_state() && writes == Some(open.id)).then_some(open.id)
 }
 

@@ -54,7 +54,7 @@ impl Subscriptions {
         let filters = own.flat_map(|one| one.filters()).map(|filter| &**filter);
         // A topic that is created meanwhile is in this image, or is seen by the task that follows the metadata.
         let image = self.core.image();
-        for topic in self.delivery.relevant_topics(&image, filters) {
+        for topic in self.router.relevant_topics(&image, filters) {
             self.follow_topic(entry, &image, topic, start);
         }
     }

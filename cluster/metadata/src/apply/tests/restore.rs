@@ -131,3 +131,34 @@ fn segments_of_a_backup_precede_the_gap_and_must_be_in_order() {
         93
     );
 }
+
+#[test]
+fn gap_of_a_restore_is_forgotten_once_the_log_start_has_passed_it() {
+    let (mut log, mut topic) = prepared();
+    log.image.feature_level = FeatureLevel::V4;
+    let segment = crate::RestoredSegment {
+        id: mainstem_record::SegmentId(Uuid::from_u128(900)),
+        base: Offset(7),
+        end: END,
+        epoch: LeaderEpoch(1),
+        bytes: 100,
+        newest: mainstem_record::TimestampMs(1),
+        digest: [1; 16],
+        by: BROKER,
+        gap_end: Some(Offset(20)),
+    };
+    topic.partitions[0].tier = None;
+    topic.partitions[0].sealed = vec![segment];
+    assert_eq!(restore(&mut log, topic), Ok(Applied::TopicCreated));
+    for (log_start, gaps) in [(Offset(19), 1), (Offset(20), 0)] {
+        let partition = partition(1, 0);
+        let command = Command::SetLogStart {
+            partition,
+            log_start,
+        };
+        assert!(log.apply(&command).is_ok());
+        let record = log.image.partition(partition).expect("partition");
+        assert_eq!(record.restore_gaps.len(), gaps);
+        assert_eq!(record.gaps(log_start).count(log_start..END), 80);
+    }
+}

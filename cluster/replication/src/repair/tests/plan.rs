@@ -39,6 +39,19 @@ fn step(
     held: bool,
     needs_history: bool,
 ) -> Option<RepairStep> {
+    with_view(image, record, held, needs_history, |view| {
+        view.steps().pop()
+    })
+}
+
+/// Calls `inspect` with the view of broker 4, whose log does not know the sealed segment's timestamp.
+fn with_view<T>(
+    image: &Image,
+    record: &PartitionRecord,
+    held: bool,
+    needs_history: bool,
+    inspect: impl FnOnce(&PartitionView<'_>) -> T,
+) -> T {
     let sealed = record.segments.front().expect("sealed");
     let here = SegmentInfo {
         id: sealed.id,
@@ -63,7 +76,24 @@ fn step(
         segments: &[here],
         damaged: &BTreeMap::new(),
     };
-    view.steps().pop()
+    inspect(&view)
+}
+
+#[test]
+fn log_is_told_only_the_timestamps_that_it_lacks() {
+    let (image, mut record) = moved();
+    let mut undated = |max_timestamp, held| {
+        let segments = record.segments.iter().cloned();
+        let dated = segments.map(|segment| mainstem_metadata::SegmentRecord {
+            max_timestamp,
+            ..segment
+        });
+        record.segments = dated.collect();
+        with_view(&image, &record, held, false, |view| view.undated().len())
+    };
+    assert_eq!(undated(TimestampMs(7), false), 1);
+    assert_eq!(undated(TimestampMs(7), true), 0);
+    assert_eq!(undated(TimestampMs::NONE, false), 0);
 }
 
 #[test]
