@@ -1,0 +1,1 @@
+"""What one message costs in instructions, cache lines, allocations, clock reads, task polls and system calls."""
