@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use dashmap::DashMap;
 use mainstem_record::TopicId;
+use rustc_hash::FxBuildHasher;
 use serde::{Deserialize, Serialize};
 
 /// The traffic of a topic per second.
@@ -30,7 +31,7 @@ struct TopicCounters {
 /// refreshes the gauges takes those counts, reads the append counts from the log, and stores the
 /// rates.
 #[derive(Debug, Default)]
-pub struct TopicTraffic(DashMap<TopicId, TopicCounters>);
+pub struct TopicTraffic(DashMap<TopicId, TopicCounters, FxBuildHasher>);
 
 impl TopicTraffic {
     /// Counts records that are sent to a client.

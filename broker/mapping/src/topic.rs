@@ -79,8 +79,9 @@ pub fn level_count(topic: &str) -> usize {
 /// Splits a topic at the first `/`. The second part is `None` if there is no slash.
 #[inline]
 pub fn split_first_level(topic: &str) -> (&str, Option<&str>) {
-    match topic.split_once('/') {
-        Some((first, rest)) => (first, Some(rest)),
+    // A first level is short, and `split_once` costs more to set up than this search takes.
+    match topic.bytes().position(|byte| byte == b'/') {
+        Some(slash) => (&topic[..slash], Some(&topic[slash + 1..])),
         None => (topic, None),
     }
 }

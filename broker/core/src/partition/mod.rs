@@ -22,6 +22,7 @@ use mainstem_config::TopicConfig;
 use mainstem_metadata::{SegmentFlush, Topic};
 use mainstem_record::{PartitionId, SegmentId};
 use mainstem_replication::{Policies, RollError};
+use rustc_hash::FxBuildHasher;
 
 use self::policies::TopicConfigs;
 use crate::{ErrorCode, node::LocalNode};
@@ -30,7 +31,7 @@ use crate::{ErrorCode, node::LocalNode};
 pub(crate) struct Partitions {
     pub(crate) node: Arc<LocalNode>,
     /// The partitions of internal topics that could not be replayed, with the reason.
-    failed: DashMap<PartitionId, String>,
+    failed: DashMap<PartitionId, String, FxBuildHasher>,
     topic_configs: Arc<TopicConfigs>,
 }
 

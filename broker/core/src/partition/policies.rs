@@ -8,6 +8,7 @@ use mainstem_log::{Flush, PartitionSettings};
 use mainstem_metadata::{Metadata, SegmentFlush, Topic, TopicOrigin};
 use mainstem_record::{BrokerId, Codec, TopicId};
 use mainstem_replication::Policies;
+use rustc_hash::FxBuildHasher;
 
 /// A segment of an internal topic takes at most the disk size divided by this number. The internal
 /// topics have some 30 partitions.
@@ -25,7 +26,7 @@ pub(crate) struct TopicConfigs {
     /// The size of this node's disk.
     disk_bytes: u64,
     /// The resolved configs of each topic, with the metadata version at which they were resolved.
-    resolved: DashMap<TopicId, (u64, Arc<TopicConfig>)>,
+    resolved: DashMap<TopicId, (u64, Arc<TopicConfig>), FxBuildHasher>,
 }
 
 /// Converts a configured flush policy to the form that the metadata records.
@@ -45,7 +46,7 @@ impl TopicConfigs {
             config,
             metadata,
             disk_bytes,
-            resolved: DashMap::new(),
+            resolved: DashMap::default(),
         }
     }
 

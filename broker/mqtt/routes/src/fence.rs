@@ -26,6 +26,7 @@ use mainstem_log::{Append, AppendChain, AppendError, AppendTicket, Partition};
 use mainstem_metadata::{FeatureLevel, Image, RouteTarget, Topic, apply::has_room_for_route};
 use mainstem_record::{LeaderEpoch, PartitionId, TopicId};
 use parking_lot::Mutex;
+use rustc_hash::FxBuildHasher;
 
 use super::{Router, Via};
 
@@ -41,7 +42,7 @@ pub struct Stamp {
 /// Appends publishes to the partitions that this node leads.
 pub struct RouteFence {
     core: Arc<Core>,
-    floors: DashMap<PartitionId, Floor>,
+    floors: DashMap<PartitionId, Floor, FxBuildHasher>,
     /// The Kafka topics for whose first levels a publish was rejected. The publishes behind a
     /// rejected one are rejected too, however the level is decided.
     contested: Mutex<BTreeSet<TopicId>>,
@@ -111,7 +112,7 @@ impl RouteFence {
     pub(super) fn new(core: Arc<Core>) -> Self {
         Self {
             core,
-            floors: DashMap::new(),
+            floors: DashMap::default(),
             contested: Mutex::default(),
         }
     }

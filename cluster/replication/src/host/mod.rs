@@ -63,6 +63,7 @@ use mainstem_log::{Log, Moved};
 use mainstem_metadata::{Image, IncarnationFile, Metadata};
 use mainstem_record::{Member, PartitionId, PartitionName, SegmentId};
 use parking_lot::Mutex;
+use rustc_hash::FxBuildHasher;
 use tokio::sync::{Notify, watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
@@ -118,9 +119,9 @@ struct HostInner {
     rolling: tokio::sync::Mutex<()>,
     /// The delay before a roll replaces a stalled follower.
     seal_backoff: Duration,
-    hosted: DashMap<PartitionId, Arc<Hosted>>,
+    hosted: DashMap<PartitionId, Arc<Hosted>, FxBuildHasher>,
     /// The failed partitions, each with the reason.
-    failed: DashMap<PartitionId, String>,
+    failed: DashMap<PartitionId, String, FxBuildHasher>,
     /// The number of times that a partition could not be opened or rolled for lack of space.
     space_errors: AtomicU64,
     /// The number of times that a partition could not be opened or rolled for another fault of the

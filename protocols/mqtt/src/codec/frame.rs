@@ -134,7 +134,12 @@ fn take(buffer: &mut BytesMut, checked: Check) -> Option<Frame> {
     else {
         return None;
     };
-    let mut body = buffer.split_to(frame_bytes).freeze();
+    // A split would allocate a reference count, which a packet that fills the buffer may not need.
+    let mut body = if buffer.capacity() == frame_bytes {
+        std::mem::take(buffer).freeze()
+    } else {
+        buffer.split_to(frame_bytes).freeze()
+    };
     let first = body.first().copied()?;
     body.advance(header_bytes);
     Some(Frame { first, body })

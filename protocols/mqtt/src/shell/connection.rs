@@ -2,6 +2,14 @@
 //!
 //! One task polls every event source of a connection in each pass, so that no source can starve
 //! another. The packets that a pass produces are sent in one write at its end.
+//!
+//! A pass follows the flow of the data, so each stage sees the results of the earlier stages:
+//!
+//! ```text
+//! decode packets -> broker's results -> broker's messages -> reports -> write -> read
+//! ```
+//!
+//! Another pass runs only if a stage has created work for itself or for an earlier stage.
 
 mod answers;
 mod effects;
@@ -9,6 +17,7 @@ mod packets;
 mod takeover;
 
 use std::{
+    cell::Cell,
     future::{Future, pending, poll_fn},
     net::SocketAddr,
     pin::{Pin, pin},
@@ -50,6 +59,14 @@ use crate::{
 /// The interval at which a connection checks for a lost controller, once its client has waited a
 /// session timeout for the broker.
 const CUT_OFF_CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_millis(250);
+
+/// The capacity that a thread keeps in [`SPARE_EFFECTS`].
+const SPARE_EFFECTS_MAX: usize = 256;
+
+thread_local! {
+    /// An empty list that a connection borrows while it is awake.
+    static SPARE_EFFECTS: Cell<Vec<Effect<Delivery>>> = const { Cell::new(Vec::new()) };
+}
 
 /// A connection after its CONNECT.
 pub(crate) struct Shell<'s> {
@@ -154,6 +171,10 @@ impl<'s> Shell<'s> {
                 }
             });
             poll_fn(|task| {
+                self.deadlines.now = self.context.env.now();
+                if self.effects.capacity() == 0 {
+                    self.effects = SPARE_EFFECTS.take();
+                }
                 seldom.poll(task, |own| {
                     if !self.deadlines.is_draining() && drained.as_mut().poll(own).is_ready() {
                         self.deadlines.drain();
@@ -176,8 +197,8 @@ impl<'s> Shell<'s> {
     }
 
     /// Passes the client's last acknowledgements to the broker after the connection has ended.
-    pub(crate) async fn settle(&mut self) {
-        if let Err(error) = self.outbound.settle(self.session).await {
+    pub(crate) fn settle(&mut self) {
+        if let Err(error) = self.outbound.settle(self.session) {
             tracing::debug!(%error, "failed to apply client acknowledgements at disconnect");
         }
     }
@@ -225,26 +246,36 @@ impl<'s> Shell<'s> {
         mut next: Pin<&mut impl Future<Output = SessionEvent>>,
     ) -> Poll<()> {
         loop {
-            self.deadlines.now = self.context.env.now();
-            let mut progress = self.poll_input(task);
+            let has_decoded = self.has_input() && self.poll_input(task);
             self.poll_reauthentication(task);
-            progress |= self.poll_answers(task);
-            progress |= self.poll_outbound(task);
-            progress |= self.poll_output(task);
+            if !self.inbound.is_idle() {
+                self.poll_answers(task);
+            }
+            let mut is_over = false;
             if self.end.is_none()
                 && let Poll::Ready(event) = next.as_mut().poll(task)
             {
                 self.event(event);
+                is_over = true;
+            }
+            let mut has_work = !self.outbound.is_idle() && self.poll_outbound(task);
+            has_work |= self.poll_output(task);
+            has_work |= self.poll_stream(task);
+            has_work |= self.throttle.poll(&self.context.env, task);
+            has_work = has_work || self.can_take_input();
+            is_over = is_over || is_outdated(wanted, self.wanted());
+            if is_over || !has_work {
+                self.poll_deadlines(task);
+            }
+            if is_over || self.end.is_some() {
                 return Poll::Ready(());
             }
-            progress |= self.poll_stream(task);
-            self.poll_deadlines(task);
-            progress |= self.throttle.poll(&self.context.env, task);
-            if self.end.is_some() || is_outdated(wanted, self.wanted()) {
-                return Poll::Ready(());
-            }
-            if !progress {
+            if !has_work {
                 return self.poll_takeover(task);
+            }
+            // A client that keeps sending can keep the task awake for milliseconds.
+            if has_decoded {
+                self.deadlines.now = self.context.env.now();
             }
         }
     }
@@ -252,7 +283,8 @@ impl<'s> Shell<'s> {
     /// Frees temporary buffers, so that a connection does not hold them while idle for hours.
     fn free_idle_buffers(&mut self) {
         if self.effects.is_empty() {
-            self.effects = Vec::new();
+            self.effects.shrink_to(SPARE_EFFECTS_MAX);
+            SPARE_EFFECTS.set(std::mem::take(&mut self.effects));
         }
         self.unacked.check(self.context, self.session.client_id());
         self.inbound.free_idle_buffers();
@@ -304,9 +336,8 @@ impl<'s> Shell<'s> {
         }
     }
 
-    /// Polls the broker's results for publishes and releases, and returns whether there was
-    /// progress.
-    fn poll_answers(&mut self, task: &mut TaskContext<'_>) -> bool {
+    /// Polls the broker's results for publishes and releases.
+    fn poll_answers(&mut self, task: &mut TaskContext<'_>) {
         let mut progress = false;
         let session = self.session;
         let env = &self.context.env;
@@ -329,18 +360,15 @@ impl<'s> Shell<'s> {
             self.deadlines.awaiting(None);
         }
         self.carry_out();
-        progress
     }
 
     /// Reports outbound state to the broker, and moves the messages that may then be written into
-    /// the output.
+    /// the output. Returns whether a message was moved, which may have ended its exchange.
     fn poll_outbound(&mut self, task: &mut TaskContext<'_>) -> bool {
         if self.end.is_some() {
             return false;
         }
-        let mut progress = self.outbound.start_round(self.session);
-        while let Some(result) = self.outbound.poll_round(task) {
-            progress = true;
+        while let Some(result) = self.outbound.poll_round(task, self.session) {
             match result {
                 Ok(round) => {
                     for id in round.received {
@@ -350,11 +378,14 @@ impl<'s> Shell<'s> {
                         self.machine.abandon(id, &mut self.effects);
                     }
                 }
-                Err(error) => self.failed(&error),
+                Err(error) => {
+                    self.failed(&error);
+                    return false;
+                }
             }
             self.carry_out();
-            self.outbound.start_round(self.session);
         }
+        let mut progress = false;
         let mut bytes = Tally::new(Rate::ConsumedBytes);
         let now = self.deadlines.now;
         while self.may_feed() && self.end.is_none() {

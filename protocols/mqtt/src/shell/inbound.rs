@@ -121,9 +121,14 @@ impl<'s> Inbound<'s> {
         self.burst.takes(first_byte)
     }
 
-    /// Starts the step of the burst, unless an earlier publish has to be retried first.
+    /// Whether a burst waits, and no earlier publish has to be retried first.
+    pub(crate) fn can_start_burst(&self) -> bool {
+        !self.burst.is_empty() && self.retry_state == RetryState::Flowing
+    }
+
+    /// Starts the step of the burst if possible, and returns whether the step has started.
     pub(crate) fn start_burst(&mut self, session: &'s Session, env: &'s Env) -> bool {
-        let starts = !self.burst.is_empty() && self.retry_state == RetryState::Flowing;
+        let starts = self.can_start_burst();
         if starts {
             let burst = std::mem::take(&mut self.burst);
             self.step = Some(Step::Publish(Box::pin(burst.enqueue(session, env))));

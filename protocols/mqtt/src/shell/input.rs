@@ -46,6 +46,10 @@ impl Input {
         let scratch = scratch.get_mut(..bytes_max.min(READ_BYTES_MAX));
         let mut read = ReadBuf::uninit(scratch.unwrap_or_default());
         ready!(Pin::new(stream).poll_read(task, &mut read))?;
+        if self.buffer.capacity() == 0 {
+            self.buffer = BytesMut::from(read.filled());
+            return Poll::Ready(Ok(read.filled().len()));
+        }
         if self.buffer.capacity() - self.buffer.len() < read.filled().len() {
             // Without this reserve, every read would copy the whole backlog, because frames still
             // share the memory.

@@ -280,7 +280,7 @@ async fn serve(
     let mut remains = {
         let mut shell = Shell::new(&context, &session, start);
         shell.run(&drain).await;
-        Box::pin(shell.settle()).await;
+        shell.settle();
         Box::new(shell.into_ended())
     };
     remains.explain_drain(&context);

@@ -6,10 +6,11 @@
 //! one, so a slow disk makes rounds larger rather than more numerous. The order within a round
 //! makes reuse of a packet identifier safe: the broker learns of the old exchange's end before the
 //! new one's start.
+//!
+//! Only QoS 2 waits for the broker. All other reports are plain calls, and need no future.
 
 use std::{
     collections::VecDeque,
-    future::poll_fn,
     task::{Context as TaskContext, Poll},
 };
 
@@ -19,6 +20,9 @@ use mainstem_env::BoxFuture;
 use crate::{codec::PacketId, machine::SendPublish};
 
 type Messages = VecDeque<SendPublish<Delivery>>;
+
+/// The capacity for completed exchanges that an idle subscriber keeps.
+const IDLE_COMPLETED_MAX: usize = 32;
 
 /// The result of one round.
 pub(crate) struct Round {
@@ -89,6 +93,11 @@ impl<'s> Outbound<'s> {
         })
     }
 
+    /// Whether there is nothing to tell the broker, and nothing to write.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.has_no_messages() && self.is_settled()
+    }
+
     /// The next message to write.
     pub(crate) fn pop_ready(&mut self) -> Option<SendPublish<Delivery>> {
         self.0.as_mut()?.ready.pop_front()
@@ -101,39 +110,19 @@ impl<'s> Outbound<'s> {
             .is_some_and(|queues| !queues.ready.is_empty())
     }
 
-    /// Starts a round if none is running and there is something to report. Returns whether messages
-    /// became ready without a round.
-    pub(crate) fn start_round(&mut self, session: &'s Session) -> bool {
-        let Some(queues) = self
-            .0
-            .as_deref_mut()
-            .filter(|queues| queues.round.is_none())
-        else {
-            return false;
-        };
-        let has_news = !queues.completed.is_empty() || !queues.received.is_empty();
-        let unknown = queues.unannounced.iter().any(must_be_announced);
-        if !has_news && !unknown {
-            let moved = !queues.unannounced.is_empty();
-            append(&mut queues.ready, &mut queues.unannounced);
-            return moved;
-        }
-        let completed = std::mem::take(&mut queues.completed);
-        let received = std::mem::take(&mut queues.received);
-        let messages = std::mem::take(&mut queues.unannounced);
-        queues.round_has_messages = !messages.is_empty();
-        queues.round = Some(Box::pin(report_round(
-            session, completed, received, messages,
-        )));
-        false
-    }
-
-    /// Polls the current round. When the round is done, its messages become ready.
+    /// Makes the pending reports, and returns the result of a round that had to wait for the
+    /// broker. The messages become ready once the broker knows them.
     pub(crate) fn poll_round(
         &mut self,
         task: &mut TaskContext<'_>,
+        session: &'s Session,
     ) -> Option<Result<Round, PublishError>> {
         let queues = self.0.as_deref_mut()?;
+        if queues.round.is_none()
+            && let Err(error) = queues.start_round(session)
+        {
+            return Some(Err(error));
+        }
         let Poll::Ready(result) = queues.round.as_mut()?.as_mut().poll(task) else {
             return None;
         };
@@ -150,16 +139,12 @@ impl<'s> Outbound<'s> {
     ///
     /// Reports that would need a durable write are not awaited, because the client may reconnect at
     /// once. The client just acknowledges a repeated QoS 2 message again.
-    pub(crate) async fn settle(&mut self, session: &'s Session) -> Result<(), PublishError> {
-        // A round reports its completed exchanges first, so one poll is enough.
-        poll_fn(|task| Poll::Ready(self.poll_round(task))).await;
+    pub(crate) fn settle(&mut self, session: &Session) -> Result<(), PublishError> {
         let Some(queues) = self.0.as_deref_mut() else {
             return Ok(());
         };
         queues.round = None;
-        session
-            .completed(std::mem::take(&mut queues.completed))
-            .await
+        queues.report_completed(session)
     }
 
     /// Frees the memory that an idle connection does not need.
@@ -167,12 +152,39 @@ impl<'s> Outbound<'s> {
         let Some(queues) = self.0.as_deref_mut() else {
             return;
         };
+        queues.completed.shrink_to(IDLE_COMPLETED_MAX);
         if queues.unannounced.is_empty() {
             queues.unannounced = Messages::new();
         }
         if queues.ready.is_empty() {
             queues.ready = Messages::new();
         }
+    }
+}
+
+// === impl Queues ===
+
+impl<'s> Queues<'s> {
+    /// Makes the reports that need no wait, and leaves any others to `round`.
+    fn start_round(&mut self, session: &'s Session) -> Result<(), PublishError> {
+        self.report_completed(session)?;
+        if self.received.is_empty() && session.try_sent(to_announce(&self.unannounced))? {
+            append(&mut self.ready, &mut self.unannounced);
+            return Ok(());
+        }
+        let received = std::mem::take(&mut self.received);
+        let messages = std::mem::take(&mut self.unannounced);
+        self.round_has_messages = !messages.is_empty();
+        self.round = Some(Box::pin(report_round(session, received, messages)));
+        Ok(())
+    }
+
+    fn report_completed(&mut self, session: &Session) -> Result<(), PublishError> {
+        if !self.completed.is_empty() {
+            session.complete(&self.completed)?;
+            self.completed.clear();
+        }
+        Ok(())
     }
 }
 
@@ -185,30 +197,24 @@ fn append(messages: &mut Messages, more: &mut Messages) {
     }
 }
 
-/// Whether the broker must learn the message's identifier. QoS 0 has none, and the broker already
+/// The messages whose identifiers the broker must learn. QoS 0 has none, and the broker already
 /// knows that of a resumed message.
-fn must_be_announced(message: &SendPublish<Delivery>) -> bool {
-    message.packet_id.is_some() && !message.resumed
+fn to_announce(messages: &Messages) -> impl Iterator<Item = (u16, &Delivery)> + Clone {
+    let new = messages.iter().filter(|message| !message.resumed);
+    new.filter_map(|message| Some((message.packet_id?.get(), &message.delivery)))
 }
 
 async fn report_round(
     session: &Session,
-    completed: Vec<u16>,
     received: Vec<PacketId>,
     mut messages: Messages,
 ) -> Result<Round, PublishError> {
-    if !completed.is_empty() {
-        session.completed(completed).await?;
-    }
     if !received.is_empty() {
         let ids = received.iter().map(|id| id.get()).collect();
         session.received(ids).await?;
     }
     let mut sent = Vec::with_capacity(messages.len());
-    let new = messages.iter().filter(|message| !message.resumed);
-    sent.extend(
-        new.filter_map(|message| Some((message.packet_id?.get(), message.delivery.clone()))),
-    );
+    sent.extend(to_announce(&messages).map(|(id, delivery)| (id, delivery.clone())));
     let mut withdrawn = Vec::new();
     if !sent.is_empty() {
         let ids = session.sent(sent).await?;

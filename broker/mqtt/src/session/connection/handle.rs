@@ -12,7 +12,7 @@ use mainstem_broker_mqtt_base::{Publish, PublishError, SubscribeFilter};
 use mainstem_broker_security::MqttRights;
 use mainstem_env::BoxFuture;
 use mainstem_metadata::FeatureLevel;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{RwLock, mpsc};
 
 use super::{Connections, events::SessionEvent, inbound::QueuedQos2, route_memo::RouteMemo};
@@ -24,7 +24,7 @@ use crate::{
             delivery::{Delivery, Origin},
         },
         state::{
-            SessionEntry,
+            SessionEntry, SessionState,
             connection::ConnectionCounters,
             order::{Appends, Pending},
             ticket::PublishTicket,
@@ -47,7 +47,8 @@ pub struct Session {
     pub(crate) has_login_rights: bool,
     /// True for MQTT 5, whose clients can be told of a rejection.
     pub(crate) is_v5: bool,
-    pub(crate) appends: Arc<Appends>,
+    /// Created by the first publish; see [`Session::appends`].
+    appends: OnceLock<Arc<Appends>>,
     /// The appends and wills that earlier connections had in flight when this one began. These are
     /// stored before any publish of this connection.
     pub(crate) earlier: Option<Pending>,
@@ -83,10 +84,8 @@ impl Session {
         epoch: u32,
         is_v5: bool,
     ) -> Self {
-        let appends = Arc::<Appends>::default();
         let (earlier, user, has_login_rights) = {
             let mut state = entry.state.lock();
-            state.order.appends = Some(appends.clone());
             state.inbox.set_budget(connections.sessions.stalled.clone());
             state
                 .inbox
@@ -98,7 +97,7 @@ impl Session {
             user,
             has_login_rights,
             is_v5,
-            appends,
+            appends: OnceLock::new(),
             earlier,
             confirmed_stall: AtomicU64::new(connections.sessions.last_stall()),
             connections,
@@ -116,6 +115,20 @@ impl Session {
     /// Returns the MQTT client id of the session.
     pub fn client_id(&self) -> &str {
         &self.entry.client_id
+    }
+
+    /// Returns the connection's publishes in flight, which the end of the connection waits for
+    /// (I-MQTT-5). The caller must check the owner after this call, and must not hold the state.
+    pub(crate) fn appends(&self) -> &Arc<Appends> {
+        self.appends.get_or_init(|| {
+            let appends = Arc::<Appends>::default();
+            let mut state = self.entry.state.lock();
+            // After a takeover, the session's state describes the next connection.
+            if state.epoch == self.epoch {
+                state.order.appends = Some(appends.clone());
+            }
+            appends
+        })
     }
 
     pub(crate) fn check_owner(&self) -> Result<(), PublishError> {
@@ -253,17 +266,8 @@ impl Session {
     pub async fn sent(&self, sent: Vec<(u16, Delivery)>) -> Result<Vec<u16>, PublishError> {
         let has_pinned = sent.iter().any(|(_, delivery)| is_pinned(delivery));
         let (is_exact, takes) = {
-            let mut state = self.entry.state.lock();
-            // A takeover detaches before raising the epoch, and the cursors then include these
-            // messages.
-            if state.epoch != self.epoch || !state.online {
-                return Err(PublishError::Fenced);
-            }
-            state.inbox.reserve_flights(sent.len());
-            for (packet_id, delivery) in &sent {
-                state.inbox.sent(*packet_id, delivery);
-            }
-            self.connections.metrics.inflight.add(sent.len() as i64);
+            let messages = sent.iter().map(|(id, delivery)| (*id, delivery));
+            let mut state = self.put_in_flight(messages, sent.len())?;
             let is_exact = sent
                 .iter()
                 .any(|(_, delivery)| delivery.qos == QoS::ExactlyOnce);
@@ -305,6 +309,49 @@ impl Session {
         Ok(Vec::new())
     }
 
+    /// Does the work of [`Session::sent`] without a wait, unless a message has QoS 2. In that case
+    /// nothing changes, and the result is `false`.
+    ///
+    /// # Errors
+    /// [`PublishError::Fenced`].
+    pub fn try_sent<'a>(
+        &self,
+        sent: impl Iterator<Item = (u16, &'a Delivery)> + Clone,
+    ) -> Result<bool, PublishError> {
+        let mut count = 0;
+        for (_, delivery) in sent.clone() {
+            if delivery.qos == QoS::ExactlyOnce {
+                return Ok(false);
+            }
+            count += 1;
+        }
+        if count > 0 {
+            drop(self.put_in_flight(sent, count)?);
+            self.connections.sessions.mark_dirty(&self.entry);
+        }
+        Ok(true)
+    }
+
+    /// Records `count` messages under their packet ids, and returns the state still locked.
+    fn put_in_flight<'a>(
+        &self,
+        sent: impl Iterator<Item = (u16, &'a Delivery)>,
+        count: usize,
+    ) -> Result<MutexGuard<'_, SessionState>, PublishError> {
+        let mut state = self.entry.state.lock();
+        // A takeover detaches before raising the epoch, and the cursors then include these
+        // messages.
+        if state.epoch != self.epoch || !state.online {
+            return Err(PublishError::Fenced);
+        }
+        state.inbox.reserve_flights(count);
+        for (packet_id, delivery) in sent {
+            state.inbox.sent(packet_id, delivery);
+        }
+        self.connections.metrics.inflight.add(count as i64);
+        Ok(state)
+    }
+
     /// Handles the PUBRECs for `packet_ids`. On return the state is durable, and PUBREL may be
     /// sent.
     ///
@@ -336,6 +383,14 @@ impl Session {
     /// # Errors
     /// [`PublishError::Fenced`].
     pub async fn completed(&self, packet_ids: Vec<u16>) -> Result<(), PublishError> {
+        self.complete(&packet_ids)
+    }
+
+    /// Like [`Session::completed`], which never has to wait.
+    ///
+    /// # Errors
+    /// [`PublishError::Fenced`].
+    pub fn complete(&self, packet_ids: &[u16]) -> Result<(), PublishError> {
         let mut state = self.entry.state.lock();
         if state.epoch != self.epoch {
             return Err(PublishError::Fenced);

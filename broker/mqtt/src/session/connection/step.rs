@@ -142,7 +142,6 @@ impl Session {
 
     fn step(&self, window: usize, bytes_max: usize) -> Step {
         let env = &self.connections.core.env;
-        let time = env.timeline();
         let mut guard = self.entry.state.lock();
         let state = &mut *guard;
         if state.epoch != self.epoch || !state.online {
@@ -155,7 +154,9 @@ impl Session {
             return Step::Wait(None);
         }
         let window = state.inbox.ask(window);
-        let skipped = state.inbox.trim_backlog(state.subscriptions_version, &time);
+        let skipped = state
+            .inbox
+            .trim_backlog(state.subscriptions_version, || env.timeline());
         if skipped > 0 {
             return Step::Skipped(skipped);
         }
@@ -180,7 +181,7 @@ impl Session {
             state.inbox.set_waiting(true);
             return Step::Wait(until);
         }
-        let (mut deliveries, expired) = state.inbox.take(window, bytes_max, &time);
+        let (mut deliveries, expired) = state.inbox.take(window, bytes_max, &env.timeline());
         let taken = deliveries.len();
         let has_replays = state.inbox.replay_filters().len() > 0;
         let rules = self.connections.rules.as_ref();

@@ -242,7 +242,7 @@ impl Inbox {
 
     /// Drops the oldest undelivered messages that are known to exceed the session's backlog limits,
     /// and returns the number dropped. `version` is the version of the session's subscriptions.
-    pub(crate) fn trim_backlog(&mut self, version: u64, time: &Timeline) -> u64 {
+    pub(crate) fn trim_backlog(&mut self, version: u64, time: impl FnOnce() -> Timeline) -> u64 {
         let Some(backlog) = &mut self.backlog else {
             return 0;
         };
@@ -256,7 +256,7 @@ impl Inbox {
         }
         let mut skipped = 0;
         if let Some(age_ms) = backlog.limits.age_ms {
-            let oldest_ms = time.cutoff_ms(age_ms);
+            let oldest_ms = time().cutoff_ms(age_ms);
             self.own.queue.remove(|_, delivery| {
                 let is_old = delivery.token.is_from_own_follower()
                     && delivery.message.timestamp_ms < oldest_ms;

@@ -8,7 +8,7 @@ use mainstem_record::{Offset, PartitionId};
 
 use super::{
     Inbox,
-    delivery::{Delivery, Origin, Token},
+    delivery::{Delivery, Origin},
 };
 use crate::{
     session::records::{FlightOrigin, FlightRecord, Take},
@@ -105,10 +105,10 @@ impl Inbox {
         // Messages are sent in order, so any message that was handed out earlier and is still
         // listed was discarded.
         if let Some(at) = self.handed.iter().position(|other| other.is_same(token)) {
-            let passed: Vec<Token> = self.handed.drain(..=at).collect();
-            for passed in &passed[..at] {
-                self.acknowledge_shared(passed);
+            for _ in 0..at {
+                self.forget_first_handed();
             }
+            self.handed.pop_front();
         }
         let source = match &token.origin {
             Origin::OwnFollower | Origin::Replay(_) => InflightSource::OwnFollower,

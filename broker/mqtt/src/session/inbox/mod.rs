@@ -58,8 +58,12 @@ pub(crate) use self::{
     replays::{ReplayGate, ReplaySlot},
     stream::{MatchedRange, ReadJob, ReadPurpose, StreamId},
 };
-use super::retained::PendingRetained;
+use super::{retained::PendingRetained, state::SubscriptionNotes};
 use crate::{limits::BROADCAST_RESERVE, share::member::Member};
+
+/// The capacity of [`Inbox::handed`] that is kept between batches, so that single messages need no
+/// allocation.
+const IDLE_HANDED_MAX: usize = 4;
 
 /// The limits on a session's in-memory queue of messages to deliver.
 #[derive(Debug, Clone, Copy)]
@@ -95,6 +99,8 @@ pub(crate) struct Inbox {
     /// The session's share group memberships that ask their groups for more messages once the queue
     /// has room.
     pub(crate) uncredited: Vec<Weak<Member>>,
+    /// The inbox holds these notes, so that a session without subscriptions has none.
+    pub(crate) notes: SubscriptionNotes,
 }
 
 /// The records of shared subscriptions that go back to their groups for other members.
@@ -115,6 +121,7 @@ impl Inbox {
             flights: 0,
             retained: None,
             uncredited: Vec::new(),
+            notes: SubscriptionNotes::default(),
         }
     }
 
@@ -321,7 +328,14 @@ impl Inbox {
     /// Treats the messages that were handed out and never sent as done. The connection has
     /// discarded them as expired or oversized.
     pub(crate) fn forget_handed(&mut self) {
-        for token in std::mem::take(&mut self.handed) {
+        while !self.handed.is_empty() {
+            self.forget_first_handed();
+        }
+        self.handed.shrink_to(IDLE_HANDED_MAX);
+    }
+
+    fn forget_first_handed(&mut self) {
+        if let Some(token) = self.handed.pop_front() {
             self.acknowledge_shared(&token);
         }
     }
@@ -347,6 +361,7 @@ impl Inbox {
     /// Queued retained messages stay queued. Returns the records that go back to share groups.
     pub(crate) fn detach(&mut self) -> Returned {
         let mut returned = Returned::new();
+        self.notes.with_starts = Vec::new();
         self.detach_replays();
         let has_dropped = self.handed.iter().any(Token::is_retained);
         let retained = self.retained.as_mut();

@@ -48,6 +48,19 @@ impl Shell<'_> {
             && !self.deadlines.is_draining()
     }
 
+    /// Whether any packet is buffered, or decoded and not yet enqueued with the broker.
+    pub(super) fn has_input(&self) -> bool {
+        self.input.len() > 0 || !self.inbound.is_open() || self.end_after_burst.is_some()
+    }
+
+    /// Whether [`Self::poll_input`] would make progress without waiting for the broker.
+    pub(super) fn can_take_input(&self) -> bool {
+        self.has_input()
+            && (self.inbound.can_start_burst()
+                || (self.inbound.is_open() && self.end_after_burst.is_some())
+                || (self.takes_input() && self.input.has_frame(self.context.packet_bytes_max)))
+    }
+
     /// Decodes buffered packets until one must wait. Returns whether there was progress.
     pub(super) fn poll_input(&mut self, task: &mut TaskContext<'_>) -> bool {
         let mut progress = false;

@@ -3,13 +3,17 @@
 mod pause;
 mod prepare;
 
-use std::sync::Arc;
+use std::{
+    future::poll_fn,
+    sync::Arc,
+    task::{Poll, Waker},
+};
 
 use bytes::{Bytes, BytesMut};
 use mainstem_env::Env;
 use mainstem_record::{BatchHeader, EncodedRecord, EncodedRecords, Offset, SegmentId, TimestampMs};
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use crate::{
     error::{AppendError, LogError, PartitionError},
@@ -60,9 +64,13 @@ pub(crate) struct Inbox {
 /// updates bypass the queue, which may be full: an update that completes appends must not wait
 /// behind appends.
 #[derive(Default)]
-pub(crate) struct HighWatermarkUpdates {
-    partitions: Mutex<Vec<Arc<SharedPartition>>>,
-    notify: Notify,
+pub(crate) struct HighWatermarkUpdates(Mutex<PendingUpdates>);
+
+#[derive(Default)]
+struct PendingUpdates {
+    partitions: Vec<Arc<SharedPartition>>,
+    /// The shard's waker. Unlike a `Notify`, it stays registered from one turn to the next.
+    shard: Option<Waker>,
 }
 
 /// The failure state and I/O counts of a shard.
@@ -246,6 +254,25 @@ impl Health {
 // === impl Message ===
 
 impl Message {
+    /// Returns the message of an append, and the ticket that the shard will complete.
+    fn append(
+        shared: &Arc<SharedPartition>,
+        work: Work,
+        ack: Ack,
+        permit: OwnedSemaphorePermit,
+        chain: Option<&AppendChain>,
+    ) -> (Self, AppendTicket) {
+        let (sender, ticket) = AppendTicket::new(chain.cloned());
+        let message = AppendMessage {
+            shared: shared.clone(),
+            work,
+            ack,
+            ticket: sender,
+            permit,
+        };
+        (Self::Append(message), ticket)
+    }
+
     /// Returns the requested acknowledgement, or `None` if the message is not an append.
     pub(crate) fn ack(&self) -> Option<Ack> {
         match self {
@@ -343,17 +370,30 @@ impl ReplicaWork {
 impl HighWatermarkUpdates {
     /// Queues the partition for the shard's attention. Never waits.
     pub(crate) fn push(&self, shared: &Arc<SharedPartition>) {
-        self.partitions.lock().push(shared.clone());
-        self.notify.notify_one();
+        let mut pending = self.0.lock();
+        pending.partitions.push(shared.clone());
+        let shard = pending.shard.take();
+        drop(pending);
+        if let Some(shard) = shard {
+            shard.wake();
+        }
     }
 
-    /// Waits for the next update.
+    /// Waits until there is an update. Only the shard's task may call this.
     pub(crate) async fn wait(&self) {
-        self.notify.notified().await;
+        poll_fn(|context| {
+            let mut pending = self.0.lock();
+            if !pending.partitions.is_empty() {
+                return Poll::Ready(());
+            }
+            pending.shard.get_or_insert_with(|| context.waker().clone());
+            Poll::Pending
+        })
+        .await;
     }
 
     pub(crate) fn take(&self) -> Vec<Arc<SharedPartition>> {
-        std::mem::take(&mut *self.partitions.lock())
+        std::mem::take(&mut self.0.lock().partitions)
     }
 }
 
@@ -399,14 +439,35 @@ impl Inbox {
         chain: Option<&AppendChain>,
     ) -> Result<AppendTicket, AppendError> {
         self.usable(shared)?;
+        tokio::task::coop::consume_budget().await;
         let (work, ack) = prepare(append)?;
+        // Neither attempt overtakes a caller that waits, because freed room goes to the waiters.
+        if !shared.pause.is_on()
+            && let Ok(permit) = self.bytes.clone().try_acquire_many_owned(self.cost(&work))
+            && let Ok(slot) = self.sender.try_reserve()
+        {
+            let (message, ticket) = Message::append(shared, work, ack, permit, chain);
+            slot.send(message);
+            return Ok(ticket);
+        }
+        // The wait is boxed, because it would enlarge the future of every append.
+        Box::pin(self.append_when_free(shared, work, ack, chain)).await
+    }
+
+    async fn append_when_free(
+        &self,
+        shared: &Arc<SharedPartition>,
+        work: Work,
+        ack: Ack,
+        chain: Option<&AppendChain>,
+    ) -> Result<AppendTicket, AppendError> {
         loop {
             let permit = self.room(&self.bytes, &work).await?;
             if !shared.pause.is_on() {
                 return self.send(shared, work, ack, permit, chain).await;
             }
             drop(permit);
-            Box::pin(shared.pause.wait(&self.env)).await?;
+            shared.pause.wait(&self.env).await?;
         }
     }
 
@@ -430,14 +491,17 @@ impl Inbox {
         self.send(shared, work, append.ack, permit, None).await
     }
 
-    /// Acquires room for `work`. An append larger than the whole budget waits for the whole budget.
+    /// Returns the room that `work` takes. An append larger than the budget takes the whole budget.
+    fn cost(&self, work: &Work) -> u32 {
+        u32::try_from(work.cost_bytes()).map_or(self.bytes_max, |cost| cost.min(self.bytes_max))
+    }
+
     async fn room(
         &self,
         room: &Arc<Semaphore>,
         work: &Work,
     ) -> Result<OwnedSemaphorePermit, AppendError> {
-        let cost = u32::try_from(work.cost_bytes()).unwrap_or(u32::MAX);
-        let permit = room.clone().acquire_many_owned(cost.min(self.bytes_max));
+        let permit = room.clone().acquire_many_owned(self.cost(work));
         permit.await.map_err(closed)
     }
 
@@ -449,18 +513,8 @@ impl Inbox {
         permit: OwnedSemaphorePermit,
         chain: Option<&AppendChain>,
     ) -> Result<AppendTicket, AppendError> {
-        let (sender, ticket) = AppendTicket::new(chain.cloned());
-        let message = AppendMessage {
-            shared: shared.clone(),
-            work,
-            ack,
-            ticket: sender,
-            permit,
-        };
-        self.sender
-            .send(Message::Append(message))
-            .await
-            .map_err(closed)?;
+        let (message, ticket) = Message::append(shared, work, ack, permit, chain);
+        self.sender.send(message).await.map_err(closed)?;
         Ok(ticket)
     }
 

@@ -9,6 +9,7 @@ use std::{
 
 use bytes::Bytes;
 use mainstem_record::{BatchHeader, Offset};
+use smallvec::SmallVec;
 
 use super::{SPARE_PART, StagedTicket, WRITE_BYTES_MAX, Waiter, WaiterKind, Writer};
 use crate::{
@@ -64,7 +65,7 @@ impl Writer {
         active.reserve(self.staged.bytes, now);
         let mut position = active.position;
         let mut next = active.next;
-        let mut slices = Vec::with_capacity(self.staged.batches.len());
+        let mut slices = SmallVec::<[IoSlice<'_>; 4]>::with_capacity(self.staged.batches.len());
         let mut bytes = 0;
         for (header, batch) in &self.staged.batches {
             // Recovery must be able to find every acknowledged batch.
