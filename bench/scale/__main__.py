@@ -18,7 +18,7 @@ from ..harness.process import resident_mib
 from ..harness.results import Section
 from ..harness.run import Suite, main
 from ..harness.setups import MAINSTEM_DEFAULT, Target, binary_of, running
-from . import changes
+from . import bystanders, changes
 
 TOPICS, PARTITIONS, REPLICAS = 10, 1000, 3
 LIMIT_S = 120
@@ -114,11 +114,11 @@ def run_creation(context: Context, _round: int) -> None:
 
 SUITE = Suite(
     program="CASE=scale scripts/bench",
-    description="Fail-over and memory with 10,000 partitions on three nodes; CPU of metadata changes",
-    sections=(SECTION, CREATION, changes.SECTION),
-    work={"scale": run, "creation": run_creation, "changes": changes.run},
+    description="Fail-over and memory with 10,000 partitions on three nodes; CPU of metadata changes and of connects",
+    sections=(SECTION, CREATION, changes.SECTION, bystanders.SECTION),
+    work={"scale": run, "creation": run_creation, "changes": changes.run, "bystanders": bystanders.run},
     free_bytes_min=lambda names: 5 << 30,
-    minutes=10,
+    minutes=15,
     verdict=lambda results: results.verdict(AIMS),
 )
 

@@ -249,13 +249,47 @@ def test_a_clean_session_of_a_cluster_writes_its_claim_and_one_tombstone(make_cl
     cluster = make_cluster("mqtt-fleets-claims", 3, SETTINGS)
     nodes = list(cluster.nodes.values())
     for number, node in enumerate(nodes):
-        with closing(PacketClient((node.host, node.mqtt_port), f"clean-{number}")) as client:
-            assert client.reason == 0
-            client.send(b"\xe0\0")
-            assert client.read() is None
+        visit(node, f"clean-{number}")
     until(lambda: sum(node.metric("mainstem_mqtt_sessions") for node in nodes) == 0, "the sessions have ended")
     until(lambda: session_records(nodes[0]) >= 2 * len(nodes), "the tombstones are committed")
     assert session_records(nodes[0]) == 2 * len(nodes)
+    end_cluster(cluster)
+
+
+def visit(node, client_id):
+    with closing(PacketClient((node.host, node.mqtt_port), client_id)) as client:
+        assert (client.reason, client.session_present) == (0, False)
+        client.send(b"\xe0\0")
+        assert client.read() is None
+
+
+def test_a_clean_session_that_returns_at_once_keeps_its_claim(make_cluster, end_cluster):
+    cluster = make_cluster("mqtt-fleets-returns", 3, SETTINGS)
+    first, *others = cluster.nodes.values()
+
+    def has_saved_records():
+        before = session_records(first)
+        for _ in range(20):
+            visit(first, "returning")
+        return session_records(first) - before < 20
+
+    until(has_saved_records, "a visit costs less than a record", LIMIT_S)
+    for node in [*others, first] * 3:
+        visit(node, "returning")
+    with closing(PacketClient((first.host, first.mqtt_port), "returning", clean=False)) as client:
+        assert (client.reason, client.session_present) == (0, False)
+        assert client.subscribe("returning/a") == [1]
+        # The tombstones of later sessions show that the round of the last visit has passed.
+        before = session_records(first)
+        for number in range(8):
+            visit(first, f"later-{number}")
+        until(lambda: session_records(first) >= before + 2 * 8, "the later sessions are deleted")
+        client.ping()
+    with closing(PacketClient((others[0].host, others[0].mqtt_port), "returning", clean=False)) as client:
+        assert client.session_present
+        with closing(PacketClient((first.host, first.mqtt_port), "sender")) as sender:
+            assert sender.publish("returning/a", b"kept") == 0
+        assert client.message().payload == b"kept"
     end_cluster(cluster)
 
 

@@ -30,7 +30,7 @@ use crate::{
         claims::Claims,
         connection::Connections,
         keeper::Keeper,
-        lifecycle::SessionLifecycle,
+        lifecycle::{EndedClaims, SessionLifecycle},
         presence::ConnectionEvents,
         retained::join::RetainedJoins,
         store::{Sessions, writer::SessionWriter},
@@ -165,6 +165,7 @@ impl Mqtt {
             claims: claims.clone(),
             wills: wills.clone(),
             events: events.clone(),
+            ended_claims: EndedClaims::default(),
         });
         let keeper = Arc::new(Keeper {
             core: core.clone(),

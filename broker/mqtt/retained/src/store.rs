@@ -4,10 +4,12 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Display,
     sync::Arc,
+    time::Duration,
 };
 
+use futures_util::future::join_all;
 use mainstem_broker_core::{
-    Core,
+    Core, ErrorCode,
     coordinator::{InternalTopic, KeyValue},
 };
 use mainstem_broker_mqtt_base::{
@@ -25,12 +27,22 @@ use crate::limits::{RETAINED_BATCH_BYTES, RETAINED_WAIT_MAX};
 pub(super) struct RetainedStore {
     pub(super) topic: InternalTopic,
     applied: Vec<watch::Sender<Offset>>,
+    /// The last answer of each partition's leader. The lock is held while the leader is asked.
+    leader_ends: Vec<tokio::sync::Mutex<Option<LeaderEnd>>>,
     /// The end of this node's own writes in each partition.
     written: Mutex<Written>,
     /// The partitions for which a wait has timed out, and which have not advanced since.
     silent: Mutex<BTreeSet<PartitionIndex>>,
     /// Held while the silent partitions are tried again.
     probing: tokio::sync::Mutex<()>,
+}
+
+/// The committed end that a partition's leader has reported.
+#[derive(Clone, Copy)]
+struct LeaderEnd {
+    /// The monotonic time at which the request began.
+    asked_at: Duration,
+    end: Offset,
 }
 
 /// Records to append, in batches by partition.
@@ -110,8 +122,10 @@ impl Writes {
 impl RetainedStore {
     pub(super) fn new(topic: InternalTopic) -> Self {
         let applied = (0..topic.partition_count()).map(|_| watch::channel(Offset::ZERO).0);
+        let leader_ends = (0..topic.partition_count()).map(|_| tokio::sync::Mutex::default());
         Self {
             applied: applied.collect(),
+            leader_ends: leader_ends.collect(),
             written: Mutex::default(),
             silent: Mutex::default(),
             probing: tokio::sync::Mutex::default(),
@@ -272,7 +286,7 @@ impl RetainedStore {
         }
         let asking = async {
             loop {
-                match core.leader_end(id).await {
+                match self.leader_end(index).await {
                     Ok(end) => return end,
                     Err(_) => core.env.sleep(RETRY_PAUSE).await,
                 }
@@ -284,23 +298,38 @@ impl RetainedStore {
         }
     }
 
-    /// Calls [`RetainedStore::reach`] for several partitions, as far as possible. Once a wait for a
+    /// Returns a partition's committed end, from a request that began after this call. All callers
+    /// that arrive during one request share the next one.
+    async fn leader_end(&self, index: PartitionIndex) -> Result<Offset, ErrorCode> {
+        let core = self.core();
+        let called_at = core.env.now();
+        let mut last = self.leader_ends[index.0.unsigned_abs() as usize]
+            .lock()
+            .await;
+        if let Some(shared) = last.filter(|last| last.asked_at > called_at) {
+            return Ok(shared.end);
+        }
+        let asked_at = core.env.now();
+        let end = core.leader_end(self.topic.partition_id(index)).await?;
+        *last = Some(LeaderEnd { asked_at, end });
+        Ok(end)
+    }
+
+    /// Calls [`RetainedStore::reach`] for several partitions at the same time. Once a wait for a
     /// partition has timed out, no caller waits for that partition until it advances again. Returns
     /// `false` if records are still to come.
     pub(super) async fn reach_all(
         &self,
         indexes: impl IntoIterator<Item = PartitionIndex>,
     ) -> bool {
-        let mut is_complete = true;
-        for index in indexes {
+        let reaching = indexes.into_iter().map(|index| async move {
             if self.is_silent(index) {
-                is_complete &= self.check(index).is_err();
-            } else if self.reach(index).await.is_err() {
-                self.note_silent(index);
-                return false;
+                return self.check(index).is_err();
             }
-        }
-        is_complete
+            let reached = self.reach(index).await;
+            reached.inspect_err(|_| self.note_silent(index)).is_ok()
+        });
+        !join_all(reaching).await.contains(&false)
     }
 
     /// Tries the silent partitions again, because a partition may be back without having advanced.

@@ -12,7 +12,12 @@ mod handshake;
 mod login;
 mod rejection;
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    net::SocketAddr,
+    pin::{Pin, pin},
+    sync::Arc,
+    time::Duration,
+};
 
 use mainstem_broker::{
     Arrival, Caller, ConnectRequest, Connected, ConnectionInfo, Disconnect, Protocol, Session,
@@ -113,14 +118,13 @@ struct TimeLimit<'a> {
 
 impl TimeLimit<'_> {
     /// Runs `step` within the deadline. `missing` names the awaited packet or step in the log line
-    /// for a timeout.
+    /// for a timeout. A future that is passed by value would take twice its size in this one.
     async fn run<T>(
         &self,
         missing: &str,
-        step: impl Future<Output = Result<T, Rejected>>,
+        mut step: Pin<&mut impl Future<Output = Result<T, Rejected>>>,
     ) -> Result<T, Rejected> {
         let env = &self.context.env;
-        let mut step = std::pin::pin!(step);
         let timed = before(env, self.deadline, step.as_mut());
         match self.drain.run_until_cancelled(timed).await {
             Some(Some(result)) => result,
@@ -164,11 +168,13 @@ pub(crate) async fn open(
     let port = pending.listener_port;
     // A rejected connection counts as a pending login until it is closed.
     let mut pending = context.broker.security().is_some().then_some(pending);
-    let accepted = limit.run("CONNECT", accept(context, stream, address, transport));
+    let accepted = {
+        let accepting = pin!(accept(context, stream, address, transport));
+        limit.run("CONNECT", accepting).await
+    };
     let mut handshake = Handshake {
         context,
         stream: accepted
-            .await
             .inspect_err(|rejected| rejected.report(context, address))
             .ok()?,
         input: Input::default(),
@@ -176,10 +182,10 @@ pub(crate) async fn open(
         client_id: String::new(),
     };
     let entered = async {
-        let connect = limit.run("CONNECT", handshake.read_connect()).await?;
+        let connect = limit.run("CONNECT", pin!(handshake.read_connect())).await?;
         let proved = pending.as_ref();
         let identified = identify(&mut handshake, &connect, address, proved, allow_anonymous);
-        let identity = limit.run("login", identified).await?;
+        let identity = limit.run("login", pin!(identified)).await?;
         pending = None;
         match open_session(context, &connect, identity, transport, port).await {
             Ok(entered) => Ok((connect, entered)),
@@ -190,7 +196,7 @@ pub(crate) async fn open(
         Ok((connect, entered)) => Some(begin(handshake, &connect, entered)),
         Err(rejected) => {
             rejected.report(context, address);
-            rejected.answer(handshake, transport).await;
+            Box::pin(rejected.answer(handshake, transport)).await;
             None
         }
     }
@@ -216,7 +222,8 @@ async fn accept(
     }
     let mqtt = &context.config.mqtt;
     let upgraded = websocket::upgrade(stream, mqtt.ws_path.as_deref(), mqtt.ws_frame_bytes_max);
-    upgraded.await.map_err(|error| Rejected::of_stream(&error))
+    let upgraded = Box::pin(upgraded).await;
+    upgraded.map_err(|error| Rejected::of_stream(&error))
 }
 
 /// Logs the client in. Without security, every client is anonymous, whatever credentials it sends.

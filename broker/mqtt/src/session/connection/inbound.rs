@@ -88,7 +88,7 @@ impl Session {
         self.connections.metrics.received[qos as usize].inc();
         self.check_owner()?;
         // Take the chain before the first wait, during which an earlier publish may fail.
-        let chain = self.appends.chain(qos);
+        let chain = self.appends().chain(qos);
         let is_alone = chain.as_ref().map(order::is_alone);
         let routed = async {
             self.connections.publisher.check_publish(&publish)?;
@@ -103,7 +103,7 @@ impl Session {
             routed => routed?,
         };
         if let Some(is_alone) = is_alone {
-            self.appends.check_routes(is_alone, &destination.stamp)?;
+            self.appends().check_routes(is_alone, &destination.stamp)?;
         }
         if let Some(earlier) = &self.earlier {
             let partition = destination.partition_id(&publish.topic);
@@ -115,7 +115,7 @@ impl Session {
             Box::pin(self.search_log(publish.packet_id, partition)).await?;
         }
         self.confirm_after_stall().await?;
-        let order = self.appends.turn(qos).await;
+        let order = self.appends().turn(qos).await;
         // A takeover from here on waits for this publish.
         self.check_owner()?;
         let mut partition = self
@@ -181,7 +181,7 @@ impl Session {
             },
         };
         self.count_taken(qos, &destination, count);
-        Ok(PublishTicket::new(ticket, count, qos, forwarded, &self.appends).holding(chain))
+        Ok(PublishTicket::new(ticket, count, qos, forwarded, self.appends()).holding(chain))
     }
 
     /// Whether the routes have changed since `destination` was chosen, so that a retry may succeed at once.
@@ -195,7 +195,7 @@ impl Session {
     }
 
     fn nothing_appended(&self, qos: QoS) -> PublishTicket {
-        PublishTicket::new(Ticket::Nothing, 1, qos, None, &self.appends)
+        PublishTicket::new(Ticket::Nothing, 1, qos, None, self.appends())
     }
 
     /// Rejects a publish that is not authorized. A QoS 2 resend may repeat a publish that was

@@ -177,8 +177,12 @@ impl SessionLifecycle {
         if pending.is_none() && !is_claimed {
             return self.remove_session(entry, epoch).await;
         }
-        let lifecycle = self.clone();
         let entry = entry.clone();
+        let is_only_claim = pending.is_none() && !entry.state.lock().durable;
+        if is_only_claim && !self.sessions.is_closing() {
+            return self.remove_in_next_round(entry, epoch);
+        }
+        let lifecycle = self.clone();
         self.sessions.spawn_ending("mqtt session end", async move {
             if let Some(pending) = pending {
                 pending.wait().await;

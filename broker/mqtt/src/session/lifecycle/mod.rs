@@ -3,6 +3,7 @@
 
 mod acquire;
 mod detach;
+mod ended_claims;
 mod release;
 mod takeover;
 
@@ -10,6 +11,7 @@ use std::sync::Arc;
 
 use mainstem_broker_core::Core;
 
+pub(crate) use self::ended_claims::EndedClaims;
 use super::{
     claims::Claims,
     presence::ConnectionEvents,
@@ -35,4 +37,5 @@ pub(crate) struct SessionLifecycle {
     pub(crate) claims: Arc<Claims>,
     pub(crate) wills: Arc<Wills>,
     pub(crate) events: Arc<ConnectionEvents>,
+    pub(crate) ended_claims: EndedClaims,
 }

@@ -12,6 +12,7 @@
 
 use std::sync::{Arc, Weak};
 
+use futures_util::future::join;
 use mainstem_broker_core::{
     calls::{Endpoint, Incoming, Reply, malformed, stopping},
     codec::{self, Reader, Writer, layout},
@@ -88,24 +89,35 @@ impl SessionLifecycle {
         if !may_be_elsewhere {
             return None;
         }
-        // If the leader cannot be asked now, the claim that is applied is the best guess.
-        let _ = self
-            .sessions
-            .owners
-            .apply_committed(self.sessions.owners.part_of(client))
-            .await;
-        let claim = self.sessions.owners.claim(client)?;
-        let image = self.core.image();
-        if claim.owner != self.core.me()
-            && is_owner_live(&image, claim.owner)
-            && image.feature_level >= FeatureLevel::V2
-        {
-            self.call_owner(claim, client, user).await;
-        }
-        Some(claim)
+        Box::pin(self.call_present_owner(client, user)).await
     }
 
-    async fn call_owner(&self, claim: Claim, client: &str, user: Option<&User>) {
+    /// Asks the owner that the applied records name to release a session, and meanwhile checks that
+    /// the partition's leader knows no later claim. Returns the present claim.
+    async fn call_present_owner(&self, client: &str, user: Option<&User>) -> Option<Claim> {
+        let owners = &self.sessions.owners;
+        let applied = owners.claim(client);
+        let catching_up = owners.apply_committed(owners.part_of(client));
+        // If the leader cannot be asked now, the claim that is applied is the best guess.
+        let _ = join(catching_up, self.call_owner(applied, client, user)).await;
+        let present = owners.claim(client);
+        if present != applied {
+            self.call_owner(present, client, user).await;
+        }
+        present
+    }
+
+    /// Asks the owner of `claim` to release a session, if that owner is another node and alive.
+    async fn call_owner(&self, claim: Option<Claim>, client: &str, user: Option<&User>) {
+        let is_callable = |claim: &Claim| {
+            let image = self.core.image();
+            claim.owner != self.core.me()
+                && is_owner_live(&image, claim.owner)
+                && image.feature_level >= FeatureLevel::V2
+        };
+        let Some(claim) = claim.filter(is_callable) else {
+            return;
+        };
         let Some(access) = self.core.access() else {
             return;
         };

@@ -22,6 +22,7 @@ use crate::{
 const SUBSCRIPTIONS_PER_CHANGE: usize = 4;
 
 /// The addition, replacement or removal of one subscription.
+#[derive(Debug)]
 pub(crate) struct SubscriptionChange {
     /// The version number that the session's set of subscriptions has after this addition,
     /// replacement or removal.
@@ -47,13 +48,13 @@ impl SessionState {
         self.subscriptions_version += 1;
         let count = self.subscriptions.len();
         if count < SUBSCRIPTIONS_MIN {
-            self.notes.changes = Changes::new();
+            self.inbox.notes.changes = Changes::new();
             return removed;
         }
-        while self.notes.changes.len() >= count / SUBSCRIPTIONS_PER_CHANGE {
-            self.notes.changes.pop_front();
+        while self.inbox.notes.changes.len() >= count / SUBSCRIPTIONS_PER_CHANGE {
+            self.inbox.notes.changes.pop_front();
         }
-        self.notes.changes.push_back(SubscriptionChange {
+        self.inbox.notes.changes.push_back(SubscriptionChange {
             version: self.subscriptions_version,
             removed: removed.clone(),
             added,
@@ -68,10 +69,11 @@ impl SessionState {
         version: u64,
     ) -> Option<impl Iterator<Item = &SubscriptionChange>> {
         let first = self
+            .inbox
             .notes
             .changes
             .partition_point(|change| change.version <= version);
-        let changes = self.notes.changes.range(first..);
+        let changes = self.inbox.notes.changes.range(first..);
         (version + changes.len() as u64 == self.subscriptions_version).then_some(changes)
     }
 }

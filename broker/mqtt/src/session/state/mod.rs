@@ -131,7 +131,6 @@ pub(crate) struct SessionState {
     /// A counter that rises whenever this session's subscriptions change, by which copies and
     /// caches of the subscriptions detect that they are outdated.
     pub(crate) subscriptions_version: u64,
-    pub(crate) notes: SubscriptionNotes,
     /// The QoS 2 publishes that this session has received from the client and that await PUBREL, by
     /// packet id.
     pub(crate) inbound: HashMap<u16, Inbound>,
@@ -160,7 +159,8 @@ pub(crate) struct SessionState {
 /// The publishes and wills of a client that are in flight to the log (I-MQTT-5).
 #[derive(Default)]
 pub(crate) struct PublishOrder {
-    /// Orders and tracks the in-flight publishes of the session's current connection.
+    /// Orders and tracks the in-flight publishes of the session's current connection. `None` before
+    /// the connection's first publish.
     pub(crate) appends: Option<Arc<Appends>>,
     /// The publishes and wills that earlier connections have left in flight.
     pub(crate) pending: Option<Pending>,
@@ -170,7 +170,7 @@ pub(crate) struct PublishOrder {
 }
 
 /// Cached facts about a session's subscriptions, which save time or memory and are never stored.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(crate) struct SubscriptionNotes {
     /// The log of the latest changes to the session's subscriptions, from which a catching-up
     /// session updates its private filter trie.
@@ -254,7 +254,6 @@ impl SessionState {
             rights: None,
             subscriptions: BTreeMap::new(),
             subscriptions_version: 0,
-            notes: SubscriptionNotes::default(),
             inbound: HashMap::new(),
             publishes: 0,
             inbox: LazyInbox::new(limits),

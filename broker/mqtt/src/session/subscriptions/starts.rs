@@ -30,9 +30,14 @@ impl SessionState {
         &mut self,
         starts: Arc<[(PartitionId, Offset)]>,
     ) -> Arc<[(PartitionId, Offset)]> {
-        let last = self.notes.last_starts.as_ref().and_then(Weak::upgrade);
+        let last = self
+            .inbox
+            .notes
+            .last_starts
+            .as_ref()
+            .and_then(Weak::upgrade);
         let starts = last.filter(|last| *last == starts).unwrap_or(starts);
-        self.notes.last_starts = Some(Arc::downgrade(&starts));
+        self.inbox.notes.last_starts = Some(Arc::downgrade(&starts));
         starts
     }
 }
