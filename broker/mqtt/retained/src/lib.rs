@@ -19,7 +19,7 @@
 //!   store.rs     `__mqtt_retained`; records.rs has its formats
 //!   apply.rs     from there to the index, and waiting for that
 //!   join.rs      waiting for the entries of records that are committed already
-//!   index/       topic -> location of the entry; packed.rs is its map
+//!   index/       topic -> location of the entry, and the search by filter; packed.rs is its map
 //!   read.rs      from the index to messages, through cache.rs
 //!   walk.rs      all messages of a filter, for a subscription
 //!   authors.rs   the messages of a user that is being removed

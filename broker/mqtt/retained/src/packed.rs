@@ -60,7 +60,8 @@ fn locate(block: &[u8], key: &[u8]) -> Range<usize> {
     }
 }
 
-fn up_to(key: &[u8]) -> (Bound<&[u8]>, Bound<&[u8]>) {
+/// Returns the range of the keys up to and including `key`.
+pub(super) fn up_to(key: &[u8]) -> (Bound<&[u8]>, Bound<&[u8]>) {
     (Bound::Unbounded, Bound::Included(key))
 }
 
@@ -155,16 +156,15 @@ impl PackedMap {
     }
 
     /// Iterates in order over the keys and values from `from` on.
-    pub(super) fn iter_from<'a>(
-        &'a self,
-        from: &'a [u8],
-    ) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {
+    pub(super) fn iter_from(&self, from: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> + use<'_> {
         let first = self.blocks.range::<[u8], _>(up_to(from)).next_back();
-        let first = first.map_or(from, |(bound, _)| bound);
-        self.blocks
-            .range::<[u8], _>((Bound::Included(first), Bound::Unbounded))
-            .flat_map(|(_, block)| entries(block))
-            .skip_while(move |entry| entry.key < from)
+        let first = first.map(|(_, block)| &block[locate(block, from).start..]);
+        let later = (Bound::Excluded(from), Bound::Unbounded);
+        let later = self.blocks.range::<[u8], _>(later);
+        first
+            .into_iter()
+            .chain(later.map(|(_, block)| block.as_slice()))
+            .flat_map(entries)
             .map(|entry| (entry.key, entry.value))
     }
 }

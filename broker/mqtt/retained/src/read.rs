@@ -117,6 +117,26 @@ impl Retained {
         (found.into_iter().next().map(|(topic, _)| topic), next)
     }
 
+    /// Counts the topics after `after` that match `filter` and pass `is_counted`, in one bounded
+    /// step. The second value is the topic after which to continue if the step stopped early.
+    pub fn count_step(
+        &self,
+        filter: &str,
+        after: Option<&str>,
+        is_counted: impl Fn(&str) -> bool,
+    ) -> (u64, Option<Arc<str>>) {
+        let mut count = 0;
+        // No topic is selected, so only the number of examined topics ends the step.
+        let visit = |topic: &str, _: &IndexSlot| {
+            if is_counted(topic) {
+                count += 1;
+            }
+            false
+        };
+        let next = self.select(filter, after, usize::MAX, visit).next;
+        (count, next)
+    }
+
     /// Returns the retained message of `topic`, if that message still comes from the record at
     /// `offset`.
     pub async fn message(
@@ -154,7 +174,7 @@ impl Retained {
         filter: &str,
         after: Option<&str>,
         limit: usize,
-        is_wanted: impl Fn(&str, &IndexSlot) -> bool,
+        mut is_wanted: impl FnMut(&str, &IndexSlot) -> bool,
     ) -> Selection {
         let budget = Budget {
             topics: RETAINED_SCAN_STEP,

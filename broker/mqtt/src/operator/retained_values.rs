@@ -1,22 +1,21 @@
 //! Adds payloads and counts to the listings of retained messages. A count walks only the index in
 //! memory, and has a budget.
 
-use std::{cell::Cell, sync::Arc};
+use std::sync::Arc;
 
 use mainstem_broker_core::{
     Caller,
     query::common::{Binary, Error, Page, Paging},
 };
-use mainstem_broker_mapping::topic;
 use mainstem_env::BoxFuture;
 
 use super::{MqttAdmin, check_filter, retained::unreadable, tracer::cut};
 use crate::mqtt_api::{CountedBranch, MessageCount, Retained, RetainedValue};
 
 /// The budget of steps through the retained index that one operator's request has for counting
-/// retained messages, beyond the first step of each count. The budget covers about a million
-/// topics.
-const COUNT_STEPS_MAX: usize = 256;
+/// retained messages, beyond the first step of each count. The budget covers the two million
+/// topics that `mqtt.retained.max.messages` allows by default.
+const COUNT_STEPS_MAX: usize = 512;
 
 impl MqttAdmin {
     /// Like [`MqttAdmin::retained`], with the payloads that `caller` may read.
@@ -59,9 +58,11 @@ impl MqttAdmin {
             let mut steps_left = COUNT_STEPS_MAX;
             let mut items = Vec::new();
             for branch in page.items {
-                let prefix = format!("{}/", branch.topic);
-                let is_shown = |name: &str| sight.shows(name);
-                let mut below = self.count_under(&prefix, is_shown, &mut steps_left).await;
+                let filter = format!("{}/#", branch.topic);
+                let is_below = |name: &str| name != branch.topic && sight.shows(name);
+                let mut below = self
+                    .count_matching(&filter, is_below, &mut steps_left)
+                    .await;
                 below.complete &= page.unreachable.is_empty();
                 let retained = match branch.retained {
                     Some(_) => self.retained_value(caller, &branch.topic).await?,
@@ -95,21 +96,18 @@ impl MqttAdmin {
             check_filter(filter)?;
             let is_loaded = self.load_retained(filter).await;
             let sight = self.sight(caller);
-            let literal = filter.split(['+', '#']).next().unwrap_or_default();
-            // The filter `a/#` also matches the topic `a`.
-            let prefix = literal.strip_suffix('/').unwrap_or(literal);
-            let is_counted = |name: &str| topic::matches(filter, name) && sight.shows(name);
+            let is_shown = |name: &str| sight.shows(name);
             let mut steps_left = COUNT_STEPS_MAX;
-            let mut count = self.count_under(prefix, is_counted, &mut steps_left).await;
+            let mut count = self.count_matching(filter, is_shown, &mut steps_left).await;
             count.complete &= is_loaded;
             Ok(count)
         })
     }
 
-    /// Counts the retained topics that start with `prefix` and pass `is_counted`.
-    async fn count_under(
+    /// Counts the retained topics that match `filter` and pass `is_counted`.
+    async fn count_matching(
         &self,
-        prefix: &str,
+        filter: &str,
         is_counted: impl Fn(&str) -> bool,
         steps_left: &mut usize,
     ) -> MessageCount {
@@ -117,16 +115,10 @@ impl MqttAdmin {
         let mut after = None::<Arc<str>>;
         loop {
             tokio::task::yield_now().await;
-            let found = Cell::new(0);
-            // No topic is selected, so the search takes a whole step.
-            let visit = |name: &str| {
-                if is_counted(name) {
-                    found.set(found.get() + 1);
-                }
-                false
-            };
-            (_, after) = self.0.retained.first_under(prefix, after.as_deref(), visit);
-            messages += found.get();
+            let retained = &self.0.retained;
+            let (found, next) = retained.count_step(filter, after.as_deref(), &is_counted);
+            messages += found;
+            after = next;
             if after.is_none() || *steps_left == 0 {
                 let complete = after.is_none();
                 return MessageCount { messages, complete };

@@ -1,8 +1,10 @@
 //! The index of retained messages, which maps each MQTT topic to the location of an entry in
 //! `__mqtt_retained`. The index does no I/O, and depends only on the records that were applied.
 
+mod candidates;
 mod deletions;
 mod origins;
+mod sections;
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -10,11 +12,15 @@ use std::{
 };
 
 use mainstem_broker_core::codec::{Reader, Writer};
-use mainstem_broker_mapping::topic;
 use mainstem_env::Timeline;
 use mainstem_record::{Offset, PartitionId, TimestampMs, TopicId};
 
-use self::{deletions::Deletions, origins::Origins};
+use self::{
+    candidates::{Examined, candidates, literal_prefix},
+    deletions::Deletions,
+    origins::Origins,
+    sections::Sections,
+};
 use super::{Place, packed::PackedMap, records::Entry};
 
 /// The approximate bytes that the index holds per message, excluding the topic.
@@ -73,6 +79,7 @@ pub(super) struct Selection {
 #[derive(Debug, Default)]
 pub(super) struct Index {
     slots: PackedMap,
+    sections: Sections,
     origins: Origins,
     /// The sum of [`IndexSlot::bytes`].
     stored_bytes: u64,
@@ -217,7 +224,9 @@ impl Index {
             self.release(topic, former);
         }
         if entry.is_deletion() {
-            self.slots.remove(topic.as_bytes());
+            if former.is_some() {
+                self.remove_slot(topic);
+            }
             self.deletions.insert(topic, place, entry.publisher);
             return true;
         }
@@ -229,6 +238,9 @@ impl Index {
         };
         self.deletions.remove(topic);
         self.insert(topic, &slot);
+        if former.is_none() {
+            self.sections.add(topic.as_bytes(), &self.slots);
+        }
         true
     }
 
@@ -244,7 +256,7 @@ impl Index {
         self.overtaken.remove(topic);
         if let Some(former) = self.get(topic) {
             self.release(topic, &former);
-            self.slots.remove(topic.as_bytes());
+            self.remove_slot(topic);
         }
     }
 
@@ -256,12 +268,10 @@ impl Index {
         budget: Budget,
         mut is_wanted: impl FnMut(&str, &IndexSlot) -> bool,
     ) -> Selection {
-        let prefix = literal_prefix(filter);
-        if prefix.len() < filter.len() {
-            let is_wanted = |name: &str, slot: &IndexSlot| {
-                topic::matches(filter, name) && is_wanted(name, slot)
-            };
-            return self.search(prefix, after, budget, is_wanted);
+        if literal_prefix(filter).len() < filter.len() {
+            let from = after.unwrap_or_default();
+            let topics = candidates(&self.slots, &self.sections, filter, from);
+            return self.select(topics, after, budget, is_wanted);
         }
         let is_left = after.is_none_or(|after| after < filter);
         let slot = self.get(filter);
@@ -279,19 +289,37 @@ impl Index {
         prefix: &str,
         after: Option<&str>,
         budget: Budget,
-        mut is_wanted: impl FnMut(&str, &IndexSlot) -> bool,
+        is_wanted: impl FnMut(&str, &IndexSlot) -> bool,
     ) -> Selection {
         let from = after.map_or(prefix, |after| after.max(prefix));
         let topics = self
             .slots
             .iter_from(from.as_bytes())
-            .skip_while(|(key, _)| Some(*key) == after.map(str::as_bytes))
             .take_while(|(key, _)| key.starts_with(prefix.as_bytes()))
-            .filter_map(|(key, value)| Some((str::from_utf8(key).ok()?, self.unpack(value)?)));
+            .filter_map(|(key, value)| {
+                let topic = str::from_utf8(key).ok()?;
+                let slot = Some(value);
+                Some(Examined { topic, slot })
+            });
+        self.select(topics, after, budget, is_wanted)
+    }
+
+    /// Returns the matches among `topics` that pass `is_wanted`, within `budget`. The first of
+    /// `topics` may be `after`, which is left out.
+    fn select<'a>(
+        &self,
+        topics: impl Iterator<Item = Examined<'a>>,
+        after: Option<&str>,
+        budget: Budget,
+        mut is_wanted: impl FnMut(&str, &IndexSlot) -> bool,
+    ) -> Selection {
+        let topics = topics.skip_while(|examined| Some(examined.topic) == after);
         let mut found = Vec::new();
         let mut bytes = 0;
-        for (examined, (topic, slot)) in (1..).zip(topics) {
-            if is_wanted(topic, &slot) {
+        for (examined, Examined { topic, slot }) in (1..).zip(topics) {
+            if let Some(slot) = slot.and_then(|packed| self.unpack(packed))
+                && is_wanted(topic, &slot)
+            {
                 bytes += slot.bytes;
                 found.push((topic.into(), slot));
             }
@@ -320,6 +348,11 @@ impl Index {
         self.slots.insert(topic.as_bytes(), &writer.finish());
     }
 
+    fn remove_slot(&mut self, topic: &str) {
+        self.slots.remove(topic.as_bytes());
+        self.sections.remove(topic.as_bytes(), &self.slots);
+    }
+
     /// Takes a slot that is replaced or removed out of the counts.
     fn release(&mut self, topic: &str, slot: &IndexSlot) {
         self.stored_bytes -= slot.bytes as u64;
@@ -340,19 +373,6 @@ impl Index {
             deadline_ms: reader.varint().map(u64::cast_signed),
         })
     }
-}
-
-/// Returns the prefix of every topic that `filter` matches: the levels before the first wildcard.
-/// The trailing slash is left out, since `a/#` matches `a`.
-fn literal_prefix(filter: &str) -> &str {
-    let mut end = 0;
-    for level in filter.split('/') {
-        if matches!(level, "+" | "#") {
-            return filter[..end].strip_suffix('/').unwrap_or(&filter[..end]);
-        }
-        end = (end + level.len() + 1).min(filter.len());
-    }
-    filter
 }
 
 #[cfg(test)]

@@ -1,3 +1,6 @@
+use std::collections::BTreeSet;
+
+use mainstem_broker_mapping::topic;
 use mainstem_record::PartitionIndex;
 use proptest::prelude::*;
 use uuid::Uuid;
@@ -5,6 +8,8 @@ use uuid::Uuid;
 use super::*;
 
 const BYTES: usize = 10;
+/// Levels that are prefixes of each other, with bytes that sort before and after the slash.
+const LEVELS: &[&str] = &["", "a", "a-", "a0", "b", "$s", "é"];
 
 /// An index, and the end of the log that it applies.
 #[derive(Default)]
@@ -28,7 +33,43 @@ fn at(offset: i64) -> Place {
     place(1, offset, offset)
 }
 
+/// Generates the first levels of a topic or filter. Some have more levels than a section summarises.
+fn stem() -> impl Strategy<Value = String> {
+    prop_oneof![6 => Just(String::new()), 1 => Just("a/".repeat(14))]
+}
+
+fn any_topic() -> impl Strategy<Value = String> {
+    let levels = prop::collection::vec(prop::sample::select(LEVELS), 1..5);
+    (stem(), levels)
+        .prop_map(|(stem, levels)| stem + &levels.join("/"))
+        .prop_filter("a topic is not empty", |topic| !topic.is_empty())
+}
+
+fn any_filter() -> impl Strategy<Value = String> {
+    let level = prop_oneof![Just("+"), prop::sample::select(LEVELS)];
+    let levels = prop::collection::vec(level, 0..5);
+    (stem(), levels, any::<bool>()).prop_map(|(stem, mut levels, has_hash)| {
+        if has_hash || levels.is_empty() {
+            levels.push("#");
+        }
+        stem + &levels.join("/")
+    })
+}
+
 impl Applied {
+    /// Returns all matches of `filter`, which a search must find within `examined` topics.
+    fn one_step(&self, filter: &str, examined: usize) -> Vec<String> {
+        let budget = Budget {
+            topics: examined,
+            messages: usize::MAX,
+            bytes: usize::MAX,
+        };
+        let page = self.index.matching(filter, None, budget, |_, _| true);
+        assert_eq!(page.next, None, "{filter}");
+        let topics = page.found.into_iter();
+        topics.map(|(topic, _)| topic.to_string()).collect()
+    }
+
     /// Applies the records of an entry; returns whether the topic is left as compaction would leave it.
     fn write(&mut self, topic: &str, payload: &str, place: Place) -> bool {
         let entry = Entry {
@@ -77,31 +118,50 @@ proptest! {
         prop_assert_eq!(applied.index.stored_bytes(), (applied.index.len() * BYTES) as u64);
     }
 
-    /// Pages give each matching topic once, in order, whatever the budget.
+    /// Pages give each matching topic once, in order, whatever the budget and the history.
     #[test]
     fn pages_cover_exactly_what_matches(
-        topics in prop::collection::btree_set("[ab]?(/[ab]?){0,2}", 1..30),
-        filter in prop::sample::select(vec!["#", "+", "a/#", "a/+", "+/b", "a/b", "/#"]),
-        (examined, messages, bytes) in (1..9usize, 1..9usize, 1..90usize),
+        changes in prop::collection::vec((any_topic(), 0..6u8), 1..400),
+        filters in prop::collection::vec((any_filter(), prop::option::of(any_topic())), 30),
+        (examined, messages, bytes) in (1..40usize, 1..9usize, 1..90usize),
     ) {
         let mut applied = Applied::default();
-        let topics: Vec<String> = topics.into_iter().filter(|topic| !topic.is_empty()).collect();
-        for topic in &topics {
-            applied.write(topic, "x", at(1));
-        }
-        let budget = Budget { topics: examined, messages, bytes };
-        let (mut found, mut after) = (Vec::new(), None::<Arc<str>>);
-        loop {
-            let page = applied.index.matching(filter, after.as_deref(), budget, |_, _| true);
-            prop_assert!(page.found.len() <= messages);
-            found.extend(page.found.into_iter().map(|(topic, _)| topic.to_string()));
-            after = page.next;
-            if after.is_none() {
-                break;
+        let mut topics = BTreeSet::new();
+        for (offset, (topic, action)) in (0..).zip(changes) {
+            // A removal takes the next existing topic, so that sections shrink.
+            let existing: Option<String> = topics.range(topic.clone()..).next().cloned();
+            match (action, existing) {
+                (0, Some(existing)) => {
+                    applied.write(&existing, "", at(offset));
+                    topics.remove(&existing);
+                }
+                (1, Some(existing)) => {
+                    applied.index.remove(&existing);
+                    topics.remove(&existing);
+                }
+                _ => {
+                    applied.write(&topic, "x", at(offset));
+                    topics.insert(topic);
+                }
             }
         }
-        let expected = topics.into_iter().filter(|topic| topic::matches(filter, topic));
-        prop_assert_eq!(found, expected.collect::<Vec<_>>());
+        let budget = Budget { topics: examined, messages, bytes };
+        for (filter, start) in filters {
+            let mut found = Vec::new();
+            let mut after = start.as_deref().map(Arc::<str>::from);
+            loop {
+                let page = applied.index.matching(&filter, after.as_deref(), budget, |_, _| true);
+                prop_assert!(page.found.len() <= messages);
+                found.extend(page.found.into_iter().map(|(topic, _)| topic.to_string()));
+                after = page.next;
+                if after.is_none() {
+                    break;
+                }
+            }
+            let later = topics.iter().filter(|topic| start.as_ref() < Some(*topic));
+            let expected = later.filter(|topic| topic::matches(&filter, topic)).cloned();
+            prop_assert_eq!(found, expected.collect::<Vec<_>>(), "{}", filter);
+        }
     }
 }
 
@@ -169,4 +229,37 @@ fn a_slot_keeps_its_deadline_and_any_timestamp() {
     assert!(index.has_expiring());
     index.remove("a");
     assert!(!index.has_expiring());
+}
+
+#[test]
+fn a_plus_does_not_examine_every_child() {
+    let mut applied = Applied::default();
+    for device in 0..2000 {
+        applied.write(&format!("state/{device}/v{device}"), "x", at(1));
+    }
+    for (filter, expected) in [
+        ("state/+/v1234", vec!["state/1234/v1234"]),
+        ("+/+/v7/#", vec!["state/7/v7"]),
+        ("state/+/absent", vec![]),
+        ("state/+", vec![]),
+        ("state/1/#", vec!["state/1/v1"]),
+    ] {
+        assert_eq!(applied.one_step(filter, 20), expected, "{filter}");
+    }
+}
+
+#[test]
+fn a_plus_does_not_examine_the_subtrees_of_the_children() {
+    let mut applied = Applied::default();
+    for site in ["a", "b"] {
+        applied.write(&format!("state/{site}/m/x"), "x", at(1));
+        // Every section has the level `x` at the filter's depth.
+        for device in 0..500 {
+            applied.write(&format!("state/{site}/d{device}/x"), "x", at(1));
+            applied.write(&format!("state/{site}/m/x/{device}"), "x", at(1));
+            applied.write(&format!("state/{site}/z{device}/x"), "x", at(1));
+        }
+    }
+    let found = applied.one_step("state/+/m/x", 20);
+    assert_eq!(found, ["state/a/m/x", "state/b/m/x"]);
 }
