@@ -4,7 +4,7 @@ import os
 import resource
 import shutil
 import socket
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 
 import pytest
 
@@ -45,6 +45,26 @@ def test_overwritten_retained_values_do_not_fill_a_small_disk(small):
         for number in range(1200):
             assert device.publish(f"state/{number % 20}", os.urandom(250_000), retain=True) == 0
     until(lambda: shutil.disk_usage(small.data_dir).used < 160 * MIB, "the old values are gone", 60)
+
+
+def test_scarce_space_ends_the_pause_of_the_cleaner_and_the_delay_of_deletions(small):
+    day_ms = 86_400_000
+    small.kill()
+    small.settings = {**small.settings, "log.cleaner.backoff.ms": day_ms, "log.segment.delete.delay.ms": day_ms}
+    small.start()
+    with (small.data_dir.parent / "ballast").open("wb") as ballast:
+        os.posix_fallocate(ballast.fileno(), 0, shutil.disk_usage(small.data_dir).free - 160 * MIB)
+    # Each value is stored twice.
+    values = [os.urandom(250_000)] * 400
+
+    def is_all_stored():
+        # A publisher that outruns the cleaner is disconnected, and sends its value again.
+        with suppress(AssertionError, OSError), connect(small, "device") as device:
+            while values and device.publish(f"state/{len(values) % 20}", values[-1], retain=True) == 0:
+                values.pop()
+        return not values
+
+    until(is_all_stored, "the node has stored more than its disk had room for", 180)
 
 
 def test_the_disk_share_takes_the_oldest_records_of_the_largest_topic(small):

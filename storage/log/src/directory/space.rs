@@ -10,6 +10,7 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 use mainstem_env::Env;
 use parking_lot::Mutex;
 use prometheus::IntGauge;
+use tokio::sync::Notify;
 
 use crate::options::LogOptions;
 
@@ -19,6 +20,10 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Internal topics, and copies of segments that replace larger ones, may be written until the free
 /// space falls to the limit divided by this number.
 pub(crate) const INTERNAL_PART: u64 = 4;
+
+/// Space is scarce below this multiple of the limit. The margin lets a node free space before it
+/// has to reject appends.
+const SCARCE_FACTOR: u64 = 4;
 
 /// The interval between checks while appends are rejected and none arrive. So recovery is noticed
 /// even if all producers have given up.
@@ -34,6 +39,8 @@ pub(crate) struct SpaceAlarm {
     low_bytes: u64,
     gauge: IntGauge,
     state: Mutex<AlarmState>,
+    /// Wakes all waiters at each check that finds space scarce.
+    scarce: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -137,7 +144,13 @@ impl SpaceAlarm {
             low_bytes: options.low_space_bytes,
             gauge,
             state: Mutex::default(),
+            scarce: Notify::new(),
         }
+    }
+
+    /// Waits for the next check that finds space scarce.
+    pub(crate) async fn wait_until_scarce(&self) {
+        self.scarce.notified().await;
     }
 
     /// Reserves `bytes` for a turn. Returns the free bytes, and whether the space is low. Queries
@@ -158,6 +171,9 @@ impl SpaceAlarm {
             state.taken = state.taken.saturating_sub(written).max(state.in_flight);
             state.low = state.available < self.low_bytes;
             self.report_space(&mut state, available, now);
+            if state.available < self.low_bytes.saturating_mul(SCARCE_FACTOR) {
+                self.scarce.notify_waiters();
+            }
         }
         let free = state.free();
         state.taken += bytes;

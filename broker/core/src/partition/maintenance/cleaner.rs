@@ -119,7 +119,8 @@ impl Cleaner {
                 () = maintenance.node.stop.cancelled() => return,
                 worked = async { self.round().await | repacker.round().await } => worked,
             };
-            if !worked && !back_off(&maintenance, &repacker, &self.share).await {
+            let pause = back_off(&maintenance, &repacker, &self.share);
+            if !worked && !maintenance.hurry_if_space_is_scarce(pause).await {
                 return;
             }
         }
