@@ -72,8 +72,11 @@ def test_a_short_replica_waits_for_the_whole_one(make_cluster, end_cluster):
         return any(node.metric("mainstem_controller_seals_waiting", **{"for": "unverified"}) for node in (two, three))
 
     until(lambda: waits() or described(three, "t")[0]["leader_id"] > 1, "the seal waits or ends", LIMIT_S, every_s=0.1)
+    advice = b"their live replicas have crashed; start node 1, or"
+    until(lambda: advice in three.get("/readyz")[2], "/readyz names the awaited node", LIMIT_S, every_s=0.1)
     one.start()
     assert append(cluster.brokers(), b"next") == 2
+    until(lambda: advice not in three.get("/readyz")[2], "/readyz no longer names it", LIMIT_S, every_s=0.1)
     wait_in_sync(three)
     assert NEW in stored(cluster.nodes[described(three, "t")[0]["leader_id"]], "t")
     end_cluster(cluster)

@@ -8,6 +8,7 @@ pub(crate) mod quorum;
 pub(crate) mod reassign;
 pub(crate) mod rpc;
 mod unclean;
+pub(crate) mod unverified;
 
 use std::sync::{Arc, atomic::AtomicU64};
 

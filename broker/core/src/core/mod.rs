@@ -30,7 +30,7 @@ use uuid::Uuid;
 
 pub use self::error::{BrokerError, SecurityError};
 use crate::{
-    cluster::ClusterAdmin,
+    cluster::{ClusterAdmin, unverified},
     gateway::Gateway,
     node::LocalNode,
     partition::{
@@ -299,6 +299,7 @@ impl Core {
             all.insert(0, format!("disk: {}; {text}", fault.name()));
         }
         all.splice(..0, self.env.clock.fault());
+        all.splice(..0, unverified::describe_wait(&image));
         if self.has_lost_controller() {
             let text = "metadata: no leader; fail-overs and metadata changes have stopped";
             all.insert(0, text.to_owned());
