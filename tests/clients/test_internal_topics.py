@@ -1,7 +1,10 @@
 """Internal and other compacted topics spread over nodes that join, and restores change their partition counts."""
 
 import json
+import threading
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 
 import pytest
 from confluent_kafka import Producer
@@ -79,6 +82,27 @@ def check_state(nodes, *waiting):
         device.stop()
 
 
+@contextmanager
+def visitors(nodes):
+    """New clients keep connecting to each node during the block, and none may be rejected."""
+    is_done = threading.Event()
+
+    def visit(node):
+        while not is_done.is_set():
+            device = Device(node).start()
+            assert device.reason == 0
+            device.stop()
+
+    with ThreadPoolExecutor(2 * len(nodes)) as pool:
+        visits = [pool.submit(visit, node) for node in nodes * 2]
+        try:
+            yield
+        finally:
+            is_done.set()
+        for future in visits:
+            future.result()
+
+
 def wait_even(node, topic, brokers):
     """Each of the brokers has the same number of a topic's in-sync replicas, and leads about its share."""
 
@@ -114,9 +138,10 @@ def test_compacted_topics_move_to_new_nodes_with_their_history(make_cluster, end
     write_state(cluster.brokers())
     publish_to_each(first, b"waiting")
 
-    joined = [cluster.add(settings).start() for _ in range(2)]
-    for topic in (SESSIONS, OFFSETS, "table"):
-        wait_even(first, topic, cluster.nodes)
+    with visitors(cluster.brokers()):
+        joined = [cluster.add(settings).start() for _ in range(2)]
+        for topic in (SESSIONS, OFFSETS, "table"):
+            wait_even(first, topic, cluster.nodes)
     assert {4, 5} <= set().union(*values(partitions(first, RETAINED), "replica_nodes"))
 
     def has_moved_history():

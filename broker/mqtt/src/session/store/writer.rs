@@ -146,11 +146,17 @@ impl SessionWriter {
     ) -> Result<AccessTicket, AppendError> {
         let index = self.sessions.store.partition_of(guard.client.as_bytes());
         let append = self.sessions.store.append_of(records, Ack::Durable);
-        let access = self.sessions.store.writer(index);
+        let id = self.sessions.store.partition_id(index);
+        // The forwarding queue follows a leadership that moves away from this node. But records
+        // without a claim must precede another node's claim, and a stopping node flushes only the log.
+        let access = if guard.claim.is_some() && !self.sessions.is_closing() {
+            self.core.queued_writer(id)
+        } else {
+            self.sessions.store.writer(index)
+        };
         match access.map_err(|_| AppendError::NotLeader)? {
             PartitionAccess::Local(..) => {
                 let item = Item::new(append, Some(guard))?;
-                let id = self.sessions.store.partition_id(index);
                 let append = self.leader.enqueue_items(id, &[&item], None).await.pop();
                 append.ok_or(AppendError::NotLeader)?.ticket
             }
