@@ -85,6 +85,7 @@ pub use session::{
         attach::Connected,
         events::{OutboundPhase, Resume, SessionEvent},
         handle::Session,
+        import::ImportedSession,
     },
     inbox::delivery::Delivery,
     state::{
@@ -169,6 +170,21 @@ impl Mqtt {
         request: ConnectRequest,
     ) -> BoxFuture<'a, Result<Connected, ConnectError>> {
         Box::pin(self.connections.connect(caller, user_id, request))
+    }
+
+    /// Stores another broker's session as the offline session of `caller`, whose login has
+    /// `user_id`. Returns the granted QoS or the reason code for each subscription, once the
+    /// session is durable. The client must not connect meanwhile.
+    ///
+    /// # Errors
+    /// See [`ConnectError`]. A client id that already has a session is not valid.
+    pub fn import_session<'a>(
+        &'a self,
+        caller: &'a Caller,
+        user_id: Option<UserId>,
+        session: ImportedSession<'a>,
+    ) -> BoxFuture<'a, Result<Vec<Result<QoS, u8>>, ConnectError>> {
+        Box::pin(self.connections.import(caller, user_id, session))
     }
 
     /// Sends a message that is not in the log (`$SYS` topics) to the current subscribers with QoS

@@ -1,8 +1,9 @@
 //! Stores users, rules, the route, messages and sessions in a new node that has no clients.
 //!
-//! Messages are stored before sessions, so that no subscription matches an imported message. Each
-//! session then adopts its own queue. The QoS 2 publishes that Mosquitto had not yet released come
-//! last, and reach every subscriber.
+//! Messages are stored before sessions, so that no subscription matches an imported message. The
+//! sessions are then written in bulk, each once and together with its queue. Only a session that
+//! joins a share group or has an unreleased publish gets a connection. The QoS 2 publishes that
+//! Mosquitto had not yet released come last, and reach every subscriber.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,10 +11,11 @@ use std::{
     time::Duration,
 };
 
+use futures_util::future::join_all;
 use mainstem_broker::{
-    Broker, Caller, ConnectError, ConnectRequest, Disconnect, Location, NewRoute, Principal,
-    Protocol, Publish, PublishError, QoS, Queued, Rejection, Sender, Session,
-    security::{AdminError, ImportedUser, NewPassword, Security, Subject},
+    Broker, Caller, ConnectError, ConnectRequest, Disconnect, ImportedSession, Location, NewRoute,
+    Principal, Protocol, Publish, PublishError, QoS, Queued, Rejection, Sender, Session,
+    security::{AdminError, ImportedUser, NewPassword, Security, Subject, UserId},
 };
 use mainstem_env::Env;
 use mainstem_links::AddOptions;
@@ -25,7 +27,9 @@ use super::{Failure, ImportNode, SUPER_USER, bridges::Bridges, source::Mosquitto
 const WAIT_MAX: Duration = Duration::from_secs(120);
 const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(10);
 /// The number of appends in flight at once.
-const APPENDS_AT_ONCE: usize = 256;
+const APPENDS_AT_ONCE: usize = 4096;
+/// The number of sessions that are written at once, and so share their syncs.
+const SESSIONS_AT_ONCE: usize = 4096;
 /// The number of filters in one subscribe call.
 const FILTERS_AT_ONCE: usize = 100;
 const LEAVE: Disconnect = Disconnect {
@@ -42,6 +46,19 @@ pub(super) struct StoreReport {
     pub(super) notes: Vec<String>,
     /// Descriptions of the messages that Mosquitto would deliver and the node will not.
     pub(super) lost: Vec<String>,
+}
+
+/// The location of each queued message by id. Every location is known.
+type Locations = BTreeMap<u64, Option<Location>>;
+
+/// The granted QoS or the reason code for each subscription of a session.
+type Answers = Vec<Result<QoS, u8>>;
+
+/// The messages that a session keeps.
+struct Queue {
+    messages: Vec<Queued>,
+    /// The number of unexpired messages that are lost, because they have no packet id of their own.
+    unnumbered: usize,
 }
 
 struct Importer<'a> {
@@ -130,6 +147,18 @@ fn caller(broker: &Broker, protocol: Protocol, user: &str, client_id: &str) -> C
     caller
 }
 
+/// Whether a session has a subscription or a publish that only a connection can make.
+fn needs_connection(saved: &SavedSession) -> bool {
+    let mut subscriptions = saved.subscriptions.iter();
+    let mut exchanges = saved.exchanges.iter();
+    subscriptions.any(|asked| !ImportedSession::supports(&asked.filter))
+        || exchanges.any(|exchange| exchange.stage == Stage::Inbound)
+}
+
+fn session_failure(client_id: &str, error: &ConnectError) -> Failure {
+    Failure(format!("session {client_id}: {error}"))
+}
+
 async fn store_security(
     security: &Security,
     admin: &Caller,
@@ -186,23 +215,27 @@ impl Importer<'_> {
             return Err(Failure("a queued message has no offset".to_owned()));
         }
         self.stored.retained = self.append(retained, true, checks_retained).await?.len();
-        let mut subscribed = Vec::new();
-        for (client_id, saved) in sessions {
-            if let Some(session) = self.connect(client_id, saved).await? {
-                self.subscribe(&session, saved).await?;
-                session.disconnect(LEAVE).await;
-                self.stored.sessions += 1;
-                subscribed.extend((!saved.exchanges.is_empty()).then_some((client_id, saved)));
+        let mut with_exchanges = Vec::new();
+        for sessions in sessions.chunks(SESSIONS_AT_ONCE) {
+            let writes = sessions.iter();
+            let writes = writes.map(|(client_id, saved)| self.write(client_id, saved, &locations));
+            let results = join_all(writes).await;
+            for (&(client_id, saved), result) in sessions.iter().zip(results) {
+                if self.report(client_id, saved, result)? && !saved.exchanges.is_empty() {
+                    with_exchanges.push((client_id, saved));
+                }
             }
         }
-        for (client_id, saved) in subscribed {
-            if let Some(session) = self.connect(client_id, saved).await? {
+        for (client_id, saved) in with_exchanges {
+            let queue = self.queue(saved, &locations);
+            if needs_connection(saved) {
+                let session = self.connect(client_id, saved).await;
+                let session = session.map_err(|error| session_failure(client_id, &error))?;
                 self.receive(&session, saved).await?;
-                let queue = self.queue(client_id, saved, &locations);
-                session.adopt(&queue).await?;
+                session.adopt(&queue.messages).await?;
                 session.disconnect(LEAVE).await;
-                self.count(client_id, saved, &queue);
             }
+            self.count(client_id, saved, &queue);
         }
         Ok(())
     }
@@ -264,7 +297,7 @@ impl Importer<'_> {
         ids: BTreeSet<u64>,
         retain: bool,
         as_publisher: bool,
-    ) -> Result<BTreeMap<u64, Option<Location>>, Failure> {
+    ) -> Result<Locations, Failure> {
         let broker = self.broker;
         let database = self.database;
         let mut stored = BTreeMap::new();
@@ -300,11 +333,39 @@ impl Importer<'_> {
         Ok(stored)
     }
 
-    async fn connect(
-        &mut self,
+    /// Stores a session with its subscriptions. The queue is stored too, unless the session
+    /// [`needs_connection`].
+    async fn write(
+        &self,
         client_id: &str,
         saved: &SavedSession,
-    ) -> Result<Option<Session>, Failure> {
+        locations: &Locations,
+    ) -> Result<Answers, ConnectError> {
+        if needs_connection(saved) {
+            return Box::pin(self.subscribe(client_id, saved)).await;
+        }
+        let caller = caller(self.broker, Protocol::Mqtt, &saved.user, client_id);
+        let queue = self.queue(saved, locations);
+        let session = ImportedSession {
+            expiry_s: self.session_expiry_s(saved),
+            subscriptions: &saved.subscriptions,
+            queue: &queue.messages,
+        };
+        let mqtt = self.broker.mqtt();
+        mqtt.import_session(&caller, self.user_id(saved), session)
+            .await
+    }
+
+    /// Returns the id of the session's user, which makes the session end when the user is removed.
+    fn user_id(&self, saved: &SavedSession) -> Option<UserId> {
+        self.broker.security()?.users().id_of(&saved.user)
+    }
+
+    async fn connect(
+        &self,
+        client_id: &str,
+        saved: &SavedSession,
+    ) -> Result<Session, ConnectError> {
         let caller = caller(self.broker, Protocol::Mqtt, &saved.user, client_id);
         let request = ConnectRequest {
             client_id: client_id.to_owned(),
@@ -315,12 +376,35 @@ impl Importer<'_> {
             will: None,
             receive_maximum: u16::MAX,
         };
-        // The user id makes the session end when the user is removed.
-        let security = self.broker.security();
-        let user_id = security.and_then(|security| security.users().id_of(&saved.user));
         let mqtt = self.broker.mqtt();
-        match mqtt.connect_as(&caller, user_id, request).await {
-            Ok(connected) => Ok(Some(connected.session)),
+        let connected = mqtt.connect_as(&caller, self.user_id(saved), request);
+        Ok(connected.await?.session)
+    }
+
+    async fn subscribe(
+        &self,
+        client_id: &str,
+        saved: &SavedSession,
+    ) -> Result<Answers, ConnectError> {
+        let session = self.connect(client_id, saved).await?;
+        let mut answers = Vec::new();
+        for filters in saved.subscriptions.chunks(FILTERS_AT_ONCE) {
+            let subscribed = session.subscribe(filters.to_vec()).await;
+            answers.extend(subscribed.map_err(|_| ConnectError::Unavailable)?);
+        }
+        session.disconnect(LEAVE).await;
+        Ok(answers)
+    }
+
+    /// Adds the result of writing a session to the report. Returns whether the session is stored.
+    fn report(
+        &mut self,
+        client_id: &str,
+        saved: &SavedSession,
+        result: Result<Answers, ConnectError>,
+    ) -> Result<bool, Failure> {
+        let answers = match result {
+            Ok(answers) => answers,
             Err(error @ (ConnectError::ClientIdentifier | ConnectError::NotAuthorized)) => {
                 let text = format!("session {client_id}: {error}");
                 match saved.exchanges.len() {
@@ -330,26 +414,20 @@ impl Importer<'_> {
                         .lost
                         .push(format!("{text}, with {count} messages")),
                 }
-                Ok(None)
+                return Ok(false);
             }
-            Err(error) => Err(Failure(format!("session {client_id}: {error}"))),
-        }
-    }
-
-    async fn subscribe(&mut self, session: &Session, saved: &SavedSession) -> Result<(), Failure> {
-        for filters in saved.subscriptions.chunks(FILTERS_AT_ONCE) {
-            let answers = session.subscribe(filters.to_vec()).await?;
-            for (asked, answer) in filters.iter().zip(answers) {
-                if let Err(code) = answer {
-                    let client_id = session.client_id();
-                    let filter = &asked.filter;
-                    self.stored.notes.push(format!(
-                        "session {client_id}: the subscription {filter} is rejected with code {code:#x}"
-                    ));
-                }
+            Err(error) => return Err(session_failure(client_id, &error)),
+        };
+        for (asked, answer) in saved.subscriptions.iter().zip(answers) {
+            if let Err(code) = answer {
+                let filter = &asked.filter;
+                self.stored.notes.push(format!(
+                    "session {client_id}: the subscription {filter} is rejected with code {code:#x}"
+                ));
             }
         }
-        Ok(())
+        self.stored.sessions += 1;
+        Ok(true)
     }
 
     /// Replays the QoS 2 publishes that the client has not released, so that the client's own retry
@@ -375,7 +453,13 @@ impl Importer<'_> {
 
     /// Counts the messages of `queue` that the client will receive. The client's rights are checked
     /// when the client reconnects.
-    fn count(&mut self, client_id: &str, saved: &SavedSession, queue: &[Queued]) {
+    fn count(&mut self, client_id: &str, saved: &SavedSession, queue: &Queue) {
+        let unnumbered = queue.unnumbered;
+        if unnumbered > 0 {
+            self.stored.lost.push(format!(
+                "session {client_id}: {unnumbered} queued messages of QoS 0, or beyond 65,535"
+            ));
+        }
         let broker = self.broker;
         let source = self.source;
         let rights_of = |user: &str| {
@@ -390,7 +474,7 @@ impl Importer<'_> {
         } else {
             rights_of("")
         };
-        let waiting = queue.iter().filter(|queued| !queued.is_released);
+        let waiting = queue.messages.iter().filter(|queued| !queued.is_released);
         let mut waiting: BTreeSet<u16> = waiting.map(|queued| queued.packet_id).collect();
         let mut withheld = 0;
         let mut lost = 0;
@@ -425,12 +509,7 @@ impl Importer<'_> {
         }
     }
 
-    fn queue(
-        &mut self,
-        client_id: &str,
-        saved: &SavedSession,
-        locations: &BTreeMap<u64, Option<Location>>,
-    ) -> Vec<Queued> {
+    fn queue(&self, saved: &SavedSession, locations: &Locations) -> Queue {
         let mut queue = Vec::new();
         let mut packet_ids = BTreeSet::from([0]);
         let mut unnumbered = 0;
@@ -464,11 +543,9 @@ impl Importer<'_> {
                 });
             }
         }
-        if unnumbered > 0 {
-            self.stored.lost.push(format!(
-                "session {client_id}: {unnumbered} queued messages of QoS 0, or beyond 65,535"
-            ));
+        Queue {
+            messages: queue,
+            unnumbered,
         }
-        queue
     }
 }

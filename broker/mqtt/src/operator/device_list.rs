@@ -35,12 +35,13 @@ pub(super) async fn here(
 ) -> Scan<ListedDevice> {
     let env = &sessions.core.env;
     let deadline = env.now() + PAGE_TIME;
-    let mut ids = ClientIds::of_page(sessions, of, Scope::All, range);
+    let scope = Scope::of(of);
+    let mut ids = ClientIds::of_page(sessions, of, scope, range);
     let mut counter = BacklogCounter::new(sessions, Purpose::Listing);
     let mut collector = Collector::new(range.limit);
     while let Some(id) = ids.next().await.filter(|id| id.starts_with(&of.prefix)) {
         let mut device = None;
-        if let Some(view) = sessions.view(&id, Scope::All)
+        if let Some(view) = sessions.view(&id, scope)
             && let session = view.session()
             && is_selected(of, &session)
         {

@@ -14,6 +14,8 @@ pub(crate) mod fleet;
 mod keys;
 mod lens;
 mod list;
+mod offline;
+mod pacer;
 mod presence;
 mod publish;
 mod retained;
@@ -345,7 +347,8 @@ impl MqttAdmin {
                 )
             }
             Request::Sessions(of, range) => {
-                Answer::Sessions(list::sessions(sessions, &of, Scope::All, &range, Some).await)
+                let scope = Scope::of(&of);
+                Answer::Sessions(list::sessions(sessions, &of, scope, &range, Some).await)
             }
             Request::Subscriptions {
                 client_id,

@@ -62,6 +62,20 @@ pub(crate) struct SessionAdmin {
     pub(crate) keeper: Arc<Keeper>,
 }
 
+// === impl Scope ===
+
+impl Scope {
+    /// Returns the smallest scope that has every selected session. A listing of online sessions
+    /// would otherwise fill its pages' budgets with parked sessions.
+    pub(crate) fn of(selection: &api::Selection) -> Self {
+        if selection.online == Some(true) {
+            Self::Unparked
+        } else {
+            Self::All
+        }
+    }
+}
+
 // === impl View ===
 
 impl View {

@@ -36,6 +36,25 @@ pub struct Queued {
     pub subscription_id: Option<u32>,
 }
 
+// === impl Queued ===
+
+impl Queued {
+    pub(super) fn flight(&self) -> InflightMessage {
+        InflightMessage::from_record(&FlightRecord {
+            packet_id: self.packet_id,
+            qos: self.qos,
+            released: self.is_released,
+            retain: self.retain,
+            origin: FlightOrigin::Feed,
+            partition: self.location.partition,
+            offset: self.location.offset,
+            subscription_ids: self.subscription_id.into_iter().collect(),
+        })
+    }
+}
+
+// === impl Session ===
+
 impl Session {
     /// Imports the messages that another broker had queued for this session, so that the next
     /// connection begins by sending them. The queue is durable on return.
@@ -45,18 +64,10 @@ impl Session {
     pub async fn adopt(&self, queue: &[Queued]) -> Result<(), PublishError> {
         self.check_owner()?;
         for queued in queue {
-            let flight = InflightMessage::from_record(&FlightRecord {
-                packet_id: queued.packet_id,
-                qos: queued.qos,
-                released: queued.is_released,
-                retain: queued.retain,
-                origin: FlightOrigin::Feed,
-                partition: queued.location.partition,
-                offset: queued.location.offset,
-                subscription_ids: queued.subscription_id.into_iter().collect(),
-            });
             let mut state = self.entry.state.lock();
-            state.inbox.restore_flight(queued.packet_id, flight);
+            state
+                .inbox
+                .restore_flight(queued.packet_id, queued.flight());
         }
         self.connections.metrics.inflight.add(queue.len() as i64);
         self.connections

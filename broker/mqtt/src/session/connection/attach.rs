@@ -101,7 +101,7 @@ impl Connections {
         }
     }
 
-    fn check_connect(&self, request: &ConnectRequest) -> Result<(), ConnectError> {
+    pub(super) fn check_connect(&self, request: &ConnectRequest) -> Result<(), ConnectError> {
         if request.client_id.len() > CLIENT_ID_BYTES_MAX || request.client_id.contains('\0') {
             return Err(ConnectError::ClientIdentifier);
         }
@@ -263,7 +263,6 @@ impl Connections {
         state.id = self.core.env.random_uuid();
         (state.expiry_s, state.was_persistent) = (0, false);
         state.subscriptions.clear();
-        state.notes.changes.clear();
         state.subscriptions_version += 1;
         state.inbound.clear();
         state.inbox = LazyInbox::new(self.sessions.queue_limits());

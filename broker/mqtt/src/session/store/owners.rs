@@ -196,15 +196,8 @@ impl Owners {
     /// `None` if there is no such session.
     pub(crate) fn session(&self, client: &str) -> Option<ReplayedSession> {
         let known = self.part_of(client).known.lock();
-        known.session(client)?;
-        let mut session = ReplayedSession::default();
-        let apply = |key: &[u8], value: &[u8]| session.apply(key, value).is_some();
-        let records = known.table.read(client, apply);
-        if records > 0 {
-            tracing::error!(client_id = %client, records, "failed to decode session records");
-        }
-        session.advance(|generation| known.table.progress(generation));
-        Some(session)
+        let stored = known.session(client)?;
+        Some(ReplayedSession::decode(&known.table, client, stored))
     }
 
     /// Returns the keys of the client's subscription and QoS 2 records that are left from an ended
@@ -271,6 +264,10 @@ impl Owners {
         };
         let id = self.store.partition_id(part.index);
         let reached = |at: Offset| {
+            // A follower reports each end twice, after the read and before the wait.
+            if *part.reached.borrow() == at {
+                return;
+            }
             part.reached.send_replace(at);
             // The table has the applied records, and keeping them in the tail cache too would
             // double a session's memory.
@@ -353,7 +350,12 @@ impl SessionIndex {
     /// Returns the records of a session, unless the session has ended at this node.
     pub(crate) fn session(&self, client: &str) -> Option<&StoredSession> {
         let stored = self.table.get(client);
-        stored.filter(|stored| !self.ended.contains_key(client) || stored.claim().is_some())
+        stored.filter(|stored| !self.has_ended(client, stored))
+    }
+
+    /// Whether a client's `stored` records belong to a session that has ended at this node.
+    pub(crate) fn has_ended(&self, client: &str, stored: &StoredSession) -> bool {
+        self.ended.contains_key(client) && stored.claim().is_none()
     }
 
     pub(crate) fn claim(&self, client: &str) -> Option<Claim> {

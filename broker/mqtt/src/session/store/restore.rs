@@ -14,14 +14,17 @@ use mainstem_broker_mapping::{
 };
 use mainstem_record::{Offset, PartitionId};
 
-use super::Sessions;
+use super::{
+    Sessions,
+    table::{SessionTable, StoredSession},
+};
 use crate::{
     delivery::InProgress,
     session::{
         inbox::inflight::InflightMessage,
         records::{
             Intent, Key, Options, OutboundRecord, ReplayRecord, SessionRecord, SubscriptionRecord,
-            decode_claim, progress::ProgressRecord,
+            decode_claim,
         },
         retained::stored::restore_retained,
         state::{SessionState, due_wills::DueWill, intents::Inbound, subscription::Subscription},
@@ -47,6 +50,23 @@ pub(crate) struct ReplayedSession {
 // === impl ReplayedSession ===
 
 impl ReplayedSession {
+    /// Decodes a client's `stored` records of `table`. The positions advance to the progress record
+    /// that the session refers to, if the table has that generation.
+    pub(crate) fn decode(table: &SessionTable, client: &str, stored: &StoredSession) -> Self {
+        let mut session = Self::default();
+        let apply = |key: &[u8], value: &[u8]| session.apply(key, value).is_some();
+        let records = table.read_stored(client, stored, apply);
+        if records > 0 {
+            tracing::error!(client_id = %client, records, "failed to decode session records");
+        }
+        if let Some(reference) = session.outbound.progress.take()
+            && let Some(progress) = table.progress(reference.generation)
+        {
+            progress.advance(&reference, &mut session.outbound.feeds);
+        }
+        session
+    }
+
     /// Decodes one record of `__mqtt_sessions` into the session that is being rebuilt. Returns
     /// `None` if the record is corrupt.
     pub(crate) fn apply(&mut self, key: &[u8], value: &[u8]) -> Option<()> {
@@ -72,14 +92,8 @@ impl ReplayedSession {
         Some(())
     }
 
-    /// Advances the session's stored positions to the node's shared progress record that the
-    /// session refers to, if `find` has that generation.
-    pub(crate) fn advance<'a>(&mut self, find: impl FnOnce(u64) -> Option<&'a ProgressRecord>) {
-        if let Some(reference) = self.outbound.progress.take()
-            && let Some(progress) = find(reference.generation)
-        {
-            progress.advance(&reference, &mut self.outbound.feeds);
-        }
+    pub(crate) fn subscription_count(&self) -> usize {
+        self.subscriptions.len()
     }
 
     /// Whether the session has no record other than a claim.

@@ -5,7 +5,6 @@
 //! attention, and how many records refer to each offset vector.
 
 use std::{
-    borrow::Borrow,
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
     ops::Bound,
     sync::Arc,
@@ -20,6 +19,7 @@ use mainstem_broker_mapping::User;
 use mainstem_env::Timeline;
 use mainstem_record::Member;
 
+use super::record_set::{Record, RecordSet};
 use crate::session::records::{
     CLAIM, PROGRESS, SESSION, SessionHead, SessionRecord, VECTOR, WILL, claim_of, decode_claim,
     is_of_client,
@@ -31,11 +31,6 @@ use crate::session::records::{
 /// The due time that marks a stored session which must be loaded into memory at once, because it
 /// was online or has a will.
 pub(crate) const ALWAYS: i64 = i64::MIN;
-/// The number of records up to which a stored session keeps its records in a sorted list, rather
-/// than in a tree.
-const FEW_MAX: usize = 32;
-/// The size of the prefix that gives the key's length in a [`PackedRecord`].
-const KEY_LENGTH_BYTES: usize = size_of::<u32>();
 
 /// The time at which a stored session must be loaded into memory for its expiry or will, in
 /// milliseconds since the Unix epoch, and the client id.
@@ -65,14 +60,8 @@ struct Vector {
 }
 
 /// The stored records of one MQTT session, undecoded and sorted by key.
-pub(crate) enum StoredSession {
-    Few(Vec<PackedRecord>),
-    Many(BTreeSet<PackedRecord>),
-}
-
-/// One stored record of a session in a single allocation: the key's length, the key without the
-/// client id, and the value. Records are compared by key.
-pub(crate) struct PackedRecord(Box<[u8]>);
+#[derive(Default)]
+pub(crate) struct StoredSession(RecordSet);
 
 /// The attributes by which the table indexes a stored session: when it must be loaded, whether it
 /// is offline, and the owning node.
@@ -113,17 +102,20 @@ impl SessionTable {
     }
 
     fn apply_own(&mut self, client: &str, key: &[u8], value: Option<&[u8]>) {
-        let client = match self.sessions.get_key_value(client) {
-            Some((known, _)) => known.clone(),
-            None if value.is_none() => return,
-            None => Arc::from(client),
+        let from = (Bound::Included(client), Bound::Unbounded);
+        let (client, stored) = match self.sessions.range_mut::<str, _>(from).next() {
+            Some((known, stored)) if **known == *client => (known.clone(), stored),
+            _ if value.is_none() => return,
+            _ => {
+                let client: Arc<str> = Arc::from(client);
+                (client.clone(), self.sessions.entry(client).or_default())
+            }
         };
-        let stored = self.sessions.entry(client.clone());
-        let stored = stored.or_insert(StoredSession::Few(Vec::new()));
         let before = stored.indexed();
-        let former = stored.set(key, value);
+        let former = stored.0.get(key).and_then(|former| reference(key, former));
+        stored.0.set(key, value);
         let after = stored.indexed();
-        if stored.is_empty() {
+        if stored.0.is_empty() {
             self.sessions.remove(&client);
         }
         if before != after {
@@ -132,7 +124,7 @@ impl SessionTable {
         if let Some(id) = value.and_then(|value| reference(key, value)) {
             self.change_vector(id, |vector| vector.references += 1);
         }
-        if let Some(id) = former.and_then(|former| reference(key, former.value())) {
+        if let Some(id) = former {
             self.change_vector(id, |vector| vector.references -= 1);
         }
     }
@@ -191,11 +183,24 @@ impl SessionTable {
     /// Passes each stored record of a client's session to `each`, with shared offset vectors
     /// expanded. `each` returns whether it could decode the record. Returns the number of records
     /// that were not fully decoded.
-    pub(crate) fn read(&self, client: &str, mut each: impl FnMut(&[u8], &[u8]) -> bool) -> usize {
+    pub(crate) fn read(&self, client: &str, each: impl FnMut(&[u8], &[u8]) -> bool) -> usize {
+        let stored = self.get(client);
+        stored.map_or(0, |stored| self.read_stored(client, stored, each))
+    }
+
+    /// Like [`SessionTable::read`], for a session that the caller has found in this table.
+    pub(crate) fn read_stored(
+        &self,
+        client: &str,
+        stored: &StoredSession,
+        mut each: impl FnMut(&[u8], &[u8]) -> bool,
+    ) -> usize {
         let mut damaged = 0;
-        for record in self.get(client).into_iter().flat_map(StoredSession::iter) {
-            let own_key = record.key();
-            let value = record.value();
+        for Record {
+            key: own_key,
+            value,
+        } in stored.0.iter()
+        {
             let mut key = Writer::new(own_key[0]);
             key.text(client).raw(&own_key[1..]);
             let key = key.finish();
@@ -250,7 +255,7 @@ impl StoredSession {
     }
 
     pub(crate) fn is_only_claim(&self) -> bool {
-        matches!(self, Self::Few(few) if few.len() == 1) && self.value(CLAIM).is_some()
+        self.0.iter().nth(1).is_none() && self.value(CLAIM).is_some()
     }
 
     /// Returns the session's user, from the claim or else the session's record. A clean session may
@@ -282,13 +287,13 @@ impl StoredSession {
     }
 
     fn indexed(&self) -> Indexed {
-        if self.is_empty() {
+        if self.0.is_empty() {
             return Indexed::default();
         }
         let head = self.value(SESSION).and_then(SessionHead::decode);
         let since_ms = head.and_then(|head| head.offline_since_ms);
-        let first_will = self.first_from(&[WILL]);
-        let has_due_will = first_will.is_some_and(|record| record.key().starts_with(&[WILL]));
+        let first_will = self.0.first_from(&[WILL]);
+        let has_due_will = first_will.is_some_and(|record| record.key.starts_with(&[WILL]));
         let due = match head.zip(since_ms) {
             Some((head, since_ms)) if !head.has_will && !has_due_will => {
                 let expiry_ms = i64::from(head.expiry_s) * 1000;
@@ -306,100 +311,9 @@ impl StoredSession {
     /// Returns the value of the session's record of this `kind`, for the kinds of which a session
     /// has only one.
     fn value(&self, kind: u8) -> Option<&[u8]> {
-        let record = self.first_from(&[kind])?;
-        (record.key() == [kind]).then(|| record.value())
-    }
-
-    fn first_from(&self, key: &[u8]) -> Option<&PackedRecord> {
-        match self {
-            Self::Few(few) => few.get(few.partition_point(|record| record.key() < key)),
-            Self::Many(many) => {
-                let range = (Bound::Included(key), Bound::Unbounded);
-                many.range::<[u8], _>(range).next()
-            }
-        }
-    }
-
-    fn is_empty(&self) -> bool {
-        self.first_from(&[]).is_none()
-    }
-
-    fn iter(&self) -> Box<dyn Iterator<Item = &PackedRecord> + '_> {
-        match self {
-            Self::Few(few) => Box::new(few.iter()),
-            Self::Many(many) => Box::new(many.iter()),
-        }
-    }
-
-    /// Sets one record of this stored session, or removes the record if `value` is `None`. Returns
-    /// the former record of that key.
-    fn set(&mut self, key: &[u8], value: Option<&[u8]>) -> Option<PackedRecord> {
-        let record = value.map(|value| PackedRecord::new(key, value));
-        let few = match (&mut *self, record.is_some()) {
-            (Self::Many(many), true) => return many.replace(record?),
-            (Self::Many(many), false) => return many.take(key),
-            (Self::Few(few), _) => few,
-        };
-        match (few.binary_search_by(|other| other.key().cmp(key)), record) {
-            (Ok(at), Some(record)) => return Some(std::mem::replace(&mut few[at], record)),
-            (Ok(at), None) => return Some(few.remove(at)),
-            (Err(at), record) => few.insert(at, record?),
-        }
-        if few.len() > FEW_MAX {
-            *self = Self::Many(std::mem::take(few).into_iter().collect());
-        }
-        None
+        self.0.get(&[kind])
     }
 }
-
-// === impl PackedRecord ===
-
-impl PackedRecord {
-    fn new(key: &[u8], value: &[u8]) -> Self {
-        // A key is part of a batch, which is far shorter than 4 GiB.
-        let length = (key.len() as u32).to_ne_bytes();
-        Self([&length, key, value].concat().into())
-    }
-
-    fn parts(&self) -> (&[u8], &[u8]) {
-        let length = u32::from_ne_bytes(std::array::from_fn(|at| self.0[at]));
-        self.0[KEY_LENGTH_BYTES..].split_at(length as usize)
-    }
-
-    fn key(&self) -> &[u8] {
-        self.parts().0
-    }
-
-    fn value(&self) -> &[u8] {
-        self.parts().1
-    }
-}
-
-impl Borrow<[u8]> for PackedRecord {
-    fn borrow(&self) -> &[u8] {
-        self.key()
-    }
-}
-
-impl Ord for PackedRecord {
-    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
-        self.key().cmp(other.key())
-    }
-}
-
-impl PartialOrd for PackedRecord {
-    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl PartialEq for PackedRecord {
-    fn eq(&self, other: &Self) -> bool {
-        self.key() == other.key()
-    }
-}
-
-impl Eq for PackedRecord {}
 
 #[cfg(test)]
 mod tests;

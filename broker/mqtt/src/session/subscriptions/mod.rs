@@ -3,6 +3,7 @@
 
 mod following;
 pub(crate) mod grants;
+pub(crate) mod imported;
 mod replays;
 mod starts;
 mod subscribe;
@@ -65,7 +66,6 @@ impl Subscriptions {
             state.online = false;
             state.rights = None;
             state.link = None;
-            state.notes.with_starts = Vec::new();
             let now_ms = self.core.env.wall_ms();
             state.offline_since_ms = now_ms;
             state.note_end("connection_lost", || now_ms);

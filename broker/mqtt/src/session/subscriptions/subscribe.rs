@@ -63,6 +63,7 @@ fn cost(client_id: &str, subscription: &Subscription) -> usize {
 fn total_cost(client_id: &str, state: &mut SessionState) -> usize {
     let version = state.subscriptions_version;
     let known = state
+        .inbox
         .notes
         .subscription_bytes
         .filter(|(_, of)| *of == version);
@@ -71,7 +72,7 @@ fn total_cost(client_id: &str, state: &mut SessionState) -> usize {
         let costs = all.map(|each| cost(client_id, each));
         (costs.sum(), version)
     });
-    state.notes.subscription_bytes = Some((bytes, version));
+    state.inbox.notes.subscription_bytes = Some((bytes, version));
     bytes
 }
 
@@ -85,7 +86,7 @@ fn remove(client_id: &str, state: &mut SessionState, filter: &str) -> Option<Arc
         pending.remove(filter);
     }
     let total = total.saturating_sub(cost(client_id, &removed));
-    state.notes.subscription_bytes = Some((total, state.subscriptions_version));
+    state.inbox.notes.subscription_bytes = Some((total, state.subscriptions_version));
     Some(removed)
 }
 
@@ -113,7 +114,7 @@ impl SessionState {
     /// caught up and has sent all retained messages.
     pub(crate) fn may_drop_starts(&self) -> bool {
         let inbox = &self.inbox;
-        !self.notes.with_starts.is_empty() && inbox.is_caught_up() && !has_unsent_retained(inbox)
+        !inbox.notes.with_starts.is_empty() && inbox.is_caught_up() && !has_unsent_retained(inbox)
     }
 }
 
@@ -130,10 +131,10 @@ impl Subscriptions {
             return;
         }
         // Even a weak reference keeps the memory of the starts allocated.
-        state.notes.last_starts = None;
+        state.inbox.notes.last_starts = None;
         let positions = state.inbox.positions();
         let mut smaller = Vec::new();
-        for full in std::mem::take(&mut state.notes.with_starts) {
+        for full in std::mem::take(&mut state.inbox.notes.with_starts) {
             let former = state.subscriptions.get(&full);
             let Some(new) = former.and_then(|former| former.without_passed_starts(&positions))
             else {
@@ -145,7 +146,7 @@ impl Subscriptions {
             if let Some(former) = state.set_subscription(&full, Some(new.clone())) {
                 bytes -= cost(client_id, &former).min(bytes);
             }
-            state.notes.subscription_bytes = Some((bytes, state.subscriptions_version));
+            state.inbox.notes.subscription_bytes = Some((bytes, state.subscriptions_version));
             smaller.push(new);
         }
         drop(state);
@@ -245,7 +246,7 @@ impl Subscriptions {
 
     /// Durably writes `records` in batches of a bounded size, if the session has been persistent.
     /// The last batch also has the record that `last` returns.
-    async fn write_in_batches(
+    pub(super) async fn write_in_batches(
         &self,
         entry: &SessionEntry,
         epoch: u32,
@@ -277,7 +278,7 @@ impl Subscriptions {
 
     /// Puts a subscription into the session's state. An existing subscription to the same filter is
     /// replaced without interrupting delivery.
-    async fn add_subscription(
+    pub(super) async fn add_subscription(
         self: &Arc<Self>,
         entry: &Arc<SessionEntry>,
         image: &Image,
@@ -371,13 +372,17 @@ impl Subscriptions {
         if let Some(start) = subscription.replay.clone().filter(|_| is_new_replay) {
             state.inbox.add_replay(full, start, &[], slot);
         }
-        state.notes.subscription_bytes = Some((bytes, state.subscriptions_version));
+        state.inbox.notes.subscription_bytes = Some((bytes, state.subscriptions_version));
         let has_many = subscription.is_plain() && subscription.starts.len() > STARTS_KEPT;
         // The list may still have filters that were unsubscribed, and must not grow because of such
         // filters.
-        let has_room = state.notes.with_starts.len() < state.subscriptions.len();
+        let has_room = state.inbox.notes.with_starts.len() < state.subscriptions.len();
         if replaced.is_none() && has_many && has_room {
-            state.notes.with_starts.push(subscription.full.clone());
+            state
+                .inbox
+                .notes
+                .with_starts
+                .push(subscription.full.clone());
         }
         drop(state);
         match replaced {
