@@ -19,7 +19,13 @@ class Client:
     """A connection that has sent CONNECT. `is_narrow` keeps its kernel buffers as small as on a slow link."""
 
     def __init__(
-        self, port: int, client_id: str, clean: bool = True, is_narrow: bool = False, login: tuple[str, ...] = ()
+        self,
+        port: int,
+        client_id: str,
+        clean: bool = True,
+        is_narrow: bool = False,
+        login: tuple[str, ...] = (),
+        source: str | None = None,
     ) -> None:
         self.socket = socket.socket()
         self.socket.settimeout(LIMIT_S)
@@ -27,6 +33,8 @@ class Client:
         if is_narrow:
             self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, NARROW_RECEIVE_BYTES)
             self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, NARROW_SEGMENT_BYTES)
+        if source:
+            self.socket.bind((source, 0))
         self.socket.connect(("127.0.0.1", port))
         self.packets = self._packets()
         self.socket.sendall(wire.mqtt_connect(client_id, *login, clean=clean))

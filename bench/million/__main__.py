@@ -1,0 +1,83 @@
+"""`make bench CASE=million`: the table of a million sessions in docs/tasks/sizing.md. See bench/README.md."""
+
+import resource
+import sys
+from argparse import ArgumentParser, ArgumentTypeError, Namespace
+from contextlib import ExitStack
+from functools import partial
+from shutil import rmtree
+
+from ..harness import pages
+from ..harness.context import Context
+from ..harness.results import Section
+from ..harness.run import Suite, main
+from ..harness.setups import binary_of, directory
+from .fleet import Row, measure_one, measure_three
+from .nodes import Nodes
+
+PAGE = pages.DOCS / "tasks" / "sizing.md"
+ONE, THREE = "One node", "Three nodes"
+SECTION = Section("million", "Persistent sessions and retained messages", (ONE, THREE), tuple(Row), "")
+MILLION = 1_000_000
+# The upper bound is the default of `mqtt.retained.max.messages`.
+SIZES = range(1000, 2 * MILLION + 1)
+# This many connections stay below the default of `mqtt.max.connections`.
+ONLINE_MAX = 90_000
+# The files that a node needs besides its devices' sockets.
+OTHER_FILES = 1000
+
+
+def size_of(text: str) -> int:
+    if not text.isdecimal() or int(text) not in SIZES:
+        raise ArgumentTypeError(f"expected a number from {SIZES[0]} to {SIZES[-1]}")
+    return int(text)
+
+
+def extend(parser: ArgumentParser) -> None:
+    parser.set_defaults(rounds=1)
+    parser.add_argument("--size", type=size_of, default=MILLION, help="the sessions, and the retained messages")
+
+
+def run(context: Context, options: Namespace) -> None:
+    _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+    size = int(options.size * context.scale)
+    online = min(ONLINE_MAX, files_max - OTHER_FILES, size // 10)
+    if online <= 0:
+        raise OSError(f"the hard limit of {files_max} open files is too low")
+    context.results.facts |= {"size": size, "online": online}
+    for round_ in range(context.rounds):
+        context.begin_round(SECTION.name, round_)
+        with ExitStack() as stack:
+            home = directory(context)
+            stack.callback(rmtree, home)
+            nodes = Nodes(stack, home, binary_of("BROKER_BINARY"))
+            context.cell(SECTION.name, ONE, SECTION.rows, partial(measure_one, nodes, size, online))
+            three = "an earlier measurement failed" if context.problems else partial(measure_three, nodes, size, online)
+            context.cell(SECTION.name, THREE, SECTION.rows, three)
+
+
+def tables(context: Context, options: Namespace) -> str:
+    """A run of a million without failures also writes the table to the manual."""
+    results = context.results
+    if context.problems or results.reasons:
+        return str(results.markdown(options.names))
+    body = [(row, *(results.cell(SECTION.name, row, column) for column in SECTION.columns)) for row in Row]
+    title = f"{results.facts['size']:,} sessions, {results.facts['online']:,} online"
+    table = pages.markdown((title, ONE, THREE), body)
+    if results.facts["size"] == MILLION:
+        pages.write(context, PAGE, "million", table, pages.conditions("make bench CASE=million", results))
+    return table
+
+
+SUITE = Suite(
+    program="CASE=million scripts/bench",
+    description="A million persistent sessions and retained messages, on one node and on three",
+    sections=(SECTION,),
+    work={SECTION.name: run},
+    free_bytes_min=lambda names: 5 << 30,
+    minutes=60,
+    extend=extend,
+    tables=tables,
+)
+
+sys.exit(main(SUITE))
