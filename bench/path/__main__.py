@@ -4,6 +4,7 @@ import sys
 from argparse import ArgumentParser, Namespace
 from contextlib import ExitStack
 from pathlib import Path
+from typing import Any
 
 from ..harness import targets
 from ..harness.context import Context
@@ -26,7 +27,7 @@ def run(context: Context, options: Namespace) -> None:
     for name in options.load or LOADS:
         load = LOADS[name]
         with ExitStack() as stack:
-            node = targets.Mainstem(context.work / name, str(program.path), SETTINGS)
+            node: Any = targets.Mainstem(context.work / name, str(program.path), SETTINGS)
             stack.callback(node.stop)
             stack.callback(program.release_clocks)
             node.start()
