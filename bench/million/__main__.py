@@ -23,8 +23,8 @@ MILLION = 1_000_000
 SIZES = range(1000, 2 * MILLION + 1)
 # This many connections stay below the default of `mqtt.max.connections`.
 ONLINE_MAX = 90_000
-# The files that a node needs besides its devices' sockets.
-OTHER_FILES = 1000
+# The files that a node reserves for segments and for other connections, and a few for further clients.
+OTHER_FILES = 6500
 
 
 def size_of(text: str) -> int:

@@ -15,8 +15,8 @@ from .fleet import Row, measure
 PAGE = pages.DOCS / "tasks" / "sizing.md"
 SECTION = Section("sizing", "A fleet with TLS, logins and persistent sessions", ("N", "10 N"), tuple(Row), "")
 DEVICES_MAX = 100_000
-# What a node needs besides its devices' sockets.
-OTHER_FILES = 1000
+# The files that a node reserves for segments and for other connections, and a few for further clients.
+OTHER_FILES = 6500
 
 
 def counts(context: Context) -> tuple[int, int]:
