@@ -60,7 +60,7 @@ impl Host {
                 // The log is ahead of this image.
                 return Ok(());
             };
-            let sealed = record.segments.iter().find(|sealed| sealed.id == last.id);
+            let sealed = record.segments.iter().rfind(|sealed| sealed.id == last.id);
             let sealed = sealed.or(merged);
             let ended = segment_end(hosted, record, &last, sealed, next);
             self.step(hosted, image, &last, sealed, ended, next).await?;
@@ -271,7 +271,7 @@ impl Host {
         }
         let here = hosted.log().segments();
         for id in synced {
-            let sealed = record.segments.iter().find(|segment| segment.id == id);
+            let sealed = record.segments.iter().rfind(|segment| segment.id == id);
             // A copy that was released or found corrupt since is deleted, or about to be.
             let sealed = sealed.filter(|segment| segment.replicas.contains(&self.me().broker));
             match sealed.filter(|_| here.iter().any(|local| local.id == id && local.held)) {

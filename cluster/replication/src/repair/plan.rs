@@ -124,6 +124,12 @@ impl PartitionView<'_> {
     fn step(&self, segment: &SegmentRecord, held: bool) -> Option<RepairStep> {
         let image = self.image;
         let me = self.me;
+        let damage = self.damaged.get(&segment.id);
+        // Each roll plans every segment, and nearly all of them are sound and listed.
+        let is_sound = |entry: &Complete| entry.member() == me && !entry.corrupt;
+        if held && damage.is_none() && segment.complete.iter().any(is_sound) {
+            return None;
+        }
         let complete = segment.complete.iter().map(|copy| copy.member());
         let complete: Vec<Member> = complete
             .filter(|member| image.is_current(*member))
@@ -141,7 +147,6 @@ impl PartitionView<'_> {
         let is_replica = segment.replicas.contains(&me.broker);
         let is_last = others.is_empty() && !is_tiered;
         let is_wanted = is_replica || self.requested == Some(segment.id);
-        let damage = self.damaged.get(&segment.id);
         let has_sound_parts = matches!(damage, Some(DamageKind::Short | DamageKind::Damaged));
         let is_marked = |entry: &Complete| entry.member() == me && entry.corrupt;
         let copy = || {
