@@ -70,8 +70,17 @@ def check_serves(node: Any, size: int) -> None:
 def check_all_retained(node: Any, size: int) -> None:
     reader = Client(node.mqtt_port, "reader").accepted()
     reader.exchange([subscribe("state/#", 0)], wire.SUBACK)
-    for device in range(size):
-        check_message(reader.message(RETAINED_PUBLISH), seed.state_topic(device))
+    # MQTT promises no order among the retained messages of different topics.
+    missing = {seed.state_topic(device) for device in range(size)}
+    while missing:
+        try:
+            message = reader.message(RETAINED_PUBLISH)
+        except TimeoutError:
+            raise ClientError(f"{len(missing)} retained messages are missing, such as {min(missing)}") from None
+        if message[0] not in missing:
+            raise ClientError(f"the retained message of {message[0]} is unknown or came twice")
+        missing.remove(message[0])
+        check_message(message, message[0])
     reader.disconnect()
 
 
