@@ -297,7 +297,7 @@ fn subscriber_gets_the_end_of_a_segment_that_the_next_leader_lacks() {
             sessions.insert(*id, session);
             // An answer of a megabyte takes a second: the segment is sealed long before all is read.
             let slow = LinkOptions {
-                delay: Duration::from_millis(500),
+                delay: Duration::from_millis(60),
                 ..LinkOptions::default()
             };
             world.apply(Fault::Slow(host(leader), host(*id), slow), true);

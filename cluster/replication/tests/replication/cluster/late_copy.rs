@@ -19,8 +19,8 @@ fn open_segment(node: &Node) -> Option<SegmentId> {
 
 /// Appends one more batch to a follower's log `delay` after the follower has learned of the seal, and
 /// checks that the partition goes on there. Returns whether the log accepted the batch.
-fn copy_after_seal(delay: Duration) -> bool {
-    run(10, move |world| async move {
+fn copy_after_seal(seed: u64, delay: Duration) -> bool {
+    run(seed, move |world| async move {
         let mut cluster = Cluster::start(world, 3, SegmentFlush::Os).await;
         cluster.create_topic(1, 2).await;
         let id = partition(0);
@@ -66,7 +66,9 @@ fn copy_after_seal(delay: Duration) -> bool {
 
 #[test]
 fn tail_that_arrives_while_a_replica_ends_its_segment_is_truncated() {
-    let delays = (0..12).map(|step| Duration::from_micros(250 * step));
-    let accepted = delays.filter(|delay| copy_after_seal(*delay)).count();
+    // The seed decides whether the follower leads the next segment, and how soon it starts that one.
+    let accepted = (0..24)
+        .filter(|step| copy_after_seal(10 + step % 6, Duration::from_micros(500 * (step / 6))))
+        .count();
     assert!(accepted > 0, "no copy arrived before the next segment");
 }
