@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import pytest
-from confluent_kafka import Producer
+from confluent_kafka import Consumer, Producer
 
 from differential.cases.shapes import committing, named
 from harness import presence, tier
@@ -199,6 +199,34 @@ def test_a_backup_goes_from_a_single_node_to_a_cluster_and_back(make_broker, mak
     watcher.stop()
     late.stop()
     single.stop()
+
+
+def test_a_group_skips_no_presence_record_after_a_restore_into_more_partitions(make_broker, make_store):
+    url = f"file://{make_store('presence-group').root}"
+    source = make_broker("presence-group-source", PRESENCE | {"mqtt.sessions.partitions": "1"})
+    coordinated([source], "OffsetCommit v8", **committing("readers", presence.TOPIC, 0))
+    for name in NAMES:
+        Device(source, name).start().stop()
+    for name in NAMES:
+        presence.wait_story(source, name, "connected", "client")
+    ask(source, "backup", "--to", url)
+    source.stop()
+    target = make_broker("presence-group-target", PRESENCE)
+    ask(target, "restore", "--from", url)
+    consumer = Consumer({**target.librdkafka(), "group.id": "readers", "auto.offset.reset": "latest", "log_level": 0})
+    consumer.subscribe([presence.TOPIC])
+    clients = []
+
+    def has_all():
+        clients.extend(message.key().decode() for message in consumer.consume(100, 0.1) if not message.error())
+        return len(clients) >= 2 * len(NAMES)
+
+    try:
+        until(has_all, lambda: f"both records of each client: {clients}", LIMIT_S)
+    finally:
+        consumer.close()
+    assert sorted(clients) == sorted(2 * NAMES)
+    target.stop()
 
 
 def test_a_backup_file_is_restored_into_other_partition_counts(make_broker, tmp_path):

@@ -5,23 +5,32 @@
 //!
 //! Each partition of `mqtt.presence` is fed by the partition of `__mqtt_sessions` with the same
 //! index, so the two topics must have the same count. The backup's presence records then cannot
-//! keep their partitions and offsets, and are appended again.
+//! keep their partitions and offsets, and are appended again. The consumer groups of that topic get
+//! a committed offset in every partition, so that no reset policy skips those records.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use mainstem_broker_core::coordinator::{InternalTopic, KeyValue, wire};
+use mainstem_broker_core::{
+    Caller,
+    coordinator::{InternalTopic, KeyValue, wire},
+};
 use mainstem_broker_mqtt::backup as mqtt;
 use mainstem_log::{Ack, Append};
+use mainstem_metadata::PRESENCE_TOPIC;
 use mainstem_record::{
     BatchError, Batches, EncodedRecord, Offset, PartitionId, PartitionIndex, TimestampMs,
     check_stored, partition_for_key, records,
 };
 use mainstem_tier::ObjectError;
+use uuid::Uuid;
 
 use super::{
-    Archive, BackupError, Catalog, Descriptor, Store, archive::Partitions, jobs::Job,
-    records::CHUNK_BYTES, unavailable,
+    Archive, BackupError, Catalog, Chunk, Descriptor, Store,
+    archive::Partitions,
+    jobs::Job,
+    records::{Blob, CHUNK_BYTES},
+    unavailable,
 };
 use crate::Broker;
 
@@ -42,6 +51,16 @@ fn partition_of(topic: &InternalTopic, store: Store, key: &[u8]) -> Option<Parti
         Store::Retained => Some(topic.partition_of(key.get(1..)?)),
         Store::Users | Store::Delayed | Store::Shares | Store::SetAside => None,
     }
+}
+
+/// Returns a key of `__consumer_offsets` without its partition index, if the key is that of a
+/// committed offset in `mqtt.presence`.
+fn presence_commit_prefix(key: &[u8]) -> Option<&[u8]> {
+    let (prefix, _index) = key.split_last_chunk::<4>()?;
+    let mut reader = wire::Reader::new(prefix);
+    let _group = reader.i16().and_then(|_| reader.string()).ok()?;
+    let topic = reader.string().ok()?;
+    (topic == PRESENCE_TOPIC).then_some(prefix)
 }
 
 impl Broker {
@@ -107,6 +126,8 @@ impl Broker {
     /// a client come from one partition, and so keep their order.
     pub(super) async fn restore_moved_presence(
         &self,
+        caller: &Caller,
+        run: Uuid,
         archive: &Archive,
         backup: &Descriptor,
         moved: &Partitions,
@@ -121,11 +142,38 @@ impl Broker {
                     .map_err(|error| backup.failed(ObjectError::of_request(entry.pack, error)))?;
                 let pending = self.split_presence(*id, batches, stored.log_start);
                 let pending = pending.map_err(|_| BackupError::InvalidRecords)?;
+                // A run that was taken over would put old records after a client's newer ones.
+                self.check_run(caller, run).await?;
                 self.append_pending(pending).await?;
                 job.update(|status| status.bytes += entry.bytes);
             }
         }
         Ok(())
+    }
+
+    /// Replaces each group's committed offsets of `mqtt.presence` in `chunk` with one for every
+    /// partition of the restored topic. Any old offset serves, because all old offsets lie below the
+    /// records that [`Self::restore_moved_presence`] appends.
+    pub(super) fn spread_presence_commits(&self, chunk: &mut Chunk) {
+        if chunk.store != Store::Offsets {
+            return;
+        }
+        let mut commits = BTreeMap::new();
+        for (key, value) in std::mem::take(&mut chunk.records) {
+            if let Some(prefix) = presence_commit_prefix(&key.0) {
+                commits.insert(prefix.to_vec(), value);
+            } else {
+                chunk.records.push((key, value));
+            }
+        }
+        let count: i32 = Store::Sessions.partition_count(&self.core);
+        for (prefix, value) in commits {
+            for index in 0..count {
+                let mut key = prefix.clone();
+                key.extend(index.to_be_bytes());
+                chunk.records.push((Blob(key), value.clone()));
+            }
+        }
     }
 
     /// Divides the records of the backup's presence partition `source` among the partitions of the

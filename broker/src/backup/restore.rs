@@ -338,7 +338,11 @@ impl Broker {
         created.map(drop)
     }
 
-    async fn check_run(&self, caller: &Caller, run: Uuid) -> Result<RestoreState, BackupError> {
+    pub(super) async fn check_run(
+        &self,
+        caller: &Caller,
+        run: Uuid,
+    ) -> Result<RestoreState, BackupError> {
         self.check_super_user(caller)?;
         let state = self.newest_image().await?.restore;
         let state = state.filter(|restore| restore.run == run && !restore.is_finished);
