@@ -1,12 +1,14 @@
 """An MQTT session and its will belong to a user: theft, removal, bans, restarts, and security switched off."""
 
 import itertools
+from contextlib import closing
 
 import pytest
 
-from harness.packet_client import DISCONNECT
+from harness.packet_client import DISCONNECT, PacketClient
 from harness.ruled import NOT_AUTHORIZED, Site
 from harness.secured import ADMIN
+from harness.secured_cluster import SecuredCluster
 from harness.wait import let_pass, until
 
 SETTINGS = {"mqtt.allow.anonymous": "true", "mqtt.cursor.checkpoint.ms": 100}
@@ -159,3 +161,26 @@ def test_sessions_and_retained_messages_outlive_switching_security_off_and_on(ma
     assert site.retained(owner, "t/#", "t/a/kept") == []
     site.close()
     node.stop()
+
+
+def test_a_connect_waits_for_a_new_leader_to_learn_whose_the_session_is(request):
+    cluster = SecuredCluster(request.session.directory / "mqtt-rules-failover", 3, {"mqtt.sessions.partitions": 1})
+    request.session.clusters.append(cluster)
+    cluster.start()
+    leader = cluster.nodes[cluster.topic("__mqtt_sessions")[0].leader]
+    home, away = (node for node in cluster.members if node is not leader)
+    thief_password = away.add_user("thief")
+
+    def connect(node, user, password):
+        address = (node.host, node.ports["mqtt_tls"])
+        return closing(PacketClient(address, "device", 5, user=user, password=password, tls=node.tls_context()))
+
+    with connect(home, *cluster.login) as owner:
+        assert owner.reason == 0
+        with connect(away, "thief", thief_password) as thief:
+            assert thief.reason == NOT_AUTHORIZED
+        leader.kill()
+        with connect(away, "thief", thief_password) as thief:
+            assert thief.reason == NOT_AUTHORIZED
+        owner.ping()
+    cluster.kill()

@@ -122,6 +122,10 @@ pub(crate) const CLAIM_ATTEMPTS_MAX: u32 = 10;
 /// claim is not committed yet.
 pub(crate) const CLAIM_PAUSE: Duration = Duration::from_millis(50);
 
+/// The time for which a CONNECT keeps trying to learn the latest claim on its session. Longer than a
+/// failover takes.
+pub(crate) const CLAIM_CATCH_UP_WAIT: Duration = Duration::from_secs(20);
+
 /// The pause before a partition's leader tries again to catch up on the session claims in
 /// `__mqtt_sessions`, which it needs for checking who owns a publishing session.
 pub(crate) const CATCH_UP_PAUSE: Duration = Duration::from_millis(10);
@@ -129,6 +133,13 @@ pub(crate) const CATCH_UP_PAUSE: Duration = Duration::from_millis(10);
 /// The time for which a node does not reuse the ownership term of a session claim that failed.
 /// Longer than the node retries an append.
 pub(crate) const LOST_CLAIM_KEPT_FOR: Duration = Duration::from_secs(60);
+
+/// The time for which a starting node stays unready for a partition of `__mqtt_sessions` whose load
+/// makes no progress. This is longer than the failover of a killed leader takes.
+pub(crate) const LOAD_STALL_MAX: Duration = Duration::from_secs(3);
+
+/// The pause before a starting node asks again for the end of a partition of `__mqtt_sessions`.
+pub(crate) const LOAD_RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// The interval between searches for expired offline sessions that exist only as stored records.
 pub(crate) const ADOPT_INTERVAL: Duration = Duration::from_secs(1);

@@ -8,7 +8,7 @@ use mainstem_broker_mapping::User;
 
 use super::SessionLifecycle;
 use crate::{
-    limits::{CLAIM_ATTEMPTS_MAX, CLAIM_PAUSE, SESSIONS_MAX},
+    limits::{CLAIM_ATTEMPTS_MAX, CLAIM_CATCH_UP_WAIT, CLAIM_PAUSE, SESSIONS_MAX},
     rules::Standing,
     session::{
         state::{SessionEntry, SessionState},
@@ -60,13 +60,9 @@ impl SessionLifecycle {
             let taken = self.take_session(client, term, Some(caller), user.cloned());
             match taken.await {
                 Ok(entry) => return Ok(entry),
-                // Another node has claimed the session.
-                Err(ErrorCode::NotCoordinator) => {
-                    let applied = self
-                        .sessions
-                        .owners
-                        .apply_committed(self.sessions.owners.part_of(client));
-                    applied.await.map_err(|_| ConnectError::Unavailable)?;
+                // Another node has claimed the session, or this node's claim is not applied yet.
+                Err(ErrorCode::NotCoordinator | ErrorCode::CoordinatorLoadInProgress) => {
+                    Box::pin(self.catch_up_on_claims(client)).await?;
                     if self.sessions.owners.claim(client) == known {
                         self.core.env.sleep(CLAIM_PAUSE).await;
                     }
@@ -91,12 +87,24 @@ impl SessionLifecycle {
             return Ok(false);
         }
         // The session may just have ended, so catch up and check again.
-        let applied = self
-            .sessions
-            .owners
-            .apply_committed(self.sessions.owners.part_of(client));
-        applied.await.map_err(|_| ConnectError::Unavailable)?;
+        Box::pin(self.catch_up_on_claims(client)).await?;
         Ok(seems_foreign())
+    }
+
+    /// Waits until this node has applied the committed records of a client's partition of
+    /// `__mqtt_sessions`, even if that partition is changing its leader.
+    async fn catch_up_on_claims(&self, client: &str) -> Result<(), ConnectError> {
+        let env = &self.core.env;
+        let owners = &self.sessions.owners;
+        let deadline = env.now() + CLAIM_CATCH_UP_WAIT;
+        let part = owners.part_of(client);
+        while owners.apply_committed(part).await.is_err() {
+            if env.now() >= deadline || self.sessions.is_closing() {
+                return Err(ConnectError::Unavailable);
+            }
+            env.sleep(CLAIM_PAUSE).await;
+        }
+        Ok(())
     }
 
     /// Makes this node the owner of a client's session and loads the session into memory. An
