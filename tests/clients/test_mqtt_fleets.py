@@ -293,6 +293,19 @@ def test_a_clean_session_that_returns_at_once_keeps_its_claim(make_cluster, end_
     end_cluster(cluster)
 
 
+def test_a_node_of_a_cluster_is_ready_only_with_all_sessions_loaded(make_cluster, end_cluster):
+    cluster = make_cluster("mqtt-loading", 3, SETTINGS)
+    nodes = list(cluster.nodes.values())
+    for number in range(12):
+        resumed(nodes[0], f"stored-{number}").stop()
+    until(lambda: total(nodes, "sessions", state="offline") == 12, "all are offline", LIMIT_S)
+    nodes[-1].restart()
+    # The node logs this line as it becomes ready.
+    line = "loaded MQTT sessions offline=12 stalled_partitions=0"
+    until(lambda: line in nodes[-1].log_path.read_text(), nodes[-1].log_tail, LIMIT_S)
+    end_cluster(cluster)
+
+
 def test_a_cancelled_will_does_not_return_when_its_client_reconnects_at_once(nodes):
     watcher = Device(nodes[-1]).start()
     watcher.subscribe("hasty-wills/#", qos=1)

@@ -122,6 +122,8 @@ pub struct Core {
     fetch_path: Arc<FetchPath>,
     /// Whether the stored users are still being loaded.
     is_loading_users: AtomicBool,
+    /// Whether the stored MQTT sessions are still being loaded.
+    is_loading_sessions: AtomicBool,
     /// Whether the stop was announced.
     is_stopping: AtomicBool,
 }
@@ -241,6 +243,7 @@ impl Core {
             produce_path: Arc::new(produce_path),
             fetch_path: Arc::new(fetch_path),
             is_loading_users: AtomicBool::new(false),
+            is_loading_sessions: AtomicBool::new(false),
             is_stopping: AtomicBool::new(false),
         }
     }
@@ -269,12 +272,21 @@ impl Core {
         self.is_loading_users.store(is_loading, Ordering::SeqCst);
     }
 
+    /// Sets whether the stored MQTT sessions are still being loaded. The node is not ready during
+    /// the load.
+    pub fn set_loading_sessions(&self, is_loading: bool) {
+        self.is_loading_sessions.store(is_loading, Ordering::SeqCst);
+    }
+
     /// Returns the reasons why the node is not ready to serve. The list is empty when the node is
     /// ready.
     pub fn readiness(&self) -> Vec<String> {
         let mut reasons = self.replication.readiness();
         if self.is_loading_users() {
             reasons.push("loading users from __mainstem_users".to_owned());
+        }
+        if self.is_loading_sessions.load(Ordering::SeqCst) {
+            reasons.push("loading sessions from __mqtt_sessions".to_owned());
         }
         if self.stop.is_cancelled() && !reasons.iter().any(|reason| reason == "stopping") {
             reasons.push("stopping".to_owned());

@@ -10,6 +10,7 @@ mod rule_changes;
 
 use std::{ops::Bound, sync::Arc, time::Duration};
 
+use futures_util::future::join_all;
 use mainstem_broker_core::{Core, ErrorCode, coordinator::ReplayRecord};
 use mainstem_record::PartitionIndex;
 use tokio::sync::Semaphore;
@@ -51,8 +52,9 @@ pub(crate) struct Keeper {
 
 impl Keeper {
     /// Starts applying `__mqtt_sessions`. On return, the partitions that only this node has are
-    /// read, and their due sessions have entries. `observer` gets the records that belong to other
-    /// parts of the engine.
+    /// read, and their due sessions have entries. The other partitions are read in the background,
+    /// and the node is not ready meanwhile. `observer` gets the records that belong to other parts
+    /// of the engine.
     pub(crate) async fn load_sessions(
         self: &Arc<Self>,
         observer: impl Fn(PartitionIndex, &ReplayRecord<'_>) + Clone + Send + Sync + 'static,
@@ -82,6 +84,35 @@ impl Keeper {
         for part in private.collect::<Vec<_>>() {
             self.attend(part, ALWAYS..=ALWAYS).await;
         }
+        let store = &self.sessions.store;
+        if !parts.iter().all(|part| store.is_only_here(part.index)) {
+            self.core.set_loading_sessions(true);
+            let keeper = self.clone();
+            self.core.spawn("mqtt sessions load", async move {
+                let finishing = keeper.finish_loading();
+                keeper.core.stop.run_until_cancelled(finishing).await;
+            });
+        }
+    }
+
+    /// Makes the node ready once the load of each partition has finished or stalled. The start
+    /// itself does not wait, because the node may already lead partitions for Kafka clients.
+    async fn finish_loading(&self) {
+        let owners = &self.sessions.owners;
+        let parts = owners.parts();
+        let mut loads = Vec::new();
+        for part in parts {
+            loads.push(owners.wait_loaded(part));
+        }
+        let finished = join_all(loads).await;
+        let stalled_partitions = finished.iter().filter(|is_loaded| !**is_loaded).count();
+        let mut offline = 0_usize;
+        for part in parts {
+            let known = part.known.lock();
+            offline += known.table.offline().map(|(_, count)| count).sum::<usize>();
+        }
+        tracing::info!(offline, stalled_partitions, "loaded MQTT sessions");
+        self.core.set_loading_sessions(false);
     }
 
     /// Runs until the node stops: claims contested sessions, loads stored sessions whose will or

@@ -45,7 +45,7 @@ use super::{
     table::{SessionTable, StoredSession},
 };
 use crate::{
-    limits::{APPLY_WAIT, RELEASES_AT_ONCE},
+    limits::{APPLY_WAIT, LOAD_RETRY_PAUSE, LOAD_STALL_MAX, RELEASES_AT_ONCE},
     session::records::{Key, claim_of, packed::Packer},
 };
 
@@ -330,6 +330,31 @@ impl Owners {
         let id = self.store.partition_id(part.index);
         let end = self.store.core.leader_end(id).await?;
         self.applied_to(part, end).await
+    }
+
+    /// Waits until every record that the partition's leader has committed by now is applied, however
+    /// long that takes. Returns `false` if the load stalls, as it does without a leader.
+    pub(crate) async fn wait_loaded(&self, part: &SessionsPartition) -> bool {
+        let core = &self.store.core;
+        let id = self.store.partition_id(part.index);
+        let mut loading = Box::pin(async move {
+            let end = loop {
+                if let Ok(end) = core.leader_end(id).await {
+                    break end;
+                }
+                core.env.sleep(LOAD_RETRY_PAUSE).await;
+            };
+            part.applied(end).await;
+        });
+        loop {
+            let before = *part.reached.borrow();
+            if core.env.timeout(LOAD_STALL_MAX, &mut loading).await.is_ok() {
+                return true;
+            }
+            if *part.reached.borrow() == before {
+                return false;
+            }
+        }
     }
 }
 
