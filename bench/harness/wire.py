@@ -57,9 +57,9 @@ def mqtt_packet(first, body):
             return bytes(out) + body
 
 
-def mqtt_connect(client_id, *login, clean=True):
+def mqtt_connect(client_id, *login, clean=True, keep_alive_s=KEEP_ALIVE_S):
     """The CONNECT of MQTT 3.1.1; `login` is nothing, or a user name and a password."""
-    body = mqtt_string("MQTT") + struct.pack(">BBH", 4, (0xC0 if login else 0) | clean << 1, KEEP_ALIVE_S)
+    body = mqtt_string("MQTT") + struct.pack(">BBH", 4, (0xC0 if login else 0) | clean << 1, keep_alive_s)
     return mqtt_packet(0x10, body + b"".join(map(mqtt_string, (client_id, *login))))
 
 

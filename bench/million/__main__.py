@@ -75,7 +75,7 @@ SUITE = Suite(
     sections=(SECTION,),
     work={SECTION.name: run},
     free_bytes_min=lambda names: 5 << 30,
-    minutes=60,
+    minutes=120,
     extend=extend,
     tables=tables,
 )

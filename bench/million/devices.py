@@ -14,6 +14,8 @@ WAVE = 200
 RETRY_S = 0.1
 # One source address has too few ports for a large fleet.
 SOURCES = 16
+# The devices send no pings, and must stay online for the longest wait.
+KEEP_ALIVE_S = 0xFFFF
 SESSION_PRESENT, NEW_SESSION = b"\1\0", b"\0\0"
 DUP = 8
 RETAINED_PUBLISH = wire.PUBLISH | 1
@@ -34,8 +36,9 @@ def resume(ports: dict[int, int]) -> dict[int, Client]:
 
 
 def attempt(device: int, port: int) -> Client | None:
+    source = f"127.0.0.{1 + device // 2 % SOURCES}"
     try:
-        return Client(port, seed.client_id(device), clean=False, source=f"127.0.0.{1 + device // 2 % SOURCES}")
+        return Client(port, seed.client_id(device), clean=False, source=source, keep_alive_s=KEEP_ALIVE_S)
     except ConnectionError:
         return None
 

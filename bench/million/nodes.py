@@ -16,7 +16,8 @@ from ..harness.context import ClientError
 from ..harness.targets import Mainstem, free_ports
 from . import seed
 
-LIMIT_S = 900
+# A node takes about 8 minutes to count the messages that wait for a million sessions, and may need two passes.
+LIMIT_S = 2400
 POLL_S = 0.2
 PAGE_ITEMS = 10_000
 NODES = 3

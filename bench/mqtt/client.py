@@ -26,6 +26,7 @@ class Client:
         is_narrow: bool = False,
         login: tuple[str, ...] = (),
         source: str | None = None,
+        keep_alive_s: int = wire.KEEP_ALIVE_S,
     ) -> None:
         self.socket = socket.socket()
         self.socket.settimeout(LIMIT_S)
@@ -37,7 +38,7 @@ class Client:
             self.socket.bind((source, 0))
         self.socket.connect(("127.0.0.1", port))
         self.packets = self._packets()
-        self.socket.sendall(wire.mqtt_connect(client_id, *login, clean=clean))
+        self.socket.sendall(wire.mqtt_connect(client_id, *login, clean=clean, keep_alive_s=keep_alive_s))
 
     def _packets(self) -> Iterator[tuple[int, bytes]]:
         decoder = wire.MqttPackets()
