@@ -32,7 +32,10 @@ fn matches(filter: &str, topic: &str) -> bool {
         if part == "#" {
             return true;
         }
-        if levels.next().is_none_or(|level| part != "+" && part != level) {
+        if levels
+            .next()
+            .is_none_or(|level| part != "+" && part != level)
+        {
             return false;
         }
     }
