@@ -1,7 +1,7 @@
 //! Restores records into a topic whose partition count differs from the backup's.
 //!
-//! A cluster creates its internal topics as it starts, before it knows of any backup. So a restore
-//! hashes each record again, by the name by which the record's coordinator looks it up.
+//! A new cluster creates the internal topics before any backup is known. So a restore hashes each
+//! record again, by the name under which the record's coordinator looks the record up.
 //!
 //! Each partition of `mqtt.presence` is fed by the partition of `__mqtt_sessions` with the same
 //! index, so the two topics must have the same count. The backup's presence records then cannot

@@ -300,7 +300,9 @@ impl Broker {
         if count != topic.ends.len() {
             warnings.push(format!(
                 "topic {name}: has {count} partitions instead of {}, as mqtt.sessions.partitions \
-                 requires; its consumers read any restored records again, at new offsets",
+                 requires; its consumers read any restored records again, at new offsets. In added \
+                 partitions, a share group skips those records unless its share.auto.offset.reset \
+                 is earliest",
                 topic.ends.len()
             ));
         }
