@@ -10,7 +10,7 @@ import pytest
 from confluent_kafka import Consumer, Producer
 
 from differential.cases.shapes import committing, named
-from harness import presence, tier
+from harness import presence, share_workers, tier
 from harness.backups import records
 from harness.device import Device
 from harness.kafka_connection import errors, values
@@ -225,6 +225,27 @@ def test_a_group_skips_no_presence_record_after_a_restore_into_more_partitions(m
         until(has_all, lambda: f"both records of each client: {clients}", LIMIT_S)
     finally:
         consumer.close()
+    assert sorted(clients) == sorted(2 * NAMES)
+    target.stop()
+
+
+def test_a_share_group_skips_no_presence_record_after_a_restore_into_other_partitions(make_broker, make_store):
+    """The group has a state in only one of eight partitions, whose records the restore spreads over three."""
+    url = f"file://{make_store('presence-share').root}"
+    source = make_broker("presence-share-source", PRESENCE)
+    start = [{"topic_name": presence.TOPIC, "partitions": [{"partition_index": 0, "start_offset": 0}]}]
+    coordinated([source], "AlterShareGroupOffsets v0", group_id="readers", topics=start)
+    for name in NAMES:
+        Device(source, name).start().stop()
+    for name in NAMES:
+        presence.wait_story(source, name, "connected", "client")
+    ask(source, "backup", "--to", url)
+    source.stop()
+    target = make_broker("presence-share-target", PRESENCE | share_workers.SHORT | {"mqtt.sessions.partitions": "3"})
+    ask(target, "restore", "--from", url)
+    until(lambda: share_workers.lag([target], "readers") == 2 * len(NAMES), "every record counts as lag")
+    with share_workers.Consumer(target, "readers", presence.TOPIC) as consumer:
+        clients = [message.key().decode() for message in consumer.accept(2 * len(NAMES))]
     assert sorted(clients) == sorted(2 * NAMES)
     target.stop()
 

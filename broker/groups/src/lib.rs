@@ -18,7 +18,7 @@ pub use crate::{
     },
     shares::{
         Acknowledgement, ShareCall, ShareConnection, ShareLimits, ShareOffset, ShareOutcome,
-        ShareRequest, ShareResponse, ShareSession, ShareStates, Shares,
+        ShareRequest, ShareResponse, ShareSession, ShareStates, Shares, restart_share_states,
     },
     transactions::{
         CommitSpans, Commits, DescribedTransaction, TRANSACTION_PARTITIONS_MAX, TRANSACTION_STATES,

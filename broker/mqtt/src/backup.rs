@@ -21,7 +21,7 @@ use crate::{
 pub use mainstem_broker_mqtt_delayed::{DELAYED_PARTITIONS, DELAYED_TOPIC};
 pub use mainstem_broker_mqtt_retained::RETAINED_TOPIC;
 
-pub use crate::session::store::SESSIONS_TOPIC;
+pub use crate::{restore_fence::restore_guard, session::store::SESSIONS_TOPIC};
 
 /// Whether a key of `__mqtt_sessions` has a meaning in another cluster. A claim names a node, and a
 /// will or a presence event describes a connection to this cluster.

@@ -18,11 +18,13 @@ use mainstem_broker_mqtt_routes::RouteFence;
 use mainstem_env::BoxFuture;
 use mainstem_log::{AppendChain, AppendError, Partition, Qos2Id};
 use mainstem_record::{Offset, PartitionId};
+use uuid::Uuid;
 
 use crate::{
     delivery::Deliverer,
     links::LINK_CLIENT_PREFIX,
     metrics::MqttMetrics,
+    restore_fence,
     rules::Rules,
     session::store::{Sessions, admission::Admission, fence::Fence},
 };
@@ -55,12 +57,14 @@ impl LeaderAppends {
         if let Some((partition, mut admission)) = self.lead(id).await {
             let mut fence = Fence::new(&self.sessions, &partition);
             for item in items {
-                let append = match &mut admission {
-                    Some(admission) => {
-                        self.enqueue_records(&partition, item, chain, admission)
-                            .await
-                    }
-                    None => self.enqueue_item(&partition, item, chain, &mut fence).await,
+                let append = if let Some(run) = restore_fence::run_of(item) {
+                    fence.release();
+                    Box::pin(self.enqueue_restored(&partition, item, chain, run)).await
+                } else if let Some(admission) = &mut admission {
+                    self.enqueue_records(&partition, item, chain, admission)
+                        .await
+                } else {
+                    self.enqueue_item(&partition, item, chain, &mut fence).await
                 };
                 if append.is_to_be_retried() {
                     break;
@@ -87,6 +91,24 @@ impl LeaderAppends {
             return None;
         };
         Some((partition, Some(admission.ok()?)))
+    }
+
+    /// Appends records of a backup, after checking that the restore `run` may still write.
+    async fn enqueue_restored(
+        &self,
+        partition: &Partition,
+        item: &Item,
+        chain: Option<&AppendChain>,
+        run: Uuid,
+    ) -> Enqueued {
+        if let Err(error) = restore_fence::check_run(&self.core, run).await {
+            return failed(error);
+        }
+        let ticket = partition.append_in(chain, item.append()).await;
+        Enqueued {
+            ticket: ticket.map(AccessTicket::Local),
+            follow_up: None,
+        }
     }
 
     /// Appends session records to a partition of `__mqtt_sessions`, after checking that the sender

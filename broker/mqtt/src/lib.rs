@@ -39,6 +39,7 @@ pub mod mqtt_api;
 mod operator;
 mod presence;
 mod publish;
+mod restore_fence;
 mod rules;
 mod session;
 mod share;

@@ -177,14 +177,16 @@ impl Broker {
         let rest = async {
             job.update(|status| status.bytes = 0);
             self.load_all(archive, &backup, &partitions, job).await?;
-            self.restore_moved_presence(caller, run, archive, &backup, &presence, job)
-                .await?;
+            if let Some(presence) = &presence {
+                self.restore_moved_presence(caller, run, archive, &backup, presence, job)
+                    .await?;
+            }
             job.begin_step("restoring users, sessions and offsets", 0);
             let mut state = archive.state(&backup);
             while let Some(line) = state.next_line().await? {
                 if let Line::Records(mut chunk) = line {
-                    if !presence.is_empty() {
-                        self.spread_presence_commits(&mut chunk);
+                    if presence.is_some() {
+                        self.spread_presence_positions(&mut chunk);
                     }
                     self.restore_chunk(caller, run, chunk).await?;
                 }

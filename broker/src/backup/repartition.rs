@@ -5,8 +5,8 @@
 //!
 //! Each partition of `mqtt.presence` is fed by the partition of `__mqtt_sessions` with the same
 //! index, so the two topics must have the same count. The backup's presence records then cannot
-//! keep their partitions and offsets, and are appended again. The consumer groups of that topic get
-//! a committed offset in every partition, so that no reset policy skips those records.
+//! keep their partitions and offsets, and are appended again. The consumer groups and share groups of
+//! that topic get a position in every partition, so that no reset policy skips those records.
 
 use std::collections::BTreeMap;
 
@@ -15,8 +15,9 @@ use mainstem_broker_core::{
     Caller,
     coordinator::{InternalTopic, KeyValue, wire},
 };
+use mainstem_broker_groups::restart_share_states;
 use mainstem_broker_mqtt::backup as mqtt;
-use mainstem_log::{Ack, Append};
+use mainstem_log::{Ack, Append, AppendError};
 use mainstem_metadata::PRESENCE_TOPIC;
 use mainstem_record::{
     BatchError, Batches, EncodedRecord, Offset, PartitionId, PartitionIndex, TimestampMs,
@@ -67,6 +68,7 @@ impl Broker {
     /// Appends the `records` of the backup's partition `source` to the internal topic of `store`.
     pub(super) async fn restore_records(
         &self,
+        run: Uuid,
         store: Store,
         source: PartitionIndex,
         records: Vec<KeyValue>,
@@ -94,7 +96,7 @@ impl Broker {
         let home_id = topic.partition_id(home);
         if let Some(records) = by_partition.remove(&home) {
             let pending = Pending::from([(home_id, encode(records))]);
-            self.append_pending(pending).await?;
+            self.append_pending(run, pending).await?;
         }
         let mut pending = Pending::new();
         for (index, mut records) in by_partition {
@@ -104,22 +106,20 @@ impl Broker {
             }
             pending.insert(topic.partition_id(index), encode(records));
         }
-        self.append_pending(pending).await
+        self.append_pending(run, pending).await
     }
 
     /// Removes the records of `mqtt.presence` from `partitions` and returns them, if the backup's
-    /// topic has another partition count than the restored topic gets.
+    /// topic has another partition count than the restored topic gets. Returns `None` otherwise.
     pub(super) fn take_moved_presence(
         &self,
         catalog: &Catalog,
         partitions: &mut Partitions,
-    ) -> Partitions {
-        let moved = catalog
-            .topics
-            .iter()
-            .filter(|topic| self.restored_partitions(topic) != topic.ends.len());
-        let ids = moved.flat_map(|topic| topic.partitions());
-        ids.filter_map(|id| partitions.remove_entry(&id)).collect()
+    ) -> Option<Partitions> {
+        let mut topics = catalog.topics.iter();
+        let moved = topics.find(|topic| self.restored_partitions(topic) != topic.ends.len())?;
+        let ids = moved.partitions();
+        Some(ids.filter_map(|id| partitions.remove_entry(&id)).collect())
     }
 
     /// Appends the backup's presence records to the partitions of their client ids. All records of
@@ -142,22 +142,40 @@ impl Broker {
                     .map_err(|error| backup.failed(ObjectError::of_request(entry.pack, error)))?;
                 let pending = self.split_presence(*id, batches, stored.log_start);
                 let pending = pending.map_err(|_| BackupError::InvalidRecords)?;
-                // A run that was taken over would put old records after a client's newer ones.
                 self.check_run(caller, run).await?;
-                self.append_pending(pending).await?;
+                self.append_pending(run, pending).await?;
                 job.update(|status| status.bytes += entry.bytes);
             }
         }
         Ok(())
     }
 
-    /// Replaces each group's committed offsets of `mqtt.presence` in `chunk` with one for every
-    /// partition of the restored topic. Any old offset serves, because all old offsets lie below the
-    /// records that [`Self::restore_moved_presence`] appends.
-    pub(super) fn spread_presence_commits(&self, chunk: &mut Chunk) {
-        if chunk.store != Store::Offsets {
-            return;
+    /// Gives each group that has a position in `mqtt.presence` a position in every partition of the
+    /// restored topic. The topic's partition count differs from the backup's.
+    pub(super) fn spread_presence_positions(&self, chunk: &mut Chunk) {
+        match chunk.store {
+            Store::Offsets => self.spread_presence_commits(chunk),
+            Store::Shares => self.spread_presence_shares(chunk),
+            _ => {}
         }
+    }
+
+    fn spread_presence_shares(&self, chunk: &mut Chunk) {
+        let image = self.core.image();
+        let Some(topic) = image.presence_topic() else {
+            return;
+        };
+        let records = chunk.records.drain(..);
+        let records = records.map(|(key, value)| (key.0, value.0)).collect();
+        let count = Store::Sessions.partition_count(&self.core);
+        let restarted = restart_share_states(records, topic.id, count).into_iter();
+        let restarted = restarted.map(|(key, value)| (Blob(key), Blob(value)));
+        chunk.records.extend(restarted);
+    }
+
+    /// Copies one committed offset of each group to every partition. Any old offset serves, because
+    /// all old offsets lie below the records that [`Self::restore_moved_presence`] appends.
+    fn spread_presence_commits(&self, chunk: &mut Chunk) {
         let mut commits = BTreeMap::new();
         for (key, value) in std::mem::take(&mut chunk.records) {
             if let Some(prefix) = presence_commit_prefix(&key.0) {
@@ -206,8 +224,13 @@ impl Broker {
 
     /// Appends records in batches of about [`CHUNK_BYTES`], and waits until all are durable. The
     /// appends follow a leader that moves, because a new cluster may still be balancing.
-    async fn append_pending(&self, pending: Pending) -> Result<(), BackupError> {
+    /// A leader rejects the appends once another run has taken the restore over.
+    async fn append_pending(&self, run: Uuid, pending: Pending) -> Result<(), BackupError> {
         let core = &self.core;
+        let failed = |id: PartitionId, error: AppendError| match error {
+            AppendError::InvalidProducerEpoch => BackupError::TakenOver,
+            error => unavailable(core, id, error),
+        };
         let mut tickets = Vec::new();
         for (id, records) in pending {
             // The restore may have just created the partition.
@@ -216,12 +239,14 @@ impl Broker {
             let writer = writer.map_err(|code| unavailable(core, id, code))?;
             for records in into_batches(records) {
                 let ack = Ack::Durable;
-                let ticket = writer.append(Append::Records { records, ack }).await;
-                tickets.push((id, ticket.map_err(|error| unavailable(core, id, error))?));
+                let append = Append::Records { records, ack };
+                let guard = || mqtt::restore_guard(&core.image(), run);
+                let ticket = writer.append_guarded(append, guard).await;
+                tickets.push((id, ticket.map_err(|error| failed(id, error))?));
             }
         }
         for (id, ticket) in tickets {
-            ticket.await.map_err(|error| unavailable(core, id, error))?;
+            ticket.await.map_err(|error| failed(id, error))?;
         }
         Ok(())
     }

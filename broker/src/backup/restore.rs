@@ -300,9 +300,7 @@ impl Broker {
         if count != topic.ends.len() {
             warnings.push(format!(
                 "topic {name}: has {count} partitions instead of {}, as mqtt.sessions.partitions \
-                 requires; its consumers read any restored records again, at new offsets. In added \
-                 partitions, a share group skips those records unless its share.auto.offset.reset \
-                 is earliest",
+                 requires; its consumers read any restored records again, at new offsets",
                 topic.ends.len()
             ));
         }
@@ -397,7 +395,7 @@ impl Broker {
         let records = records.filter(|records| !records.is_empty());
         let records = records.ok_or(BackupError::InvalidRecords)?;
         let source = PartitionIndex(chunk.partition);
-        let restored = self.restore_records(chunk.store, source, records);
+        let restored = self.restore_records(run, chunk.store, source, records);
         Ok(Box::pin(restored).await?)
     }
 

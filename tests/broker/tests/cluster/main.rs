@@ -10,6 +10,7 @@ mod node;
 mod publishes;
 mod read_committed;
 mod remote_read;
+mod restore;
 mod retained;
 mod rights;
 mod sessions;

@@ -6,14 +6,14 @@
 //! snapshot  start offset, runs (distance from the run before, length, deliveries), distance to `next`
 //! ```
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use mainstem_broker_core::{
     codec::{Reader, Writer},
     coordinator::KeyValue,
     share::{Pending, Snapshot},
 };
-use mainstem_record::{Offset, PartitionId};
+use mainstem_record::{Offset, PartitionId, PartitionIndex, TopicId};
 
 /// The version of keys and values.
 const VERSION: u8 = 0;
@@ -56,6 +56,32 @@ pub(super) fn decode(key: &[u8], value: Option<&[u8]>) -> Option<(Key, Option<En
         None => None,
     };
     Some((key, entry))
+}
+
+/// Makes each share group that has a state in `topic` start at the first record of each of the
+/// topic's `partitions`. The `records` are keys and values of `__share_group_state`, from a backup.
+/// A restore needs this for a topic whose records move to other partitions.
+pub fn restart_share_states(
+    mut records: Vec<(Vec<u8>, Vec<u8>)>,
+    topic: TopicId,
+    partitions: i32,
+) -> Vec<(Vec<u8>, Vec<u8>)> {
+    let mut groups = BTreeSet::new();
+    records.retain(|(key, _)| match decode(key, None) {
+        Some(((group, id), _)) if id.topic == topic => {
+            groups.insert(group);
+            false
+        }
+        _ => true,
+    });
+    let entry = Entry::unowned(Offset::ZERO, partitions.unsigned_abs());
+    for group in groups {
+        for index in (0..partitions).map(PartitionIndex) {
+            let record = encode(&(group.clone(), PartitionId { topic, index }), Some(&entry));
+            records.extend(record.value.map(|value| (record.key.into(), value.into())));
+        }
+    }
+    records
 }
 
 pub(super) fn write_entry(out: &mut Writer, entry: &Entry) {
