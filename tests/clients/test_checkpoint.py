@@ -3,6 +3,7 @@
 import struct
 from contextlib import closing
 from pathlib import Path
+from statistics import median
 
 import pytest
 
@@ -41,3 +42,24 @@ def test_checkpoint_takes_updates_from_level_4_and_shows_a_lost_record(
     segment.write_bytes(segment.read_bytes()[:kept_bytes])
     with pytest.raises(AssertionError, match=segment.name):
         node.verify()
+
+
+def test_a_small_message_dirties_only_a_few_pages(tmp_path: Path) -> None:
+    """The journal's first blocks are small folios in any case, so the first messages fill them."""
+    node = Broker(tmp_path, {"mainstem.flush": "always"})
+
+    def written() -> int:
+        lines = Path(f"/proc/{node.process.pid}/io").read_text().splitlines()
+        return int(dict(line.split(": ") for line in lines)["write_bytes"])
+
+    try:
+        node.start()
+        with closing(PacketClient(node.mqtt_addresses()[0], "sensor")) as sensor:
+            sizes = []
+            for _ in range(600):
+                before = written()
+                sensor.publish("readings/1", b"21.5")
+                sizes.append(written() - before)
+    finally:
+        node.kill()
+    assert median(sizes[300:]) <= 16 << 10

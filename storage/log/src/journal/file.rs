@@ -52,6 +52,9 @@ pub(crate) fn open(env: &Env, options: &LogOptions, shard: usize) -> io::Result<
             })?
         }
     };
+    // The zeros or a replay may have left the ring in large folios of the page cache. Each small
+    // record would dirty a whole folio, which costs CPU and counts as up to a megabyte written.
+    ring.file.let_go(0, bytes);
     // Sync for an existing ring too: an earlier process may have ended or failed after naming the
     // file or the directory, and before that name was durable.
     fs.sync_dir(&journal)?;
