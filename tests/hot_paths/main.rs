@@ -17,14 +17,14 @@ use self::{loads::Load, node::CountedNode};
 /// A path, and the most allocations and system calls that one message may take on it. The margin is
 /// a fifth for allocations, and more for system calls, whose number depends on when threads sleep.
 const BUDGETS: &[(Load, f64, f64)] = &[
-    (Load::mqtt(0, 1, 1), 21.0, 6.0),
-    (Load::mqtt(1, 1, 1), 22.0, 8.5),
-    (Load::mqtt(0, 32, 1), 3.3, 0.3),
-    (Load::mqtt(1, 32, 1), 4.0, 0.4),
+    (Load::mqtt(0, 1, 1), 14.5, 6.0),
+    (Load::mqtt(1, 1, 1), 14.5, 8.5),
+    (Load::mqtt(0, 32, 1), 3.0, 0.3),
+    (Load::mqtt(1, 32, 1), 3.3, 0.4),
     (Load::mqtt(0, 32, 10), 6.0, 0.7),
     (Load::mqtt(1, 32, 10), 11.0, 1.3),
     // A device's packet takes a read and a write. Its wake-up and its batch are shared.
-    (Load::Fleet, 18.0, 3.2),
+    (Load::Fleet, 10.0, 3.2),
     (Load::Produce, 23.0, 6.0),
     (Load::Fetch, 26.0, 5.0),
 ];

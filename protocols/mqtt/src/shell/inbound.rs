@@ -126,14 +126,20 @@ impl<'s> Inbound<'s> {
         !self.burst.is_empty() && self.retry_state == RetryState::Flowing
     }
 
-    /// Starts the step of the burst if possible, and returns whether the step has started.
-    pub(crate) fn start_burst(&mut self, session: &'s Session, env: &'s Env) -> bool {
-        let starts = self.can_start_burst();
-        if starts {
-            let burst = std::mem::take(&mut self.burst);
-            self.step = Some(Step::Publish(Box::pin(burst.enqueue(session, env))));
+    /// Starts to enqueue the burst, which [`Inbound::can_start_burst`] must allow. Returns the
+    /// ticket if the burst was enqueued at once. Otherwise a step has begun.
+    pub(crate) fn start_burst(
+        &mut self,
+        session: &'s Session,
+        env: &'s Env,
+    ) -> Option<PublishTicket> {
+        let tried = self.burst.try_enqueue(session);
+        if let Some(Ok(ticket)) = tried {
+            return Some(ticket);
         }
-        starts
+        let burst = std::mem::take(&mut self.burst);
+        self.step = Some(Step::Publish(Box::pin(burst.enqueue(session, env, tried))));
+        None
     }
 
     /// Removes the first PUBLISH of the burst, and returns it with the time at which it was
@@ -247,9 +253,7 @@ impl<'s> Inbound<'s> {
         if self.tickets.is_empty() {
             self.tickets = VecDeque::new();
         }
-        if self.burst.is_empty() {
-            self.burst = Burst::default();
-        }
+        self.burst.free_idle_buffers();
         if self.releases.is_empty() {
             self.releases = Vec::new();
         }
@@ -257,8 +261,14 @@ impl<'s> Inbound<'s> {
 }
 
 fn to_broker_publish(publish: &InboundPublish) -> broker::Publish {
+    to_broker_publish_in(publish, String::new())
+}
+
+/// Like [`to_broker_publish`], and reuses the memory of `topic`.
+fn to_broker_publish_in(publish: &InboundPublish, mut topic: String) -> broker::Publish {
+    publish.topic.as_str().clone_into(&mut topic);
     broker::Publish {
-        topic: publish.topic.as_str().to_owned(),
+        topic,
         payload: publish.payload.clone(),
         qos: convert::qos_up(publish.qos),
         retain: publish.retain,

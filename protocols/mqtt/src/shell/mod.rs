@@ -11,7 +11,8 @@
 //!   WebSocket framing, and `client_id` limits the ids that a user may choose.
 //! - `connection` is the loop of one connection. `inbound` and `outbound` are the two directions,
 //!   `deadlines` has the timers, `guard` watches the login, and `throttle` applies the quotas.
-//! - `input` and `output` buffer bytes, and hold no memory while a connection is idle.
+//! - `input` and `output` buffer bytes, and hold no memory while a connection is idle. `spare` lends
+//!   queues to a connection that is awake.
 //! - `deliver` encodes a PUBLISH, sharing the parts that all receivers get. `aliases` shortens the
 //!   topic.
 //! - `unacked` tracks QoS 0 publishes, whose failures the client never learns.
@@ -45,6 +46,7 @@ mod input;
 mod metrics;
 mod outbound;
 mod output;
+mod spare;
 mod sys;
 mod throttle;
 mod trace;

@@ -17,12 +17,17 @@ use std::{
 use mainstem_broker::{Delivery, PublishError, Session};
 use mainstem_env::BoxFuture;
 
+use super::spare::SpareQueue;
 use crate::{codec::PacketId, machine::SendPublish};
 
 type Messages = VecDeque<SendPublish<Delivery>>;
 
 /// The capacity for completed exchanges that an idle subscriber keeps.
 const IDLE_COMPLETED_MAX: usize = 32;
+
+thread_local! {
+    static SPARE_MESSAGES: SpareQueue<SendPublish<Delivery>> = const { SpareQueue::new() };
+}
 
 /// The result of one round.
 pub(crate) struct Round {
@@ -61,7 +66,9 @@ impl<'s> Outbound<'s> {
 
     /// Makes room for `count` more messages.
     pub(crate) fn reserve(&mut self, count: usize) {
-        self.queues().unannounced.reserve(count);
+        let messages = &mut self.queues().unannounced;
+        SPARE_MESSAGES.with(|spare| spare.lend(messages));
+        messages.reserve(count);
     }
 
     pub(crate) fn deliver(&mut self, message: SendPublish<Delivery>) {
@@ -153,12 +160,10 @@ impl<'s> Outbound<'s> {
             return;
         };
         queues.completed.shrink_to(IDLE_COMPLETED_MAX);
-        if queues.unannounced.is_empty() {
-            queues.unannounced = Messages::new();
-        }
-        if queues.ready.is_empty() {
-            queues.ready = Messages::new();
-        }
+        SPARE_MESSAGES.with(|spare| {
+            spare.take_back(&mut queues.unannounced);
+            spare.take_back(&mut queues.ready);
+        });
     }
 }
 

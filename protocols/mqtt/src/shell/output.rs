@@ -1,6 +1,7 @@
 //! Buffers the bytes for a client until the stream accepts them.
 
 use std::{
+    cell::Cell,
     collections::VecDeque,
     io::{self, IoSlice},
     pin::Pin,
@@ -26,6 +27,11 @@ const COMPACTED_BYTES_MAX: usize = 32 << 10;
 
 /// The maximum number of slices in one vectored write.
 const SLICES_MAX: usize = 16;
+
+thread_local! {
+    /// An empty buffer that a connection borrows until its packets are written.
+    static SPARE_TAIL: Cell<BytesMut> = Cell::default();
+}
 
 /// The packets to write, complete and in order.
 #[derive(Debug, Default)]
@@ -75,6 +81,7 @@ impl Output {
     /// The buffer to which small packets are appended.
     pub(crate) fn tail(&mut self) -> &mut BytesMut {
         if self.tail.capacity() == 0 {
+            self.tail = SPARE_TAIL.take();
             self.tail.reserve(TAIL_BYTES);
         }
         &mut self.tail
@@ -125,7 +132,10 @@ impl Output {
             }
         }
         self.is_blocked = false;
-        self.tail = BytesMut::new();
+        let mut tail = std::mem::take(&mut self.tail);
+        if tail.try_reclaim(TAIL_BYTES) && tail.capacity() <= TAIL_BYTES {
+            SPARE_TAIL.set(tail);
+        }
         self.chunks = VecDeque::new();
         if self.unflushed {
             match Pin::new(stream).poll_flush(task) {

@@ -7,7 +7,11 @@
 //! Intents are not awaited one by one: the connection's QoS 2 queue appends in the order in which
 //! the intents were written.
 
-use std::sync::Arc;
+use std::{
+    pin::pin,
+    sync::Arc,
+    task::{Context, Poll, Waker},
+};
 
 use mainstem_broker_core::{
     coordinator::KeyValue,
@@ -76,30 +80,67 @@ struct Qos2Attempt {
 // === impl Session ===
 
 impl Session {
+    /// Handles a PUBLISH without waiting, as [`Session::publish_burst`] does otherwise. Returns
+    /// `None`, with nothing changed, if the publish has to wait or is not of the most common kind.
+    pub fn try_publish_burst<'a>(
+        &self,
+        first: &mut Publish,
+        followers: impl ExactSizeIterator<Item = Follower<'a>>,
+    ) -> Option<Result<PublishTicket, PublishError>> {
+        let qos = first.qos;
+        if qos == QoS::ExactlyOnce || first.retain || self.may_wait_for_takeover() {
+            return None;
+        }
+        let known = self.known_destination(&first.topic, PublishKind::new(qos, false));
+        let known = known.ok()?.ok()?;
+        // Such a publish waits only for its turn or for room. Both come before any effect, so the
+        // future may be dropped.
+        let enqueueing = pin!(self.enqueue_publish(first, Some(known), followers));
+        let Poll::Ready(result) = enqueueing.poll(&mut Context::from_waker(Waker::noop())) else {
+            return None;
+        };
+        self.connections.metrics.received[qos as usize].inc();
+        Some(result)
+    }
+
     /// Handles a PUBLISH, and batches it with the publishes that the client sent next (`followers`)
-    /// where possible. This future is allocated and copied for every PUBLISH, so everything but the
-    /// common path is boxed.
+    /// where possible.
     pub(crate) async fn publish_inner<'a>(
         &self,
         mut publish: Publish,
         followers: impl ExactSizeIterator<Item = Follower<'a>>,
     ) -> Result<PublishTicket, PublishError> {
+        self.connections.metrics.received[publish.qos as usize].inc();
+        self.enqueue_publish(&mut publish, None, followers).await
+    }
+
+    /// Checks, encodes and enqueues a PUBLISH. `known` is the destination, if the caller has found
+    /// it and the client may write there. This future is created for every PUBLISH, so everything
+    /// but the common path is boxed.
+    async fn enqueue_publish<'a>(
+        &self,
+        publish: &mut Publish,
+        known: Option<Destination>,
+        followers: impl ExactSizeIterator<Item = Follower<'a>>,
+    ) -> Result<PublishTicket, PublishError> {
         let qos = publish.qos;
-        self.connections.metrics.received[qos as usize].inc();
         self.check_owner()?;
         // Take the chain before the first wait, during which an earlier publish may fail.
         let chain = self.appends().chain(qos);
         let is_alone = chain.as_ref().map(order::is_alone);
         let routed = async {
-            self.connections.publisher.check_publish(&publish)?;
+            self.connections.publisher.check_publish(publish)?;
             let kind = PublishKind::new(qos, publish.retain);
-            self.destination(&publish.topic, kind).await
+            match known {
+                Some(known) => Ok(known),
+                None => self.destination(&publish.topic, kind).await,
+            }
         };
         let destination = match routed.await {
             Err(PublishError::Rejected(Rejection::NotAuthorized)) => {
-                return Box::pin(self.deny(&publish)).await;
+                return Box::pin(self.deny(publish)).await;
             }
-            Ok(present) if qos == QoS::ExactlyOnce => self.resend_destination(&publish, present)?,
+            Ok(present) if qos == QoS::ExactlyOnce => self.resend_destination(publish, present)?,
             routed => routed?,
         };
         if let Some(is_alone) = is_alone {
@@ -133,13 +174,13 @@ impl Session {
             return Err(append_error(&AppendError::Rerouted));
         }
         let begun = match qos {
-            QoS::ExactlyOnce => match self.begin(&publish, &destination)? {
+            QoS::ExactlyOnce => match self.begin(publish, &destination)? {
                 Qos2Action::Stored => return Ok(self.nothing_appended(qos)),
                 Qos2Action::Append(turn) => Some(turn),
             },
             _ => None,
         };
-        let prepared = self.prepare(&mut publish, &destination, begun).await;
+        let prepared = self.prepare(publish, &destination, begun).await;
         let (mut append, candidate) = prepared.inspect_err(|_| {
             // The publish is rejected permanently, so it must not keep its packet id.
             if let Some(turn) = begun.filter(|turn| turn.is_first) {
@@ -149,7 +190,7 @@ impl Session {
         self.mark_unhurried(&mut append);
         let count = match forwarded {
             Some(_) if followers.len() == 0 || !self.connections.core.forwards_bursts() => 1,
-            _ => self.extend(&mut append, &publish, &destination, followers),
+            _ => self.extend(&mut append, publish, &destination, followers),
         };
         let ticket = match begun {
             Some(turn) => {

@@ -39,6 +39,14 @@ impl Session {
         state.epoch == self.epoch && state.is_kicked()
     }
 
+    /// Whether a publish may have to wait in [`Session::follow`] or [`Session::confirm_after_stall`].
+    pub(crate) fn may_wait_for_takeover(&self) -> bool {
+        let stall = self.connections.sessions.last_stall();
+        let mut earlier = self.earlier.iter();
+        earlier.any(|earlier| !earlier.done.is_cancelled())
+            || self.confirmed_stall.load(Ordering::Relaxed) != stall
+    }
+
     /// Waits until a publish to `topic` in `partition` may follow the appends and wills of earlier
     /// connections.
     pub(crate) async fn follow(&self, earlier: &Pending, topic: &str, partition: PartitionId) {

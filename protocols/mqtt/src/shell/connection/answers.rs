@@ -32,7 +32,7 @@ impl Shell<'_> {
 
     /// Handles the publishes at the front of the burst, which the broker has enqueued under
     /// `ticket`.
-    fn enqueued(&mut self, ticket: PublishTicket) {
+    pub(super) fn enqueued(&mut self, ticket: PublishTicket) {
         let count = ticket.count();
         let is_appended = ticket.is_appended();
         let mut ticket = Some(ticket);

@@ -71,7 +71,11 @@ impl Shell<'_> {
                 self.stepped(stepped);
             }
             let env = &self.context.env;
-            if self.end.is_none() && self.inbound.start_burst(self.session, env) {
+            if self.end.is_none() && self.inbound.can_start_burst() {
+                if let Some(ticket) = self.inbound.start_burst(self.session, env) {
+                    progress = true;
+                    self.enqueued(ticket);
+                }
                 continue;
             }
             if self.inbound.is_open()

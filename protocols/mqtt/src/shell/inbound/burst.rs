@@ -1,6 +1,7 @@
 //! Publishes that are decoded but not yet enqueued with the broker.
 
 use std::{
+    cell::Cell,
     collections::{VecDeque, vec_deque},
     time::Duration,
 };
@@ -8,11 +9,11 @@ use std::{
 use mainstem_broker::{Follower, PublishError, PublishTicket, Session};
 use mainstem_env::Env;
 
-use super::{ATTEMPT_PAUSE, ATTEMPTS_MAX, to_broker_publish};
+use super::{ATTEMPT_PAUSE, ATTEMPTS_MAX, to_broker_publish, to_broker_publish_in};
 use crate::{
     codec::{QoS, packet::PacketType},
     machine::InboundPublish,
-    shell::convert,
+    shell::{convert, spare::SpareQueue},
 };
 
 /// The maximum length of a burst. At this length, the cost of an append per publish is negligible.
@@ -20,6 +21,12 @@ const PUBLISHES_MAX: usize = 256;
 
 /// The DUP flag in the first byte of a PUBLISH.
 const DUP: u8 = 1 << 3;
+
+thread_local! {
+    static SPARE_PUBLISHES: SpareQueue<InboundPublish> = const { SpareQueue::new() };
+    /// The memory for the topic of a publish that is enqueued without a wait.
+    static SPARE_TOPIC: Cell<String> = const { Cell::new(String::new()) };
+}
 
 /// One PUBLISH of any kind, or several of QoS 0 or of QoS 1 that are not retained.
 #[derive(Default)]
@@ -54,6 +61,7 @@ impl Burst {
     }
 
     pub(super) fn push(&mut self, publish: InboundPublish, now: Duration) {
+        SPARE_PUBLISHES.with(|spare| spare.lend(&mut self.publishes));
         self.publishes.push_back(publish);
         self.decoded_at = now;
     }
@@ -62,14 +70,33 @@ impl Burst {
         Some((self.publishes.pop_front()?, self.decoded_at))
     }
 
+    pub(super) fn free_idle_buffers(&mut self) {
+        SPARE_PUBLISHES.with(|spare| spare.take_back(&mut self.publishes));
+    }
+
+    /// Like [`Burst::enqueue`], but returns `None` instead of waiting.
+    pub(super) fn try_enqueue(
+        &self,
+        session: &Session,
+    ) -> Option<Result<PublishTicket, PublishError>> {
+        let mut rest = self.publishes.iter();
+        let first = rest.next()?;
+        let mut publish = to_broker_publish_in(first, SPARE_TOPIC.take());
+        let result = session.try_publish_burst(&mut publish, Followers(rest));
+        SPARE_TOPIC.set(publish.topic);
+        result
+    }
+
     /// Enqueues the first PUBLISH, and any followers that the broker stores with it.
     ///
     /// A transient failure is retried here only for QoS 0. Other publishes are retried once the
-    /// results of earlier publishes are known ([`super::Inbound::hold_back`]).
+    /// results of earlier publishes are known ([`super::Inbound::hold_back`]). `tried` is the
+    /// result of [`Burst::try_enqueue`], which counts as the first attempt.
     pub(super) async fn enqueue(
         self,
         session: &Session,
         env: &Env,
+        mut tried: Option<Result<PublishTicket, PublishError>>,
     ) -> (Self, Result<PublishTicket, PublishError>) {
         let mut attempts = 1;
         loop {
@@ -77,10 +104,14 @@ impl Burst {
             let first = rest
                 .next()
                 .expect("only a burst with a publish is enqueued");
-            match session
-                .publish_burst(to_broker_publish(first), Followers(rest))
-                .await
-            {
+            let result = match tried.take() {
+                Some(result) => result,
+                None => {
+                    let first = to_broker_publish(first);
+                    session.publish_burst(first, Followers(rest)).await
+                }
+            };
+            match result {
                 Err(PublishError::Transient(why))
                     if first.receipt.is_none() && attempts < ATTEMPTS_MAX =>
                 {
