@@ -21,7 +21,7 @@ CLIENTS = BROKER_BINARY="$(TEST_BINARY)" ./scripts/client-tests --dist loadfile 
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help run demo cluster build build-static build-tarball package package-test print-binary tools test test-durability test-long test-scheduler test-binary \
+.PHONY: help run demo cluster build build-static build-tarball build-profile package package-test print-binary tools test test-durability test-long test-scheduler test-binary \
 	test-properties unit clients clients-install suites chaos chaos-log sim sim-metadata fuzz bench bench-log bench-cluster profile lint fmt \
 	test-extra simulations smoke durability-rust durability-clients
 
@@ -40,22 +40,30 @@ cluster: build ## build and run three nodes (NODES, GATEWAYS) of one cluster on 
 build: tools ## build the optimised binary
 	@$(CARGO) build --release --locked
 
-build-static: tools ## build it for packages, with RocksDB compiled from source and linked statically
-	@directory=$$(./scripts/rocksdb --static) && ROCKSDB_LIB_DIR="$$directory" \
-		CARGO_TARGET_DIR="$(STATIC)" CARGO_BUILD_BUILD_DIR="$(STATIC)" $(CARGO) build --release --locked
+# Cargo does not see PGO_FLAG, which scripts/rustc-wrapper adds. So the workspace's crates are deleted when the flag has changed.
+STATIC_CARGO = directory=$$(./scripts/rocksdb --static) && \
+	export ROCKSDB_LIB_DIR="$$directory" CARGO_TARGET_DIR="$(STATIC)" CARGO_BUILD_BUILD_DIR="$(STATIC)" && \
+	{ echo "$$PGO_FLAG" | cmp -s - "$(STATIC)/pgo-flag" || \
+		{ $(CARGO) clean --quiet --release --workspace && echo "$$PGO_FLAG" >"$(STATIC)/pgo-flag"; }; } && $(CARGO)
+
+build-static: tools ## build it for other machines, with RocksDB compiled from source and linked statically
+	@$(STATIC_CARGO) build --release --locked
 	@echo "$(STATIC)/release/mainstem"
 
 # Links the same objects once more. The linker takes OpenSSL from the first directory that has it.
 build-tarball: tools
 	@mkdir -p "$(STATIC)/openssl" && libraries=$$(pkg-config --variable=libdir openssl) && \
 		ln -sf "$$libraries/libssl.a" "$$libraries/libcrypto.a" "$(STATIC)/openssl"
-	@directory=$$(./scripts/rocksdb --static) && ROCKSDB_LIB_DIR="$$directory" \
-		CARGO_TARGET_DIR="$(STATIC)" CARGO_BUILD_BUILD_DIR="$(STATIC)" $(CARGO) rustc --release --locked --bin mainstem -- \
+	@$(STATIC_CARGO) rustc --release --locked --bin mainstem -- \
 		-L "native=$(STATIC)/openssl" -C "link-args=$$(pkg-config --static --libs-only-l libcrypto)"
 	@cp "$(STATIC)/release/mainstem" "$(STATIC)/mainstem-tarball"
 
-package: build-tarball ## a .deb, a tarball with OpenSSL linked statically, and their checksums
-	@$(MAKE) --no-print-directory build-static
+build-profile:
+	@PGO_FLAG=-Cprofile-generate $(MAKE) --no-print-directory build-static >/dev/null
+	@./scripts/train-profile "$(STATIC)/release/mainstem" "$(STATIC)/mainstem.profdata"
+
+package: build-profile ## a .deb, a tarball with OpenSSL linked statically, and their checksums; optimised with a profile of `mainstem bench`
+	@PGO_FLAG="-Cprofile-use=$(STATIC)/mainstem.profdata" $(MAKE) --no-print-directory build-tarball build-static
 	@BROKER_BINARY="$(STATIC)/release/mainstem" TARBALL_BINARY="$(STATIC)/mainstem-tarball" ./scripts/package "$(STATIC)/packages"
 
 package-test: package clients-install ## install the .deb, the tarball and `cargo install` in a private root (as root); the chart on an API server

@@ -54,7 +54,7 @@ pub(crate) fn man(directory: &Path) -> ExitCode {
 fn write_pages(command: &Command, directory: &Path) -> io::Result<()> {
     let name = command.get_display_name().unwrap_or(command.get_name());
     // An empty date would vanish from the title line and shift the other fields. A real date would
-    // make package builds irreproducible.
+    // make the pages differ between builds.
     let page = Man::new(command.clone().override_usage(synopsis(command)));
     let page = page.title(name.to_uppercase());
     let page = page.date("\"\"").source(SOURCE).manual("Mainstem Manual");
