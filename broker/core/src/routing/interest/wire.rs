@@ -130,3 +130,60 @@ pub(in crate::routing) fn decode_tail_answer(
     let omitted = Some(omitted);
     is_valid.then_some((response.partition, Some(TailAnswer { answer, omitted })))
 }
+
+#[cfg(test)]
+mod tests {
+    use mainstem_log::Ends;
+    use mainstem_peers::golden::{Golden, PARTITION};
+
+    use super::*;
+
+    #[test]
+    fn tail_messages_keep_their_bytes() {
+        let mut golden = Golden::default();
+        let shapes = vec![Shape::ANY, Shape::FIRST_LEVEL];
+        let keys = vec![Key(1), Key(KEYS - 1)];
+        let request = TailMessage::Request {
+            partition: PARTITION,
+            from: Offset(2),
+            is_filtered: true,
+        };
+        let update = TailMessage::Update(InterestUpdate {
+            shapes: shapes.clone(),
+            toggled: keys.clone(),
+        });
+        for (name, message) in [("request", request), ("update", update)] {
+            golden.pin(name, &message, TailMessage::encode, |body| {
+                TailMessage::decode(body)
+            });
+        }
+
+        let ends = Ends {
+            log_start: Offset(1),
+            log_end: Offset(9),
+            synced_end: Offset(8),
+            committed_end: Offset(7),
+            stable_end: Offset(7),
+        };
+        let omitted = Omitted {
+            from: Offset(2),
+            end: Offset(5),
+            fingerprint: 3,
+            shapes,
+            keys,
+        };
+        let partial = TailAnswer {
+            answer: Answer::empty(ends, omitted.end),
+            omitted: Some(omitted),
+        };
+        golden.pin_body(
+            "partial",
+            &partial.encode(PARTITION),
+            |body| match decode_tail_answer(body) {
+                Some((partition, Some(answer))) => Ok(answer.encode(partition)),
+                _ => Err(String::new()),
+            },
+        );
+        golden.check(env!("CARGO_MANIFEST_DIR"), "partial_tails");
+    }
+}
