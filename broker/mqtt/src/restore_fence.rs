@@ -36,15 +36,11 @@ pub(crate) fn run_of(item: &Item) -> Option<Uuid> {
 
 /// Fails unless `run` may still write.
 pub(crate) async fn check_run(core: &Arc<Core>, run: Uuid) -> Result<(), AppendError> {
-    let is_current = |image: &Image| {
-        let restore = image.restore;
-        restore.is_some_and(|restore| restore.run == run && !restore.is_finished)
-    };
-    if is_current(&core.image()) {
+    if core.image().is_restoring_in(run) {
         return Ok(());
     }
     match core.newest_image().await {
-        Ok(image) if is_current(&image) => Ok(()),
+        Ok(image) if image.is_restoring_in(run) => Ok(()),
         Ok(_) => Err(AppendError::InvalidProducerEpoch),
         Err(_) => Err(AppendError::NotLeader),
     }

@@ -224,7 +224,7 @@ impl Broker {
 
     /// Appends records in batches of about [`CHUNK_BYTES`], and waits until all are durable. The
     /// appends follow a leader that moves, because a new cluster may still be balancing.
-    /// A leader rejects the appends once another run has taken the restore over.
+    /// From feature level 4, a leader rejects a forwarded append once another run has taken over.
     async fn append_pending(&self, run: Uuid, pending: Pending) -> Result<(), BackupError> {
         let core = &self.core;
         let failed = |id: PartitionId, error: AppendError| match error {

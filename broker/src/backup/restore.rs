@@ -344,8 +344,8 @@ impl Broker {
         run: Uuid,
     ) -> Result<RestoreState, BackupError> {
         self.check_super_user(caller)?;
-        let state = self.newest_image().await?.restore;
-        let state = state.filter(|restore| restore.run == run && !restore.is_finished);
+        let image = self.newest_image().await?;
+        let state = image.restore.filter(|_| image.is_restoring_in(run));
         state.ok_or(BackupError::TakenOver)
     }
 
@@ -376,7 +376,7 @@ impl Broker {
             .into_iter()
             .map(|(key, value)| (key.0, value.0));
         if let (Store::Users, Some(users)) = (chunk.store, users) {
-            return users.restore(records.collect()).await;
+            return users.restore_in(Some(run), records.collect()).await;
         }
         let records = records.map(|(key, value)| {
             let value = match chunk.store {

@@ -289,6 +289,12 @@ impl Image {
         let members = members.iter().copied();
         members.filter(|member| self.is_current(*member))
     }
+
+    /// Whether `run` is the one run of a restore that may write.
+    pub fn is_restoring_in(&self, run: Uuid) -> bool {
+        self.restore
+            .is_some_and(|restore| restore.run == run && !restore.is_finished)
+    }
 }
 
 // === impl Topic ===

@@ -12,6 +12,7 @@ use mainstem_broker_core::{
 use mainstem_broker_mapping::UserId;
 use mainstem_env::BoxFuture;
 use mainstem_metadata::FeatureLevel;
+use uuid::Uuid;
 use zeroize::Zeroizing;
 
 use super::{
@@ -423,6 +424,16 @@ impl Users {
         &self,
         records: Vec<(Vec<u8>, Vec<u8>)>,
     ) -> BoxFuture<'_, Result<(), AdminError>> {
+        self.restore_in(None, records)
+    }
+
+    /// Like [`Users::restore`]. With `run`, no user is created once that run of a restore has
+    /// finished or was taken over.
+    pub fn restore_in(
+        &self,
+        run: Option<Uuid>,
+        records: Vec<(Vec<u8>, Vec<u8>)>,
+    ) -> BoxFuture<'_, Result<(), AdminError>> {
         Box::pin(async move {
             let users = records.iter().filter_map(|(key, value)| {
                 let super::record::Key::User(name) = super::record::Key::decode(key)? else {
@@ -434,7 +445,7 @@ impl Users {
             });
             let decide = |new: &Record, present: Option<Record>| Ok(present.or(Some(new.clone())));
             self.store()?
-                .update(&users.collect::<Vec<_>>(), decide)
+                .update_in(run, &users.collect::<Vec<_>>(), decide)
                 .await
         })
     }

@@ -13,6 +13,7 @@ use mainstem_broker_core::{
 };
 use mainstem_peers::{CallError, Service};
 use mainstem_record::PartitionId;
+use uuid::Uuid;
 
 use super::{
     USERS_TOPIC,
@@ -91,8 +92,18 @@ impl Store {
         edits: &[(String, E)],
         decide: impl Fn(&E, Option<Record>) -> Decision + Sync,
     ) -> Result<(), AdminError> {
+        self.update_in(None, edits, decide).await
+    }
+
+    /// Like [`Store::update`]. With `restore_run`, fails once that run of a restore may not write.
+    pub(super) async fn update_in<E: Sync>(
+        &self,
+        restore_run: Option<Uuid>,
+        edits: &[(String, E)],
+        decide: impl Fn(&E, Option<Record>) -> Decision + Sync,
+    ) -> Result<(), AdminError> {
         let mut may_be_stored = false;
-        let updating = self.update_all(edits, &decide, &mut may_be_stored);
+        let updating = self.update_all(restore_run, edits, &decide, &mut may_be_stored);
         let updating = self.core.stop.run_until_cancelled(updating);
         match self.core.env.timeout(CHANGE_TIMEOUT, updating).await {
             Ok(Some(result)) => result,
@@ -109,6 +120,7 @@ impl Store {
 
     async fn update_all<E: Sync>(
         &self,
+        restore_run: Option<Uuid>,
         edits: &[(String, E)],
         decide: &(impl Fn(&E, Option<Record>) -> Decision + Sync),
         may_be_stored: &mut bool,
@@ -133,6 +145,14 @@ impl Store {
                 bytes += write_bytes(&write);
                 request.writes.push(write);
                 sent.push(next);
+            }
+            // The check follows the reading of `seen`, so the request conflicts with every change
+            // after a takeover. Otherwise a paused run could bring back a removed user.
+            if let Some(run) = restore_run
+                && !self.core.newest_image().await?.is_restoring_in(run)
+            {
+                let message = "another operator has taken this restore over";
+                return Err(AdminError::new(ErrorCode::InvalidRequest, message));
             }
             let (response, was_repeated) = self.send_until_answered(&request, may_be_stored).await;
             self.local.reach(response.end).await;

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use mainstem_broker::{
-    Broker,
+    Broker, Caller, Principal,
     backup::{Begin, Chunk, Newest, Store},
 };
 use mainstem_record::{BrokerId, PartitionIndex};
 use mainstem_simulation::{LinkOptions, run};
 use serde_json::{Value, json};
 
-use crate::node::{Cluster, caller, host};
+use crate::node::{Cluster, PASSWORD_FILE, caller, host};
 
 const FLAGS: &[(&str, &str)] = &[
     ("offsets.topic.num.partitions", "1"),
@@ -96,4 +96,37 @@ fn late_append_of_a_run_that_was_taken_over_is_rejected() {
         }));
     }
     assert!(raced > 0);
+}
+
+#[test]
+fn run_that_was_taken_over_creates_no_user() {
+    run(1, |world| async move {
+        let flags = &[
+            ("mainstem.security.enable", "true"),
+            ("mainstem.bootstrap.password.file", PASSWORD_FILE),
+            ("cluster.tls", "off"),
+        ];
+        let cluster = Cluster::start_nodes(world, 1, flags).await;
+        let broker = &cluster.nodes[&1].broker;
+        let admin = Caller {
+            principal: Principal::user("admin"),
+            ..caller()
+        };
+        let mut catalog = broker.backup_catalog(&admin).await.expect("a catalog");
+        catalog.cluster_id = "another".to_owned();
+        let begin = Begin {
+            catalog,
+            resume: true,
+            without_tier: false,
+        };
+        let old = broker.begin_restore(&admin, &begin).await.expect("begun");
+        let new = broker.begin_restore(&admin, &begin).await.expect("resumed");
+        let users = broker.security().expect("enabled").users();
+        for (run, is_current) in [(old.run, false), (new.run, true)] {
+            let records = vec![(b"\0late".to_vec(), Vec::new())];
+            let restored = users.restore_in(Some(run), records).await;
+            assert_eq!(restored.is_ok(), is_current);
+            assert_eq!(users.get("late").is_some(), is_current);
+        }
+    });
 }

@@ -108,7 +108,7 @@ impl Session {
     }
 
     /// Adds an enqueued batch of `count` publishes to the metrics of received and overflowed
-    /// messages. The first publish was already counted as received on arrival.
+    /// messages. The caller counts the first publish as received.
     pub(crate) fn count_taken(&self, qos: QoS, destination: &Destination, count: usize) {
         let metrics = &self.connections.metrics;
         if count > 1 {

@@ -9,7 +9,7 @@
 
 use std::{
     pin::pin,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
     task::{Context, Poll, Waker},
 };
 
@@ -80,8 +80,9 @@ struct Qos2Attempt {
 // === impl Session ===
 
 impl Session {
-    /// Handles a PUBLISH without waiting, as [`Session::publish_burst`] does otherwise. Returns
-    /// `None`, with nothing changed, if the publish has to wait or is not of the most common kind.
+    /// Handles a PUBLISH like [`Session::publish_burst`], but never waits. The publish must have QoS
+    /// 0 or 1, no RETAIN flag, and a cached destination that the client may write to. Returns
+    /// `None`, with nothing enqueued, for any other publish, and if the publish has to wait.
     pub fn try_publish_burst<'a>(
         &self,
         first: &mut Publish,
@@ -93,10 +94,12 @@ impl Session {
         }
         let known = self.known_destination(&first.topic, PublishKind::new(qos, false));
         let known = known.ok()?.ok()?;
-        // Such a publish waits only for its turn or for room. Both come before any effect, so the
-        // future may be dropped.
+        let published_at_ms = self.published_at_ms.load(Ordering::Relaxed);
+        // No wait follows the enqueueing, so a pending future has enqueued nothing.
         let enqueueing = pin!(self.enqueue_publish(first, Some(known), followers));
         let Poll::Ready(result) = enqueueing.poll(&mut Context::from_waker(Waker::noop())) else {
+            self.published_at_ms
+                .store(published_at_ms, Ordering::Relaxed);
             return None;
         };
         self.connections.metrics.received[qos as usize].inc();

@@ -14,6 +14,7 @@ use crate::{
         store::{
             Sessions,
             timers::{Timer, TimerKind},
+            writer::report_failed_deletion,
         },
     },
     types::Disconnect,
@@ -244,7 +245,7 @@ impl SessionLifecycle {
                     .applied_to(part, last.last_offset.next())
                     .await
             }
-            Err(error) => tracing::warn!(%error, "failed to delete session records"),
+            Err(error) => report_failed_deletion(error),
         }
     }
 

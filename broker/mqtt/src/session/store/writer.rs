@@ -31,6 +31,16 @@ pub(crate) struct SessionWriter {
     pub(crate) sessions: Arc<Sessions>,
 }
 
+/// Logs that the tombstones of a session were not stored.
+pub(crate) fn report_failed_deletion(error: AppendError) {
+    if error == AppendError::InvalidProducerEpoch {
+        // Another node has claimed the session since, or a retry has found the claim deleted.
+        tracing::debug!("skipped the deletion of a session that this node no longer owns");
+    } else {
+        tracing::warn!(%error, "failed to delete session records");
+    }
+}
+
 impl SessionWriter {
     /// Builds records under the session's lock and enqueues them, so that the log's order is the
     /// order of the changes. Fails as fenced if `epoch` is no longer the session's. Returns no
@@ -129,8 +139,8 @@ impl SessionWriter {
             };
             let batch = std::mem::take(&mut records);
             let appended = self.append_owned(guard, &batch).await;
-            if let Err(error) = &appended {
-                tracing::warn!(%error, "failed to delete session records");
+            if let Err(error) = appended {
+                report_failed_deletion(error);
             }
             ticket = Some(appended.ok()?);
         }

@@ -74,7 +74,8 @@ impl Burst {
         SPARE_PUBLISHES.with(|spare| spare.take_back(&mut self.publishes));
     }
 
-    /// Like [`Burst::enqueue`], but returns `None` instead of waiting.
+    /// Makes one attempt with [`Session::try_publish_burst`]. After `None`, the burst needs
+    /// [`Burst::enqueue`].
     pub(super) fn try_enqueue(
         &self,
         session: &Session,
