@@ -258,7 +258,8 @@ def test_a_backup_file_is_restored_into_other_partition_counts(make_broker, tmp_
     ask(source, "backup", file)
     source.stop()
     target = make_broker("internal-file-target", PRESENCE)
-    ask(target, "restore", file)
+    assert ask(target, "restore", file)["retained"] == len(NAMES)
+    assert "nothing is left to resume" in run("restore", file, "--resume", *at(target), code=1).stderr
     assert counts(target) == ALONE
     publish_to_each(target, b"new")
     check_state([target], b"new")

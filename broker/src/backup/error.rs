@@ -105,6 +105,8 @@ pub(super) enum BackupError {
     // Checking the cluster that is restored into.
     #[error("this cluster is in use: {0}; restore into a new, empty cluster")]
     InUse(#[from] ClusterUse),
+    #[error("nothing is left to resume of this backup: it has been restored")]
+    AlreadyRestored,
     #[error(transparent)]
     FeatureLevel(ApplyError),
     #[error("the backup has users and ACLs; start this cluster with mainstem.security.enable")]

@@ -96,6 +96,9 @@ impl Broker {
                 self.check_empty(&image, catalog).await?;
                 check_routes(&image, catalog)?;
             }
+            Some(state) if state.is_finished && begin.resume && state.backup == catalog.id => {
+                return Err(BackupError::AlreadyRestored);
+            }
             Some(state) if state.is_finished => return Err(ClusterUse::Restored.into()),
             Some(state) if begin.resume && state.backup == catalog.id => {}
             Some(_) if begin.resume => return Err(BackupError::OtherBackup),

@@ -19,6 +19,8 @@ use crate::{arguments, log_command};
 
 /// The interval between status requests.
 const POLL_PAUSE: Duration = Duration::from_millis(50);
+const INTERRUPTED_WARNING: &str = "the job may be unfinished; see `mainstem backup status`, and then \
+    repeat a backup, or repeat a restore with --resume";
 /// The timeout of `backup status`, for which the node may make two calls to another node.
 const STATUS_WAIT_MAX: Duration = Duration::from_secs(30);
 
@@ -163,7 +165,9 @@ pub(super) fn run_job(
             (total, mib) => format!("{step}: {} of {total} partitions, {mib} MiB", status.done),
         });
         std::thread::sleep(POLL_PAUSE);
-        status = client.get("/backup/status")?;
+        status = client.get("/backup/status").inspect_err(|_| {
+            output::warn(INTERRUPTED_WARNING);
+        })?;
         if status.id != id {
             let reason = "it has ended, and the node has begun another; its log has the result";
             return Err(CommandError::rejected(reason));
