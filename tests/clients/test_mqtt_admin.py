@@ -187,14 +187,15 @@ def test_a_page_ends_after_a_bounded_scan_although_it_is_empty(make_broker):
             client.subscribe(*topics, qos=0)
         publisher = site.client("scan-publisher")
         for start in range(0, count, 1000):
-            topics = [f"kept/{number:05}/a" for number in range(start, start + 1000)]
+            topics = [f"kept/{number:05}/{'a/x' if number % 2 else 'x/b'}" for number in range(start, start + 1000)]
             publisher.send(b"".join(publisher.publish_packet(one, b"x", qos=0, retain=True) for one in topics))
-        publisher.publish("kept/last/b", b"x", retain=True)
+        publisher.publish("kept/last/a/b", b"x", retain=True)
         until(lambda: node.metric("mainstem_mqtt_retained_messages") == count + 1, "all are retained", 120)
         found = [column(page, "filter") for page in pages(site.operator, "subscriptions", topic="scan/59999/a")]
         assert found == [[], ["scan/59999/a"]]
-        found = [column(page, "topic") for page in pages(site.operator, "retained", filter="kept/+/b")]
-        assert found == [[], ["kept/last/b"]]
+        # Both levels of this filter occur all over the index, which therefore rules no topic out.
+        found = [column(page, "topic") for page in pages(site.operator, "retained", filter="kept/+/a/b")]
+        assert found == [[], ["kept/last/a/b"]]
         assert len(set(column(site.operator.items("retained"), "topic"))) == count + 1
     node.stop()
 
