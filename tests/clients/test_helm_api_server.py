@@ -112,6 +112,8 @@ def test_a_release_of_the_earlier_chart_upgrades_and_changes_its_strategy(server
     archive = subprocess.run(["git", "archive", "a197609c:deploy/helm"], cwd=ROOT, capture_output=True, check=True)
     subprocess.run(["tar", "-x", "-C", tmp_path], input=archive.stdout, check=True)
     sets = f"/apis/apps/v1/namespaces/{NAMESPACE}/statefulsets"
+    # The earlier release has no `brokers.majorityWaitSeconds`, and gets its default of a day.
+    grace_s = 340 + 86_400
 
     def upgraded(name, *flags):
         server.helm("upgrade", name, CHART, "--reuse-values", *flags)
@@ -120,13 +122,13 @@ def test_a_release_of_the_earlier_chart_upgrades_and_changes_its_strategy(server
 
     for name in ("rolling", "manual"):
         server.helm("install", name, tmp_path / "mainstem", values={})
-    assert upgraded("rolling") == ("RollingUpdate", 340)
-    assert upgraded("rolling", "--set=brokers.updateStrategy=OnDelete") == ("OnDelete", 340)
-    assert upgraded("rolling", "--set=brokers.updateStrategy=RollingUpdate") == ("RollingUpdate", 340)
+    assert upgraded("rolling") == ("RollingUpdate", grace_s)
+    assert upgraded("rolling", "--set=brokers.updateStrategy=OnDelete") == ("OnDelete", grace_s)
+    assert upgraded("rolling", "--set=brokers.updateStrategy=RollingUpdate") == ("RollingUpdate", grace_s)
 
     (patch,) = re.findall(r"kubectl patch .* -p '(.*)'", (ROOT / "CHANGELOG.md").read_text())
     server.call("PATCH", f"{sets}/manual-mainstem-broker", json.loads(patch))
-    assert upgraded("manual", "--set=brokers.updateStrategy=OnDelete") == ("OnDelete", 340)
+    assert upgraded("manual", "--set=brokers.updateStrategy=OnDelete") == ("OnDelete", grace_s)
 
 
 def test_generated_secrets_survive_upgrades_and_a_reinstallation(server):
