@@ -201,16 +201,21 @@ def test_a_backup_goes_from_a_single_node_to_a_cluster_and_back(make_broker, mak
     single.stop()
 
 
-def test_a_group_skips_no_presence_record_after_a_restore_into_more_partitions(make_broker, make_store):
-    url = f"file://{make_store('presence-group').root}"
-    source = make_broker("presence-group-source", PRESENCE | {"mqtt.sessions.partitions": "1"})
-    coordinated([source], "OffsetCommit v8", **committing("readers", presence.TOPIC, 0))
+def back_up_visits(source, url):
+    """Each name connects once. The backup has both presence records of each, and the node then stops."""
     for name in NAMES:
         Device(source, name).start().stop()
     for name in NAMES:
         presence.wait_story(source, name, "connected", "client")
     ask(source, "backup", "--to", url)
     source.stop()
+
+
+def test_a_group_skips_no_presence_record_after_a_restore_into_more_partitions(make_broker, make_store):
+    url = f"file://{make_store('presence-group').root}"
+    source = make_broker("presence-group-source", PRESENCE | {"mqtt.sessions.partitions": "1"})
+    coordinated([source], "OffsetCommit v8", **committing("readers", presence.TOPIC, 0))
+    back_up_visits(source, url)
     target = make_broker("presence-group-target", PRESENCE)
     ask(target, "restore", "--from", url)
     consumer = Consumer({**target.librdkafka(), "group.id": "readers", "auto.offset.reset": "latest", "log_level": 0})
@@ -235,12 +240,7 @@ def test_a_share_group_skips_no_presence_record_after_a_restore_into_other_parti
     source = make_broker("presence-share-source", PRESENCE)
     start = [{"topic_name": presence.TOPIC, "partitions": [{"partition_index": 0, "start_offset": 0}]}]
     coordinated([source], "AlterShareGroupOffsets v0", group_id="readers", topics=start)
-    for name in NAMES:
-        Device(source, name).start().stop()
-    for name in NAMES:
-        presence.wait_story(source, name, "connected", "client")
-    ask(source, "backup", "--to", url)
-    source.stop()
+    back_up_visits(source, url)
     target = make_broker("presence-share-target", PRESENCE | share_workers.SHORT | {"mqtt.sessions.partitions": "3"})
     ask(target, "restore", "--from", url)
     until(lambda: share_workers.lag([target], "readers") == 2 * len(NAMES), "every record counts as lag")
