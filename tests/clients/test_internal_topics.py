@@ -266,3 +266,12 @@ def test_a_backup_file_is_restored_into_other_partition_counts(make_broker, tmp_
     for name in NAMES:
         presence.wait_story(target, name, "connected", "client")
     target.stop()
+
+
+def test_a_backup_file_counts_a_clients_message_under_the_name_of_presence(make_broker, tmp_path):
+    node = make_broker("presence-name")
+    device = Device(node).start()
+    assert device.publish("$presence/own", b"on", retain=True) == 0
+    device.stop()
+    assert ask(node, "backup", tmp_path / "cluster.backup")["retained"] == 1
+    node.stop()

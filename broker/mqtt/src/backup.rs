@@ -8,7 +8,7 @@ use bytes::Bytes;
 use mainstem_broker_core::{ErrorCode, codec::Reader, coordinator::KeyValue};
 use mainstem_broker_mapping::{User, UserId};
 use mainstem_broker_mqtt_delayed::{Envelope, Id};
-use mainstem_broker_mqtt_retained::{kafka_topic_of, with_user};
+use mainstem_broker_mqtt_retained::with_user;
 use mainstem_broker_security::Users;
 use mainstem_metadata::Image;
 use mainstem_record::PartitionIndex;
@@ -19,7 +19,7 @@ use crate::{
     session::records::{Key, SessionHead, SessionRecord, is_of_partition, packed::reference},
 };
 pub use mainstem_broker_mqtt_delayed::{DELAYED_PARTITIONS, DELAYED_TOPIC};
-pub use mainstem_broker_mqtt_retained::RETAINED_TOPIC;
+pub use mainstem_broker_mqtt_retained::{RETAINED_TOPIC, kafka_topic_of};
 
 pub use crate::{restore_fence::restore_guard, session::store::SESSIONS_TOPIC};
 

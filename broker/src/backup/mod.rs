@@ -20,6 +20,7 @@ mod file;
 mod jobs;
 mod load;
 mod overview;
+mod presence_entries;
 mod prune;
 mod records;
 mod repartition;
@@ -57,6 +58,7 @@ pub use self::{
     jobs::JobStatus,
     load::RestoreFrom,
     overview::{BackupState, Backups},
+    presence_entries::PresenceEntries,
     records::{Chunk, Newest, Page, Store},
     restore::{Begin, Restored},
     user_ids::UserIds,

@@ -9,7 +9,6 @@ use mainstem_broker_core::{
     share::STATE_TOPIC,
 };
 use mainstem_broker_groups::groups::{OFFSETS_TOPIC, is_share_group_key};
-use mainstem_broker_mapping::presence;
 use mainstem_broker_mqtt::backup as mqtt;
 use mainstem_broker_security::{USERS_TOPIC, Users};
 use mainstem_record::{ControlType, Offset, PartitionId, PartitionIndex};
@@ -246,18 +245,12 @@ impl Newest {
 
 // === impl Chunk ===
 
-fn is_presence_name(topic: &[u8]) -> bool {
-    std::str::from_utf8(topic).is_ok_and(presence::is_name)
-}
-
 impl Chunk {
     /// Returns the number of users, offsets, sessions or messages in the chunk.
     pub fn count(&self) -> usize {
         let is_counted = |key: &Blob| match self.store {
             Store::Sessions => mqtt::is_session(&key.0),
             Store::Offsets => !is_share_group_key(&key.0),
-            // Presence entries are no client's retained messages, and a restore derives them again.
-            Store::Retained => !key.0.get(1..).is_some_and(is_presence_name),
             _ => true,
         };
         self.records

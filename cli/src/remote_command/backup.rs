@@ -13,8 +13,8 @@ use std::{
 use clap::{Args, Subcommand};
 use mainstem_admin_api::backup::{ReadRecords, StartBackup, WriteRecords};
 use mainstem_broker::backup::{
-    Begin, Catalog, LINE_BYTES_MAX, Line, Lines, Newest, Page, RestoreFrom, Restored, Store,
-    UserIds,
+    Begin, Catalog, LINE_BYTES_MAX, Line, Lines, Newest, Page, PresenceEntries, RestoreFrom,
+    Restored, Store, UserIds,
 };
 use mainstem_config::edit_distance;
 use mainstem_process::escape;
@@ -134,13 +134,22 @@ struct Summary {
     topics: usize,
     #[serde(flatten)]
     counts: BTreeMap<Store, usize>,
+    #[serde(skip)]
+    presence: PresenceEntries,
 }
 
 impl Summary {
     fn add(&mut self, line: &Line) {
         match line {
-            Line::Records(chunk) => *self.counts.entry(chunk.store).or_default() += chunk.count(),
-            Line::Catalog(catalog) => self.topics = catalog.topics.len(),
+            Line::Records(chunk) => {
+                *self.counts.entry(chunk.store).or_default() += chunk.count();
+                self.presence.add(chunk);
+            }
+            Line::Catalog(catalog) => {
+                self.topics = catalog.topics.len();
+                let presence = std::mem::take(&mut self.presence).count(catalog);
+                *self.counts.entry(Store::Retained).or_default() -= presence;
+            }
             Line::MainstemBackup(_) => self.counts = Store::ALL.map(|store| (store, 0)).into(),
             Line::Crc32c(_) => {}
         }

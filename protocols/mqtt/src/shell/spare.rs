@@ -1,7 +1,7 @@
 //! Queues that a thread lends to the connection that is awake.
 //!
 //! An idle connection must hold no buffers, and a device wakes for each message. With one spare
-//! queue on each thread, those messages need no allocation.
+//! queue on each thread, a message need not allocate that queue.
 
 use std::{cell::Cell, collections::VecDeque};
 
