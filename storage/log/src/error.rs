@@ -39,7 +39,8 @@ pub enum AppendError {
     /// arrived, the append may or may not be stored.
     #[error("not a follower of the partition")]
     NotFollower,
-    /// The leader's batches do not begin at this log's end. Nothing was written.
+    /// The leader's batches do not begin at this log's end, or the key that an
+    /// [`crate::Append::Pair`] watches has a newer record. Nothing was written.
     #[error("replicated batches do not start at the log end offset {end}")]
     NotAtEnd {
         /// The offset at which the batches must begin.

@@ -153,8 +153,10 @@ impl Item {
                 };
                 (payload, ack)
             }
-            // Kafka's producers and coordinators find the leader themselves.
+            // Kafka's producers and coordinators find the leader themselves, and only a leader
+            // creates a pair.
             Append::Batch { .. }
+            | Append::Pair { .. }
             | Append::TransactionalBatch { .. }
             | Append::TransactionalRecords { .. }
             | Append::Marker { .. } => return Err(AppendError::NotLeader),

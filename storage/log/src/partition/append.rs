@@ -3,6 +3,7 @@
 use std::{
     future::Future,
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll},
 };
 
@@ -13,7 +14,10 @@ use mainstem_record::{
 };
 use tokio::sync::oneshot;
 
-use crate::{error::AppendError, partition::append_chain::AppendChain};
+use crate::{
+    error::AppendError,
+    partition::{append_chain::AppendChain, key_watch::KeyWatch},
+};
 
 /// The largest total size of the records of an [`Append::Burst`]: four reads of a connection.
 pub const BURST_BYTES_MAX: usize = 64 << 10;
@@ -90,6 +94,16 @@ pub enum Append {
         bumps_epoch: bool,
         timestamp: TimestampMs,
         ack: Ack,
+    },
+    /// Two MQTT records with consecutive offsets in one batch, so that no failure separates them.
+    /// If the first is a duplicate, neither is appended.
+    Pair {
+        /// An [`Append::Record`] or [`Append::Repeat`], whose `ack` applies to both records.
+        first: Box<Append>,
+        /// An [`Append::Record`] without a QoS 2 identity.
+        second: Box<Append>,
+        /// If this watch has noticed a record, the append fails with [`AppendError::NotAtEnd`].
+        unless_changed: Option<Arc<KeyWatch>>,
     },
 }
 

@@ -10,6 +10,7 @@ mod digest_at;
 mod estimate;
 mod export;
 mod import;
+pub(crate) mod key_watch;
 mod matching;
 pub(crate) mod moved;
 mod page_cache;
@@ -157,6 +158,12 @@ impl Partition {
     /// Returns true if the partition is read-only, because of corruption or a failed truncation.
     pub fn has_failed(&self) -> bool {
         self.inner.shared.status() == crate::partition::shared::Status::Failed
+    }
+
+    /// Tries again to remove a failed write from the active segment, if the partition has failed for
+    /// that reason. Returns true if this call has ended the failure.
+    pub async fn retry_truncation(&self) -> bool {
+        self.ask(Control::RetryTruncation).await.unwrap_or(false)
     }
 
     /// Returns a consistent snapshot of the partition's offsets.

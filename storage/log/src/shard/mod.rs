@@ -386,6 +386,13 @@ impl Shard {
             Control::Role(role, reply) => {
                 let _ = reply.send(writer.set_role(core, role));
             }
+            Control::RetryTruncation(reply) => {
+                let _ = reply.send(writer.retry_truncation(core));
+            }
+            Control::WatchKey(watch, reply) => {
+                writer.key_watches.add(watch);
+                let _ = reply.send(());
+            }
             Control::Thaw(reply) => {
                 writer.thaw(core);
                 let _ = reply.send(());

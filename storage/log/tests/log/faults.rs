@@ -176,6 +176,29 @@ fn file_that_cannot_be_cut_back_fails_the_partition() {
 }
 
 #[test]
+fn partition_resumes_once_its_file_can_be_cut_back() {
+    run(async {
+        let fs = SimFs::new();
+        let (_log, partition, _events) = open(&fs, Flush::Os).await;
+        assert_eq!(put(&partition, "a").await, Ok(0));
+        let file = fs.files(".log").remove(0);
+        let before = fs.content(&file);
+        fs.set_faults(Faults {
+            write: Some((30, io::ErrorKind::Other)),
+            set_len: true,
+            ..Faults::default()
+        });
+        put(&partition, "b").await.unwrap_err();
+        assert!(!partition.retry_truncation().await);
+        fs.set_faults(Faults::default());
+        assert!(partition.retry_truncation().await);
+        assert_eq!(fs.content(&file), before);
+        assert_eq!(put(&partition, "c").await, Ok(1));
+        assert_eq!(values(&partition).await, ["a", "c"]);
+    });
+}
+
+#[test]
 fn low_space_refuses_data_before_internal_topics_and_ends_by_itself() {
     run(async {
         let fs = SimFs::new();

@@ -16,6 +16,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use crate::{
+    KeyWatch,
     error::{AppendError, LogError, PartitionError},
     event::{PartitionFailure, ShardFailure, ShardHealth},
     options::LogOptions,
@@ -127,6 +128,17 @@ pub(crate) struct MqttWork {
 pub(crate) enum MqttRecords {
     One(EncodedRecord, Option<Qos2Id>),
     Burst(EncodedRecords),
+    /// The identity is that of the first record.
+    Pair(Box<RecordPair>, Option<Qos2Id>),
+}
+
+/// The records of an [`Append::Pair`].
+pub(crate) struct RecordPair {
+    pub(crate) first: EncodedRecord,
+    pub(crate) second: EncodedRecord,
+    pub(crate) second_attributes: u8,
+    pub(crate) second_timestamp: TimestampMs,
+    pub(crate) unless_changed: Option<Arc<KeyWatch>>,
 }
 
 /// A leader's batches, validated except for the checks against the log.
@@ -172,6 +184,10 @@ pub(crate) enum Control {
         Result<Box<Rebuilt>, PartitionFailure>,
         oneshot::Sender<Result<(), PartitionError>>,
     ),
+    /// Repeats the truncation after a failed write, and replies whether that has ended the failure.
+    RetryTruncation(oneshot::Sender<bool>),
+    /// Shows the watch all batches that are staged from now on.
+    WatchKey(std::sync::Weak<KeyWatch>, oneshot::Sender<()>),
     /// Changes the role.
     Role(Role, oneshot::Sender<Result<Ends, PartitionError>>),
     /// Resumes appends in the same segment.
@@ -341,6 +357,7 @@ impl MqttRecords {
         match self {
             Self::One(..) => 1,
             Self::Burst(records) => records.len(),
+            Self::Pair(..) => 2,
         }
     }
 
@@ -349,6 +366,7 @@ impl MqttRecords {
         let encoded = match self {
             Self::One(record, _) => record.size_bytes(),
             Self::Burst(records) => records.size_bytes(),
+            Self::Pair(pair, _) => pair.first.size_bytes() + pair.second.size_bytes(),
         };
         encoded + self.count() * RECORD_PREFIX_BYTES
     }

@@ -1,13 +1,16 @@
 //! Prepares an append on the caller's task, doing all work that does not need the partition.
 
+use std::sync::Arc;
+
 use bytes::{Bytes, BytesMut};
 use mainstem_record::{
     Attributes, BatchBuilder, BatchHeader, BatchOptions, EncodedRecord, ProducerEpoch, ProducerId,
     TimestampMs, check_stored,
 };
 
-use super::{MqttRecords, MqttWork, ReplicaWork, Work};
+use super::{MqttRecords, MqttWork, RecordPair, ReplicaWork, Work};
 use crate::{
+    KeyWatch,
     error::AppendError,
     partition::append::{Ack, Append, BURST_BYTES_MAX, ReplicaAppend, VerificationGuard},
     planted::{Bug, planted},
@@ -49,6 +52,11 @@ pub(super) fn prepare(append: Append) -> Result<(Work, Ack), AppendError> {
             }
             Ok((work, ack))
         }
+        Append::Pair {
+            first,
+            second,
+            unless_changed,
+        } => of_pair(*first, *second, unless_changed),
         Append::Burst { records, .. } if records.is_empty() => Err(AppendError::InvalidBatch),
         Append::Burst { records, .. } if records.size_bytes() > BURST_BYTES_MAX => {
             Err(AppendError::BatchTooLarge)
@@ -98,6 +106,41 @@ pub(super) fn prepare(append: Append) -> Result<(Work, Ack), AppendError> {
             Ok((of_broker(options, &[(record, timestamp)], fencing)?, ack))
         }
     }
+}
+
+fn of_pair(
+    first: Append,
+    second: Append,
+    unless_changed: Option<Arc<KeyWatch>>,
+) -> Result<(Work, Ack), AppendError> {
+    let (Work::Mqtt(mut work), ack) = prepare(first)? else {
+        return Err(AppendError::InvalidBatch);
+    };
+    let MqttRecords::One(first, qos2) = work.records else {
+        return Err(AppendError::InvalidBatch);
+    };
+    let Append::Record {
+        record,
+        attributes,
+        timestamp,
+        qos2: None,
+        ..
+    } = second
+    else {
+        return Err(AppendError::InvalidBatch);
+    };
+    if first.size_bytes() + record.size_bytes() > RECORD_BYTES_MAX {
+        return Err(AppendError::BatchTooLarge);
+    }
+    let pair = RecordPair {
+        first,
+        second: record,
+        second_attributes: attributes,
+        second_timestamp: timestamp,
+        unless_changed,
+    };
+    work.records = MqttRecords::Pair(Box::new(pair), qos2);
+    Ok((Work::Mqtt(work), ack))
 }
 
 fn fencing(guard: Option<VerificationGuard>) -> Fencing {

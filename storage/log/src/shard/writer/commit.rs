@@ -137,11 +137,27 @@ impl Writer {
             partition = %self.shared.name, %failure,
             "the partition has failed and is read-only"
         );
+        self.awaits_truncation = true;
         self.shared.set_status(Status::Failed);
         core.send_event(LogEvent::PartitionFailed {
             partition: self.shared.id,
             failure,
         });
+    }
+
+    /// Repeats the truncation that [`Self::cut_back`] could not do. Returns true if the partition
+    /// takes appends again. The rest of the failed write is already undone.
+    pub(crate) fn retry_truncation(&mut self, core: &ShardCore) -> bool {
+        let Some(active) = self.active.as_ref().filter(|_| self.awaits_truncation) else {
+            return false;
+        };
+        if core.health.has_failed() || active.file.set_len(active.position).is_err() {
+            return false;
+        }
+        self.awaits_truncation = false;
+        self.gap_guard.arm(core.now);
+        self.shared.set_status(Status::Open);
+        true
     }
 
     /// Adds the transactions that were just aborted to the index, before the ends move.

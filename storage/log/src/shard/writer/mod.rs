@@ -33,6 +33,7 @@ use crate::{
     error::PartitionError,
     partition::{
         append::{Ack, Appended, TicketSender},
+        key_watch::KeyWatches,
         shared::{SharedPartition, Status},
         spec::{PartitionSettings, Role},
     },
@@ -69,6 +70,9 @@ pub(crate) struct Writer {
     active: Option<Active>,
     /// The active segment while the file is being truncated.
     cutting: Option<Box<Active>>,
+    /// True if the partition has failed only because the file still ends with a failed write.
+    awaits_truncation: bool,
+    pub(crate) key_watches: KeyWatches,
     gate: Gate,
     gap_guard: SequenceGapGuard,
     staged: Staged,
@@ -201,6 +205,8 @@ impl Writer {
             role,
             active,
             cutting: None,
+            awaits_truncation: false,
+            key_watches: KeyWatches::default(),
             gate,
             gap_guard: SequenceGapGuard::new(!is_first),
             staged: Staged::default(),

@@ -192,7 +192,7 @@ impl Writer {
             log_start: Offset::ZERO,
             duplicate: false,
         };
-        self.push_batch(batch, header);
+        self.push_batch(core, batch, header);
         self.push_ticket(caller, appended, header.next_offset());
     }
 
@@ -224,7 +224,17 @@ impl Writer {
     }
 
     fn stage_mqtt(&mut self, core: &ShardCore, work: MqttWork, caller: Caller) {
-        if let MqttRecords::One(_, Some(id)) = &work.records {
+        if let MqttRecords::Pair(pair, _) = &work.records
+            && let Some(watch) = &pair.unless_changed
+        {
+            // A watch sees only closed batches.
+            self.close_batch(core);
+            if watch.has_changed() {
+                let end = self.staged_end();
+                return finish(caller.ticket, Err(AppendError::NotAtEnd { end }));
+            }
+        }
+        if let MqttRecords::One(_, Some(id)) | MqttRecords::Pair(_, Some(id)) = &work.records {
             let end = self.staged_end();
             let mut dedupe = core.producer_expiry.lock(&self.shared.dedupe);
             match dedupe.qos2.check(id, core.wall_ms) {
@@ -267,6 +277,10 @@ impl Writer {
         match &work.records {
             MqttRecords::One(record, _) => builder.push(attributes, timestamp, record),
             MqttRecords::Burst(records) => builder.push_all(attributes, timestamp, records),
+            MqttRecords::Pair(pair, _) => {
+                builder.push(attributes, timestamp, &pair.first);
+                builder.push(pair.second_attributes, pair.second_timestamp, &pair.second);
+            }
         }
         let end = self.staged_end();
         let stamps = self.settings.timestamp_type == TimestampType::LogAppendTime;
@@ -298,7 +312,7 @@ impl Writer {
         stamp(&mut batch, open.base, epoch);
         let mut header = BatchHeader::parse(&batch).expect("the batch was just built");
         self.stamp_time(core, &mut batch, &mut header);
-        self.push_batch(batch, header);
+        self.push_batch(core, batch, header);
     }
 
     /// Compresses a batch of MQTT records with the partition's codec. The records have already been
@@ -334,7 +348,9 @@ impl Writer {
         Some(now)
     }
 
-    fn push_batch(&mut self, batch: BytesMut, header: BatchHeader) {
+    fn push_batch(&mut self, core: &ShardCore, batch: BytesMut, header: BatchHeader) {
+        self.key_watches
+            .note(&batch, core.options.decompressed_bytes_max);
         debug_assert_eq!(header.size_bytes(), batch.len());
         self.staged.bytes += batch.len();
         self.staged.batches.push((header, batch.freeze()));
