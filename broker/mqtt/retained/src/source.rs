@@ -16,7 +16,7 @@ use mainstem_broker_mqtt_base::{
     PublishError,
     limits::{APPLY_WAIT, RETRY_PAUSE},
 };
-use mainstem_log::{Append, Partition};
+use mainstem_log::{Append, KeyWatch, Partition};
 use mainstem_record::{LeaderEpoch, Offset, PartitionId, PartitionIndex};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock, watch};
@@ -26,7 +26,7 @@ use super::{
     Retained,
     records::{Key, encode_mark},
     store::{unavailable, wait_while_moving},
-    turns::Turns,
+    turns::{Turns, key_of},
 };
 
 /// The number of records that the mark may lag before it moves. This bounds the scan at a start.
@@ -129,8 +129,30 @@ impl Pending {
             let flushed = partition.flush().await;
             flushed.map_err(|error| unavailable(core, source.id, &error))?;
         }
+        self.until_derived(partition).await?;
+        Ok(turn)
+    }
+
+    /// Watches the key of `append` for the records that take no turn, and waits until the earlier
+    /// records have durable entries.
+    pub async fn watch_key(
+        &self,
+        partition: &Partition,
+        append: &Append,
+    ) -> Result<Arc<KeyWatch>, PublishError> {
+        let watch = partition
+            .watch_key(key_of(append).unwrap_or_default())
+            .await;
+        let watch = watch.map_err(|error| unavailable(&self.core, self.source.id, &error))?;
+        self.until_derived(partition).await?;
+        Ok(watch)
+    }
+
+    async fn until_derived(&self, partition: &Partition) -> Result<(), PublishError> {
+        let core = &self.core;
+        let source = &self.source;
         if source.reach(core, partition.ends().log_end).await {
-            Ok(turn)
+            Ok(())
         } else {
             let reason = "timed out waiting for retained messages to be stored";
             Err(unavailable(core, source.id, &reason))

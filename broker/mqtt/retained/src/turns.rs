@@ -19,7 +19,7 @@ use tokio::sync::RwLock;
 pub(super) struct Turns(Mutex<HashMap<i32, Weak<RwLock<()>>>>);
 
 /// Returns the key of the record of a publish, or `None` if the record has no key.
-fn key_of(append: &Append) -> Option<&[u8]> {
+pub(super) fn key_of(append: &Append) -> Option<&[u8]> {
     match append {
         Append::Repeat { record, .. } => key_of(record),
         Append::Record { record, .. } => {

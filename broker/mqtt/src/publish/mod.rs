@@ -44,7 +44,7 @@ use crate::rules::Rules;
 
 /// The most bytes that a Kafka record adds around the encoded key, value and headers of a publish:
 /// the length, attributes and deltas.
-const RECORD_FRAME_BYTES_MAX: usize = 21;
+pub(crate) const RECORD_FRAME_BYTES_MAX: usize = 21;
 
 /// Appends MQTT messages, locally or through the partition's leader.
 pub struct Publisher {

@@ -26,21 +26,28 @@ use mainstem_broker_core::{
     },
 };
 use mainstem_broker_mqtt_base::{PublishError, append_error};
-use mainstem_log::{Ack, Append, AppendChain, AppendError, BURST_BYTES_MAX};
+use mainstem_config::BATCH_BYTES_MAX;
+use mainstem_log::{Append, AppendChain, AppendError};
 use mainstem_peers::{CALLS_PER_CONNECTION_MAX, Service};
-use mainstem_record::{EncodedRecords, Member, PartitionId, TimestampMs, murmur2};
+use mainstem_record::{BATCH_HEADER_BYTES, Member, PartitionId, TimestampMs, murmur2};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::Wills;
 use crate::{
-    limits::APPLY_WAIT, publish::Prepared, rules::withhold_retained, session::store::fence::Fence,
+    limits::APPLY_WAIT,
+    publish::{Prepared, RECORD_FRAME_BYTES_MAX},
+    rules::withhold_retained,
+    session::store::fence::Fence,
 };
 
 /// The format version of the requests and the responses.
 pub(super) const VERSION: u8 = 1;
 /// The timeout of a call. Longer than the leader waits before it appends.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
+/// The number of times that a newer value may overtake the repeat of a last value. A key that changes
+/// so often gets the will alone, and its next value follows at once.
+const OVERTAKEN_MAX: usize = 16;
 /// The number of late wills that a leader remembers.
 const REMEMBERED_MAX: usize = 65_536;
 
@@ -95,36 +102,15 @@ async fn reply(wills: Weak<Wills>, call: Incoming) -> Reply {
     })
 }
 
-/// Returns one append of a will and a repeat, which no failover can separate. Returns `None` if the
-/// records cannot share an append.
-fn joined(will: &Append, repeat: &Append) -> Option<Append> {
-    let (
-        Append::Record {
-            record: first,
-            attributes,
-            qos2: None,
-            ..
-        },
-        Append::Record {
-            record: second,
-            attributes: second_attributes,
-            timestamp,
-            ..
-        },
-    ) = (will, repeat)
+/// Returns whether one batch can hold both records.
+fn fit_one_batch(will: &Item, repeat: &Append) -> bool {
+    let (Payload::Record { record: first, .. }, Append::Record { record: second, .. }) =
+        (&will.payload, repeat)
     else {
-        return None;
+        return false;
     };
-    let mut records = EncodedRecords::default();
-    records.push_bytes(first.bytes())?;
-    records.push_bytes(second.bytes())?;
-    let is_possible = attributes == second_attributes && records.size_bytes() <= BURST_BYTES_MAX;
-    is_possible.then_some(Append::Burst {
-        records,
-        attributes: *attributes,
-        timestamp: *timestamp,
-        ack: Ack::Durable,
-    })
+    let framing = BATCH_HEADER_BYTES + 2 * RECORD_FRAME_BYTES_MAX;
+    first.size_bytes() + second.size_bytes() + framing <= BATCH_BYTES_MAX
 }
 
 // === impl Wills ===
@@ -177,6 +163,17 @@ impl Wills {
     /// Appends a late will as the partition's leader, with a repeat of the newest value if that was
     /// retained after the loss. Returns when the retained entry is durable.
     async fn append_late(&self, will: &LateWill) -> Outcome {
+        for _ in 0..OVERTAKEN_MAX {
+            match self.try_append_late(will, true).await {
+                Err(AppendError::NotAtEnd { .. }) => {}
+                outcome => return outcome,
+            }
+        }
+        self.try_append_late(will, false).await
+    }
+
+    /// Fails with [`AppendError::NotAtEnd`] if a newer value has overtaken the repeat.
+    async fn try_append_late(&self, will: &LateWill, may_repeat: bool) -> Outcome {
         let Leader::Here(partition) = self.core.leader(will.partition) else {
             return Err(AppendError::NotLeader);
         };
@@ -185,18 +182,28 @@ impl Wills {
         let reading = async {
             let mut pending = self.publisher.retained.begin(&partition).await?;
             let turn = pending.exclusive_turn(&partition, &append).await?;
+            // A record without RETAIN takes no turn, and may still be a last value.
+            let mut watch = None;
+            if self.publisher.retained.is_last_value(will.partition) {
+                watch = Some(pending.watch_key(&partition, &append).await?);
+            }
             let repeat = self.repeat_after(will, &guard.client).await?;
-            Ok::<_, PublishError>((pending, turn, repeat))
+            Ok::<_, PublishError>((pending, turn, watch, repeat))
         };
         let read = self.core.env.timeout(APPLY_WAIT, Box::pin(reading)).await;
-        let Ok(Ok((pending, turn, repeat))) = read else {
+        let Ok(Ok((pending, turn, watch, repeat))) = read else {
             return Err(AppendError::NotLeader);
         };
-        let (first, second) = match repeat {
-            Some(repeat) => match joined(&append, &repeat) {
-                Some(both) => (both, None),
-                None => (append, Some(repeat)),
-            },
+        let (first, second) = match repeat.filter(|_| may_repeat) {
+            Some(repeat) if fit_one_batch(&will.item, &repeat) => {
+                let pair = Append::Pair {
+                    first: Box::new(append),
+                    second: Box::new(repeat),
+                    unless_changed: watch,
+                };
+                (pair, None)
+            }
+            Some(repeat) => (append, Some(repeat)),
             None => {
                 self.late.remember(&will.item, &guard.client);
                 (append, None)

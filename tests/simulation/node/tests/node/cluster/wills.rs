@@ -2,12 +2,19 @@
 
 use std::{cell::RefCell, collections::BTreeMap, time::Duration};
 
+use mainstem_broker::NewRoute;
 use mainstem_env::Clock as _;
+use mainstem_record::Batches;
 use mainstem_simulation::{Fault, HostId, LinkOptions, Seeds, Step, World};
 use mainstem_tests::mqtt::{packet, string};
 
-use super::{FLAGS, HEALS, STARTS, until_well};
+use super::{
+    FLAGS, HEALS, STARTS,
+    security::{ask, caller},
+    until_well,
+};
 use crate::{
+    kafka::{Kafka, records_of},
     mqtt::{Mqtt, Packet},
     node::{self, Door},
     nodes::Nodes,
@@ -244,40 +251,146 @@ fn programs_stay_online_after_their_node_stops() {
     scene(1, HostId(2), Loss::Stop);
 }
 
-/// The wills share their topic with a counter that always has publishes in flight.
-#[test]
-fn no_repeat_follows_a_newer_value() {
+/// Connects a program for each of `topics` at the gateway, with wills of every QoS, and kills the gateway.
+async fn lose_programs(nodes: &RefCell<Nodes>, topics: &[&str]) {
+    let gateway = nodes.borrow().door(GATEWAY);
+    let mut programs = Vec::new();
+    for (number, topic) in (0..).zip(topics) {
+        let client = format!("program-{number}");
+        programs.push(announce(&gateway, &client, topic, number % 3, "0").await);
+    }
+    nodes.borrow_mut().kill(GATEWAY);
+}
+
+/// Creates the Kafka topic `state` with one partition, and connects to its leader.
+async fn leader_of_state(nodes: &RefCell<Nodes>, configs: &[(&str, &str)]) -> Kafka {
+    let clients = nodes.borrow().door(HostId(1)).clients;
+    let door = nodes.borrow().cluster_door(clients);
+    loop {
+        if let Ok(leader) = Kafka::leading(&door, "state", configs).await {
+            return leader;
+        }
+        door.clients.sleep(Duration::from_millis(100)).await;
+    }
+}
+
+/// The wills share their topic with a counter that has publishes in flight.
+fn count_beside_wills(retained: &'static str, interval_ms: u16) {
     mainstem_simulation::run(1, |world| async move {
         let nodes = Box::pin(start(&world, true)).await;
+        leader_of_state(&nodes, &[("mqtt.retained", retained)]).await;
         let slow = LinkOptions {
             delay: Duration::from_millis(2),
             jitter: Duration::from_millis(2),
             loss_per_10_000: 0,
         };
         world.net().set_links(slow);
-        let gateway = nodes.borrow().door(GATEWAY);
         let door = nodes.borrow().door(HostId(1));
         let topic = "state/counter";
-        let mut programs = Vec::new();
-        for number in 0..PROGRAMS {
-            let client = format!("program-{number}");
-            programs.push(announce(&gateway, &client, topic, number % 3, "0").await);
-        }
         let mut counter = announce(&door, "counter", topic, 1, "0").await;
         let mut live = subscriber(&door, "live").await;
-        nodes.borrow_mut().kill(GATEWAY);
+        lose_programs(&nodes, &[topic; PROGRAMS as usize]).await;
+        let last = 6000 / interval_ms;
         let counting = async {
-            for number in 1..=2000_u16 {
+            for number in 1..=last {
                 let value = number.to_string();
-                counter.retain(topic, number, &value).await.unwrap();
-                world.clock().sleep(Duration::from_millis(3)).await;
+                let sent = match retained {
+                    "flagged" => counter.retain(topic, number, &value).await,
+                    _ => counter.publish((topic, 1, number), &value, false).await,
+                };
+                sent.unwrap();
+                world
+                    .clock()
+                    .sleep(Duration::from_millis(interval_ms.into()))
+                    .await;
             }
         };
         let (mut seen, ()) = tokio::join!(received(&door, &mut live), counting);
         let values = seen.remove(topic).unwrap();
         let around_wills = values.windows(3).filter(|values| values[1] == "offline");
-        let repeats: Vec<bool> = around_wills.map(|it| it[0] == it[2]).collect();
-        assert_eq!(repeats, vec![true; PROGRAMS.into()]);
-        assert_eq!(values.last().unwrap(), "2000");
+        let repeats: Vec<bool> = around_wills.map(|values| values[0] == values[2]).collect();
+        assert_eq!(repeats, vec![true; PROGRAMS.into()], "{values:?}");
+        assert_eq!(*values.last().unwrap(), last.to_string());
+    });
+}
+
+#[test]
+fn no_repeat_follows_a_newer_value() {
+    count_beside_wills("flagged", 3);
+}
+
+#[test]
+fn no_repeat_follows_a_newer_last_value() {
+    count_beside_wills("last-value", 50);
+}
+
+/// The value is larger than a segment, so two appends would have a roll between them.
+#[test]
+fn a_will_of_any_qos_and_its_large_repeat_are_one_batch() {
+    mainstem_simulation::run(1, |world| async move {
+        let nodes = Box::pin(start(&world, true)).await;
+        leader_of_state(&nodes, &[]).await;
+        let topics = ["state/0", "state/1", "state/2"];
+        lose_programs(&nodes, &topics).await;
+        let door = nodes.borrow().door(HostId(1));
+        let value = "x".repeat(100_000);
+        let returning = topics.map(|topic| Box::pin(announce(&door, topic, topic, 1, &value)));
+        let _programs = futures_util::future::join_all(returning).await;
+        nodes.borrow_mut().start(GATEWAY);
+        world.clock().sleep(Duration::from_secs(15)).await;
+        let mut leader = leader_of_state(&nodes, &[]).await;
+        let mut next = 0;
+        let mut pairs = 0;
+        loop {
+            let (bytes, end) = leader.fetch("state", next).await.unwrap().unwrap();
+            for (header, batch) in Batches::new(bytes).map(Result::unwrap) {
+                let records = records_of(batch);
+                let is_pair =
+                    |pair: &&[(i64, String)]| pair[0].1 == "offline" && pair[1].1 == value;
+                pairs += records.windows(2).filter(is_pair).count();
+                next = header.next_offset().0;
+            }
+            if next == end {
+                break;
+            }
+        }
+        assert_eq!(pairs, topics.len());
+    });
+}
+
+#[test]
+fn programs_stay_online_while_a_route_moves_their_topics() {
+    mainstem_simulation::run(1, |world| async move {
+        let nodes = Box::pin(start(&world, true)).await;
+        let door = nodes.borrow().door(HostId(1));
+        let mut live = subscriber(&door, "live").await;
+        let topics = ["state/0", "state/1", "state/2"];
+        lose_programs(&nodes, &topics).await;
+        let returning = topics.map(|topic| Box::pin(announce(&door, topic, topic, 1, "online")));
+        let _programs = futures_util::future::join_all(returning).await;
+        let route = NewRoute {
+            filter: "state/#".to_owned(),
+            topic: "moved".to_owned(),
+            key: None,
+            partitions: None,
+            from_now: true,
+        };
+        let node = nodes.borrow().living().remove(0).2;
+        let added = ask(&node, HEALS, |broker| async move {
+            broker
+                .mqtt()
+                .routes()
+                .add(&caller("admin"), &route)
+                .await
+                .is_ok()
+        });
+        assert_eq!(added.await, Some(true));
+        world.clock().sleep(Duration::from_secs(15)).await;
+        let seen = received(&door, &mut live).await;
+        let kept = received(&door, &mut subscriber(&door, "late").await).await;
+        for topic in topics {
+            assert_eq!(seen[topic], ["0", "online", "offline", "online"]);
+            assert_eq!(kept[topic], ["online"]);
+        }
     });
 }
