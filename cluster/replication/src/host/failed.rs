@@ -33,7 +33,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 const QUIET: Duration = Duration::from_secs(600);
 /// The time that the other replicas get to seal a segment without this one.
 const SEAL_WAIT: Duration = Duration::from_secs(1);
-/// The key in the host's set of requests while a replica looks for a witness.
+/// The key in the host's set of requests while a replica looks for a witness or resumes its log.
 const REPLACING: &str = "replace failed segment";
 
 /// The pauses between the repairs of one partition.
@@ -118,8 +118,8 @@ impl Host {
         }
     }
 
-    /// Takes the next step for a log that cannot continue: has its segment sealed, or reopens the
-    /// log once the segment is sealed.
+    /// Takes the next step for a log that cannot continue: has its segment sealed, resumes the log
+    /// while the seal waits, or reopens the log once the segment is sealed.
     pub(super) async fn recover(&self, hosted: &Arc<Hosted>) {
         let id = hosted.id();
         let image = self.image();
@@ -130,7 +130,7 @@ impl Host {
         let last = hosted.log().last_segment();
         let is_sealed = last.is_none_or(|last| last.id != open.id);
         if !is_sealed && (open.state != SegmentState::Active || open.replicas.len() == 1) {
-            return;
+            return self.resume(hosted, open.id).await;
         }
         // A seal may need this replica's copy, which a disk with a fault cannot take.
         if !self.is_repair_due(hosted) || (!is_sealed && self.has_disk_fault()) {
@@ -140,6 +140,21 @@ impl Host {
         } else {
             self.request_seal(id, open);
         }
+    }
+
+    /// Lets a log go on that has only failed to truncate a failed write. Such a log has lost no
+    /// record, so it needs no other replica, and what it has answered to a fence stays true.
+    async fn resume(&self, hosted: &Hosted, segment: SegmentId) {
+        let id = hosted.id();
+        // The key keeps the file from being moved to the trash meanwhile.
+        if self.is_repair_due(hosted) && self.inner.asked.lock().insert((REPLACING, segment)) {
+            if hosted.log().retry_truncation().await {
+                tracing::info!(partition = %self.partition_name(id), "resuming failed partition");
+                hosted.state.lock().repair_at = None;
+            }
+            self.inner.asked.lock().remove(&(REPLACING, segment));
+        }
+        self.retry_reconcile_later(id);
     }
 
     fn request_seal(&self, id: PartitionId, open: &SegmentRecord) {
@@ -237,14 +252,14 @@ impl Host {
         hosted: &Hosted,
         segment: SegmentId,
     ) -> Option<Witness> {
-        let place = (hosted.id(), segment);
-        let open = self.sealing(hosted.id(), segment)?;
+        let id = hosted.id();
+        let open = self.sealing(id, segment)?;
         let log_end = hosted.log().ends().log_end;
         for member in open.isr.iter().chain(&open.elr).copied() {
             if member == self.me() || !is_live(&self.image(), member) {
                 continue;
             }
-            let leo = repair.fenced_leo(place, member).await;
+            let leo = repair.fenced_leo(id, segment, member).await;
             let witness = leo.map(|leo| Witness { member, leo });
             let Some(witness) = witness.filter(|witness| witness.covers(&open, log_end)) else {
                 continue;
@@ -252,7 +267,7 @@ impl Host {
             // Each attempt reads the whole segment.
             self.postpone_repair(hosted);
             if repair
-                .is_tail_readable(place, member, open.base..witness.leo)
+                .is_tail_readable(id, segment, member, open.base..witness.leo)
                 .await
             {
                 return Some(witness);

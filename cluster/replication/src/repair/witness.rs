@@ -16,10 +16,14 @@ impl<H: RepairHost> Repair<H> {
     /// Returns the leo of `from` in a segment, or `None` unless `from` has answered the fence.
     pub(crate) async fn fenced_leo(
         &self,
-        place: (PartitionId, SegmentId),
+        partition: PartitionId,
+        segment: SegmentId,
         from: Member,
     ) -> Option<Offset> {
-        let (leo, _) = self.read_tail(place, from, Offset(i64::MAX)).await.ok()?;
+        let (leo, _) = self
+            .read_tail(partition, segment, from, Offset(i64::MAX))
+            .await
+            .ok()?;
         Some(leo)
     }
 
@@ -27,12 +31,15 @@ impl<H: RepairHost> Repair<H> {
     /// batch that it reads from its file.
     pub(crate) async fn is_tail_readable(
         &self,
-        place: (PartitionId, SegmentId),
+        partition: PartitionId,
+        segment: SegmentId,
         from: Member,
         mut offsets: Range<Offset>,
     ) -> bool {
         while !offsets.is_empty() {
-            let read = self.read_tail(place, from, offsets.start).await;
+            let read = self
+                .read_tail(partition, segment, from, offsets.start)
+                .await;
             let next = read.and_then(|(_, batches)| {
                 let next = end_of(&batches).filter(|next| *next > offsets.start);
                 next.ok_or(AskError::Other)
@@ -41,7 +48,7 @@ impl<H: RepairHost> Repair<H> {
                 Ok(next) => offsets.start = next,
                 Err(error) => {
                     tracing::warn!(
-                        partition = %self.inner.host.image().partition_name(place.0),
+                        partition = %self.inner.host.image().partition_name(partition),
                         %from, offset = %offsets.start, %error,
                         "another replica cannot serve the active segment; keeping the damaged file"
                     );
@@ -55,7 +62,8 @@ impl<H: RepairHost> Repair<H> {
     /// Returns the leo of `from`, and its batches from `at` on that fit into one response.
     async fn read_tail(
         &self,
-        (partition, segment): (PartitionId, SegmentId),
+        partition: PartitionId,
+        segment: SegmentId,
         from: Member,
         at: Offset,
     ) -> Result<(Offset, Bytes), AskError> {

@@ -73,8 +73,10 @@ impl Standing {
 
     /// Judges this node, once in each round. A call between two rounds counts no time.
     pub(crate) fn judge(&mut self, own: &OwnState<'_>, is_round: bool) -> Verdict {
-        let count = |rounds: u32, goes_on: bool| {
-            u32::from(goes_on) * rounds.saturating_add(u32::from(is_round))
+        let count = |rounds: u32, goes_on: bool| match (goes_on, is_round) {
+            (false, _) => 0,
+            (true, false) => rounds,
+            (true, true) => rounds.saturating_add(1),
         };
         let newest = own.probes.answers().map(|(_, answer)| answer.image).max();
         let (due, rounds) = self.due_image;

@@ -98,6 +98,19 @@ impl Scene {
         replication.failure(partition(0)).is_some()
     }
 
+    /// Fails the writes and truncations of `node` until its replica has failed.
+    async fn fail_next_write(&self, node: i32) {
+        self.disk(node).set_faults(Faults {
+            write: Some((1, std::io::ErrorKind::Other)),
+            set_len: true,
+            ..Faults::default()
+        });
+        self.cluster
+            .until("it has failed", || self.has_failed(node))
+            .await;
+        self.disk(node).set_faults(Faults::default());
+    }
+
     /// Kills `nodes`, lets `change` alter each of their disks, and starts them together.
     async fn restart(&mut self, nodes: &[i32], change: impl Fn(&SimFs, i32)) {
         let killed = nodes.iter().map(|node| (*node, self.cluster.kill(*node)));
@@ -206,20 +219,45 @@ fn replica_that_fails_while_it_runs_is_repaired() {
         run(seed, move |world| async move {
             let scene = Scene::new(world, replicas, 2).await;
             let node = scene.replicas[place];
-            scene.disk(node).set_faults(Faults {
-                write: Some((1, std::io::ErrorKind::Other)),
-                set_len: true,
-                ..Faults::default()
-            });
             let fail = async {
-                let has_failed = || scene.has_failed(node);
-                scene.cluster.until("it has failed", has_failed).await;
-                scene.disk(node).set_faults(Faults::default());
+                scene.fail_next_write(node).await;
                 scene.until_repaired().await;
             };
-            tokio::join!(scene.cluster.put(partition(0), "fails"), fail);
+            tokio::join!(fail, scene.cluster.put(partition(0), "fails"));
         });
     }
+}
+
+#[test]
+fn only_replica_that_fails_while_it_runs_resumes() {
+    run(25, move |world| async move {
+        let scene = Scene::new(world, 1, 1).await;
+        let node = scene.replicas[0];
+        tokio::join!(
+            scene.fail_next_write(node),
+            scene.cluster.put(partition(0), "fails")
+        );
+        scene.until_repaired().await;
+    });
+}
+
+#[test]
+fn replica_that_fails_while_it_copies_a_tail_resumes() {
+    run(26, move |world| async move {
+        let mut scene = Scene::new(world, 3, 3).await;
+        let (leader, follower) = (scene.replicas[0], scene.replicas[1]);
+        // The follower returns without its file, and the seal needs three copies.
+        scene
+            .restart(&[leader, follower], |disk, node| {
+                if node == follower {
+                    disk.remove_file(&segment_file(disk)).expect("removed");
+                }
+            })
+            .await;
+        scene.fail_next_write(follower).await;
+        assert_eq!(scene.open().state, SegmentState::Sealing);
+        scene.until_repaired().await;
+    });
 }
 
 #[test]
