@@ -53,6 +53,7 @@ pub mod internal_topics;
 mod login_rights;
 mod node;
 pub mod partition;
+mod pauses;
 pub mod query;
 pub mod rights;
 pub mod routing;

@@ -169,6 +169,7 @@ impl Core {
                 registry: deps.registry,
                 replication,
                 peers: deps.peers,
+                round_trips: crate::pauses::RoundTrips::default(),
                 tasks: TaskTracker::new(),
                 stop: CancellationToken::new(),
             });

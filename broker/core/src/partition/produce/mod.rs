@@ -316,12 +316,22 @@ impl ProducePath {
         self.node.env.clocks_compared().await;
         let partition = self.partitions.partition_to_produce(id).await?;
         let config = self.partitions.topic_config(topic);
+        if config.message_timestamp_type == TimestampType::LogAppendTime
+            && self.node.commits_alone(id)
+        {
+            Box::pin(self.node.reveal_pauses()).await;
+        }
         let batch = match self.checked_batch(batch, &config).await {
-            // A leader whose machine was paused has an old time, and may have been replaced.
-            Err(error)
-                if error.code == ErrorCode::InvalidTimestamp
-                    && self.partitions.replica_count(id) > 1 =>
-            {
+            // A leader whose machine was paused has an old time, and its producer must try again.
+            Err(error) if error.code == ErrorCode::InvalidTimestamp => {
+                let missed_before = self.node.missed_time();
+                Box::pin(self.node.reveal_pauses()).await;
+                if self.node.has_missed_time_since(missed_before) {
+                    return Err(ErrorCode::NotLeaderOrFollower.into());
+                }
+                if self.partitions.replica_count(id) == 1 {
+                    return Err(error);
+                }
                 return Err(Box::pin(self.confirmed(error, id, partition.epoch())).await);
             }
             checked => checked?,

@@ -17,8 +17,6 @@ use crate::routing::{AccessTicket, Enqueued, FollowUp, Leader, Routing};
 
 /// The time for which appends are retried without any answer. A failover takes less time.
 const RETRY_LIMIT: Duration = Duration::from_secs(20);
-/// The longest pause or suspend of the machine after which appends are still retried.
-const MISSED_MAX: Duration = Duration::from_secs(3);
 /// The pause before the leader is looked up again.
 const PAUSE: Duration = Duration::from_millis(50);
 /// The interval at which a queue frees spare memory, and checks whether the partition still exists.
@@ -45,7 +43,7 @@ pub(super) struct ForwardWorker {
     pub(super) pipeline: OutgoingPipeline,
     /// The time at which an append was last answered, or arrived at an empty queue.
     pub(super) progressed_at: Duration,
-    /// The result of [`Self::missed_time`] when an append last arrived at an empty queue.
+    /// The time that the node had missed when an append last arrived at an empty queue.
     missed_before: Duration,
     /// The time until which appends whose guards cannot be checked are failed without an attempt.
     sheds_until: Option<Duration>,
@@ -142,15 +140,13 @@ impl ForwardWorker {
         let env = &self.routing.node.env;
         env.sleep(PAUSE).await;
         env.clocks_compared().await;
-        if self.missed_time() > self.missed_before + MISSED_MAX && !self.is_empty() {
+        if self.has_old_times() && !self.is_empty() {
             self.give_up(AppendError::NotLeader);
         }
     }
 
-    /// The total time for which this node's machine was paused or suspended.
-    fn missed_time(&self) -> Duration {
-        let env = &self.routing.node.env;
-        env.uptime().saturating_sub(env.now())
+    fn has_old_times(&self) -> bool {
+        self.routing.node.has_missed_time_since(self.missed_before)
     }
 
     fn is_empty(&self) -> bool {
@@ -182,7 +178,7 @@ impl ForwardWorker {
         }
         drop(inbox);
         if was_empty {
-            self.missed_before = self.missed_time();
+            self.missed_before = self.routing.node.missed_time();
             self.progressed_at = self.routing.node.env.now();
         }
         if self.sheds_until.is_some() {
@@ -229,6 +225,14 @@ impl ForwardWorker {
         let Some(appender) = self.routing.appender() else {
             return WorkerStep::Pause;
         };
+        let node = &self.routing.node;
+        let is_acknowledged = |waiting: &QueuedAppend| waiting.item.ack != Ack::None;
+        if node.commits_alone(self.forwarder.id) && self.queue.iter().any(is_acknowledged) {
+            Box::pin(node.reveal_pauses()).await;
+            if self.has_old_times() {
+                return WorkerStep::Pause;
+            }
+        }
         let items: Vec<_> = self.queue.iter().map(|waiting| &waiting.item).collect();
         let appends = appender.enqueue(self.forwarder.id, &items, &self.chain);
         let appends = appends.await;

@@ -119,6 +119,26 @@ impl Site {
         self.nodes.borrow_mut().resume(host);
     }
 
+    /// Resumes the machine once a request waits in its socket's buffer.
+    async fn resume_machine_soon(&self, host: HostId) {
+        self.world.clock().sleep(Duration::from_secs(1)).await;
+        self.resume_machine(host);
+    }
+
+    /// Creates the topic, and returns its leader with a connection to it.
+    async fn create(&self, replicas: i16, configs: &[(&str, &str)]) -> (HostId, Kafka) {
+        let mut any = Kafka::connect(&self.door).await.unwrap();
+        assert_eq!(
+            any.create_replicated(TOPIC, replicas, configs).await,
+            Ok(NONE)
+        );
+        self.world.clock().sleep(Duration::from_secs(1)).await;
+        let image = self.nodes.borrow().living()[0].2.metadata().image();
+        let segment = image.topic(TOPIC).unwrap().partitions[0].active().unwrap();
+        let host = HostId(segment.leader.0.try_into().unwrap());
+        (host, Kafka::connect(&self.door_of(host)).await.unwrap())
+    }
+
     /// Where clients find only `host`.
     fn door_of(&self, host: HostId) -> Door {
         self.door.each().nth(usize::from(host.0 - 1)).unwrap()
@@ -409,11 +429,7 @@ fn a_resumed_machine_stamps_no_acknowledged_publish_with_its_old_time() {
             let (device, _) = Mqtt::connect(&door, "device", true).await.unwrap();
             site.pause_machine(host).await;
             let since_ms = world.clock().wall_ms();
-            // The first attempt waits in the socket's buffer when the machine resumes.
-            let resume = async {
-                world.clock().sleep(Duration::from_secs(1)).await;
-                site.resume_machine(host);
-            };
+            let resume = site.resume_machine_soon(host);
             tokio::join!(site.publish(host, is_connected.then_some(device)), resume);
             assert!(site.has_record_since(since_ms).await, "at {host:?}");
             let clock = world.host_clock(host);
@@ -450,25 +466,57 @@ fn a_resumed_machine_fails_a_forwarded_record_that_has_its_old_time() {
 
 #[test]
 fn a_resumed_leader_does_not_reject_a_timestamp_by_its_old_time() {
-    mainstem_simulation::run(11, |world| async move {
+    for replicas in [3, 1] {
+        mainstem_simulation::run(11, |world| async move {
+            let site = Site::start(&world, 3, &[]).await;
+            let configs = [("message.timestamp.after.max.ms", "10000")];
+            let (host, mut producer) = site.create(replicas, &configs).await;
+            site.pause_machine(host).await;
+            let batch = kafka::batch(&["on".to_owned()], None, world.clock().wall_ms());
+            producer.send_batch(TOPIC, -1, batch).await.unwrap();
+            site.resume_machine_soon(host).await;
+            let (code, _) = producer.produced().await.unwrap();
+            assert!(kafka::is_retriable(code), "error {code}");
+        });
+    }
+}
+
+#[test]
+fn a_resumed_only_replica_acknowledges_no_publish_with_its_old_time() {
+    mainstem_simulation::run(15, |world| async move {
         let site = Site::start(&world, 3, &[]).await;
-        let configs = [("message.timestamp.after.max.ms", "10000")];
-        let mut producer = loop {
-            if let Ok(leader) = Kafka::leading(&site.door, TOPIC, &configs).await {
-                break leader;
-            }
-        };
-        until_well(&site.nodes, STARTS).await;
-        let image = site.nodes.borrow().living()[0].2.metadata().image();
-        let segment = image.topic(TOPIC).unwrap().partitions[0].active().unwrap();
-        let host = HostId(segment.leader.0.try_into().unwrap());
+        let (host, _) = site.create(1, &[]).await;
+        let (mut device, _) = Mqtt::connect(&site.door_of(host), "device", true)
+            .await
+            .unwrap();
+        device
+            .publish(("meter/1", 1, 1), "off", false)
+            .await
+            .unwrap();
+        assert_eq!(device.receive().await, Ok(Packet::PubAck(1)));
         site.pause_machine(host).await;
-        let batch = kafka::batch(&["on".to_owned()], None, world.clock().wall_ms());
+        let since_ms = world.clock().wall_ms();
+        tokio::join!(
+            site.publish(host, Some(device)),
+            site.resume_machine_soon(host)
+        );
+        assert!(site.has_record_since(since_ms).await);
+    });
+}
+
+#[test]
+fn a_resumed_only_replica_stamps_no_batch_with_its_old_time() {
+    mainstem_simulation::run(16, |world| async move {
+        let site = Site::start(&world, 3, &[]).await;
+        let configs = [("message.timestamp.type", "LogAppendTime")];
+        let (host, mut producer) = site.create(1, &configs).await;
+        site.pause_machine(host).await;
+        let since_ms = world.clock().wall_ms();
+        let batch = kafka::batch(&["on".to_owned()], None, since_ms);
         producer.send_batch(TOPIC, -1, batch).await.unwrap();
-        world.clock().sleep(Duration::from_secs(1)).await;
-        site.resume_machine(host);
+        site.resume_machine_soon(host).await;
         let (code, _) = producer.produced().await.unwrap();
-        assert!(kafka::is_retriable(code), "error {code}");
+        assert!(kafka::is_retriable(code) || site.has_record_since(since_ms).await);
     });
 }
 

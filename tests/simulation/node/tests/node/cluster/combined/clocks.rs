@@ -6,13 +6,14 @@ use std::time::Duration;
 use mainstem_env::Clock as _;
 use mainstem_simulation::{HostId, World};
 
-use super::{Feature, Run, features};
+use super::{Feature, Run, count, features};
 
 const DAY_MS: i64 = 86_400_000;
 /// How far all nodes' clocks are ahead for a while.
 const AHEAD_MS: i64 = 30 * DAY_MS;
 /// The nodes have recorded a step by then.
 const RECORDED: Duration = Duration::from_secs(3);
+const LONG_PAUSE: Duration = Duration::from_secs(8);
 
 /// Sets all clocks ahead while the cluster is well. A step that no node has recorded before all of them lose
 /// their power cannot be told from a month without power.
@@ -37,6 +38,23 @@ fn choose_pauses(world: &World, hosts: &[HostId]) {
             _ => {}
         }
     }
+}
+
+/// Pauses one node, in half of the seeds, for so long that a stopped machine must catch up with the others' time.
+pub(super) async fn pause_for_long(run: &Run, lasts: Duration) {
+    let world = run.nodes.borrow().world.clone();
+    let mut dice = world.dice(9512);
+    if dice.one_in(2) {
+        return;
+    }
+    let delay = Duration::from_secs(dice.below((lasts - LONG_PAUSE).as_secs()));
+    world.clock().sleep(delay).await;
+    let hosts = run.nodes.borrow().hosts();
+    let host = hosts[dice.index(hosts.len())];
+    run.nodes.borrow_mut().pause(host);
+    world.clock().sleep(LONG_PAUSE).await;
+    run.nodes.borrow_mut().resume(host);
+    count(run, "long pause");
 }
 
 /// Sets one clock after another further ahead, and in between sets all clocks right, one by one.

@@ -180,6 +180,7 @@ async fn happen(run: &Run, door: &Door, features: &[Feature], store: &SimStore) 
         faults.push(tier::disturb(&world, store, &hosts, FAULTS).boxed_local());
     }
     if has(Feature::ClockSteps) {
+        faults.push(clocks::pause_for_long(run, FAULTS).boxed_local());
         faults.push(clocks::disturb(&world, &hosts, FAULTS).boxed_local());
     }
     if has(Feature::HalfWorking) {
