@@ -39,8 +39,8 @@ use crate::{
 /// The most bytes that are requested from a leader at once. The memory is reserved before the
 /// response's size is known.
 const BYTES_MAX: i32 = 1 << 20;
-/// The timeout for a leader's response, which is longer than the leader waits for the coordinator
-/// and for another broker.
+/// The longest wait for the next bytes of a leader's response, which is longer than the leader waits
+/// for the coordinator and for another broker.
 const ANSWER_LIMIT: Duration = Duration::from_secs(15);
 /// The pause before a response that has only errors, since clients ask again at once.
 const FAILURE_PAUSE: Duration = Duration::from_millis(100);
@@ -155,10 +155,10 @@ async fn ask(
         .collect();
     let is_fetch = part.limits().is_some();
     let needs_session = named.iter().any(|entry| entry.1) || part.epoch == ShareSession::CLOSE;
-    let exchange = async move {
+    let sending = async move {
         // After a login with other rights, the session moves to a new channel before the old
         // channel closes.
-        let (mut leader, _old) =
+        let (mut leader, old) =
             match known.filter(|session| !session.channel.ending().is_cancelled()) {
                 Some(leader)
                     if leader.rights == call.caller.login_rights
@@ -185,20 +185,21 @@ async fn ask(
                 }
             };
         let channel = leader.send(call, part, wanted).await.ok_or(lost)?;
-        let frame = upstream::receive(&channel).await.ok_or(lost)?;
-        let response = decode_response(&frame).map_err(|_| lost)??;
+        Ok((leader, channel, old))
+    };
+    let exchange = async {
+        let env = &job.context.env;
+        let sent = env.timeout(ANSWER_LIMIT, Box::pin(sending)).await;
+        let (leader, channel, _old) = sent.map_err(|_| lost)??;
+        let frame = upstream::receive_while_moving(env, &channel, ANSWER_LIMIT).await;
+        let response = decode_response(&frame.ok_or(lost)?).map_err(|_| lost)??;
         Ok((leader, response))
     };
-    let result = job
-        .context
-        .env
-        .timeout(ANSWER_LIMIT, Box::pin(exchange))
-        .await;
     Reply {
         broker,
         named,
         is_fetch,
-        result: result.unwrap_or(Err(lost)),
+        result: Box::pin(exchange).await,
     }
 }
 

@@ -1,10 +1,10 @@
 //! The channels of one client connection to the brokers, and the frames on them.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::{BufMut, Bytes};
 use mainstem_broker_kafka::{Channel, Traffic};
-use mainstem_env::Timer;
+use mainstem_env::{Env, Timer};
 use mainstem_record::BrokerId;
 use parking_lot::Mutex;
 use tokio::io::AsyncReadExt;
@@ -121,4 +121,23 @@ pub(super) async fn receive(mut channel: &Channel) -> Option<Bytes> {
     let mut rest = channel.take(length as u64);
     let read = rest.read_to_end(&mut frame).await.ok()?;
     (read == length).then(|| frame.into())
+}
+
+/// Like [`receive`], but also returns `None` if no byte of the response arrives for `silence_max`.
+pub(super) async fn receive_while_moving(
+    env: &Env,
+    mut channel: &Channel,
+    silence_max: Duration,
+) -> Option<Bytes> {
+    let length = env.timeout(silence_max, channel.read_u32()).await;
+    let mut rest = channel.take(length.ok()?.ok()?.into());
+    let mut frame = Vec::new();
+    while rest.limit() > 0 {
+        frame.reserve(RESERVED_BYTES_MAX.min(rest.limit() as usize));
+        let read = env.timeout(silence_max, rest.read_buf(&mut frame)).await;
+        if read.ok()?.ok()? == 0 {
+            return None;
+        }
+    }
+    Some(frame.into())
 }

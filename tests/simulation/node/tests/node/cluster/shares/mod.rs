@@ -2,6 +2,7 @@
 //! leaders and coordinators are killed and cut off, and segments roll and are repacked. Every record is
 //! accepted or exhausted, and none returns after a confirmed accept (I-SHARE-1 to I-SHARE-3).
 
+mod thin_line;
 mod worker;
 
 use std::{
