@@ -15,8 +15,13 @@ use crate::{
 /// A replicated log of commands. Every committed command is applied in the same order on every
 /// replica, and is visible in the local image before the proposer gets the result.
 pub(crate) trait MetadataLog: Send + Sync {
-    /// Commits and applies one command.
-    fn propose(&self, command: Command) -> BoxFuture<'_, Result<Applied, ProposeError>>;
+    /// Commits and applies one command. With a `term`, only this node as the leader of that term
+    /// may append the command.
+    fn propose(
+        &self,
+        command: Command,
+        term: Option<u64>,
+    ) -> BoxFuture<'_, Result<Applied, ProposeError>>;
     /// Waits until the local image holds everything that was committed before the call.
     fn barrier(&self) -> BoxFuture<'_, Result<(), ProposeError>>;
     /// Removes a node from the quorum permanently.

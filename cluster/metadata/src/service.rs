@@ -366,7 +366,20 @@ impl Metadata {
     /// # Errors
     /// See [`ProposeError`].
     pub fn propose(&self, command: Command) -> BoxFuture<'_, Result<Applied, ProposeError>> {
-        Box::pin(self.log.propose(command))
+        Box::pin(self.log.propose(command, None))
+    }
+
+    /// Like [`Self::propose`], for a decision that this node has made as the leader of `term`. The
+    /// command is never forwarded, because a replaced leader decides by outdated observations.
+    ///
+    /// # Errors
+    /// See [`ProposeError`].
+    pub fn propose_as_leader(
+        &self,
+        term: u64,
+        command: Command,
+    ) -> BoxFuture<'_, Result<Applied, ProposeError>> {
+        self.log.propose(command, Some(term))
     }
 
     /// Waits until [`Self::image`] holds everything that any node had committed before the call,

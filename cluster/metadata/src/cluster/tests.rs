@@ -530,3 +530,14 @@ async fn closing_is_told_from_no_leader() {
     assert_eq!(one.propose(TAKE).await, Err(closed.clone()));
     assert_eq!(one.barrier().await, Err(closed));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_node_commits_the_decision_of_a_past_term() {
+    let net = Net::default();
+    let nodes = net.start_all(&three()).await;
+    let term = nodes[leader(&nodes).await].leadership().borrow().term;
+    for node in &nodes {
+        assert!(node.propose_as_leader(term - 1, TAKE).await.is_err());
+    }
+    assert_eq!(take(&nodes[0]).await, 0);
+}

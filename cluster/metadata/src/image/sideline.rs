@@ -43,7 +43,7 @@ impl fmt::Display for Sideline {
                 let plural = if peers.len() == 1 { "" } else { "s" };
                 let ids: Vec<String> = peers.iter().map(BrokerId::to_string).collect();
                 let ids = ids.join(", ");
-                write!(f, "no work passes between it and node{plural} {ids}")
+                write!(f, "work is stuck between it and node{plural} {ids}")
             }
             Self::SlowDisk {
                 sync_ms,

@@ -304,7 +304,7 @@ impl RaftLog {
         }
     }
 
-    async fn write(&self, command: Command) -> Result<Applied, ProposeError> {
+    async fn write(&self, command: Command, term: Option<u64>) -> Result<Applied, ProposeError> {
         // An entry that a member cannot decode would stop that member's replication, even if the
         // command is then rejected.
         command.check_feature_level(self.published.image().feature_level)?;
@@ -318,7 +318,15 @@ impl RaftLog {
                 return Err(ProposeError::Unavailable(Unavailability::Closing));
             }
             let left = (began + PROPOSE_MAX).saturating_sub(self.env.now());
-            let proposed = match self.route() {
+            let route = self.route();
+            if let Some(term) = term
+                && (matches!(route, ProposalRoute::To(_))
+                    || self.raft.metrics().borrow().current_term != term)
+            {
+                let reason = Unavailability::NotLeader { leader: None };
+                return Err(ProposeError::Unavailable(reason));
+            }
+            let proposed = match route {
                 ProposalRoute::Here => self.write_here(envelope.clone(), left).await,
                 ProposalRoute::To(leader) => self.forward(leader, &envelope, left).await,
                 ProposalRoute::Nowhere => Proposed::NotLeader(None),
@@ -480,8 +488,12 @@ impl RaftLog {
 }
 
 impl MetadataLog for RaftLog {
-    fn propose(&self, command: Command) -> BoxFuture<'_, Result<Applied, ProposeError>> {
-        Box::pin(self.write(command))
+    fn propose(
+        &self,
+        command: Command,
+        term: Option<u64>,
+    ) -> BoxFuture<'_, Result<Applied, ProposeError>> {
+        Box::pin(self.write(command, term))
     }
 
     fn barrier(&self) -> BoxFuture<'_, Result<(), ProposeError>> {

@@ -115,7 +115,7 @@ async fn a_restart_applies_everything_that_was_committed() {
     let store = memory();
     let (log, _) = start(&store).await;
     for _ in 0..10 {
-        log.propose(Command::AllocateProducerIds { count: 7 })
+        log.propose(Command::AllocateProducerIds { count: 7 }, None)
             .await
             .expect("propose");
     }
@@ -128,7 +128,9 @@ async fn a_restart_applies_everything_that_was_committed() {
 
     assert!(!check(&*store).expect("sound"));
     let (log, published) = start(&store).await;
-    let answer = log.propose(Command::AllocateProducerIds { count: 1 }).await;
+    let answer = log
+        .propose(Command::AllocateProducerIds { count: 1 }, None)
+        .await;
     assert_eq!(
         answer,
         Ok(Applied::ProducerIds {
@@ -147,7 +149,7 @@ async fn the_log_is_trimmed_behind_a_snapshot_and_a_restart_needs_no_more() {
     let store = memory();
     let (log, published) = start(&store).await;
     for _ in 0..6_500 {
-        log.propose(Command::AllocateProducerIds { count: 1 })
+        log.propose(Command::AllocateProducerIds { count: 1 }, None)
             .await
             .expect("propose");
     }
@@ -164,7 +166,7 @@ async fn the_log_is_trimmed_behind_a_snapshot_and_a_restart_needs_no_more() {
 
     check(&*store).expect("sound");
     let (log, published) = start(&store).await;
-    log.propose(Command::Barrier).await.expect("propose");
+    log.propose(Command::Barrier, None).await.expect("propose");
     assert_eq!(published.image().next_producer_id, image.next_producer_id);
 }
 
@@ -174,7 +176,7 @@ async fn a_store_that_lost_something_is_refused() {
     assert!(check(&*store).expect("blank"));
     let (log, _) = start(&store).await;
     for _ in 0..5 {
-        log.propose(Command::Barrier).await.expect("propose");
+        log.propose(Command::Barrier, None).await.expect("propose");
     }
     stop(&log).await;
     let entries = store.read(0, u64::MAX, usize::MAX).expect("read");
@@ -215,7 +217,10 @@ async fn a_first_start_that_died_before_its_vote_is_finished() {
     store.append(&entries[..1]).expect("append");
     assert!(check(&*store).expect("sound"), "nothing was voted");
     let (log, _) = start(&store).await;
-    assert_eq!(log.propose(Command::Barrier).await, Ok(Applied::Barrier));
+    assert_eq!(
+        log.propose(Command::Barrier, None).await,
+        Ok(Applied::Barrier)
+    );
     stop(&log).await;
 
     let store = memory();
@@ -230,12 +235,14 @@ async fn a_first_start_that_died_before_its_vote_is_finished() {
 async fn a_failed_store_stops_the_log_for_good() {
     let store = memory();
     let (log, published) = start(&store).await;
-    log.propose(Command::AllocateProducerIds { count: 1 })
+    log.propose(Command::AllocateProducerIds { count: 1 }, None)
         .await
         .expect("propose");
     store.close().expect("close");
     for _ in 0..2 {
-        let answer = log.propose(Command::AllocateProducerIds { count: 1 }).await;
+        let answer = log
+            .propose(Command::AllocateProducerIds { count: 1 }, None)
+            .await;
         assert_eq!(answer, Err(crate::error::ProposeError::Fatal));
     }
     assert!(log.health().failed && !log.health().leader);

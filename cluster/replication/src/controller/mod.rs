@@ -481,7 +481,10 @@ impl ControllerInner {
     }
 
     async fn propose(&self, number: u64, command: Command) {
-        let outcome = self.metadata.propose(command.clone()).await;
+        let outcome = self
+            .metadata
+            .propose_as_leader(number, command.clone())
+            .await;
         match outcome {
             Ok(applied) => tracing::debug!(?applied, "controller command applied"),
             Err(error) => tracing::debug!(%error, "controller command failed"),
