@@ -19,9 +19,8 @@ use mainstem_broker_core::{
     routing::wire::Claim,
 };
 use mainstem_broker_mapping::User;
-use mainstem_metadata::{FeatureLevel, Image, Sideline};
+use mainstem_metadata::FeatureLevel;
 use mainstem_peers::Service;
-use mainstem_record::Member;
 
 use super::SessionLifecycle;
 use crate::{
@@ -113,7 +112,7 @@ impl SessionLifecycle {
         let is_callable = |claim: &Claim| {
             let image = self.core.image();
             claim.owner != self.core.me()
-                && can_release(&image, claim.owner)
+                && is_owner_live(&image, claim.owner)
                 && image.feature_level >= FeatureLevel::V2
         };
         let Some(claim) = claim.filter(is_callable) else {
@@ -138,7 +137,7 @@ impl SessionLifecycle {
         tokio::select! {
             biased;
             () = call => {}
-            _ = images.wait_for(|_| !can_release(&self.core.image(), claim.owner)) => {}
+            _ = images.wait_for(|_| !is_owner_live(&self.core.image(), claim.owner)) => {}
         }
     }
 
@@ -190,12 +189,6 @@ impl SessionLifecycle {
             tracing::debug!(%error, "failed to persist the state of a released session");
         }
     }
-}
-
-/// Whether the owner of a session can store the session's last state. An owner behind a cut may not
-/// reach the leaders, so its clients do not wait for it.
-fn can_release(image: &Image, owner: Member) -> bool {
-    is_owner_live(image, owner) && !image.sidelined(owner.broker).is_some_and(Sideline::is_cut)
 }
 
 async fn reply(lifecycle: Weak<SessionLifecycle>, call: Incoming) -> Reply {

@@ -2,7 +2,7 @@
 
 use std::{ops::Bound, sync::Arc};
 
-use mainstem_metadata::Image;
+use mainstem_metadata::{Image, Sideline};
 use mainstem_record::{Member, PartitionIndex};
 
 use super::{
@@ -17,7 +17,7 @@ use crate::session::state::SessionEntry;
 pub(crate) const SCAN_STEP: usize = 1024;
 
 /// A snapshot of the inputs that decide which node is responsible for an offline session: the
-/// brokers and whether each is fenced, the partitions of `__mqtt_sessions` that this node leads,
+/// brokers and whether each is live, the partitions of `__mqtt_sessions` that this node leads,
 /// and the number of those that only this node has.
 type ClusterView = (Vec<(Member, bool)>, Vec<PartitionIndex>, usize);
 
@@ -29,10 +29,13 @@ pub(crate) struct KeeperRule {
     pub(crate) leads: bool,
 }
 
-/// Whether a session's owner is the current incarnation of a broker that is not fenced.
+/// Whether a session's owner is the current incarnation of a broker that is neither fenced nor behind
+/// a cut. An owner behind a cut has closed its clients, and may be unable to store their wills.
 pub(crate) fn is_owner_live(image: &Image, owner: Member) -> bool {
     let broker = image.brokers.get(&owner.broker);
-    image.is_current(owner) && broker.is_some_and(|broker| !broker.fenced)
+    image.is_current(owner)
+        && broker.is_some_and(|broker| !broker.fenced)
+        && !image.sidelined(owner.broker).is_some_and(Sideline::is_cut)
 }
 
 // === impl KeeperRule ===
@@ -64,8 +67,8 @@ impl Sessions {
     pub(crate) fn cluster_view(&self) -> ClusterView {
         let image = self.core.image();
         let brokers = image.brokers.values();
-        let brokers =
-            brokers.map(|broker| (Member::new(broker.id, broker.incarnation), broker.fenced));
+        let members = brokers.map(|broker| Member::new(broker.id, broker.incarnation));
+        let brokers = members.map(|member| (member, is_owner_live(&image, member)));
         let parts = self.owners.parts();
         let led = parts.iter().map(|part| part.index);
         let led = led.filter(|index| self.core.leads(self.store.partition_id(*index)));

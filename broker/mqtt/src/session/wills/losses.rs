@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use mainstem_broker_core::{Core, codec, routing::wire::Claim};
-use mainstem_metadata::{FeatureLevel, Sideline};
+use mainstem_metadata::FeatureLevel;
 use mainstem_peers::Service;
 use mainstem_record::{BrokerId, Member, TimestampMs};
 use parking_lot::Mutex;
@@ -102,11 +102,10 @@ impl Losses {
         let mut heard = self.heard.lock();
         heard.retain(|_, at| now.saturating_sub(*at) < KEPT_FOR);
         for broker in image.brokers.values() {
-            let is_cut = broker.sideline.as_ref().is_some_and(Sideline::is_cut);
-            if broker.fenced || broker.draining || is_cut {
+            let member = Member::new(broker.id, broker.incarnation);
+            if broker.draining || !is_owner_live(&image, member) {
                 continue;
             }
-            let member = Member::new(broker.id, broker.incarnation);
             // A new connection may come from the next incarnation, which has yet to register.
             let known = heard.get(&member);
             let opened_by = known.map_or(now, |at| now.saturating_sub(RECOVERY).max(*at));

@@ -394,3 +394,26 @@ fn programs_stay_online_while_a_route_moves_their_topics() {
         }
     });
 }
+
+#[test]
+fn the_wills_of_a_sidelined_node_do_not_wait_for_the_end_of_its_cut() {
+    mainstem_simulation::run(1, |world| async move {
+        let nodes = Box::pin(start(&world, false)).await;
+        let controller = nodes.borrow().living()[0].2.metadata().leader().unwrap();
+        let mut hosts = nodes.borrow().hosts();
+        hosts.sort_by_key(|host| i32::from(host.0) != controller.0);
+        // Of two equal nodes, the one with the higher id is sidelined.
+        let [well, victim] = [hosts[0], hosts[2]].map(|host| nodes.borrow().door(host));
+        let mut programs = Vec::new();
+        for number in 0..3 * PROGRAMS {
+            let topic = format!("state/{number}");
+            programs.push(announce(&victim, &topic, &topic, number % 3, "online").await);
+        }
+        world.net().cut(hosts[1], hosts[2]);
+        world.net().cut(hosts[2], hosts[1]);
+        world.clock().sleep(Duration::from_secs(15)).await;
+        let kept = received(&well, &mut subscriber(&well, "late").await).await;
+        let offline = kept.values().filter(|values| **values == ["offline"]);
+        assert_eq!(offline.count(), programs.len(), "{kept:?}");
+    });
+}
