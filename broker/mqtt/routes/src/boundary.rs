@@ -21,7 +21,7 @@ use mainstem_broker_mapping::{loses_topics, must_settle_before, shares_topics, t
 use mainstem_broker_mqtt_base::{PublishError, limits::RETRY_PAUSE, partitions_of};
 use mainstem_broker_security::AdminError;
 use mainstem_metadata::{
-    Command, FeatureLevel, Image, Topic,
+    Command, FeatureLevel, Image, Sideline, Topic,
     mqtt_routes::{MqttRoute, RouteChange, TopicOffsets},
 };
 use mainstem_peers::Service;
@@ -254,6 +254,17 @@ impl Router {
         image: &Image,
         route: &MqttRoute,
     ) -> Result<(), AdminError> {
+        let mut live = image.brokers.values().filter(|node| !node.fenced);
+        if let Some(node) = live.find(|node| node.sideline.as_ref().is_some_and(Sideline::is_cut))
+            && !self.wait_for_nodes(image.version, false).await
+        {
+            let message = format!(
+                "node {} is sidelined and cannot confirm a change of the routes; repair its \
+                 network or stop it, and try again",
+                node.id
+            );
+            return Err(AdminError::new(ErrorCode::LeaderNotAvailable, message));
+        }
         if image.feature_level >= FeatureLevel::V3 {
             for older in image.mqtt_routes.unsettled() {
                 if must_settle_before(image, older, route) {
