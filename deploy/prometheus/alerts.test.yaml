@@ -69,16 +69,16 @@ tests:
     input_series:
       - series: mainstem_cluster_sidelined{job="mainstem", instance="a", node="2"}
         values: 0x4 stale 0x10
-      - series: mainstem_cluster_sidelined{job="mainstem", instance="a", node="2", reason="cut", evidence="no work passes between it and node 3"}
+      - series: mainstem_cluster_sidelined{job="mainstem", instance="a", node="2", reason="cut", evidence="work is stuck between it and node 3"}
         values: _x5 1 stale
     alert_rule_test:
       - {eval_time: 4m, alertname: MainstemNodeSidelined, exp_alerts: []}
       - eval_time: 7m
         alertname: MainstemNodeSidelined
         exp_alerts:
-          - exp_labels: {severity: warning, job: mainstem, node: "2", reason: cut, evidence: no work passes between it and node 3}
+          - exp_labels: {severity: warning, job: mainstem, node: "2", reason: cut, evidence: work is stuck between it and node 3}
             exp_annotations:
-              summary: "Node 2 of mainstem is sidelined: no work passes between it and node 3."
+              summary: "Node 2 of mainstem is sidelined: work is stuck between it and node 3."
               description: See "A node that half works" in Mainstem's docs/reference/failures.md.
               runbook_url: file:///usr/share/doc/mainstem/docs/reference/failures.md#a-node-that-half-works
       - {eval_time: 14m, alertname: MainstemNodeSidelined, exp_alerts: []}

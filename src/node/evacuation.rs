@@ -96,7 +96,7 @@ fn log_isolation(is_isolated: bool, reasons: &[String]) {
     if is_isolated {
         tracing::error!(
             ?reasons,
-            "this node has lost the cluster; closing client connections"
+            "this node has lost the cluster or is sidelined; closing client connections"
         )
     } else {
         tracing::info!("this node has rejoined the cluster; accepting clients")

@@ -68,7 +68,7 @@ def test_one_of_two_nodes_that_lose_each_other_is_sidelined(make_cluster, end_cl
     cluster = make_cluster("half-cut", 3, isolated=True)
     with ops.under_load(cluster) as drill:
         other, victim = sorted(set(cluster.nodes) - {cluster.controller()})
-        endure(drill, cut(cluster, victim, other), victim, "cut", f"no work passes between it and node {other}")
+        endure(drill, cut(cluster, victim, other), victim, "cut", f"work is stuck between it and node {other}")
     end_cluster(cluster)
 
 

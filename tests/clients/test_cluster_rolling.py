@@ -25,6 +25,8 @@ def roll(cluster, prepare=lambda node: None):
             drill.wait_flowing()
             print(f"longest pauses at node {node.number}: {drill.pauses(start, time.monotonic())}", flush=True)
         drill.wait_balanced()
+    for node in cluster.brokers():
+        assert "node is sidelined" not in node.log_path.read_text()
 
 
 @pytest.mark.long

@@ -145,7 +145,11 @@ async fn faults_of_others(admin: &Arc<Admin>, here: &Started) -> Vec<Attention> 
         match image.brokers.get(&node) {
             Some(broker) if broker.removed => {}
             Some(broker) if broker.fenced => {
-                faults.push(Attention::of_node(node, Severity::Degraded, "is down"));
+                let predicate = match broker.sideline {
+                    Some(_) => "is down or cut off from the controller",
+                    None => "is down",
+                };
+                faults.push(Attention::of_node(node, Severity::Degraded, predicate));
             }
             _ => asked.push((node, env.start("health", status_of(admin.clone(), node)))),
         }

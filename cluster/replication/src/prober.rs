@@ -101,6 +101,7 @@ impl Prober {
         let timed_file = self.timed_file.as_ref().filter(|_| probes.start_timing());
         let report = probes.report();
         drop(probes);
+        tracing::trace!(?report, "round of probes");
         if let Some(path) = timed_file {
             host.spawn("timed write", Arc::clone(self).time_write(path.clone()));
         }

@@ -478,7 +478,7 @@ impl Acceptor {
             .is_rejecting
             .load(std::sync::atomic::Ordering::Relaxed)
         {
-            return shared.reject(peer, "isolated", "this node reaches no other node");
+            return shared.reject(peer, "isolated", "this node is cut off or sidelined");
         }
         let admitted = match &shared.options.proxy {
             None => shared.admit(peer),

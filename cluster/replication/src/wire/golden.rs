@@ -89,6 +89,7 @@ fn golden_probe() {
         stuck,
         is_slow: sync_ms.is_some(),
         sync_ms,
+        delayed: vec![BrokerId(7)],
     };
     let probe = Probe {
         reports: vec![

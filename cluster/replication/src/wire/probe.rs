@@ -25,6 +25,8 @@ pub(crate) struct Report {
     pub(crate) is_slow: bool,
     /// The time that a synced write takes. `None` while the node does not time its disk.
     pub(crate) sync_ms: Option<u32>,
+    /// The nodes that are not stuck, but whose answers or own probes arrive late.
+    pub(crate) delayed: Vec<BrokerId>,
 }
 
 /// The message that a node sends to every broker and controller once a second.
@@ -50,7 +52,7 @@ pub(crate) struct ProbeAnswer {
 }
 
 layout! {
-    struct Report { member, stuck, is_slow, sync_ms }
+    struct Report { member, stuck, is_slow, sync_ms, delayed }
     struct Probe { reports, padding with Rest }
     struct ProbeAnswer { image, is_sidelined, has_controller, padding with Rest }
 }

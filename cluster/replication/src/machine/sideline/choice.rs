@@ -23,7 +23,7 @@ pub(super) struct Situation<'a> {
     pub(super) running: &'a Nodes,
     /// All reported cuts, including those that are too young to act on.
     pub(super) reported: &'a BTreeSet<Cut>,
-    /// The reported cuts, and those of the last minutes.
+    /// The reported cuts, those of the last minutes, and the lines on which probes are delayed.
     pub(super) recent: &'a BTreeSet<Cut>,
 }
 

@@ -10,6 +10,7 @@ use mainstem_record::{BrokerId, Member};
 
 use super::{
     choice::{Cut, Situation, cut_from},
+    full_lines::FullLines,
     serves_clients, slow_disk,
 };
 use crate::{machine::quarantine::Quarantine, wire::Report};
@@ -37,6 +38,7 @@ pub(crate) struct Judge {
     cuts: BTreeMap<Cut, Duration>,
     /// The cuts of the recent past, each with the time at which it was last reported.
     recent: BTreeMap<Cut, Duration>,
+    full_lines: FullLines,
 }
 
 struct Observed {
@@ -61,6 +63,7 @@ impl Judge {
             nodes: BTreeMap::new(),
             cuts: BTreeMap::new(),
             recent: BTreeMap::new(),
+            full_lines: FullLines::new(patience),
         }
     }
 
@@ -108,12 +111,13 @@ impl Judge {
         let running = running.filter(|(_, node)| now < node.heard + self.patience);
         let running = running.map(|(member, _)| member.broker).collect();
         self.update_cuts(image, quorum.controller, &running, now);
+        let recent = self.recent.keys().chain(self.full_lines.suspects(now));
         let situation = Situation {
             image,
             quorum,
             running: &running,
             reported: &self.cuts.keys().copied().collect(),
-            recent: &self.recent.keys().copied().collect(),
+            recent: &recent.copied().collect(),
         };
         let slow = self.update_slow_disks(image, now);
         let wanted = self.wanted(&situation, &slow, now);
@@ -172,6 +176,11 @@ impl Judge {
                 cuts.insert(cut, self.cuts.get(&cut).copied().unwrap_or(due));
             }
         }
+        let reports = self.nodes.values().filter_map(Observed::report);
+        let full_lines = self
+            .full_lines
+            .sample(image, controller, running, reports, now);
+        cuts.extend(full_lines.into_iter().map(|line| (line, now)));
         self.recent.retain(|_, at| now < *at + REMEMBERED_FOR);
         self.recent.extend(cuts.keys().map(|cut| (*cut, now)));
         self.cuts = cuts;

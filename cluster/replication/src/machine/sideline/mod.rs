@@ -10,6 +10,7 @@
 //! costs a move, and never a record.
 
 mod choice;
+mod full_lines;
 mod judge;
 mod probes;
 mod standing;

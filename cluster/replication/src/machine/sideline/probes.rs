@@ -32,6 +32,7 @@ pub(crate) enum Outcome {
 #[derive(Debug)]
 pub(crate) struct Probes {
     me: Member,
+    is_gateway: bool,
     /// The number of rounds without an answer after which a peer whose probe has failed is stuck.
     patience: u32,
     peers: BTreeMap<BrokerId, Peer>,
@@ -52,11 +53,22 @@ struct Peer {
     is_in_flight: bool,
     /// True if the last probe has failed. Only a large probe ends this state.
     has_failed: bool,
+    /// True if the last answer came late.
+    was_late: bool,
     /// The number of rounds since the last answer, or since the last probe from a gateway.
     silent: u32,
     /// The number of rounds until the next large probe.
     until_large: u32,
     answer: Option<ProbeAnswer>,
+}
+
+// === impl Peer ===
+
+impl Peer {
+    /// Returns whether the next answer is overdue, which by default it is after one round.
+    fn is_late(&self, patience: u32) -> bool {
+        self.silent > patience / 3
+    }
 }
 
 // === impl Probes ===
@@ -66,6 +78,7 @@ impl Probes {
         let rounds = patience.as_millis().div_ceil(ROUND.as_millis());
         Self {
             me,
+            is_gateway: false,
             patience: u32::try_from(rounds).unwrap_or(u32::MAX),
             peers: BTreeMap::new(),
             reports: BTreeMap::new(),
@@ -78,9 +91,9 @@ impl Probes {
     /// Begins the next round. `is_sluggish` says whether the disk's real work is slow to return.
     pub(crate) fn begin_round(&mut self, image: &Image, is_sluggish: bool) {
         let mut before = std::mem::take(&mut self.peers);
-        let is_gateway = image.gateway(self.me.broker).is_some();
+        self.is_gateway = image.gateway(self.me.broker).is_some();
         let is_peer = |node: &&Broker| {
-            let is_useless = node.lost || (node.roles.gateway && (is_gateway || node.fenced));
+            let is_useless = node.lost || (node.roles.gateway && (self.is_gateway || node.fenced));
             node.id != self.me.broker && !is_useless
         };
         for node in image.brokers.values().filter(is_peer) {
@@ -139,6 +152,7 @@ impl Probes {
         peer.has_failed = matches!(outcome, Outcome::Failed);
         peer.answer = None;
         if let Outcome::Answered(answer) = outcome {
+            peer.was_late = peer.is_late(self.patience);
             peer.silent = 0;
             peer.answer = answer;
         }
@@ -173,6 +187,17 @@ impl Probes {
         if let Some(gateway) = self.peers.get_mut(&id).filter(|peer| peer.is_gateway) {
             gateway.silent = 0;
         }
+        // A wrong MTU stops one connection at a time. The other paths to both of its ends must be
+        // tried before the controller blames an end.
+        let known = self.reports.get(&id).map(|(known, _)| &known.delayed);
+        let is_new = |other: &&BrokerId| known.is_none_or(|known| !known.contains(other));
+        for other in report.delayed.iter().filter(is_new) {
+            for end in [id, *other] {
+                self.peers
+                    .entry(end)
+                    .and_modify(|peer| peer.until_large = 0);
+            }
+        }
         self.reports.insert(id, (report, 0));
     }
 
@@ -181,9 +206,10 @@ impl Probes {
         let peers = self.peers.keys().copied();
         Report {
             member: self.me,
-            stuck: peers.filter(|id| self.is_stuck(*id)).collect(),
+            stuck: peers.clone().filter(|id| self.is_stuck(*id)).collect(),
             is_slow: self.suspected > 0 && self.sync_ms >= Some(SLOW_SYNC_MS),
             sync_ms: self.sync_ms,
+            delayed: peers.filter(|id| self.is_delayed(*id)).collect(),
         }
     }
 
@@ -198,6 +224,16 @@ impl Probes {
     pub(super) fn is_stuck(&self, id: BrokerId) -> bool {
         let peer = self.peers.get(&id);
         peer.is_some_and(|peer| peer.has_failed && peer.silent >= self.patience)
+    }
+
+    /// Each node probes on the connection that it has dialled, so missing reports show a queue in the
+    /// other connection.
+    fn is_delayed(&self, id: BrokerId) -> bool {
+        let is_late = |peer: &Peer| peer.was_late || peer.is_late(self.patience);
+        let peer = self.peers.get(&id).filter(|peer| !peer.is_gateway);
+        !self.is_gateway
+            && !self.is_stuck(id)
+            && peer.is_some_and(|peer| is_late(peer) || !self.reports.contains_key(&id))
     }
 
     /// Returns the peers' recent answers.

@@ -23,6 +23,8 @@ struct Node {
     standing: Standing,
     verdict: Verdict,
     sync_ms: u64,
+    /// The probes that wait on a full line.
+    queued: Vec<(BrokerId, bool)>,
 }
 
 /// Node 1 is the controller, and all nodes share one image.
@@ -35,6 +37,8 @@ struct Cluster {
     cuts: Vec<(i32, i32)>,
     /// The pairs between which only large probes fail.
     narrow: Vec<(i32, i32)>,
+    /// The pairs whose probes are answered only in every fifth second.
+    full: Vec<(i32, i32)>,
     stopped: BTreeSet<i32>,
     changes: usize,
 }
@@ -49,6 +53,7 @@ impl Cluster {
             nodes: BTreeMap::new(),
             cuts: Vec::new(),
             narrow: Vec::new(),
+            full: Vec::new(),
             stopped: BTreeSet::new(),
             changes: 0,
         };
@@ -95,6 +100,7 @@ impl Cluster {
             standing: Standing::new(member),
             verdict: Verdict::default(),
             sync_ms: 2,
+            queued: Vec::new(),
         };
         self.nodes.insert(id, node);
     }
@@ -155,7 +161,12 @@ impl Cluster {
         let report = node.probes.report();
         let relayed: Vec<_> = node.probes.reports_to_relay(BrokerId(1)).cloned().collect();
         let mut reaches_controller = id == 1;
-        for (to, is_large) in node.probes.start_probes(true) {
+        node.queued.extend(node.probes.start_probes(true));
+        for (to, is_large) in std::mem::take(&mut node.queued) {
+            if self.full.contains(&(id, to.0)) && !self.now.as_secs().is_multiple_of(5) {
+                self.node(id).queued.push((to, is_large));
+                continue;
+            }
             let mut outcome = Outcome::Failed;
             if self.passes(id, to.0, is_large) {
                 reaches_controller |= to.0 == 1;
@@ -229,7 +240,7 @@ fn one_of_two_nodes_that_lose_each_other_is_sidelined_and_stays_so_under_a_new_c
     cluster.cuts = vec![(2, 3)];
     cluster.run(6);
     let reason = cluster.image.sidelined(BrokerId(3)).expect("sidelined");
-    assert_eq!(reason.to_string(), "no work passes between it and node 2");
+    assert_eq!(reason.to_string(), "work is stuck between it and node 2");
     cluster.run(60);
     cluster.judge = Judge::new(PATIENCE_MIN);
     cluster.run(60);
@@ -297,8 +308,51 @@ fn a_node_whose_large_packets_vanish_is_found_while_idle_and_stays_sidelined() {
     cluster.narrow = vec![(2, 1), (2, 3)];
     cluster.run(40);
     assert_eq!(cluster.sidelined(), [2]);
+    let changes = cluster.changes;
     cluster.run(100);
-    assert_eq!((cluster.sidelined(), cluster.changes), (vec![2], 1));
+    assert_eq!((cluster.sidelined(), cluster.changes), (vec![2], changes));
+}
+
+#[test]
+fn a_wrong_mtu_that_stops_one_connection_first_is_not_blamed_on_its_other_end() {
+    let mut cluster = Cluster::new(3, 0);
+    cluster.narrow = vec![(2, 1), (2, 3)];
+    cluster.cuts = vec![(2, 3)];
+    cluster.run(6);
+    assert_eq!(cluster.sidelined(), [2]);
+}
+
+#[test]
+fn full_lines_sideline_a_broker_only_if_they_are_all_its_own() {
+    for (full, sidelined) in [
+        (&[(1, 2), (3, 2)][..], &[2][..]),
+        (&[(2, 1), (2, 3)], &[2]),
+        (&[(1, 2), (1, 3)], &[1]),
+        (&[(1, 2), (3, 2), (1, 3)], &[]),
+    ] {
+        let mut cluster = Cluster::new(3, 0);
+        cluster.full = full.to_vec();
+        cluster.run(15);
+        assert_eq!(cluster.sidelined(), sidelined, "{full:?}");
+        cluster.full.clear();
+        cluster.run(25);
+        assert_eq!(cluster.changes, sidelined.len());
+        cluster.seconds_until_all_return();
+    }
+}
+
+#[test]
+fn one_full_line_counts_only_while_a_replica_is_out_of_sync() {
+    let mut cluster = Cluster::new(3, 0);
+    cluster.full = vec![(1, 2)];
+    cluster.run(60);
+    assert_eq!(cluster.changes, 0);
+    // A fence takes the broker out of the ISR.
+    let member = cluster.nodes[&2].member;
+    cluster.apply(Command::FenceBroker { member });
+    cluster.apply(Command::UnfenceBroker { member });
+    cluster.run(1);
+    assert_eq!(cluster.sidelined(), [2]);
 }
 
 #[test]

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use mainstem_broker::NewRoute;
 use mainstem_simulation::{HostId, first_failure};
 
 use super::{
@@ -15,6 +16,7 @@ use super::{
     play,
     scenes::{EVEN, EVENLY_BAD, FIVE, WITH_GATEWAY, WITH_SCRATCH_TOPICS, hold, run},
 };
+use crate::cluster::security::{ask, caller};
 
 #[test]
 fn controller_loses_both_peers_beside_a_scratch_topic() {
@@ -67,6 +69,68 @@ fn controller_has_a_wrong_mtu() {
 #[test]
 fn controller_has_a_slow_disk() {
     hold(THREE, |nodes| vec![Defect::SlowDisk(nodes[0])]);
+}
+
+/// The route's publishes would wait until the sidelined node confirms the change.
+#[test]
+fn a_route_is_rejected_while_a_node_cannot_confirm_it() {
+    run(THREE, async |stage| {
+        let cluster = &stage.cluster;
+        let nodes = cluster.by_role();
+        let defects = both_ways(Cut, &[nodes[1]], &[nodes[2]]);
+        let node = cluster
+            .run
+            .nodes
+            .borrow()
+            .living()
+            .remove(usize::from(nodes[1].0 - 1))
+            .2;
+        let route = NewRoute {
+            filter: "site/#".to_owned(),
+            topic: "moved".to_owned(),
+            key: None,
+            partitions: None,
+            from_now: true,
+        };
+        let change = async {
+            cluster.clients.sleep(FAULT / 2).await;
+            let error = ask(&node, FAULT, |broker| async move {
+                broker
+                    .mqtt()
+                    .routes()
+                    .add(&caller("admin"), &route)
+                    .await
+                    .err()
+            });
+            let error = error.await.flatten().expect("an error").to_string();
+            assert!(error.contains("is sidelined"), "{error}");
+        };
+        tokio::join!(stage.hold(&defects, FAULT), change);
+    });
+}
+
+/// The publishers offer more than the lines to one node can carry, for as long as the fault lasts.
+#[test]
+fn node_is_behind_full_lines() {
+    run(THREE, async |stage| {
+        let Stage {
+            cluster, traffic, ..
+        } = stage;
+        let defects = one_way(Thin, &cluster.hosts, &[cluster.by_role()[1]]);
+        let load = async {
+            for publisher in traffic.publishers.iter().cycle() {
+                for topic in &traffic.topics {
+                    traffic.send(publisher, topic, 50_000);
+                }
+                cluster.clients.sleep(Duration::from_millis(200)).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = stage.hold(&defects, FAULT) => {}
+            () = load => {}
+        }
+    });
 }
 
 /// The publishers offer more than the lines between the nodes can carry during the fault.
