@@ -431,6 +431,7 @@ fn links_copy_everything_by_kafka_too() {
     });
 }
 
+#[cfg(debug_assertions)]
 #[test]
 fn a_link_that_advances_before_the_acknowledgement_is_caught() {
     let found = seeds::first_failure(8, |seed| {

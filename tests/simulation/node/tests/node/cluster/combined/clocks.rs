@@ -84,3 +84,11 @@ pub(super) async fn disturb(world: &World, hosts: &[HostId], lasts: Duration) {
         clock.jump(-by_ms);
     }
 }
+
+/// Corrects the clocks that pauses have left behind, as a time service does.
+pub(super) fn synchronise(world: &World, hosts: &[HostId]) {
+    for host in hosts {
+        let clock = world.host_clock(*host);
+        clock.jump(world.clock().wall_ms() - clock.wall_ms());
+    }
+}

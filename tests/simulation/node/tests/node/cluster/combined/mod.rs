@@ -193,6 +193,9 @@ async fn happen(run: &Run, door: &Door, features: &[Feature], store: &SimStore) 
         faults.push(damage_segments(run, victim).boxed_local());
     }
     join_all(faults).await;
+    if has(Feature::ClockSteps) {
+        clocks::synchronise(&world, &hosts);
+    }
     if has(Feature::Operator) {
         Box::pin(operator.settle()).await;
     }
