@@ -198,6 +198,19 @@ impl Claims {
         }
     }
 
+    /// Drops the session that this node holds under a claim which the log has replaced or deleted.
+    /// A node that was behind may never see the next owner's claim: once that session has ended,
+    /// compaction leaves only a tombstone, or a new claim whose term begins again.
+    pub(crate) fn claim_ended(self: &Arc<Self>, client: &str, claim: Claim) {
+        if claim.owner != self.core.me() {
+            return;
+        }
+        let entry = self.sessions.entries.get(client);
+        if let Some(entry) = entry.filter(|entry| entry.state.lock().claim == Some(claim)) {
+            self.lose(&entry);
+        }
+    }
+
     /// Drops a session that has gone to another node. The local connection is notified, and nothing
     /// more is kept or written for the session.
     fn lose(self: &Arc<Self>, entry: &Arc<SessionEntry>) {

@@ -67,10 +67,11 @@ impl Keeper {
             let observer = observer.clone();
             self.core.spawn("mqtt sessions", async move {
                 let learned = |client: &str, claim| keeper.claims.learned_claim(client, claim);
+                let ended = |client: &str, claim| keeper.claims.claim_ended(client, claim);
                 let part = &keeper.sessions.owners.parts()[at];
                 let others = |record: &ReplayRecord<'_>| observer(part.index, record);
                 let owners = &keeper.sessions.owners;
-                owners.apply(part, loading, learned, others).await;
+                owners.apply(part, loading, learned, ended, others).await;
             });
             loads.push(loaded);
         }

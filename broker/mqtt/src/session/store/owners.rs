@@ -241,24 +241,38 @@ impl Owners {
     }
 
     /// Applies the records of one partition of `__mqtt_sessions` until the node stops. `learned`
-    /// gets each ownership claim, and `others` gets each record. `loading` is dropped when the
-    /// partition is read to the end, or at once if reading depends on other nodes.
+    /// gets each ownership claim, `ended` each claim that a record replaces or deletes, and `others`
+    /// each record. `loading` is dropped when the partition is read to the end, or at once if reading
+    /// depends on other nodes.
     pub(crate) async fn apply(
         &self,
         part: &SessionsPartition,
         loading: DropGuard,
         learned: impl Fn(&str, Claim) + Sync,
+        ended: impl Fn(&str, Claim) + Sync,
         others: impl Fn(&ReplayRecord<'_>) + Sync,
     ) {
         let mut each = |record: ReplayRecord<'_>| {
-            let applied = part.known.lock().table.apply(record.key, record.value);
+            let claimed_client = match Key::decode(record.key) {
+                Some(Key::Claim { client }) => Some(client),
+                _ => None,
+            };
+            let mut known = part.known.lock();
+            let former = claimed_client.and_then(|client| known.claim(client));
+            let applied = known.table.apply(record.key, record.value);
+            drop(known);
             if applied.is_none() {
                 tracing::error!(offset = %record.offset, "skipped session record with a corrupt key");
             }
             others(&record);
-            if let Some(Key::Claim { client }) = Key::decode(record.key)
-                && let Some(claim) = record.value.and_then(claim_of)
-            {
+            let Some(client) = claimed_client else {
+                return;
+            };
+            let claim = record.value.and_then(claim_of);
+            if let Some(former) = former.filter(|former| claim != Some(*former)) {
+                ended(client, former);
+            }
+            if let Some(claim) = claim {
                 learned(client, claim);
             }
         };

@@ -312,3 +312,31 @@ fn stale_presence_event_is_caught() {
     let breach = run(0, true).expect_err("the stale event must be noticed");
     assert!(breach.contains("is out of order"), "{breach}");
 }
+
+/// After a compaction, this tombstone is all that a returning node sees of a session that was adopted and ended.
+#[test]
+fn a_connection_ends_with_the_claim_of_its_session() {
+    const CLAIM_KEY: u8 = 5;
+    mainstem_simulation::run(1, |world| async move {
+        let run = Run::new(&world, 1);
+        run.begin().await;
+        let (host, _, node) = run.nodes.borrow().living().remove(0);
+        let door = run.nodes.borrow().door(host);
+        let (mut device, _) = Mqtt::connect(&door, "device", true).await.unwrap();
+        let mut key = Writer::new(CLAIM_KEY);
+        key.text("device");
+        let tombstone = KeyValue {
+            key: key.finish(),
+            value: None,
+        };
+        let sessions = InternalTopic::find(node.broker.core(), "__mqtt_sessions").unwrap();
+        let ticket = sessions.append_anywhere(sessions.partition_of(b"device"), vec![tombstone]);
+        ticket.await.unwrap().await.unwrap();
+        assert!(
+            device
+                .receive_or_ping(&door.clients, PATIENCE)
+                .await
+                .is_err()
+        );
+    });
+}
