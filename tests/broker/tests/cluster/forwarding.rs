@@ -52,7 +52,7 @@ impl Scene {
     /// A follower's publisher, where the third node is the controller. So the publisher's node is not fenced,
     /// and keeps the session, when it loses the leader.
     async fn beside_the_controller(world: World) -> Self {
-        let cluster = Cluster::start(world.clone()).await;
+        let cluster = Cluster::start_without_sidelining(world.clone()).await;
         create_beside_the_controller(&cluster).await;
         Self::on(world, cluster, Place::Follower).await
     }

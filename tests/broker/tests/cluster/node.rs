@@ -121,6 +121,11 @@ impl Cluster {
         Self::start_nodes(world, NODES, flags).await
     }
 
+    /// For a session that must stay at its node through a fault of a link.
+    pub(crate) async fn start_without_sidelining(world: World) -> Self {
+        Self::start_with(world, &[("mainstem.sideline.enable", "false")]).await
+    }
+
     pub(crate) async fn start_single(world: World) -> Self {
         Self::start_nodes(world, 1, &[]).await
     }

@@ -128,7 +128,7 @@ fn nodes_agree_on_what_is_retained_whoever_was_last() {
 fn node_that_catches_up_gives_new_subscribers_nothing_old() {
     for seed in 80..90 {
         run(seed, |world| async move {
-            let cluster = Cluster::start(world.clone()).await;
+            let cluster = Cluster::start_without_sidelining(world.clone()).await;
             create_topic(&cluster.nodes[&1].broker, "2").await;
             let publisher = connect(&cluster.nodes[&1].broker, "publisher").await;
             world.net().isolate(host(3));
