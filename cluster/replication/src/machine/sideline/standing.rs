@@ -120,9 +120,9 @@ impl Standing {
         let newest = newer.max_by_key(|answer| answer.image);
         match (own.image.sidelined(self.me.broker), newest) {
             (Some(Sideline::Cut { .. }), _) => true,
-            (Some(Sideline::SlowDisk { .. }), Some(_)) => {
-                self.unable.is_some() || self.due_image.1 >= LAG_ROUNDS_MAX
-            }
+            // The metadata catches up whenever it stops changing, and then falls behind again.
+            (Some(Sideline::SlowDisk { .. }), _) if self.unable.is_some() => true,
+            (Some(Sideline::SlowDisk { .. }), Some(_)) => self.due_image.1 >= LAG_ROUNDS_MAX,
             (None, Some(answer)) => answer.is_sidelined,
             (_, None) => false,
         }
