@@ -226,8 +226,7 @@ impl ForwardWorker {
             return WorkerStep::Pause;
         };
         let node = &self.routing.node;
-        let is_acknowledged = |waiting: &QueuedAppend| waiting.item.ack != Ack::None;
-        if node.commits_alone(self.forwarder.id) && self.queue.iter().any(is_acknowledged) {
+        if node.commits_alone(self.forwarder.id) {
             Box::pin(node.reveal_pauses()).await;
             if self.has_old_times() {
                 return WorkerStep::Pause;

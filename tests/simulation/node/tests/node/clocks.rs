@@ -505,6 +505,32 @@ fn a_resumed_only_replica_acknowledges_no_publish_with_its_old_time() {
 }
 
 #[test]
+fn a_resumed_only_replica_stores_no_publish_of_qos_0_with_its_old_time() {
+    mainstem_simulation::run(17, |world| async move {
+        let site = Site::start(&world, 3, &[]).await;
+        let (host, _) = site.create(1, &[]).await;
+        let door = site.door_of(host);
+        let (mut device, _) = Mqtt::connect(&door, "device", true).await.unwrap();
+        device
+            .publish(("meter/1", 0, 0), "off", false)
+            .await
+            .unwrap();
+        world.clock().sleep(Duration::from_secs(1)).await;
+        site.pause_machine(host).await;
+        let since_ms = world.clock().wall_ms();
+        device
+            .publish(("meter/1", 0, 0), "on", false)
+            .await
+            .unwrap();
+        site.resume_machine_soon(host).await;
+        world.clock().sleep(CHECKS).await;
+        let mut leader = Kafka::connect(&door).await.unwrap();
+        let is_stored = leader.read_all(TOPIC).await.unwrap().len() == 2;
+        assert_eq!(site.has_record_since(since_ms).await, is_stored);
+    });
+}
+
+#[test]
 fn a_resumed_only_replica_stamps_no_batch_with_its_old_time() {
     mainstem_simulation::run(16, |world| async move {
         let site = Site::start(&world, 3, &[]).await;
