@@ -182,7 +182,8 @@ def test_the_hook_holds_a_broker_until_the_others_are_in_sync_or_its_time_is_up(
     assert holding.poll() is None, held.read_text()
 
     first.start(stack)
-    assert holding.wait(LIMIT_S) == 0, held.read_text()
+    logs = [held, *(pod.directory / "log" for pod in pods)]
+    until(lambda: holding.poll() == 0, lambda: "\n".join(log.read_text()[-4000:] for log in logs), LIMIT_S)
     assert held.read_text().endswith("node 2 can stop\n")
     # With the first broker back in sync, the topic takes writes without the last.
     last.process.terminate()

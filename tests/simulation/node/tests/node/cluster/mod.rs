@@ -19,6 +19,7 @@ mod tier;
 mod transactions;
 mod watch;
 mod wills;
+mod young;
 
 use std::{
     cell::{Cell, RefCell},
