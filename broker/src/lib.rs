@@ -55,7 +55,8 @@ pub use mainstem_broker_groups::{
 };
 use mainstem_broker_kafka::KafkaBroker;
 pub use mainstem_broker_mapping::{
-    Message, MessageProperties, QoS, USER_PROPERTIES_MAX, topic::has_control_character,
+    Message, MessageProperties, QoS, USER_PROPERTIES_MAX, filter::covers as filter_covers,
+    topic::has_control_character,
 };
 pub use mainstem_broker_mqtt::{
     AppendOrder, Arrival, ConnectError, ConnectRequest, Connected, ConnectionInfo, Delivery,

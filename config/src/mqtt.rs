@@ -124,6 +124,9 @@ section! {
         /// partition. QoS 0 messages further back are dropped, and a clean session that is held
         /// back this far by QoS 1 or 2 messages is disconnected.
         "mqtt.max.subscriber.lag" => subscriber_lag_max: i64 = 1_000_000, Long, long_from(1);
+        /// A slow subscriber skips the messages that were published at QoS 0 and have waited longer
+        /// than this for it. Replays are exempt. 0 means no limit.
+        "mqtt.qos0.lag.max.ms" => qos0_lag_ms_max: i64 = 0, Long, long_from(0);
         /// The maximum number of retained messages across all topics.
         "mqtt.retained.max.messages" => retained_messages_max: usize = 2_000_000, Int, int_from(0);
         /// The maximum payload size of a retained message in bytes. By default only the packet size

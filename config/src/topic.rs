@@ -402,6 +402,12 @@ impl TopicConfig {
             .unwrap_or(by_count)
     }
 
+    /// Returns true if no config names a flush policy. A single replica then defers the sync of
+    /// QoS 0 publishes.
+    pub fn has_auto_flush(&self) -> bool {
+        self.flush.is_none() && self.kafka_flush().is_none()
+    }
+
     /// Uses `flush.ms` as the flush interval, unless `flush.ms` is at the default.
     pub(crate) fn take_kafka_interval(&mut self) {
         if self.flush_ms != i64::MAX {

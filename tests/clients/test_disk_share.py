@@ -1,5 +1,7 @@
 """The disk share of the topics that publishes create yields to what an operator sets, and reports what it deletes."""
 
+import random
+
 import pytest
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource
 
@@ -8,8 +10,10 @@ from harness.api import Api
 from harness.broker import Broker
 from harness.command_line import CommandLine
 from harness.device import Device
+from harness.mqtt_link import retained
 from harness.tier_objects import alter
 from harness.wait import until
+from test_mqtt_return import connect, leave, resume, subscribe
 
 DAY_MS = 86_400_000
 DELETED = "mainstem_log_disk_share_deleted_bytes_total"
@@ -66,6 +70,31 @@ def test_only_topics_without_the_operators_retention_lose_records(node):
     for topic, shown in (("untouched", "1"), ("forever", "-")):
         head = CommandLine(node).text("topic", "describe", topic).splitlines()[0]
         assert head.endswith(f" disk_share_percent={shown}")
+
+
+def test_a_topics_qos_0_records_go_oldest_first_and_before_any_acknowledged_one(node):
+    def size():
+        return Api(node).get("/topics/show", name="frigate")["size_bytes"]
+
+    leave(subscribe(node, "notifier", "frigate/events"))
+    camera, events = connect(node, "camera", clean=True), [b"%d" % number for number in range(20)]
+    for state in (b"off", b"on"):
+        camera.publish("frigate/state", state, qos=0, retain=True)
+    for number in range(200):
+        camera.publish("frigate/snapshot", b"%03d" % number + random.randbytes(50_000), qos=0)
+        if number % 10 == 9:
+            camera.publish("frigate/events", events[number // 10])
+            until(lambda: size() < 3_000_000, "the share deletes", 60)
+    until(lambda: node.metric(DELETED) > 6_000_000, "the deletion is counted")
+    node.kill()
+    notifier = resume(node.start(), "notifier")
+    for event in events:
+        assert notifier.message().payload == event
+    assert retained(node, "frigate/state") == {"frigate/state": "on"}
+    replay = subscribe(node, "replay", "$replay/earliest/frigate/snapshot", qos=0, clean=True)
+    left = list(iter(lambda: int(replay.message().payload[:3]), 199))
+    assert left == list(range(199 - len(left), 199)) and len(left) > 20
+    node.stop()
 
 
 @pytest.mark.filterwarnings("ignore:alter_configs has been deprecated")

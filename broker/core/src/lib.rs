@@ -26,8 +26,9 @@
 //! transport or replication owns refers to its part by `Weak`, so a stopped node is freed. The
 //! coordinators, queries, the gateway fence and the restore of a tier stand above [`Core`].
 //!
-//! Compaction and local retention send queries to tasks that the higher crates start, with
-//! [`Core::hold_compaction_for`] and [`tier::upload::Uploads::set_local_reader`].
+//! Compaction and retention send queries to tasks that the higher crates start, with
+//! [`Core::hold_compaction_for`], [`Core::hold_deletion_for`] and
+//! [`tier::upload::Uploads::set_local_reader`].
 //!
 //! Two hooks lead to higher crates: [`rights::set_authorizer`] and [`Core::serve_appends`]. Both are
 //! released, run after the start, and change the result of [`Core::rights`] or [`Core::queued_writer`]

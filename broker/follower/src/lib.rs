@@ -28,6 +28,8 @@ mod follower;
 mod tail;
 
 pub use self::{
-    follower::{Advance, Begin, Fate, LogFollower, NextRead, ReadRequest, Record, StartAt},
+    follower::{
+        Advance, Begin, Fate, LogFollower, NextRead, ReadRequest, Record, SharedTails, StartAt,
+    },
     tail::{TailPosition, TopicTails},
 };

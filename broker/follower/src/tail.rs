@@ -15,8 +15,8 @@ use mainstem_record::{Offset, PartitionId, PartitionIndex, TopicId};
 use parking_lot::RwLock;
 
 /// The smallest range of offsets in which gaps are looked for, which keeps that lookup off the path
-/// of a message. The gap of a recovery or a restore is thousands of times as long.
-const GAP_MIN: i64 = 1 << 19;
+/// of a message. The shortest gaps, which are the reserved offsets of a power cut, are longer.
+const GAP_MIN: i64 = 1 << 12;
 
 /// The progress of the one reader of a partition's tail. The position never moves back.
 #[derive(Debug)]
@@ -183,6 +183,7 @@ impl TailPosition {
 
     /// The offset that the tail reaches without a further append, once the open transactions have
     /// ended.
+    #[inline]
     pub fn known_end(&self) -> Offset {
         Offset(self.known_end.load(Ordering::SeqCst)).max(self.begun())
     }

@@ -20,7 +20,7 @@ use crate::{
 
 /// The position of the QoS in the record attributes (bits 4-5). These bits count only in a batch
 /// with the MQTT mark.
-const QOS_SHIFT: u8 = 4;
+const QOS_SHIFT: u8 = mainstem_record::MQTT_QOS_SHIFT;
 /// Record attributes, bit 6: RETAIN.
 const RETAIN_BIT: u8 = 1 << 6;
 

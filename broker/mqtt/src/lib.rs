@@ -210,6 +210,13 @@ impl Mqtt {
         }))
     }
 
+    /// Waits for a limited time until `__mqtt_retained` has the newest retained messages of QoS 0.
+    pub fn store_deferred_retained(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.connections.retained.store_deferred().await;
+        })
+    }
+
     /// Returns a link's view of the log, limited to `filters` and the rights of `caller`.
     pub fn link_view(&self, caller: Caller, filters: Vec<Arc<str>>) -> LinkView {
         let publisher = self.publisher();

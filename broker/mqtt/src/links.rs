@@ -5,7 +5,10 @@
 //! 20 name   -> the checkpoint of a link, in `__mqtt_sessions` and hashed by the name; from feature level 3
 //! ```
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use mainstem_broker_core::{
@@ -15,7 +18,7 @@ use mainstem_broker_core::{
     core::leads_since,
 };
 use mainstem_broker_mapping::{Message, MessageProperties, QoS, first_offset};
-use mainstem_broker_mqtt_base::{PublishError, is_readable};
+use mainstem_broker_mqtt_base::{PublishError, is_readable, partitions_of};
 use mainstem_broker_mqtt_retained::{Retained, RetainedEntry};
 use mainstem_broker_mqtt_routes::Router;
 use mainstem_broker_security::MqttRights;
@@ -237,6 +240,11 @@ impl LinkView {
         })
     }
 
+    /// Whether this node knows a later retained message or deletion of `topic` in the partition.
+    pub fn is_replaced(&self, topic: &str, partition: PartitionId, offset: Offset) -> bool {
+        self.retained.is_replaced(topic, partition, offset)
+    }
+
     /// Whether every record of `topic` counts as a retained message, with or without RETAIN.
     pub fn retains_last_values(&self, topic: &Topic) -> bool {
         self.retained.retains_last_values(topic)
@@ -245,7 +253,19 @@ impl LinkView {
     /// Waits for a limited time until this node knows the acknowledged last values of the given
     /// MQTT topics. Returns `false` if the wait fails or times out.
     pub fn knows_last_values<'a>(&'a self, topics: &'a [&'a str]) -> BoxFuture<'a, bool> {
-        Box::pin(self.retained.join_last_values(topics, |_| true))
+        Box::pin(async move {
+            let image = self.core.image();
+            let holders = topics
+                .iter()
+                .filter_map(|name| self.kafka_topic_of(&image, name));
+            let mut partitions = BTreeSet::new();
+            for topic in holders {
+                partitions.extend(partitions_of(&topic));
+            }
+            // This stores the deferred entries, whose messages nobody has acknowledged.
+            self.retained.join(topics, partitions).await;
+            self.retained.join_last_values(topics, |_| true).await
+        })
     }
 
     /// The Kafka topic that holds the messages of an MQTT topic; `None` if there is no such topic.

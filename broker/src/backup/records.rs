@@ -308,6 +308,9 @@ impl Broker {
         if !(0..page.partitions).contains(&partition) || from < 0 {
             return Err(BackupError::UnknownPage);
         }
+        if store == Store::Retained && partition == 0 && from == 0 {
+            self.mqtt.store_deferred_retained().await;
+        }
         let mut each = |record: ReplayRecord<'_>| page.entries.extend(store.entry(&record));
         let next = read_page(&topic, PartitionIndex(partition), Offset(from), &mut each).await?;
         page.next = next.map(|next| next.0);

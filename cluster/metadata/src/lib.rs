@@ -48,8 +48,8 @@ pub use cluster::{ClusterOptions, GatewayOptions};
 pub use command::{
     AlterIsr, Answer, Applied, ApplyError, AssignmentAction, AssignmentChange, BeginSeal, Command,
     CommitSeal, CommitTier, EvictReplica, NewGateway, NewSegment, NextSegment, Observed, Opened,
-    RemoveCopy, ReplacementSegment, RestoredPartition, RestoredSegment, RestoredTopic, SealAndOpen,
-    SealAndOpenSingle, SealReason, SegmentCopy, SurplusCopy, TierChange,
+    RemoveCopy, ReplacementSegment, Reservation, RestoredPartition, RestoredSegment, RestoredTopic,
+    SealAndOpen, SealAndOpenSingle, SealReason, SegmentCopy, SurplusCopy, TierChange,
 };
 pub use epoch_floors::EpochFloors;
 pub use error::{IdentityDamage, MetadataError, ProposeError, StoreError, Unavailability};

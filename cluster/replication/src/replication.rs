@@ -70,6 +70,11 @@ pub trait Policies: Send + Sync + 'static {
     /// ([`mainstem_log::Partition::keep_parity`]), and every replica of the open segment holds all
     /// of them.
     fn is_compacted(&self, topic: &Topic) -> bool;
+    /// Returns whether the topic's segments with one replica
+    /// [defer syncs](mainstem_log::Partition::defer_syncs).
+    fn defers_syncs(&self, _topic: &Topic) -> bool {
+        false
+    }
 }
 
 /// The reason why a partition accepts no appends on this node.

@@ -35,6 +35,14 @@ pub enum LogEvent {
         partition: PartitionId,
         failure: PartitionFailure,
     },
+    /// A partition that [defers syncs](crate::Partition::defer_syncs) needs more reserved offsets.
+    OffsetsWanted {
+        partition: PartitionId,
+        /// The active segment.
+        segment: SegmentId,
+        /// The offset after the last one to reserve.
+        end: Offset,
+    },
 }
 
 /// The reason why the active segment should be rolled.

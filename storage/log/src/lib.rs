@@ -26,7 +26,7 @@
 //! - An append is indexed before becoming visible, and is visible before being acknowledged.
 //! - Under [`Flush::Always`], nothing is acknowledged as durable, or read, before a successful sync
 //!   of the segment file or the journal that began after the write. A failed sync is never retried:
-//!   the shard stops acknowledging.
+//!   the shard stops acknowledging. Only [`Partition::defer_syncs`] lets records be read earlier.
 //! - A sealed segment is synced in its own file.
 //! - Nothing below a synced point is ever truncated. Corruption found there is reported.
 //! - A directory that is known to have existed is never recreated: the loss fails the start.
@@ -57,7 +57,7 @@ mod select;
 mod shard;
 pub mod verify;
 
-pub use compaction::{CompactError, CompactOptions, Compaction, Replacement};
+pub use compaction::{CompactError, CompactOptions, Compaction, Replacement, Thinned};
 pub use error::{AppendError, FormatDamage, JournalDamage, LogError, PartitionError, ReadError};
 pub use event::{EVENTS_MAX, LogEvent, PartitionFailure, RollReason, ShardFailure, ShardHealth};
 pub use integrity::damage::{Damage, DamageKind};

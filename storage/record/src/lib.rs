@@ -45,3 +45,6 @@ pub use records::{
 };
 pub use repack::{RepackOptions, Repacker, clip};
 pub use retain::RetainedBatch;
+
+/// The position of the two QoS bits in a record's attributes, in a batch with the MQTT mark.
+pub const MQTT_QOS_SHIFT: u8 = 4;

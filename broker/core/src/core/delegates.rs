@@ -446,6 +446,11 @@ impl Core {
     pub fn hold_compaction_for(&self, reader: Weak<dyn LocalReader>) {
         self.maintenance.hold_compaction_for(reader)
     }
+
+    /// Makes retention, compaction, the disk share and DeleteRecords wait for `reader`.
+    pub fn hold_deletion_for(&self, reader: Weak<dyn LocalReader>) {
+        self.partitions.deletion_hold.serve(reader);
+    }
 }
 
 // === Routing ===

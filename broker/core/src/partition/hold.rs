@@ -1,20 +1,25 @@
-//! Keeps compaction and local retention away from records that a higher crate has yet to read.
+//! Keeps compaction and retention away from records that a higher crate has yet to read.
 //!
 //! The cleaner and the upload workers do not know that reader. Before removing records, they send a
 //! [`HoldQuery`] and wait for the answer. The reader's crate starts the task that owns the reader
 //! and answers the queries. An answer is computed after its query, and so is never stale.
 
-use std::sync::Weak;
+use std::{sync::Weak, time::Duration};
 
 use mainstem_env::Env;
+use mainstem_metadata::DiskFault;
 use mainstem_record::{Offset, PartitionId};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
+use super::Partitions;
 use crate::tier::upload::LocalReader;
 
 /// The maximum number of queued queries. Further senders wait.
 const QUERIES_MAX: usize = 32;
+/// The longest time that a deletion waits for its reader, and the pause between its queries.
+const RELEASE_WAIT_MAX: Duration = Duration::from_secs(3);
+const RELEASE_PAUSE: Duration = Duration::from_millis(10);
 
 /// The queries to one [`LocalReader`].
 pub(crate) struct ReaderHold {
@@ -70,5 +75,34 @@ impl ReaderHold {
         // A failed send drops `reply`, which fails `answer`.
         let _ = self.queries.send(HoldQuery { id, wanted, reply }).await;
         answer.await.unwrap_or(Some(Offset(i64::MIN)))
+    }
+}
+
+// === impl Partitions ===
+
+impl Partitions {
+    /// Waits briefly until the records below `end` may be deleted, and returns whether they may.
+    /// While a disk is full they may in any case, because the reader needs room to make progress.
+    pub(crate) async fn release_below(&self, id: PartitionId, end: Offset) -> bool {
+        let env = &self.node.env;
+        let released = async {
+            let is_needed = |from: Offset| from < end;
+            while self
+                .deletion_hold
+                .needed_from(id, end)
+                .await
+                .is_some_and(is_needed)
+            {
+                env.sleep(RELEASE_PAUSE).await;
+            }
+        };
+        if env.timeout(RELEASE_WAIT_MAX, released).await.is_ok() {
+            return true;
+        }
+        let image = self.node.image();
+        let faults = image.brokers.keys().map(|broker| image.disk_fault(*broker));
+        faults
+            .chain([self.node.replication.disk_fault()])
+            .any(|fault| fault == Some(DiskFault::Full))
     }
 }

@@ -25,7 +25,7 @@ use mainstem_record::{PartitionId, SegmentId};
 use mainstem_replication::{Policies, RollError};
 use rustc_hash::FxBuildHasher;
 
-use self::policies::TopicConfigs;
+use self::{hold::ReaderHold, policies::TopicConfigs};
 use crate::{ErrorCode, node::LocalNode};
 
 /// The partitions that this node leads and holds, their failures, and the configs of their topics.
@@ -34,6 +34,8 @@ pub(crate) struct Partitions {
     /// The partitions of internal topics that could not be replayed, with the reason.
     failed: DashMap<PartitionId, String, FxBuildHasher>,
     topic_configs: Arc<TopicConfigs>,
+    /// Keeps every kind of deletion away from the records that may still become retained messages.
+    pub(crate) deletion_hold: ReaderHold,
 }
 
 // === impl Partitions ===
@@ -41,6 +43,7 @@ pub(crate) struct Partitions {
 impl Partitions {
     pub(crate) fn new(node: Arc<LocalNode>, topic_configs: Arc<TopicConfigs>) -> Self {
         Self {
+            deletion_hold: ReaderHold::new(&node.env),
             node,
             failed: DashMap::default(),
             topic_configs,

@@ -205,6 +205,13 @@ impl FetchPath {
         if log_start <= ends.log_start {
             return Ok(ends.log_start);
         }
+        if !self
+            .partitions
+            .release_below(partition.id(), log_start)
+            .await
+        {
+            return Err(ErrorCode::RequestTimedOut);
+        }
         let name = || self.node.partition_name(partition.id());
         if log_start > ends.synced_end {
             // After a power cut, the log must not end below the log start. Offsets that are

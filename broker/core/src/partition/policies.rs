@@ -152,6 +152,10 @@ impl Policies for TopicConfigs {
         self.of(topic).cleanup.compact
     }
 
+    fn defers_syncs(&self, topic: &Topic) -> bool {
+        !topic.internal && self.of(topic).has_auto_flush()
+    }
+
     fn delete_delay(&self, topic: &Topic) -> Duration {
         Duration::from_millis(self.of(topic).file_delete_delay_ms)
     }

@@ -113,16 +113,25 @@ fn golden_appends() {
     };
     let encode =
         |batch: &ForwardedBatch| encode_batch(batch.partition, batch.position, batch.items.iter());
+    // Level 5 accepts one more acknowledgement code, and nothing else that level 4 has rejected.
+    let decode = |body: &_| {
+        let is_released = |item: &Item| item.ack != Ack::Readable;
+        ForwardedBatch::decode(body).filter(|batch| batch.items.iter().all(is_released))
+    };
     for item in items() {
-        golden.pin(
-            "item",
-            &batch(None, vec![item]),
-            encode,
-            ForwardedBatch::decode,
-        );
+        golden.pin("item", &batch(None, vec![item]), encode, decode);
     }
     let follower = batch(Some(0x12), items()[..2].to_vec());
-    golden.pin("predecessor", &follower, encode, ForwardedBatch::decode);
+    golden.pin("predecessor", &follower, encode, decode);
+    let ack = Ack::Readable;
+    let readable = batch(
+        None,
+        vec![Item {
+            ack,
+            ..items().remove(0)
+        }],
+    );
+    golden.pin("readable", &readable, encode, ForwardedBatch::decode);
 
     let appended = |log_append_time, duplicate| Appended {
         base_offset: Offset(1),

@@ -579,7 +579,10 @@ fn is_as_appended(record: &PartitionRecord, from: Offset) -> bool {
     // Most readers are near the end.
     let newest_first = record.segments.iter().rev();
     let mut unchanged = newest_first.take_while(|s| s.compaction.is_none() && !s.lossy);
-    from >= record.log_start && unchanged.any(|segment| segment.base <= from)
+    let gap_end = record.restore_gaps.last().map(|gap| gap.end);
+    from >= record.log_start
+        && gap_end <= Some(from)
+        && unchanged.any(|segment| segment.base <= from)
 }
 
 impl Drop for TailSubscription {

@@ -248,6 +248,8 @@ impl Encode<Writer> for Item {
             // This code and `routed` both belong to feature level 3.
             Ack::Unhurried | Ack::Deferrable if self.routed.is_some() => 3,
             Ack::Durable | Ack::Unhurried | Ack::Deferrable => 2,
+            // A session asks for this only from feature level 5.
+            Ack::Readable => 4,
         };
         let first = ack | self.doubt.map_or(0, |_| IS_IN_DOUBT);
         match &self.routed {
@@ -270,6 +272,7 @@ impl Decode<Reader<'_>> for Item {
                 1 => Ack::Written,
                 2 => Ack::Durable,
                 3 => Ack::Deferrable,
+                4 => Ack::Readable,
                 _ => return None,
             },
             routed: match first & IS_ROUTED {

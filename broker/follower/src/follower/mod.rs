@@ -1,5 +1,8 @@
 //! The cursors of one subscriber, and the order in which its partitions are read.
 
+mod resume;
+mod topics;
+
 use std::{
     collections::{BTreeMap, VecDeque},
     ops::Range,
@@ -9,9 +12,11 @@ use std::{
 
 use mainstem_broker_mapping::Handovers;
 use mainstem_metadata::Image;
-use mainstem_record::{Offset, PartitionId, TopicId};
+use mainstem_record::{Offset, PartitionId, PartitionIndex, TopicId};
 use rustc_hash::FxHashMap;
 
+pub use self::topics::SharedTails;
+use self::topics::Topics;
 use crate::{TailPosition, TopicTails};
 
 /// The interval at which a partition that waits at a change of the routes is checked again. The
@@ -23,8 +28,7 @@ const NO_END: Offset = Offset(i64::MAX);
 /// The positions of one subscriber in the partitions that it follows.
 #[derive(Debug)]
 pub struct LogFollower {
-    /// Sorted by topic id.
-    topics: Vec<Arc<TopicTails>>,
+    topics: Topics,
     /// The partitions of `topics` in which the follower has not begun yet.
     deferred: BTreeMap<PartitionId, StartAt>,
     /// The followed partitions in which the follower's position differs from the tail's.
@@ -149,7 +153,7 @@ impl LogFollower {
     /// A follower of MQTT messages, which sheds QoS 0 that is more than `lag_max` records behind the tail.
     pub fn new(lag_max: i64) -> Self {
         Self {
-            topics: Vec::new(),
+            topics: Topics::Own(Vec::new()),
             deferred: BTreeMap::new(),
             cursors: FxHashMap::default(),
             behind: VecDeque::new(),
@@ -187,14 +191,7 @@ impl LogFollower {
         let mut known = former.iter().flat_map(|former| former.partitions());
         let is_newest = known.all(|(id, tail)| tail.is_none() || has_tail(id));
         let tails = former.as_ref().filter(|_| !is_newest).unwrap_or(tails);
-        match place {
-            Ok(place) => self.topics[place] = tails.clone(),
-            Err(place) => {
-                self.topics
-                    .reserve_exact(usize::from(self.topics.is_empty()));
-                self.topics.insert(place, tails.clone());
-            }
-        }
+        self.topics.put(place, tails);
         if former.is_none() {
             self.cursors.reserve(tails.partition_count());
             self.behind.reserve(tails.partition_count());
@@ -229,8 +226,8 @@ impl LogFollower {
     /// Stops following the topics that `keep` rejects, and parks the positions in those topics.
     pub fn park(&mut self, keep: impl Fn(TopicId) -> bool) {
         let positions = self.followed().filter(|(id, _)| !keep(id.topic));
-        let positions: Vec<_> = positions.collect();
-        self.parked.extend(positions);
+        let mut positions = positions.collect();
+        self.parked.append(&mut positions);
         self.unfollow(keep);
     }
 
@@ -241,7 +238,7 @@ impl LogFollower {
     }
 
     fn unfollow(&mut self, keep: impl Fn(TopicId) -> bool) {
-        self.topics.retain(|tails| keep(tails.topic()));
+        self.topics.retain(&keep);
         self.deferred.retain(|id, _| keep(id.topic));
         self.cursors.retain(|id, _| keep(id.topic));
         self.behind.retain(|id| keep(id.topic));
@@ -269,13 +266,14 @@ impl LogFollower {
     /// Whether the follower has begun in the first `count` partitions of a topic.
     pub fn follows_all(&self, topic: TopicId, count: usize) -> bool {
         let is_known = |place: usize| self.topics[place].partition_count() >= count;
-        self.place_of(topic).is_ok_and(is_known) && !self.deferred().any(|id| id.topic == topic)
+        let index = PartitionIndex(0);
+        let deferred = self.deferred.range(PartitionId { topic, index }..).next();
+        self.place_of(topic).is_ok_and(is_known) && deferred.is_none_or(|(id, _)| id.topic != topic)
     }
 
     /// The number of partitions in which the follower has begun.
     pub fn followed_count(&self) -> usize {
-        let counts = self.topics.iter().map(|tails| tails.partition_count());
-        counts.sum::<usize>() - self.deferred.len()
+        self.topics.partition_count() - self.deferred.len()
     }
 
     /// The partitions of followed topics in which the follower has not begun yet, in order.
@@ -296,8 +294,8 @@ impl LogFollower {
     pub fn positions(&self) -> Vec<(PartitionId, Offset)> {
         let mut all = Vec::with_capacity(self.followed_count() + self.parked.len());
         all.extend(self.followed());
-        if !self.parked.is_empty() {
-            all.extend(self.parked.iter().map(|(id, next)| (*id, *next)));
+        all.extend(self.parked.iter().map(|(id, next)| (*id, *next)));
+        if !self.parked.is_empty() && !self.topics.is_empty() {
             all.sort_unstable();
         }
         all
@@ -617,8 +615,8 @@ impl LogFollower {
     }
 
     fn tails(&self) -> impl Iterator<Item = &Arc<TailPosition>> {
-        let all = self.topics.iter().flat_map(|tails| tails.partitions());
-        all.filter_map(|(id, tail)| tail.filter(|_| !self.deferred.contains_key(&id)))
+        let all = self.topics.tails();
+        all.filter(|tail| !self.deferred.contains_key(&tail.partition()))
     }
 
     fn followed(&self) -> impl Iterator<Item = (PartitionId, Offset)> {

@@ -40,6 +40,8 @@ pub enum Dropped {
     Takeover,
     /// A publish or will of a former owner of its session, rejected by the partition's leader.
     Fenced,
+    /// A message of QoS 0 has waited for a subscriber for longer than `mqtt.qos0.lag.max.ms`.
+    Stale,
 }
 
 /// The reason why the log no longer has some records.
@@ -64,7 +66,7 @@ pub struct DropMetrics {
 // === impl Dropped ===
 
 impl Dropped {
-    const ALL: [Self; 14] = [
+    const ALL: [Self; 15] = [
         Self::Behind,
         Self::Backlog,
         Self::Expired,
@@ -79,6 +81,7 @@ impl Dropped {
         Self::Delayed,
         Self::Takeover,
         Self::Fenced,
+        Self::Stale,
     ];
 
     /// Returns the label for the metric and the log, and the explanation for the log.
@@ -88,6 +91,10 @@ impl Dropped {
             Self::Backlog => (
                 "backlog_limit",
                 "the session's backlog exceeds a limit of mqtt.max.backlog.*",
+            ),
+            Self::Stale => (
+                "qos0_lag",
+                "a QoS 0 message has waited longer than mqtt.qos0.lag.max.ms",
             ),
             Self::Expired => ("expired", "the message expiry interval has passed"),
             Self::Lost(Lost::Retention) => ("retention", "deleted from the log before delivery"),

@@ -23,6 +23,7 @@ use mainstem_record::{BatchHeader, Batches, LeaderEpoch, Offset, PartitionId, Ti
 use super::{
     Place, Retained,
     admit::Reservation,
+    deferred::DeferredEntries,
     records::{Entry, Key, encode_progress},
     source::{Source, has_led_since},
     store::{Writes, Written, bytes_of, unavailable},
@@ -48,10 +49,13 @@ enum Pass {
 }
 
 /// The latest record of an MQTT topic in one read.
-struct Derived {
-    place: Place,
-    records: Vec<KeyValue>,
+#[derive(Clone)]
+pub(super) struct Derived {
+    pub(super) place: Place,
+    pub(super) records: Vec<KeyValue>,
     is_deletion: bool,
+    /// True if this record and the topic's earlier ones in the read are values of QoS 0.
+    pub(super) is_deferrable: bool,
     /// True if the record was checked against the limits when published, or is a presence record,
     /// which is exempt.
     is_admitted: bool,
@@ -60,7 +64,7 @@ struct Derived {
 }
 
 /// The latest record of each MQTT topic.
-type Latest = BTreeMap<String, Derived>;
+pub(super) type Latest = BTreeMap<String, Derived>;
 
 // === impl Pass ===
 
@@ -177,12 +181,22 @@ impl Retained {
     /// Runs the derive task of a source.
     pub(super) async fn derive(self: Arc<Self>, source: Arc<Source>) {
         let mut loaded_since = None;
+        let mut deferred = DeferredEntries::new(&self);
         loop {
+            if loaded_since
+                .take_if(|since| !has_led_since(&self.core, source.id, *since))
+                .is_some()
+            {
+                // Another leader may have stored later entries and deletions since.
+                deferred.clear();
+                source.rewind_to_deferred();
+            }
             let Ok(partition) = self.core.partition(source.id) else {
                 source.wake.notified().await;
                 continue;
             };
-            if let Err(error) = self.step(&source, &partition, &mut loaded_since).await {
+            let step = self.step(&source, &partition, &mut loaded_since, &mut deferred);
+            if let Err(error) = step.await {
                 if self.core.leads(source.id) {
                     tracing::warn!(
                         %error,
@@ -201,8 +215,9 @@ impl Retained {
         source: &Source,
         partition: &Partition,
         loaded_since: &mut Option<LeaderEpoch>,
+        deferred: &mut DeferredEntries<'_>,
     ) -> Result<(), PublishError> {
-        if !loaded_since.is_some_and(|since| has_led_since(&self.core, source.id, since)) {
+        if loaded_since.is_none() {
             // Learn where the former leader stopped, and which entries that leader wrote.
             let store = &self.store;
             let epoch = partition.epoch();
@@ -217,7 +232,12 @@ impl Retained {
         let _subscription = follows.then(|| partition.subscribe(&source.wake));
         let mut has_worked = false;
         if let Some(from) = unscanned.filter(|from| *from < partition.ends().committed_end) {
-            let (next, written) = self.pass(partition, Pass::Flagged, from).await?;
+            let (mut latest, next) = self.read_latest(partition, Pass::Flagged, from).await?;
+            deferred.take_from(&mut latest, self);
+            if !deferred.latest().is_empty() {
+                source.note_deferred(from);
+            }
+            let written = self.store_latest(source.id, Pass::Flagged, latest).await?;
             source.advance(next);
             if last_values.is_some() {
                 // The other cursor skips records that are in the index, so wait until these entries
@@ -225,6 +245,16 @@ impl Retained {
                 self.store.wait_for(written).await;
             }
             has_worked = true;
+        }
+        let is_urgent = last_values.is_some() || deferred.is_over_budget();
+        if source.are_deferred_due(is_urgent) {
+            let latest = deferred.latest().clone();
+            let written = self.store_latest(source.id, Pass::Flagged, latest).await?;
+            deferred.clear();
+            source.note_deferred_stored();
+            if last_values.is_some() {
+                self.store.wait_for(written).await;
+            }
         }
         if let Some(topic) = &last_values {
             has_worked |= self.derive_last_values(source, partition, topic).await?;
@@ -276,6 +306,18 @@ impl Retained {
         pass: Pass,
         from: Offset,
     ) -> Result<(Offset, Written), PublishError> {
+        let (latest, next) = self.read_latest(partition, pass, from).await?;
+        Ok((next, self.store_latest(partition.id(), pass, latest).await?))
+    }
+
+    /// Reads once at `from`. Returns the latest record of each topic, and the offset at which to
+    /// continue.
+    async fn read_latest(
+        &self,
+        partition: &Partition,
+        pass: Pass,
+        from: Offset,
+    ) -> Result<(Latest, Offset), PublishError> {
         let id = partition.id();
         let isolation = pass.isolation();
         let read = Read {
@@ -297,7 +339,16 @@ impl Retained {
             );
         }
         pass.narrow(&mut chunk);
-        let (mut latest, next) = self.collect(id, pass, &chunk, from);
+        Ok(self.collect(id, pass, &chunk, from))
+    }
+
+    /// Stores the entries of a partition's records, and returns the ends of the writes.
+    async fn store_latest(
+        self: &Arc<Self>,
+        id: PartitionId,
+        pass: Pass,
+        mut latest: Latest,
+    ) -> Result<Written, PublishError> {
         self.drop_superseded(id, &mut latest).await?;
         let _reservations = match pass {
             Pass::Flagged => Vec::new(),
@@ -312,7 +363,7 @@ impl Retained {
                 writes.push(index, derived.records);
             }
         }
-        Ok((next, self.store.write(writes).await?))
+        self.store.write(writes).await
     }
 
     /// Returns the latest record of each topic in `chunk`, and the offset at which to continue.
@@ -352,7 +403,9 @@ impl Retained {
                 next = scanned.offset;
                 return ControlFlow::Break(());
             }
-            let derived = self.derived(topic, id, scanned);
+            let mut derived = self.derived(topic, id, scanned);
+            let earlier = latest.get(scanned.topic);
+            derived.is_deferrable &= earlier.is_none_or(|earlier| earlier.is_deferrable);
             bytes += bytes_of(&derived.records);
             latest.insert(scanned.topic.to_owned(), derived);
             ControlFlow::Continue(())
@@ -398,6 +451,7 @@ impl Retained {
             place,
             records: entry.records(scanned.topic),
             is_deletion: entry.is_deletion(),
+            is_deferrable: entry.qos == mapping::QoS::AtMostOnce && !entry.is_deletion(),
             is_admitted,
             is_produced: scanned.view.publisher().is_none(),
         }

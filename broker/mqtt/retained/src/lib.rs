@@ -17,6 +17,7 @@
 //!   source.rs    a partition that has retained records: its mark, and the publishes that wait
 //!   turns.rs     keeps the retained publishes of one topic waiting while a will reads its value
 //!   derive.rs    from such a partition to entries
+//!   deferred.rs  the entries of QoS 0 messages, which wait in memory for their replacements
 //!   store.rs     `__mqtt_retained`; records.rs has its formats
 //!   apply.rs     from there to the index, and waiting for that
 //!   join.rs      waiting for the entries of records that are committed already
@@ -31,6 +32,7 @@ mod admit;
 mod apply;
 mod authors;
 mod cache;
+mod deferred;
 mod derive;
 mod index;
 mod join;
@@ -46,7 +48,7 @@ mod walk;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+    sync::{Arc, atomic::AtomicUsize},
 };
 
 use mainstem_broker_core::{BrokerError, Core, coordinator::InternalTopic};
@@ -61,6 +63,7 @@ use self::{
     admit::Admitted,
     apply::{DeletedTopics, MetadataCheck},
     cache::Cache,
+    deferred::UnmarkedRecords,
     derive::LastValueTopics,
     index::Index,
     source::Source,
@@ -88,6 +91,9 @@ pub struct Retained {
     cache: Mutex<Cache>,
     admitted: Admitted,
     sources: RwLock<BTreeMap<PartitionId, Arc<Source>>>,
+    /// The memory that the deferred entries of all sources take.
+    deferred_bytes: AtomicUsize,
+    unmarked: Arc<UnmarkedRecords>,
     last_value_topics: Mutex<LastValueTopics>,
     deleted_topics: Mutex<DeletedTopics>,
     /// The partitions for which no leader has answered a join. No subscription waits for these
@@ -176,7 +182,7 @@ impl Retained {
         core.registry.register(Box::new(messages.clone()))?;
         let config = &core.config.mqtt;
         let topic = InternalTopic::open(core, RETAINED_TOPIC, config.retained_partitions).await?;
-        Ok(Arc::new(Self {
+        Ok(Arc::new_cyclic(|retained| Self {
             core: core.clone(),
             drops,
             messages,
@@ -185,6 +191,8 @@ impl Retained {
             cache: Mutex::new(Cache::new(config.retained_cache_bytes)),
             admitted: Admitted::default(),
             sources: RwLock::default(),
+            deferred_bytes: AtomicUsize::new(0),
+            unmarked: Arc::new(UnmarkedRecords(retained.clone())),
             last_value_topics: Mutex::default(),
             deleted_topics: Mutex::default(),
             unanswered: Mutex::default(),
@@ -198,6 +206,8 @@ impl Retained {
         self.start_applying().await;
         self.serve_joins();
         self.recovered().await;
+        let unmarked = Arc::downgrade(&self.unmarked);
+        self.core.hold_deletion_for(unmarked);
         if let Some(tier) = self.core.tier() {
             let reader = Arc::downgrade(self);
             tier.uploads.set_local_reader(reader);

@@ -30,6 +30,9 @@ pub(crate) const RETAINED_IN_FLIGHT_BYTES_MAX: usize = 64 << 20;
 /// bounds the number of such publishes.
 pub(crate) const RETAINED_IN_FLIGHT_OVERHEAD_BYTES: usize = 4096;
 
+/// The memory of a node's deferred entries. A source that exceeds the limit stores its entries.
+pub(crate) const RETAINED_DEFERRED_BYTES_MAX: usize = 32 << 20;
+
 /// The number of deletions that are remembered, so that a late, older publish cannot bring a
 /// message back.
 pub(crate) const RETAINED_DELETIONS_MAX: usize = 65_536;
@@ -41,5 +44,5 @@ pub(crate) const RETAINED_DELETIONS_BYTES_MAX: usize = 16 << 20;
 /// derived.
 pub(crate) const RETAINED_WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// The interval at which expired retained messages are swept.
+/// The interval at which expired retained messages are swept, and deferred entries are stored.
 pub(crate) const RETAINED_SWEEP_INTERVAL: Duration = Duration::from_secs(60);

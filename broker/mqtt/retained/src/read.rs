@@ -162,6 +162,12 @@ impl Retained {
         Some((place.partition, place.offset, publisher == client_id))
     }
 
+    /// Whether the index has a later message or deletion of `topic` in the same partition.
+    pub fn is_replaced(&self, topic: &str, partition: PartitionId, offset: Offset) -> bool {
+        let latest = self.index.read().latest(topic);
+        latest.is_some_and(|place| place.partition == partition && place.offset > offset)
+    }
+
     /// Returns the newest value of `topic` that has a durable entry, unless the value was published
     /// before `since`. A recent deletion is returned as a message with an empty payload.
     pub async fn published_since(

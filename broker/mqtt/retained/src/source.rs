@@ -41,14 +41,22 @@ pub(super) struct Progress {
     pub(super) seen: Offset,
 }
 
+/// The progress of the scan for records with the RETAIN flag.
+#[derive(Clone, Copy)]
+struct Flagged {
+    /// All such records below this offset have a durable or a deferred entry.
+    scanned: Offset,
+    /// No record below this offset has a deferred entry. `None` if no record has one.
+    deferred_from: Option<Offset>,
+}
+
 /// This node's state for a partition with retained records. The derive task works while the node
 /// leads the partition.
 pub(super) struct Source {
     pub(super) id: PartitionId,
     /// The partition of `__mqtt_retained` that stores the source's mark and progress.
     pub(super) store_index: PartitionIndex,
-    /// The offset below which every record with the RETAIN flag has a durable entry.
-    flagged: watch::Sender<Offset>,
+    flagged: watch::Sender<Flagged>,
     progress: watch::Sender<Progress>,
     state: Mutex<SourceState>,
     /// Held while the first mark is written.
@@ -69,6 +77,8 @@ struct SourceState {
     pending: usize,
     /// The highest offset that a publish waits for.
     awaited: Option<Offset>,
+    /// The highest offset below which a reader needs durable entries.
+    joined_end: Option<Offset>,
     tracked: Option<Tracked>,
 }
 
@@ -95,6 +105,15 @@ pub(super) fn has_led_since(core: &Core, id: PartitionId, since: LeaderEpoch) ->
     let image = core.image();
     let record = image.partition(id);
     record.is_some_and(|record| leads_since(record, core.me(), since))
+}
+
+// === impl Flagged ===
+
+impl Flagged {
+    /// Returns the offset below which every record with the RETAIN flag has a durable entry.
+    fn stored(&self) -> Offset {
+        self.deferred_from.unwrap_or(self.scanned)
+    }
 }
 
 // === impl Pending ===
@@ -159,15 +178,15 @@ impl Pending {
         }
     }
 
-    /// Waits until the entry of the record committed at `offset` is durable. Fails if this node
-    /// stops leading the partition. `offset` is negative for a repeated QoS 2 publish that was
-    /// stored long ago.
+    /// Waits until the entry of the record committed at `offset` is durable or deferred. Fails if
+    /// this node stops leading the partition. `offset` is negative for a repeated QoS 2 publish that
+    /// was stored long ago.
     pub async fn stored_at(mut self, offset: Offset) -> Result<(), PublishError> {
         let core = &self.core;
         let source = &self.source;
         let mut flagged = source.flagged.subscribe();
         source.request_scan(offset);
-        while *flagged.borrow_and_update() <= offset {
+        while flagged.borrow_and_update().scanned <= offset {
             if core.stop.is_cancelled() || !core.leads(source.id) {
                 let reason = "this node is no longer the leader";
                 return Err(unavailable(core, source.id, &reason));
@@ -200,7 +219,10 @@ impl Source {
         Self {
             id,
             store_index,
-            flagged: watch::channel(Offset::ZERO).0,
+            flagged: watch::Sender::new(Flagged {
+                scanned: Offset::ZERO,
+                deferred_from: None,
+            }),
             progress: watch::channel(Progress { stable, seen }).0,
             state: Mutex::default(),
             marking: tokio::sync::Mutex::default(),
@@ -234,13 +256,51 @@ impl Source {
         });
     }
 
-    /// Notes that every record with the RETAIN flag below `end` has a durable entry.
+    /// Notes that every record with the RETAIN flag below `end` has a durable or a deferred entry.
     pub(super) fn advance(&self, end: Offset) {
         self.flagged.send_if_modified(|flagged| {
-            let is_further = end > *flagged;
-            *flagged = end.max(*flagged);
+            let is_further = end > flagged.scanned;
+            flagged.scanned = end.max(flagged.scanned);
             is_further
         });
+    }
+
+    /// Notes that records from the offset `from` on may have deferred entries.
+    pub(super) fn note_deferred(&self, from: Offset) {
+        self.flagged.send_if_modified(|flagged| {
+            flagged.deferred_from.get_or_insert(from);
+            // No waiter can go on because of this change.
+            false
+        });
+    }
+
+    pub(super) fn note_deferred_stored(&self) {
+        self.flagged
+            .send_modify(|flagged| flagged.deferred_from = None);
+    }
+
+    /// Has the records scanned again whose deferred entries were dropped.
+    pub(super) fn rewind_to_deferred(&self) {
+        let mut state = self.state.lock();
+        self.flagged.send_modify(|flagged| {
+            if let Some(from) = flagged.deferred_from.take() {
+                flagged.scanned = state.mark.map_or(from, |mark| mark.max(from));
+                state.tracked = None;
+            }
+        });
+    }
+
+    /// Whether there are deferred entries that a reader or the mark waits for. With `is_urgent`, any
+    /// deferred entry is due.
+    pub(super) fn are_deferred_due(&self, is_urgent: bool) -> bool {
+        let state = self.state.lock();
+        let flagged = *self.flagged.borrow();
+        flagged.deferred_from.is_some_and(|from| {
+            is_urgent
+                || state.is_mark_due
+                || state.joined_end > Some(from)
+                || flagged.scanned.0 - from.0 >= MARK_LAG_MAX
+        })
     }
 
     /// Asks the task to scan up to and including `offset`.
@@ -257,7 +317,7 @@ impl Source {
         let mut state = self.state.lock();
         state.mark.is_none() || {
             self.track(core, partition, &mut state);
-            *self.flagged.borrow() >= end
+            self.flagged.borrow().stored() >= end
         }
     }
 
@@ -272,8 +332,13 @@ impl Source {
 
     /// Like [`Source::reach_end`], for the records below `end`.
     async fn reach(&self, core: &Core, end: Offset) -> bool {
+        {
+            let mut state = self.state.lock();
+            state.joined_end = state.joined_end.max(Some(end));
+        }
         self.request_scan(end.plus(-1));
-        wait_while_moving(core, self.flagged.subscribe(), |flagged| *flagged >= end).await
+        let is_reached = |flagged: &Flagged| flagged.stored() >= end;
+        wait_while_moving(core, self.flagged.subscribe(), is_reached).await
     }
 
     /// Returns the offset from which the leader must scan for records with the RETAIN flag, or
@@ -282,7 +347,7 @@ impl Source {
         let mut state = self.state.lock();
         state.mark?;
         let tracked = self.track(core, partition, &mut state);
-        let flagged = *self.flagged.borrow();
+        let flagged = self.flagged.borrow().scanned;
         (flagged < tracked.from || state.awaited >= Some(flagged)).then_some(flagged)
     }
 
@@ -296,7 +361,7 @@ impl Source {
             since: partition.epoch(),
             from: ends.log_end,
         });
-        if state.pending == 0 && *self.flagged.borrow() >= tracked.from {
+        if state.pending == 0 && self.flagged.borrow().scanned >= tracked.from {
             self.advance(ends.committed_end);
         }
         tracked
@@ -306,6 +371,15 @@ impl Source {
     pub(super) fn request_mark(&self) {
         self.state.lock().is_mark_due = true;
         self.wake.notify_one();
+    }
+
+    /// Returns the mark, and asks the task to move it if it is below `wanted`.
+    pub(super) fn request_mark_at(&self, wanted: Offset) -> Option<Offset> {
+        let mark = self.state.lock().mark?;
+        if mark < wanted {
+            self.request_mark();
+        }
+        Some(mark)
     }
 
     /// Like [`Source::request_mark`], but wakes the task only if the local log has records beyond
@@ -326,10 +400,11 @@ impl Source {
     /// would advance.
     pub(super) fn take_due_mark(&self) -> Option<Offset> {
         let mut state = self.state.lock();
-        let is_due = std::mem::take(&mut state.is_mark_due);
         let flagged = *self.flagged.borrow();
-        let lag = flagged.0 - state.mark?.0;
-        (lag >= MARK_LAG_MAX || is_due && lag > 0).then_some(flagged)
+        // A request stays until the deferred entries are stored.
+        let is_due = flagged.deferred_from.is_none() && std::mem::take(&mut state.is_mark_due);
+        let lag = flagged.stored().0 - state.mark?.0;
+        (lag >= MARK_LAG_MAX || is_due && lag > 0).then_some(flagged.stored())
     }
 }
 
@@ -444,10 +519,7 @@ impl LocalReader for Retained {
     /// last values are derived.
     fn needs_from(&self, id: PartitionId, wanted: Offset) -> Option<Offset> {
         let source = self.known_source(id)?;
-        let mark = source.state.lock().mark;
-        if mark.is_some_and(|mark| mark < wanted) {
-            source.request_mark();
-        }
+        let mark = source.request_mark_at(wanted);
         let progress = self
             .is_last_value(id)
             .then(|| source.progress.borrow().stable);

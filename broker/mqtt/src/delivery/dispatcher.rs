@@ -22,7 +22,7 @@ use mainstem_record::Offset;
 use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 
-use super::{Deliverer, horizon::Horizon};
+use super::{Deliverer, horizon::Horizon, sketch::Sketch};
 use crate::limits::{FOLLOW_READ_BYTES, RETRY_PAUSE, ROUND_DELIVERIES, WAKEUP_WAIT};
 
 /// The MQTT subscribers of a node, as seen by the dispatchers that read each partition's new
@@ -75,6 +75,7 @@ pub(super) struct Dispatcher {
     notify: Arc<Notify>,
     stop: CancellationToken,
     horizon: Horizon,
+    pub(super) sketch: Arc<Sketch>,
     round: Box<dyn Round>,
     woken: Woken,
     /// True if a subscription may want a record that the leader has omitted from the last read, so
@@ -152,6 +153,7 @@ impl Dispatcher {
             stop,
             round: deliverer.fanout.new_round(),
             woken: Woken::default(),
+            sketch: Arc::default(),
             needs_omitted: false,
         }
     }
@@ -268,6 +270,8 @@ impl Dispatcher {
                 }
                 if omitted.is_some() {
                     self.deliverer.metrics.partial_reads_used.inc();
+                } else {
+                    self.sketch.add(&self.deliverer.core, id, from, &chunk);
                 }
             }
             Err(ReadError::OutOfRange { log_start, .. }) => {

@@ -5,6 +5,7 @@
 //! that is behind instead waits for a turn and reads the records that match its [`filters`]
 //! ([`read`]). Both paths stop at open transactions ([`horizon`]).
 
+mod all_tails;
 pub(crate) mod closed;
 mod dispatcher;
 mod filters;
@@ -13,6 +14,7 @@ mod in_progress;
 mod messages;
 mod read;
 mod search;
+mod sketch;
 mod tails;
 
 use std::sync::Arc;
@@ -20,12 +22,13 @@ use std::sync::Arc;
 use mainstem_broker_core::Core;
 use mainstem_broker_mqtt_routes::Router;
 
-use self::{closed::ClosedLevels, read::CatchUpTurns, tails::Dispatchers};
+use self::{all_tails::KeptTails, closed::ClosedLevels, read::CatchUpTurns, tails::Dispatchers};
 pub(crate) use self::{
     dispatcher::{Fanout, MatchedRecord, Round, Wakeup},
     filters::ReadFilters,
     in_progress::{InProgress, OpenTransaction},
     read::Reading,
+    sketch::Levels,
     tails::{OpenTopic, RunningDispatcher},
 };
 use crate::{metrics::MqttMetrics, rules::Rules};
@@ -38,6 +41,7 @@ pub(crate) struct Deliverer {
     /// The ACLs that apply to MQTT clients. `None` if security is off.
     pub(crate) rules: Option<Arc<Rules>>,
     pub(crate) dispatchers: Dispatchers,
+    pub(crate) kept_tails: KeptTails,
     pub(crate) closed: ClosedLevels,
     pub(crate) router: Arc<Router>,
     fanout: Box<dyn Fanout>,
@@ -57,6 +61,7 @@ impl Deliverer {
             metrics,
             rules,
             dispatchers: Dispatchers::default(),
+            kept_tails: KeptTails::default(),
             closed: ClosedLevels::default(),
             router,
             fanout,

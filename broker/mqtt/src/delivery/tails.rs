@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::sync::DropGuard;
 
-use super::{Deliverer, dispatcher::Dispatcher};
+use super::{Deliverer, dispatcher::Dispatcher, sketch::Sketch};
 
 /// The registry of a node's running dispatchers. Each dispatcher pushes the new records of one
 /// partition to MQTT subscribers.
@@ -38,6 +38,7 @@ pub(crate) struct RunningDispatcher {
     /// The offset of the partition at which this dispatcher began pushing records to MQTT
     /// subscribers.
     pub(crate) origin: Offset,
+    pub(super) sketch: Arc<Sketch>,
     notify: Arc<Notify>,
     _stop: DropGuard,
 }
@@ -51,10 +52,13 @@ pub(crate) struct OpenTopic<'a> {
 // === impl Dispatchers ===
 
 impl Dispatchers {
+    pub(super) fn get(&self, partition: PartitionId) -> Option<Arc<RunningDispatcher>> {
+        self.0.lock().partitions.get(&partition)?.upgrade()
+    }
+
     /// Wakes the dispatcher of a partition, if one runs.
     pub(crate) fn wake(&self, partition: PartitionId) {
-        let running = self.0.lock().partitions.get(&partition).cloned();
-        if let Some(running) = running.as_ref().and_then(Weak::upgrade) {
+        if let Some(running) = self.get(partition) {
             running.notify.notify_one();
         }
     }
@@ -163,6 +167,7 @@ impl Deliverer {
         let stop = self.core.stop.child_token();
         let notify = Arc::<Notify>::default();
         let dispatcher = Dispatcher::new(self, topic, tail.clone(), notify.clone(), stop.clone());
+        let sketch = dispatcher.sketch.clone();
         let deliverer = self.clone();
         self.core.spawn("mqtt dispatcher", async move {
             dispatcher.run().await;
@@ -171,6 +176,7 @@ impl Deliverer {
         Arc::new(RunningDispatcher {
             tail,
             origin,
+            sketch,
             notify,
             _stop: stop.drop_guard(),
         })

@@ -1,12 +1,7 @@
 //! Counts a session's backlog for operators by reading the log from the session's positions. The
 //! count moves no cursor.
 
-use std::{
-    collections::{BTreeMap, btree_map::Entry},
-    ops::ControlFlow,
-    sync::Arc,
-    time::Duration,
-};
+use std::{ops::ControlFlow, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use mainstem_broker_core::query::common::Binary;
@@ -20,7 +15,7 @@ use mainstem_broker_security::MqttRights;
 use mainstem_metadata::Topic;
 use mainstem_record::{Offset, PartitionId};
 
-use super::{sessions::SessionAdmin, tracer::cut};
+use super::{inputs::CountInputs, sessions::SessionAdmin, tracer::cut};
 use crate::{
     delivery::Reading,
     mqtt_api::{Backlog, MessageCount, Waiting},
@@ -49,7 +44,7 @@ pub(super) enum Purpose {
     Device,
     Listing,
     /// The backlog is counted for the node's totals of waiting messages, in the background. That
-    /// scan repeats for ever, so it never reads the object store. The scan paces itself, and takes
+    /// scan repeats often, so it never reads the object store. The scan paces itself, and takes
     /// no turn from an operator.
     Totals,
 }
@@ -58,9 +53,7 @@ pub(super) enum Purpose {
 pub(super) struct BacklogCounter<'a> {
     admin: &'a SessionAdmin,
     purpose: Purpose,
-    /// The offset in each partition up to which all sessions' backlogs are counted: the end when a
-    /// count first needed the partition. `None` if the leader has not answered.
-    ends: BTreeMap<PartitionId, Option<Offset>>,
+    pub(super) inputs: CountInputs,
 }
 
 /// The running count of the undelivered messages in one MQTT session's backlog.
@@ -70,6 +63,8 @@ struct BacklogCount<'a> {
     /// out. The first read compiles the rights. `None` without security.
     rights: Option<MqttRights>,
     backlog: Backlog,
+    /// The node's uptime at which the first counted message expires, or zero after a failed read.
+    valid_until: Duration,
 }
 
 /// Returns the filters of a session's plain subscriptions of QoS 1 and 2.
@@ -87,7 +82,7 @@ impl<'a> BacklogCounter<'a> {
         Self {
             admin,
             purpose,
-            ends: BTreeMap::new(),
+            inputs: CountInputs::new(admin),
         }
     }
 
@@ -98,9 +93,14 @@ impl<'a> BacklogCounter<'a> {
             admin,
             rights: None,
             backlog: Backlog::default(),
+            valid_until: Duration::MAX,
         };
         let counting = Box::pin(self.run(entry, &mut count));
         let counted = admin.core.env.timeout(COUNT_WAIT, counting).await;
+        if counted.is_err() {
+            count.valid_until = Duration::ZERO;
+        }
+        self.inputs.expire_at(count.valid_until);
         Backlog {
             complete: matches!(counted, Ok(true)),
             ..count.backlog
@@ -184,6 +184,7 @@ impl<'a> BacklogCounter<'a> {
                     count.read(entry, &matcher, topics[place], &request).await
                 else {
                     is_complete = false;
+                    count.valid_until = Duration::ZERO;
                     break;
                 };
                 bytes_left = bytes_left.saturating_sub(bytes);
@@ -195,17 +196,8 @@ impl<'a> BacklogCounter<'a> {
     }
 
     async fn end_of(&mut self, id: PartitionId) -> Option<Offset> {
-        let admin = self.admin;
-        match self.ends.entry(id) {
-            Entry::Occupied(known) => *known.get(),
-            Entry::Vacant(unknown) => {
-                // If the count times out here, the next session does not wait for the same leader.
-                let end = unknown.insert(None);
-                let ends = admin.core.leader_ends(id).await.ok()?;
-                *end = Some(admin.delivery.isolation_of(id).end_of(&ends));
-                *end
-            }
-        }
+        let ends = self.inputs.ends(self.admin, id).await?;
+        Some(self.admin.delivery.isolation_of(id).end_of(&ends))
     }
 }
 
@@ -270,6 +262,11 @@ impl BacklogCount<'_> {
         });
         if qos == QoS::AtMostOnce || is_denied || message.has_expired(&core.env.timeline()) {
             return;
+        }
+        if let Some(seconds) = message.seconds_left(&core.env.timeline()) {
+            // The seconds are rounded up.
+            let left = Duration::from_secs(seconds.saturating_sub(1).into());
+            self.valid_until = self.valid_until.min(core.env.uptime() + left);
         }
         self.backlog.messages += 1;
         self.backlog.payload_bytes += message.payload.len() as u64;

@@ -1,13 +1,11 @@
 //! The gauge of the session that is furthest behind. The gauge compares offsets and reads no
 //! records, because counting the matching messages would read the log once per session.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
-use mainstem_log::Ends;
-use mainstem_record::PartitionId;
 use prometheus::{IntGaugeVec, Opts};
 
-use super::{offline::OfflineSessions, pacer::Pacer, sessions::SessionAdmin};
+use super::{inputs::CountInputs, offline::OfflineSessions, pacer::Pacer, sessions::SessionAdmin};
 use crate::session::state::SessionEntry;
 
 /// The pause between two scans of all sessions for the gauge of the longest backlog.
@@ -20,9 +18,7 @@ const REST_FACTOR: u32 = 50;
 struct BacklogScan<'a> {
     admin: &'a SessionAdmin,
     pacer: Pacer<'a>,
-    /// The ends of each partition when the scan first needed them. `None` if the leader has not
-    /// answered.
-    ends: BTreeMap<PartitionId, Option<Ends>>,
+    inputs: CountInputs,
     longest: i64,
 }
 
@@ -42,14 +38,21 @@ pub(crate) fn start(admin: &Arc<SessionAdmin>) -> Result<(), prometheus::Error> 
         let own = admin.clone();
         let stop = admin.core.stop.clone();
         let refresh = async move {
+            let mut last: Option<CountInputs> = None;
             loop {
                 own.core.env.sleep_until_tick(PASS_PAUSE).await;
-                let scan = BacklogScan::new(&own);
-                gauge.set(if state == "online" {
-                    Box::pin(scan.longest_online()).await
+                if let Some(inputs) = &last
+                    && inputs.are_current(&own).await
+                {
+                    continue;
+                }
+                let mut scan = BacklogScan::new(&own);
+                if state == "online" {
+                    gauge.set(Box::pin(scan.longest_online()).await);
                 } else {
-                    Box::pin(scan.longest_offline()).await
-                });
+                    gauge.set(Box::pin(scan.longest_offline()).await);
+                    last = Some(scan.inputs);
+                }
             }
         };
         admin.core.spawn("mqtt backlog gauge", async move {
@@ -64,12 +67,12 @@ impl<'a> BacklogScan<'a> {
         Self {
             admin,
             pacer: Pacer::new(&admin.core.env, REST_FACTOR),
-            ends: BTreeMap::new(),
+            inputs: CountInputs::new(admin),
             longest: 0,
         }
     }
 
-    async fn longest_online(mut self) -> i64 {
+    async fn longest_online(&mut self) -> i64 {
         for entry in self.admin.sessions.all_online() {
             let is_online = entry.state.lock().online;
             if is_online {
@@ -79,7 +82,7 @@ impl<'a> BacklogScan<'a> {
         self.longest
     }
 
-    async fn longest_offline(mut self) -> i64 {
+    async fn longest_offline(&mut self) -> i64 {
         let mut offline = OfflineSessions::new(&self.admin.sessions);
         while let Some(entries) = offline.step() {
             for entry in entries {
@@ -94,11 +97,7 @@ impl<'a> BacklogScan<'a> {
         let core = &self.admin.core;
         let mut behind = 0_i64;
         for (id, from) in self.admin.positions(entry) {
-            let ends = match self.ends.get(&id) {
-                Some(ends) => *ends,
-                None => core.leader_ends(id).await.ok(),
-            };
-            self.ends.insert(id, ends);
+            let ends = self.inputs.ends(self.admin, id).await;
             let unread = ends.map(|ends| from.max(ends.log_start)..ends.committed_end);
             let unread = unread.map_or(0, |range| core.image().count_offsets(id, range));
             behind = behind.saturating_add(unread);

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     MqttAdmin,
     backlog::{BacklogCounter, Purpose},
+    inputs::CountInputs,
     offline::OfflineSessions,
     pacer::Pacer,
     rpc::{Answer, Request},
@@ -65,7 +66,7 @@ pub(crate) struct NodeFleet {
     waiting: Option<FleetWaiting>,
 }
 
-async fn run_pass(admin: &SessionAdmin) -> Pass {
+async fn run_pass(admin: &SessionAdmin) -> (Pass, CountInputs) {
     let env = &admin.core.env;
     let mut pass = Pass {
         began: env.now(),
@@ -88,7 +89,7 @@ async fn run_pass(admin: &SessionAdmin) -> Pass {
         }
         pacer.rest().await;
     }
-    pass
+    (pass, counter.inputs)
 }
 
 // === impl WaitingTotals ===
@@ -128,9 +129,14 @@ impl WaitingTotals {
     }
 
     async fn refresh(self: Arc<Self>, admin: Arc<SessionAdmin>) {
+        let mut last: Option<(Pass, CountInputs)> = None;
         loop {
             admin.core.env.sleep_until_tick(PASS_PAUSE).await;
-            let pass = Box::pin(run_pass(&admin)).await;
+            let began = admin.core.env.now();
+            let pass = match &last {
+                Some((pass, inputs)) if inputs.are_current(&admin).await => Pass { began, ..*pass },
+                _ => last.insert(Box::pin(run_pass(&admin)).await).0,
+            };
             self.sessions.set(count(pass.sessions));
             self.messages.set(count(pass.messages));
             self.uncounted.set(count(pass.uncounted));

@@ -11,6 +11,7 @@ mod delayed;
 mod device;
 mod device_list;
 pub(crate) mod fleet;
+mod inputs;
 mod keys;
 mod lens;
 mod list;

@@ -35,7 +35,7 @@ use mainstem_broker_security::{Meter, MqttRights, PublishKind, Rate};
 use mainstem_config::{BATCH_BYTES_MAX, TopicConfig};
 use mainstem_env::BoxFuture;
 use mainstem_log::{Ack, Append, AppendChain, AppendError, Doubt, Qos2Id};
-use mainstem_metadata::{Image, Topic};
+use mainstem_metadata::{FeatureLevel, Image, Topic};
 use mainstem_record::{BATCH_HEADER_BYTES, Offset, PartitionId, PartitionIndex, TimestampMs};
 use tokio::sync::oneshot;
 
@@ -241,6 +241,13 @@ impl Destination {
             topic: self.topic.id,
             index: self.partition_index(mqtt_topic),
         }
+    }
+
+    /// Whether the Kafka topic shows QoS 0 publishes before it syncs them.
+    pub(crate) fn defers_syncs(&self, core: &Core) -> bool {
+        self.topic.replication_factor == 1
+            && core.image().feature_level >= FeatureLevel::V5
+            && core.topic_config(&self.topic).has_auto_flush()
     }
 
     /// Whether the Kafka topic accepts a record of this size.

@@ -157,7 +157,10 @@ pub(super) fn open_segment(
         .ok_or(ApplyError::StaleSegment { current })
 }
 
-fn open_mut(image: &mut Image, id: PartitionId) -> Result<&mut SegmentRecord, ApplyError> {
+pub(super) fn open_mut(
+    image: &mut Image,
+    id: PartitionId,
+) -> Result<&mut SegmentRecord, ApplyError> {
     let last = partition_mut(image, id)?.segments.back_mut();
     last.ok_or(ApplyError::UnknownPartition)
 }

@@ -14,6 +14,7 @@ mod decommission;
 mod gateways;
 mod isr;
 mod mqtt_routes;
+mod reservations;
 mod restore;
 mod seals;
 mod security;
@@ -113,6 +114,12 @@ fn dispatch(image: &mut Image, command: &Command) -> Result<Applied, ApplyError>
         Command::SetSideline { member, sideline } => {
             brokers::set_sideline(image, *member, sideline.clone())
         }
+        Command::ReserveOffsets { reservations } => Ok(reservations::reserve(image, reservations)),
+        Command::SkipReserved {
+            partition,
+            segment,
+            from,
+        } => reservations::skip(image, *partition, *segment, *from),
         Command::ReportLoss {
             member,
             partition,

@@ -1,6 +1,6 @@
 //! Applies the commands that seal a segment and open the next one (R26-R29, R36, R37, R47).
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, ops::Range};
 
 use mainstem_record::{
     BrokerId, LeaderEpoch, Member, Offset, PartitionId, TimestampMs, UNCLEAN_GAP,
@@ -326,6 +326,7 @@ pub(super) fn opened(next: &NextSegment, epoch: LeaderEpoch) -> SegmentRecord {
         lost: vec![],
         unverified: vec![],
         flush: next.flush,
+        reserved_end: None,
         complete: vec![],
         lossy: false,
         min_insync: 1,
@@ -374,6 +375,9 @@ fn end(
     let keeps_log_start = image.feature_level >= FeatureLevel::V3;
 
     let partition = partition_mut(image, id)?;
+    // An unclean recovery can end a segment before the reserved offsets that it has skipped.
+    let is_kept = |gap: &Range<Offset>| gap.start < base || gap.end <= ending.end;
+    partition.restore_gaps.retain(is_kept);
     if ending.end < partition.log_start {
         // The lost records and all earlier records were already deleted.
         partition.segments = crate::Chain::default();
@@ -424,6 +428,7 @@ fn seal(segment: &mut SegmentRecord, ending: SealedEnd) {
     segment.isr.clear();
     segment.elr.clear();
     segment.unverified.clear();
+    segment.reserved_end = None;
     if !ending.lossy {
         segment.lost.clear();
     }

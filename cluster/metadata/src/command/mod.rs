@@ -27,7 +27,8 @@ pub use self::{
     restore::{RestoredPartition, RestoredSegment, RestoredTopic},
     segments::{
         AlterIsr, Answer, BeginSeal, CommitSeal, EvictReplica, NewSegment, NextSegment, Observed,
-        RemoveCopy, ReplacementSegment, SealAndOpen, SealAndOpenSingle, SealReason, SegmentCopy,
+        RemoveCopy, ReplacementSegment, Reservation, SealAndOpen, SealAndOpenSingle, SealReason,
+        SegmentCopy,
     },
     tier::{CommitTier, TierChange},
 };
@@ -389,6 +390,16 @@ pub enum Command {
         member: Member,
         sideline: Option<Sideline>,
     },
+    /// Raises the reserved ends of active segments that have one replica (R51). Returns
+    /// [`Applied::CopiesChanged`].
+    ReserveOffsets { reservations: Vec<Reservation> },
+    /// Records that the reserved offsets of a segment hold no record from `from` on (R51). Returns
+    /// [`Applied::BrokerChanged`].
+    SkipReserved {
+        partition: PartitionId,
+        segment: SegmentId,
+        from: Offset,
+    },
 }
 
 // === impl Command ===
@@ -399,7 +410,9 @@ impl Command {
     pub fn feature_level(&self) -> FeatureLevel {
         match self {
             Self::SetFeatureLevel { level } => FeatureLevel::V2.max(*level),
-            Self::SetSideline { .. } => FeatureLevel::V5,
+            Self::SetSideline { .. } | Self::ReserveOffsets { .. } | Self::SkipReserved { .. } => {
+                FeatureLevel::V5
+            }
             Self::RecordClock { .. }
             | Self::ClaimBackupStore { .. }
             | Self::RestoreClockSteps { .. } => FeatureLevel::V4,

@@ -279,6 +279,16 @@ fn nothing_clean() -> Offset {
     Offset::ZERO
 }
 
+/// One entry of [`Command::ReserveOffsets`](crate::Command::ReserveOffsets).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Reservation {
+    pub partition: PartitionId,
+    pub segment: SegmentId,
+    /// The offset after the last reserved one.
+    pub end: Offset,
+}
+
 // === impl SegmentCopy ===
 
 impl SegmentCopy {

@@ -35,8 +35,9 @@ pub struct PartitionRecord {
     /// turned off.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tier: Option<TierRecord>,
-    /// The offsets whose records a restore has left out, in ascending order. A segment spans each of these gaps,
-    /// so that the chain stays contiguous. From feature level 4.
+    /// The offsets whose records a restore has left out, or that were reserved at a power cut (R51),
+    /// in ascending order. A segment spans each of these gaps, so that the chain stays contiguous.
+    /// From feature level 4.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub restore_gaps: Vec<std::ops::Range<Offset>>,
 }
@@ -80,6 +81,10 @@ pub struct SegmentRecord {
     /// The flush policy, which is fixed for the segment's lifetime.
     #[serde(default)]
     pub flush: SegmentFlush,
+    /// The offset below which the only replica of an open segment may show records that it has not
+    /// synced (R51). `None` if it shows none. From feature level 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reserved_end: Option<Offset>,
     /// The replicas that hold all of a sealed segment. Stale entries count as absent, as in `isr`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub complete: Vec<Complete>,
@@ -317,6 +322,7 @@ mod tests {
             elr: vec![],
             lost: vec![],
             unverified: vec![],
+            reserved_end: None,
             flush: SegmentFlush::Os,
             complete: vec![],
             lossy: false,

@@ -9,7 +9,7 @@ use std::{
 
 use mainstem_log::{Partition, PartitionSettings, Role, SealInfo, Subscription};
 use mainstem_metadata::{NextSegment, PartitionRecord};
-use mainstem_record::{BrokerId, LeaderEpoch, PartitionId, SegmentId};
+use mainstem_record::{BrokerId, LeaderEpoch, Offset, PartitionId, SegmentId};
 use parking_lot::Mutex;
 
 use super::Host;
@@ -40,6 +40,8 @@ pub(super) struct HostedState {
     pub(super) role: Role,
     /// The log's current settings.
     pub(super) settings: PartitionSettings,
+    /// The segment and the reserved end that the log has been given for deferred syncs.
+    pub(super) reserved: Option<(SegmentId, Offset)>,
     /// The planned seal for which the active segment is frozen, if any.
     pub(super) frozen: Option<PlannedSeal>,
     /// The segment in which appends are rejected because a planned seal has taken too long (R30).
@@ -110,6 +112,7 @@ impl Hosted {
                 attached: false,
                 role,
                 settings,
+                reserved: None,
                 frozen: None,
                 seal_timed_out: None,
                 frozen_for_digest: None,

@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use mainstem_log::{LogError, OnLoss, OpenOptions, Partition, PartitionSpec};
+use mainstem_log::{LogError, OnLoss, OpenOptions, Partition, PartitionError, PartitionSpec};
 use mainstem_metadata::{
     Command, FeatureLevel, Image, PartitionRecord, ProposeError, SegmentFlush,
 };
@@ -22,6 +22,8 @@ pub(super) enum NotOpened {
     Log(#[from] LogError),
     #[error("failed to report that the active segment has lost records: {0}")]
     Report(#[from] ProposeError),
+    #[error("failed to skip the reserved offsets: {0}")]
+    Skip(#[from] PartitionError),
 }
 
 /// Returns the open segments that an earlier incarnation of the newly registered broker `me` may
@@ -71,6 +73,8 @@ impl Host {
             && open.leader_incarnation.0.saturating_add(1) == me.incarnation.0;
         options.is_intact = options.is_in_sync
             && (open.flush != SegmentFlush::Always || (self.inner.is_intact && led_last));
+        // Without an entry in the ISR or the ELR, an unclean recovery leaves a larger gap.
+        let mut skips_reserved = options.is_in_sync && !options.is_intact;
         let partition = match log.open_partition_with(spec.clone(), options).await {
             // Only a journal is missing, and the segment's file has all the journal's records.
             Err(LogError::TailLost(_)) if self.inner.is_intact && !options.is_intact => {
@@ -89,10 +93,15 @@ impl Host {
                     OnLoss::Salvage
                 };
                 self.report_loss(spec.id, open.id).await?;
+                skips_reserved = false;
                 log.open_partition_with(spec, options).await?
             }
             opened => opened?,
         };
+        if skips_reserved && let Err(error) = self.skip_reserved(&partition, open).await {
+            log.close_partition(partition.id()).await?;
+            return Err(error);
+        }
         self.inner.inherited.lock().remove(&open.id);
         Ok(partition)
     }
@@ -102,13 +111,20 @@ impl Host {
         partition: PartitionId,
         segment: SegmentId,
     ) -> Result<(), ProposeError> {
+        let command = Command::ReportLoss {
+            member: self.me(),
+            partition,
+            segment,
+        };
+        self.propose_until_answered(command).await
+    }
+
+    pub(super) async fn propose_until_answered(
+        &self,
+        command: Command,
+    ) -> Result<(), ProposeError> {
         loop {
-            let command = Command::ReportLoss {
-                member: self.me(),
-                partition,
-                segment,
-            };
-            match self.metadata().propose(command).await {
+            match self.metadata().propose(command.clone()).await {
                 Err(error) if error.is_retriable() && !self.inner.stop.is_cancelled() => {
                     self.inner.env.sleep(RETRY).await;
                 }

@@ -45,6 +45,7 @@ mod queue;
 mod reconcile;
 mod register;
 mod replaced;
+mod reserve;
 mod roll;
 mod set_aside;
 mod spec;

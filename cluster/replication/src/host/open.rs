@@ -59,11 +59,13 @@ impl Host {
                     );
                 }
                 self.mark_failed(id, reason);
-                if let NotOpened::Log(LogError::Io { source, .. }) = &error {
-                    self.count_file_error(source.kind());
-                    return Err(PartitionError::Io(source.kind()));
-                }
-                Ok(None)
+                let kind = match error {
+                    NotOpened::Log(LogError::Io { source, .. }) => source.kind(),
+                    NotOpened::Skip(PartitionError::Io(kind)) => kind,
+                    _ => return Ok(None),
+                };
+                self.count_file_error(kind);
+                Err(PartitionError::Io(kind))
             }
         }
     }

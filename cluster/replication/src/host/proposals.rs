@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mainstem_metadata::{
     AlterIsr, Applied, ApplyError, BeginSeal, Command, EvictReplica, Image, ProposeError,
-    RemoveCopy, SealReason, SegmentCopy,
+    RemoveCopy, Reservation, SealReason, SegmentCopy,
 };
 use mainstem_record::{PartitionId, SegmentId};
 
@@ -30,6 +30,7 @@ pub(crate) struct Proposals {
     durable: Queue<SegmentCopy>,
     corrupt: Queue<SegmentCopy>,
     remove: Queue<RemoveCopy>,
+    reserve: Queue<Reservation>,
 }
 
 /// A list of changes, each with its partition and segment.
@@ -57,6 +58,12 @@ impl Proposals {
     pub(super) fn evict(&self, eviction: EvictReplica) {
         self.evict
             .put(eviction.partition, eviction.segment, eviction);
+    }
+
+    /// Queues a leader's reservation of offsets (R51).
+    pub(super) fn reserve(&self, reservation: Reservation) {
+        self.reserve
+            .put(reservation.partition, reservation.segment, reservation);
     }
 
     /// Queues the report that a complete copy was verified locally (R34).
@@ -132,6 +139,12 @@ impl Host {
                 .await;
         };
         self.spawn("remove complete", remove);
+        let host = self.clone();
+        let reserve = async move {
+            let command = |reservations| Command::ReserveOffsets { reservations };
+            host.propose_all(&host.proposals().reserve, command).await;
+        };
+        self.spawn("reserve offsets", reserve);
     }
 
     /// Proposes the leaders' ISR changes, and passes each outcome to its leader (R15).

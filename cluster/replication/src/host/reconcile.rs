@@ -372,6 +372,7 @@ impl Host {
         log.delete_files_after(self.inner.policies.delete_delay(topic));
         log.keep_parity(self.inner.policies.is_compacted(topic));
         log.set_tiered(topic.is_tiered());
+        self.take_reservation(hosted, topic, record).await;
         let settings = self.settings_of(topic, record);
         if hosted.state.lock().settings == settings {
             return;

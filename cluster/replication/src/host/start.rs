@@ -8,7 +8,7 @@ use std::{
 };
 
 use mainstem_log::LogEvent;
-use mainstem_metadata::{Image, SegmentState};
+use mainstem_metadata::{Image, Reservation, SegmentState};
 use mainstem_record::PartitionId;
 use tokio::sync::mpsc;
 
@@ -281,6 +281,15 @@ impl Host {
                         host.roll_as_asked(partition, segment).await;
                     });
                 }
+                LogEvent::OffsetsWanted {
+                    partition,
+                    segment,
+                    end,
+                } => self.reserve(Reservation {
+                    partition,
+                    segment,
+                    end,
+                }),
                 LogEvent::PartitionFailed { partition, failure } => {
                     tracing::error!(
                         partition = %self.partition_name(partition), %failure,

@@ -20,6 +20,7 @@ mod offset_map;
 mod output;
 mod repack;
 mod survey;
+mod thin;
 mod throttle;
 mod trim;
 mod walk;
@@ -28,6 +29,7 @@ use std::{collections::VecDeque, io, sync::Arc};
 
 use mainstem_record::{BatchError, BatchHeader, Offset, SegmentId, TimestampMs};
 
+pub use self::thin::Thinned;
 use self::{
     aborted::Aborted,
     filter::{Filter, FilterOptions, FilteredBatch, NewestBatches},
@@ -37,7 +39,11 @@ use self::{
     throttle::Throttle,
     walk::{SourceSegment, Step, Visit, Walk},
 };
-pub(crate) use self::{repack::repack, trim::trim};
+pub(crate) use self::{
+    repack::repack,
+    thin::{measure_thinning, thin},
+    trim::trim,
+};
 use crate::{
     directory::paths,
     integrity::upkeep::repair_segment,
@@ -327,6 +333,24 @@ impl Compaction {
             ..replacement
         }))
     }
+}
+
+/// Begins the file of a new segment.
+async fn create_output(
+    shared: &SharedPartition,
+    tools: &Tools,
+    spec: SegmentSpec,
+    created_wall_ms: i64,
+) -> Result<Output, CompactError> {
+    let fs = tools.env.fs.clone();
+    let dir = shared.dir.clone();
+    let interval = tools.options.index_interval_bytes;
+    let keeps_parity = shared.keeps_parity();
+    run(shared, tools, move || {
+        let output = Output::create(fs, &dir, spec, interval, keeps_parity, created_wall_ms)?;
+        Ok(output)
+    })
+    .await
 }
 
 /// Turns `output` into a durable replacement for `group`, with no record counted as compacted.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use mainstem_record::{BatchHeader, RepackOptions, Repacker, SegmentId};
 
 use super::{
-    CompactError, Replacement, STEP_BYTES, finish,
+    CompactError, Replacement, STEP_BYTES, create_output, finish,
     output::Output,
     run, state_after,
     throttle::Throttle,
@@ -51,24 +51,10 @@ pub(crate) async fn repack(
         compacted_from: Some(source.first_epoch()),
         ..source.spec
     };
-    let fs = tools.env.fs.clone();
-    let dir = shared.dir.clone();
-    let interval = tools.options.index_interval_bytes;
-    let keeps_parity = shared.keeps_parity();
-    let created = source.created_wall_ms;
-    let create = move || {
-        Ok(Output::create(
-            fs,
-            &dir,
-            spec,
-            interval,
-            keeps_parity,
-            created,
-        )?)
-    };
+    let output = create_output(shared, tools, spec, source.created_wall_ms).await?;
     let group: Arc<[SourceSegment]> = Arc::new([source]);
     let mut repack = Repack {
-        output: run(shared, tools, create).await?,
+        output,
         walk: Walk::new(tools.env.fs.clone(), group.clone()),
         repacker: Repacker::new(options),
         read: 0,

@@ -5,9 +5,7 @@ use std::sync::Arc;
 use mainstem_record::{Offset, SegmentId};
 
 use super::{
-    CompactError, Replacement, STEP_BYTES, finish,
-    output::Output,
-    run, state_after,
+    CompactError, Replacement, STEP_BYTES, create_output, finish, run, state_after,
     walk::{SourceSegment, Step, Visit, Walk},
 };
 use crate::partition::{Tools, shared::SharedPartition, spec::SegmentSpec};
@@ -37,22 +35,7 @@ pub(crate) async fn trim(
         compacted_from: Some(source.first_epoch()),
         ..source.spec
     };
-    let fs = tools.env.fs.clone();
-    let dir = shared.dir.clone();
-    let interval = tools.options.index_interval_bytes;
-    let keeps_parity = shared.keeps_parity();
-    let created = source.created_wall_ms;
-    let create = move || {
-        Ok(Output::create(
-            fs,
-            &dir,
-            spec,
-            interval,
-            keeps_parity,
-            created,
-        )?)
-    };
-    let mut output = run(shared, tools, create).await?;
+    let mut output = create_output(shared, tools, spec, source.created_wall_ms).await?;
     let mut step = Step::More;
     while step == Step::More {
         let copy = move || {

@@ -147,6 +147,9 @@ pub enum Ack {
     /// [`crate::LogOptions::forwarded_linger`], to share a batch with the appends of other nodes'
     /// clients.
     Deferrable,
+    /// Once the append may be read. That equals [`Ack::Durable`], unless the partition
+    /// [defers syncs](crate::Partition::defer_syncs).
+    Readable,
 }
 
 /// The identity of a QoS 2 publish, by which duplicates are detected.

@@ -430,7 +430,10 @@ fn seek(
         {
             return corrupt(before, Some(header.base_offset));
         }
-        let is_last = sealed_end.is_some_and(|end| header.next_offset() >= end);
+        let is_last = match sealed_end {
+            Some(end) => header.next_offset() >= end,
+            None => position + header.size_bytes() as u64 >= located.limit,
+        };
         if header.last_offset() >= from {
             if header.record_count > 0 || is_last {
                 return Ok(Ok((position, header)));

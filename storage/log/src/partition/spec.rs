@@ -148,6 +148,7 @@ pub struct Ends {
     pub synced_end: Offset,
     /// The offset after the last record that counts as acknowledged and may be read. With
     /// [`Commit::Own`], this is the synced end under [`Flush::Always`], and otherwise the log end.
+    /// Records with a [deferred sync](crate::Partition::defer_syncs) count as synced here.
     /// With external commits, the high watermark is a further upper bound. Never decreases.
     pub committed_end: Offset,
     /// The last stable offset: the first offset of the earliest transaction that is open or whose

@@ -403,6 +403,11 @@ impl Shard {
                 writer.set_settings(core, settings);
                 let _ = reply.send(());
             }
+            Control::DeferSyncs(reserved, reply) => {
+                writer.defer_syncs(core, reserved);
+                let _ = reply.send(());
+            }
+            Control::SkipTo(end, reply) => writer.skip_to(core, end, reply),
             Control::Remove(reply) => {
                 shared.set_status(Status::Removed);
                 writer.fail_all(core, PartitionError::Removed);

@@ -309,6 +309,10 @@ impl Cleaner {
             config,
             dirty,
         } = candidate;
+        let partitions = &self.maintenance.partitions;
+        if !partitions.release_below(partition.id(), dirty.end).await {
+            return Ok(false);
+        }
         let map_bytes = self
             .maintenance
             .node

@@ -3,9 +3,9 @@
 //! The disk share is the only policy that deletes records before a topic's own retention does. So
 //! the share yields to an operator's settings, and reports each deletion. The largest topics lose
 //! their oldest records, so a busy topic costs a quiet topic nothing, and no topic loses its newest
-//! records.
+//! records. Within a topic, the records of QoS 0 go first.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mainstem_log::Partition;
 use mainstem_metadata::{Topic, TopicOrigin};
@@ -16,6 +16,7 @@ use prometheus::{IntCounter, Registry};
 use super::{
     Maintenance,
     spans::{self, Span},
+    thin::Thinner,
 };
 use crate::{core::Core, partition::Partitions};
 
@@ -26,12 +27,14 @@ const RETENTION_BYTES: &str = "retention.bytes";
 const HEADROOM_PART: u64 = 10;
 /// A whole segment is deleted if the partition then falls short of the allowed size by at most that
 /// size divided by this number.
-const OVERSHOOT_PART: u64 = 4;
+pub(super) const OVERSHOOT_PART: u64 = 4;
 
 pub(crate) struct DiskShare {
     deleted_bytes: IntCounter,
     /// The trims that the cleaner has yet to take.
     trims: Mutex<BTreeMap<PartitionId, ShareTrim>>,
+    /// The sealed segments of each topic that are known to have no QoS 0 record.
+    thinned: Mutex<BTreeMap<TopicId, BTreeSet<SegmentId>>>,
 }
 
 /// A request to remove the first batches of a partition's oldest segment.
@@ -40,6 +43,10 @@ pub(super) struct ShareTrim {
     pub(super) segment: SegmentId,
     /// The maximum number of bytes to remove.
     pub(super) excess: u64,
+}
+
+fn size_of_all(partitions: &[Partition]) -> u64 {
+    partitions.iter().map(Partition::size_bytes).sum()
 }
 
 /// Returns the largest size to which topics of these `sizes` can be cut so that all fit into
@@ -126,7 +133,7 @@ fn is_longer(ms: i64, than_ms: i64) -> bool {
 
 /// Returns whether a partition's topic is tiered, or `None` if the share does not apply to the
 /// topic.
-fn is_tiered_member(maintenance: &Maintenance, partition: &Partition) -> Option<bool> {
+pub(super) fn is_tiered_member(maintenance: &Maintenance, partition: &Partition) -> Option<bool> {
     let image = maintenance.node.image();
     let topic = image.topic_by_id(partition.id().topic)?;
     shared_percent(&maintenance.partitions, topic).map(|_| topic.is_tiered())
@@ -145,6 +152,7 @@ impl DiskShare {
         Ok(Self {
             deleted_bytes,
             trims: Mutex::default(),
+            thinned: Mutex::default(),
         })
     }
 
@@ -164,25 +172,73 @@ impl DiskShare {
         };
         let budget =
             space.total / 100 * u64::from(maintenance.node.config.mqtt.created_topics_disk_percent);
-        let mut partitions = maintenance.partitions.led_partitions();
-        partitions.retain(|partition| is_tiered_member(maintenance, partition).is_some());
-        let mut sizes: BTreeMap<TopicId, u64> = BTreeMap::new();
-        for partition in &partitions {
-            *sizes.entry(partition.id().topic).or_default() += partition.size_bytes();
+        let mut topics: BTreeMap<TopicId, Vec<Partition>> = BTreeMap::new();
+        for partition in maintenance.partitions.led_partitions() {
+            if is_tiered_member(maintenance, &partition).is_some() {
+                topics
+                    .entry(partition.id().topic)
+                    .or_default()
+                    .push(partition);
+            }
         }
-        let limit = size_limit(sizes.values().copied().collect(), budget);
-        for partition in &partitions {
-            let Some(&size) = sizes
-                .get(&partition.id().topic)
-                .filter(|size| **size > limit)
-            else {
+        self.thinned.lock().retain(|id, _| topics.contains_key(id));
+        let sizes: Vec<u64> = topics.values().map(|led| size_of_all(led)).collect();
+        let limit = size_limit(sizes.clone(), budget);
+        let target = limit - limit / HEADROOM_PART;
+        for ((id, partitions), size) in topics.iter().zip(sizes) {
+            if size <= limit {
                 continue;
-            };
-            // Each partition of a topic keeps the same fraction of its bytes.
-            let kept =
-                u128::from(limit - limit / HEADROOM_PART) * u128::from(partition.size_bytes());
-            let kept = u64::try_from(kept / u128::from(size)).unwrap_or(u64::MAX);
-            self.shrink(maintenance, partition, kept).await;
+            }
+            let (left, spared) = self.thin(maintenance, *id, partitions, target).await;
+            if left <= limit {
+                continue;
+            }
+            for partition in partitions {
+                // Each partition of a topic keeps the same fraction of its bytes.
+                let kept = u128::from(target + spared) * u128::from(partition.size_bytes());
+                let kept = u64::try_from(kept / u128::from(left + spared)).unwrap_or(u64::MAX);
+                self.shrink(maintenance, partition, kept).await;
+            }
+        }
+    }
+
+    /// Removes QoS 0 records until a topic has `target` bytes. Returns the bytes that still count
+    /// against the limit, and the bytes that do not because a later check may thin them.
+    async fn thin(
+        &self,
+        maintenance: &Maintenance,
+        id: TopicId,
+        partitions: &[Partition],
+        target: u64,
+    ) -> (u64, u64) {
+        let node = &maintenance.node;
+        // In a compacted topic, a key would return to an older value.
+        let may_thin = node.image().topic_by_id(id).is_some_and(|topic| {
+            !topic.is_tiered() && !maintenance.partitions.topic_config(topic).cleanup.compact
+        });
+        if !may_thin {
+            return (size_of_all(partitions), 0);
+        }
+        let known = self.thinned.lock().remove(&id).unwrap_or_default();
+        let present = partitions
+            .iter()
+            .flat_map(Partition::segments)
+            .map(|segment| segment.id);
+        let mut thinned = present.filter(|segment| known.contains(segment)).collect();
+        let mut thinner = Thinner {
+            maintenance,
+            share: self,
+            thinned: &mut thinned,
+            target,
+        };
+        let (left, postponed) = thinner.run(partitions).await;
+        self.thinned.lock().insert(id, thinned);
+        // A disk that rejects appends cannot wait for a later check.
+        let space = node.env.fs.space(&node.config.data_dir);
+        if space.is_ok_and(|space| space.available > node.config.storage.low_space_bytes) {
+            (left, postponed)
+        } else {
+            (left + postponed, 0)
         }
     }
 
@@ -240,12 +296,27 @@ impl DiskShare {
         }
     }
 
-    /// Counts and logs `bytes` that the share has deleted.
+    /// Counts and logs `bytes` of a partition's oldest records that the share has deleted.
     pub(super) fn report(&self, maintenance: &Maintenance, partition: &Partition, bytes: u64) {
+        self.report_as(maintenance, partition, bytes, "any");
+    }
+
+    /// Like [`DiskShare::report`], if only records of QoS 0 were deleted.
+    pub(super) fn report_qos_0(
+        &self,
+        maintenance: &Maintenance,
+        partition: &Partition,
+        bytes: u64,
+    ) {
+        self.report_as(maintenance, partition, bytes, "0");
+    }
+
+    fn report_as(&self, maintenance: &Maintenance, partition: &Partition, bytes: u64, qos: &str) {
         self.deleted_bytes.inc_by(bytes);
         tracing::warn!(
             partition = %maintenance.node.partition_name(partition.id()),
             bytes,
+            %qos,
             log_start = partition.ends().log_start.0,
             "deleted records before the topic's retention, because the topics that MQTT created \
              exceed mqtt.created.topics.disk.percent; set the topic's retention.bytes to exempt it"

@@ -13,6 +13,7 @@ mod retention;
 pub(crate) mod spans;
 #[cfg(test)]
 mod tests;
+mod thin;
 mod trim;
 
 use std::{
@@ -54,6 +55,8 @@ pub(crate) struct Maintenance {
     tiering: Arc<Tiering>,
     /// Keeps compaction behind the position of the presence reporter.
     compaction_hold: ReaderHold,
+    /// Held during a trim, a repack or a thinning, because the disk share thins beside the cleaner.
+    rewriting: tokio::sync::Mutex<()>,
 }
 
 /// Starts retention and compaction, which run until the node stops.
@@ -88,6 +91,7 @@ impl Maintenance {
     ) -> Self {
         Self {
             compaction_hold: ReaderHold::new(&node.env),
+            rewriting: tokio::sync::Mutex::default(),
             node,
             partitions,
             tiering,

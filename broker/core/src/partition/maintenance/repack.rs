@@ -227,6 +227,7 @@ impl Repacker {
         options: RepackOptions,
     ) -> Result<bool, CompactError> {
         let maintenance = &self.maintenance;
+        let _rewriting = maintenance.rewriting.lock().await;
         let before = self.maintenance.node.image();
         let ids = (segment, maintenance.node.new_segment_id());
         let Some(new) = partition

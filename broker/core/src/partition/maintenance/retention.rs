@@ -20,6 +20,8 @@ pub(super) enum DeleteError {
     Metadata(#[from] ProposeError),
     #[error(transparent)]
     Log(#[from] mainstem_log::PartitionError),
+    #[error("the retained messages among the records are not stored yet")]
+    Held,
 }
 
 // === impl Maintenance ===
@@ -176,6 +178,9 @@ impl Maintenance {
         end: Offset,
     ) -> Result<(), DeleteError> {
         let id = partition.id();
+        if !self.partitions.release_below(id, end).await {
+            return Err(DeleteError::Held);
+        }
         let record = || self.node.image().partition(id).cloned();
         // The log start moves even if local retention takes the same segments off the chain.
         if record().is_some_and(|record| record.tier.is_some() && record.log_start < end) {

@@ -117,6 +117,7 @@ impl Maintenance {
             return Err(CompactError::Io(std::io::ErrorKind::StorageFull));
         }
         let id = partition.id();
+        let _rewriting = self.rewriting.lock().await;
         let before = self.node.image();
         let ids = (trim.segment, self.node.new_segment_id());
         let Some((start, new)) = partition.trim(ids, trim.excess).await? else {
@@ -126,7 +127,8 @@ impl Maintenance {
         let is_due = |now: Trim| {
             now.segment == trim.segment && now.excess >= trim.excess && start <= now.start_max
         };
-        let is_deleted = self.due_trim(partition, trim.share).is_some_and(is_due)
+        let is_deleted = self.partitions.release_below(id, start).await
+            && self.due_trim(partition, trim.share).is_some_and(is_due)
             && (start <= partition.ends().log_start
                 || self.move_log_start(partition, start).await.is_ok());
         if !is_deleted {

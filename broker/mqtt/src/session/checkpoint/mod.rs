@@ -126,6 +126,7 @@ pub(crate) async fn run(writer: Arc<SessionWriter>, delivery: Arc<Deliverer>) {
             core.env.sleep_until_tick(interval).await;
             Box::pin(checkpoints.round()).await;
             checkpoints.sessions.update_gauges();
+            checkpoints.delivery.kept_tails.expire(core.env.now());
         }
     };
     core.stop.run_until_cancelled(running).await;
@@ -343,7 +344,15 @@ impl Checkpoints {
             let mut record = state.outbound_record();
             summary = SessionSummary::of(state, generation).filter(|_| may_refer);
             if let Some(SessionSummary { reference, .. }) = &mut summary {
-                let is_passed = |(id, at): &&(_, Offset)| self.highest.get(id) > Some(at);
+                let mut highest = self.highest.range(..);
+                let is_passed = |(id, at): &&(_, Offset)| {
+                    // A session that follows every topic finds each partition without a search.
+                    let found = highest.next().filter(|(next, _)| *next == id).or_else(|| {
+                        highest = self.highest.range(*id..);
+                        highest.next().filter(|(next, _)| *next == id)
+                    });
+                    found.is_some_and(|(_, passed)| passed > at)
+                };
                 let excepted = &mut reference.excepted;
                 excepted.extend(record.feeds.iter().filter(is_passed).map(|(id, _)| *id));
                 excepted.sort_unstable();

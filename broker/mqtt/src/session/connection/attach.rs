@@ -200,6 +200,9 @@ impl Connections {
         let mut inbound_qos2: Vec<u16> = entry.state.lock().inbound.keys().copied().collect();
         inbound_qos2.sort_unstable();
         entry.state.lock().inbox.set_window(request.receive_maximum);
+        if session_present {
+            Box::pin(self.subscriptions.prepare_wide(entry)).await;
+        }
         let interrupted = Interrupted::take(&mut entry.state.lock());
         self.subscriptions.resume_subscriptions(entry);
         entry.state.lock().is_resuming = false;

@@ -284,6 +284,7 @@ impl Session {
         // A retained record must be committed before its entry is derived.
         let ack = match publish.qos {
             QoS::AtMostOnce if !publish.retain => Ack::None,
+            QoS::AtMostOnce if destination.defers_syncs(&self.connections.core) => Ack::Readable,
             _ => Ack::Durable,
         };
         let note = if self.has_login_rights && publish.retain {

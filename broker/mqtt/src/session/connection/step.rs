@@ -3,12 +3,16 @@
 
 use std::time::Duration;
 
+use mainstem_broker_mapping::QoS;
 use mainstem_broker_mqtt_base::drops::Dropped;
 
 use super::{catch_up::CatchUp, events::SessionEvent, handle::Session};
 use crate::{
     session::{
-        inbox::{ReadJob, delivery::Delivery},
+        inbox::{
+            ReadJob,
+            delivery::{Delivery, Origin},
+        },
         retained::{phase::Phase, stored::settle_retained, walk::Walker},
         state::{SessionEntry, SessionState},
     },
@@ -34,8 +38,8 @@ enum Step {
     RetainedSent,
     /// Free the start offsets of new subscriptions, because delivery has passed those offsets.
     DropStarts,
-    /// Repeat the delivery step, because all messages that were taken from the queue have expired
-    /// or are denied.
+    /// Repeat the delivery step, because all messages that were taken from the queue have expired,
+    /// or are stale or denied.
     Again,
     /// Wait until the session is woken, but at most until this time of the node's monotonic clock.
     Wait(Option<Duration>),
@@ -201,6 +205,7 @@ impl Session {
                 .drops
                 .record(Dropped::Expired, self.client_id(), expired, &"queued");
         }
+        self.skip_stale(&mut deliveries);
         if deliveries.is_empty() {
             return Step::Again;
         }
@@ -244,6 +249,26 @@ impl Session {
         match inbox.retained.as_ref().and_then(|all| all.ready()) {
             Some(phase) if may_add => Step::Retained(Box::new(phase.clone())),
             _ => Step::Wait(until),
+        }
+    }
+
+    /// Removes the live messages of QoS 0 that have waited longer than `mqtt.qos0.lag.max.ms`.
+    fn skip_stale(&self, deliveries: &mut Vec<Delivery>) {
+        let core = &self.connections.core;
+        let lag_ms_max = core.config.mqtt.qos0_lag_ms_max;
+        if lag_ms_max == 0 {
+            return;
+        }
+        let time = core.env.timeline();
+        let is_stale = |Delivery { message, token, .. }: &mut Delivery| {
+            message.qos == QoS::AtMostOnce
+                && matches!(token.origin, Origin::OwnFollower | Origin::Shared(_))
+                && time.age_ms(message.timestamp_ms) > lag_ms_max
+        };
+        let count = deliveries.extract_if(.., is_stale).count() as u64;
+        if count > 0 {
+            let drops = &self.connections.metrics.drops;
+            drops.record(Dropped::Stale, self.client_id(), count, &"queued");
         }
     }
 

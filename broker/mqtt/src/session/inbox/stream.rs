@@ -272,8 +272,10 @@ impl DeliveryStream {
     /// unsent offset of each partition for resuming.
     pub(super) fn park(&mut self, handed: &VecDeque<Token>, keep: impl Fn(TopicId) -> bool) {
         self.follower.park(&keep);
-        for (partition, offset) in self.positions(handed) {
-            self.follower.park_at(partition, offset);
+        for (partition, offset) in Vec::from_iter(self.unsent(handed)) {
+            if self.follower.position(partition) > Some(offset) {
+                self.follower.park_at(partition, offset);
+            }
         }
     }
 

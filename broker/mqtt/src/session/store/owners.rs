@@ -375,6 +375,10 @@ impl Owners {
 // === impl SessionsPartition ===
 
 impl SessionsPartition {
+    pub(crate) fn applied_end(&self) -> Offset {
+        *self.reached.borrow()
+    }
+
     /// Completes when this node has applied the partition of `__mqtt_sessions` up to the offset
     /// `end`.
     pub(crate) async fn applied(&self, end: Offset) {

@@ -166,8 +166,8 @@ impl Sessions {
         for (packet_id, intent) in session.intents {
             state.inbound.insert(packet_id, Inbound::of(intent));
         }
-        for (partition, next) in &session.outbound.feeds {
-            state.inbox.follower_mut().park_at(*partition, *next);
+        if !session.outbound.feeds.is_empty() {
+            state.inbox.follower_mut().park_all(&session.outbound.feeds);
         }
         for record in &session.outbound.inflight {
             state

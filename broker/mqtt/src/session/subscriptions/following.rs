@@ -1,10 +1,11 @@
 //! Decides which topics a session follows, and the offset at which the session begins in each
 //! partition.
 
-use std::sync::Arc;
+use std::{cell::LazyCell, sync::Arc};
 
 use mainstem_broker_core::routing::Leader;
 use mainstem_broker_follower::{Begin, StartAt};
+use mainstem_broker_mapping::QoS;
 use mainstem_metadata::{Image, Topic};
 use mainstem_record::{Offset, PartitionId};
 
@@ -35,7 +36,9 @@ impl Subscriptions {
         self.metrics
             .subscriptions
             .add((own.len() + shared.len()) as i64);
-        self.follow_subscribed(entry, &own, StartAt::Resumed);
+        let is_wide = self.resume_wide(entry);
+        let left = own.iter().filter(|one| !(is_wide && one.is_wide()));
+        self.follow_subscribed(entry, left, StartAt::Resumed);
         for subscription in shared.iter().filter(|one| one.is_granted()) {
             self.members.join(entry, subscription);
         }
@@ -114,14 +117,18 @@ impl Subscriptions {
                 });
                 continue;
             }
-            let mut wanting = None;
+            let own = state.subscriptions.values();
+            let own = own.filter(|one| one.is_plain() && self.wants(image, one, topic));
+            let wanting = LazyCell::new(|| Vec::from_iter(own.clone()));
+            let needs_past =
+                LazyCell::new(|| own.clone().any(|one| one.options.qos > QoS::AtMostOnce));
             follower.follow(&open.tails, start, |id, parked, start| {
-                open.begin(id, parked, start, || {
-                    let own = state.subscriptions.values();
-                    let own = own.filter(|one| one.is_plain() && self.wants(image, one, topic));
-                    let wanting: &Vec<_> = wanting.get_or_insert_with(|| own.collect());
-                    self.first_wanted(image, wanting.iter().copied(), topic, id, start)
-                })
+                let first = || self.first_wanted(image, wanting.iter().copied(), topic, id, start);
+                let mut begin = open.begin(id, parked, start, first)?;
+                if begin.next < begin.online_from && !*needs_past {
+                    begin.next = begin.online_from;
+                }
+                Some(begin)
             });
         }
         entry.notify.notify_one();

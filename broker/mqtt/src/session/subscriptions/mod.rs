@@ -7,6 +7,7 @@ pub(crate) mod imported;
 mod replays;
 mod starts;
 mod subscribe;
+mod wide;
 
 use std::sync::Arc;
 

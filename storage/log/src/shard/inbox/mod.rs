@@ -197,6 +197,10 @@ pub(crate) enum Control {
     /// Replies once everything already written is synced.
     Sync(FlushSender),
     Settings(PartitionSettings, oneshot::Sender<()>),
+    /// Sets the reserved end of a segment, or turns deferred syncs off.
+    DeferSyncs(Option<(SegmentId, Offset)>, oneshot::Sender<()>),
+    /// Moves the log end up to the offset, and replies once that is synced.
+    SkipTo(Offset, FlushSender),
     /// Removes the partition from the shard.
     Remove(oneshot::Sender<()>),
 }

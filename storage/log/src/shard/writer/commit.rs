@@ -40,6 +40,7 @@ impl Writer {
             return 0;
         }
         let bytes = self.staged.bytes;
+        self.classify_staged(core);
         if !self.staged.batches.is_empty() {
             core.health.activity.writes.begin(1);
             let written = self.write(core.now);
@@ -104,6 +105,7 @@ impl Writer {
             }
         }
         self.cut_back(core);
+        self.sync_deferred(core);
         self.gap_guard.arm(core.now);
         let error = match kind {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => AppendError::NoSpace,
@@ -253,12 +255,14 @@ impl Writer {
             let StagedTicket {
                 ticket,
                 ack,
+                is_deferrable,
                 mut appended,
                 end,
                 permit,
             } = staged;
             appended.log_start = log_start;
-            if matches!(ack, Ack::None | Ack::Written) || end <= durable {
+            let is_done = end <= durable || (is_deferrable && end <= ends.committed_end);
+            if matches!(ack, Ack::None | Ack::Written) || is_done {
                 core.unsynced_ack_at = Some(core.now);
                 core.acks.push(ticket, appended, permit);
                 continue;
@@ -271,7 +275,7 @@ impl Writer {
                 since: core.now,
                 what: WaiterKind::Append(ticket, appended, permit),
             };
-            if external {
+            if external || is_deferrable {
                 self.committing.push_back(waiter)
             } else {
                 self.waiters.push_back(waiter)

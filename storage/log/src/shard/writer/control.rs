@@ -125,6 +125,7 @@ impl Writer {
             None => {}
         }
         self.active = active;
+        self.deferred.begin_segment();
         core.points.track(self.slot, 0);
         self.roll_requested = false;
         self.gate.is_lenient = false;

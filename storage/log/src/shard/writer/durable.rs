@@ -20,7 +20,7 @@ use crate::{
 /// The most bytes of batches that a shard retains for the journal. Beyond this, partitions are
 /// synced in place. Producers that do not wait for durability are not slowed by the disk, and must
 /// not fill the memory.
-const KEPT_BYTES_MAX: usize = 16 << 20;
+pub(super) const KEPT_BYTES_MAX: usize = 16 << 20;
 
 /// The state of a partition's sync. A partition has one sync at a time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -139,6 +139,7 @@ impl Writer {
         };
         let dirty_bytes = active.position - active.synced_position;
         match self.settings.flush {
+            Flush::Always if self.may_defer_sync(active) => self.arm_deferred_sync(core),
             Flush::Always => self.want_sync(core),
             // The segment is about to be frozen on all replicas, and appends then wait until the
             // rest is synced.
@@ -156,10 +157,14 @@ impl Writer {
         }
     }
 
-    /// The timer of [`Flush::Interval`] has run out.
+    /// The timer of [`Flush::Interval`] or of a deferred sync has run out.
     pub(crate) fn interval_over(&mut self, core: &mut ShardCore) {
         self.interval_armed = false;
         if self.is_dirty() {
+            if self.syncing == Syncing::No {
+                // Nobody waits, and the journal would write the bytes a second time.
+                self.drop_journal_batches(core);
+            }
             self.want_sync(core);
         }
     }
@@ -324,6 +329,8 @@ impl Writer {
         if kind == SyncKind::InPlace {
             active.in_place = mark.position;
         }
+        // A note costs a block in the journal, and only helps to detect the loss of these records.
+        let needs_note = !self.deferred.covers_all_from(active.synced);
         let more = mark.position > active.synced_position;
         if more {
             active.synced = mark.upto;
@@ -333,7 +340,9 @@ impl Writer {
         }
         if kind == SyncKind::InPlace {
             self.leave_journal(core);
-            self.want_note(core);
+            if needs_note {
+                self.want_note(core);
+            }
         }
         if more {
             self.publish_synced(core, mark.upto);

@@ -12,6 +12,7 @@
 mod commit;
 mod control;
 mod cut;
+mod deferred_sync;
 mod durable;
 mod gate;
 mod point;
@@ -25,6 +26,7 @@ use bytes::Bytes;
 use mainstem_record::{BatchBuilder, BatchHeader, Offset};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
+use deferred_sync::DeferredSync;
 use durable::{JournalBatches, Syncing};
 use gate::{Gate, Queued};
 use sequence_gaps::SequenceGapGuard;
@@ -86,6 +88,7 @@ pub(crate) struct Writer {
     /// The callers that wait for the frozen segment to be synced in place.
     freezing: Vec<oneshot::Sender<Result<Frozen, PartitionError>>>,
     syncing: Syncing,
+    deferred: DeferredSync,
     /// The batches retained for the journal. `None` if the next sync must be in place.
     kept: Option<JournalBatches>,
     /// True if the partition is queued for a journal note.
@@ -114,6 +117,8 @@ pub(super) struct Staged {
 struct StagedTicket {
     ticket: TicketSender,
     ack: Ack,
+    /// True if the append needs no sync of its own in a partition that defers syncs.
+    is_deferrable: bool,
     appended: Appended,
     /// The offset up to which the log must be durable before the ticket may complete.
     end: Offset,
@@ -215,6 +220,7 @@ impl Writer {
             base_producer_state: None,
             freezing: Vec::new(),
             syncing: Syncing::No,
+            deferred: DeferredSync::default(),
             kept: None,
             note_wanted: false,
             interval_armed: false,

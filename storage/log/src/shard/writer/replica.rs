@@ -122,6 +122,7 @@ impl Writer {
     /// moved.
     pub(super) fn move_committed(&self, ends: &mut Ends) -> bool {
         let durable = match self.settings.flush {
+            Flush::Always if self.deferred.covers_all_from(ends.synced_end) => ends.log_end,
             Flush::Always if !planted(Bug::EarlyRead) => ends.synced_end,
             Flush::Always | Flush::Os | Flush::Interval { .. } => ends.log_end,
         };

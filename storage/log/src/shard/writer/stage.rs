@@ -32,6 +32,7 @@ const COMPRESSION_LEVEL_MAX: i32 = 9;
 pub(super) struct Caller {
     pub(super) ticket: TicketSender,
     ack: Ack,
+    is_deferrable: bool,
     permit: OwnedSemaphorePermit,
 }
 
@@ -75,6 +76,8 @@ impl Writer {
         let caller = Caller {
             ticket: message.ticket,
             ack: message.ack,
+            is_deferrable: matches!(message.ack, Ack::None | Ack::Readable)
+                && matches!(message.work, Work::Mqtt(_)),
             permit: message.permit,
         };
         match message.work {
@@ -348,7 +351,7 @@ impl Writer {
         Some(now)
     }
 
-    fn push_batch(&mut self, core: &ShardCore, batch: BytesMut, header: BatchHeader) {
+    pub(super) fn push_batch(&mut self, core: &ShardCore, batch: BytesMut, header: BatchHeader) {
         self.key_watches
             .note(&batch, core.options.decompressed_bytes_max);
         debug_assert_eq!(header.size_bytes(), batch.len());
@@ -360,6 +363,7 @@ impl Writer {
         self.staged.tickets.push(StagedTicket {
             ticket: caller.ticket,
             ack: caller.ack,
+            is_deferrable: caller.is_deferrable,
             appended,
             end,
             permit: caller.permit,

@@ -426,6 +426,12 @@ pub(crate) fn batch(values: &[String], producer: Option<(Producer, i32)>, now_ms
     build_batch(values, producer, now_ms, Attributes(0), None)
 }
 
+/// As [`batch`], with a key that gives the records' MQTT topic a second level.
+pub(crate) fn keyed_batch(values: &[String], now_ms: i64) -> Bytes {
+    let producer = (Producer { id: -1, epoch: -1 }, -1);
+    build_batch(values, producer, now_ms, Attributes(0), Some(b"key"))
+}
+
 /// As [`batch`], in a transaction. The key gives the records' MQTT topic a second level.
 pub(crate) fn transactional_batch(
     values: &[String],

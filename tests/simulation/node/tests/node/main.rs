@@ -28,6 +28,7 @@ mod mqtt;
 mod node;
 mod nodes;
 mod promises;
+mod qos0;
 mod seeds;
 mod slow_disk;
 mod store;

@@ -106,6 +106,17 @@ impl Mqtt {
         .await
     }
 
+    pub(crate) async fn retain_at_qos_0(&mut self, topic: &str, payload: &str) -> Result<(), Gone> {
+        self.send(&publish(
+            LEVEL,
+            0b001,
+            topic.as_bytes(),
+            0,
+            payload.as_bytes(),
+        ))
+        .await
+    }
+
     pub(crate) async fn subscribe(&mut self, id: u16, filter: &str, qos: u8) -> Result<(), Gone> {
         self.send(&subscribe(LEVEL, id, filter.as_bytes(), qos))
             .await

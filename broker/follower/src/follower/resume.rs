@@ -1,0 +1,56 @@
+//! Restores the positions of a subscriber that follows many topics, in one pass over them.
+
+use std::{collections::BTreeMap, ops::Range, sync::Arc};
+
+use mainstem_record::{Offset, PartitionId};
+
+use super::{LogFollower, SharedTails, StartAt, topics::Topics};
+
+impl LogFollower {
+    /// Like [`LogFollower::park_at`] for each of `positions`.
+    pub fn park_all(&mut self, positions: &[(PartitionId, Offset)]) {
+        let unfollowed = positions.iter().filter(|(id, _)| self.tail(*id).is_none());
+        self.parked.append(&mut unfollowed.copied().collect());
+    }
+
+    /// Starts to follow `topics`. Returns false and does nothing if the
+    /// follower already follows a topic. The subscriber must already be known to the tails' readers.
+    ///
+    /// `has_none` gets the place of a partition among all partitions of `topics`, and the offsets
+    /// from the parked position to the tail. If it rules out a matching record there, the follower
+    /// is at that tail at once. All other partitions are deferred to [`LogFollower::follow`].
+    pub fn resume_all(
+        &mut self,
+        topics: &Arc<SharedTails>,
+        has_none: impl Fn(usize, Range<Offset>) -> bool,
+    ) -> bool {
+        if !self.topics.is_empty() {
+            return false;
+        }
+        self.topics = Topics::Shared(topics.clone());
+        self.passed_routes = 0;
+        let mut parked = std::mem::take(&mut self.parked).into_iter().peekable();
+        let mut kept = Vec::new();
+        for (place, &(id, ref tail)) in topics.partitions().iter().enumerate() {
+            while let Some(unfollowed) = parked.next_if(|(other, _)| *other < id) {
+                kept.push(unfollowed);
+            }
+            let position = parked.next_if(|(other, _)| *other == id);
+            let is_quiet = position
+                .zip(tail.as_ref())
+                .is_some_and(|((_, next), tail)| {
+                    // A reader that is at work may have matched records without this subscriber, or may
+                    // still push QoS 0 from the time without a connection.
+                    let end = tail.known_end();
+                    end == tail.done()
+                        && (next == end || (next < end && has_none(place, next..end)))
+                });
+            if !is_quiet {
+                kept.extend(position);
+                self.deferred.insert(id, StartAt::Resumed);
+            }
+        }
+        self.parked = BTreeMap::from_iter(kept.into_iter().chain(parked));
+        true
+    }
+}

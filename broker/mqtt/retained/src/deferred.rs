@@ -1,0 +1,124 @@
+//! Defers the entry of a QoS 0 message that replaces a retained message, so that a topic which
+//! changes often is not written twice each time.
+//!
+//! A deferred entry stays in the memory of the partition's leader, where the topic's next message
+//! replaces it. The leader stores all such entries when a reader joins the partition, and before
+//! the mark moves. So after a crash, the scan from the mark finds their records, which nothing
+//! deletes until the mark has passed them.
+
+use std::sync::{
+    Arc, Weak,
+    atomic::{AtomicUsize, Ordering},
+};
+
+use mainstem_broker_core::tier::upload::LocalReader;
+use mainstem_metadata::FeatureLevel;
+use mainstem_record::{Offset, PartitionId};
+
+use super::{
+    Retained,
+    derive::{Derived, Latest},
+    store::bytes_of,
+};
+use crate::limits::RETAINED_DEFERRED_BYTES_MAX;
+
+/// The memory that a deferred entry takes besides its topic and records.
+const OVERHEAD_BYTES: usize = 256;
+
+/// The deferred entries of one source.
+pub(super) struct DeferredEntries<'a> {
+    latest: Latest,
+    /// The memory of the entries of all sources.
+    node_bytes: &'a AtomicUsize,
+}
+
+/// Keeps deletion away from the records from a source's mark on.
+pub(super) struct UnmarkedRecords(pub(super) Weak<Retained>);
+
+fn memory_of(topic: &str, derived: &Derived) -> usize {
+    topic.len() + bytes_of(&derived.records) + OVERHEAD_BYTES
+}
+
+// === impl DeferredEntries ===
+
+impl<'a> DeferredEntries<'a> {
+    pub(super) fn new(retained: &'a Retained) -> Self {
+        Self {
+            latest: Latest::new(),
+            node_bytes: &retained.deferred_bytes,
+        }
+    }
+
+    pub(super) fn latest(&self) -> &Latest {
+        &self.latest
+    }
+
+    pub(super) fn is_over_budget(&self) -> bool {
+        self.node_bytes.load(Ordering::Relaxed) > RETAINED_DEFERRED_BYTES_MAX
+    }
+
+    /// Forgets the entries that `newer` replaces, and takes those of `newer` that may wait. A new
+    /// topic and a deletion do not wait, so the count of retained messages and its limit stay exact.
+    pub(super) fn take_from(&mut self, newer: &mut Latest, retained: &Retained) {
+        for topic in newer.keys() {
+            if let Some(replaced) = self.latest.remove(topic) {
+                self.release(topic, &replaced);
+            }
+        }
+        if retained.core.image().feature_level < FeatureLevel::V5 {
+            return;
+        }
+        let index = retained.index.read();
+        let may_wait = |topic: &String, derived: &mut Derived| {
+            let known = || index.get(topic).map(|slot| slot.place.partition);
+            derived.is_deferrable && known() == Some(derived.place.partition)
+        };
+        for (topic, derived) in newer.extract_if(.., may_wait) {
+            let bytes = memory_of(&topic, &derived);
+            self.node_bytes.fetch_add(bytes, Ordering::Relaxed);
+            self.latest.insert(topic, derived);
+        }
+    }
+
+    pub(super) fn clear(&mut self) {
+        for (topic, derived) in std::mem::take(&mut self.latest) {
+            self.release(&topic, &derived);
+        }
+    }
+
+    fn release(&self, topic: &str, derived: &Derived) {
+        let bytes = memory_of(topic, derived);
+        self.node_bytes.fetch_sub(bytes, Ordering::Relaxed);
+    }
+}
+
+impl Drop for DeferredEntries<'_> {
+    fn drop(&mut self) {
+        self.clear();
+    }
+}
+
+impl LocalReader for UnmarkedRecords {
+    fn needs_from(&self, id: PartitionId, wanted: Offset) -> Option<Offset> {
+        let retained = self.0.upgrade()?;
+        let source = retained.known_source(id)?;
+        // A partition that has failed to load takes no mark, and must not stop retention for good.
+        retained.store.check(source.store_index).ok()?;
+        source.request_mark_at(wanted)
+    }
+}
+
+// === impl Retained ===
+
+impl Retained {
+    /// Has the leaders of all partitions store their deferred entries. Returns `false` if the wait
+    /// fails or times out.
+    pub async fn store_deferred(self: &Arc<Self>) -> bool {
+        let marked = self
+            .all_sources()
+            .into_iter()
+            .filter(|source| source.has_mark());
+        self.join(&[], marked.map(|source| source.id).collect())
+            .await
+    }
+}

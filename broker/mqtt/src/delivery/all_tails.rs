@@ -1,0 +1,134 @@
+//! The tails of all Kafka topics that a leading wildcard reaches, which returning sessions share.
+
+use std::{ops::Range, sync::Arc, time::Duration};
+
+use mainstem_broker_follower::{ReadRequest, SharedTails};
+use mainstem_metadata::{Image, mqtt_routes::RouteTable};
+use mainstem_record::{Offset, PartitionId};
+use parking_lot::Mutex;
+
+use super::{Deliverer, Levels, ReadFilters, Reading, sketch::Sketch};
+
+/// The time for which the dispatchers keep running for the next session.
+const KEPT_FOR: Duration = Duration::from_secs(30);
+/// The most records that are read to extend a sketch. A session that is further behind in a
+/// partition uses the log's index there.
+const EXTENDED_RECORDS_MAX: i64 = 256;
+/// The longest time for which a CONNECT waits for sketches.
+const EXTEND_WAIT: Duration = Duration::from_millis(200);
+
+/// The tails of the readable topics of one image.
+pub(crate) struct AllTails {
+    version: u64,
+    routes: Arc<RouteTable>,
+    pub(crate) topics: Arc<SharedTails>,
+    /// The sketch of each partition of `topics` that can be read.
+    sketches: Vec<Option<Arc<Sketch>>>,
+    /// The lowest offset to which each sketch has been extended. The lock is held during an
+    /// extension, so that a returning fleet reads each record once.
+    extended_to: tokio::sync::Mutex<Vec<Offset>>,
+}
+
+/// Keeps the last [`AllTails`] for a while.
+#[derive(Default)]
+pub(crate) struct KeptTails {
+    /// The tails, and the time of their last use.
+    last: Mutex<Option<(Arc<AllTails>, Duration)>>,
+}
+
+// === impl AllTails ===
+
+impl AllTails {
+    /// Whether it is certain that no filter matches a record in `range` of the partition at `place`.
+    pub(crate) fn has_none(&self, place: usize, range: Range<Offset>, filters: &[Levels]) -> bool {
+        let sketch = self.sketches[place].as_ref();
+        sketch.is_some_and(|sketch| sketch.has_none(&self.routes, &range, filters))
+    }
+}
+
+// === impl KeptTails ===
+
+impl KeptTails {
+    /// Lets go of tails that no session has used for a while.
+    pub(crate) fn expire(&self, now: Duration) {
+        self.last
+            .lock()
+            .take_if(|(_, used_at)| now > *used_at + KEPT_FOR);
+    }
+}
+
+// === impl Deliverer ===
+
+impl Deliverer {
+    /// Returns the tails of all topics of `image` that a leading wildcard reaches.
+    pub(crate) fn all_tails(self: &Arc<Self>, image: &Image) -> Arc<AllTails> {
+        let mut last = self.kept_tails.last.lock();
+        let known = last.as_ref().map(|(all, _)| all.clone());
+        let known = known.filter(|all| all.version == image.version);
+        let all = known.unwrap_or_else(|| Arc::new(self.open_all(image)));
+        *last = Some((all.clone(), self.core.env.now()));
+        all
+    }
+
+    fn open_all(self: &Arc<Self>, image: &Image) -> AllTails {
+        let mut topics = self.router.relevant_topics(image, ["+"]);
+        topics.retain(|topic| self.is_readable(topic));
+        let topics = SharedTails::new(topics.iter().map(|topic| self.open(topic).tails).collect());
+        let sketches = topics.partitions().iter().map(|(id, _)| {
+            let sketch = self.dispatchers.get(*id)?.sketch.clone();
+            sketch.enable();
+            Some(sketch)
+        });
+        AllTails {
+            version: image.version,
+            routes: image.mqtt_routes.clone(),
+            sketches: sketches.collect(),
+            extended_to: vec![Offset(i64::MAX); topics.partitions().len()].into(),
+            topics: Arc::new(topics),
+        }
+    }
+
+    /// Extends the sketches of local partitions back to the sorted `positions`, where that is cheap.
+    pub(crate) async fn extend_sketches(self: &Arc<Self>, positions: &[(PartitionId, Offset)]) {
+        let extending = async {
+            let all = self.all_tails(&self.core.image());
+            let mut extended_to = all.extended_to.lock().await;
+            let mut positions = positions.iter().peekable();
+            for (place, (id, tail)) in all.topics.partitions().iter().enumerate() {
+                while positions.next_if(|(other, _)| other < id).is_some() {}
+                if let Some(&(_, from)) = positions.next_if(|(other, _)| other == id)
+                    && from < extended_to[place]
+                    && let (Some(sketch), Some(tail)) = (&all.sketches[place], tail)
+                {
+                    let start = sketch.look(&all.routes, |covered, _| covered.start);
+                    let end = start.unwrap_or_else(|| tail.done());
+                    match end.0 - from.0 {
+                        ..=0 => {}
+                        1..=EXTENDED_RECORDS_MAX => {
+                            Box::pin(self.extend_sketch(*id, sketch, from..end)).await
+                        }
+                        _ => continue,
+                    }
+                    extended_to[place] = from;
+                }
+            }
+        };
+        // After a timeout, the session reads the remaining partitions itself.
+        let _ = self.core.env.timeout(EXTEND_WAIT, extending).await;
+    }
+
+    async fn extend_sketch(&self, id: PartitionId, sketch: &Sketch, range: Range<Offset>) {
+        let local = self.core.log.partition(id);
+        if local.is_none_or(|local| local.segment_view(range.start).is_none()) {
+            return;
+        }
+        let request = ReadRequest {
+            end: range.end,
+            ..ReadRequest::unbounded(id, range.start)
+        };
+        if let Reading::Chunk(chunk) = self.read_unmetered(&request, &ReadFilters::default()).await
+        {
+            sketch.add(&self.core, id, range.start, &chunk);
+        }
+    }
+}

@@ -1,0 +1,76 @@
+//! Resumes a session with a wide filter, such as `+/ID/cmd`, which follows every Kafka topic.
+//!
+//! Most of those topics have nothing for the session. It joins their tails in one pass, and gets a
+//! cursor only in the partitions whose sketches allow a match.
+
+use mainstem_broker_follower::StartAt;
+
+use super::Subscriptions;
+use crate::{
+    delivery::Levels,
+    session::state::{SessionEntry, SessionState, subscription::Subscription},
+};
+
+/// The most subscriptions of a session for which the sketches are compared.
+const SUBSCRIPTIONS_MAX: usize = 32;
+
+impl Subscription {
+    /// Whether the subscription is plain, and each of its granted filters begins with `+`.
+    pub(super) fn is_wide(&self) -> bool {
+        let mut filters = self.filters().iter();
+        self.is_plain() && self.is_granted() && filters.all(|filter| filter.starts_with('+'))
+    }
+}
+
+/// Returns the literal levels of each plain filter, if the session has a wide subscription that
+/// sketches can help.
+fn wanted_levels(state: &SessionState) -> Option<Vec<Levels>> {
+    let all = &state.subscriptions;
+    if all.len() > SUBSCRIPTIONS_MAX || !all.values().any(|one| one.is_wide()) {
+        return None;
+    }
+    let plain = all.values().filter(|one| one.is_plain());
+    let filters = plain.flat_map(|one| one.filters());
+    filters.map(|filter| Levels::of_filter(filter)).collect()
+}
+
+impl Subscriptions {
+    /// Extends the sketches back to the positions of a wide session that is about to resume.
+    pub(crate) async fn prepare_wide(&self, entry: &SessionEntry) {
+        let positions = {
+            let state = entry.state.lock();
+            wanted_levels(&state).map(|_| state.inbox.positions())
+        };
+        if let Some(positions) = positions {
+            self.delivery.extend_sketches(&positions).await;
+        }
+    }
+
+    /// Follows the topics of the session's wide subscriptions, which must already be in the trie.
+    /// Returns false if the caller has to follow them one by one.
+    pub(super) fn resume_wide(&self, entry: &SessionEntry) -> bool {
+        let Some(wanted) = wanted_levels(&entry.state.lock()) else {
+            return false;
+        };
+        let image = self.core.image();
+        let all = self.delivery.all_tails(&image);
+        let mut left: Vec<_> = {
+            let mut state = entry.state.lock();
+            // Retained messages must precede live ones, and a fenced node may lack a change of routes.
+            if !state.online || state.inbox.retained.is_some() || self.core.may_be_fenced() {
+                return false;
+            }
+            let follower = state.inbox.follower_mut();
+            let has_none = |place, range| all.has_none(place, range, &wanted);
+            if !follower.resume_all(&all.topics, has_none) {
+                return false;
+            }
+            follower.deferred().map(|id| id.topic).collect()
+        };
+        left.dedup();
+        for topic in left.into_iter().filter_map(|id| image.topic_by_id(id)) {
+            self.follow_topic(entry, &image, topic, StartAt::Resumed);
+        }
+        true
+    }
+}
