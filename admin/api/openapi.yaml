@@ -2315,13 +2315,16 @@ components:
         sasl_mechanism: {type: string, enum: [PLAIN, SCRAM-SHA-256, SCRAM-SHA-512, OAUTHBEARER]}, create_topics: {type: boolean},
         on_reject: {type: string, enum: [block, set-aside]}, tls_provider: {type: string, enum: [rustls, openssl]},
         max_packet_size: {type: integer}, state_topic: {type: string}, round_robin: {type: boolean},
+        max_age: {type: integer}, live: {type: array, items: {type: string}}, live_qos0: {type: boolean},
+        sasl_extension: {type: array, items: {type: string}},
         no_bridge_bit: {type: boolean}, drop_properties: {type: array, items: {type: string, enum: [all, mainstem-link,
           origin-time-ms, user, content-type, payload-format, response-topic, correlation-data, message-expiry]}}}
     Link:
       description: >-
         The figures are null if the link's node did not answer, and a lag also if it is not known. Counts begin when the
         link comes to that node. The keys of `skipped` are `retention`, `corrupt`, `too_large`, `invalid`, `expired`,
-        `not_authorized`, `operator` and `loop`. `address` is present while the link is logged in,
+        `not_authorized`, `operator`, `loop`, `max_age` and `not_connected`. `address` is present while the link is logged in,
+        `session_expiry_seconds` if the remote limits its session, `lost_sessions` once the remote has lost that session,
         `stalled_seconds` once it has had records for 60 s without progress, and `set_aside` while it has set-aside
         messages. `set_aside_topics` has those of the first 100 topics that the caller may see.
       type: object
@@ -2332,6 +2335,7 @@ components:
         blocked_record: {type: [string, 'null']}, lag_records: {type: [integer, 'null']},
         lag_seconds: {type: [integer, 'null']}, sent: {type: [integer, 'null']}, received: {type: [integer, 'null']},
         skipped: {type: object, additionalProperties: {type: integer}}, notes: {type: array, items: {type: string}},
+        session_expiry_seconds: {type: integer}, lost_sessions: {type: integer},
         address: {type: string}, stalled_seconds: {type: integer}, set_aside: {type: integer},
         set_aside_topics: {type: array, items: {$ref: '#/components/schemas/SetAsideTopic'}}}
     SetAsideTopic:

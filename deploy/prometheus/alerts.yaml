@@ -231,9 +231,9 @@ groups:
           description: See "Torn transactions" in Mainstem's docs/reference/alerts.md.
           runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#torn-transactions
 
-      # The publisher asked for an expiry, and `header` drops only a header.
+      # The publisher asked for an expiry, the operator for `qos0_lag`, and `header` drops only a header.
       - alert: MainstemMqttMessagesDropped
-        expr: sum by (job, namespace, reason) (increase(mainstem_mqtt_dropped_total{reason!~"expired|header"}[10m])) > 0
+        expr: sum by (job, namespace, reason) (increase(mainstem_mqtt_dropped_total{reason!~"expired|header|qos0_lag"}[10m])) > 0
         labels:
           severity: warning
         annotations:
@@ -393,8 +393,8 @@ groups:
       - alert: MainstemLinkSkipped
         expr: |
           sum by (job, namespace, link, reason) (
-            increase(mainstem_link_skipped_total{reason!~"expired|operator"}[1h]) > 0
-            or (mainstem_link_skipped_total{reason!~"expired|operator"} > 0 unless mainstem_link_skipped_total offset 1h)
+            increase(mainstem_link_skipped_total{reason!~"expired|operator|max_age|not_connected"}[1h]) > 0
+            or (mainstem_link_skipped_total{reason!~"expired|operator|max_age|not_connected"} > 0 unless mainstem_link_skipped_total offset 1h)
           )
         labels:
           severity: critical

@@ -2,6 +2,9 @@
 
 from contextlib import closing
 
+import socket
+import struct
+
 import pytest
 
 from harness.api import Api
@@ -107,3 +110,23 @@ def test_a_link_logs_in_with_the_token_that_its_password_file_holds_then(make_br
     local.write("t", [b"by token"])
     remote.wait_for("t", [b"by token"])
     assert token.read_text().strip() not in node.log_path.read_text() + link.run("show")
+
+
+def test_a_link_sends_its_sasl_extensions_behind_the_token(make_broker, tmp_path):
+    """The remote is a script that offers only SASL, and notes the link's first message."""
+    (tmp_path / "token").write_text("t0ken")
+    node = make_broker("links-extensions", {"mainstem.link.secrets.dir": tmp_path})
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        options = ("--url", f"kafka://127.0.0.1:{listener.getsockname()[1]}", "--out", "t", "--no-check")
+        options += ("--sasl-mechanism", "OAUTHBEARER", "--password-file", "token", "--sasl-extension")
+        link = KafkaLink(node, "cloud")
+        assert "NAME=VALUE" in link.run("add", *options, "auth=other", code=2)
+        link.run("add", *options, "logicalCluster=lkc-1", "--sasl-extension", "identityPoolId=pool-2")
+        peer = listener.accept()[0]
+    versions = struct.pack(">hi6h", 0, 2, 17, 1, 1, 36, 0, 0)
+    with peer, peer.makefile("rb") as stream:
+        while (request := stream.read(int.from_bytes(stream.read(4))))[1] != 36:
+            response = request[4:8] + (versions if request[1] == 18 else bytes(6))
+            peer.sendall(len(response).to_bytes(4) + response)
+    assert request.endswith(b"n,,\1auth=Bearer t0ken\1logicalCluster=lkc-1\1identityPoolId=pool-2\1\1")
+    node.stop()

@@ -19,12 +19,11 @@ const DEFAULT_KEEP_ALIVE_S: u16 = 60;
 const NAME_CHARS_MAX: usize = 60;
 
 /// Bridge options, each with the value at which a bridge behaves like a link.
-const EQUIVALENT_VALUES: [(&str, &str); 6] = [
+const EQUIVALENT_VALUES: [(&str, &str); 5] = [
     ("bridge_insecure", "false"),
     ("bridge_require_ocsp", "false"),
     ("bridge_tls_version", "tlsv1.2"),
     ("cleansession", "false"),
-    ("local_cleansession", "false"),
     ("start_type", "automatic"),
 ];
 
@@ -40,6 +39,14 @@ pub(super) struct Bridges {
 
 /// A `connection` line and the lines up to the next `connection` line.
 struct Section<'a>(&'a [Line]);
+
+/// The outbound messages that Mosquitto keeps for a bridge without a connection.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Queued {
+    None,
+    AboveQos0,
+    All,
+}
 
 /// Splits a `topic` line into words, up to a comment. A quoted pattern may contain spaces, and `""`
 /// is an empty word. Returns `None` if the closing quote is missing.
@@ -59,12 +66,18 @@ fn topic_words(value: &str) -> Option<impl Iterator<Item = &str>> {
 impl Bridges {
     pub(super) fn of(conf: &Conf, has_security: bool) -> Result<Self, Failure> {
         let mut bridges = Self::default();
+        let queues_qos_0 = conf
+            .all(&["queue_qos0_messages"])
+            .last()
+            .map(|line| line.flag())
+            .transpose()?
+            == Some(true);
         for section in conf.bridges().map(Section) {
             let psk = section.all(&["bridge_psk", "bridge_identity"]);
             let links = bridges.links.len();
             let secrets = bridges.secrets.len();
             let added = if psk.is_empty() {
-                bridges.add(&section, has_security)?
+                bridges.add(&section, has_security, queues_qos_0)?
             } else {
                 Err("a link cannot log in with a pre-shared key".to_owned())
             };
@@ -84,6 +97,7 @@ impl Bridges {
         &mut self,
         section: &Section<'_>,
         has_security: bool,
+        queues_qos_0: bool,
     ) -> Result<Result<(), String>, Failure> {
         let connection = &section.0[0];
         let name = self.unused_name(&Vec::from_iter(connection.text.words()).join(" "));
@@ -91,7 +105,7 @@ impl Bridges {
         let mut common = self.remote(section, &name)?;
         let local_user = section.text(&["local_username"]);
         common.local_user = has_security.then(|| local_user.unwrap_or_else(|| SUPER_USER.into()));
-        let mut specs = section.topics(&common)?;
+        let mut specs = section.topics(&common, section.queued(queues_qos_0)?)?;
         if specs.is_empty() {
             return Ok(Err("it has no topic that a link can carry".to_owned()));
         }
@@ -132,6 +146,13 @@ impl Bridges {
                 "a message that the remote rejects is not dropped: it is set aside with the later ones \
                  of its topic, until `mainstem link retry`",
             ));
+        }
+        let skips = |(_, spec): &(String, LinkSpec)| spec.live_qos0 || !spec.live.is_empty();
+        if self.links[known..].iter().any(skips) {
+            self.notes.push(connection.note(&format!(
+                "what Mosquitto would not queue during an outage is not sent afterwards; `mainstem link \
+                 alter {name} --reset live --reset live-qos0` sends it"
+            )));
         }
         if let Some(user) = &common.local_user {
             let rights = match user.as_str() {
@@ -322,9 +343,24 @@ impl<'a> Section<'a> {
         Ok("3.1.1")
     }
 
+    fn queued(&self, queues_qos_0: bool) -> Result<Queued, Failure> {
+        let last = |name: &str| self.all(&[name]).pop();
+        let clean = self
+            .take(&["local_cleansession"])
+            .or_else(|| last("cleansession"));
+        let is_lazy = last("start_type").is_some_and(|line| line.word() == "lazy");
+        Ok(if clean.map(Line::flag).transpose()? == Some(true) {
+            Queued::None
+        } else if queues_qos_0 || is_lazy {
+            Queued::All
+        } else {
+            Queued::AboveQos0
+        })
+    }
+
     /// Parses the lines `topic PATTERN [out|in|both [QOS [LOCAL_PREFIX [REMOTE_PREFIX]]]]` into one
     /// link for each pair of prefixes.
-    fn topics(&self, common: &LinkSpec) -> Result<Vec<LinkSpec>, Failure> {
+    fn topics(&self, common: &LinkSpec, queued: Queued) -> Result<Vec<LinkSpec>, Failure> {
         let mut specs: Vec<LinkSpec> = Vec::new();
         for line in self.all(&["topic"]) {
             let words = topic_words(&line.text.value);
@@ -338,6 +374,8 @@ impl<'a> Section<'a> {
             if pattern.is_empty() && (local.is_empty() || remote.is_empty()) {
                 return Err(line.bad("an empty pattern needs a local and a remote topic"));
             }
+            let is_live = direction != "in"
+                && (queued == Queued::None || (queued == Queued::AboveQos0 && qos == "0"));
             match qos {
                 "1" => line.carry_over(),
                 _ => line.leave_out("the link carries these topics at QoS 1"),
@@ -358,6 +396,23 @@ impl<'a> Section<'a> {
                     filters.push(pattern.to_owned());
                 }
             }
+            if direction != "in" {
+                spec.live_qos0 = queued == Queued::AboveQos0;
+                // As in a subscription, the last line with a pattern decides its QoS.
+                spec.live.retain(|live| live != pattern);
+                spec.live.extend(is_live.then(|| pattern.to_owned()));
+            }
+        }
+        for spec in &mut specs {
+            // Mosquitto queues a message if any line that matches it does.
+            let mut waiting = spec.out.clone();
+            waiting.retain(|out| !spec.live.contains(out));
+            let is_queued = |live: &String| {
+                waiting
+                    .iter()
+                    .any(|out| mainstem_broker::filter_covers(out, live))
+            };
+            spec.live.retain(|live| !is_queued(live));
         }
         Ok(specs)
     }

@@ -131,6 +131,11 @@ impl Settings {
         self.set("mqtt.max.session.expiry.interval", NEVER);
         self.set("mqtt.persistent.client.expiration", NEVER);
         self.set("mqtt.v3.refusal", "drop");
+        // Mosquitto drops QoS 0 for a subscriber whose queue is full, unless no queue has a limit.
+        let limit = |name| conf.all(&[name]).last().map(|line| line.word() != "0");
+        if limit("max_queued_messages").unwrap_or(true) || limit("max_queued_bytes") == Some(true) {
+            self.set("mqtt.qos0.lag.max.ms", 10_000);
+        }
         for (name, key, range) in NUMBERS {
             let Some(line) = conf.take(&[name]) else {
                 continue;

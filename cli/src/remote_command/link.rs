@@ -152,6 +152,17 @@ pub(crate) struct LinkArguments {
     /// for `link retry` while other topics go on [default: block].
     #[arg(long, value_name = "ACTION")]
     on_reject: Option<String>,
+    /// Skip the records of --out that are older than this, except present retained values. A
+    /// number counts seconds [default: no limit].
+    #[arg(long, value_name = "DURATION", value_parser = units::seconds::<u32>)]
+    max_age: Option<u32>,
+    /// MQTT: a part of --out, without its prefix, that is sent only while the link is connected.
+    /// Present retained values, and narrower filters of --out, still wait. Repeatable.
+    #[arg(long, value_name = "FILTER")]
+    live: Vec<String>,
+    /// MQTT: like --live, for all messages that were published at QoS 0.
+    #[arg(long)]
+    live_qos0: bool,
     /// The client id at the remote [default: mainstem-CLUSTER-NAME].
     #[arg(long, value_name = "ID")]
     client_id: Option<String>,
@@ -190,6 +201,9 @@ pub(crate) struct LinkArguments {
     /// Kafka: PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 or OAUTHBEARER [default: PLAIN].
     #[arg(long, value_name = "NAME")]
     sasl_mechanism: Option<String>,
+    /// Kafka: an extension of OAUTHBEARER, such as logicalCluster=lkc-123. Repeatable.
+    #[arg(long, value_name = "NAME=VALUE")]
+    sasl_extension: Vec<String>,
     /// Kafka: create missing topics.
     #[arg(long)]
     create_topics: bool,
@@ -267,7 +281,9 @@ fn set_aside_lines(link: &LinkInfo) -> Vec<String> {
 fn option_text(option: &str, value: &Value) -> String {
     match (option, value.as_u64().filter(|_| output::has_tables())) {
         ("max_bytes_per_second" | "max_packet_size", Some(bytes)) => units::readable_size(bytes),
-        ("keep_alive", Some(seconds)) => units::readable_duration(Duration::from_secs(seconds)),
+        ("keep_alive" | "max_age", Some(seconds)) => {
+            units::readable_duration(Duration::from_secs(seconds))
+        }
         _ => value
             .as_str()
             .map_or_else(|| value.to_string(), str::to_owned),
@@ -315,13 +331,26 @@ fn details(link: &LinkInfo) -> Vec<String> {
     if let Some(address) = &status.address {
         lines.push(format!("address: {}", escape::line(address)));
     }
-    if let Some(seconds) = status.stalled_seconds {
-        let stalled = if output::has_tables() {
+    let duration = |seconds: u64| {
+        if output::has_tables() {
             units::readable_duration(Duration::from_secs(seconds))
         } else {
             format!("{seconds} s")
-        };
-        lines.push(format!("stalled: no progress for {stalled}"));
+        }
+    };
+    if let Some(seconds) = status.stalled_seconds {
+        lines.push(format!("stalled: no progress for {}", duration(seconds)));
+    }
+    if let Some(seconds) = status.session_expiry_seconds {
+        let expiry = duration(seconds.into());
+        lines.push(format!(
+            "session expiry: the remote drops waiting messages after an outage of {expiry}"
+        ));
+    }
+    if let Some(count) = status.lost_sessions {
+        lines.push(format!(
+            "lost sessions: {count}; messages that waited at the remote were lost with them"
+        ));
     }
     if let Some(error) = &status.last_error {
         lines.push(format!("last error: {}", escape::line(error)));

@@ -106,6 +106,18 @@ pub struct LinkSpec {
     /// MQTT 5: the properties that the link does not send.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub drop_properties: Vec<String>,
+    /// The age in seconds beyond which a record is not sent.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_age: Option<u32>,
+    /// MQTT: the filters, without the prefix, whose messages do not wait for a connection.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub live: Vec<String>,
+    /// MQTT: whether no message that was published at QoS 0 waits for a connection.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub live_qos0: bool,
+    /// Kafka: the extensions of `OAUTHBEARER`, each as `NAME=VALUE`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub sasl_extension: Vec<String>,
 }
 
 impl LinkSpec {
@@ -119,7 +131,13 @@ impl LinkSpec {
             || self.no_bridge_bit
             || !self.drop_properties.is_empty()
             || self.sasl_mechanism.as_deref() == Some("OAUTHBEARER");
-        if needs_level_4 {
+        let needs_level_5 = self.max_age.is_some()
+            || !self.live.is_empty()
+            || self.live_qos0
+            || !self.sasl_extension.is_empty();
+        if needs_level_5 {
+            FeatureLevel::V5
+        } else if needs_level_4 {
             FeatureLevel::V4
         } else {
             FeatureLevel::V3

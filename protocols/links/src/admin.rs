@@ -400,8 +400,10 @@ impl Links {
         }
         let image = self.0.broker.image();
         if image.feature_level < spec.feature_level() {
-            let early = "an option of this link needs feature level 4: upgrade every node first";
-            return Err(Error::Conflict(early.to_owned()));
+            let level = spec.feature_level().0;
+            return Err(Error::Conflict(format!(
+                "an option of this link needs feature level {level}: upgrade every node first"
+            )));
         }
         let others = image.links.iter().map(|(name, link)| (&**name, &link.spec));
         loops::check_loops(name, spec, others).map_err(Error::Invalid)?;

@@ -62,6 +62,13 @@ pub struct Status {
     /// The time for which the link has had records without progress. `None` below a minute.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stalled_seconds: Option<u64>,
+    /// The time for which an MQTT remote keeps the messages of `--in` during an outage, if the
+    /// remote has named a limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub session_expiry_seconds: Option<u32>,
+    /// The logins at which an MQTT remote had lost the link's session, if there were any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lost_sessions: Option<u64>,
     /// The number of messages that are set aside, if there are any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub set_aside: Option<u64>,

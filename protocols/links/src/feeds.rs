@@ -196,6 +196,15 @@ impl Feeds {
         counts.sum()
     }
 
+    /// Returns the committed end of each of the link's partitions that can be read.
+    pub(crate) fn ends(&self) -> BTreeMap<PartitionId, Offset> {
+        let state = self.state.lock();
+        let feeds = state.feeds.iter();
+        feeds
+            .filter_map(|(id, feed)| Some((*id, feed.committed_end()?)))
+            .collect()
+    }
+
     fn start(&self, id: PartitionId) -> Offset {
         let found = self.link.starts.binary_search_by_key(&id, |(id, _)| *id);
         found.map_or(Offset::ZERO, |at| self.link.starts[at].1)

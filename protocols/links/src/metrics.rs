@@ -25,6 +25,10 @@ pub(crate) enum Skip {
     Operator,
     /// The record has passed the link before.
     Loop,
+    /// The record is older than `--max-age`.
+    MaxAge,
+    /// The message is live, and was published before the link's present connection.
+    NotConnected,
 }
 
 pub(crate) struct Metrics {
@@ -35,6 +39,7 @@ pub(crate) struct Metrics {
     skipped: IntCounterVec,
     overtaking: IntCounterVec,
     deleted_topics: IntCounterVec,
+    lost_sessions: IntCounterVec,
 }
 
 /// The counters of one link.
@@ -46,6 +51,7 @@ pub(crate) struct Counters {
     skipped: [IntCounter; Skip::LABELS.len()],
     overtaking: IntCounter,
     deleted_topics: IntCounter,
+    pub(crate) lost_sessions: IntCounter,
     /// The loss from the last deletion of a topic, for the link's last error.
     deletion: Arc<Mutex<Option<String>>>,
     /// The last report of retained deletions that a remote does not get, for the link's last error.
@@ -54,7 +60,7 @@ pub(crate) struct Counters {
 
 impl Skip {
     /// The metric labels, in the order of the variants.
-    const LABELS: [&str; 8] = [
+    const LABELS: [&str; 10] = [
         "retention",
         "corrupt",
         "too_large",
@@ -63,6 +69,8 @@ impl Skip {
         "not_authorized",
         "operator",
         "loop",
+        "max_age",
+        "not_connected",
     ];
 }
 
@@ -125,6 +133,11 @@ impl Metrics {
                 "MQTT messages that were in flight behind a rejected one, and may have arrived before it.",
                 &["link"],
             )?,
+            lost_sessions: counter(
+                "mainstem_link_lost_sessions_total",
+                "Logins at which an MQTT remote had lost the link's session, and any messages that waited in it.",
+                &["link"],
+            )?,
             deleted_topics: counter(
                 "mainstem_link_deleted_topics_total",
                 "Topics, here or at the remote, that were deleted while the link read them.",
@@ -141,6 +154,7 @@ impl Metrics {
             skipped: Skip::LABELS.map(|reason| self.skipped.with_label_values(&[link, reason])),
             overtaking: self.overtaking.with_label_values(&[link]),
             deleted_topics: self.deleted_topics.with_label_values(&[link]),
+            lost_sessions: self.lost_sessions.with_label_values(&[link]),
             deletion: Arc::default(),
             missed_deletions: Arc::default(),
         }
@@ -176,6 +190,7 @@ impl Metrics {
             &self.received,
             &self.overtaking,
             &self.deleted_topics,
+            &self.lost_sessions,
         ] {
             let _ = counter.remove_label_values(&[link]);
         }

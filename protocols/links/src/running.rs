@@ -60,6 +60,8 @@ pub(crate) struct Running {
     inbound_skip: Mutex<Option<String>>,
     /// The unread records at a Kafka remote. `None` unless the link is fetching.
     inbound_lag: Mutex<Option<u64>>,
+    /// The session expiry that an MQTT remote has granted at the last login, in seconds.
+    session_expiry_s: Mutex<Option<u32>>,
     /// Ends the back-off.
     retry: Notify,
 }
@@ -120,6 +122,7 @@ impl Running {
             condition: Mutex::default(),
             inbound_skip: Mutex::default(),
             inbound_lag: Mutex::default(),
+            session_expiry_s: Mutex::default(),
             retry: Notify::new(),
         }
     }
@@ -307,6 +310,8 @@ impl Running {
             skipped: self.counters.skipped(),
             address: condition.address.clone(),
             stalled_seconds,
+            session_expiry_seconds: *self.session_expiry_s.lock(),
+            lost_sessions: Some(self.counters.lost_sessions.get()).filter(|count| *count > 0),
             set_aside: Some(set_aside).filter(|count| *count > 0),
             set_aside_topics,
         }
@@ -417,6 +422,11 @@ impl Running {
             self.counters.missed_deletions(address);
         }
         self.feeds.wake();
+    }
+
+    /// Records the expiry of the link's session, which matters only with `--in`.
+    pub(crate) fn note_session_expiry(&self, seconds: Option<u32>) {
+        *self.session_expiry_s.lock() = seconds.filter(|_| !self.link.spec.inbound.is_empty());
     }
 
     /// Records that a connection test has found no session of the link. The remote may also have

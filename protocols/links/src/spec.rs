@@ -185,7 +185,11 @@ pub fn validate(name: &str, spec: &LinkSpec) -> Result<(), String> {
     check_sizes(spec, &url)?;
     start(spec)?;
     check_rules(spec, &url)?;
-    for (option, names) in [("--out", &spec.out), ("--in", &spec.inbound)] {
+    for (option, names) in [
+        ("--out", &spec.out),
+        ("--in", &spec.inbound),
+        ("--live", &spec.live),
+    ] {
         let local = prefixed(&spec.local_prefix, names);
         let remote = prefixed(&spec.remote_prefix, names);
         let is_legal = |name: &str, is_local: bool| match url.kind {
@@ -209,7 +213,21 @@ pub fn validate(name: &str, spec: &LinkSpec) -> Result<(), String> {
             ));
         }
     }
-    Ok(())
+    let out = prefixed(&spec.local_prefix, &spec.out);
+    let overlaps = mainstem_broker_mapping::filter::overlaps;
+    let mut live = prefixed(&spec.local_prefix, &spec.live).into_iter();
+    match live.find(|live| !out.iter().any(|out| overlaps(out, live))) {
+        Some(live) => Err(format!("--live: {live:?} matches no topic of --out")),
+        None => Ok(()),
+    }
+}
+
+/// Whether `text` is a key and a value of RFC 7628, section 3.1, other than the token's.
+fn is_sasl_extension(text: &str) -> bool {
+    text.split_once('=').is_some_and(|(name, value)| {
+        let is_name = !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphabetic());
+        is_name && name != "auth" && !value.is_empty() && value.is_ascii()
+    })
 }
 
 fn check_sizes(spec: &LinkSpec, url: &Url) -> Result<(), String> {
@@ -219,6 +237,8 @@ fn check_sizes(spec: &LinkSpec, url: &Url) -> Result<(), String> {
         &spec.alpn,
         &url.hosts,
         &spec.drop_properties,
+        &spec.live,
+        &spec.sasl_extension,
     ];
     if lists.iter().any(|list| list.len() > ITEMS_MAX) {
         return Err(format!(
@@ -235,9 +255,14 @@ fn check_sizes(spec: &LinkSpec, url: &Url) -> Result<(), String> {
     ];
     let prefixes = [&spec.local_prefix, &spec.remote_prefix];
     // An empty filter stands for the single topic that the prefixes name.
-    let filters = spec.out.iter().chain(&spec.inbound);
+    let filters = spec.out.iter().chain(&spec.inbound).chain(&spec.live);
     let mut texts = (filters.filter(|filter| !filter.is_empty()))
-        .chain(spec.alpn.iter().chain(&url.hosts))
+        .chain(
+            spec.alpn
+                .iter()
+                .chain(&url.hosts)
+                .chain(&spec.sasl_extension),
+        )
         .chain(files.into_iter().chain(names).flatten())
         .chain(prefixes.into_iter().filter(|prefix| !prefix.is_empty()));
     let is_fit = |text: &String| {
@@ -320,6 +345,15 @@ fn check_rules(spec: &LinkSpec, url: &Url) -> Result<(), String> {
         (!spec.drop_properties.iter().all(is_property),
             "--drop-properties takes all, mainstem-link, origin-time-ms, user, content-type, \
              payload-format, response-topic, correlation-data and message-expiry"),
+        (spec.max_age == Some(0), "--max-age must be at least 1 s"),
+        (spec.out.is_empty() && (spec.max_age.is_some() || spec.live_qos0),
+            "--max-age and --live-qos0 need --out"),
+        (!is_mqtt && (!spec.live.is_empty() || spec.live_qos0),
+            "--live and --live-qos0 are for MQTT links"),
+        (!spec.sasl_extension.is_empty() && !has_token,
+            "--sasl-extension needs --sasl-mechanism OAUTHBEARER"),
+        (!spec.sasl_extension.iter().all(|text| is_sasl_extension(text)),
+            "--sasl-extension takes NAME=VALUE in ASCII; the name has only letters, and is not auth"),
     ];
     match mistakes.into_iter().find(|(is_made, _)| *is_made) {
         Some((_, mistake)) => Err(mistake.to_owned()),

@@ -80,6 +80,7 @@ class ScriptedRemote:
         self.accepted: list[Publish] = []
         self.filters: set[str] = set()
         self.logins = 0
+        self.is_down, self.connack_properties = False, b""
         self._has_session = False
         self._connections: list[Connection] = []
         self._listener = socket.create_server(("127.0.0.1", 0))
@@ -101,6 +102,10 @@ class ScriptedRemote:
         for connection in self._connections:
             with suppress(OSError):
                 connection.peer.shutdown(socket.SHUT_RDWR)
+
+    def forget_session(self) -> None:
+        self._has_session = False
+        self.cut()
 
     def publish(self, topic: str, payload: str, properties: bytes = b"") -> None:
         """Sends a message at QoS 0 on the newest connection."""
@@ -149,13 +154,13 @@ class ScriptedRemote:
 
     def _log_in(self, connection: Connection, body: bytes) -> bool:
         level, is_clean = body[6], bool(body[7] & 2)
-        if level & BRIDGE and self.closes_at_bridge_bit:
+        if self.is_down or (level & BRIDGE and self.closes_at_bridge_bit):
             return False
         connection.is_v5 = level == 5
         is_present, self._has_session = self._has_session and not is_clean, not is_clean
         self._connections.append(connection)
         self.logins += 1
-        granted = bytes([ALIAS_MAXIMUM]) + self.aliases_max.to_bytes(2, "big")
+        granted = bytes([ALIAS_MAXIMUM]) + self.aliases_max.to_bytes(2, "big") + self.connack_properties
         connection.send(0x20, bytes([is_present, 0]) + connection.block(granted))
         return True
 

@@ -137,6 +137,12 @@ pub(super) async fn producer_id(
     let request = InitProducerIdRequest::default()
         .with_transactional_id(None)
         .with_transaction_timeout_ms(i32::MAX);
+    if cluster.control.version::<InitProducerIdRequest>().is_err() {
+        return Err(Failure::blocked(format!(
+            "--out needs an idempotent producer, but {} does not support InitProducerId",
+            cluster.control.address
+        )));
+    }
     let mut response = cluster.control.call(&request).await?;
     for _ in 0..LOOKS {
         if response.error_code != ResponseError::CoordinatorLoadInProgress.code() {
@@ -145,7 +151,14 @@ pub(super) async fn producer_id(
         cluster.env.sleep(LOOK_EVERY).await;
         response = cluster.control.call(&request).await?;
     }
-    accepted(&"failed to get a producer id", response.error_code, None)?;
+    let what = match ResponseError::try_from_code(response.error_code) {
+        Some(ResponseError::ClusterAuthorizationFailed) => {
+            "failed to get a producer id; an idempotent producer needs Write on a topic, or before \
+             Kafka 2.8 IdempotentWrite on the cluster"
+        }
+        _ => "failed to get a producer id, which --out needs as an idempotent producer",
+    };
+    accepted(&what, response.error_code, None)?;
     let id = response.producer_id.0;
     let epoch = response.producer_epoch;
     if id >= 0 && epoch >= 0 {

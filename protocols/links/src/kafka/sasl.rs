@@ -84,7 +84,12 @@ async fn present_token(remote: &Remote, connection: &mut Connection) -> Result<(
         .map(|user| format!("a={}", sasl_name(user)))
         .unwrap_or_default();
     let head = format!("n,{identity},\x01auth=Bearer ");
-    let answer = authenticate(connection, [head.as_bytes(), &token, b"\x01\x01"].concat()).await?;
+    let mut message = [head.as_bytes(), &token, b"\x01"].concat();
+    for extension in &remote.spec.sasl_extension {
+        message.extend(extension.bytes().chain([1]));
+    }
+    message.push(1);
+    let answer = authenticate(connection, message).await?;
     if answer.is_empty() {
         return Ok(());
     }

@@ -44,6 +44,8 @@ pub(super) struct Terms {
     pub(super) keeps_retain: bool,
     pub(super) keep_alive: Duration,
     pub(super) session_present: bool,
+    /// The seconds for which the remote keeps the session, if it has named a limit.
+    pub(super) session_expiry_s: Option<u32>,
     pub(super) aliases_max: u16,
     /// Whether the remote returns the link's own messages, without a mark.
     pub(super) has_echoes: bool,
@@ -276,6 +278,9 @@ pub(super) fn terms(
         keeps_retain: !spec.no_retain && granted.byte(PropertyId::RetainAvailable) != Some(0),
         keep_alive: Duration::from_secs(u64::from(keep_alive)),
         session_present: connack.session_present,
+        session_expiry_s: granted
+            .u32(PropertyId::SessionExpiryInterval)
+            .filter(|seconds| *seconds < u32::MAX),
         aliases_max: granted.u16(PropertyId::TopicAliasMaximum).unwrap_or(0),
         has_echoes,
     })

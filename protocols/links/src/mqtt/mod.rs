@@ -8,7 +8,7 @@
 //!   inbound.rs        storing what the remote sends       encode.rs    topics and properties
 //!   two_way.rs        echoes and crossing messages        aliases.rs   topic aliases
 //!   conflicts.rs      whose retained message stays        overwritten.rs  values to store again
-//!   client.rs         an ordinary client, which is no link
+//!   client.rs         an ordinary client, which is no link  lanes.rs  the rate that applies to a message
 //! ```
 
 mod aliases;
@@ -19,6 +19,7 @@ mod encode;
 mod flights;
 mod frames;
 mod inbound;
+mod lanes;
 mod login;
 mod outbound;
 mod overwritten;
@@ -86,6 +87,8 @@ async fn serve(
     link.remote.note_login(session.place);
     let address = &link.remote.hosts[session.place];
     link.note_session(address, session.terms.session_present);
+    link.note_session_expiry(session.terms.session_expiry_s);
+    Box::pin(link.outbox.freshness.note_login(link.feeds.ends())).await;
     let (arrived, arrivals) = mpsc::channel(inbound::QUEUE_MAX);
     let (stored, receipts) = mpsc::channel(inbound::QUEUE_MAX);
     let contests = Contests::default();

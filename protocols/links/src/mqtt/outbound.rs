@@ -10,8 +10,9 @@ use mainstem_mqtt::codec::{Ack, AckKind, PacketId, QoS, ReasonCode};
 use super::{
     encode::Encoder,
     flights::{EXACT_IDS, Flight, Flights},
+    lanes::Lanes,
     login::{Terms, explain, lost, malformed},
-    throttle::{Sample, Throttle},
+    throttle::Sample,
     two_way::Contests,
     window::Window,
 };
@@ -28,8 +29,6 @@ use crate::{
 
 /// After this many closes at the same message, messages are sent singly.
 const CLOSES_MAX: u32 = 3;
-/// A message that is throttled or discarded this often while others pass counts as rejected.
-const OWN_FAILURES_MAX: u32 = 6;
 /// The bytes after which one call stops encoding messages.
 const WRITE_BYTES: usize = 1 << 20;
 
@@ -37,21 +36,27 @@ const WRITE_BYTES: usize = 1 << 20;
 /// outlast a connection.
 #[derive(Debug, Default)]
 pub(super) struct SendLimits {
+    closes: Closes,
+    lanes: Lanes,
+}
+
+/// The search for a message at which the remote closes the connection.
+#[derive(Debug, Default)]
+struct Closes {
     /// The sequence of the first message in flight at the last close, and the number of closes at
     /// that message.
     suspect: (u64, u32),
     /// The messages below this sequence are sent one at a time.
     single_until: u64,
-    throttle: Throttle,
 }
 
 pub(super) struct Outbound<'a> {
     link: &'a Running,
     terms: Terms,
-    limits: &'a mut SendLimits,
+    closes: &'a mut Closes,
     contests: &'a Contests,
     encoder: Encoder<'a>,
-    window: Window,
+    window: Window<'a>,
     pub(super) flights: Flights,
     /// The releases of former connections' packet ids that are not answered.
     releasing: usize,
@@ -107,10 +112,10 @@ impl<'a> Outbound<'a> {
         Self {
             link,
             terms,
-            limits,
+            closes: &mut limits.closes,
             contests,
             encoder: Encoder::new(link, terms),
-            window: Window::default(),
+            window: Window::new(&mut limits.lanes),
             flights: Flights::new(is_exact),
             releasing,
             awaits_state: false,
@@ -129,7 +134,7 @@ impl<'a> Outbound<'a> {
     }
 
     fn is_single(&self) -> bool {
-        self.limits.single_until > 0 && self.link.outbox.first_sequence() < self.limits.single_until
+        self.closes.single_until > 0 && self.link.outbox.first_sequence() < self.closes.single_until
     }
 
     /// The number of further messages that may be in flight.
@@ -147,20 +152,23 @@ impl<'a> Outbound<'a> {
 
     /// The number of further records that may be taken from the outbox.
     pub(super) fn room(&self) -> usize {
-        self.free_places().saturating_sub(self.window.due_count())
+        if self.window.has_backlog() {
+            0
+        } else {
+            self.free_places()
+        }
     }
 
     pub(super) fn take(&mut self, records: Vec<Arc<Outgoing>>) {
         for record in records {
-            self.window.push(record);
+            self.window.push(&record);
         }
     }
 
     /// Returns the time at which the throttle allows the next message, if one waits and the window
     /// has room.
     pub(super) fn publish_at(&self) -> Option<Duration> {
-        let may_send = self.window.due_count() > 0 && self.free_places() > 0;
-        may_send.then(|| self.limits.throttle.ready_at())
+        self.window.ready_at().filter(|_| self.free_places() > 0)
     }
 
     /// Appends the PUBLISH of the messages that are due to `out`, and calls `on_sent` with each.
@@ -168,15 +176,19 @@ impl<'a> Outbound<'a> {
         let now = self.now();
         let time = self.link.remote.env.timeline();
         while out.len() < WRITE_BYTES
-            && self.publish_at().is_some_and(|at| at <= now)
+            && self.free_places() > 0
             && let Some(id) = self.flights.free_id()
-            && let Some((attempt, record)) = self.window.send_next()
+            && let Some((attempt, record)) = self.window.send_next(now)
         {
             let is_pending = self.link.outbox.is_pending(record.sequence);
             let Some(message) = message_of(&record).filter(|_| is_pending) else {
                 self.forget(&record);
                 continue;
             };
+            if let Some(why) = self.link.outbox.freshness.staleness(&record) {
+                self.skip(&record, why);
+                continue;
+            }
             let packet_id = PacketId::new(id).filter(|_| self.terms.qos != QoS::AtMostOnce);
             let before = out.len();
             let alias = match self.encoder.encode(message, packet_id, &time, out) {
@@ -192,7 +204,7 @@ impl<'a> Outbound<'a> {
                 }
             };
             on_sent(message);
-            let sample = self.limits.throttle.send(now);
+            let sample = self.window.lanes.throttle(attempt.lane).send(now);
             if packet_id.is_none() {
                 alias.inspect(|definition| self.encoder.aliases.confirm(*definition));
                 self.unwritten.push(record);
@@ -255,8 +267,7 @@ impl<'a> Outbound<'a> {
     }
 
     fn accept(&mut self, record: &Outgoing) {
-        self.limits.throttle.accept(self.link.remote.env.now());
-        let confirmed = self.window.accept(record);
+        let confirmed = self.window.accept(record, self.now());
         self.confirm(&confirmed);
     }
 
@@ -311,20 +322,12 @@ impl<'a> Outbound<'a> {
 
     /// Slows down, and sends a message again that the remote has throttled or discarded.
     fn repeat(&mut self, record: &Outgoing, sample: Sample, how: &str) {
-        self.slow_down(sample);
         self.count_overtaking(record);
-        let own_failures = self.window.go_back(record, self.link.remote.env.now());
-        if own_failures >= OWN_FAILURES_MAX && sets_aside(&self.link.remote.spec) {
+        let is_rejected = self.window.go_back(record, sample, self.now());
+        if is_rejected && sets_aside(&self.link.remote.spec) {
             self.set_aside(record, how);
         } else {
             self.link.note_delay(record.sequence, rejected(record, how));
-        }
-    }
-
-    fn slow_down(&mut self, sample: Sample) {
-        let now = self.now();
-        if let Some(rate) = self.limits.throttle.slow_down(sample, now) {
-            tracing::debug!(link = %self.link.name, rate, "link slows down for its remote");
         }
     }
 
@@ -373,7 +376,7 @@ impl<'a> Outbound<'a> {
             self.set_aside(&record, &how);
         } else {
             // The message is retried alone, so that later messages are not resent with each retry.
-            self.limits.single_until = self.limits.single_until.max(record.sequence + 1);
+            self.closes.single_until = self.closes.single_until.max(record.sequence + 1);
             self.count_overtaking(&record);
             return Err(rejected(&record, &how));
         }
@@ -439,7 +442,8 @@ impl<'a> Outbound<'a> {
     pub(super) fn closed(&mut self, reason: Option<ReasonCode>, failure: Failure) -> Failure {
         if reason.is_some_and(is_throttling) {
             let newest = self.flights.iter().last().map(|flight| flight.sample);
-            newest.inspect(|sample| self.slow_down(*sample));
+            let now = self.now();
+            newest.inspect(|sample| self.window.lanes.slow_all(*sample, now));
         }
         // These codes are about the remote's own state, or another client.
         if reason.is_some_and(|code| matches!(code.0, 0x89 | 0x8B | 0x8D | 0x8E | 0x9C | 0x9D)) {
@@ -450,18 +454,18 @@ impl<'a> Outbound<'a> {
         let Some((first, last)) = first.zip(last) else {
             return failure;
         };
-        let (suspect, closes) = self.limits.suspect;
+        let (suspect, closes) = self.closes.suspect;
         let closes = if suspect == first.sequence {
             closes.saturating_add(1)
         } else {
             1
         };
-        self.limits.suspect = (first.sequence, closes);
+        self.closes.suspect = (first.sequence, closes);
         if !self.is_single() {
             let names_message =
                 |code| code == ReasonCode::NOT_AUTHORIZED || is_final(code).is_some();
             if closes >= CLOSES_MAX || reason.is_some_and(names_message) {
-                self.limits.single_until = last + 1;
+                self.closes.single_until = last + 1;
             }
             return failure;
         }

@@ -146,6 +146,7 @@ impl<'a> Subscriptions<'a> {
         let mut known = link.subscribed();
         let had_session = known.values().any(|qos| *qos != QOS_UNKNOWN);
         if !terms.session_present && had_session && !wanted.is_empty() {
+            link.counters.lost_sessions.inc();
             tracing::warn!(
                 link = %link.name,
                 "the remote has lost the link's session, and the messages that it had for it"

@@ -74,6 +74,18 @@ impl Throttle {
         }
     }
 
+    /// Allows one more message a second, up to a rate that burdens no remote.
+    pub(super) fn hasten(&mut self) {
+        if let Some(rate) = self.rate.as_mut().filter(|rate| **rate < MEASURABLE_FROM) {
+            *rate += 1.0;
+        }
+    }
+
+    /// Lowers the rate to at most `rate`.
+    pub(super) fn limit(&mut self, rate: f64) {
+        self.rate = Some(self.rate.map_or(rate, |own| own.min(rate)));
+    }
+
     /// Cuts the rate because the remote did not accept the message of `sample`. Returns the new
     /// rate, or `None` if the rate was already cut after that message was sent.
     pub(super) fn slow_down(&mut self, sample: Sample, now: Duration) -> Option<f64> {

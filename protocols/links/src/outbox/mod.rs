@@ -4,6 +4,7 @@
 //! queue, the transport takes records and reports the remote's answers, and `set_aside/` takes the
 //! rejected records.
 
+mod freshness;
 mod queue;
 mod record;
 
@@ -17,7 +18,10 @@ use mainstem_record::TopicId;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use self::queue::{Gate, Outcome, Queue};
+use self::{
+    freshness::Freshness,
+    queue::{Gate, Outcome, Queue},
+};
 pub(crate) use self::{
     queue::{FOLLOWS_REJECTED, Item, Progress, Retry},
     record::{Body, Outgoing, Record, Source},
@@ -32,8 +36,8 @@ use crate::{
     selection::Selection,
 };
 
-/// Reading of the log pauses while the queue has this many entries.
-const ENTRIES_MAX: usize = 65_536;
+/// Reading of the log pauses while the queue has this many unacknowledged records.
+const OPEN_MAX: u64 = 65_536;
 /// Reading pauses while the queue has this many bytes of unacknowledged records.
 const BYTES_MAX: usize = 16 << 20;
 /// Reading pauses while the queue has this many bytes of records that the transport has not taken.
@@ -47,6 +51,7 @@ pub(crate) struct Outbox {
     selection: Arc<Selection>,
     counters: Counters,
     rates: Rates,
+    pub(crate) freshness: Freshness,
     queue: Mutex<Queue>,
     filled: Notify,
     emptied: Notify,
@@ -64,6 +69,7 @@ impl Outbox {
         sent: Sent,
     ) -> Self {
         Self {
+            freshness: Freshness::new(selection.clone(), spec),
             selection,
             counters,
             rates: Rates::of(spec),
@@ -90,7 +96,7 @@ impl Outbox {
     /// Whether the reader may add another read.
     pub(crate) fn has_room(&self) -> bool {
         let queue = self.queue.lock();
-        queue.entries.len() < ENTRIES_MAX
+        queue.open < OPEN_MAX
             && queue.open_bytes < BYTES_MAX
             && queue.untaken_bytes < READ_AHEAD_BYTES
     }
@@ -157,10 +163,13 @@ impl Outbox {
             && !queue.is_gated(now)
         {
             let record = queue.pending_at(queue.next).cloned();
-            queue.next += 1;
+            queue.step();
             let Some(record) = record else { continue };
             queue.untaken_bytes -= record.body.queued_bytes();
-            if record.set_aside_as.is_some() {
+            if let Some(why) = self.freshness.staleness(&record) {
+                queue.settle(record.sequence, Some(why));
+                continue;
+            } else if record.set_aside_as.is_some() {
                 if !self.selection.names(&record) {
                     queue.reject(&[record.sequence], "it no longer matches --out");
                     continue;
@@ -208,7 +217,7 @@ impl Outbox {
         let mut open = queue
             .entries
             .iter()
-            .filter_map(|(_, outcome)| outcome.open());
+            .filter_map(|entry| entry.outcome.open());
         let found = open.find(|record| record.source.to_string() == name);
         found.map(|record| record.sequence)
     }
@@ -235,7 +244,7 @@ impl Outbox {
         let open = queue
             .entries
             .iter()
-            .filter_map(|(_, outcome)| outcome.open());
+            .filter_map(|entry| entry.outcome.open());
         let topics = open.filter_map(|record| match &record.body {
             Body::Message(message) if message.retain => Some(message.topic.clone()),
             _ => None,
@@ -254,8 +263,8 @@ impl Outbox {
 
     /// Adds the records that are neither acknowledged nor counted as skipped.
     pub(crate) fn add_unsent(&self, backlogs: &mut BTreeMap<TopicId, Backlog>) {
-        for (_, outcome) in &self.queue.lock().entries {
-            let (source, count) = match outcome {
+        for entry in &self.queue.lock().entries {
+            let (source, count) = match &entry.outcome {
                 Outcome::Pending(record) if record.set_aside_as.is_some() => continue,
                 Outcome::Pending(record) | Outcome::Parked(record, _) => (&record.source, 1),
                 Outcome::Skipped(source, _, count) => (source, *count),
@@ -275,7 +284,8 @@ impl Outbox {
     /// message counts with the timestamp `created_ms`.
     pub(crate) fn backlog(&self, created_ms: i64) -> (u64, Option<i64>) {
         let queue = self.queue.lock();
-        let since = match queue.entries.front() {
+        let first = queue.entries.front();
+        let since = match first.map(|entry| (&entry.progress, &entry.outcome)) {
             Some((Progress::Log(..), outcome)) => outcome.open().map(|record| record.timestamp_ms),
             Some((Progress::Retained(_), _)) => Some(created_ms),
             _ => None,
@@ -348,7 +358,7 @@ impl Outbox {
             for record in records {
                 queue.push(Item::Retried(record));
             }
-            let from = queue.first + queue.entries.len() as u64;
+            let from = queue.end;
             queue.gate = Gate {
                 keys: ending,
                 from,

@@ -21,6 +21,9 @@ use crate::{
 /// The reason of a record that the remote has not rejected itself.
 pub(crate) const FOLLOWS_REJECTED: &str = "an earlier message of its topic is set aside";
 
+/// The number of entries that end behind an open record before the queue drops them.
+const THIN_AFTER: usize = 8192;
+
 /// Keeps the transport from taking the next live record of some order keys while the last set-aside
 /// records of these keys are in flight. A busy key would otherwise always have a new record set
 /// aside, and never go live.
@@ -75,9 +78,20 @@ pub(super) enum Outcome {
     Nothing,
 }
 
+pub(super) struct Entry {
+    sequence: u64,
+    pub(super) progress: Progress,
+    pub(super) outcome: Outcome,
+}
+
 #[derive(Default)]
 pub(super) struct Queue {
-    pub(super) entries: VecDeque<(Progress, Outcome)>,
+    /// The entries in the order of their sequences, which have gaps where ended ones were dropped.
+    pub(super) entries: VecDeque<Entry>,
+    /// The sequence of the next new entry.
+    pub(super) end: u64,
+    /// The number of entries that have been added since ended ones were last dropped.
+    pub(super) added: usize,
     /// The sequence of the first entry.
     pub(super) first: u64,
     /// The sequence of the next entry for the transport; at least `first`.
@@ -110,13 +124,21 @@ impl Outcome {
             Self::Sent | Self::Skipped(..) | Self::Nothing => None,
         }
     }
+
+    fn count(&self, counters: &Counters) {
+        match self {
+            Self::Sent => counters.sent.inc(),
+            Self::Skipped(source, why, count) => counters.skip(*why, *count, source),
+            Self::Pending(_) | Self::Parked(..) | Self::Nothing => {}
+        }
+    }
 }
 
 // === impl Queue ===
 
 impl Queue {
     pub(super) fn push(&mut self, item: Item) {
-        let sequence = self.first + self.entries.len() as u64;
+        let sequence = self.end;
         let live = |source, timestamp_ms, body| Outgoing {
             sequence,
             source,
@@ -137,29 +159,53 @@ impl Queue {
             Item::Lost(source, next, why, count) => {
                 let progress = Progress::Log(source.partition, next);
                 let outcome = Outcome::Skipped(source, why, count);
-                return self.entries.push_back((progress, outcome));
+                return self.add(progress, outcome);
             }
             Item::Reached(progress) => {
-                if let (Some((Progress::Log(last, end), _)), Progress::Log(id, next)) =
-                    (self.entries.back_mut(), &progress)
-                    && last == id
+                if let (Some(Progress::Log(last, end)), Progress::Log(id, next)) = (
+                    self.entries.back_mut().map(|last| &mut last.progress),
+                    &progress,
+                ) && last == id
                 {
                     *end = *next;
                     return;
                 }
-                return self.entries.push_back((progress, Outcome::Nothing));
+                return self.add(progress, Outcome::Nothing);
             }
         };
         self.open += 1;
         self.open_bytes += record.body.queued_bytes();
         self.untaken_bytes += record.body.queued_bytes();
         let pending = Outcome::Pending(Arc::new(record));
-        self.entries.push_back((progress, pending));
+        self.add(progress, pending);
+    }
+
+    fn add(&mut self, progress: Progress, outcome: Outcome) {
+        let sequence = self.end;
+        self.entries.push_back(Entry {
+            sequence,
+            progress,
+            outcome,
+        });
+        self.end += 1;
+        self.added += 1;
+    }
+
+    /// Returns the index of the first entry from `sequence` on.
+    fn index_from(&self, sequence: u64) -> usize {
+        self.entries
+            .partition_point(|entry| entry.sequence < sequence)
     }
 
     pub(super) fn outcome_at(&self, sequence: u64) -> Option<&Outcome> {
-        let index = usize::try_from(sequence.checked_sub(self.first)?).ok()?;
-        self.entries.get(index).map(|(_, outcome)| outcome)
+        let entry = self.entries.get(self.index_from(sequence))?;
+        (entry.sequence == sequence).then_some(&entry.outcome)
+    }
+
+    /// Moves `next` to the following entry.
+    pub(super) fn step(&mut self) {
+        let following = self.entries.get(self.index_from(self.next + 1));
+        self.next = following.map_or(self.end, |entry| entry.sequence);
     }
 
     pub(super) fn pending_at(&self, sequence: u64) -> Option<&Arc<Outgoing>> {
@@ -182,7 +228,8 @@ impl Queue {
             self.open -= 1;
             self.open_bytes -= bytes;
         }
-        self.entries[(sequence - self.first) as usize].1 = outcome;
+        let index = self.index_from(sequence);
+        self.entries[index].outcome = outcome;
     }
 
     /// Ends a record as skipped, or as acknowledged if `skip` is `None`. An acknowledgement does
@@ -221,8 +268,9 @@ impl Queue {
         from: u64,
         has_key: impl Fn(&str) -> bool,
     ) -> Vec<Arc<Outgoing>> {
-        let sequences = from..self.first + self.entries.len() as u64;
-        let pending = sequences.filter_map(|sequence| self.pending_at(sequence));
+        let entries = self.entries.range(self.index_from(from)..);
+        let pending = entries.filter(|entry| matches!(entry.outcome, Outcome::Pending(_)));
+        let pending = pending.filter_map(|entry| entry.outcome.open());
         let matching = pending.filter(|record| has_key(&record.order_key()));
         matching.cloned().collect()
     }
@@ -274,26 +322,49 @@ impl Queue {
 
     /// Moves the positions past the entries at the front that have ended.
     pub(super) fn advance(&mut self, counters: &Counters) {
-        let mut sent = 0;
-        while let Some((progress, outcome)) = self
+        while let Some(ended) = self
             .entries
-            .pop_front_if(|(_, outcome)| outcome.open().is_none())
+            .pop_front_if(|entry| entry.outcome.open().is_none())
         {
-            self.first += 1;
-            match progress {
+            match ended.progress {
                 Progress::Log(id, next) => drop(self.sent.offsets.insert(id, next)),
                 Progress::Retained(retained) => self.sent.retained = retained,
                 Progress::Refilled(pass) => self.refilled = pass,
                 Progress::None => {}
             }
-            match outcome {
-                Outcome::Sent => sent += 1,
-                Outcome::Skipped(source, why, count) => counters.skip(why, count, &source),
-                Outcome::Pending(_) | Outcome::Parked(..) | Outcome::Nothing => {}
+            ended.outcome.count(counters);
+        }
+        let ended = self.entries.len() - self.open as usize;
+        if ended.min(self.added) >= THIN_AFTER {
+            self.drop_ended(counters);
+        }
+        self.first = self
+            .entries
+            .front()
+            .map_or(self.end, |entry| entry.sequence);
+        self.next = self.next.max(self.first);
+    }
+
+    /// Drops the ended entries whose position a later entry replaces, so that an open record at the
+    /// front does not let the messages of other topics fill the queue. The positions then advance
+    /// in larger steps.
+    fn drop_ended(&mut self, counters: &Counters) {
+        self.added = 0;
+        let mut later_partitions = BTreeSet::new();
+        let mut has_later_retained = false;
+        for entry in std::mem::take(&mut self.entries).into_iter().rev() {
+            let is_replaced = match &entry.progress {
+                Progress::Log(id, _) => !later_partitions.insert(*id),
+                Progress::Retained(_) => std::mem::replace(&mut has_later_retained, true),
+                Progress::Refilled(_) => false,
+                Progress::None => true,
+            };
+            if is_replaced && entry.outcome.open().is_none() {
+                entry.outcome.count(counters);
+            } else {
+                self.entries.push_front(entry);
             }
         }
-        self.next = self.next.max(self.first);
-        counters.sent.inc_by(sent);
     }
 }
 
