@@ -105,7 +105,7 @@ SUITE = Suite(
     defaults=NAMES,
     aliases={
         "fleet-all": FLEET,
-        "mqtt-cost": ("mqtt-qos0", "mqtt-qos1", "mqtt-qos2", "mqtt-defaults"),
+        "mqtt-cost": ("mqtt-qos0", "mqtt-qos1", "mqtt-qos2", "mqtt-defaults", "mqtt-defaults-qos0"),
         "kafka-cost": ("kafka-produce", "kafka-consume", "kafka-defaults"),
         "share": ("share-1", "share-16"),
         "footprint": tuple(section.name for section in SECTIONS),

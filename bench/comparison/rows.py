@@ -198,6 +198,13 @@ ROWS = (
         per_message("MQTT 1 to 1, QoS 1, default settings", None),
     ),
     Row(
+        "mqtt-defaults-qos0",
+        traffic.Messages(0),
+        MAINSTEM_DEFAULT,
+        MOSQUITTO_DEFAULT,
+        per_message("MQTT 1 to 1, QoS 0, default settings", 1.0),
+    ),
+    Row(
         "mqtt-history",
         history.load,
         REPACKED,

@@ -1,0 +1,1 @@
+"""What a node writes to the disk of an edge box."""
