@@ -10,7 +10,8 @@ from harness.api import Api
 from harness.broker import Broker
 from harness.command_line import CommandLine
 from harness.device import Device
-from harness.mqtt_link import retained
+from harness.mqtt_link import retained, wait_link
+from harness.scripted_remote import ScriptedRemote
 from harness.tier_objects import alter
 from harness.wait import until
 from test_mqtt_return import connect, leave, resume, subscribe
@@ -76,17 +77,21 @@ def test_a_topics_qos_0_records_go_oldest_first_and_before_any_acknowledged_one(
     def size():
         return Api(node).get("/topics/show", name="frigate")["size_bytes"]
 
+    remote, cli = ScriptedRemote(), CommandLine(node)
+    cli.run("link", "add", "up", "--url", remote.url, "--out", "frigate/#", "--paused", "--from", "earliest")
     leave(subscribe(node, "notifier", "frigate/events"))
     camera, events = connect(node, "camera", clean=True), [b"%d" % number for number in range(20)]
     for state in (b"off", b"on"):
         camera.publish("frigate/state", state, qos=0, retain=True)
+    alter(node, "frigate", {"mqtt.history.compression": "none"})
     for number in range(200):
-        camera.publish("frigate/snapshot", b"%03d" % number + random.randbytes(50_000), qos=0)
+        camera.publish("frigate/snapshot", b"%03d" % number + random.randbytes(25_000).hex().encode(), qos=0)
         if number % 10 == 9:
             camera.publish("frigate/events", events[number // 10])
             until(lambda: size() < 3_000_000, "the share deletes", 60)
     until(lambda: node.metric(DELETED) > 6_000_000, "the deletion is counted")
-    node.kill()
+    until(lambda: size() < 2_300_000, "the share has ended its work")
+    node.stop()
     notifier = resume(node.start(), "notifier")
     for event in events:
         assert notifier.message().payload == event
@@ -94,6 +99,11 @@ def test_a_topics_qos_0_records_go_oldest_first_and_before_any_acknowledged_one(
     replay = subscribe(node, "replay", "$replay/earliest/frigate/snapshot", qos=0, clean=True)
     left = list(iter(lambda: int(replay.message().payload[:3]), 199))
     assert left == list(range(199 - len(left), 199)) and len(left) > 20
+    count = len(left) + 1 + len(events)
+    assert Api(node).get("/topics/show", name="frigate")["records"] == count
+    with remote:
+        cli.run("link", "resume", "up")
+        assert wait_link(node, "up", "all have passed", lambda link: link["skipped"] == {"retention": 222 - count})
     node.stop()
 
 

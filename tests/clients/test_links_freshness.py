@@ -84,6 +84,7 @@ def test_throttled_topics_hold_up_no_other_and_lose_nothing_across_a_kill(make_b
         publish_all(node, "t/reading", numbers(3000))
         remote.wait_for("t/reading", "2999")
         assert remote.payloads("t/reading") == numbers(3000)
+        node.wait_metric(3000, "mainstem_link_sent_total")
         node.kill()
         remote.answer = lambda _: ACCEPT
         assert wait_drained(node.start(), "up")["skipped"] == {}

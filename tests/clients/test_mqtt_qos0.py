@@ -4,12 +4,13 @@ import random
 
 import pytest
 from confluent_kafka import Consumer, TopicPartition
-from confluent_kafka.admin import AdminClient
 
 from harness import kafka_clients, tier
 from harness.api import Api
 from harness.mqtt_link import retained
 from harness.operations import ask
+from harness.scripted_remote import ScriptedRemote
+from harness.tier_objects import delete_records
 from harness.wait import let_pass, until
 from test_mqtt_return import LIMIT_S, SCANNED, connect, leave, resume, subscribe
 
@@ -46,10 +47,11 @@ def read_and_commit(node, last):
 
 
 @pytest.mark.timeout(300)
-def test_a_power_cut_reuses_no_offset_and_costs_no_acknowledged_record(make_cluster, end_cluster, tmp_path):
+def test_a_power_cut_reuses_no_offset_and_costs_no_acknowledged_record(make_cluster, end_cluster, make_broker, tmp_path):
     cluster = make_cluster("qos0-power", 1, {"num.partitions": 1, "mqtt.cursor.checkpoint.ms": 20}, disks=True)
     (node,) = cluster.nodes.values()
-    leave(subscribe(node, "away", "tele/#"))
+    for name in ("away", "late"):
+        leave(subscribe(node, name, "tele/#"))
     online, seen, events, kept = subscribe(node, "online", "tele/#"), {}, [], {}
     # A cut loses nothing if it comes right after a deferred sync.
     while len(events) < 2 or len(kept) == len(seen):
@@ -73,6 +75,15 @@ def test_a_power_cut_reuses_no_offset_and_costs_no_acknowledged_record(make_clus
             kept = {record.offset: record.value for record in reader(node, tmp_path).consume(["tele"])["tele"]}
             assert kept.items() <= seen.items() and set(events) <= set(kept.values())
     assert payloads_until(resume(node, "away"), events[-1]) == events[:-1]
+    restored = make_broker("qos0-gaps")
+    ask(node, "backup", "--to", tmp_path)
+    ask(restored, "restore", "--from", tmp_path)
+    assert [Api(one).get("/topics/show", name="tele")["records"] for one in (node, restored)] == [len(kept)] * 2
+    restored.stop()
+    delete_records(node, "tele", -1)
+    late = resume(node, "late")
+    node.wait_metric(len(kept), DROPPED, reason="retention")
+    leave(late)
     assert node.metric("mainstem_cluster_lossy_seals_total") == 0
     end_cluster(cluster)
 
@@ -95,11 +106,15 @@ def film(node, count):
         picture = random.randbytes(PICTURE_BYTES // 2).hex()
         camera.publish("cam/door", picture.encode(), qos=0, retain=True)
         payloads_until(viewer, picture.encode())
+        viewer.subscribe("cam/other/#")
     return {"cam/door": picture}
 
 
-def test_a_retained_picture_that_is_soon_replaced_is_stored_once(node):
-    expected = film(node, 100)
+def test_a_retained_picture_that_is_soon_replaced_is_stored_once_also_beside_a_two_way_link(node):
+    with ScriptedRemote() as remote:
+        ask(node, "link", "add", "both", "--url", remote.url, "--out", "cam/#", "--in", "cam/#")
+        expected = film(node, 100)
+        remote.wait_for("cam/door", expected["cam/door"])
     assert retained(node, "cam/#") == expected
     partitions = Api(node).items("/topics/partitions", name="__mqtt_retained")
     assert sum(partition["end_offset"] for partition in partitions) < 20
@@ -109,9 +124,7 @@ def test_a_retained_picture_that_is_soon_replaced_is_stored_once(node):
 def test_a_deferred_retained_picture_survives_a_kill(node, is_deleted):
     expected = film(node, 20)
     if is_deleted:
-        admin = AdminClient(node.librdkafka())
-        (deleted,) = admin.delete_records([TopicPartition("cam", 0, 20)]).values()
-        assert deleted.result(LIMIT_S).low_watermark == 20
+        delete_records(node, "cam", 20)
     node.kill()
     assert retained(node.start(), "cam/#") == expected
 
@@ -153,16 +166,17 @@ def test_a_session_skips_its_past_unless_a_subscription_above_qos_0_needs_it(nod
 def test_a_slow_subscriber_skips_only_live_messages_of_qos_0_beyond_the_lag_limit(node):
     viewer, camera = subscribe(node, "viewer", "cam/#", qos=0, clean=True), connect(node, "camera", clean=True)
     for number in range(8):
-        camera.send(camera.publish_packet("cam/door", bytes(PICTURE_BYTES), qos=0) * 100)
+        camera.send(camera.publish_packet("cam/door", bytes(PICTURE_BYTES), qos=0, retain=number > 3) * 100)
         camera.publish("cam/door", b"%d" % number)
+    camera.publish("cam/lock", b"8", qos=0, retain=True)
     camera.publish("cam/door", b"last")
     let_pass(1.1, "the pictures exceed the limit")
     got = payloads_until(viewer, b"last")
-    assert [payload for payload in got if len(payload) == 1] == [b"%d" % number for number in range(8)]
+    assert [payload for payload in got if len(payload) == 1] == [b"%d" % number for number in range(9)]
     skipped = node.metric(DROPPED, reason="qos0_lag")
-    assert (len(got) + skipped, skipped > 0) == (808, "mqtt.qos0.lag.max.ms" in node.settings)
+    assert (len(got) + skipped, skipped > 400) == (809, "mqtt.qos0.lag.max.ms" in node.settings)
     replay = subscribe(node, "replay", "$replay/earliest/cam/#", qos=0, clean=True)
-    assert len(payloads_until(replay, b"last")) == 808
+    assert len(payloads_until(replay, b"last")) == 809
 
 
 @pytest.mark.parametrize("restarts", [False, True])

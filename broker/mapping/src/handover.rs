@@ -341,6 +341,7 @@ mod tests {
             segments: Chain::default(),
             tier: None,
             restore_gaps: Vec::new(),
+            thinned: Vec::new(),
         });
         for (at, name) in NAMES.into_iter().enumerate() {
             let topic = Topic {

@@ -34,7 +34,7 @@ use crate::{
 };
 
 /// The prefix of the client id of a link's inbound messages. No client may have such an id.
-pub const LINK_CLIENT_PREFIX: &str = "$link/";
+pub const LINK_CLIENT_PREFIX: &str = mainstem_broker_mqtt_base::LINK_CLIENT_PREFIX;
 
 /// The internal Kafka topic that keeps the messages that a link to another broker has set aside
 /// after a rejection. From feature level 4.
@@ -232,10 +232,23 @@ impl LinkView {
     /// Waits until this node knows the retained messages among the committed records of
     /// `partitions`. Returns `false` if the wait fails or times out.
     pub fn knows_retained(&self, partitions: Vec<PartitionId>) -> BoxFuture<'_, bool> {
+        self.join(partitions, true)
+    }
+
+    /// Like [`LinkView::knows_retained`], but may miss a client's latest messages of QoS 0, which
+    /// saves their writes.
+    pub fn knows_inbound_retained(&self, partitions: Vec<PartitionId>) -> BoxFuture<'_, bool> {
+        self.join(partitions, false)
+    }
+
+    fn join(&self, partitions: Vec<PartitionId>, needs_deferred: bool) -> BoxFuture<'_, bool> {
         Box::pin(async move {
             let filters: Vec<&str> = self.filters.iter().map(|filter| &**filter).collect();
             let partitions = partitions.into_iter().collect();
-            self.retained.join(&filters, partitions).await
+            let deferred = if needs_deferred { &filters[..] } else { &[] };
+            self.retained
+                .join_with(&filters, deferred, partitions)
+                .await
                 && self.retained.join_last_values(&filters, |_| true).await
         })
     }

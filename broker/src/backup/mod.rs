@@ -44,7 +44,7 @@ use mainstem_broker_core::{Caller, TopicError, query::bounded, tier::RetentionLi
 use mainstem_config::TopicConfig;
 use mainstem_log::Ends;
 use mainstem_metadata::{
-    FeatureLevel, GROUP_CONFIGS_MAX, Image, Route, TopicOrigin, mqtt_routes::MqttRoute,
+    FeatureLevel, GROUP_CONFIGS_MAX, Image, InnerGaps, Route, TopicOrigin, mqtt_routes::MqttRoute,
     security::SecurityState,
 };
 use mainstem_record::{LeaderEpoch, Offset, PartitionId, PartitionIndex, TopicId};
@@ -129,6 +129,9 @@ pub struct CatalogTopic {
     /// records.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     retention: Option<Retention>,
+    /// The offsets without records, which a restore must not count. From feature level 5.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    gaps: Vec<(PartitionId, InnerGaps)>,
 }
 
 /// The effective retention of a topic. The retention is recorded because the values may come from
@@ -265,6 +268,7 @@ impl Broker {
         catalog.mqtt_routes.retain(MqttRoute::is_active);
         for topic in &mut catalog.topics {
             topic.retention = None;
+            topic.gaps.clear();
         }
         Ok(catalog)
     }
@@ -299,6 +303,7 @@ impl Broker {
                     })
                     .collect(),
                 retention: Some(Retention::of(&self.core.topic_config(topic))),
+                gaps: image.inner_gaps(topic),
             });
         let stores = Store::ALL.map(|store| (store, store.partition_count(&self.core)));
         let optional = [Store::Delayed, Store::Shares, Store::SetAside]

@@ -152,6 +152,14 @@ impl Broker {
                 error,
             })?;
         }
+        let gaps = catalog.topics.iter().flat_map(|topic| &topic.gaps);
+        for (partition, gaps) in
+            Vec::from_iter(gaps.filter(|(id, _)| stored.contains_key(id)).cloned())
+        {
+            metadata
+                .propose(Command::NoteGaps { partition, gaps })
+                .await?;
+        }
         for command in commands(catalog, self.core.env.wall_ms()) {
             metadata.propose(command).await?;
         }

@@ -25,7 +25,7 @@ use uuid::Uuid;
 pub use self::{
     clock::{CLOCK_STEPS_MAX, ClockRecord},
     disk::{DiskFault, DiskState},
-    gaps::Gaps,
+    gaps::{Gaps, InnerGaps, ThinnedRange},
     partition::{
         Compaction, Complete, EpochEnd, NO_END, PartitionRecord, SegmentFlush, SegmentRecord,
         SegmentState,

@@ -465,7 +465,20 @@ impl Feeds {
             Ok(chunk) if chunk.next > offset && knows_routes => {
                 let decoder =
                     Decoder::new(&self.selection, image, from.clone(), chunk.next.min(end));
-                Some(decoder.decode(&chunk))
+                let (mut items, next) = decoder.decode(&chunk);
+                let record = image
+                    .partition(id)
+                    .filter(|record| record.is_thinned_from(offset));
+                let removed = record.map_or(0, |record| record.gaps(offset).removed(offset..next));
+                if removed > 0 {
+                    items.push(Item::Lost(
+                        from.clone(),
+                        next,
+                        Skip::Retention,
+                        removed.unsigned_abs(),
+                    ));
+                }
+                Some((items, next))
             }
             Err(ReadError::OutOfRange { log_start, .. }) if log_start > offset => {
                 lost(log_start, Skip::Retention)

@@ -3,11 +3,17 @@
 
 use mainstem_config::{OVERFLOW_TOPIC, TopicConfig};
 use mainstem_env::Env;
-use mainstem_metadata::{Image, RouteTarget, Topic, TopicOrigin, mqtt_routes::MqttRoute};
+use mainstem_metadata::{
+    Image, InnerGaps, RouteTarget, Topic, TopicOrigin, mqtt_routes::MqttRoute,
+};
+use mainstem_record::PartitionId;
 use mainstem_tier::{Origin, TopicDescription};
 use serde::{Deserialize, Serialize};
 
 use super::RetentionLimits;
+
+/// The most gaps of a topic that each of its manifests repeats.
+const GAPS_MAX: usize = 256;
 
 /// The content of [`TopicDescription::details`]. Unknown fields are ignored, so a later version may
 /// add fields.
@@ -25,6 +31,9 @@ pub(super) struct Details {
     /// those defaults back.
     #[serde(default)]
     pub(super) retention: Option<RetentionLimits>,
+    /// The offsets without records, which a restore must not count.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) gaps: Vec<(PartitionId, InnerGaps)>,
 }
 
 /// Returns the description of a topic. A partition whose manifest has a different description
@@ -42,7 +51,13 @@ pub(crate) fn describe(image: &Image, topic: &Topic, config: &TopicConfig) -> To
         routes: routes.collect(),
         overflow_levels: Vec::new(),
         retention: Some(RetentionLimits::of(config)),
+        gaps: image.inner_gaps(topic),
     };
+    let mut count = 0;
+    details.gaps.retain(|(_, gaps)| {
+        count += gaps.skipped.len() + gaps.thinned.len();
+        count <= GAPS_MAX
+    });
     if topic.name == OVERFLOW_TOPIC {
         let levels = image.routes.iter();
         let levels = levels.filter(|(_, route)| route.target == RouteTarget::Overflow);

@@ -16,3 +16,6 @@ pub use self::{
     log::{advanced, is_readable, is_reserved_for_presence, partitions_of},
     types::{Publish, PublishError, Rejection, SubscribeFilter, append_error},
 };
+
+/// The start of the client id under which a link publishes.
+pub const LINK_CLIENT_PREFIX: &str = "$link/";

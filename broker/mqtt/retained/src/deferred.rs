@@ -2,18 +2,23 @@
 //! changes often is not written twice each time.
 //!
 //! A deferred entry stays in the memory of the partition's leader, where the topic's next message
-//! replaces it. The leader stores all such entries when a reader joins the partition, and before
+//! replaces it. The leader stores all such entries when a reader may need one of them, and before
 //! the mark moves. So after a crash, the scan from the mark finds their records, which nothing
 //! deletes until the mark has passed them.
 
-use std::sync::{
-    Arc, Weak,
-    atomic::{AtomicUsize, Ordering},
+use std::{
+    collections::BTreeMap,
+    ops::Bound,
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicUsize, Ordering},
+    },
 };
 
 use mainstem_broker_core::tier::upload::LocalReader;
 use mainstem_metadata::FeatureLevel;
 use mainstem_record::{Offset, PartitionId};
+use parking_lot::Mutex;
 
 use super::{
     Retained,
@@ -32,11 +37,43 @@ pub(super) struct DeferredEntries<'a> {
     node_bytes: &'a AtomicUsize,
 }
 
+/// The topics of a source's deferred entries, each with the offset of its record.
+#[derive(Default)]
+pub(super) struct DeferredTopics(Mutex<BTreeMap<String, Offset>>);
+
 /// Keeps deletion away from the records from a source's mark on.
 pub(super) struct UnmarkedRecords(pub(super) Weak<Retained>);
 
 fn memory_of(topic: &str, derived: &Derived) -> usize {
-    topic.len() + bytes_of(&derived.records) + OVERHEAD_BYTES
+    2 * topic.len() + bytes_of(&derived.records) + OVERHEAD_BYTES
+}
+
+// === impl DeferredTopics ===
+
+impl DeferredTopics {
+    pub(super) fn offset_of(&self, topic: &str) -> Option<Offset> {
+        self.0.lock().get(topic).copied()
+    }
+
+    /// Whether a topic begins with the part of a filter that precedes its wildcards.
+    pub(super) fn may_match(&self, filters: &[&str]) -> bool {
+        let topics = self.0.lock();
+        filters.iter().any(|filter| {
+            let Some((prefix, _)) = filter.split_once(['+', '#']) else {
+                return topics.contains_key(*filter);
+            };
+            // `a/#` also matches `a`.
+            let prefix = prefix.strip_suffix('/').unwrap_or(prefix);
+            let mut later = topics.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
+            later
+                .next()
+                .is_some_and(|(topic, _)| topic.starts_with(prefix))
+        })
+    }
+
+    pub(super) fn clear(&self) {
+        self.0.lock().clear();
+    }
 }
 
 // === impl DeferredEntries ===
@@ -59,7 +96,12 @@ impl<'a> DeferredEntries<'a> {
 
     /// Forgets the entries that `newer` replaces, and takes those of `newer` that may wait. A new
     /// topic and a deletion do not wait, so the count of retained messages and its limit stay exact.
-    pub(super) fn take_from(&mut self, newer: &mut Latest, retained: &Retained) {
+    pub(super) fn take_from(
+        &mut self,
+        newer: &mut Latest,
+        retained: &Retained,
+        topics: &DeferredTopics,
+    ) {
         for topic in newer.keys() {
             if let Some(replaced) = self.latest.remove(topic) {
                 self.release(topic, &replaced);
@@ -76,6 +118,7 @@ impl<'a> DeferredEntries<'a> {
         for (topic, derived) in newer.extract_if(.., may_wait) {
             let bytes = memory_of(&topic, &derived);
             self.node_bytes.fetch_add(bytes, Ordering::Relaxed);
+            topics.0.lock().insert(topic.clone(), derived.place.offset);
             self.latest.insert(topic, derived);
         }
     }
@@ -118,7 +161,7 @@ impl Retained {
             .all_sources()
             .into_iter()
             .filter(|source| source.has_mark());
-        self.join(&[], marked.map(|source| source.id).collect())
+        self.join_with(&[], &["#"], marked.map(|source| source.id).collect())
             .await
     }
 }

@@ -233,7 +233,7 @@ impl Retained {
         let mut has_worked = false;
         if let Some(from) = unscanned.filter(|from| *from < partition.ends().committed_end) {
             let (mut latest, next) = self.read_latest(partition, Pass::Flagged, from).await?;
-            deferred.take_from(&mut latest, self);
+            deferred.take_from(&mut latest, self, &source.deferred);
             if !deferred.latest().is_empty() {
                 source.note_deferred(from);
             }
@@ -451,7 +451,10 @@ impl Retained {
             place,
             records: entry.records(scanned.topic),
             is_deletion: entry.is_deletion(),
-            is_deferrable: entry.qos == mapping::QoS::AtMostOnce && !entry.is_deletion(),
+            // A two-way link must find its own records without having all entries stored.
+            is_deferrable: entry.qos == mapping::QoS::AtMostOnce
+                && !entry.is_deletion()
+                && !publisher.starts_with(mainstem_broker_mqtt_base::LINK_CLIENT_PREFIX),
             is_admitted,
             is_produced: scanned.view.publisher().is_none(),
         }

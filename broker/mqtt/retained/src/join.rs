@@ -65,7 +65,7 @@ layout! {
 async fn reply(retained: Weak<Retained>, call: Incoming) -> Reply {
     let partitions = codec::decode(VERSION, &call.body).ok_or_else(malformed)?;
     let retained = retained.upgrade().ok_or_else(stopping)?;
-    let answer = retained.answer(partitions, ANSWER_WAIT).await;
+    let answer = retained.answer(partitions, &["#"], ANSWER_WAIT).await;
     Ok(codec::encode(VERSION, &answer))
 }
 
@@ -97,6 +97,17 @@ impl Retained {
         filters: &[&str],
         partitions: BTreeSet<PartitionId>,
     ) -> bool {
+        self.join_with(filters, filters, partitions).await
+    }
+
+    /// Like [`Retained::join`], but needs the deferred entries only of the filters `deferred`.
+    /// Another node does not learn the filters, and stores all its entries.
+    pub async fn join_with(
+        self: &Arc<Self>,
+        filters: &[&str],
+        deferred: &[&str],
+        partitions: BTreeSet<PartitionId>,
+    ) -> bool {
         let mut left: Vec<PartitionId> = {
             let unanswered = self.unanswered.lock();
             partitions.difference(&unanswered).copied().collect()
@@ -106,7 +117,7 @@ impl Retained {
         let mut ends = Written::new();
         let began = env.now();
         while !left.is_empty() {
-            let answer = self.ask_leaders(left).await;
+            let answer = self.ask_leaders(left, deferred).await;
             raise(&mut ends, &answer.ends);
             // A failover is waited for only where retained messages are in use.
             let unfinished = answer.unfinished.into_iter();
@@ -184,7 +195,10 @@ impl Retained {
         self.spawn_until_stop(async move {
             while !partitions.is_empty() {
                 retained.core.env.sleep(RETRY_PAUSE).await;
-                let unfinished = retained.ask_leaders(partitions.clone()).await.unfinished;
+                let unfinished = retained
+                    .ask_leaders(partitions.clone(), &["#"])
+                    .await
+                    .unfinished;
                 let mut unanswered = retained.unanswered.lock();
                 for id in std::mem::replace(&mut partitions, unfinished) {
                     unanswered.remove(&id);
@@ -195,7 +209,7 @@ impl Retained {
     }
 
     /// Asks each leader once.
-    async fn ask_leaders(&self, partitions: Vec<PartitionId>) -> JoinAnswer {
+    async fn ask_leaders(&self, partitions: Vec<PartitionId>, deferred: &[&str]) -> JoinAnswer {
         let may_call = self.core.image().feature_level >= FeatureLevel::V3;
         let mut all = JoinAnswer::default();
         let mut by_leader: BTreeMap<BrokerId, Vec<PartitionId>> = BTreeMap::new();
@@ -208,16 +222,21 @@ impl Retained {
             }
         }
         let asked = by_leader.into_iter();
-        for answer in join_all(asked.map(|(leader, led)| self.ask(leader, led))).await {
+        for answer in join_all(asked.map(|(leader, led)| self.ask(leader, led, deferred))).await {
             all.unfinished.extend(answer.unfinished);
             raise(&mut all.ends, &answer.ends);
         }
         all
     }
 
-    async fn ask(&self, leader: BrokerId, partitions: Vec<PartitionId>) -> JoinAnswer {
+    async fn ask(
+        &self,
+        leader: BrokerId,
+        partitions: Vec<PartitionId>,
+        deferred: &[&str],
+    ) -> JoinAnswer {
         if leader == self.core.node_id() {
-            return self.answer(partitions, RETAINED_WAIT_MAX).await;
+            return self.answer(partitions, deferred, RETAINED_WAIT_MAX).await;
         }
         let answer = self.call(leader, &partitions).await;
         answer.unwrap_or_else(|| JoinAnswer {
@@ -235,7 +254,12 @@ impl Retained {
 
     /// Answers a join as the leader, after waiting up to `limit` for the committed records to have
     /// entries.
-    async fn answer(&self, partitions: Vec<PartitionId>, limit: Duration) -> JoinAnswer {
+    async fn answer(
+        &self,
+        partitions: Vec<PartitionId>,
+        deferred: &[&str],
+        limit: Duration,
+    ) -> JoinAnswer {
         let core = &*self.core;
         let mut unfinished = Vec::new();
         let mut waits = Vec::new();
@@ -247,7 +271,11 @@ impl Retained {
             let source = self.known_source(id);
             if let Some(source) = source.filter(|source| !source.is_derived(core, &partition)) {
                 waits.push(async move {
-                    let reached = core.env.timeout(limit, source.reach_end(core)).await;
+                    let end = partition.ends().committed_end;
+                    let reached = core
+                        .env
+                        .timeout(limit, source.reach_for(core, end, deferred))
+                        .await;
                     (!matches!(reached, Ok(true)) || !core.leads(id)).then_some(id)
                 });
             }

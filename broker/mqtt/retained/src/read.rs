@@ -162,10 +162,14 @@ impl Retained {
         Some((place.partition, place.offset, publisher == client_id))
     }
 
-    /// Whether the index has a later message or deletion of `topic` in the same partition.
+    /// Whether this node knows a later message or deletion of `topic` in the same partition.
     pub fn is_replaced(&self, topic: &str, partition: PartitionId, offset: Offset) -> bool {
+        let deferred = self
+            .known_source(partition)
+            .and_then(|source| source.deferred.offset_of(topic));
         let latest = self.index.read().latest(topic);
-        latest.is_some_and(|place| place.partition == partition && place.offset > offset)
+        deferred > Some(offset)
+            || latest.is_some_and(|place| place.partition == partition && place.offset > offset)
     }
 
     /// Returns the newest value of `topic` that has a durable entry, unless the value was published

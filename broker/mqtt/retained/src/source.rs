@@ -24,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     Retained,
+    deferred::DeferredTopics,
     records::{Key, encode_mark},
     store::{unavailable, wait_while_moving},
     turns::{Turns, key_of},
@@ -57,6 +58,7 @@ pub(super) struct Source {
     /// The partition of `__mqtt_retained` that stores the source's mark and progress.
     pub(super) store_index: PartitionIndex,
     flagged: watch::Sender<Flagged>,
+    pub(super) deferred: DeferredTopics,
     progress: watch::Sender<Progress>,
     state: Mutex<SourceState>,
     /// Held while the first mark is written.
@@ -223,6 +225,7 @@ impl Source {
                 scanned: Offset::ZERO,
                 deferred_from: None,
             }),
+            deferred: DeferredTopics::default(),
             progress: watch::channel(Progress { stable, seen }).0,
             state: Mutex::default(),
             marking: tokio::sync::Mutex::default(),
@@ -275,6 +278,7 @@ impl Source {
     }
 
     pub(super) fn note_deferred_stored(&self) {
+        self.deferred.clear();
         self.flagged
             .send_modify(|flagged| flagged.deferred_from = None);
     }
@@ -328,6 +332,14 @@ impl Source {
             return true;
         };
         self.reach(core, partition.ends().committed_end).await
+    }
+
+    /// Like [`Source::reach`], but leaves the entries deferred unless `filters` may match one.
+    pub(super) async fn reach_for(&self, core: &Core, end: Offset, filters: &[&str]) -> bool {
+        self.request_scan(end.plus(-1));
+        let is_scanned = |flagged: &Flagged| flagged.scanned >= end;
+        wait_while_moving(core, self.flagged.subscribe(), is_scanned).await
+            && (!self.deferred.may_match(filters) || self.reach(core, end).await)
     }
 
     /// Like [`Source::reach_end`], for the records below `end`.

@@ -120,6 +120,10 @@ fn dispatch(image: &mut Image, command: &Command) -> Result<Applied, ApplyError>
             segment,
             from,
         } => reservations::skip(image, *partition, *segment, *from),
+        Command::NoteGaps { partition, gaps } => {
+            partition_mut(image, *partition)?.note_gaps(gaps);
+            Ok(Applied::BrokerChanged)
+        }
         Command::ReportLoss {
             member,
             partition,

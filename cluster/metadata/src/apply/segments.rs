@@ -22,11 +22,12 @@ pub(super) fn delete(
 ) -> Result<Applied, ApplyError> {
     let partition = find_partition(image, id)?;
     let ends = check_sealed_run(partition, 0, segments)?;
-    let records_hole = image.feature_level >= FeatureLevel::V3;
+    let level = image.feature_level;
+    let records_hole = level >= FeatureLevel::V3;
     let partition = partition_mut(image, id)?;
     partition.segments = partition.segments.split_off(segments.len());
     partition.log_start = partition.log_start.max(log_start).max(ends);
-    partition.prune_restore_gaps();
+    partition.prune_gaps(level);
     // Without a recorded hole, a gap before the chain would look like records that only the store
     // has.
     let front = partition.segments.front();
@@ -49,9 +50,10 @@ pub(super) fn set_log_start(
     if log_start <= now {
         return Ok(Applied::LogStartSet { log_start: now });
     }
+    let level = image.feature_level;
     let partition = partition_mut(image, id)?;
     partition.log_start = log_start;
-    partition.prune_restore_gaps();
+    partition.prune_gaps(level);
     Ok(Applied::LogStartSet { log_start })
 }
 

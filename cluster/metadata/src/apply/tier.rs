@@ -222,7 +222,7 @@ pub(super) fn check_configs(
 
 /// Drops the records that only the store has (R42). The change takes a sequence number, so an
 /// upload in flight is rejected and its objects are swept with all the others.
-pub(super) fn turn_off(topic: &mut Topic) {
+pub(super) fn turn_off(topic: &mut Topic, level: FeatureLevel) {
     for partition in topic.partitions.iter_mut() {
         let partition = Arc::make_mut(partition);
         // A segment that no broker holds would block every reader permanently.
@@ -231,7 +231,7 @@ pub(super) fn turn_off(topic: &mut Topic) {
             partition.segments = partition.segments.split_off(last + 1);
         }
         partition.log_start = partition.local_start();
-        partition.prune_restore_gaps();
+        partition.prune_gaps(level);
         partition.tier = Some(TierRecord::empty(partition.tier_seq().saturating_add(1)));
     }
 }

@@ -172,10 +172,11 @@ pub(super) fn alter_configs(
     let configs = altered(&topic.configs, set, delete)?;
     let ends_tiering = tier::check_configs(image, &topic.configs, &configs)?;
     let brokers = image.broker_configs.clone();
+    let level = image.feature_level;
     let topic = topic_mut(image, id)?;
     topic.configs = configs;
     if ends_tiering {
-        tier::turn_off(topic);
+        tier::turn_off(topic, level);
     }
     refresh_min_insync(topic, &brokers);
     Ok(Applied::ConfigsAltered)
@@ -363,6 +364,7 @@ fn first_chain(
         segments: [segment].into_iter().collect(),
         tier: None,
         restore_gaps: Vec::new(),
+        thinned: Vec::new(),
     })
 }
 

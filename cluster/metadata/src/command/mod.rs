@@ -34,7 +34,9 @@ pub use self::{
 };
 use crate::{
     FeatureLevel,
-    image::{BrokerAttributes, DiskState, Endpoint, Roles, RouteTarget, Sideline, TopicOrigin},
+    image::{
+        BrokerAttributes, DiskState, Endpoint, InnerGaps, Roles, RouteTarget, Sideline, TopicOrigin,
+    },
     mqtt_routes::RouteChange,
     security::{Acl, BanTarget, QuotaChange},
 };
@@ -171,6 +173,12 @@ pub enum Command {
         /// The leader and only replica of the partitions that name no replicas. The broker must be
         /// registered.
         leader: BrokerId,
+    },
+    /// Records offsets without records in sealed segments, which only corrects counts. Returns
+    /// [`Applied::BrokerChanged`].
+    NoteGaps {
+        partition: PartitionId,
+        gaps: InnerGaps,
     },
     /// Deletes a topic, its partitions, and the route decisions that point to the topic. The id of
     /// a topic that was ever tiered is kept until [`Command::ForgetTieredTopic`]. Returns
@@ -410,9 +418,10 @@ impl Command {
     pub fn feature_level(&self) -> FeatureLevel {
         match self {
             Self::SetFeatureLevel { level } => FeatureLevel::V2.max(*level),
-            Self::SetSideline { .. } | Self::ReserveOffsets { .. } | Self::SkipReserved { .. } => {
-                FeatureLevel::V5
-            }
+            Self::SetSideline { .. }
+            | Self::NoteGaps { .. }
+            | Self::ReserveOffsets { .. }
+            | Self::SkipReserved { .. } => FeatureLevel::V5,
             Self::RecordClock { .. }
             | Self::ClaimBackupStore { .. }
             | Self::RestoreClockSteps { .. } => FeatureLevel::V4,

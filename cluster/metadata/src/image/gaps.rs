@@ -2,34 +2,73 @@
 
 use std::ops::Range;
 
-use mainstem_record::{Offset, PartitionId, UNCLEAN_GAP};
+use mainstem_record::{Offset, PartitionId, PartitionIndex, UNCLEAN_GAP};
+use serde::{Deserialize, Serialize};
 
-use super::{Image, PartitionRecord};
+use super::{Image, PartitionRecord, Topic};
+use crate::FeatureLevel;
 
 /// The length from which a range below the log start is assumed to be a gap. The metadata does not
-/// record gaps below the log start.
+/// record such gaps below the log start.
 const DELETED_MAX: i64 = UNCLEAN_GAP / 2;
+/// The number of small gaps that are remembered below the log start, for readers that lag there.
+const DELETED_GAPS_MAX: usize = 8;
 
 /// The offsets of a partition that a recovery or a restore has skipped, and its lost segments.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Gaps {
     log_start: i64,
     ranges: Vec<Range<Offset>>,
+    thinned: Vec<ThinnedRange>,
+}
+
+/// Offsets from which the disk share has removed the records of QoS 0.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ThinnedRange {
+    pub offsets: Range<Offset>,
+    /// The number of records that are left.
+    pub records: i64,
+}
+
+/// The offsets without records inside a partition's segments.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InnerGaps {
+    pub skipped: Vec<Range<Offset>>,
+    pub thinned: Vec<ThinnedRange>,
 }
 
 // === impl Gaps ===
 
 impl Gaps {
-    /// Returns the number of offsets in `range` that lie outside all gaps.
+    /// Returns the number of offsets in `range` that lie outside all gaps, and whose records the
+    /// disk share has not removed.
     pub fn count(&self, range: Range<Offset>) -> i64 {
-        let length = |from: i64, to: i64| to.saturating_sub(from).max(0);
         let from = range.start.0.max(0);
         let to = range.end.0;
+        let deleted_to = to.min(self.log_start);
         let deleted =
-            Some(length(from, to.min(self.log_start))).filter(|count| *count < DELETED_MAX);
-        let from = from.max(self.log_start);
+            (deleted_to.saturating_sub(from) < DELETED_MAX).then(|| self.used(from, deleted_to));
+        self.used(from.max(self.log_start), to) - self.removed(range) + deleted.unwrap_or(0)
+    }
+
+    /// Returns the number of records in `range` that the disk share has removed above the log start.
+    /// A part of a thinned range gets its share, and the shares of all parts add up.
+    pub fn removed(&self, range: Range<Offset>) -> i64 {
+        let removed = |ThinnedRange { offsets, records }: &ThinnedRange| {
+            let used_below =
+                |end: i64| i128::from(self.used(offsets.start.0, end.min(offsets.end.0)));
+            let all = used_below(offsets.end.0).max(1);
+            let below = |end| (all - i128::from(*records)).max(0) * used_below(end) / all;
+            (below(range.end.0) - below(range.start.0.max(self.log_start))).max(0) as i64
+        };
+        self.thinned.iter().map(removed).sum()
+    }
+
+    /// Returns the number of offsets between `from` and `to` that lie outside all gaps.
+    fn used(&self, from: i64, to: i64) -> i64 {
+        let length = |from: i64, to: i64| to.saturating_sub(from).max(0);
         let skipped = |gap: &Range<Offset>| length(gap.start.0.max(from), gap.end.0.min(to));
-        length(from, to) - self.ranges.iter().map(skipped).sum::<i64>() + deleted.unwrap_or(0)
+        (length(from, to) - self.ranges.iter().map(skipped).sum::<i64>()).max(0)
     }
 }
 
@@ -71,18 +110,93 @@ impl PartitionRecord {
         let restore_gaps: Vec<_> = restore_gaps.cloned().collect();
         ranges.extend(restore_gaps);
         let log_start = self.log_start.0;
-        Gaps { log_start, ranges }
+        let thinned = self
+            .thinned
+            .iter()
+            .rev()
+            .take_while(|thinned| thinned.offsets.end > from);
+        let thinned = thinned.cloned().collect();
+        Gaps {
+            log_start,
+            ranges,
+            thinned,
+        }
     }
 
-    /// Forgets the gaps of a restore that lie below the log start, and so affect no count.
-    pub(crate) fn prune_restore_gaps(&mut self) {
-        self.restore_gaps.retain(|gap| gap.end > self.log_start);
+    /// Whether the disk share may have removed a record from the offset `from` on.
+    pub fn is_thinned_from(&self, from: Offset) -> bool {
+        self.thinned
+            .last()
+            .is_some_and(|last| last.offsets.end > from)
+    }
+
+    /// Returns the gaps that the segments do not show, for a later restore, if there are any.
+    fn inner_gaps(&self) -> Option<InnerGaps> {
+        let gaps = InnerGaps {
+            skipped: self.restore_gaps.clone(),
+            thinned: self.thinned.clone(),
+        };
+        Some(gaps).filter(|gaps| *gaps != InnerGaps::default())
+    }
+
+    /// Applies [`Command::NoteGaps`](crate::Command::NoteGaps).
+    pub(crate) fn note_gaps(&mut self, gaps: &InnerGaps) {
+        let overlap = |one: &Range<Offset>, other: &Range<Offset>| {
+            one.start < other.end && other.start < one.end
+        };
+        let sealed_end = self.segments.last().map_or(Offset::ZERO, |open| open.base);
+        for gap in gaps.skipped.iter().filter(|gap| gap.end <= sealed_end) {
+            if !self.restore_gaps.iter().any(|known| overlap(known, gap)) {
+                self.restore_gaps.push(gap.clone());
+            }
+        }
+        self.restore_gaps.sort_unstable_by_key(|gap| gap.start);
+        for range in gaps
+            .thinned
+            .iter()
+            .filter(|range| range.offsets.end <= sealed_end)
+        {
+            self.thinned
+                .retain(|known| !overlap(&known.offsets, &range.offsets));
+            self.thinned.push(range.clone());
+        }
+        self.thinned
+            .sort_unstable_by_key(|range| range.offsets.start);
+    }
+
+    /// Forgets the gaps that lie below the log start, but from level 5 not the last few.
+    pub(crate) fn prune_gaps(&mut self, level: FeatureLevel) {
+        let kept = if level >= FeatureLevel::V5 {
+            DELETED_GAPS_MAX
+        } else {
+            0
+        };
+        let deleted = self
+            .restore_gaps
+            .partition_point(|gap| gap.end <= self.log_start);
+        self.restore_gaps.drain(..deleted.saturating_sub(kept));
+        self.thinned
+            .retain(|range| range.offsets.end > self.log_start);
     }
 }
 
 // === impl Image ===
 
 impl Image {
+    /// Returns the inner gaps of a topic's partitions, from feature level 5.
+    pub fn inner_gaps(&self, topic: &Topic) -> Vec<(PartitionId, InnerGaps)> {
+        let ids = (0..).map(PartitionIndex).map(|index| PartitionId {
+            topic: topic.id,
+            index,
+        });
+        let partitions = ids
+            .zip(&topic.partitions)
+            .filter(|_| self.feature_level >= FeatureLevel::V5);
+        partitions
+            .filter_map(|(id, record)| Some((id, record.inner_gaps()?)))
+            .collect()
+    }
+
     /// Returns the number of offsets in `range` that lie outside all gaps of the partition.
     pub fn count_offsets(&self, id: PartitionId, range: Range<Offset>) -> i64 {
         let gaps = self.partition(id).map(|record| record.gaps(range.start));

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 #[cfg(doc)]
 use super::Image;
-use super::{Assignment, TierRecord};
+use super::{Assignment, ThinnedRange, TierRecord};
 
 /// The end offset that [`PartitionRecord::end_of_epoch`] returns to a reader that has read no lost
 /// record.
@@ -40,6 +40,9 @@ pub struct PartitionRecord {
     /// From feature level 4.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub restore_gaps: Vec<std::ops::Range<Offset>>,
+    /// The ranges that the disk share has thinned, in ascending order. From feature level 5.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub thinned: Vec<ThinnedRange>,
 }
 
 /// One segment of a partition. A segment has one leader, one leader epoch and one writer for its
@@ -343,6 +346,7 @@ mod tests {
             segments: segments.into_iter().collect(),
             tier: None,
             restore_gaps: Vec::new(),
+            thinned: Vec::new(),
         }
     }
 

@@ -2,7 +2,8 @@
 //! others. This module does no I/O.
 //!
 //! MQTT does not say which limit a remote has applied. So the first few topics that fail each get
-//! a rate of their own. Only when more topics fail does the remote count as limiting them together.
+//! a rate of their own. Only when more topics fail does the remote count as limiting them together,
+//! and only while failed messages pass later: no rate helps against topics that never pass.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -14,6 +15,9 @@ const OWN_LANES: usize = 8;
 const APART_FOR: Duration = Duration::from_secs(60);
 /// The failures of one message from which its topic leaves its own lane to another topic.
 const OWN_FAILURES_MAX: u32 = 8;
+
+/// The time for which an accepted retry shows that the remote limits a rate.
+const RETRY_COUNTS_FOR: Duration = Duration::from_secs(30);
 
 /// A group of messages that share one rate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -43,6 +47,8 @@ pub(super) struct Lanes {
     own: [Option<(String, Duration)>; OWN_LANES],
     /// The time of the last failure in [`Lane::Retained`], while that lane is in use.
     retained_failed_at: Option<Duration>,
+    /// The time at which a message last passed that had failed before, or whose topic had.
+    retry_passed_at: Option<Duration>,
 }
 
 impl Lanes {
@@ -69,6 +75,9 @@ impl Lanes {
 
     pub(super) fn accept(&mut self, lane: Lane, now: Duration) {
         self.throttle(lane).accept(now);
+        if matches!(lane, Lane::Own(_) | Lane::Retry) {
+            self.retry_passed_at = Some(now);
+        }
         for own in &mut self.own {
             own.take_if(|(_, failed_at)| now > *failed_at + APART_FOR);
         }
@@ -105,7 +114,15 @@ impl Lanes {
             }
             (Lane::Link | Lane::Retained, None) => Lane::Link,
         };
-        let rate = self.throttle(lane).slow_down(sample, now);
+        let has_rate_limit = self
+            .retry_passed_at
+            .is_some_and(|at| now < at + RETRY_COUNTS_FOR);
+        let rate = match lane {
+            Lane::Link | Lane::Retained if !has_rate_limit => {
+                Some(self.throttle(lane).probe(sample, now))
+            }
+            _ => self.throttle(lane).slow_down(sample, now),
+        };
         if let Some(rate) = rate.filter(|_| matches!(lane, Lane::Link | Lane::Retained)) {
             self.throttle(Lane::Retry).limit(rate);
         }

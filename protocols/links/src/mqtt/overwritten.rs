@@ -11,8 +11,10 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use mainstem_broker::{Isolation, LinkView, Message, PublishError};
+use mainstem_env::BoxFuture;
 use mainstem_log::{Read, ReadError};
 use mainstem_mqtt::codec;
+use mainstem_record::PartitionId;
 use tokio::sync::MutexGuard;
 
 use super::{
@@ -78,7 +80,11 @@ impl SiteValues {
         conflicts.forget_sent(link);
         self.0
             .retain(|topic, (source, _)| !conflicts.has_restored(topic, source));
-        let mut suspects = Box::pin(self.into_suspects(link)).await?;
+        let mut suspects = Box::pin(self.suspects(link, LinkView::knows_inbound_retained)).await?;
+        if !suspects.is_empty() {
+            // A later message of QoS 0 from the site may have replaced the link's.
+            suspects = Box::pin(self.suspects(link, LinkView::knows_retained)).await?;
+        }
         Box::pin(read_later_records(link, &mut suspects)).await?;
         let replaced = suspects
             .values()
@@ -93,18 +99,22 @@ impl SiteValues {
 
     /// Returns the values for which the retained index has a later record of the link, or nothing.
     /// The index has nothing if the remote's message has expired, or was a deletion long ago.
-    async fn into_suspects(self, link: &Running) -> Result<BTreeMap<String, Suspect>, Failure> {
+    async fn suspects(
+        &self,
+        link: &Running,
+        join: fn(&LinkView, Vec<PartitionId>) -> BoxFuture<'_, bool>,
+    ) -> Result<BTreeMap<String, Suspect>, Failure> {
         let mut suspects = BTreeMap::new();
         if self.0.is_empty() {
             return Ok(suspects);
         }
         let view = view_of(link, self.0.keys());
         let partitions = self.0.values().map(|(source, _)| source.partition);
-        if !view.knows_retained(partitions.collect()).await {
+        if !join(&view, partitions.collect()).await {
             return Err(Failure::retry("the retained messages are not known yet"));
         }
-        for (topic, (source, value)) in self.0 {
-            let latest = view.latest_retained(&topic).await;
+        for (topic, (source, value)) in &self.0 {
+            let latest = view.latest_retained(topic).await;
             let indexed = match latest.map_err(|error| Failure::retry(error.to_string()))? {
                 Some((record, true))
                     if record.partition != source.partition || record.offset > source.offset =>
@@ -115,12 +125,12 @@ impl SiteValues {
                 _ => continue,
             };
             let suspect = Suspect {
-                source,
-                value,
+                source: source.clone(),
+                value: value.clone(),
                 logged: None,
                 indexed,
             };
-            suspects.insert(topic, suspect);
+            suspects.insert(topic.clone(), suspect);
         }
         Ok(suspects)
     }

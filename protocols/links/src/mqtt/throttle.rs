@@ -86,6 +86,14 @@ impl Throttle {
         self.rate = Some(self.rate.map_or(rate, |own| own.min(rate)));
     }
 
+    /// Sets a rate that floods no remote and leaves room for all that passes, after a failure whose
+    /// cause is not known. Returns that rate.
+    pub(super) fn probe(&mut self, sample: Sample, now: Duration) -> f64 {
+        let measured = f64::from(sample.accepted.max(self.recently_accepted(now)));
+        self.is_searching = true;
+        *self.rate.insert(MEASURABLE_FROM + 2.0 * measured)
+    }
+
     /// Cuts the rate because the remote did not accept the message of `sample`. Returns the new
     /// rate, or `None` if the rate was already cut after that message was sent.
     pub(super) fn slow_down(&mut self, sample: Sample, now: Duration) -> Option<f64> {

@@ -92,6 +92,8 @@ pub(super) struct Queue {
     pub(super) end: u64,
     /// The number of entries that have been added since ended ones were last dropped.
     pub(super) added: usize,
+    /// The acknowledgements that the link's counter still lacks.
+    pub(super) uncounted: u64,
     /// The sequence of the first entry.
     pub(super) first: u64,
     /// The sequence of the next entry for the transport; at least `first`.
@@ -125,11 +127,9 @@ impl Outcome {
         }
     }
 
-    fn count(&self, counters: &Counters) {
-        match self {
-            Self::Sent => counters.sent.inc(),
-            Self::Skipped(source, why, count) => counters.skip(*why, *count, source),
-            Self::Pending(_) | Self::Parked(..) | Self::Nothing => {}
+    fn count_skip(&self, counters: &Counters) {
+        if let Self::Skipped(source, why, count) = self {
+            counters.skip(*why, *count, source);
         }
     }
 }
@@ -245,6 +245,7 @@ impl Queue {
         let was_parked = self.parked.contains(&sequence);
         let skipped = |why| Outcome::Skipped(record.source.clone(), why, 1);
         self.replace(&record, skip.map_or(Outcome::Sent, skipped));
+        self.uncounted += u64::from(skip.is_none());
         if was_parked || record.set_aside_as.is_some() {
             self.retries.push((record, Retry::Ended));
         }
@@ -332,8 +333,9 @@ impl Queue {
                 Progress::Refilled(pass) => self.refilled = pass,
                 Progress::None => {}
             }
-            ended.outcome.count(counters);
+            ended.outcome.count_skip(counters);
         }
+        counters.sent.inc_by(std::mem::take(&mut self.uncounted));
         let ended = self.entries.len() - self.open as usize;
         if ended.min(self.added) >= THIN_AFTER {
             self.drop_ended(counters);
@@ -360,7 +362,7 @@ impl Queue {
                 Progress::None => true,
             };
             if is_replaced && entry.outcome.open().is_none() {
-                entry.outcome.count(counters);
+                entry.outcome.count_skip(counters);
             } else {
                 self.entries.push_front(entry);
             }

@@ -22,8 +22,10 @@ pub struct Thinned {
     pub removed_bytes: u64,
     /// The size of the remaining batches that have records.
     pub kept_bytes: u64,
-    /// True if the limit has left records of QoS 0.
-    pub is_partial: bool,
+    /// The offset from which the limit has left the records of QoS 0, if it has.
+    pub stopped_at: Option<Offset>,
+    /// The number of remaining records below `stopped_at`.
+    pub kept_records: i64,
 }
 
 /// A pass over the batches, which writes the remaining ones if it has an output.
@@ -142,6 +144,9 @@ impl Thinning {
         if header.record_count > 0 {
             self.result.kept_bytes += batch.len() as u64;
         }
+        if self.result.stopped_at.is_none() {
+            self.result.kept_records += i64::from(header.record_count);
+        }
         if let Some(output) = &mut self.output {
             output.push(&header, batch)?;
         }
@@ -153,7 +158,7 @@ impl Thinning {
         header: &BatchHeader,
         batch: &[u8],
     ) -> Result<FilteredBatch, CompactError> {
-        if !header.attributes.is_mqtt() || self.result.is_partial {
+        if !header.attributes.is_mqtt() || self.result.stopped_at.is_some() {
             return Ok(FilteredBatch::Same);
         }
         let mut kept = RetainedBatch::new(header, None, 0);
@@ -179,7 +184,7 @@ impl Thinning {
         if has_qos_0 {
             let removed = self.result.removed_bytes + batch.len().saturating_sub(left_bytes) as u64;
             if removed > self.removed_bytes_max {
-                self.result.is_partial = true;
+                self.result.stopped_at = Some(header.base_offset);
                 return Ok(FilteredBatch::Same);
             }
             self.result.removed_bytes = removed;

@@ -6,7 +6,8 @@
 use std::collections::BTreeSet;
 
 use mainstem_log::{CompactError, Partition, SegmentInfo};
-use mainstem_record::{SegmentId, UNCLEAN_GAP};
+use mainstem_metadata::{Command, FeatureLevel, InnerGaps, ThinnedRange};
+use mainstem_record::{PartitionId, SegmentId, UNCLEAN_GAP};
 
 use super::{
     Maintenance,
@@ -137,16 +138,26 @@ impl Thinner<'_> {
                 .into_iter()
                 .chain([segment])
                 .collect();
+            let start = merged.unwrap_or(&chain[index]).base;
+            let earlier = maintenance
+                .node
+                .image()
+                .count_offsets(id, start..chain[index].base);
             result = maintenance.node.new_segment_id();
             if !self.replace(partition, &old, result, bytes_max).await? {
                 return Ok(Outcome::Postponed);
             }
+            let range = ThinnedRange {
+                offsets: start..measured.stopped_at.unwrap_or(end),
+                records: earlier + measured.kept_records,
+            };
+            self.correct_counts(id, range).await;
         }
         if measured.removed_bytes > 0 {
             self.share
                 .report_qos_0(maintenance, partition, measured.removed_bytes);
         }
-        if measured.is_partial {
+        if measured.stopped_at.is_some() {
             return Ok(Outcome::Partial);
         }
         self.thinned.insert(result);
@@ -173,6 +184,24 @@ impl Thinner<'_> {
             .maintenance
             .commit_replacement(partition, &done, &before)
             .await)
+    }
+
+    /// Takes the removed records out of the partition's size and lag figures.
+    async fn correct_counts(&self, partition: PartitionId, range: ThinnedRange) {
+        let node = &self.maintenance.node;
+        let gaps = InnerGaps {
+            skipped: Vec::new(),
+            thinned: vec![range],
+        };
+        if node.image().feature_level >= FeatureLevel::V5
+            && let Err(error) = node
+                .metadata
+                .propose(Command::NoteGaps { partition, gaps })
+                .await
+        {
+            let partition = node.partition_name(partition);
+            tracing::warn!(%partition, %error, "failed to take removed QoS 0 records out of the lag");
+        }
     }
 
     /// Whether the share may still delete the topic's records. The configs can change at any time.

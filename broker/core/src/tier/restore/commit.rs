@@ -241,6 +241,14 @@ impl Restore {
         };
         let created = self.core.restore_topic(restored, histories.clone()).await?;
         self.withdraw_unused(&created, &histories).await;
+        if image.feature_level >= FeatureLevel::V5 {
+            for (partition, gaps) in topic.details.gaps {
+                self.core
+                    .metadata
+                    .propose(Command::NoteGaps { partition, gaps })
+                    .await?;
+            }
+        }
         self.audit("restore-topic", &format!("topic {}", created.name));
         self.update(|status| status.topics.push(outcome(&created, true)));
         Ok(())
@@ -395,6 +403,7 @@ mod tests {
                 ],
                 overflow_levels: Vec::new(),
                 retention: None,
+                gaps: Vec::new(),
             },
             origin: Origin::default(),
             partitions: vec![manifest.into()],

@@ -252,7 +252,8 @@ impl Session {
         }
     }
 
-    /// Removes the live messages of QoS 0 that have waited longer than `mqtt.qos0.lag.max.ms`.
+    /// Removes the live messages of QoS 0 that have waited longer than `mqtt.qos0.lag.max.ms`. A
+    /// present retained value stays, because the client would keep an older one.
     fn skip_stale(&self, deliveries: &mut Vec<Delivery>) {
         let core = &self.connections.core;
         let lag_ms_max = core.config.mqtt.qos0_lag_ms_max;
@@ -260,10 +261,13 @@ impl Session {
             return;
         }
         let time = core.env.timeline();
+        let retained = &self.connections.retained;
         let is_stale = |Delivery { message, token, .. }: &mut Delivery| {
             message.qos == QoS::AtMostOnce
                 && matches!(token.origin, Origin::OwnFollower | Origin::Shared(_))
                 && time.age_ms(message.timestamp_ms) > lag_ms_max
+                && (!message.retain
+                    || retained.is_replaced(&message.topic, token.partition, token.offset))
         };
         let count = deliveries.extract_if(.., is_stale).count() as u64;
         if count > 0 {

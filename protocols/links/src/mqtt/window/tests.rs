@@ -146,6 +146,23 @@ fn topics_that_never_pass_hold_up_no_other_and_count_as_rejected() {
 }
 
 #[test]
+fn many_topics_that_begin_to_fail_one_after_another_do_not_stop_the_link() {
+    for (apart_ms, wait_ms) in [(30, 5000), (1000, 200)] {
+        let published = |ms: u64| {
+            let is_due = ms.is_multiple_of(apart_ms) && ms / apart_ms < 100;
+            let reading = ms.is_multiple_of(100).then(|| "reading/0".to_owned());
+            is_due
+                .then(|| format!("other/{ms}"))
+                .into_iter()
+                .chain(reading)
+                .collect()
+        };
+        let outcome = run(published, |topic, _| topic.starts_with("reading"));
+        assert!(outcome.reading_wait_ms < wait_ms, "{apart_ms}: {outcome:?}");
+    }
+}
+
+#[test]
 fn topics_at_twice_their_limit_hold_up_no_other_and_keep_passing() {
     for (prefix, topics) in [("state", 1), ("other", 5), ("state", 50)] {
         let mut limits = BTreeMap::new();
