@@ -2387,7 +2387,7 @@ components:
       description: No topics means all. `force` takes the store over without watching for an owner that still runs, and also if the cluster has topics of its own.
       type: object
       additionalProperties: false
-      properties: {topics: {type: array, items: {type: string}}, force: {type: boolean}}
+      properties: {topics: {type: array, items: {type: string}}, force: {type: boolean}, offset_gap: {type: integer, minimum: 0}}
     TierRestore:
       description: '`step` is null once it has ended.'
       type: object
@@ -2419,7 +2419,8 @@ components:
       additionalProperties: false
       required: [from]
       properties: {from: {type: string}, backup: {type: [string, 'null'], format: uuid}, resume: {type: boolean},
-        without_tier: {type: boolean}, skip_topics: {type: array, items: {type: string}}, skip_damaged: {type: boolean}}
+        without_tier: {type: boolean}, skip_topics: {type: array, items: {type: string}}, skip_damaged: {type: boolean},
+        offset_gap: {type: integer, minimum: 0}}
     BackupJob:
       description: '`step` is null once it has ended, with either `backup` or `error`. `done` and `total` count partitions.'
       type: object
@@ -2471,7 +2472,7 @@ components:
       additionalProperties: false
       required: [catalog, resume, without_tier]
       properties: {catalog: {$ref: '#/components/schemas/Catalog'}, resume: {type: boolean},
-        without_tier: {type: boolean}}
+        without_tier: {type: boolean}, offset_gap: {type: integer, minimum: 0}}
     RestoreBegun:
       type: object
       required: [run, warnings]

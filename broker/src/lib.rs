@@ -106,7 +106,7 @@ pub fn start_restore(
     caller: &Caller,
     names: BTreeSet<String>,
 ) -> Result<RestoreStatus, TopicError> {
-    restore(core, security, caller, names, false)
+    start_restore_with_gap(core, security, caller, names, false, None)
 }
 
 /// Like [`start_restore`], but does not check whether the store's owner is still running.
@@ -119,15 +119,20 @@ pub fn force_restore(
     caller: &Caller,
     names: BTreeSet<String>,
 ) -> Result<RestoreStatus, TopicError> {
-    restore(core, security, caller, names, true)
+    start_restore_with_gap(core, security, caller, names, true, None)
 }
 
-fn restore(
+/// Like [`start_restore`] or [`force_restore`], with the `offset_gap` that an operator may have chosen.
+///
+/// # Errors
+/// As [`start_restore`], or the gap is not possible.
+pub fn start_restore_with_gap(
     core: &Arc<Core>,
     security: Option<Security>,
     caller: &Caller,
     names: BTreeSet<String>,
     force: bool,
+    offset_gap: Option<u64>,
 ) -> Result<RestoreStatus, TopicError> {
     let permit = core.rights(caller).cluster(op::Alter)?;
     let caller = caller.clone();
@@ -137,7 +142,15 @@ fn restore(
         }
     };
     let loses = mainstem_broker_mapping::loses_topics;
-    mainstem_broker_core::tier::start_restore(core, permit, Box::new(audit), names, force, loses)
+    mainstem_broker_core::tier::start_restore_with_gap(
+        core,
+        permit,
+        Box::new(audit),
+        names,
+        force,
+        loses,
+        offset_gap,
+    )
 }
 
 /// One node's broker. Cheap to clone.

@@ -91,10 +91,11 @@ def backup(make_cluster):
     return file, state
 
 
-def test_an_empty_cluster_gets_everything_but_the_records(backup, make_cluster, end_cluster):
+@pytest.mark.parametrize("gap", [(), ("--offset-gap", 0)], ids=["default", "no-gap"])
+def test_an_empty_cluster_gets_everything_but_the_records(backup, make_cluster, end_cluster, gap):
     file, state = backup
-    cluster = make_cluster("backup-target", 3)
-    ask(cluster.nodes[2], "restore", file)
+    cluster = make_cluster(f"backup-target-{len(gap)}", 3)
+    ask(cluster.nodes[2], "restore", file, *gap)
     until(lambda: state_of(cluster) == state, lambda: f"{state}, not {state_of(cluster)}", LIMIT_S, every_s=0.2)
     publisher = Device(cluster.nodes[3]).start()
     assert publisher.publish("home/window", b"closed") == 0
@@ -117,11 +118,11 @@ def test_no_restore_uses_an_offset_again(backup, make_cluster, end_cluster):
         node = cluster.nodes[1]
         ask(node, "restore", file)
         node.restart()
-        base = end_of(cluster)
-        assert base > position
+        assert end_of(cluster) == COUNT
         # The old cluster may have created this topic after the backup.
         cluster.create_topic("young", 1, 1)
-        assert end_of(cluster, "young") == base
+        base = end_of(cluster, "young")
+        assert base > position
         ops.write_history(cluster, "orders", range(5))
         for start in (COMMITTED, position):
             assert ops.next_offsets(cluster, "orders", start, 5) == list(range(base, base + 5))
@@ -147,6 +148,7 @@ def test_a_store_tells_a_restore_of_the_same_backup_about_the_first(make_broker,
         node = make_broker(f"backup-twice-{name}", store.settings())
         assert tier.command(node, "restore", "--force").returncode == 0
         ask(node, "restore", file)
+        tier.produce(node, "plain", [b"new"])
         bases.append(end_of(SimpleNamespace(brokers=lambda node=node: [node]), "plain"))
         node.stop()
     # The first cluster may have recovered a lost majority.

@@ -10,7 +10,7 @@ from harness.api import Api
 from harness.broker import Broker
 from harness.command_line import CommandLine
 from harness.device import Device
-from harness.mqtt_link import retained, wait_link
+from harness.mqtt_link import retained, wait_link, wait_retained
 from harness.scripted_remote import ScriptedRemote
 from harness.tier_objects import alter
 from harness.wait import until
@@ -83,6 +83,7 @@ def test_a_topics_qos_0_records_go_oldest_first_and_before_any_acknowledged_one(
     camera, events = connect(node, "camera", clean=True), [b"%d" % number for number in range(20)]
     for state in (b"off", b"on"):
         camera.publish("frigate/state", state, qos=0, retain=True)
+    wait_retained(node, "frigate/state", {"frigate/state": "on"})
     alter(node, "frigate", {"mqtt.history.compression": "none"})
     for number in range(200):
         camera.publish("frigate/snapshot", b"%03d" % number + random.randbytes(25_000).hex().encode(), qos=0)

@@ -148,3 +148,12 @@ def test_a_rejected_config_is_logged_by_its_name(broker, k):
     line = only_line(broker, "admin")
     assert (line["level"], line["reason"]) == ("WARN", "InvalidConfig")
     assert "retention.ms" in line["cause"]
+
+
+def test_an_old_version_is_logged_with_its_request_and_the_cure(broker):
+    fetch_v3 = b"\0\1\0\3\0\0\0\1\0\x08Telegraf"
+    with socket.create_connection((broker.host, broker.ports["kafka"])) as connection:
+        connection.sendall(len(fetch_v3).to_bytes(4) + fetch_v3)
+        assert connection.recv(1) == b""
+    cause = only_line(broker, "Telegraf")["cause"]
+    assert "version 3: Fetch is served in versions 4 to" in cause and "kafka_version" in cause

@@ -6,6 +6,7 @@ import pytest
 
 from differential.cases.shapes import named
 from harness import operations as ops
+from differential.session import Session
 from harness.api import Api
 from harness.gateways import Gateways
 from harness.kafka_connection import KafkaConnection, errors, values
@@ -176,3 +177,20 @@ def test_a_cluster_that_holds_its_feature_level_has_no_share_groups(make_broker)
     finalized = [feature["name"] for feature in versions["finalized_features"]]
     assert "group.version" in finalized and "share.version" not in finalized
     node.stop()
+
+
+def test_a_share_group_is_assigned_at_most_once_in_its_assignment_interval(broker):
+    def set_interval(ms):
+        configs = [{"name": "share.assignment.interval.ms", "value": str(ms)}]
+        resource = {"resource_type": 32, "resource_name": "paced", "configs": configs}
+        return session.call("IncrementalAlterConfigs v1", resources=[resource])["responses"][0]["error_code"]
+
+    def partitions(member):
+        fields = {"group_id": "paced", "member_id": member, "subscribed_topic_names": ["paced"]}
+        return session.call("ShareGroupHeartbeat v1", **fields)["assignment"]["topic_partitions"]
+
+    session = Session(broker.ports["kafka"])
+    session.topic("paced")
+    assert (set_interval(15_001), set_interval(15_000)) == (40, 0)
+    assert partitions("first") and not partitions("second")
+    assert set_interval(0) == 0 and partitions("second")

@@ -129,7 +129,7 @@ def start(request, make_broker):
     nodes = []
 
     def make(store, more=None):
-        nodes.append(make_broker(f"{request.node.name[5:45]}-{len(nodes)}", store.settings(more), restartable=True))
+        nodes.append(make_broker(f"{request.node.name[5:60]}-{len(nodes)}", store.settings(more), restartable=True))
         return nodes[-1]
 
     yield make
@@ -137,38 +137,44 @@ def start(request, make_broker):
         node.stop()
 
 
+@pytest.fixture(scope="module", params=[(), ("--offset-gap", "0")], ids=["default", "no-gap"])
+def gap(request):
+    return request.param
+
+
 @pytest.fixture(scope="module")
-def restored(old, make_store, make_broker):
-    store = make_store("restore-new")
+def restored(old, make_store, make_broker, gap):
+    store = make_store(f"restore-new-{len(gap)}")
     shutil.copytree(old.copy.root, store.root, dirs_exist_ok=True)
-    node = make_broker("restore-new", store.settings(), restartable=True)
+    node = make_broker(f"restore-new-{len(gap)}", store.settings(), restartable=True)
     tier.wait_degraded(node, "names another cluster")
     # The node takes a block of producer ids that the old one has used.
     transactional.Librdkafka(node.bootstrap, "early")
-    lines = restore(node).stdout.splitlines()
+    lines = restore(node, *gap).stdout.splitlines()
     assert [line.split()[:2] for line in lines] == [["restored", f"topic={it}"] for it in ("fleet", "ledger", "orders")]
     assert node.status()["degraded"] == []
     yield node
     node.stop()
 
 
-def test_a_topic_keeps_its_id_configs_and_offsets_and_continues_above_the_gap(old, restored, tmp_path):
+def test_a_topic_keeps_its_id_configs_and_offsets_and_continues_above_the_gap(old, restored, tmp_path, gap):
     assert topic_id(restored, "orders") == old.orders_id
     admin, resource = AdminClient(restored.librdkafka()), ConfigResource("topic", "orders")
     assert admin.describe_configs([resource])[resource].result(LIMIT_S)["retention.ms"].value == "987654321"
     first, empty = tier.status(restored, "orders")
     end, base = first.tier_end, first.local_start
-    assert end >= 100 and first.log_start == 0 and base >= end + GAP_MIN
-    assert (empty.log_start, empty.local_start, empty.tier_bytes) == (0, base, 0)
+    assert end >= 100 and first.log_start == 0 and (base == end if gap else base >= end + GAP_MIN)
+    second = 0 if gap else base
+    assert (empty.log_start, empty.local_start, empty.tier_bytes) == (0, second, 0)
     assert read_all(restored, "orders", tmp_path) == rows(VALUES[:end])
 
     more = tier.numbered(60, first=1000)
     tier.produce(restored, "orders", more)
     tier.produce(restored, "orders", more, partition=1)
     tier.wait_dropped(restored, "orders", base + 1)
-    tier.wait_dropped(restored, "orders", base + 1, partition=1)
+    tier.wait_dropped(restored, "orders", second + 1, partition=1)
     restored.restart()
-    assert read_all(restored, "orders", tmp_path) == rows(VALUES[:end]) + rows(more, base) + rows(more, base, 1)
+    assert read_all(restored, "orders", tmp_path) == rows(VALUES[:end]) + rows(more, base) + rows(more, second, 1)
 
 
 def test_partitions_that_the_store_lacks_start_above_the_gap(store, start):
@@ -297,19 +303,21 @@ def moved(make_store, make_broker):
 
 
 @pytest.mark.parametrize("earlier", [(), ("former", "w")], ids=["route_first", "several_runs"])
-def test_order_across_routes(moved, start, tmp_path, earlier):
+def test_order_across_routes(moved, start, tmp_path, earlier, gap):
     store = tier.DirectoryStore(tmp_path / "store")
     shutil.copytree(moved.store.root, store.root, dirs_exist_ok=True)
     node = start(store)
     for name in earlier:
-        restore(node, "--topic", name)
+        restore(node, "--topic", name, *gap)
     route(node, "add", "--filter", "w/#", "--topic", "latter", "--from-now")
     tier_objects.delete_topic(node, "latter")
-    restore(node)
+    restore(node, *gap)
     expected = [value for name, some in moved.values.items() for value in some[: tier_end(node, name)]]
     client = Client(node)
     client.subscribe("$replay/earliest/w/#")
     assert [VALUES.index(it) for it in client.payloads(len(expected))] == [VALUES.index(it) for it in expected]
+    client.store("w/1", [b"new"])
+    assert client.payloads(1) == [b"new"]
     client.close()
 
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use mainstem_broker::{force_restore, restore_status, start_restore, tier_status};
+use mainstem_broker::{restore_status, start_restore_with_gap, tier_status};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -21,6 +21,9 @@ pub struct StartRestore {
     /// omitted while false, because a node of release 0.2.0 rejects it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub force: bool,
+    /// The offsets to skip behind each partition's records. With `None`, no offset is used twice.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub offset_gap: Option<u64>,
 }
 
 pub(super) fn status(call: &Call) -> Reply {
@@ -32,10 +35,21 @@ pub(super) fn status(call: &Call) -> Reply {
 }
 
 pub(super) async fn restore(mut call: Call) -> Reply {
-    let StartRestore { topics, force } = call.json(BODY_BYTES_MAX).await?;
+    let StartRestore {
+        topics,
+        force,
+        offset_gap,
+    } = call.json(BODY_BYTES_MAX).await?;
     let node = call.admin().node()?;
-    let start = if force { force_restore } else { start_restore };
-    let status = start(&node.core, node.security.clone(), &call.caller, topics)?;
+    let security = node.security.clone();
+    let status = start_restore_with_gap(
+        &node.core,
+        security,
+        &call.caller,
+        topics,
+        force,
+        offset_gap,
+    )?;
     Ok(as_json(&status))
 }
 

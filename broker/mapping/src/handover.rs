@@ -341,10 +341,13 @@ mod tests {
             segments: Chain::default(),
             tier: None,
             restore_gaps: Vec::new(),
+            restored: None,
+            led_since: None,
             thinned: Vec::new(),
         });
         for (at, name) in NAMES.into_iter().enumerate() {
             let topic = Topic {
+                layers: None,
                 id: id(at).topic,
                 name: name.to_owned(),
                 internal: false,

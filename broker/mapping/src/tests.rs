@@ -404,6 +404,7 @@ fn image_with(partition: PartitionId, routes: &[RouteCase]) -> Image {
         })
     });
     let topic = Topic {
+        layers: None,
         id: partition.topic,
         name: "t".to_owned(),
         internal: false,

@@ -115,6 +115,12 @@ pub(super) enum BackupError {
         "topic {0} is tiered; run `mainstem tier restore` first, or give its history up with --without-tier"
     )]
     NeedsTierRestore(String),
+    #[error(
+        "partition {0} has new records at offsets that the backup's consumers and sessions would skip, \
+         because `mainstem tier restore` had a small --offset-gap; restore both into a new cluster, \
+         and keep producers away until then"
+    )]
+    RecordsInGap(PartitionName),
 
     // Restoring and resuming.
     #[error("topic {name}: {}", .error.message)]

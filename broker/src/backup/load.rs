@@ -6,11 +6,12 @@
 
 use std::collections::BTreeSet;
 
+use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use mainstem_broker_core::Caller;
 use mainstem_metadata::{Command, FeatureLevel, RestoredSegment, SegmentCopy, SegmentRecord};
-use mainstem_record::{BrokerId, PartitionId};
-use mainstem_tier::{Entry, ObjectError, Store};
+use mainstem_record::{BrokerId, LeaderEpoch, PartitionId, SegmentId};
+use mainstem_tier::{ObjectError, Store};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -20,6 +21,7 @@ use super::{
     archive::{Exclusions, Partitions, Stored, Verified},
     copy::PACK_OFFSETS_MAX,
     error::Ambiguity,
+    gap,
     jobs::Job,
     writer::{DISPUTE_WARNING, disputed_sequence},
 };
@@ -50,6 +52,9 @@ pub struct RestoreFrom {
     /// Whether the records of corrupt objects are left out, instead of failing the restore.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub skip_damaged: bool,
+    /// The offsets to skip behind each partition's records. With `None`, no offset is used twice.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub offset_gap: Option<u64>,
 }
 
 impl Stored {
@@ -168,6 +173,7 @@ impl Broker {
             catalog,
             resume: asked.resume,
             without_tier: asked.without_tier || has_tiered_records,
+            offset_gap: asked.offset_gap,
         };
         job.begin_step("creating topics", 0);
         let Restored { run, warnings } = self.begin_with(caller, &begin, &partitions).await?;
@@ -222,7 +228,8 @@ impl Broker {
             let entries = partitions
                 .get(&id)
                 .map_or(&[][..], |stored| &stored.entries);
-            let packs: BTreeSet<_> = entries.iter().map(|entry| entry.id).collect();
+            let mut packs: BTreeSet<_> = entries.iter().map(|entry| entry.id).collect();
+            packs.extend(gap::filler(record).map(|(filler, _)| filler.id));
             let named: BTreeSet<_> = record.segments.iter().map(|segment| segment.id).collect();
             let awaits_other = record.segments.iter().any(|segment| {
                 segment.bytes > 0 && segment.complete.is_empty() && !packs.contains(&segment.id)
@@ -301,10 +308,19 @@ impl Broker {
             let data = &data;
             let load = async move {
                 for entry in &stored.entries {
-                    if let Some(sealed) = self.lacking(*id, entry) {
-                        self.load(data, backup, *id, entry, sealed).await?;
+                    if let Some(sealed) = self.lacking(*id, entry.id, entry.epoch) {
+                        let batches = data.get(&entry.pack.to_string(), entry.log_range()).await;
+                        let failed =
+                            |error| backup.failed(ObjectError::of_request(entry.pack, error));
+                        self.load(*id, &sealed, batches.map_err(failed)?).await?;
                         job.update(|status| status.bytes += entry.bytes);
                     }
+                }
+                let record = self.core.image().partition(*id).cloned();
+                if let Some((filler, batch)) = record.as_deref().and_then(gap::filler)
+                    && self.lacking(*id, filler.id, filler.epoch).is_some()
+                {
+                    self.load(*id, filler, batch).await?;
                 }
                 job.update(|status| status.done += 1);
                 Ok::<_, BackupError>(())
@@ -315,15 +331,20 @@ impl Broker {
         loaded.try_collect::<Vec<()>>().await.map(drop)
     }
 
-    /// Returns the segment that the backup object `entry` must still be restored into. Returns
+    /// Returns the segment with this id and epoch if its content must still be restored. Returns
     /// `None` if a broker has the segment, or retention or compaction has removed the segment.
-    fn lacking(&self, id: PartitionId, entry: &Entry) -> Option<SegmentRecord> {
+    fn lacking(
+        &self,
+        id: PartitionId,
+        wanted: SegmentId,
+        epoch: LeaderEpoch,
+    ) -> Option<SegmentRecord> {
         let image = self.core.image();
         let segments = &image.partition(id)?.segments;
-        let place = segments.binary_search_by(|segment| segment.epoch.cmp(&entry.epoch));
+        let place = segments.binary_search_by(|segment| segment.epoch.cmp(&epoch));
         let sealed = segments
             .get(place.ok()?)
-            .filter(|segment| segment.id == entry.id)?;
+            .filter(|segment| segment.id == wanted)?;
         let is_held = sealed
             .complete
             .iter()
@@ -333,22 +354,17 @@ impl Broker {
 
     async fn load(
         &self,
-        data: &dyn Store,
-        backup: &Descriptor,
         id: PartitionId,
-        entry: &Entry,
-        sealed: SegmentRecord,
+        sealed: &SegmentRecord,
+        batches: Bytes,
     ) -> Result<(), BackupError> {
         let core = &self.core;
         if !sealed.replicas.contains(&core.node_id()) {
             return Err(BackupError::OtherNode);
         }
-        let batches = data.get(&entry.pack.to_string(), entry.log_range()).await;
-        let batches =
-            batches.map_err(|error| backup.failed(ObjectError::of_request(entry.pack, error)))?;
-        let imported = core.replication.import(id, &sealed, batches).await;
+        let imported = core.replication.import(id, sealed, batches).await;
         if imported.is_ok() {
-            let copies = vec![SegmentCopy::of(&core.image(), id, &sealed, core.me())];
+            let copies = vec![SegmentCopy::of(&core.image(), id, sealed, core.me())];
             let added = Command::AddComplete {
                 copies: copies.clone(),
             };
@@ -357,7 +373,7 @@ impl Broker {
                 .propose(Command::MarkDurable { copies })
                 .await?;
         }
-        if self.lacking(id, entry).is_none() {
+        if self.lacking(id, sealed.id, sealed.epoch).is_none() {
             return Ok(());
         }
         let partition = core.partition_name(id);

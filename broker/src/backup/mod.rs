@@ -3,8 +3,8 @@
 //! A backup file holds the newest record of each key of the internal topics ([`records`]), followed
 //! by a [`Catalog`] of the metadata. The catalog comes last, so that no offset in the records
 //! exceeds the end offsets in the catalog. A restore keeps topic ids, and continues each partition
-//! after a gap above that end. No offset is therefore reused, and group offsets, MQTT cursors and
-//! the order of retained messages stay valid.
+//! at or above that end ([`gap`]). So group offsets, MQTT cursors and the order of retained messages
+//! stay valid.
 //!
 //! A backup in an object store ([`Archive`]) consists of such a file and the records of topics.
 //! `take` writes the backup, using `cut`, `causes`, `source` and `copy`, and `load` restores it.
@@ -17,6 +17,7 @@ mod copy;
 mod cut;
 mod error;
 mod file;
+mod gap;
 mod jobs;
 mod load;
 mod overview;
@@ -40,12 +41,15 @@ use std::{
 };
 
 use futures_util::{FutureExt, StreamExt, stream};
-use mainstem_broker_core::{Caller, TopicError, query::bounded, tier::RetentionLimits};
+use mainstem_broker_core::{
+    Caller, TopicError, query::bounded, tier::RetentionLimits,
+    topics::configs::choices::layers_for_backup,
+};
 use mainstem_config::TopicConfig;
 use mainstem_log::Ends;
 use mainstem_metadata::{
-    FeatureLevel, GROUP_CONFIGS_MAX, Image, InnerGaps, Route, TopicOrigin, mqtt_routes::MqttRoute,
-    security::SecurityState,
+    ConfigLayers, FeatureLevel, GROUP_CONFIGS_MAX, Image, InnerGaps, Route, TopicOrigin,
+    mqtt_routes::MqttRoute, security::SecurityState,
 };
 use mainstem_record::{LeaderEpoch, Offset, PartitionId, PartitionIndex, TopicId};
 use serde::{Deserialize, Serialize};
@@ -122,6 +126,9 @@ pub struct CatalogTopic {
     origin: TopicOrigin,
     replication_factor: i16,
     configs: BTreeMap<String, String>,
+    /// The origins of `configs`, from feature level 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    layers: Option<ConfigLayers>,
     is_tiered: bool,
     /// The log end and the leader epoch of each partition.
     ends: Vec<(Offset, LeaderEpoch)>,
@@ -293,6 +300,7 @@ impl Broker {
                 origin: topic.origin,
                 replication_factor: topic.replication_factor,
                 configs: topic.configs.clone().into_iter().collect(),
+                layers: layers_for_backup(&self.core, &image, topic),
                 is_tiered: topic.is_tiered(),
                 ends: ((0..).zip(&topic.partitions))
                     .filter_map(|(index, record)| {

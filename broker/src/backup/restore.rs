@@ -10,7 +10,7 @@ use mainstem_broker_core::{
     Caller, TopicError,
     coordinator::{InternalTopic, KeyValue},
     tier::{Continuation, restored_replicas},
-    topics::History,
+    topics::{History, OffsetGap},
 };
 use mainstem_broker_mqtt::backup as mqtt;
 use mainstem_metadata::{
@@ -25,6 +25,7 @@ use super::{
     BackupError, Catalog, CatalogTopic, Chunk, Retention, Store,
     archive::Partitions,
     error::ClusterUse,
+    gap,
     routes::{check_routes, restore_routes},
 };
 use crate::Broker;
@@ -42,6 +43,9 @@ pub struct Begin {
     pub resume: bool,
     /// Whether a tiered topic that was not restored from the tier store is created without tiering.
     pub without_tier: bool,
+    /// The offsets to skip behind each partition's records. With `None`, no offset is used twice.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub offset_gap: Option<u64>,
 }
 
 /// The result of the first step of a restore.
@@ -105,6 +109,8 @@ impl Broker {
             Some(_) => return Err(BackupError::OtherRestore),
         }
         self.check_fits(&image, begin)?;
+        let gap = OffsetGap::checked(begin.offset_gap, &image)?;
+        gap::check_raisable(&self.core, catalog).await?;
         let expected = image.restore;
         let run = Uuid::from_bytes(self.core.env.random_uuid());
         let state = RestoreState {
@@ -118,7 +124,7 @@ impl Broker {
             .propose(Command::SetRestore {
                 expected,
                 state,
-                offset_floor: Some(continuation.base),
+                offset_floor: Some(gap.map_or(continuation.base, OffsetGap::floor)),
             })
             .await?;
         // The broker defaults precede the topics, because a different default retention would
@@ -138,14 +144,14 @@ impl Broker {
             metadata.propose(command).await?;
         }
         let image = self.make_room_for_presence(catalog).await?;
-        let mut warnings = Vec::new();
+        let mut warnings = gap::raise(&self.core, catalog).await?;
         for topic in catalog
             .topics
             .iter()
             .filter(|topic| image.topic(&topic.name).is_none())
         {
             let restored = self
-                .restore_backed_up(topic, continuation, stored, &mut warnings)
+                .restore_backed_up(topic, continuation, gap, stored, &mut warnings)
                 .await;
             restored.map_err(|error| BackupError::TopicNotCreated {
                 name: topic.name.clone(),
@@ -273,6 +279,7 @@ impl Broker {
         &self,
         topic: &CatalogTopic,
         continuation: Continuation,
+        gap: Option<OffsetGap>,
         stored: &Partitions,
         warnings: &mut Vec<String>,
     ) -> Result<(), TopicError> {
@@ -286,6 +293,7 @@ impl Broker {
         let replicas = restored_replicas(topic.replication_factor, brokers);
         let name = topic.name.clone();
         let mut configs = topic.configs.clone();
+        let mut layers = topic.layers.clone();
         if replicas < topic.replication_factor {
             warnings.push(format!(
                 "topic {name}: lowered the replication factor to {replicas}"
@@ -305,6 +313,9 @@ impl Broker {
                 "topic {name}: set {key}={value} as in the old cluster, because this cluster's \
                  default would delete records"
             ));
+            if let Some(layers) = &mut layers {
+                layers.chosen.insert(key.to_owned(), value.clone());
+            }
             configs.insert(key.to_owned(), value);
         }
         let count = self.restored_partitions(topic);
@@ -315,26 +326,13 @@ impl Broker {
                 topic.ends.len()
             ));
         }
-        let level = self.core.image().feature_level;
-        let histories = (0..).take(count).map(|index| {
-            let id = PartitionId {
-                topic: topic.id,
-                index: PartitionIndex(index),
-            };
-            let stored = stored.get(&id);
-            History {
-                base: continuation.base,
-                epoch: continuation.epoch,
-                // Without records, every old position continues at the first new offset, without a
-                // reset.
-                log_start: stored.map_or(Offset::ZERO, |records| records.log_start),
-                tier: None,
-                sealed: stored.map_or_else(Vec::new, |records| {
-                    records.segments(self.core.node_id(), level)
-                }),
-            }
-        });
-        let histories: Vec<History> = histories.collect();
+        // The `seq` of a presence record is its offset, and must never fall.
+        let own_gap = gap.filter(|_| topic.origin != TopicOrigin::Internal);
+        let indexes = (0..).take(count).map(PartitionIndex);
+        let histories = Vec::from_iter(
+            indexes.map(|index| self.history(topic, index, continuation, own_gap, stored)),
+        );
+        warnings.extend(own_gap.and_then(|gap| gap.raise_warning(&name, &histories)));
         let restored = RestoredTopic {
             id: topic.id,
             name,
@@ -344,9 +342,45 @@ impl Broker {
             partitions: Vec::new(),
             overflow_levels: Vec::new(),
             first_producer_id: continuation.first_producer_id,
+            layers,
+            offset_floor: gap.map(OffsetGap::floor),
         };
         let created = self.core.restore_topic(restored, histories).await;
         created.map(drop)
+    }
+
+    /// Describes a partition's restored segments, and the offset at which it continues.
+    fn history(
+        &self,
+        topic: &CatalogTopic,
+        index: PartitionIndex,
+        continuation: Continuation,
+        gap: Option<OffsetGap>,
+        stored: &Partitions,
+    ) -> History {
+        let stored = stored.get(&PartitionId {
+            topic: topic.id,
+            index,
+        });
+        let level = self.core.image().feature_level;
+        let sealed = stored.map_or_else(Vec::new, |records| {
+            records.segments(self.core.node_id(), level)
+        });
+        // Without records, every old position continues at the first new offset, without a reset.
+        let log_start = stored.map_or(Offset::ZERO, |records| records.log_start);
+        let old_end = topic.ends.get(index.0.unsigned_abs() as usize);
+        let old_end = old_end.map_or(log_start, |(end, _)| log_start.max(*end));
+        let records_end = sealed.last().map_or(old_end, |last| last.end);
+        let mut history = History {
+            base: gap.map_or(continuation.base, |gap| gap.after(records_end).max(old_end)),
+            epoch: continuation.epoch,
+            log_start,
+            tier: None,
+            sealed,
+            records_end,
+        };
+        gap::fill(&self.core, &mut history);
+        history
     }
 
     pub(super) async fn check_run(

@@ -105,10 +105,11 @@ impl Operator {
             // The estimate is exact when counted from the base of a segment.
             let active = record.active().map(|open| open.base);
             let active_bytes = active.map_or(0, |base| led.estimate_bytes(base, ends.log_end));
+            let stable = record.shown_end(ends.stable_end.max(start));
             let bounds = Bounds {
-                start,
-                stable: ends.stable_end.max(start),
-                end: ends.committed_end.max(start),
+                start: start.min(stable),
+                stable,
+                end: record.shown_end(ends.committed_end.max(start)),
                 bytes: Some(sealed_bytes(record) + active_bytes),
             };
             Some((id, bounds))

@@ -82,6 +82,16 @@ pub(super) fn config(entry: ConfigEntry) -> Config {
     }
 }
 
+/// Gives the broker's choices the source `topic`, because unlike defaults they differ between topics.
+pub(super) fn count_choices_as_own(entries: &mut [ConfigEntry], topic: &metadata::Topic) {
+    for entry in entries
+        .iter_mut()
+        .filter(|entry| topic.configs.contains_key(&entry.name))
+    {
+        entry.source = ConfigSource::DynamicTopic;
+    }
+}
+
 fn partition(image: &Image, id: PartitionId, ends: &Ends) -> Option<Partition> {
     let record = image.partition(id)?;
     let bounds = ends.get(&id);
@@ -226,6 +236,7 @@ impl Operator {
             let resource = ConfigResource::Topic(topic.name.clone());
             let mut entries = self.0.broker.describe_configs(caller, &resource, None)?;
             entries.sort_unstable_by(|one, other| one.name.cmp(&other.name));
+            count_choices_as_own(&mut entries, topic);
             configs = Some(entries.into_iter().map(config).collect());
         }
         Ok(TopicDetails {

@@ -125,6 +125,8 @@ pub(crate) struct RestoreArguments {
     #[arg(long)]
     without_tier: bool,
     #[command(flatten)]
+    gap: super::offset_gap::GapOption,
+    #[command(flatten)]
     options: ConnectionOptions,
 }
 
@@ -358,6 +360,7 @@ impl RestoreArguments {
                 backup: self.backup,
                 resume: self.resume,
                 without_tier: self.without_tier,
+                offset_gap: self.gap.offset_gap,
                 skip_topics: self.skip_topics.iter().cloned().collect(),
                 skip_damaged: self.skip_damaged,
             };
@@ -368,6 +371,7 @@ impl RestoreArguments {
                 "restored",
                 PARTIAL_RESTORE_ADVICE,
             )?;
+            self.gap.explain();
             output::warn(OFFSETS_WARNING);
             return Ok(code);
         };
@@ -388,6 +392,7 @@ impl RestoreArguments {
             catalog: catalog.ok_or_else(|| CommandError::file(path, "it has no catalog"))?,
             resume: self.resume,
             without_tier: self.without_tier,
+            offset_gap: self.gap.offset_gap,
         };
         let client = Client::for_secrets(&self.options)?.waiting(BEGIN_WAIT_MAX);
         let Restored { run, warnings } = client.post("/restore/catalog", &begin)?;
@@ -404,6 +409,7 @@ impl RestoreArguments {
             CommandError::rejected(format!("{error}; repeat the restore with --resume"))
         })?;
         output::warn(NO_RECORDS_WARNING);
+        self.gap.explain();
         output::warn(OFFSETS_WARNING);
         summary.show(&self.options, "restored")
     }

@@ -20,6 +20,7 @@ mod job;
 pub(crate) mod link;
 mod listing;
 pub(crate) mod mqtt;
+mod offset_gap;
 mod options;
 mod origin;
 mod output;

@@ -5,6 +5,7 @@
 //! clone is cheap.
 
 mod clock;
+mod config_layers;
 mod disk;
 mod gaps;
 mod partition;
@@ -24,8 +25,9 @@ use uuid::Uuid;
 
 pub use self::{
     clock::{CLOCK_STEPS_MAX, ClockRecord},
+    config_layers::ConfigLayers,
     disk::{DiskFault, DiskState},
-    gaps::{Gaps, InnerGaps, ThinnedRange},
+    gaps::{Gaps, InnerGaps, RestorePoint, ThinnedRange},
     partition::{
         Compaction, Complete, EpochEnd, NO_END, PartitionRecord, SegmentFlush, SegmentRecord,
         SegmentState,
@@ -196,6 +198,9 @@ pub struct Topic {
     pub replication_factor: i16,
     /// The topic configs that were set, by Kafka name. An absent config has its default.
     pub configs: OrdMap<String, String>,
+    /// The origins of `configs`. `None` until they are first set or altered at feature level 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub layers: Option<Arc<ConfigLayers>>,
     /// Partitions, by index from 0.
     pub partitions: Vector<Arc<PartitionRecord>>,
 }

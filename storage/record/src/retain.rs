@@ -3,14 +3,17 @@
 //! The offsets, sequences and other header fields are preserved. So readers see only gaps, and a
 //! producer's state can still be derived from the producer's last batch.
 
+use std::ops::Range;
+
 use bytes::{BufMut, BytesMut};
 
 use crate::batch::{
-    BATCH_HEADER_BYTES, BatchError, BatchHeader, LOG_OVERHEAD_BYTES, TimestampType, put, seal,
+    Attributes, BATCH_HEADER_BYTES, BatchError, BatchHeader, LOG_OVERHEAD_BYTES, TimestampType,
+    put, seal,
 };
 use crate::builder::{BATCH_BYTES_MAX, compressed, nullable_bytes, put_nullable, saturated};
 use crate::compression::Codec;
-use crate::ids::{Offset, TimestampMs};
+use crate::ids::{LeaderEpoch, Offset, ProducerEpoch, ProducerId, Sequence, TimestampMs};
 use crate::records::RecordView;
 use crate::varint::{varint_bytes, varlong_bytes, write_varint, write_varlong};
 
@@ -43,6 +46,28 @@ impl BatchHeader {
 // === impl RetainedBatch ===
 
 impl RetainedBatch {
+    /// Builds a batch without records that takes up `offsets`. Returns `None` if the range is empty,
+    /// or longer than a batch can be.
+    #[must_use]
+    pub fn spanning(offsets: Range<Offset>, epoch: LeaderEpoch) -> Option<BytesMut> {
+        let count = i32::try_from(offsets.end.0 - offsets.start.0).ok();
+        let header = BatchHeader {
+            base_offset: offsets.start,
+            batch_length: 0,
+            leader_epoch: epoch,
+            crc: 0,
+            attributes: Attributes::default(),
+            last_offset_delta: count.filter(|count| *count > 0)? - 1,
+            base_timestamp: TimestampMs::NONE,
+            max_timestamp: TimestampMs::NONE,
+            producer_id: ProducerId::NONE,
+            producer_epoch: ProducerEpoch::NONE,
+            base_sequence: Sequence::NONE,
+            record_count: 0,
+        };
+        Self::new(&header, None, 0).finish().ok()
+    }
+
     /// Creates an empty replacement for the batch with header `original`, with capacity for
     /// `records_bytes` bytes of records. `delete_horizon` sets a horizon, unless the original
     /// already has one.

@@ -29,14 +29,14 @@ SETTINGS = {
 class ApacheKafka:
     """One broker from the jars of the client tests, with the methods of a Mainstem node."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, settings: dict[str, str]) -> None:
         ports = free_ports(2)
         self.bootstrap = f"127.0.0.1:{ports[0]}"
         self.node = cast(Any, SingleNode)(directory, JARS, 1, {1: ports})
         self.node.format(CLUSTER_ID)
         path = directory / "server.properties"
         with path.open("a") as properties:
-            properties.writelines(f"{key}={value}\n" for key, value in (SINGLE | SETTINGS).items())
+            properties.writelines(f"{key}={value}\n" for key, value in (SINGLE | SETTINGS | settings).items())
         self.node.command = lambda: self.node.java(*OPTIONS, ["kafka.Kafka", path])
 
     @property
@@ -85,8 +85,8 @@ class Brokers:
 
 
 @contextmanager
-def apache_kafka(directory: Path) -> Iterator[Brokers]:
-    brokers = Brokers([ApacheKafka(directory)])
+def apache_kafka(directory: Path, settings: dict[str, str] | None = None) -> Iterator[Brokers]:
+    brokers = Brokers([ApacheKafka(directory, settings or {})])
     try:
         brokers.start()
         yield brokers

@@ -29,7 +29,7 @@ class SecuredKafka(Remote):
         self.ca, self.password_file = self.secrets / "ca.pem", self.secrets / "site.password"
         self.password_file.write_text(f"{PASSWORD}\n")
         self.certificate = Authority(self.ca, self.secrets / "ca.key", self.secrets).issue("CN=site")
-        self.kafka = ApacheKafka(directory / "kafka")
+        self.kafka = ApacheKafka(directory / "kafka", {})
         sasl, near, ssl = free_ports(3)
         self.line = BadLine(sasl, near)
         self.certificate_address = f"127.0.0.1:{ssl}"

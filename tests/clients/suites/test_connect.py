@@ -1,15 +1,19 @@
 """Kafka Connect and MirrorMaker 2 lose nothing while their workers and the brokers are killed."""
 
 import json
+import os
 import re
 import urllib.request
 from contextlib import ExitStack, suppress
 
+import pytest
 from confluent_kafka import Consumer, Producer
 from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource, ConfigSource, NewPartitions
 
 from differential import ROOT
 from harness.broker import free_ports
+from harness.mqtt_link import publish_all
+from harness.tier_objects import alter
 from harness.wait import until
 
 from .brokers import PARTITIONS, apache_kafka, under_test
@@ -21,7 +25,7 @@ CHECKS = (
     "Two distributed workers with exactly-once file sources, and file sinks of both group protocols, on three nodes;"
     " both workers and each node are killed. The [migration](../../start/from-kafka.md) from Apache Kafka,"
     " with MirrorMaker and"
-    " Mainstem killed: records, partitions, configs and group offsets"
+    " Mainstem killed: records, partitions, configs and group offsets. Topics of devices are mirrored into Apache Kafka"
 )
 
 # === Connect ===
@@ -354,3 +358,39 @@ def test_the_migration_guide_moves_topics_and_groups(request, summary):
         mirror.kill()
     mirror.assert_no_broker_faults()
     summary("MirrorMaker: exact through 2 kills, and no group skipped a record.")
+
+
+@pytest.mark.skipif(os.environ.get("BROKER_PEER") == "kafka", reason="Apache Kafka has no MQTT")
+@pytest.mark.parametrize("own", [{}, {"mainstem.flush": "always", "mqtt.retained": "flagged"}], ids=["plain", "set"])
+def test_a_topic_that_devices_have_filled_is_mirrored_into_kafka(request, own):
+    """Only a config of Mainstem that a user has set needs the exclusion of the manual."""
+    directory, readings = request.session.directory / f"devices-{len(own)}", [str(number) for number in range(100)]
+    mirror = Program(directory, "connect", "org.apache.kafka.connect.mirror.MirrorMaker")
+    request.addfinalizer(mirror.kill)
+    manual = (ROOT / "docs" / "reference" / "kafka.md").read_text()
+    exclusion = dict(re.findall(r"^(config.properties.exclude) = (.*)$", manual, re.M))
+    with (
+        apache_kafka(directory / "kafka", {"auto.create.topics.enable": "false"}) as kafka,
+        under_test(request, directory, 1) as mainstem,
+    ):
+        publish_all(mainstem.nodes[0], "sensors/1", readings)
+        alter(mainstem.nodes[0], "sensors", {"retention.ms": "-1", **own})
+        internal = ("checkpoints.topic", "heartbeats.topic", "offset-syncs.topic")
+        internal += ("config.storage", "offset.storage", "status.storage")
+        config = {
+            "clusters": "mainstem, kafka",
+            "mainstem.bootstrap.servers": mainstem.bootstrap,
+            "kafka.bootstrap.servers": kafka.bootstrap,
+            "mainstem->kafka.enabled": "true",
+            "emit.heartbeats.enabled": "false",
+            "sync.topic.acls.enabled": "false",
+            "replication.factor": 1,
+            **{f"{name}.replication.factor": 1 for name in internal},
+            **(exclusion if own else {}),
+        }
+        mirror.start([write_properties(directory / "mm2.properties", config)])
+        copy = "mainstem.sensors"
+        mirror.until(lambda: copy in partition_counts(kafka), "the mirrored topic")
+        mirror.until(lambda: [one.value.decode() for one in read(kafka, copy, partitions=1)] == readings, "its records")
+        assert topic_configs(kafka, copy) == {"retention.ms": "-1"}
+        mirror.kill()

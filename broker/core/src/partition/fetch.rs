@@ -217,12 +217,12 @@ impl FetchPartition {
 
     /// The end offset of the replicated, readable records.
     pub fn high_watermark(&self) -> Offset {
-        self.partition.ends().committed_end
+        self.record.shown_end(self.partition.ends().committed_end)
     }
 
     /// The end offset of the records that a `read_committed` reader may see.
     pub fn last_stable_offset(&self) -> Offset {
-        self.partition.ends().stable_end
+        self.record.shown_end(self.partition.ends().stable_end)
     }
 
     /// The first offset that has not been deleted.
@@ -251,7 +251,16 @@ impl FetchPartition {
 
     /// The end offset of the records that are visible at this reader's isolation level.
     pub fn readable_end(&self) -> Offset {
-        self.isolation.end_of(&self.partition.ends())
+        self.record
+            .shown_end(self.isolation.end_of(&self.partition.ends()))
+    }
+
+    /// Whether `from` lies in a restore's gap behind the readable `end`, where a reader waits.
+    fn is_in_hidden_gap(&self, from: Offset, end: Offset) -> bool {
+        // A gateway's end is negative until the leader has answered.
+        self.record
+            .restored
+            .is_some_and(|restored| end >= Offset::ZERO && (end..=restored.base).contains(&from))
     }
 
     /// See [`mainstem_log::Partition::prefetch_ends`].
@@ -270,6 +279,7 @@ impl FetchPartition {
         };
         let ends = partition.ends_if_readable(from)?;
         let is_caught_up = from == self.isolation.end_of(&ends)
+            && self.record.shown_end(ends.stable_end) == ends.stable_end
             && (last_fetched_epoch == LeaderEpoch::NONE
                 || self.check_divergence(from, last_fetched_epoch).is_ok());
         is_caught_up.then_some(ends)
@@ -280,11 +290,16 @@ impl FetchPartition {
         let image = self.fetch_path.node.image();
         let open = image.partition(self.id()).and_then(|r| r.segments.last());
         open.is_some_and(|open| from < open.base)
+            && !self.is_in_hidden_gap(from, self.readable_end())
     }
 
     /// Estimates the readable bytes from `from` on. Returns 0 only if there are none.
     pub fn available_bytes(&self, from: Offset) -> u64 {
-        let here = self.partition.estimate_bytes(from, self.readable_end());
+        let end = self.readable_end();
+        if self.is_in_hidden_gap(from, end) {
+            return 0;
+        }
+        let here = self.partition.estimate_bytes(from, end);
         if let Some(tier) = &self.record.tier
             && is_only_stored(&self.record, from)
         {
@@ -332,6 +347,9 @@ impl FetchPartition {
         if from == end && partition.has_failed() {
             // A failed partition gets no more records, so a waiting consumer gets an error.
             return Err(ErrorCode::KafkaStorageError.into());
+        }
+        if self.is_in_hidden_gap(from, end) {
+            return Ok(Some(Chunk::empty(from)));
         }
         let read = Read {
             from,

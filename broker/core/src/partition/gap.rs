@@ -27,13 +27,16 @@ pub(super) fn with_gap_marker(chunk: Chunk, read: &Read) -> Chunk {
     if let Some(records) = up_to_last_record(&chunk) {
         return records;
     }
-    let marker = marker(chunk.next.plus(-1));
-    if marker.len() > read.bytes_max && !read.at_least_one_batch {
+    // The offsets without records may go on into the hidden gap of a restore.
+    let next = chunk.next.min(read.end);
+    let marker = marker(next.plus(-1));
+    if next <= read.from || (marker.len() > read.bytes_max && !read.at_least_one_batch) {
         return Chunk::empty(read.from);
     }
     Chunk {
         bytes: marker.len(),
         batches: vec![marker],
+        next,
         ..chunk
     }
 }

@@ -64,7 +64,9 @@ pub(crate) fn check_epoch(
         return Err(ErrorCode::UnknownLeaderEpoch);
     }
     let is_current = claimed == LeaderEpoch::NONE || claimed == present;
-    if is_current || leads_since(record, leader, claimed) {
+    // Retention, tiering and the roll of an empty segment take epochs out of the chain.
+    let is_unbroken = record.led_since.is_some_and(|since| since <= claimed);
+    if is_current || leads_since(record, leader, if is_unbroken { present } else { claimed }) {
         Ok(())
     } else {
         Err(ErrorCode::FencedLeaderEpoch)

@@ -1,9 +1,12 @@
 //! Looks up offsets by time, by epoch and at the ends of a partition. This module also deletes
 //! records.
 
-use mainstem_log::Ends;
+use std::{sync::Arc, time::Duration};
+
+use mainstem_log::{Ends, Partition};
 use mainstem_metadata::{Command, PartitionRecord, ProposeError};
 use mainstem_record::{LeaderEpoch, Offset, PartitionIndex, TimestampMs};
+use tokio::sync::Notify;
 
 use crate::{
     Isolation, TopicError, TopicRef,
@@ -12,6 +15,9 @@ use crate::{
     rights::{Permit, op},
     tier::stored::is_only_stored,
 };
+
+/// The longest wait for a sync that is under way. A stalled disk must not keep consumers from starting.
+const SYNC_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// The offset that a `ListOffsets` request asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -95,6 +101,24 @@ impl FoundOffset {
 // === impl FetchPath ===
 
 impl FetchPath {
+    /// Waits until the only replica shows all that it has written. `acks=1` is answered before the
+    /// sync, and with one replica a program expects to see its own write.
+    async fn await_written(&self, partition: &Partition) {
+        let written = partition.ends().log_end;
+        let is_shown = || partition.ends().committed_end >= written || partition.has_failed();
+        if is_shown() || self.partitions.replica_count(partition.id()) > 1 {
+            return;
+        }
+        let notify = Arc::new(Notify::new());
+        let _subscription = partition.subscribe(&notify);
+        let synced = async {
+            while !is_shown() {
+                notify.notified().await;
+            }
+        };
+        let _ = self.node.env.timeout(SYNC_WAIT_MAX, synced).await;
+    }
+
     /// Serves `ListOffsets` for one partition.
     pub(crate) async fn list_offset(
         &self,
@@ -106,8 +130,14 @@ impl FetchPath {
     ) -> Result<FoundOffset, ErrorCode> {
         let (partition, record) = self.led_partition(topic.get(), index, current_leader_epoch)?;
         let id = partition.id();
+        if matches!(
+            query,
+            OffsetQuery::Latest | OffsetQuery::MaxTimestamp | OffsetQuery::Timestamp(_)
+        ) {
+            self.await_written(&partition).await;
+        }
         let ends = partition.ends();
-        let end = isolation.end_of(&ends);
+        let end = record.shown_end(isolation.end_of(&ends));
         let log_start = ends.log_start.max(record.log_start);
         let found = match query {
             OffsetQuery::MaxTimestamp => self.routing.max_timestamp(&partition).await,
@@ -192,10 +222,13 @@ impl FetchPath {
         if config.cleanup.compact && !config.cleanup.delete {
             return Err(ErrorCode::PolicyViolation);
         }
-        let (partition, _) = self.led_partition(topic.get(), index, LeaderEpoch::NONE)?;
+        let (partition, record) = self.led_partition(topic.get(), index, LeaderEpoch::NONE)?;
+        if before == Offset(-1) || before > partition.ends().committed_end {
+            self.await_written(&partition).await;
+        }
         let ends = partition.ends();
         let log_start = if before == Offset(-1) {
-            ends.committed_end
+            record.shown_end(ends.committed_end)
         } else {
             before
         };

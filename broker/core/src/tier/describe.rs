@@ -4,7 +4,7 @@
 use mainstem_config::{OVERFLOW_TOPIC, TopicConfig};
 use mainstem_env::Env;
 use mainstem_metadata::{
-    Image, InnerGaps, RouteTarget, Topic, TopicOrigin, mqtt_routes::MqttRoute,
+    ConfigLayers, Image, InnerGaps, RouteTarget, Topic, TopicOrigin, mqtt_routes::MqttRoute,
 };
 use mainstem_record::PartitionId;
 use mainstem_tier::{Origin, TopicDescription};
@@ -31,6 +31,8 @@ pub(super) struct Details {
     /// those defaults back.
     #[serde(default)]
     pub(super) retention: Option<RetentionLimits>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) layers: Option<ConfigLayers>,
     /// The offsets without records, which a restore must not count.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) gaps: Vec<(PartitionId, InnerGaps)>,
@@ -51,6 +53,7 @@ pub(crate) fn describe(image: &Image, topic: &Topic, config: &TopicConfig) -> To
         routes: routes.collect(),
         overflow_levels: Vec::new(),
         retention: Some(RetentionLimits::of(config)),
+        layers: topic.layers.as_deref().cloned(),
         gaps: image.inner_gaps(topic),
     };
     let mut count = 0;

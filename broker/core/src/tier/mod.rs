@@ -41,7 +41,7 @@ pub use self::{
             RoutePlanner, RouteSource, SourceTopic, check_restorable, check_route_fits,
             check_route_order, restored_replicas,
         },
-        restore_status, start_restore,
+        restore_status, start_restore, start_restore_with_gap,
     },
     status::{TierStatus, tier_status},
 };

@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use mainstem_env::BoxFuture;
 use mainstem_metadata::{
-    ApplyError, Command, Image, MIN_INSYNC_CONFIG, NewSegment, PRESENCE_TOPIC, ProposeError,
-    SegmentFlush, Topic, TopicOrigin,
+    ApplyError, Command, ConfigLayers, FeatureLevel, Image, MIN_INSYNC_CONFIG, NewSegment,
+    PRESENCE_TOPIC, ProposeError, SegmentFlush, Topic, TopicOrigin,
 };
 use mainstem_record::{BrokerId, TopicId};
 use mainstem_replication::NewPartitions;
@@ -159,24 +159,28 @@ impl TopicAdmin {
     }
 
     /// Returns the initial configs of a new topic.
-    pub(super) fn first_configs(
-        &self,
-        image: &Image,
-        new: &NewTopic,
-        factor: i16,
-    ) -> BTreeMap<String, String> {
-        let mut configs = new.configs.clone();
+    pub(super) fn first_configs(&self, image: &Image, new: &NewTopic, factor: i16) -> ConfigLayers {
+        // As in Kafka, an internal topic shows its cleanup policy and segment size as its own.
+        let mut layers = ConfigLayers::split(new.configs.clone(), |name, _| {
+            new.origin != TopicOrigin::Admin && !matches!(name, "cleanup.policy" | "segment.bytes")
+        });
         if new.replicas == Replicas::Default
             && let Some(min_insync) = usual_min_insync(image, factor)
         {
-            let entry = configs.entry(MIN_INSYNC_CONFIG.to_owned());
+            let entry = layers.chosen.entry(MIN_INSYNC_CONFIG.to_owned());
             entry.or_insert(min_insync);
         }
-        if self.config_admin.tiers_new_topic(image, new) {
-            let entry = configs.entry(REMOTE_STORAGE.to_owned());
-            entry.or_insert_with(|| "true".to_owned());
+        if !new.configs.contains_key(REMOTE_STORAGE)
+            && self.config_admin.tiers_new_topic(image, new)
+        {
+            layers
+                .chosen
+                .insert(REMOTE_STORAGE.to_owned(), "true".to_owned());
         }
-        configs
+        if image.feature_level < FeatureLevel::V5 {
+            return ConfigLayers::split(layers.merged(), |_, _| false);
+        }
+        layers
     }
 
     /// Creates a topic in the metadata. Fails with [`ErrorCode::TopicAlreadyExists`] if the name is
@@ -195,16 +199,18 @@ impl TopicAdmin {
             }
             let factor = self.replication_factor(&image, &new.replicas, new.origin);
             let flush = flush_of(config.flush_policy(usize::try_from(factor).unwrap_or(1)));
+            let ConfigLayers { own, chosen } = self.first_configs(&image, &new, factor);
             let command = Command::CreateTopic {
                 id,
                 name: new.name.clone(),
                 internal: new.origin == TopicOrigin::Internal && new.name != PRESENCE_TOPIC,
                 origin: new.origin,
                 replication_factor: factor,
-                configs: self.first_configs(&image, &new, factor),
+                configs: own,
                 partitions: self.first_segments(new.partitions, factor, &new.replicas, flush)?,
                 leader: self.node.node_id(),
             };
+            let command = command.with_choices(chosen, image.feature_level);
             match self.node.metadata.propose(command).await {
                 Ok(_) => break,
                 // An earlier attempt with an unknown outcome has created this topic.

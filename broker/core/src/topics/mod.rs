@@ -15,7 +15,7 @@ use std::{
     sync::Arc,
 };
 
-use mainstem_metadata::{ApplyError, Image, ProposeError, Topic, TopicOrigin};
+use mainstem_metadata::{ApplyError, ConfigLayers, Image, ProposeError, Topic, TopicOrigin};
 use mainstem_record::{BrokerId, PartitionIndex, TopicId};
 use uuid::Uuid;
 
@@ -28,7 +28,7 @@ pub(crate) use self::{
 pub use self::{
     create::{NewTopic, Replicas},
     grow::NewPartitionsRequest,
-    restore::{History, restored_base, restored_epoch},
+    restore::{History, OffsetGap, restored_base, restored_epoch},
 };
 use crate::{
     cluster::{ClusterAdmin, brokers::holds_data},
@@ -251,7 +251,7 @@ impl TopicAdmin {
             origin: TopicOrigin::Admin,
             configs,
         };
-        let configs = self.first_configs(&image, &new, 1);
+        let configs = self.first_configs(&image, &new, 1).merged();
         self.config_admin.check_tiering(None, &configs)?;
         self.check_room(&image, &new, pending)?;
         Ok(new)
@@ -273,15 +273,19 @@ impl TopicAdmin {
             id: topic.id,
             partitions: i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX),
             replication_factor: topic.replication_factor,
-            configs: self.echoed_configs(&topic.configs.clone().into_iter().collect()),
+            configs: self.echoed_configs(&configs::choices::layers_of(
+                &self.partitions,
+                &self.node.image(),
+                topic,
+            )),
         }
     }
 
-    fn echoed_configs(&self, overrides: &BTreeMap<String, String>) -> Vec<ConfigEntry> {
-        let mut configs = self.config_admin.topic_config_entries(overrides, false);
+    fn echoed_configs(&self, layers: &ConfigLayers) -> Vec<ConfigEntry> {
+        let mut configs = self.config_admin.topic_config_entries(layers, false);
         for entry in &mut configs {
             // Kafka echoes an explicit value exactly as the client wrote it.
-            if let Some(written) = overrides.get(&entry.name) {
+            if let Some(written) = layers.own.get(&entry.name) {
                 entry.value = Some(written.clone());
             }
         }

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use mainstem_env::BoxFuture;
 use mainstem_metadata::{
-    ApplyError, Command, ProposeError, RestoredPartition, RestoredSegment, RestoredTopic,
-    TierRecord,
+    ApplyError, Command, FeatureLevel, Image, ProposeError, RestoredPartition, RestoredSegment,
+    RestoredTopic, TierRecord,
 };
 use mainstem_record::{LeaderEpoch, Offset};
 
@@ -55,6 +55,10 @@ pub fn restored_epoch(highest: LeaderEpoch, written_ms: i64, now_ms: i64) -> Lea
     LeaderEpoch(i32::try_from(epoch).unwrap_or(i32::MAX))
 }
 
+/// The number of offsets that an operator has chosen to skip behind each partition's restored records.
+#[derive(Clone, Copy, Debug)]
+pub struct OffsetGap(i64);
+
 /// A [`RestoredPartition`] that is not placed yet.
 #[derive(Clone, Debug)]
 pub struct History {
@@ -68,7 +72,58 @@ pub struct History {
     pub tier: Option<TierRecord>,
     /// The partition's history in a backup.
     pub sealed: Vec<RestoredSegment>,
+    /// The end that clients see until the first new record.
+    pub records_end: Offset,
 }
+
+// === impl OffsetGap ===
+
+impl OffsetGap {
+    /// The largest gap, which keeps offsets exact in JavaScript.
+    pub const MAX: u64 = 1 << 50;
+
+    /// Checks the gap that a request asks for, if any.
+    ///
+    /// # Errors
+    /// The gap is too large, or the cluster is below feature level 5.
+    pub fn checked(asked: Option<u64>, image: &Image) -> Result<Option<Self>, TopicError> {
+        let message = match asked {
+            Some(gap) if gap > Self::MAX => format!("--offset-gap must be at most {}", Self::MAX),
+            Some(_) if image.feature_level < FeatureLevel::V5 => {
+                "--offset-gap needs feature level 5: upgrade all nodes, and let none hold the level"
+                    .to_owned()
+            }
+            _ => return Ok(asked.map(|gap| Self(gap.cast_signed()))),
+        };
+        Err(TopicError::new(ErrorCode::InvalidRequest, message))
+    }
+
+    /// Returns the offset at which a partition continues whose records end at `records_end`.
+    pub fn after(self, records_end: Offset) -> Offset {
+        records_end.plus(self.0)
+    }
+
+    /// Returns the offset at which the partitions begin that are created later.
+    pub fn floor(self) -> Offset {
+        self.after(Offset::ZERO)
+    }
+
+    /// Returns the warning for a topic in which some partitions had to get a larger gap.
+    pub fn raise_warning(self, topic: &str, histories: &[History]) -> Option<String> {
+        let gaps = histories
+            .iter()
+            .map(|history| history.base.0 - history.records_end.0);
+        let raised = gaps.filter(|gap| *gap > self.0);
+        let largest = raised.clone().max()?;
+        Some(format!(
+            "topic {topic}: raised the gap of {} of its partitions, to at most {largest} offsets, \
+             because restored positions may lie that far behind the last restored record",
+            raised.count()
+        ))
+    }
+}
+
+// === impl TopicAdmin ===
 
 impl TopicAdmin {
     /// Creates `topic` with a partition for each of `histories`. Succeeds too if a topic with the
@@ -96,6 +151,8 @@ impl TopicAdmin {
         let config = self.partitions.resolve_topic_config(&topic.configs, false);
         let flush = flush_of(config.flush_policy(usize::try_from(factor).unwrap_or(1)));
         let count = i32::try_from(histories.len()).unwrap_or(i32::MAX);
+        let has_level_5 = self.node.image().feature_level >= FeatureLevel::V5;
+        topic.layers.take_if(|_| !has_level_5);
         for attempt in 1.. {
             let segments = self.first_segments(count, factor, &Replicas::Count(factor), flush)?;
             let placed = segments.into_iter().zip(&histories);
@@ -106,6 +163,7 @@ impl TopicAdmin {
                 log_start: history.log_start,
                 tier: history.tier.clone(),
                 sealed: history.sealed.clone(),
+                records_end: has_level_5.then_some(history.records_end),
             });
             topic.partitions = placed.collect();
             let command = Command::RestoreTopic {

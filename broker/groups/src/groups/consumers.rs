@@ -218,7 +218,12 @@ impl Coordinator {
         };
         let [session_ms, interval_ms] =
             keys.map(|key| key.in_force(config, catalog.group_config(group, key.name)));
+        let assignment_ms = catalog.group_config(group, share::ASSIGNMENT_INTERVAL_CONFIG);
+        let assignment_ms = assignment_ms
+            .filter(|_| is_share)
+            .and_then(|ms| ms.parse().ok());
         Context {
+            assignment_interval: Duration::from_millis(assignment_ms.unwrap_or(0)),
             now: now.mono,
             session_timeout: Duration::from_millis(session_ms.unsigned_abs().into()),
             heartbeat_interval_ms: interval_ms,

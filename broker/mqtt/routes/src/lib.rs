@@ -37,6 +37,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use mainstem_broker_core::{
     Caller, Core, TopicError,
+    topics::configs::choices,
     topics::{NewTopic, Replicas},
 };
 use mainstem_broker_mapping::{self as mapping, MARK_LEVEL, Place, topic, was_always_own};
@@ -556,7 +557,7 @@ impl Router {
             partitions,
             replicas: Replicas::Default,
             origin,
-            configs: retention::first_configs(&self.core),
+            configs: choices::for_mqtt(&self.core.config.mqtt, &self.core.image()),
         }
     }
 

@@ -1,23 +1,9 @@
 //! The retention settings of the topics that publishes and routes create.
 
-use std::collections::BTreeMap;
-
 use mainstem_broker_core::Core;
-use mainstem_config::HISTORY_COMPRESSION_CONFIG;
-use mainstem_metadata::{FeatureLevel, TopicOrigin};
+use mainstem_metadata::TopicOrigin;
 
 const DAY_MS: i64 = 86_400_000;
-
-/// Returns the configs of a new topic. History is compressed with gzip, which every Kafka client
-/// reads.
-pub(super) fn first_configs(core: &Core) -> BTreeMap<String, String> {
-    let retention_ms = core.config.mqtt.created_topic_retention_ms.to_string();
-    let mut configs = BTreeMap::from([("retention.ms".to_owned(), retention_ms)]);
-    if core.image().feature_level >= FeatureLevel::V3 {
-        configs.insert(HISTORY_COMPRESSION_CONFIG.to_owned(), "gzip".to_owned());
-    }
-    configs
-}
 
 /// Warns of topics that keep messages for a shorter time than offline sessions may expect.
 ///

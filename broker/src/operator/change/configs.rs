@@ -21,7 +21,7 @@ use crate::operator::{
     Operator,
     api::Config,
     rpc::{Answer, unexpected},
-    topics::config,
+    topics::{config, count_choices_as_own},
 };
 
 /// A validated set of config changes for one topic, group or broker, or for the cluster's default.
@@ -253,6 +253,11 @@ impl Operator {
         let described = if is_default { &own } else { resource };
         let permit = UNCHECKED.configs(op::DescribeConfigs, described)?;
         let mut entries = self.core().describe_configs(permit, None)?;
+        if let ConfigResource::Topic(name) = resource
+            && let Some(topic) = self.core().image().topic(name)
+        {
+            count_choices_as_own(&mut entries, topic);
+        }
         entries.retain(|entry| !(is_default && entry.read_only));
         for entry in &mut entries {
             if is_default && entry.source == ConfigSource::DynamicBroker {

@@ -11,6 +11,7 @@ use crate::remote_command::{
     CommandError,
     client::Client,
     confirm::{self, Confirmation},
+    offset_gap::GapOption,
     options::ConnectionOptions,
     output,
     progress::ProgressLines,
@@ -29,6 +30,8 @@ pub(crate) struct RestoreArguments {
     /// of its own, which a warning then names.
     #[arg(long)]
     force: bool,
+    #[command(flatten)]
+    gap: GapOption,
     #[command(flatten)]
     confirmation: Confirmation,
 }
@@ -61,6 +64,7 @@ impl RestoreArguments {
         let body = StartRestore {
             topics,
             force: self.force,
+            offset_gap: self.gap.offset_gap,
         };
         let mut status: RestoreStatus = client.post("/tier/restore", &body)?;
         let id = status.id.clone();
@@ -86,6 +90,9 @@ impl RestoreArguments {
         }
         if status.topics.is_empty() {
             output::warn("the store has no topic to restore, so new topics may use old offsets");
+        }
+        if status.topics.iter().any(|topic| topic.restored) {
+            self.gap.explain();
         }
         Ok(code)
     }

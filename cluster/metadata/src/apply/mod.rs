@@ -135,6 +135,8 @@ fn dispatch(image: &mut Image, command: &Command) -> Result<Applied, ApplyError>
         Command::RegisterGateway { gateway, resume } => gateways::register(image, gateway, *resume),
         Command::RemoveGateway { member } => gateways::remove(image, *member),
         Command::CreateTopic { .. } => topics::create(image, command),
+        Command::WithChoices { chosen, command } => topics::with_choices(image, chosen, command),
+        Command::RaiseRestoredBases { bases } => Ok(restore::raise_bases(image, bases)),
         Command::DeleteTopic { id } => topics::delete(image, *id),
         Command::CreatePartitions {
             topic,
@@ -142,7 +144,7 @@ fn dispatch(image: &mut Image, command: &Command) -> Result<Applied, ApplyError>
             add,
         } => topics::create_partitions(image, *topic, *expected_count, add),
         Command::AlterTopicConfigs { topic, set, delete } => {
-            topics::alter_configs(image, *topic, set, delete)
+            topics::alter_configs(image, *topic, set, delete, None)
         }
         Command::AlterBrokerConfigs { set, delete } => {
             topics::alter_broker_configs(image, set, delete)

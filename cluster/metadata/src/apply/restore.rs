@@ -1,12 +1,12 @@
-//! Applies [`Command::RestoreTopic`] and [`Command::SetRestore`].
+//! Applies [`Command::RestoreTopic`], [`Command::RaiseRestoredBases`] and [`Command::SetRestore`].
 
 use std::sync::Arc;
 
-use mainstem_record::{BrokerId, LeaderEpoch, Offset};
+use mainstem_record::{BrokerId, LeaderEpoch, Offset, PartitionId};
 
-use super::{MANIFEST_KEY_BYTES_MAX, decide_route, topic_mut, topics};
+use super::{MANIFEST_KEY_BYTES_MAX, decide_route, partition_mut, topic_mut, topics};
 use crate::{
-    FeatureLevel, PRESENCE_TOPIC,
+    FeatureLevel, PRESENCE_TOPIC, RestorePoint,
     command::{Applied, ApplyError, Command, RestoredPartition, RestoredTopic},
     image::{
         Compaction, Image, PartitionRecord, RouteTarget, SegmentRecord, SegmentState, TopicOrigin,
@@ -49,7 +49,10 @@ pub(super) fn topic(image: &mut Image, topic: &RestoredTopic) -> Result<Applied,
     // The checks run on a cheap copy, so that the image is unchanged if a later check fails.
     let mut next = image.clone();
     topics::create(&mut next, &create)?;
-    let records = topic_mut(&mut next, id)?.partitions.iter_mut();
+    let created = topic_mut(&mut next, id)?;
+    let layers = topic.layers.as_ref();
+    created.layers = layers.map(|layers| Arc::new(layers.fitted_to(&topic.configs)));
+    let records = created.partitions.iter_mut();
     for (record, restored) in records.zip(&topic.partitions) {
         add_history(Arc::make_mut(record), restored, image.feature_level)?;
     }
@@ -69,7 +72,7 @@ pub(super) fn topic(image: &mut Image, topic: &RestoredTopic) -> Result<Applied,
             .iter()
             .map(|partition| partition.base)
             .max();
-        next.offset_floor = next.offset_floor.max(base);
+        next.offset_floor = next.offset_floor.max(topic.offset_floor.or(base));
         for partition in &topic.partitions {
             next.epoch_floors.raise(partition.epoch);
         }
@@ -91,7 +94,8 @@ fn add_history(
                 .manifest
                 .as_ref()
                 .map_or(0, |manifest| manifest.key.len());
-            (Offset::ZERO..base).contains(&tier.end)
+            (Offset::ZERO..=base).contains(&tier.end)
+                && (tier.end < base || restored.records_end.is_some())
                 && (Offset::ZERO..=base).contains(&restored.log_start)
                 && (1..=MANIFEST_KEY_BYTES_MAX).contains(&key_bytes)
         }
@@ -107,7 +111,13 @@ fn add_history(
     record.first_epoch = LeaderEpoch(0);
     record.log_start = restored.log_start;
     record.tier.clone_from(&restored.tier);
-    if let Some(tier) = &restored.tier {
+    record.restored = restored.records_end.map(|records_end| RestorePoint {
+        records_end,
+        base,
+        epoch: active.epoch,
+        raised_base: None,
+    });
+    if let Some(tier) = restored.tier.as_ref().filter(|tier| tier.end < base) {
         record.record_hole(tier.end, &active);
     }
     let sealed = sealed_before(&active, restored).ok_or(ApplyError::InvalidRange)?;
@@ -160,6 +170,23 @@ fn sealed_before(
     }
     sealed.reverse();
     Some(sealed)
+}
+
+/// Applies [`Command::RaiseRestoredBases`]. The proposer checks the result after the seals.
+pub(super) fn raise_bases(image: &mut Image, bases: &[(PartitionId, Offset)]) -> Applied {
+    for &(id, base) in bases {
+        // No log could tell a small gap after a sealed segment from a lost file.
+        if let Ok(record) = partition_mut(image, id)
+            && record.segments.len() == 1
+            && let Some(restored) = record
+                .restored
+                .as_mut()
+                .filter(|restored| restored.base < base)
+        {
+            restored.raised_base = Some(base);
+        }
+    }
+    Applied::BrokerChanged
 }
 
 /// Applies [`Command::SetRestore`].

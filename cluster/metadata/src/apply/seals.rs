@@ -374,7 +374,19 @@ fn end(
     // A consumer below the log start is reset, by default to the end, and would skip new records.
     let keeps_log_start = image.feature_level >= FeatureLevel::V3;
 
+    let leads_on = image.feature_level >= FeatureLevel::V5
+        && next.leader_member() == open.leader_member()
+        && !ending.lossy;
+    let led_since = leads_on.then_some(partition.led_since.unwrap_or(open.epoch));
+
     let partition = partition_mut(image, id)?;
+    partition.led_since = led_since;
+    if let Some(restored) = &mut partition.restored
+        && let Some(raised) = restored.raised_base.take()
+        && next.base == restored.base
+    {
+        (next.base, restored.base) = (raised, raised);
+    }
     // An unclean recovery can end a segment before the reserved offsets that it has skipped.
     let is_kept = |gap: &Range<Offset>| gap.start < base || gap.end <= ending.end;
     partition.restore_gaps.retain(is_kept);

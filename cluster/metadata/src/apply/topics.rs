@@ -15,7 +15,7 @@ use super::{
     tier, topic_mut,
 };
 use crate::{
-    FeatureLevel,
+    ConfigLayers, FeatureLevel,
     command::{Applied, ApplyError, Command, NewSegment, NextSegment},
     image::{Image, PartitionRecord, SegmentRecord, Topic},
 };
@@ -67,6 +67,7 @@ pub(super) fn create(image: &mut Image, command: &Command) -> Result<Applied, Ap
         origin: *origin,
         replication_factor: *replication_factor,
         configs,
+        layers: None,
         partitions: Vector::new(),
     };
     let first_epoch = image.epoch_floors.of(name);
@@ -161,20 +162,61 @@ pub(super) fn set_replication_factor(
     Ok(Applied::ReplicationFactorSet)
 }
 
-/// Applies [`Command::AlterTopicConfigs`].
+/// Applies [`Command::WithChoices`].
+pub(super) fn with_choices(
+    image: &mut Image,
+    chosen: &BTreeMap<String, String>,
+    command: &Command,
+) -> Result<Applied, ApplyError> {
+    match command {
+        Command::CreateTopic { id, configs, .. } => {
+            let merged = command
+                .clone()
+                .with_choices(chosen.clone(), FeatureLevel::V1);
+            let created = create(image, &merged)?;
+            topic_mut(image, *id)?.layers = Some(Arc::new(ConfigLayers {
+                own: configs.clone(),
+                chosen: chosen.clone(),
+            }));
+            Ok(created)
+        }
+        Command::AlterTopicConfigs { topic, set, delete } => {
+            alter_configs(image, *topic, set, delete, Some(chosen))
+        }
+        _ => Err(ApplyError::UnknownTopic),
+    }
+}
+
+/// Applies [`Command::AlterTopicConfigs`], with the choices of [`Command::WithChoices`] if any.
 pub(super) fn alter_configs(
     image: &mut Image,
     id: TopicId,
     set: &BTreeMap<String, String>,
     delete: &[String],
+    chosen: Option<&BTreeMap<String, String>>,
 ) -> Result<Applied, ApplyError> {
     let topic = image.topic_by_id(id).ok_or(ApplyError::UnknownTopic)?;
-    let configs = altered(&topic.configs, set, delete)?;
+    let mut configs = altered(&topic.configs, set, delete)?;
+    let mut layers = topic.layers.as_deref().cloned().or_else(|| {
+        let chosen = chosen?;
+        Some(ConfigLayers::split(topic.configs.clone(), |name, value| {
+            chosen.get(name) == Some(value)
+        }))
+    });
+    if let Some(layers) = &mut layers {
+        for (name, value) in chosen.cloned().unwrap_or_default() {
+            layers.chosen.entry(name).or_insert(value);
+        }
+        layers.own.retain(|name, _| !delete.contains(name));
+        layers.own.extend(set.clone());
+        configs = altered(&OrdMap::new(), &layers.merged(), &[])?;
+    }
     let ends_tiering = tier::check_configs(image, &topic.configs, &configs)?;
     let brokers = image.broker_configs.clone();
     let level = image.feature_level;
     let topic = topic_mut(image, id)?;
     topic.configs = configs;
+    topic.layers = layers.map(Arc::new);
     if ends_tiering {
         tier::turn_off(topic, level);
     }
@@ -364,6 +406,8 @@ fn first_chain(
         segments: [segment].into_iter().collect(),
         tier: None,
         restore_gaps: Vec::new(),
+        restored: None,
+        led_since: None,
         thinned: Vec::new(),
     })
 }

@@ -203,6 +203,16 @@ pub enum Command {
         /// The configs to reset to their defaults. Applied before `set`.
         delete: Vec<String>,
     },
+    /// Applies a [`Command::CreateTopic`] or [`Command::AlterTopicConfigs`], whose configs are a
+    /// user's, and adds the broker's choices that the topic lacks. In a topic without
+    /// [layers](crate::Topic::layers), a config that equals a choice stops being a user's.
+    WithChoices {
+        chosen: BTreeMap<String, String>,
+        command: Box<Command>,
+    },
+    /// Has restored partitions without new records continue at these higher offsets, from their next
+    /// seal on. Returns [`Applied::BrokerChanged`].
+    RaiseRestoredBases { bases: Vec<(PartitionId, Offset)> },
     /// Sets and removes cluster-wide broker configs, like [`Command::AlterTopicConfigs`]. Returns
     /// [`Applied::ConfigsAltered`].
     AlterBrokerConfigs {
@@ -413,6 +423,21 @@ pub enum Command {
 // === impl Command ===
 
 impl Command {
+    /// Adds the broker's choices to a command that creates or alters a topic. Below level 5, they
+    /// are stored like a user's configs.
+    pub fn with_choices(mut self, chosen: BTreeMap<String, String>, level: FeatureLevel) -> Self {
+        if level >= FeatureLevel::V5 {
+            let command = Box::new(self);
+            return Self::WithChoices { chosen, command };
+        }
+        if let Self::CreateTopic { configs: own, .. } | Self::AlterTopicConfigs { set: own, .. } =
+            &mut self
+        {
+            *own = chosen.into_iter().chain(std::mem::take(own)).collect();
+        }
+        self
+    }
+
     /// The lowest level whose nodes can read this command. Every variant is named, since a wildcard
     /// would send a forgotten command to old nodes. Levels 1 to 4 are released and get no new ones.
     pub fn feature_level(&self) -> FeatureLevel {
@@ -421,7 +446,10 @@ impl Command {
             Self::SetSideline { .. }
             | Self::NoteGaps { .. }
             | Self::ReserveOffsets { .. }
-            | Self::SkipReserved { .. } => FeatureLevel::V5,
+            | Self::SkipReserved { .. }
+            | Self::WithChoices { .. }
+            | Self::RaiseRestoredBases { .. } => FeatureLevel::V5,
+            Self::RestoreTopic { topic } if topic.needs_level_5() => FeatureLevel::V5,
             Self::RecordClock { .. }
             | Self::ClaimBackupStore { .. }
             | Self::RestoreClockSteps { .. } => FeatureLevel::V4,

@@ -6,7 +6,7 @@ use mainstem_record::{BrokerId, LeaderEpoch, Offset, SegmentId, TimestampMs, Top
 use serde::{Deserialize, Serialize};
 
 use super::NewSegment;
-use crate::image::{TierRecord, TopicOrigin};
+use crate::image::{ConfigLayers, TierRecord, TopicOrigin};
 
 /// A topic whose history is in the store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,6 +26,13 @@ pub struct RestoredTopic {
     pub overflow_levels: Vec<String>,
     /// The lowest producer id to assign after the restore. Restored records may carry lower ids.
     pub first_producer_id: i64,
+    /// The origins of `configs`, if the source has recorded them. Used from feature level 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub layers: Option<ConfigLayers>,
+    /// The offset at which later partitions begin, if an operator has chosen the gap. Otherwise they
+    /// begin at this topic's highest base. Used from feature level 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub offset_floor: Option<Offset>,
 }
 
 /// A partition whose chain begins above its tiered history.
@@ -34,7 +41,7 @@ pub struct RestoredTopic {
 pub struct RestoredPartition {
     /// The active segment, which is empty.
     pub segment: NewSegment,
-    /// The active segment's base offset, which is above the tier end.
+    /// The active segment's base offset, which is not below the tier end.
     pub base: Offset,
     /// The active segment's leader epoch, which is above every earlier epoch of the partition.
     pub epoch: LeaderEpoch,
@@ -45,6 +52,9 @@ pub struct RestoredPartition {
     /// The partition's segments in the backup, oldest first. Used from feature level 3.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub sealed: Vec<RestoredSegment>,
+    /// See [`RestorePoint::records_end`](crate::RestorePoint::records_end). Used from feature level 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub records_end: Option<Offset>,
 }
 
 /// A sealed segment of which no broker has a copy yet. Its offsets may have gaps, as after compaction.
@@ -69,4 +79,13 @@ pub struct RestoredSegment {
     /// feature level 4.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gap_end: Option<Offset>,
+}
+
+impl RestoredTopic {
+    pub(super) fn needs_level_5(&self) -> bool {
+        let mut partitions = self.partitions.iter();
+        self.layers.is_some()
+            || self.offset_floor.is_some()
+            || partitions.any(|partition| partition.records_end.is_some())
+    }
 }

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use mainstem_record::{Offset, PartitionId, PartitionIndex, UNCLEAN_GAP};
+use mainstem_record::{LeaderEpoch, Offset, PartitionId, PartitionIndex, UNCLEAN_GAP};
 use serde::{Deserialize, Serialize};
 
 use super::{Image, PartitionRecord, Topic};
@@ -35,6 +35,31 @@ pub struct ThinnedRange {
 pub struct InnerGaps {
     pub skipped: Vec<Range<Offset>>,
     pub thinned: Vec<ThinnedRange>,
+}
+
+/// The place at which a restore has continued a partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestorePoint {
+    /// The end of the restored records, which clients see as the partition's end until a new record
+    /// follows.
+    pub records_end: Offset,
+    /// The offset of the first new record.
+    pub base: Offset,
+    /// The first leader epoch of this cluster.
+    pub epoch: LeaderEpoch,
+    /// The value that `base` takes at the next seal, unless the partition has a new record by then.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub raised_base: Option<Offset>,
+}
+
+// === impl RestorePoint ===
+
+impl RestorePoint {
+    /// Returns the offset from which a reader in the epoch `asked` may have read other records than
+    /// the partition has now. That needs a small gap, which an operator has chosen.
+    pub(super) fn reused_from(self, asked: LeaderEpoch) -> Option<Offset> {
+        (asked < self.epoch && self.base < self.records_end.plus(UNCLEAN_GAP)).then_some(self.base)
+    }
 }
 
 // === impl Gaps ===
@@ -75,6 +100,18 @@ impl Gaps {
 // === impl PartitionRecord ===
 
 impl PartitionRecord {
+    /// Returns the offset that clients see in place of the high watermark or last stable offset
+    /// `end`. A restore's gap is hidden until a record follows it.
+    #[inline]
+    pub fn shown_end(&self, end: Offset) -> Offset {
+        match &self.restored {
+            Some(restored) if end == restored.base => {
+                restored.records_end.max(self.log_start).min(end)
+            }
+            _ => end,
+        }
+    }
+
     /// Returns the partition's gaps from the offset `from` on.
     pub fn gaps(&self, from: Offset) -> Gaps {
         let mut ranges = Vec::new();

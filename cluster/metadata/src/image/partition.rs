@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 #[cfg(doc)]
 use super::Image;
-use super::{Assignment, ThinnedRange, TierRecord};
+use super::{Assignment, RestorePoint, ThinnedRange, TierRecord};
 
 /// The end offset that [`PartitionRecord::end_of_epoch`] returns to a reader that has read no lost
 /// record.
@@ -40,6 +40,13 @@ pub struct PartitionRecord {
     /// From feature level 4.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub restore_gaps: Vec<std::ops::Range<Offset>>,
+    /// The place at which a restore has continued the partition. From feature level 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restored: Option<RestorePoint>,
+    /// The epoch since which the leader's incarnation has led without a break, even if the segments
+    /// of that time are gone. `None` if it began with the last segment. From feature level 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub led_since: Option<LeaderEpoch>,
     /// The ranges that the disk share has thinned, in ascending order. From feature level 5.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub thinned: Vec<ThinnedRange>,
@@ -248,13 +255,22 @@ impl PartitionRecord {
                 }
             }
         };
+        let reused = self
+            .restored
+            .and_then(|restored| restored.reused_from(asked));
+        let reused = reused.unwrap_or(NO_END);
         if let Some(hole) = self.tiered_holes().find(|hole| asked < hole.next_epoch) {
-            return Some((epoch, hole.start));
+            return Some((epoch, hole.start.min(reused)));
         }
         let rest = segments.iter().skip(index);
         let mut neighbours = rest.clone().zip(rest.skip(1));
         let hole = neighbours.find(|(one, next)| one.end != Some(next.base));
-        Some((epoch, hole.and_then(|(one, _)| one.end).unwrap_or(NO_END)))
+        Some((
+            epoch,
+            hole.and_then(|(one, _)| one.end)
+                .unwrap_or(NO_END)
+                .min(reused),
+        ))
     }
 }
 
@@ -346,6 +362,8 @@ mod tests {
             segments: segments.into_iter().collect(),
             tier: None,
             restore_gaps: Vec::new(),
+            restored: None,
+            led_since: None,
             thinned: Vec::new(),
         }
     }

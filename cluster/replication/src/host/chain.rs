@@ -360,7 +360,13 @@ fn segment_end(
             digest: None,
         };
     }
-    let end = sealed.and_then(|sealed| sealed.end);
+    // No record precedes the base of a restore, so that base was raised when `last` was sealed empty.
+    let is_raised = record
+        .restored
+        .is_some_and(|restored| restored.base == next.base);
+    let end = sealed
+        .and_then(|sealed| sealed.end)
+        .or(is_raised.then_some(last.base));
     let end = end.unwrap_or_else(|| end_without_record(hosted, last, next));
     SegmentEnd {
         end,

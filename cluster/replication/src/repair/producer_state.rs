@@ -222,7 +222,11 @@ async fn ask_store<H: RepairHost>(
     let partition = image.partition_name(id);
     // After a restore or an unclean recovery, the producers' last batches are lost anyway.
     let mut index = None;
-    if record.tier_end() == open.base {
+    // No coordinator of this cluster would end a transaction that is open in the old cluster's state.
+    let follows_restore = record
+        .restored
+        .is_some_and(|restored| restored.base == open.base);
+    if record.tier_end() == open.base && !follows_restore {
         let off = || FetchError::Store("tiered storage is not enabled on this node".to_owned());
         let newest = inner.tiered.get().ok_or_else(off)?.newest(id, record);
         index = newest.await.map_err(FetchError::Store)?;

@@ -163,6 +163,21 @@ impl Api {
     }
 }
 
+/// Names the request of an unsupported version, and the cure. Such a client has not asked for the
+/// versions, so it has a setting for them.
+pub(crate) fn version_hint(key: i16, version: i16) -> String {
+    let Some((_, Api { name, min, max, .. })) = find(key) else {
+        return String::new();
+    };
+    let cure = if version < *min {
+        "upgrade the client, or set its Kafka version to 2.1.0 or later (Telegraf: kafka_version in \
+         the input and version in the output; sarama: Config.Version; kafka-python: api_version)"
+    } else {
+        "set a lower Kafka version in the client, or let it ask for the versions"
+    };
+    format!(": {name} is served in versions {min} to {max}; {cure}")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -51,7 +51,7 @@ pub enum DecodeError {
     #[error("malformed request: {0}")]
     Codec(String),
     /// This API or version is not served.
-    #[error("unsupported API key {key} version {version}")]
+    #[error("unsupported API key {key} version {version}{}", crate::api::version_hint(*key, *version))]
     Unsupported { key: i16, version: i16 },
 }
 

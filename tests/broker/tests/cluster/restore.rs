@@ -65,6 +65,7 @@ fn late_append_of_a_run_that_was_taken_over_is_rejected() {
                 catalog,
                 resume: false,
                 without_tier: false,
+                offset_gap: None,
             };
             let old_run = old.begin_restore(&caller(), &begin).await.expect("begun");
 
@@ -118,6 +119,7 @@ fn run_that_was_taken_over_creates_no_user() {
             catalog,
             resume: true,
             without_tier: false,
+            offset_gap: None,
         };
         let old = broker.begin_restore(&admin, &begin).await.expect("begun");
         let new = broker.begin_restore(&admin, &begin).await.expect("resumed");

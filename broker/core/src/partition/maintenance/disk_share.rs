@@ -102,7 +102,7 @@ pub(super) fn shared_percent(partitions: &Partitions, topic: &Topic) -> Option<u
 /// topic back into the share.
 ///
 /// The metadata does not keep the retention that a topic was created with, and the broker's default
-/// may change. So the topic's effective `retention.bytes` becomes an explicit config of the topic.
+/// may change. So the topic's effective `retention.bytes` becomes one of the broker's choices.
 pub(crate) fn exemption(
     partitions: &Partitions,
     topic: &Topic,

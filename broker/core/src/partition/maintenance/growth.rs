@@ -4,12 +4,14 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use mainstem_metadata::{Command, Image, MIN_INSYNC_CONFIG, ProposeError, Topic, TopicOrigin};
+use mainstem_metadata::{
+    Command, FeatureLevel, Image, MIN_INSYNC_CONFIG, ProposeError, Topic, TopicOrigin,
+};
 
 use super::Maintenance;
 use crate::{
     cluster::brokers::live_brokers,
-    topics::{REPLICAS_USUAL, usual_min_insync},
+    topics::{REPLICAS_USUAL, configs::choices::layers_of, usual_min_insync},
 };
 
 /// The interval between two checks. The task polls, because brokers join rarely and the metadata
@@ -81,14 +83,24 @@ async fn grow(
     topic: &Topic,
     wanted: i16,
 ) -> Result<(), ProposeError> {
-    let is_given = topic.configs.contains_key(MIN_INSYNC_CONFIG);
-    if let Some(min_insync) = usual_min_insync(image, wanted).filter(|_| !is_given) {
+    let level = image.feature_level;
+    let would_replace = level < FeatureLevel::V5 && topic.configs.contains_key(MIN_INSYNC_CONFIG);
+    let mut chosen = layers_of(&maintenance.partitions, image, topic).chosen;
+    if let Some(min_insync) = usual_min_insync(image, wanted).filter(|_| !would_replace)
+        && chosen
+            .insert(MIN_INSYNC_CONFIG.to_owned(), min_insync)
+            .is_none()
+    {
         let alter = Command::AlterTopicConfigs {
             topic: topic.id,
-            set: BTreeMap::from([(MIN_INSYNC_CONFIG.to_owned(), min_insync)]),
+            set: BTreeMap::new(),
             delete: Vec::new(),
         };
-        maintenance.node.metadata.propose(alter).await?;
+        maintenance
+            .node
+            .metadata
+            .propose(alter.with_choices(chosen, level))
+            .await?;
     }
     let grow = Command::SetReplicationFactor {
         topic: topic.id,

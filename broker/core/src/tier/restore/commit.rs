@@ -18,7 +18,11 @@ use super::{
     },
     routes::{self, TopicRoutes},
 };
-use crate::{cluster::brokers::data_brokers, tier::describe, topics::History};
+use crate::{
+    cluster::brokers::data_brokers,
+    tier::describe,
+    topics::{History, OffsetGap},
+};
 
 fn outcome(topic: &Topic, restored: bool) -> TopicOutcome {
     let tiers = topic.partitions.iter().flat_map(|record| &record.tier);
@@ -202,25 +206,48 @@ impl Restore {
 
     async fn restore_topic(
         &self,
-        topic: StoredTopic,
+        mut topic: StoredTopic,
         continuation: Continuation,
     ) -> Result<(), RestoreError> {
         let first_producer_id = continuation.first_producer_id;
         let image = self.core.image();
         let mut description = topic.description;
-        self.keep_retention(&mut description, topic.details.retention);
+        self.keep_retention(&mut description, &mut topic.details);
         let origin = Origin {
             next_producer_id: first_producer_id.max(image.next_producer_id),
             ..describe::origin(&self.core.env, &image)
         };
-        let writes = topic.partitions.into_iter();
-        let writes = writes.map(|partition| {
+        let writes = topic.partitions.into_iter().enumerate();
+        let writes = writes.map(|(index, partition)| {
+            let base = self.gap.map_or(continuation.base, |gap| {
+                let manifest = &partition.manifest;
+                let routes = image.mqtt_routes.with_closures().map(|route| &**route);
+                let routes = routes.chain(&topic.details.routes);
+                let boundaries =
+                    routes.flat_map(|route| route.removed.iter().chain([&route.added]));
+                let offsets =
+                    boundaries.filter_map(|boundary| boundary.offsets.get(&topic.id)?.get(index));
+                offsets.copied().fold(
+                    gap.after(manifest.end().max(manifest.log_start())),
+                    Offset::max,
+                )
+            });
+            let continuation = Continuation {
+                base,
+                ..continuation
+            };
             self.write_manifest(partition, &description, origin.clone(), continuation)
                 .boxed()
         });
         let writes = stream::iter(writes.collect::<Vec<_>>()).buffered(PARTITIONS_AT_ONCE);
         let histories: Vec<History> = writes.try_collect().await?;
         let name = description.name;
+        if let Some(warning) = self
+            .gap
+            .and_then(|gap| gap.raise_warning(&name, &histories))
+        {
+            self.warn(warning);
+        }
         let wanted = description.replication_factor;
         let replicas = restored_replicas(wanted, data_brokers(&image).count());
         if replicas < wanted {
@@ -238,6 +265,8 @@ impl Restore {
             partitions: Vec::new(),
             overflow_levels: topic.details.overflow_levels,
             first_producer_id,
+            layers: topic.details.layers,
+            offset_floor: self.gap.map(OffsetGap::floor),
         };
         let created = self.core.restore_topic(restored, histories.clone()).await?;
         self.withdraw_unused(&created, &histories).await;
@@ -256,11 +285,14 @@ impl Restore {
 
     /// Sets the retention that a topic had from the old cluster's defaults, if this cluster's
     /// defaults are shorter. The shorter defaults would delete the topic's history at once.
-    fn keep_retention(&self, topic: &mut TopicDescription, old: Option<RetentionLimits>) {
-        let Some(old) = old else { return };
+    fn keep_retention(&self, topic: &mut TopicDescription, details: &mut describe::Details) {
+        let Some(old) = details.retention else { return };
         let new = RetentionLimits::of(&self.core.resolve_topic_config(&topic.configs, false));
         for LoweredLimit { name, old, new } in old.lowered_by(new) {
             topic.configs.insert(name.to_owned(), old.to_string());
+            if let Some(layers) = &mut details.layers {
+                layers.chosen.insert(name.to_owned(), old.to_string());
+            }
             self.warn(format!(
                 "topic {}: set {name}={old} as in the old cluster, because this cluster's \
                  default of {new} would delete records",
@@ -290,7 +322,8 @@ impl Restore {
         let log_start = manifest
             .log_start()
             .max(first.map_or(Offset::ZERO, |gap| gap.1.base));
-        (manifest.topic, manifest.restored_base) = (description.clone(), base);
+        (manifest.topic, manifest.restored_base) =
+            (description.clone(), base.max(recovered.reached));
         manifest.append(&[], end, epoch)?;
         let written = manifest.write(&self.core.env, self.store(), seq, origin);
         let written = written.await.map_err(RestoreError::store)?;
@@ -328,6 +361,7 @@ impl Restore {
                 holes,
             }),
             sealed: Vec::new(),
+            records_end: end.max(log_start),
         })
     }
 
@@ -403,6 +437,7 @@ mod tests {
                 ],
                 overflow_levels: Vec::new(),
                 retention: None,
+                layers: None,
                 gaps: Vec::new(),
             },
             origin: Origin::default(),

@@ -14,7 +14,11 @@ fn lacks_gap(topic: &Topic) -> bool {
         .partitions
         .iter()
         .filter_map(|record| record.segments.last());
-    !topic.internal && newest.any(|segment| segment.base.0 < OFFSET_GAP)
+    let is_restored = topic
+        .partitions
+        .iter()
+        .any(|record| record.restored.is_some());
+    !topic.internal && !is_restored && newest.any(|segment| segment.base.0 < OFFSET_GAP)
 }
 
 /// Returns the names of the topics that lack a restore's offset gap, or `None` if there are none.

@@ -33,7 +33,7 @@ use crate::{
     core::Core,
     error_code::ErrorCode,
     rights::{Cluster, Permit, op},
-    topics::TopicError,
+    topics::{OffsetGap, TopicError},
 };
 
 /// The number of partitions that are read or written concurrently.
@@ -94,6 +94,7 @@ struct Restore {
     tier: Arc<Tier>,
     audit: AuditChange,
     loses_topics: LosesTopics,
+    gap: Option<OffsetGap>,
 }
 
 /// Starts a restore of the named topics, or of all topics if `names` is empty. With `force`, the
@@ -103,12 +104,29 @@ struct Restore {
 /// Fails if tiered storage is off, or if a restore is already running at this node.
 pub fn start_restore(
     core: &Arc<Core>,
-    _: Permit<op::Alter, Cluster>,
+    permit: Permit<op::Alter, Cluster>,
     audit: AuditChange,
     names: BTreeSet<String>,
     force: bool,
     loses_topics: LosesTopics,
 ) -> Result<RestoreStatus, TopicError> {
+    start_restore_with_gap(core, permit, audit, names, force, loses_topics, None)
+}
+
+/// Like [`start_restore`], with the `offset_gap` that an operator may have chosen.
+///
+/// # Errors
+/// As [`start_restore`] and [`OffsetGap::checked`].
+pub fn start_restore_with_gap(
+    core: &Arc<Core>,
+    _: Permit<op::Alter, Cluster>,
+    audit: AuditChange,
+    names: BTreeSet<String>,
+    force: bool,
+    loses_topics: LosesTopics,
+    offset_gap: Option<u64>,
+) -> Result<RestoreStatus, TopicError> {
+    let gap = OffsetGap::checked(offset_gap, &core.image())?;
     let Some(tier) = core.tier() else {
         let message = "remote.log.storage.system.enable is false at this node";
         return Err(TopicError::new(ErrorCode::InvalidRequest, message));
@@ -128,6 +146,7 @@ pub fn start_restore(
         tier: tier.clone(),
         audit,
         loses_topics,
+        gap,
     };
     core.spawn("tier restore", async move {
         let run = Box::pin(restore.run(&names, force));
@@ -172,7 +191,7 @@ impl Restore {
             }
             let creates_topics = !plan.topics.is_empty();
             let topics = self.commit(plan).await?;
-            if creates_topics {
+            if creates_topics && self.gap.is_none() {
                 self.warn_of_early_topics();
             }
             self.wait_until_served(&topics).await

@@ -78,7 +78,9 @@ fn changed(before: &Image, image: &Image, me: Member) -> Vec<PartitionId> {
             continue;
         }
         let is_alike = |old: &&Arc<Topic>| {
-            old.partitions.len() == topic.partitions.len() && old.configs == topic.configs
+            old.partitions.len() == topic.partitions.len()
+                && old.configs == topic.configs
+                && old.layers == topic.layers
         };
         let mut old = old
             .filter(is_alike)

@@ -12,7 +12,7 @@ use mainstem_config::{
 use mainstem_metadata::{Command, Image, MIN_INSYNC_CONFIG};
 
 use super::{
-    AlterOp, ConfigAdmin, ConfigResource, Scope, derived, run_time, static_keys,
+    AlterOp, ConfigAdmin, ConfigResource, Scope, choices, derived, run_time, static_keys,
     tier::check_default_cleanup,
     validate::{check_feature_level, check_values},
 };
@@ -120,20 +120,20 @@ impl ConfigAdmin {
         }
         check_name(name)?;
         let topic = TopicRef::Name(name).resolve(image);
-        let own = topic.iter().flat_map(|topic| topic.configs.clone());
-        let mut after: BTreeMap<String, String> = own.collect();
+        let layers = topic
+            .as_ref()
+            .map(|topic| choices::layers_of(&self.partitions, image, topic));
+        let mut layers = layers.unwrap_or_default();
         let defaults = self.partitions.topic_defaults();
-        let Changes {
-            mut set,
-            mut delete,
-        } = Changes::of(ops, topic_key, |key| {
-            let own = after.get(key.name).cloned();
-            own.or_else(|| defaults.value_of(key.name))
+        let Changes { set, delete } = Changes::of(ops, topic_key, |key| {
+            let present = layers.merged().remove(key.name);
+            present.or_else(|| defaults.value_of(key.name))
         })?;
         for name in &delete {
-            after.remove(name);
+            layers.own.remove(name);
         }
-        after.extend(set.clone());
+        layers.own.extend(set.clone());
+        let after = layers.merged();
         // Kafka reports an invalid value before an unknown topic.
         check_values(&after)?;
         check_feature_level(image, &set)?;
@@ -149,12 +149,15 @@ impl ConfigAdmin {
             );
             return Err(TopicError::new(ErrorCode::InvalidConfig, message));
         }
-        if let Some((name, value)) = disk_share::exemption(&self.partitions, &topic, &set, &after) {
-            delete.retain(|deleted| *deleted != name);
-            set.insert(name, value);
-        }
+        layers.chosen.extend(disk_share::exemption(
+            &self.partitions,
+            &topic,
+            &set,
+            &after,
+        ));
         let topic = topic.id;
-        Ok(Command::AlterTopicConfigs { topic, set, delete })
+        let command = Command::AlterTopicConfigs { topic, set, delete };
+        Ok(command.with_choices(layers.chosen, image.feature_level))
     }
 
     /// Builds the command that changes broker configs. Returns `None` if there is nothing to
@@ -234,7 +237,11 @@ impl ConfigAdmin {
     async fn commit(self: &Arc<Self>, command: Command) -> Result<(), TopicError> {
         let admin = self.clone();
         let alter = async move {
-            let (topic, is_for_group) = match &command {
+            let change = match &command {
+                Command::WithChoices { command, .. } => command,
+                plain => plain,
+            };
+            let (topic, is_for_group) = match change {
                 Command::AlterTopicConfigs { topic, .. } => (Some(*topic), false),
                 other => (None, matches!(other, Command::AlterGroupConfigs { .. })),
             };

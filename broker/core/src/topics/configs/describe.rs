@@ -7,10 +7,10 @@ use mainstem_config::{
     BrokerKey, ConfigKind, TopicConfig, TopicKey, broker_key, broker_keys, topic_key_of_synonym,
     topic_keys,
 };
-use mainstem_metadata::{Image, TopicOrigin};
+use mainstem_metadata::{ConfigLayers, Image, TopicOrigin};
 
 use super::{
-    ConfigAdmin, ConfigEntry, ConfigResource, ConfigSource, INTERNAL_SEGMENT_BYTES, Scope,
+    ConfigAdmin, ConfigEntry, ConfigResource, ConfigSource, INTERNAL_SEGMENT_BYTES, Scope, choices,
 };
 use crate::{
     TopicRef,
@@ -48,8 +48,8 @@ impl ConfigAdmin {
             ConfigResource::Topic(name) => {
                 check_name(name)?;
                 let topic = TopicRef::Name(name).resolve(&image)?;
-                let overrides = topic.configs.clone().into_iter().collect();
-                self.topic_config_entries(&overrides, topic.internal)
+                let layers = choices::layers_of(&self.partitions, &image, &topic);
+                self.topic_config_entries(&layers, topic.internal)
             }
             ConfigResource::Broker(name) => match self.scope(name)? {
                 Scope::Cluster => cluster_entries(&image),
@@ -71,27 +71,35 @@ impl ConfigAdmin {
         Ok(entries)
     }
 
-    /// Describes every config of a topic with these overrides, on this broker.
+    /// Describes every config of a topic with these layers, on this broker.
     pub(crate) fn topic_config_entries(
         &self,
-        overrides: &BTreeMap<String, String>,
+        layers: &ConfigLayers,
         is_internal: bool,
     ) -> Vec<ConfigEntry> {
         let image = self.node.image();
-        let resolved = self.partitions.resolve_topic_config(overrides, is_internal);
+        let overrides = layers.merged();
+        let resolved = self
+            .partitions
+            .resolve_topic_config(&overrides, is_internal);
         let is_shown = |key: &&TopicKey| {
             key.name != INTERNAL_SEGMENT_BYTES || overrides.contains_key(key.name)
         };
         let entries = topic_keys().iter().filter(is_shown).map(|key| {
             let own = synonym(
                 key.name,
-                overrides.get(key.name),
+                layers.own.get(key.name),
                 ConfigSource::DynamicTopic,
             );
             let inherited = key.broker_synonym.and_then(broker_key);
             let inherited = inherited.map(|key| self.broker_synonyms(&image, key));
             let synonyms: Vec<Synonym> = own
                 .into_iter()
+                .chain(synonym(
+                    key.name,
+                    layers.chosen.get(key.name),
+                    ConfigSource::Default,
+                ))
                 .chain(inherited.unwrap_or_default())
                 .collect();
             ConfigEntry {

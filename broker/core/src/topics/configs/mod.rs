@@ -1,10 +1,11 @@
 //! Configs of topics, brokers and groups.
 //!
 //! As in Kafka, a topic config takes the value of the first layer that sets the config: the topic,
-//! this broker, the cluster default, the node's configuration, the built-in default. The first
-//! three layers are in the metadata, and a request changes exactly one layer.
+//! the broker's [`choices`] for it, this broker, the cluster default, the node's configuration, the
+//! built-in default. The first four layers are in the metadata, and a request changes exactly one.
 
 mod alter;
+pub mod choices;
 mod derived;
 mod describe;
 mod group;

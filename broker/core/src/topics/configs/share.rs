@@ -49,7 +49,7 @@ pub const SESSION_TIMEOUT: GroupKey = GroupKey {
     bounds: |config| config.share_session_ms_min..=config.share_session_ms_max,
 };
 
-/// A config of a group that is not an integer, and has no broker config as its default.
+/// A config of a group that has no broker config as its default.
 pub(super) struct WordKey {
     pub(super) name: &'static str,
     pub(super) doc: &'static str,
@@ -91,7 +91,22 @@ const RENEW: WordKey = WordKey {
     },
 };
 
-pub(super) const WORD_KEYS: [WordKey; 3] = [OFFSET_RESET, ISOLATION, RENEW];
+/// The name of the config that delays a share group's next assignment.
+pub const ASSIGNMENT_INTERVAL_CONFIG: &str = "share.assignment.interval.ms";
+
+const ASSIGNMENT_INTERVAL: WordKey = WordKey {
+    name: ASSIGNMENT_INTERVAL_CONFIG,
+    doc: "The least milliseconds between two assignments of a share group's partitions.",
+    kind: ConfigKind::Int,
+    default: "0",
+    allowed: "an integer from 0 to 15000",
+    normalize: |text| {
+        let ms = text.parse::<u16>().ok()?;
+        (ms <= 15_000).then(|| ms.to_string())
+    },
+};
+
+pub(super) const WORD_KEYS: [WordKey; 4] = [ASSIGNMENT_INTERVAL, OFFSET_RESET, ISOLATION, RENEW];
 
 /// The position at which a share group starts in a partition without a stored start offset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -69,6 +69,8 @@ pub(crate) struct Context {
     pub(crate) catalog: Arc<dyn Catalog>,
     pub(crate) session_timeout: Duration,
     pub(crate) heartbeat_interval_ms: i32,
+    /// The least time between two computations of the target.
+    pub(crate) assignment_interval: Duration,
     pub(crate) size_max: usize,
     /// The assignor of a group whose members name none.
     pub(crate) assignor: Assignor,
@@ -92,6 +94,8 @@ pub(crate) struct ConsumerGroup {
     removed: BTreeMap<Arc<str>, Deadlines>,
     /// The version of the catalog with which the subscribed topics were last compared.
     catalog_version: Option<u64>,
+    /// The time at which this node has last computed the target.
+    assigned_at: Option<Duration>,
     /// The [`ResolvedRegex::stamp`] of each regular expression.
     regex_stamps: BTreeMap<Arc<str>, u64>,
     out: Outbox,
@@ -124,6 +128,7 @@ impl ConsumerGroup {
             deadlines: BTreeMap::new(),
             removed: BTreeMap::new(),
             catalog_version: None,
+            assigned_at: None,
             regex_stamps: BTreeMap::new(),
             out: Outbox::default(),
         };

@@ -113,7 +113,9 @@ impl ConsumerGroup {
     /// ascending order. Without a report, the member may still own every partition that is assigned
     /// or pending revocation.
     pub(super) fn reconcile(&mut self, context: &Context, id: &str, owned: Option<&[PartitionId]>) {
-        if self.state.epoch > self.state.assignment_epoch {
+        let is_due = |at| context.now.saturating_sub(at) >= context.assignment_interval;
+        if self.state.epoch > self.state.assignment_epoch && self.assigned_at.is_none_or(is_due) {
+            self.assigned_at = Some(context.now);
             self.compute_target(context);
         }
         let Some(member) = self.state.members.get(id) else {

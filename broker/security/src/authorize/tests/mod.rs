@@ -85,6 +85,7 @@ impl Fixture {
     fn create_topic(&mut self, name: &str) {
         self.edit(|image| {
             let topic = Topic {
+                layers: None,
                 id: TopicId(Uuid::from_u128(image.version.into())),
                 name: name.to_owned(),
                 internal: false,

@@ -14,6 +14,7 @@ fn prepared() -> (Log, RestoredTopic) {
     let mut log = Log::with_broker();
     log.image.feature_level = FeatureLevel::V2;
     let partition = RestoredPartition {
+        records_end: None,
         segment: NewSegment {
             replicas: vec![BROKER],
             ..new_segment(log.fresh())
@@ -32,6 +33,8 @@ fn prepared() -> (Log, RestoredTopic) {
         sealed: Vec::new(),
     };
     let topic = RestoredTopic {
+        layers: None,
+        offset_floor: None,
         id: TopicId(Uuid::from_u128(1)),
         name: "t1".to_owned(),
         origin: TopicOrigin::Mqtt,

@@ -6,10 +6,7 @@
 
 use std::{io, time::Duration};
 
-use mainstem_record::{
-    Attributes, BatchHeader, Offset, ProducerEpoch, ProducerId, RetainedBatch, SegmentId, Sequence,
-    TimestampMs,
-};
+use mainstem_record::{BatchHeader, Offset, RetainedBatch, SegmentId};
 
 use super::{Writer, durable::KEPT_BYTES_MAX};
 use crate::{
@@ -152,23 +149,8 @@ impl Writer {
         if end <= active.next {
             return Ok(());
         }
-        let too_far = |_| PartitionError::Io(io::ErrorKind::InvalidInput);
-        let header = BatchHeader {
-            base_offset: active.next,
-            batch_length: 0,
-            leader_epoch: active.segment.epoch,
-            crc: 0,
-            attributes: Attributes::default(),
-            last_offset_delta: i32::try_from(end.0 - active.next.0 - 1).map_err(too_far)?,
-            base_timestamp: TimestampMs::NONE,
-            max_timestamp: TimestampMs::NONE,
-            producer_id: ProducerId::NONE,
-            producer_epoch: ProducerEpoch::NONE,
-            base_sequence: Sequence::NONE,
-            record_count: 0,
-        };
-        let batch = RetainedBatch::new(&header, None, 0).finish();
-        let batch = batch.expect("a batch without records has no codec and is small");
+        let batch = RetainedBatch::spanning(active.next..end, active.segment.epoch);
+        let batch = batch.ok_or(PartitionError::Io(io::ErrorKind::InvalidInput))?;
         let header = BatchHeader::parse(&batch).expect("the batch was just built");
         self.push_batch(core, batch, header);
         if self.commit(core) == 0 {

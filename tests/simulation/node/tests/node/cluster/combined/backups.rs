@@ -92,7 +92,11 @@ async fn take(run: &Run, dice: &mut Dice, acknowledged: usize) -> Option<Taken> 
 }
 
 /// Starts a new node, and restores the newest backup of `files` into it.
-async fn restore(run: &Run, files: &[(PathBuf, Vec<u8>)]) -> (Place, Node) {
+async fn restore(
+    run: &Run,
+    files: &[(PathBuf, Vec<u8>)],
+    offset_gap: Option<u64>,
+) -> (Place, Node) {
     let world = run.nodes.borrow().world.clone();
     let disk: SimFs = world.disk();
     for (path, content) in files {
@@ -110,6 +114,7 @@ async fn restore(run: &Run, files: &[(PathBuf, Vec<u8>)]) -> (Place, Node) {
         without_tier: true,
         skip_topics: BTreeSet::new(),
         skip_damaged: false,
+        offset_gap,
     };
     let status = ask(&node, FINISHES * 4, |broker| async move {
         let begun = broker.start_restore_from(&caller("admin"), asked);
@@ -136,7 +141,16 @@ pub(super) async fn work(run: &Run, door: &Door) {
         env.sleep(Duration::from_millis(dice.below(2000))).await;
     }
     let Some(taken) = last else { return };
-    let (_place, restored) = Box::pin(restore(run, &taken.files)).await;
+    let offset_gap = dice.one_in(2).then_some(0);
+    count(
+        run,
+        if offset_gap.is_some() {
+            "restore without a gap"
+        } else {
+            "restore with a gap"
+        },
+    );
+    let (_place, restored) = Box::pin(restore(run, &taken.files, offset_gap)).await;
 
     let acknowledged = &device.sent()[..taken.acknowledged];
     let records = read(&restored, TOPIC).await;
@@ -154,12 +168,14 @@ pub(super) async fn work(run: &Run, door: &Door) {
     );
 
     let image = restored.broker.image();
-    let gap_end = image.offset_floor.expect("a gap").0;
     for topic in image
         .topics_by_id
         .values()
         .filter(|topic| !topic.is_brokers_own())
     {
+        let gap_end = topic.partitions[0]
+            .restored
+            .map_or(0, |restored| restored.base.0);
         let original = read(door, &topic.name).await;
         // The restored node publishes the delayed messages behind the restore's gap.
         for (offset, value) in read(&restored, &topic.name).await.range(..gap_end) {
@@ -171,4 +187,12 @@ pub(super) async fn work(run: &Run, door: &Door) {
             );
         }
     }
+
+    let mut newcomer = Publisher::new("newcomer", TOPIC, 1, dice.next_u64());
+    newcomer.live(&restored, 5).await;
+    let has_new = |subscriber: &Subscriber| subscriber.has(TOPIC, newcomer.sent());
+    let delivered = env
+        .timeout(FINISHES, sleeper.live(&restored, has_new))
+        .await;
+    assert!(delivered.is_ok(), "a restored session skips new records");
 }

@@ -1,0 +1,54 @@
+//! The configs that the broker chooses for a topic. They outrank every default of the brokers, but
+//! Kafka's tools see them as defaults, and so neither copy nor remove them.
+
+use std::collections::BTreeMap;
+
+use mainstem_config::{HISTORY_COMPRESSION_CONFIG, MqttConfig};
+use mainstem_metadata::{ConfigLayers, FeatureLevel, Image, MIN_INSYNC_CONFIG, Topic, TopicOrigin};
+
+use super::tier::REMOTE_STORAGE;
+use crate::{core::Core, partition::Partitions, topics::usual_min_insync};
+
+/// Returns the choices for a topic that a publish or a route creates. History is compressed with
+/// gzip, which every Kafka client reads.
+pub fn for_mqtt(config: &MqttConfig, image: &Image) -> BTreeMap<String, String> {
+    let retention_ms = config.created_topic_retention_ms.to_string();
+    let mut configs = BTreeMap::from([("retention.ms".to_owned(), retention_ms)]);
+    if image.feature_level >= FeatureLevel::V3 {
+        configs.insert(HISTORY_COMPRESSION_CONFIG.to_owned(), "gzip".to_owned());
+    }
+    configs
+}
+
+/// Returns the layers of a topic's configs, for a backup. There are none below feature level 5.
+pub fn layers_for_backup(core: &Core, image: &Image, topic: &Topic) -> Option<ConfigLayers> {
+    (image.feature_level >= FeatureLevel::V5).then(|| layers_of(&core.partitions, image, topic))
+}
+
+/// Returns the layers of a topic's configs. If the metadata does not record them, a value counts as
+/// the broker's if the broker would choose it now.
+pub(crate) fn layers_of(partitions: &Partitions, image: &Image, topic: &Topic) -> ConfigLayers {
+    if let Some(layers) = &topic.layers {
+        return ConfigLayers::clone(layers);
+    }
+    let config = &partitions.node.config;
+    let mut routes = image.mqtt_routes.all().iter();
+    let is_for_mqtt = topic.origin == TopicOrigin::Mqtt
+        || (topic.origin == TopicOrigin::AutoCreated
+            && routes.any(|route| route.topic == topic.name));
+    let choice = |name: &str| match name {
+        _ if image.feature_level < FeatureLevel::V5 => None,
+        MIN_INSYNC_CONFIG if topic.origin == TopicOrigin::Internal => Some("2".to_owned()),
+        MIN_INSYNC_CONFIG => usual_min_insync(image, topic.replication_factor),
+        REMOTE_STORAGE => config.tier.new_topics.then(|| "true".to_owned()),
+        // This is the record of an exemption from the disk share.
+        "retention.bytes" if topic.origin == TopicOrigin::Mqtt => {
+            partitions.topic_defaults().value_of(name)
+        }
+        _ if is_for_mqtt => for_mqtt(&config.mqtt, image).remove(name),
+        _ => None,
+    };
+    ConfigLayers::split(topic.configs.clone(), |name, value| {
+        choice(name).as_ref() == Some(value)
+    })
+}

@@ -1,0 +1,154 @@
+//! Handles the small gaps that an operator can choose for a restore.
+//!
+//! A log cannot tell a small gap between two segments from a lost file. So such a gap becomes a
+//! **filler**: a segment with one batch that has no records.
+
+use std::{ops::Range, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use mainstem_broker_core::{Core, topics::History};
+use mainstem_log::SegmentHasher;
+use mainstem_metadata::{
+    BeginSeal, Command, Image, PartitionRecord, RestoredSegment, SealReason, SegmentRecord,
+    SegmentState,
+};
+use mainstem_record::{
+    BATCH_HEADER_BYTES, LeaderEpoch, Offset, PartitionId, RetainedBatch, SegmentId,
+};
+use uuid::Uuid;
+
+use super::{BackupError, Catalog, RETRY_BACKOFF, ends_of, unavailable};
+
+/// The number of partitions whose gaps one command raises, and the time that their seals may take.
+const RAISED_AT_ONCE: usize = 256;
+const RAISE_WAIT_MAX: Duration = Duration::from_secs(60);
+
+/// Returns `None` for a gap that is empty, or so large that it needs no filler.
+fn filler_batch(gap: Range<Offset>, epoch: LeaderEpoch) -> Option<Bytes> {
+    Some(RetainedBatch::spanning(gap, epoch)?.freeze())
+}
+
+/// Appends the filler to a partition's restored segments, if it needs one.
+pub(super) fn fill(core: &Core, history: &mut History) {
+    if let Some(&last) = history.sealed.last()
+        && let Some(batch) = filler_batch(last.end..history.base, last.epoch.next())
+    {
+        let mut hasher = SegmentHasher::default();
+        hasher.update(&batch);
+        history.sealed.push(RestoredSegment {
+            id: SegmentId(Uuid::from_bytes(core.env.random_uuid())),
+            base: last.end,
+            end: history.base,
+            epoch: last.epoch.next(),
+            bytes: batch.len() as u64,
+            digest: hasher.finish().to_be_bytes(),
+            gap_end: Some(history.base),
+            ..last
+        });
+    }
+}
+
+/// Returns a restored partition's filler with its content, if there is one.
+pub(super) fn filler(record: &PartitionRecord) -> Option<(&SegmentRecord, Bytes)> {
+    let restored = record.restored?;
+    let segment = record.segments.iter().rfind(|segment| {
+        segment.base == restored.records_end && segment.bytes == BATCH_HEADER_BYTES as u64
+    })?;
+    Some((
+        segment,
+        filler_batch(segment.base..segment.end?, segment.epoch)?,
+    ))
+}
+
+/// Lists the partitions that `mainstem tier restore` has continued below their ends in the backup,
+/// with those ends.
+fn too_low(image: &Image, catalog: &Catalog) -> Vec<(PartitionId, Offset)> {
+    let ends = catalog
+        .topics
+        .iter()
+        .flat_map(|topic| topic.partitions().zip(&topic.ends));
+    let low = ends.filter_map(|(id, &(end, _))| {
+        (image.partition(id)?.restored?.base < end).then_some((id, end))
+    });
+    low.collect()
+}
+
+/// Fails if a partition has new records that the backup's positions would skip.
+pub(super) async fn check_raisable(core: &Arc<Core>, catalog: &Catalog) -> Result<(), BackupError> {
+    for (id, _) in too_low(&core.image(), catalog) {
+        let log_end = ends_of(core.clone(), id).await?.log_end;
+        let restored = core
+            .image()
+            .partition(id)
+            .and_then(|record| record.restored);
+        if restored.is_some_and(|restored| restored.base < log_end) {
+            return Err(BackupError::RecordsInGap(core.partition_name(id)));
+        }
+    }
+    Ok(())
+}
+
+/// Lets the partitions of `mainstem tier restore` continue at their ends in the backup, which covers
+/// every restored position. Returns a warning for each topic.
+pub(super) async fn raise(core: &Core, catalog: &Catalog) -> Result<Vec<String>, BackupError> {
+    let image = core.image();
+    let low = too_low(&image, catalog);
+    for bases in low.chunks(RAISED_AT_ONCE) {
+        let command = Command::RaiseRestoredBases {
+            bases: bases.to_vec(),
+        };
+        core.metadata.propose(command).await?;
+        let sealed = core
+            .env
+            .timeout(RAISE_WAIT_MAX, Box::pin(seal(core, bases)))
+            .await;
+        sealed.map_err(|late| unavailable(core, bases[0].0, late))??;
+    }
+    if let Some((id, _)) = too_low(&core.image(), catalog).first() {
+        return Err(BackupError::RecordsInGap(core.partition_name(*id)));
+    }
+    let topics = low.chunk_by(|(one, _), (next, _)| one.topic == next.topic);
+    let warnings = topics.filter_map(|raised| {
+        Some(format!(
+            "topic {}: raised the gap of {} of its partitions to their ends in the backup, because \
+             restored positions may lie there",
+            image.topic_by_id(raised[0].0.topic)?.name,
+            raised.len()
+        ))
+    });
+    Ok(warnings.collect())
+}
+
+/// Seals the partitions whose raised base has yet to apply. Only a seal can prove that a segment is
+/// empty.
+async fn seal(core: &Core, bases: &[(PartitionId, Offset)]) -> Result<(), BackupError> {
+    loop {
+        let image = core.image();
+        let mut waiting = Vec::new();
+        for &(id, _) in bases {
+            let record = image.partition(id);
+            let record = record.filter(|record| {
+                record
+                    .restored
+                    .is_some_and(|restored| restored.raised_base.is_some())
+            });
+            waiting.extend(record.and_then(|record| Some((id, record.active()?))));
+        }
+        if waiting.is_empty() {
+            return Ok(());
+        }
+        waiting.retain(|(_, open)| open.state == SegmentState::Active);
+        let seals = Vec::from_iter(waiting.into_iter().map(|(partition, open)| BeginSeal {
+            partition,
+            segment: open.id,
+            version: open.version,
+        }));
+        if !seals.is_empty() {
+            let reason = SealReason::Requested;
+            core.metadata
+                .propose(Command::BeginSeal { seals, reason })
+                .await?;
+        }
+        core.env.sleep(RETRY_BACKOFF).await;
+    }
+}
