@@ -33,7 +33,7 @@ OUTAGE = [
         ("zero", ("--live-qos0",), {"set 0", "log 0", "replaced"}),
     ],
 )
-def test_live_messages_of_an_outage_are_skipped_but_a_present_retained_value_is_not(broker, cli, name, options, skipped):
+def test_live_messages_of_an_outage_are_skipped_but_no_present_retained_value(broker, cli, name, options, skipped):
     Side(broker.librdkafka()).create(name)
     hub = connect(broker, "hub", clean=True)
     with ScriptedRemote() as remote:

@@ -1,9 +1,8 @@
 """Kafka links to remotes with older versions of the protocol, fewer codecs, or logins by token."""
 
-from contextlib import closing
-
 import socket
 import struct
+from contextlib import closing
 
 import pytest
 

@@ -47,7 +47,7 @@ def read_and_commit(node, last):
 
 
 @pytest.mark.timeout(300)
-def test_a_power_cut_reuses_no_offset_and_costs_no_acknowledged_record(make_cluster, end_cluster, make_broker, tmp_path):
+def test_a_power_cut_reuses_no_offset_and_loses_nothing_acknowledged(make_cluster, end_cluster, make_broker, tmp_path):
     cluster = make_cluster("qos0-power", 1, {"num.partitions": 1, "mqtt.cursor.checkpoint.ms": 20}, disks=True)
     (node,) = cluster.nodes.values()
     for name in ("away", "late"):
@@ -84,6 +84,9 @@ def test_a_power_cut_reuses_no_offset_and_costs_no_acknowledged_record(make_clus
     late = resume(node, "late")
     node.wait_metric(len(kept), DROPPED, reason="retention")
     leave(late)
+    # The group stands in the deleted gap, and has missed nothing.
+    connect(node, "device", clean=True).publish("tele/event", b"last")
+    assert list(read_and_commit(node, b"last").values()) == [b"last"]
     assert node.metric("mainstem_cluster_lossy_seals_total") == 0
     end_cluster(cluster)
 

@@ -12,6 +12,7 @@ from harness.gateways import Gateways
 from harness.kafka_connection import errors, values
 from harness.mqtt_link import retained
 from harness.operations import LIMIT_S, ask, at, call, rejection, run
+from harness.tier_objects import alter
 from harness.wait import until
 from test_backup import answered, end_of
 from test_backup_store import transactional
@@ -138,3 +139,41 @@ def test_a_backups_positions_raise_the_gap_of_a_tier_restore(make_cluster, make_
         assert [record[1] for record in records(cluster, "t")] == [*range(end), *range(45, 87)]
     cluster.kill()
     node.verify()
+
+
+def test_a_small_gap_outlives_retention_and_a_second_restore(old, make_broker, tmp_path):
+    node = make_broker("gaps-expired", {"log.retention.check.interval.ms": 100})
+    ask(node, "restore", "--from", old.directory, "--offset-gap", 1000)
+    alter(node, "state", {"retention.ms": "1"})
+    until(lambda: len(Api(node).items("/topics/segments", name="state", partition=0)) == 1, "retention", LIMIT_S)
+    alter(node, "state", {"retention.ms": "-1"})
+    commit(node, "ahead", "ledger", {0: 5000})
+    ask(node, "backup", "--to", tmp_path)
+    again = make_broker("gaps-expired-again")
+    ask(again, "restore", "--from", tmp_path, "--offset-gap", 0)
+    for target in (node, again):
+        assert fetched(call(target, "Fetch v12", **position("state", 3))) == (3, 3, False)
+        for topic in ("state", "ledger"):
+            tier.produce(target, topic, [b"new"])
+        assert fetched(call(target, "Fetch v12", **position("state", 3))) == (1004, 1004, True)
+        assert tier.consume(target, "state", 1, 3) == [b"new"]
+        assert [topic["records"] for topic in Api(target).items("/topics", search="state")] == [1]
+    assert records(again, "ledger")[-1][1] == 5000
+    node.stop()
+    again.stop()
+
+
+def test_a_tier_restore_keeps_the_gap_before_the_first_record_readable(old, make_broker, make_store):
+    store = make_store("gaps-front")
+    node = make_broker("gaps-front", store.settings())
+    ask(node, "restore", "--from", old.directory, "--offset-gap", 1000)
+    tier.create_topic(node, "young")
+    tier.produce(node, "young", tier.numbered(40))
+    tier.wait_tiered(node, "young", 1001)
+    node.stop()
+    again = make_broker("gaps-front-again", store.settings())
+    restore(again)
+    assert fetched(answered(SimpleNamespace(brokers=lambda: [again]), "Fetch v12", **position("young", 7)))
+    assert tier.consume(again, "young", 1, 7) == tier.numbered(1)
+    assert Api(again).get("/topics/show", name="young")["records"] == tier_end(again, "young") - 1000
+    again.stop()

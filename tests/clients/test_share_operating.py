@@ -5,8 +5,8 @@ from contextlib import contextmanager
 import pytest
 
 from differential.cases.shapes import named
-from harness import operations as ops
 from differential.session import Session
+from harness import operations as ops
 from harness.api import Api
 from harness.gateways import Gateways
 from harness.kafka_connection import KafkaConnection, errors, values

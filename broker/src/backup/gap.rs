@@ -3,21 +3,24 @@
 //! A log cannot tell a small gap between two segments from a lost file. So such a gap becomes a
 //! **filler**: a segment with one batch that has no records.
 
-use std::{ops::Range, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use mainstem_broker_core::{Core, topics::History};
-use mainstem_log::SegmentHasher;
+use mainstem_broker_core::{
+    Core,
+    topics::{History, OffsetGap},
+};
+use mainstem_log::{Ends, SegmentHasher};
 use mainstem_metadata::{
     BeginSeal, Command, Image, PartitionRecord, RestoredSegment, SealReason, SegmentRecord,
-    SegmentState,
+    SegmentState, Topic,
 };
 use mainstem_record::{
-    BATCH_HEADER_BYTES, LeaderEpoch, Offset, PartitionId, RetainedBatch, SegmentId,
+    BATCH_HEADER_BYTES, LeaderEpoch, Offset, PartitionId, PartitionIndex, RetainedBatch, SegmentId,
 };
 use uuid::Uuid;
 
-use super::{BackupError, Catalog, RETRY_BACKOFF, ends_of, unavailable};
+use super::{BackupError, Catalog, Chunk, RETRY_BACKOFF, Store, ends_of, unavailable};
 
 /// The number of partitions whose gaps one command raises, and the time that their seals may take.
 const RAISED_AT_ONCE: usize = 256;
@@ -58,6 +61,57 @@ pub(super) fn filler(record: &PartitionRecord) -> Option<(&SegmentRecord, Bytes)
         segment,
         filler_batch(segment.base..segment.end?, segment.epoch)?,
     ))
+}
+
+/// Returns the ends that clients see of a topic's partitions with a hidden gap.
+pub(super) fn shown_ends(
+    topic: &Topic,
+    ends: &BTreeMap<PartitionId, Ends>,
+) -> Vec<(PartitionIndex, Offset)> {
+    let partitions = (0..).map(PartitionIndex).zip(&topic.partitions);
+    let hidden = partitions.filter_map(|(index, record)| {
+        let end = ends
+            .get(&PartitionId {
+                topic: topic.id,
+                index,
+            })?
+            .log_end;
+        Some((index, record.shown_end(end))).filter(|(_, shown)| *shown < end)
+    });
+    hidden.collect()
+}
+
+/// Reads the topic, the partition and the offset of a record of `__consumer_offsets`.
+fn commit_of<'a>(key: &'a [u8], value: &[u8]) -> Option<(&'a [u8], usize, Offset)> {
+    let [0, 0 | 1, high, low, rest @ ..] = key else {
+        return None;
+    };
+    let group_bytes = usize::from(u16::from_be_bytes([*high, *low]));
+    let (topic, index) = rest.get(group_bytes + 2..)?.split_last_chunk()?;
+    let offset = i64::from_be_bytes(*value.get(2..)?.first_chunk()?);
+    Some((topic, u32::from_be_bytes(*index) as usize, Offset(offset)))
+}
+
+impl Catalog {
+    /// Raises the partitions' ends to the offsets in `chunk`, for a restore with a chosen gap. Unlike
+    /// other positions, a committed offset can lie beyond the end.
+    pub fn cover_commits(&mut self, chunk: &Chunk) {
+        let records = chunk
+            .records
+            .iter()
+            .filter(|_| chunk.store == Store::Offsets);
+        for (name, index, offset) in records.filter_map(|(key, value)| commit_of(&key.0, &value.0))
+        {
+            if let Ok(place) = self
+                .topics
+                .binary_search_by(|topic| topic.name.as_bytes().cmp(name))
+                && let Some((end, _)) = self.topics[place].ends.get_mut(index)
+                && offset.0.abs_diff(end.0) <= OffsetGap::MAX
+            {
+                *end = offset.max(*end);
+            }
+        }
+    }
 }
 
 /// Lists the partitions that `mainstem tier restore` has continued below their ends in the backup,

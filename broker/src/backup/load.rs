@@ -167,6 +167,14 @@ impl Broker {
         if resumed.is_some_and(|state| state.backup == catalog.id) {
             self.check_same_records(&catalog, &partitions)?;
         }
+        if asked.offset_gap.is_some() {
+            let mut state = archive.state(&backup);
+            while let Some(line) = state.next_line().await? {
+                if let Line::Records(chunk) = line {
+                    catalog.cover_commits(&chunk);
+                }
+            }
+        }
         let mut notes = Vec::new();
         let has_tiered_records = self.adapt_tiering(&mut catalog, &backup.info, asked, &mut notes);
         let begin = Begin {

@@ -132,6 +132,10 @@ pub struct CatalogTopic {
     is_tiered: bool,
     /// The log end and the leader epoch of each partition.
     ends: Vec<(Offset, LeaderEpoch)>,
+    /// The index and the shown end of each partition whose gap is hidden, in order. From feature
+    /// level 5.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    shown_ends: Vec<(PartitionIndex, Offset)>,
     /// The topic's effective retention at the time of the backup. `None` in a backup without
     /// records.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -312,6 +316,7 @@ impl Broker {
                     .collect(),
                 retention: Some(Retention::of(&self.core.topic_config(topic))),
                 gaps: image.inner_gaps(topic),
+                shown_ends: gap::shown_ends(topic, &ends),
             });
         let stores = Store::ALL.map(|store| (store, store.partition_count(&self.core)));
         let optional = [Store::Delayed, Store::Shares, Store::SetAside]

@@ -370,7 +370,11 @@ impl Broker {
         let log_start = stored.map_or(Offset::ZERO, |records| records.log_start);
         let old_end = topic.ends.get(index.0.unsigned_abs() as usize);
         let old_end = old_end.map_or(log_start, |(end, _)| log_start.max(*end));
-        let records_end = sealed.last().map_or(old_end, |last| last.end);
+        let hidden = topic
+            .shown_ends
+            .binary_search_by_key(&index, |(index, _)| *index);
+        let shown_end = hidden.map_or(old_end, |place| topic.shown_ends[place].1);
+        let records_end = sealed.last().map_or(shown_end, |last| last.end);
         let mut history = History {
             base: gap.map_or(continuation.base, |gap| gap.after(records_end).max(old_end)),
             epoch: continuation.epoch,

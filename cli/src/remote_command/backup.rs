@@ -388,12 +388,20 @@ impl RestoreArguments {
             }
             Ok(())
         })?;
-        let begin = Begin {
+        let mut begin = Begin {
             catalog: catalog.ok_or_else(|| CommandError::file(path, "it has no catalog"))?,
             resume: self.resume,
             without_tier: self.without_tier,
             offset_gap: self.gap.offset_gap,
         };
+        if begin.offset_gap.is_some() {
+            read(path, |line| {
+                if let Line::Records(chunk) = line {
+                    begin.catalog.cover_commits(&chunk);
+                }
+                Ok(())
+            })?;
+        }
         let client = Client::for_secrets(&self.options)?.waiting(BEGIN_WAIT_MAX);
         let Restored { run, warnings } = client.post("/restore/catalog", &begin)?;
         for warning in &warnings {

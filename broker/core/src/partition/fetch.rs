@@ -227,7 +227,13 @@ impl FetchPartition {
 
     /// The first offset that has not been deleted.
     pub fn log_start(&self) -> Offset {
-        self.partition.log_start()
+        let log_start = self.partition.log_start();
+        match self.record.restored {
+            Some(restored) if self.high_watermark() == restored.records_end => {
+                log_start.min(restored.records_end)
+            }
+            _ => log_start,
+        }
     }
 
     /// The epoch of the active segment.
@@ -348,20 +354,32 @@ impl FetchPartition {
             // A failed partition gets no more records, so a waiting consumer gets an error.
             return Err(ErrorCode::KafkaStorageError.into());
         }
-        if self.is_in_hidden_gap(from, end) {
-            return Ok(Some(Chunk::empty(from)));
-        }
         let read = Read {
             from,
             bytes_max,
             at_least_one_batch: at_least_one,
             end,
         };
+        if let Some(chunk) = self.read_in_gap(&read) {
+            return Ok(Some(chunk));
+        }
         match self.isolation.read(partition, read).await {
             Ok(chunk) if chunk.next < end && chunk.is_without_records() => Ok(None),
             Err(local_error) if is_missing_locally(&local_error) => Ok(None),
             found => Ok(Some(with_gap_marker(found?, &read))),
         }
+    }
+
+    /// Answers a read inside a hidden gap, or inside a gap that was deleted with its segment. Such a
+    /// reader has missed no record, and a reset could make it skip new ones.
+    fn read_in_gap(&self, read: &Read) -> Option<Chunk> {
+        if self.is_in_hidden_gap(read.from, read.end) {
+            return Some(Chunk::empty(read.from));
+        }
+        let mut gaps = self.record.restore_gaps.iter();
+        let gap = gaps.find(|gap| gap.contains(&read.from))?;
+        let is_deleted = (read.from.next()..=gap.end).contains(&self.partition.log_start());
+        is_deleted.then(|| with_gap_marker(Chunk::empty(gap.end), read))
     }
 
     /// Implements [`FetchPartition::read`] at a gateway.
@@ -379,6 +397,9 @@ impl FetchPartition {
             at_least_one_batch,
             end: self.readable_end(),
         };
+        if let Some(chunk) = self.read_in_gap(&read) {
+            return Ok(Some(chunk));
+        }
         Ok(followed.read(read, self.isolation).await?)
     }
 

@@ -105,9 +105,7 @@ impl PartitionRecord {
     #[inline]
     pub fn shown_end(&self, end: Offset) -> Offset {
         match &self.restored {
-            Some(restored) if end == restored.base => {
-                restored.records_end.max(self.log_start).min(end)
-            }
+            Some(restored) if end == restored.base => restored.records_end.min(end),
             _ => end,
         }
     }
@@ -167,10 +165,13 @@ impl PartitionRecord {
             .is_some_and(|last| last.offsets.end > from)
     }
 
-    /// Returns the gaps that the segments do not show, for a later restore, if there are any.
+    /// Returns the gaps that restored segments would not show, if there are any.
     fn inner_gaps(&self) -> Option<InnerGaps> {
+        // A restore joins the segments around a small gap.
+        let mut skipped = self.gaps(Offset::ZERO).ranges;
+        skipped.retain(|gap| (1..DELETED_MAX).contains(&(gap.end.0 - gap.start.0)));
         let gaps = InnerGaps {
-            skipped: self.restore_gaps.clone(),
+            skipped,
             thinned: self.thinned.clone(),
         };
         Some(gaps).filter(|gaps| *gaps != InnerGaps::default())

@@ -240,13 +240,24 @@ impl Restore {
                 .boxed()
         });
         let writes = stream::iter(writes.collect::<Vec<_>>()).buffered(PARTITIONS_AT_ONCE);
-        let histories: Vec<History> = writes.try_collect().await?;
+        let mut histories: Vec<History> = writes.try_collect().await?;
         let name = description.name;
         if let Some(warning) = self
             .gap
             .and_then(|gap| gap.raise_warning(&name, &histories))
         {
             self.warn(warning);
+        }
+        // The last tiered segment may end with a gap.
+        for (id, gaps) in &topic.details.gaps {
+            if let Some(history) = histories.get_mut(id.index.0.unsigned_abs() as usize)
+                && let Some(gap) = gaps
+                    .skipped
+                    .iter()
+                    .find(|gap| gap.end == history.records_end)
+            {
+                history.records_end = gap.start;
+            }
         }
         let wanted = description.replication_factor;
         let replicas = restored_replicas(wanted, data_brokers(&image).count());
@@ -312,13 +323,18 @@ impl Restore {
     ) -> Result<History, RestoreError> {
         let Continuation { base, epoch, .. } = continuation;
         let mut manifest = recovered.manifest;
+        let knows_log_start =
+            recovered.flaws.is_empty() && self.core.image().feature_level >= FeatureLevel::V5;
         for flaw in recovered.flaws {
             self.warn(format!("topic {}: damage {flaw}", description.name));
         }
         let end = manifest.end();
         let seq = recovered.seq.saturating_add(SEQ_GAP);
         let mut gaps = recovered.gaps.into_iter().peekable();
-        let first = gaps.next_if(|(start, _)| *start == Offset::ZERO);
+        // A gap between the log start and the first record stays a hole, so that no consumer there is reset.
+        let first = gaps.next_if(|(start, next)| {
+            *start == Offset::ZERO && !(knows_log_start && manifest.log_start() < next.base)
+        });
         let log_start = manifest
             .log_start()
             .max(first.map_or(Offset::ZERO, |gap| gap.1.base));
@@ -329,7 +345,11 @@ impl Restore {
         let written = written.await.map_err(RestoreError::store)?;
         self.count_done();
         let holes = gaps.map(|(start, next)| Hole {
-            start,
+            start: if start == Offset::ZERO {
+                log_start
+            } else {
+                start
+            },
             next_base: next.base,
             next_epoch: next.epoch,
         });
