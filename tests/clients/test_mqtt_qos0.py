@@ -12,6 +12,7 @@ from harness.operations import ask
 from harness.scripted_remote import ScriptedRemote
 from harness.tier_objects import delete_records
 from harness.wait import let_pass, until
+from test_backup_store import transactional
 from test_mqtt_return import LIMIT_S, SCANNED, connect, leave, resume, subscribe
 
 DROPPED = "mainstem_mqtt_dropped_total"
@@ -163,6 +164,20 @@ def test_a_session_skips_its_past_unless_a_subscription_above_qos_0_needs_it(nod
     device.publish("tele/event", b"now")
     assert (payloads_until(live, b"now"), node.metric(SCANNED) < 100) == ([], True)
     assert payloads_until(resume(node, "mixed"), b"now") == [b"event"]
+
+
+def test_a_session_does_not_skip_an_open_transaction_with_its_past(node):
+    tier.create_topic(node, "cmd", config={})
+    leave(subscribe(node, "device", "cmd/other", qos=0))
+    producer = transactional(node, "writer")
+    producer.begin_transaction()
+    producer.produce("cmd", b"open", "valve")
+    producer.flush(LIMIT_S)
+    device = resume(node, "device")
+    device.subscribe("cmd/valve")
+    producer.commit_transaction(LIMIT_S)
+    connect(node, "sender", clean=True).publish("cmd/valve", b"last")
+    assert payloads_until(device, b"last") == [b"open"]
 
 
 @pytest.mark.parametrize("node", [{}, {"mqtt.qos0.lag.max.ms": 1000}], indirect=True, ids=["unset", "set"])

@@ -131,13 +131,15 @@ def test_a_released_backup_and_store_are_restored(release, adapt, tmp_path):
         until(deployment.nodes[0].ready, "the end of the restore", LIMIT_S)
         deployment.wait_in_sync()
 
-        # A backup has no records.
+        deployment.create_topic("young", 1, {})
+        [(_, base)] = deployment.watermarks("young", 1)
+        # A backup has no records, and the gap up to `base` is hidden.
         for name, topic in contents.topics.items():
-            assert deployment.configs(name) == topic["configs"], name
+            check_configs(deployment, name, topic["configs"])
             restored = deployment.watermarks(name, contents.partitions[name])
             for (_, before), (start, end) in zip(topic["watermarks"], restored, strict=True):
-                assert start == end >= before + (1 << 32), name
-            topic["watermarks"] = restored
+                assert start == end == before <= base - (1 << 32), name
+            topic["watermarks"] = [[base, base] for _ in restored]
         [name] = contents.tiered
         assert read_values(deployment, name, "read_committed") == values_of(contents, name, "committed")
         assert deployment.cluster_configs() == contents.cluster_configs
@@ -212,7 +214,14 @@ def check_metadata(deployment, contents):
     assert {n: count for n, count in found.items() if n in contents.partitions or n[:2] != "__"} == contents.partitions
     assert deployment.cluster_configs() == contents.cluster_configs
     for name, topic in contents.topics.items():
-        assert deployment.configs(name) == topic["configs"], name
+        check_configs(deployment, name, topic["configs"])
+
+
+def check_configs(deployment, name, stored):
+    """Every value stays in effect, and only the broker's choices may have become defaults."""
+    own = deployment.configs(name)
+    assert own.items() <= stored.items() <= (deployment.default_configs(name) | own).items(), name
+    assert stored.keys() - own.keys() <= {"min.insync.replicas", "retention.ms", "mqtt.history.compression"}, name
 
 
 def check_records(deployment, contents):

@@ -193,6 +193,10 @@ class Deployment:
         """The configs that are set for the topic itself."""
         return self._configs(ConfigResource("topic", topic), ConfigSource.DYNAMIC_TOPIC_CONFIG)
 
+    def default_configs(self, topic: str) -> dict[str, str]:
+        """The built-in defaults that apply to the topic, and the broker's choices for it."""
+        return self._configs(ConfigResource("topic", topic), ConfigSource.DEFAULT_CONFIG)
+
     def cluster_configs(self) -> dict[str, str]:
         """The broker configs that were set for the whole cluster at run time."""
         return self._configs(ConfigResource("broker", "1"), ConfigSource.DYNAMIC_DEFAULT_BROKER_CONFIG)

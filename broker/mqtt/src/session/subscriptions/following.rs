@@ -126,7 +126,9 @@ impl Subscriptions {
                 let first = || self.first_wanted(image, wanting.iter().copied(), topic, id, start);
                 let mut begin = open.begin(id, parked, start, first)?;
                 if begin.next < begin.online_from && !*needs_past {
-                    begin.next = begin.online_from;
+                    // A later subscription still gets the transactions that are open now.
+                    let stable_end = open.ends(id)?.stable_end;
+                    begin.next = stable_end.clamp(begin.next, begin.online_from);
                 }
                 Some(begin)
             });
