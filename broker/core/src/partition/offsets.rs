@@ -16,7 +16,7 @@ use crate::{
     tier::stored::is_only_stored,
 };
 
-/// The longest wait for a sync that is under way. A stalled disk must not keep consumers from starting.
+/// The longest wait for a sync that is in progress. A stalled disk must not keep consumers from starting.
 const SYNC_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// The offset that a `ListOffsets` request asks for.

@@ -1,4 +1,4 @@
-//! Reserves the offsets that a single replica shows before it syncs them, and skips those offsets
+//! Reserves the offsets that a single replica shows before a sync, and skips the reserved offsets
 //! after a power cut (R51).
 
 use mainstem_log::Partition;

@@ -1,6 +1,6 @@
 //! Resumes a session with a wide filter, such as `+/ID/cmd`, which follows every Kafka topic.
 //!
-//! Most of those topics have nothing for the session. It joins their tails in one pass, and gets a
+//! Most topics have nothing for the session. The session joins all tails in one pass, and gets a
 //! cursor only in the partitions whose sketches allow a match.
 
 use mainstem_broker_follower::StartAt;
