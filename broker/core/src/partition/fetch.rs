@@ -227,7 +227,7 @@ impl FetchPartition {
 
     /// The first offset that has not been deleted.
     pub fn log_start(&self) -> Offset {
-        let log_start = self.partition.log_start();
+        let log_start = self.record.shown_start(self.partition.log_start());
         match self.record.restored {
             Some(restored) if self.high_watermark() == restored.records_end => {
                 log_start.min(restored.records_end)
@@ -288,7 +288,8 @@ impl FetchPartition {
             && self.record.shown_end(ends.stable_end) == ends.stable_end
             && (last_fetched_epoch == LeaderEpoch::NONE
                 || self.check_divergence(from, last_fetched_epoch).is_ok());
-        is_caught_up.then_some(ends)
+        let log_start = self.record.shown_start(ends.log_start);
+        is_caught_up.then_some(Ends { log_start, ..ends })
     }
 
     /// Whether `from` lies before the open segment, according to the current image.

@@ -89,7 +89,8 @@ impl Coordinator {
 fn lost_commits(image: &Image, state: &TransactionState) -> Vec<(PartitionId, Span)> {
     let lost = state.ended.0.iter().filter_map(|(&id, &(span, outcome))| {
         let last = span.last..span.last.next();
-        (outcome == Outcome::Commit && image.count_offsets(id, last) == 0).then_some((id, span))
+        (outcome == Outcome::Commit && image.count_outside_gaps(id, last) == 0)
+            .then_some((id, span))
     });
     lost.collect()
 }

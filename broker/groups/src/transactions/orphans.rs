@@ -99,7 +99,7 @@ impl TransactionService {
         let is_whole = |last: Offset| {
             let image = self.core.image();
             let span = orphan.first..last.next();
-            image.count_offsets(orphan.partition, span) == last.next().0 - orphan.first.0
+            image.count_outside_gaps(orphan.partition, span) == last.next().0 - orphan.first.0
         };
         let (commit, doubt) = match fate {
             Fate::Open => return Ok(false),

@@ -123,7 +123,7 @@ impl Operator {
             // restore leaves.
             if let Origin::Offset(at) = delete.before
                 && at > bounds.start.0
-                && image.count_offsets(id, Offset(at - 1)..Offset(at + 1)) == 0
+                && image.count_outside_gaps(id, Offset(at - 1)..Offset(at + 1)) == 0
             {
                 return Err(Error::Invalid(format!(
                     "offset {at} lies in a gap of {name}-{index} that a restore or a recovery has left; \

@@ -285,8 +285,13 @@ impl Operator {
             if let Some(time_ms) = next_ms.or(scan.reached_ms).filter(|_| floor_ms.is_some()) {
                 cursor.times_ms.insert(scan.viewer.id, time_ms);
             }
-            let range = position.min(scan.began)..position.max(scan.began);
-            passed = passed.saturating_add(count(scan.viewer.id, range));
+            // The differences of all pages add up, unlike the counts of parts of a thinned range.
+            let end = ends
+                .get(&scan.viewer.id)
+                .map_or(position, |bounds| bounds.end);
+            let end = end.max(position).max(scan.began);
+            let from = |start| count(scan.viewer.id, start..end);
+            passed = passed.saturating_add(from(position).abs_diff(from(scan.began)));
         }
         let left = ends
             .iter()

@@ -65,15 +65,27 @@ impl RestorePoint {
 // === impl Gaps ===
 
 impl Gaps {
-    /// Returns the number of offsets in `range` that lie outside all gaps, and whose records the
-    /// disk share has not removed.
+    /// Returns the most records that `range` can hold, given the gaps and what the disk share has
+    /// removed. The result is never too low, because callers skip a range that counts as empty.
     pub fn count(&self, range: Range<Offset>) -> i64 {
+        let from = range.start.0.max(self.log_start);
+        // All records that a thinned range has kept may lie in the part that `range` covers.
+        let surely_removed = |ThinnedRange { offsets, records }: &ThinnedRange| {
+            let covered = self.used(from.max(offsets.start.0), range.end.0.min(offsets.end.0));
+            (covered - records).max(0)
+        };
+        let removed: i64 = self.thinned.iter().map(surely_removed).sum();
+        self.outside(range) - removed
+    }
+
+    /// Returns the number of offsets in `range` that lie outside all gaps.
+    fn outside(&self, range: Range<Offset>) -> i64 {
         let from = range.start.0.max(0);
         let to = range.end.0;
         let deleted_to = to.min(self.log_start);
         let deleted =
             (deleted_to.saturating_sub(from) < DELETED_MAX).then(|| self.used(from, deleted_to));
-        self.used(from.max(self.log_start), to) - self.removed(range) + deleted.unwrap_or(0)
+        self.used(from.max(self.log_start), to) + deleted.unwrap_or(0)
     }
 
     /// Returns the number of records in `range` that the disk share has removed above the log start.
@@ -107,6 +119,17 @@ impl PartitionRecord {
         match &self.restored {
             Some(restored) if end == restored.base => restored.records_end.min(end),
             _ => end,
+        }
+    }
+
+    /// Returns the offset that consumers see in place of `log_start`. A partition that was restored
+    /// without records can be read from offset 0, so that no consumer is reset, but begins later.
+    #[inline]
+    pub fn shown_start(&self, log_start: Offset) -> Offset {
+        if self.restored.is_some() && self.tiered_range().is_none() {
+            log_start.max(self.local_start())
+        } else {
+            log_start
         }
     }
 
@@ -235,9 +258,37 @@ impl Image {
             .collect()
     }
 
-    /// Returns the number of offsets in `range` that lie outside all gaps of the partition.
+    /// Returns the number of offsets in `range` that lie outside all gaps of the partition, whether
+    /// or not the disk share has removed their records.
+    pub fn count_outside_gaps(&self, id: PartitionId, range: Range<Offset>) -> i64 {
+        let gaps = self.partition(id).map(|record| record.gaps(range.start));
+        gaps.unwrap_or_default().outside(range)
+    }
+
+    /// Returns the most records that `range` of the partition can hold. See [`Gaps::count`].
     pub fn count_offsets(&self, id: PartitionId, range: Range<Offset>) -> i64 {
         let gaps = self.partition(id).map(|record| record.gaps(range.start));
         gaps.unwrap_or_default().count(range)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn part_of_a_thinned_range_counts_every_record_that_it_may_hold() {
+        let thinned = ThinnedRange {
+            offsets: Offset(0)..Offset(100),
+            records: 3,
+        };
+        let gaps = Gaps {
+            thinned: vec![thinned],
+            ..Gaps::default()
+        };
+        let ranges = [0..100, 90..100, 50..51, 99..105];
+        let counts = ranges.map(|range| gaps.count(Offset(range.start)..Offset(range.end)));
+        assert_eq!(counts, [3, 3, 1, 6]);
+        assert_eq!(gaps.outside(Offset(90)..Offset(100)), 10);
     }
 }
