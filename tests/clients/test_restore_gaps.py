@@ -177,3 +177,30 @@ def test_a_tier_restore_keeps_the_gap_before_the_first_record_readable(old, make
     assert tier.consume(again, "young", 1, 7) == tier.numbered(1)
     assert Api(again).get("/topics/show", name="young")["records"] == tier_end(again, "young") - 1000
     again.stop()
+
+
+@pytest.mark.parametrize("is_file", [False, True])
+def test_an_empty_partition_starts_at_its_end_and_a_share_group_raises_its_gap(make_broker, tmp_path, is_file):
+    node = make_broker(f"gaps-empty-{is_file}")
+    tier.create_topic(node, "jobs", config={})
+    tier.produce(node, "jobs", [b"0", b"1", b"2"])
+    trimmed = [{"name": "jobs", "partitions": [{"partition_index": 0, "offset": 3}]}]
+    assert not errors(call(node, "DeleteRecords v2", topics=trimmed, timeout_ms=10_000))
+    ahead = [{"topic_name": "jobs", "partitions": [{"partition_index": 0, "start_offset": 70}]}]
+    until(lambda: not errors(call(node, "AlterShareGroupOffsets v0", group_id="workers", topics=ahead)), "the start")
+    ask(node, "backup", *([tmp_path / "backup"] if is_file else ["--to", tmp_path]))
+    node.stop()
+    again = make_broker(f"gaps-empty-again-{is_file}")
+    ask(again, "restore", *([tmp_path / "backup"] if is_file else ["--from", tmp_path]), "--offset-gap", 0)
+
+    def starts(offset):
+        fetch = call(again, "Fetch v12", **position("jobs", offset))
+        (shown,) = Api(again).items("/topics/partitions", name="jobs")
+        return {*values(fetch, "log_start_offset"), shown["start_offset"]}
+
+    before = starts(3)
+    tier.produce(again, "jobs", [b"new"])
+    assert (before, records(again, "jobs")[0][1]) == ({3}, 70)
+    until(lambda: starts(3) == starts(71) == {70}, "the start of the new record")
+    assert tier.consume(again, "jobs", 1, 1) == [b"new"]
+    again.stop()

@@ -19,6 +19,7 @@ pub use crate::{
     shares::{
         Acknowledgement, ShareCall, ShareConnection, ShareLimits, ShareOffset, ShareOutcome,
         ShareRequest, ShareResponse, ShareSession, ShareStates, Shares, restart_share_states,
+        share_position,
     },
     transactions::{
         CommitSpans, Commits, DescribedTransaction, TRANSACTION_PARTITIONS_MAX, TRANSACTION_STATES,

@@ -10,6 +10,7 @@ use mainstem_broker_core::{
     Core,
     topics::{History, OffsetGap},
 };
+use mainstem_broker_groups::share_position;
 use mainstem_log::{Ends, SegmentHasher};
 use mainstem_metadata::{
     BeginSeal, Command, Image, PartitionRecord, RestoredSegment, SealReason, SegmentRecord,
@@ -94,23 +95,40 @@ fn commit_of<'a>(key: &'a [u8], value: &[u8]) -> Option<(&'a [u8], usize, Offset
 
 impl Catalog {
     /// Raises the partitions' ends to the offsets in `chunk`, for a restore with a chosen gap. Unlike
-    /// other positions, a committed offset can lie beyond the end.
+    /// other positions, those of consumer groups and share groups can be set beyond the end.
     pub fn cover_commits(&mut self, chunk: &Chunk) {
-        let records = chunk
-            .records
-            .iter()
-            .filter(|_| chunk.store == Store::Offsets);
-        for (name, index, offset) in records.filter_map(|(key, value)| commit_of(&key.0, &value.0))
-        {
-            if let Ok(place) = self
-                .topics
-                .binary_search_by(|topic| topic.name.as_bytes().cmp(name))
-                && let Some((end, _)) = self.topics[place].ends.get_mut(index)
+        for (key, value) in &chunk.records {
+            if let Some((end, offset)) = self.end_and_position(chunk.store, &key.0, &value.0)
                 && offset.0.abs_diff(end.0) <= OffsetGap::MAX
             {
                 *end = offset.max(*end);
             }
         }
+    }
+
+    /// Returns the end of the partition that a group's record names, and the group's position there.
+    fn end_and_position(
+        &mut self,
+        store: Store,
+        key: &[u8],
+        value: &[u8],
+    ) -> Option<(&mut Offset, Offset)> {
+        let topics = &mut self.topics;
+        let (place, index, offset) = match store {
+            Store::Offsets => {
+                let (name, index, offset) = commit_of(key, value)?;
+                let place = topics.binary_search_by(|topic| topic.name.as_bytes().cmp(name));
+                (place.ok()?, index, offset)
+            }
+            Store::Shares => {
+                let (id, offset) = share_position(key, value)?;
+                let place = topics.iter().position(|topic| topic.id == id.topic)?;
+                (place, usize::try_from(id.index.0).ok()?, offset)
+            }
+            _ => return None,
+        };
+        let (end, _) = topics[place].ends.get_mut(index)?;
+        Some((end, offset))
     }
 }
 

@@ -50,7 +50,7 @@ pub use self::{
     messages::{
         Acknowledgement, ShareLimits, ShareOutcome, ShareRequest, ShareResponse, ShareSession,
     },
-    state::{ShareOffset, ShareStates, restart_share_states},
+    state::{ShareOffset, ShareStates, restart_share_states, share_position},
 };
 
 /// The share sessions of this node. Cheap to clone.

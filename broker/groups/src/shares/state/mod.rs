@@ -26,7 +26,7 @@ use mainstem_broker_core::{
 use mainstem_peers::Service;
 use mainstem_record::{Offset, PartitionId, TopicId};
 
-pub use self::store::restart_share_states;
+pub use self::store::{restart_share_states, share_position};
 use self::{coordinator::Coordinator, rpc::Answer};
 pub(super) use self::{rpc::Request, store::Entry};
 

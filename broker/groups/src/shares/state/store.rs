@@ -58,6 +58,13 @@ pub(super) fn decode(key: &[u8], value: Option<&[u8]>) -> Option<(Key, Option<En
     Some((key, entry))
 }
 
+/// Returns the partition of a record of `__share_group_state`, and the offset from which the group
+/// has yet to get every record.
+pub fn share_position(key: &[u8], value: &[u8]) -> Option<(PartitionId, Offset)> {
+    let ((_, partition), entry) = decode(key, Some(value))?;
+    Some((partition, entry?.snapshot.next))
+}
+
 /// Makes each share group that has a state in `topic` start at the first record of each of the
 /// topic's `partitions`. The `records` are keys and values of `__share_group_state`, from a backup.
 /// A restore needs this for a topic whose records move to other partitions.
