@@ -234,6 +234,23 @@ def test_progress_at_qos_0_survives_a_reconnect(connect, t):
     assert connect(t, level=4, clean=False).payloads(1) == [b"end"]
 
 
+def test_a_crash_repeats_no_qos_0_from_before_a_takeover(make_broker, t):
+    node = make_broker("replay-takeover", {"mqtt.cursor.checkpoint.ms": 60_000})
+    publisher, first = Client(node), Client(node, t, level=4, clean=False)
+    assert first.subscribe(f"$replay/earliest/{t}/a", qos=0) == [0]
+    publisher.store(f"{t}/a", [b"may be lost with the connection"])
+    first.payloads(1)
+    second = Client(node, t, level=4, clean=False)
+    node.kill()
+    node.start()
+    third = Client(node, t, level=4, clean=False)
+    third.send(third.publish_packet(f"{t}/a", b"end", 0, 0))
+    assert third.payloads(1) == [b"end"]
+    for client in (publisher, first, second, third):
+        client.close()
+    node.stop()
+
+
 @pytest.mark.parametrize(("level", "code"), [(5, INVALID), (4, 0x80)])
 def test_bad_replays_are_rejected_in_suback(connect, t, level, code):
     starts = ("", "+", "yesterday", "1w", "-5", "1.5h", "9" * 20, "9" * 18 + "d")

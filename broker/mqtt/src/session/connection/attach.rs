@@ -287,11 +287,13 @@ impl Connections {
             // For a clean session only the will must outlive a crash, and the CONNACK does not wait
             // for that write.
             let needed = state.is_persistent() || state.will.is_some() || state.durable;
-            if needed {
-                vec![encode::session(&client, state)]
-            } else {
-                Vec::new()
+            let mut records = Vec::from_iter(needed.then(|| encode::session(&client, state)));
+            // A replay repeats QoS 0 after a crash. Messages that were lost with the last
+            // connection must not come then, behind those that this connection has got.
+            if needed && state.subscriptions.values().any(|one| one.replay.is_some()) {
+                records.push(encode::outbound(&client, state));
             }
+            records
         };
         match self.writer.write(entry, epoch, build).await {
             Ok(Some(ticket)) if expiry_s > 0 => ticket
