@@ -46,6 +46,7 @@ impl Writer {
         self.0.reserve(bytes);
     }
 
+    #[inline]
     pub fn u8(&mut self, value: u8) -> &mut Self {
         self.0.push(value);
         self
@@ -68,6 +69,7 @@ impl Writer {
     }
 
     /// Writes `value` as LEB128.
+    #[inline]
     pub fn varint(&mut self, mut value: u64) -> &mut Self {
         while value >= 0x80 {
             self.0.push((value & 0x7f) as u8 | 0x80);
@@ -76,6 +78,7 @@ impl Writer {
         self.u8(value as u8)
     }
 
+    #[inline]
     pub fn raw(&mut self, bytes: &[u8]) -> &mut Self {
         self.0.extend_from_slice(bytes);
         self
@@ -89,11 +92,13 @@ impl Writer {
         self.bytes(text.as_bytes())
     }
 
+    #[inline]
     pub fn partition(&mut self, id: PartitionId) -> &mut Self {
         self.raw(id.topic.0.as_bytes())
             .varint(u64::from(id.index.0.unsigned_abs()))
     }
 
+    #[inline]
     pub fn offset(&mut self, offset: Offset) -> &mut Self {
         self.varint(offset.0.max(0).unsigned_abs())
     }
@@ -144,6 +149,7 @@ impl<'a> Reader<'a> {
         self.0
     }
 
+    #[inline]
     pub fn raw(&mut self, count: usize) -> Option<&'a [u8]> {
         read_slice(&mut self.0, count)
     }
@@ -156,6 +162,7 @@ impl<'a> Reader<'a> {
         self.array()
     }
 
+    #[inline]
     pub fn u8(&mut self) -> Option<u8> {
         self.array().map(u8::from_be_bytes)
     }
@@ -176,12 +183,14 @@ impl<'a> Reader<'a> {
         self.array().map(i64::from_be_bytes)
     }
 
+    #[inline]
     pub fn varint(&mut self) -> Option<u64> {
         read_uvarlong(&mut self.0).ok()
     }
 
     /// Reads a number of items. Each item takes at least one byte, so a number above the remaining
     /// length is rejected.
+    #[inline]
     pub fn count(&mut self) -> Option<usize> {
         let count = usize::try_from(self.varint()?).ok()?;
         (count <= self.0.len()).then_some(count)
@@ -196,12 +205,14 @@ impl<'a> Reader<'a> {
         std::str::from_utf8(self.bytes()?).ok()
     }
 
+    #[inline]
     pub fn partition(&mut self) -> Option<PartitionId> {
         let topic = TopicId(Uuid::from_bytes(self.array()?));
         let index = PartitionIndex(i32::try_from(self.varint()?).ok()?);
         Some(PartitionId { topic, index })
     }
 
+    #[inline]
     pub fn offset(&mut self) -> Option<Offset> {
         i64::try_from(self.varint()?).ok().map(Offset)
     }

@@ -1,5 +1,6 @@
 //! The cursors of one subscriber, and the order in which its partitions are read.
 
+mod parked;
 mod resume;
 mod topics;
 
@@ -16,7 +17,7 @@ use mainstem_record::{Offset, PartitionId, PartitionIndex, TopicId};
 use rustc_hash::FxHashMap;
 
 pub use self::topics::SharedTails;
-use self::topics::Topics;
+use self::{parked::Parked, topics::Topics};
 use crate::{TailPosition, TopicTails};
 
 /// The interval at which a partition that waits at a change of the routes is checked again. The
@@ -36,7 +37,7 @@ pub struct LogFollower {
     /// The partitions whose cursor is behind, in the order in which they are read.
     behind: VecDeque<PartitionId>,
     /// The positions in partitions that are not currently followed.
-    parked: BTreeMap<PartitionId, Offset>,
+    parked: Parked,
     /// The version of the routes whose changes the follower has passed in all partitions.
     passed_routes: u64,
     /// False if the records have no MQTT topics, so that routes do not order them.
@@ -157,7 +158,7 @@ impl LogFollower {
             deferred: BTreeMap::new(),
             cursors: FxHashMap::default(),
             behind: VecDeque::new(),
-            parked: BTreeMap::new(),
+            parked: Parked::default(),
             passed_routes: 0,
             follows_routes: true,
             lag_max,
@@ -206,13 +207,13 @@ impl LogFollower {
             }
             self.passed_routes = 0;
             let start = deferred.map_or(start, |deferred| deferred.max(start));
-            let parked = self.parked.get(&partition).copied();
+            let parked = self.parked.get(partition);
             let begun = tail.and_then(|_| begin(partition, parked, start));
             let Some(Begin { next, online_from }) = begun else {
                 self.deferred.insert(partition, start);
                 continue;
             };
-            self.parked.remove(&partition);
+            self.parked.remove(partition);
             let cursor = Cursor {
                 next,
                 online_from,
@@ -225,15 +226,18 @@ impl LogFollower {
 
     /// Stops following the topics that `keep` rejects, and parks the positions in those topics.
     pub fn park(&mut self, keep: impl Fn(TopicId) -> bool) {
-        let positions = self.followed().filter(|(id, _)| !keep(id.topic));
-        let mut positions = positions.collect();
-        self.parked.append(&mut positions);
+        // Cursors that the tails have passed would cost a look-up in every partition.
+        self.shrink();
+        let mut positions = self.positions();
+        positions.retain(|(id, _)| !keep(id.topic) || self.tail(*id).is_none());
+        self.parked = Parked::default();
+        self.parked.extend(&positions);
         self.unfollow(keep);
     }
 
     /// Forgets the topics that `keep` rejects, with their parked positions.
     pub fn forget(&mut self, keep: impl Fn(TopicId) -> bool) {
-        self.parked.retain(|id, _| keep(id.topic));
+        self.parked.retain(|id| keep(id.topic));
         self.unfollow(keep);
     }
 
@@ -256,7 +260,7 @@ impl LogFollower {
     pub fn topics(&self) -> Vec<TopicId> {
         let followed = self.topics.iter().map(|tails| tails.topic());
         let mut all: Vec<_> = followed
-            .chain(self.parked.keys().map(|id| id.topic))
+            .chain(self.parked.iter().map(|(id, _)| id.topic))
             .collect();
         all.sort_unstable();
         all.dedup();
@@ -286,7 +290,7 @@ impl LogFollower {
     pub fn position(&self, partition: PartitionId) -> Option<Offset> {
         match self.tail(partition) {
             Some(tail) => Some(self.cursor(tail).next),
-            None => self.parked.get(&partition).copied(),
+            None => self.parked.get(partition),
         }
     }
 
@@ -294,8 +298,8 @@ impl LogFollower {
     pub fn positions(&self) -> Vec<(PartitionId, Offset)> {
         let mut all = Vec::with_capacity(self.followed_count() + self.parked.len());
         all.extend(self.followed());
-        all.extend(self.parked.iter().map(|(id, next)| (*id, *next)));
-        if !self.parked.is_empty() && !self.topics.is_empty() {
+        all.extend(self.parked.iter());
+        if self.parked.len() > 0 && !self.topics.is_empty() {
             all.sort_unstable();
         }
         all
@@ -308,7 +312,8 @@ impl LogFollower {
 
     /// The partitions in which the follower has a position and is not at the tail.
     pub fn off_tail(&self) -> impl Iterator<Item = PartitionId> {
-        self.behind.iter().chain(self.parked.keys()).copied()
+        let parked = self.parked.iter().map(|(id, _)| id);
+        self.behind.iter().copied().chain(parked)
     }
 
     /// For each followed partition, the offset from which every record will be offered, QoS 0 too.
@@ -594,7 +599,7 @@ impl LogFollower {
             return Some(self.cursor(tail).next..tail.known_end());
         }
         // A deferred partition in which the follower will resume may have any number of records.
-        let parked = self.parked.get(&partition).copied();
+        let parked = self.parked.get(partition);
         match self.deferred.get(&partition)? {
             StartAt::Left => None,
             StartAt::Resumed => Some(parked.unwrap_or(Offset::ZERO)..NO_END),

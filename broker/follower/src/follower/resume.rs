@@ -1,6 +1,6 @@
 //! Restores the positions of a subscriber that follows many topics, in one pass over them.
 
-use std::{collections::BTreeMap, ops::Range, sync::Arc};
+use std::{ops::Range, sync::Arc};
 
 use mainstem_record::{Offset, PartitionId};
 
@@ -9,8 +9,12 @@ use super::{LogFollower, SharedTails, StartAt, topics::Topics};
 impl LogFollower {
     /// Like [`LogFollower::park_at`] for each of `positions`.
     pub fn park_all(&mut self, positions: &[(PartitionId, Offset)]) {
-        let unfollowed = positions.iter().filter(|(id, _)| self.tail(*id).is_none());
-        self.parked.append(&mut unfollowed.copied().collect());
+        if self.topics.is_empty() {
+            return self.parked.extend(positions);
+        }
+        for &(partition, next) in positions {
+            self.park_at(partition, next);
+        }
     }
 
     /// Starts to follow `topics`. Returns false and does nothing if the
@@ -29,7 +33,8 @@ impl LogFollower {
         }
         self.topics = Topics::Shared(topics.clone());
         self.passed_routes = 0;
-        let mut parked = std::mem::take(&mut self.parked).into_iter().peekable();
+        let former = std::mem::take(&mut self.parked);
+        let mut parked = former.iter().peekable();
         let mut kept = Vec::new();
         for (place, &(id, ref tail)) in topics.partitions().iter().enumerate() {
             while let Some(unfollowed) = parked.next_if(|(other, _)| *other < id) {
@@ -50,7 +55,8 @@ impl LogFollower {
                 self.deferred.insert(id, StartAt::Resumed);
             }
         }
-        self.parked = BTreeMap::from_iter(kept.into_iter().chain(parked));
+        kept.extend(parked);
+        self.parked.extend(&kept);
         true
     }
 }

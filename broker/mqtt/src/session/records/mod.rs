@@ -484,6 +484,7 @@ fn open(bytes: &[u8]) -> Option<Reader<'_>> {
 }
 
 fn write_positions(writer: &mut Writer, positions: &[(PartitionId, Offset)]) {
+    writer.reserve(size_of_val(positions));
     writer.varint(positions.len() as u64);
     for (partition, offset) in positions {
         writer.partition(*partition).offset(*offset);
@@ -491,7 +492,12 @@ fn write_positions(writer: &mut Writer, positions: &[(PartitionId, Offset)]) {
 }
 
 fn read_positions(reader: &mut Reader<'_>) -> Option<Vec<(PartitionId, Offset)>> {
-    reader.list(|r| Some((r.partition()?, r.offset()?)))
+    let count = reader.count()?;
+    let mut positions = vector::room_for(count, reader);
+    for _ in 0..count {
+        positions.push((reader.partition()?, reader.offset()?));
+    }
+    Some(positions)
 }
 
 #[cfg(test)]

@@ -209,8 +209,11 @@ pub(crate) fn unpack(key: &[u8], value: &[u8], vector: Option<&[u8]>) -> Option<
     let mut parts = SplitValue::of(*key.first()?, reader.rest())?;
     if let Some(vector) = vector {
         let shared = vector::apply(&vector::decode(vector)?, exceptions)?;
-        parts.positions.extend(shared);
-        parts.positions.sort();
+        let extra = std::mem::replace(&mut parts.positions, shared);
+        if !extra.is_empty() {
+            parts.positions.extend(extra);
+            parts.positions.sort();
+        }
     }
     Some(parts.join(Writer::default()))
 }

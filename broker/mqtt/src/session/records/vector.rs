@@ -13,7 +13,7 @@
 
 use bytes::Bytes;
 use mainstem_broker_core::codec::{Reader, Writer};
-use mainstem_record::{Offset, PartitionId, PartitionIndex};
+use mainstem_record::{Offset, PartitionId, PartitionIndex, TopicId};
 
 use super::{FORMAT, open};
 
@@ -70,10 +70,16 @@ pub(super) fn encode(vector: &[Position]) -> Bytes {
     writer.finish()
 }
 
+/// Allocates a list for `count` positions, but for no more topic ids than the input can hold.
+pub(super) fn room_for(count: usize, input: &Reader<'_>) -> Vec<Position> {
+    Vec::with_capacity(count.min(input.rest().len() / size_of::<TopicId>()))
+}
+
 pub(super) fn decode(bytes: &[u8]) -> Option<Vec<Position>> {
     let mut reader = open(bytes)?;
-    let mut vector = Vec::new();
-    for _ in 0..reader.count()? {
+    let runs = reader.count()?;
+    let mut vector = room_for(runs, &reader);
+    for _ in 0..runs {
         let first = reader.partition()?;
         for at in 0..i32::try_from(reader.count()?).ok()? {
             let index = PartitionIndex(first.index.0.checked_add(at)?);
@@ -90,12 +96,14 @@ pub(super) fn places<'a>(
 ) -> impl Iterator<Item = Option<usize>> + 'a {
     let mut at = 0;
     positions.iter().map(move |(partition, _)| {
-        while vector.get(at).is_some_and(|(other, _)| other < partition) {
+        while vector.get(at)?.0 != *partition {
+            if vector[at].0 > *partition {
+                return None;
+            }
             at += 1;
         }
-        let is_there = vector.get(at)?.0 == *partition;
-        at += usize::from(is_there);
-        is_there.then(|| at - 1)
+        at += 1;
+        Some(at - 1)
     })
 }
 

@@ -5,7 +5,7 @@
 //! every session without an entry. A session with state that records do not hold keeps the entry:
 //! see [`SessionState::is_parkable`].
 
-use std::sync::Arc;
+use std::{cell::LazyCell, sync::Arc};
 
 use mainstem_broker_core::coordinator::KeyValue;
 use mainstem_broker_mqtt_base::PublishError;
@@ -56,8 +56,8 @@ impl SessionState {
     /// have changed.
     fn retire_starts(&mut self, client: &str) -> Vec<KeyValue> {
         settle_retained(&mut self.inbox);
-        let positions = self.inbox.positions();
         let inbox = &self.inbox;
+        let positions = LazyCell::new(|| inbox.positions());
         let mut records = Vec::new();
         let mut bytes = 0;
         let plain = self.subscriptions.values_mut().filter(|one| {
