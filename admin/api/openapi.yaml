@@ -136,7 +136,7 @@ paths:
   /denials:
     get:
       operationId: listDenials
-      summary: The last 100 denials of each node, newest first
+      summary: The last 100 denials, failed logins and narrowed subscriptions of each node, newest first
       x-needs: describe
       responses:
         '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/DenialReports'}}}}
@@ -695,13 +695,37 @@ paths:
   /mqtt/device:
     get:
       operationId: getDevice
-      summary: A client's session, last disconnect, counters, backlog and rights
+      summary: A client's verdict, session, subscriptions, disconnects, counters, backlog and rights
       x-needs: describe
       parameters: [{name: client_id, in: query, required: true, schema: {type: string}}]
       responses: &getDevice
         '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/Device'}}}}
         default: *rejected
     post: {operationId: getDeviceByPost, x-needs: describe, requestBody: *lookup, responses: *getDevice}
+  /mqtt/troubled:
+    get:
+      operationId: listTroubledDevices
+      summary: The devices in trouble, with or without a session, each with its verdict
+      description: A page examines up to 2,000 devices that have had an incident. Below feature level 5 the status is 503.
+      x-needs: describe
+      parameters:
+        - {name: prefix, in: query, schema: {type: string}, description: The start of the client id.}
+        - {name: state, in: query, schema: {$ref: '#/components/schemas/Trouble'}}
+        - {name: has_session, in: query, schema: {type: boolean}}
+        - *limit
+        - *cursor
+      responses: &listTroubledDevices
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/TroubledPage'}}}}
+        default: *rejected
+    post: {operationId: listTroubledDevicesByPost, x-needs: describe, requestBody: *lookup, responses: *listTroubledDevices}
+  /mqtt/troubled/summary:
+    get:
+      operationId: getTroubleSummary
+      summary: The numbers of devices in trouble, and the waves of losses, failed logins and takeovers
+      x-needs: describe
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/TroubleSummary'}}}}
+        default: *rejected
   /mqtt/presence:
     get:
       operationId: getPresence
@@ -1489,8 +1513,13 @@ components:
         `counters` are those of the present connection. `backlog` and `rights` are null without a session, and `rights`
         also without security.
       type: object
-      required: [client_id, session, counters, last_disconnect, backlog, rights, login_rights, by_service, has_presence, unreachable]
+      required: [client_id, session, counters, last_disconnect, backlog, rights, login_rights, by_service, has_presence, unreachable,
+        verdict, subscriptions, disconnects, last_rejection]
       properties:
+        verdict: {description: Null below feature level 5., oneOf: [{$ref: '#/components/schemas/DeviceVerdict'}, {type: 'null'}]}
+        subscriptions: {type: array, maxItems: 1000, items: {$ref: '#/components/schemas/GrantedSubscription'}}
+        disconnects: {description: Newest first., type: array, items: {$ref: '#/components/schemas/ConnectionEnd'}}
+        last_rejection: {oneOf: [{$ref: '#/components/schemas/RejectedConnect'}, {type: 'null'}]}
         client_id: {type: string}
         session: {oneOf: [{$ref: '#/components/schemas/Session'}, {type: 'null'}]}
         counters: {oneOf: [{$ref: '#/components/schemas/Counters'}, {type: 'null'}]}
@@ -1519,6 +1548,47 @@ components:
       required: [messages_in, bytes_in, messages_out, bytes_out]
       properties: {messages_in: {type: integer}, bytes_in: {type: integer}, messages_out: {type: integer},
         bytes_out: {type: integer}}
+    Trouble: {type: string, enum: [lost, rejected, flapping, shared_id, withheld, throttled]}
+    DeviceVerdict:
+      description: '`text` is one sentence, whose wording may change. `at_ms` is the time of the event behind the verdict.'
+      type: object
+      required: [state, at_ms, text]
+      properties: {state: {type: string, enum: [online, offline, lost, rejected, flapping, shared_id, withheld, throttled]},
+        at_ms: {type: [integer, 'null']}, text: {type: string}}
+    GrantedSubscription:
+      description: The effect of the present ACLs on a subscription. `narrowed_to` is empty unless the caller may see all of it.
+      type: object
+      required: [filter, qos, grant, narrowed_to]
+      properties: {filter: {type: string}, qos: {$ref: '#/components/schemas/Qos'},
+        grant: {type: string, enum: [allowed, narrowed, partly_denied, denied]}, narrowed_to: {type: array, items: {type: string}}}
+    ConnectionEnd:
+      type: object
+      required: [at_ms, node, reason, host]
+      properties: {at_ms: {type: integer}, node: {type: integer}, reason: {type: string}, host: {type: [string, 'null']}}
+    RejectedConnect:
+      description: '`reason` is the label of a failed login in the audit log, or the reason string of the CONNACK. `user` is only claimed.'
+      type: object
+      required: [at_ms, node, reason, host, user]
+      properties: {at_ms: {type: integer}, node: {type: integer}, reason: {type: string}, host: {type: string},
+        user: {type: [string, 'null']}}
+    TroubledDevice:
+      type: object
+      required: [client_id, has_session, verdict]
+      properties: {client_id: {type: string}, has_session: {type: boolean}, verdict: {$ref: '#/components/schemas/DeviceVerdict'}}
+    TroubledPage:
+      allOf: [{$ref: '#/components/schemas/Page'}]
+      required: [items]
+      properties: {items: {type: array, items: {$ref: '#/components/schemas/TroubledDevice'}}}
+    TroubleSummary:
+      description: A count that is not `complete` is a lower bound.
+      type: object
+      required: [counts, waves, unreachable]
+      properties:
+        counts: {type: array, items: {type: object, required: [state, devices, complete],
+          properties: {state: {$ref: '#/components/schemas/Trouble'}, devices: {type: integer}, complete: {type: boolean}}}}
+        waves: {type: array, items: {type: object, required: [kind, count, text],
+          properties: {kind: {type: string, enum: [losses, failed_logins, takeovers]}, count: {type: integer}, text: {type: string}}}}
+        unreachable: {type: array, items: {$ref: '#/components/schemas/Unreachable'}}
     LastDisconnect:
       description: '`reason` is that of `mainstem_mqtt_disconnects_total`.'
       type: object
@@ -1587,8 +1657,13 @@ components:
         node: {type: [integer, 'null']}, text: {type: string}}
     DenialReports:
       type: object
-      required: [items, unreachable]
+      description: >-
+        In `failed_logins`, `operation` is the login method and `resource` is the reason. That list and
+        `narrowed_subscriptions` are empty below feature level 5.
+      required: [items, failed_logins, narrowed_subscriptions, unreachable]
       properties: {items: {type: array, items: {$ref: '#/components/schemas/Denial'}},
+        failed_logins: {type: array, items: {$ref: '#/components/schemas/Denial'}},
+        narrowed_subscriptions: {type: array, items: {$ref: '#/components/schemas/Denial'}},
         unreachable: {type: array, items: {$ref: '#/components/schemas/Unreachable'}}}
     Denial:
       description: A denied operation with its repeats. `resource` is as in the audit log, such as `topic orders` or `mqtt:a/b`.

@@ -474,6 +474,35 @@ tests:
               description: See "Failed logins" in Mainstem's docs/reference/alerts.md.
               runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#failed-logins
 
+  - name: connections break all the time, 15 of 20 devices stay away from minute 21, and takeovers begin then
+    interval: 1m
+    input_series:
+      - series: mainstem_mqtt_sessions{job="mainstem", instance="a", state="online"}
+        values: 20x20 5x10
+      - series: mainstem_mqtt_disconnects_total{job="mainstem", instance="a", reason="connection_lost"}
+        values: 0+6x30
+      - series: mainstem_mqtt_disconnects_total{job="mainstem", instance="a", reason="taken_over"}
+        values: 0x20 10+10x10
+    alert_rule_test:
+      - {eval_time: 20m, alertname: MainstemDevicesLost, exp_alerts: []}
+      - eval_time: 25m
+        alertname: MainstemDevicesLost
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mainstem}
+            exp_annotations:
+              summary: 15 fewer devices are online on mainstem than 15 minutes ago.
+              description: See "Devices in trouble" in Mainstem's docs/tasks/devices.md.
+              runbook_url: file:///usr/share/doc/mainstem/docs/tasks/devices.md#devices-in-trouble
+      - {eval_time: 20m, alertname: MainstemClientIdTakeovers, exp_alerts: []}
+      - eval_time: 25m
+        alertname: MainstemClientIdTakeovers
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mainstem}
+            exp_annotations:
+              summary: Connections on mainstem take client ids from each other.
+              description: See "Devices in trouble" in Mainstem's docs/tasks/devices.md.
+              runbook_url: file:///usr/share/doc/mainstem/docs/tasks/devices.md#devices-in-trouble
+
   - name: half of the calls to the login service fail from minute 10; denials are no failures
     interval: 1m
     input_series:

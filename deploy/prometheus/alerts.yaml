@@ -241,6 +241,33 @@ groups:
           description: See "Dropped messages" in Mainstem's docs/reference/alerts.md.
           runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#dropped-messages
 
+      # Broken connections alone are no outage: devices reconnect, and TCP health checks count as `connection_lost`.
+      - alert: MainstemDevicesLost
+        expr: >-
+          sum by (job, namespace) (mainstem_mqtt_sessions{state="online"} offset 15m)
+          - sum by (job, namespace) (mainstem_mqtt_sessions{state="online"})
+          >= clamp(sum by (job, namespace) (mainstem_mqtt_sessions{state="online"} offset 15m) / 10, 5, 5000)
+          and sum by (job, namespace) (increase(mainstem_mqtt_disconnects_total{reason=~"connection_lost|keep_alive"}[15m])) >= 5
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value | humanize }} fewer devices are online on {{ $labels.job }} than 15 minutes ago."
+          description: See "Devices in trouble" in Mainstem's docs/tasks/devices.md.
+          runbook_url: file:///usr/share/doc/mainstem/docs/tasks/devices.md#devices-in-trouble
+
+      - alert: MainstemClientIdTakeovers
+        expr: >-
+          sum by (job, namespace) (increase(mainstem_mqtt_disconnects_total{reason="taken_over"}[5m]))
+          >= clamp(sum by (job, namespace) (mainstem_mqtt_sessions{state="online"}) / 10, 5, 5000)
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Connections on {{ $labels.job }} take client ids from each other."
+          description: See "Devices in trouble" in Mainstem's docs/tasks/devices.md.
+          runbook_url: file:///usr/share/doc/mainstem/docs/tasks/devices.md#devices-in-trouble
+
   - name: mainstem-security
     rules:
       - alert: MainstemFailedLogins

@@ -119,6 +119,8 @@ def walk_mqtt(api):
         for listing in ("clients", "sessions", "devices", "subscriptions", "retained", "retained/tree"):
             assert api.items(f"/mqtt/{listing}")
         assert api.get("/mqtt/fleet")["online"] == api.get("/mqtt/retained/count")["messages"] == 1
+        assert api.items("/mqtt/troubled", prefix="pump") == []
+        assert api.get("/mqtt/troubled/summary")["counts"]
         assert api.get("/mqtt/sessions/show", client_id="pump")["will"]
         assert api.get("/mqtt/device", client_id="pump")["rights"]["super_user"]
         api.post("/cluster/configs/alter", set={"mqtt.presence.enable": "true"})

@@ -16,11 +16,12 @@ use serde::Deserialize;
 
 use super::{
     api::{
-        self, CheckQuery, Checked, MQTT_RESOURCE, Rule, Rules, RulesAdded, RulesQuery, RulesRemoved,
+        self, CheckQuery, Checked, Denials, MQTT_RESOURCE, Rule, Rules, RulesAdded, RulesQuery,
+        RulesRemoved,
     },
     call::{Call, LIST_BODY_BYTES_MAX},
     query::paging,
-    reply::{Rejection, Reply, as_json},
+    reply::{Rejection, Reply, add_unreachable, as_json},
 };
 
 #[derive(Deserialize)]
@@ -69,7 +70,17 @@ pub(super) async fn page(mut call: Call) -> Reply {
 pub(super) async fn denials(call: Call) -> Reply {
     call.security()?;
     let operator = call.operator()?;
-    Ok(as_json(&operator.denials().await))
+    let mqtt = call.mqtt()?;
+    let (denied, (failures, mut unreachable)) = tokio::join!(
+        operator.denials(),
+        mqtt.admin().access_failures(&call.caller)
+    );
+    add_unreachable(&mut unreachable, denied.unreachable);
+    Ok(as_json(&Denials {
+        items: denied.items,
+        failures,
+        unreachable,
+    }))
 }
 
 pub(super) async fn add(mut call: Call) -> Reply {

@@ -4,9 +4,12 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use mainstem_broker::security::{
-    Acl, BanTarget, EntityName, Operation, PatternType, Permission, QuotaEntity, QuotaKey,
-    ResourceType,
+use mainstem_broker::{
+    mqtt_api::{AccessFailures, Unreachable},
+    security::{
+        Acl, BanTarget, Denial, EntityName, Operation, PatternType, Permission, QuotaEntity,
+        QuotaKey, ResourceType,
+    },
 };
 use serde::{Deserialize, Serialize};
 
@@ -14,6 +17,16 @@ use serde::{Deserialize, Serialize};
 pub const USERS_PAGE_MAX: usize = 100_000;
 /// The `resource` of `GET /acls/check` whose `name` is an MQTT topic or filter.
 pub const MQTT_RESOURCE: &str = "mqtt";
+
+/// The body of `GET /denials`.
+#[derive(Serialize, Deserialize)]
+pub struct Denials {
+    /// The denied operations, newest first.
+    pub items: Vec<Denial>,
+    #[serde(flatten)]
+    pub failures: AccessFailures,
+    pub unreachable: Vec<Unreachable>,
+}
 
 /// The body of a rejection.
 #[derive(Serialize, Deserialize)]

@@ -78,6 +78,16 @@ pub(super) enum Rejection {
     Item(usize, Box<Rejection>),
 }
 
+/// Adds the nodes that a second query has not reached, so that a response names each node once.
+pub(super) fn add_unreachable(
+    known: &mut Vec<mqtt_api::Unreachable>,
+    more: Vec<mqtt_api::Unreachable>,
+) {
+    known.extend(more);
+    known.sort_by_key(|missing| missing.node);
+    known.dedup_by_key(|missing| missing.node);
+}
+
 pub(super) fn as_json(body: &impl Serialize) -> Response {
     let headers = [
         (header::CONTENT_TYPE, "application/json"),

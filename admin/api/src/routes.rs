@@ -119,6 +119,10 @@ const VERSIONED: &[Route] = &[
         Box::pin(inspect::retained_count(call))
     }),
     lookup("/mqtt/device", |call| Box::pin(mqtt::device::show(call))),
+    lookup("/mqtt/troubled", |call| Box::pin(mqtt::trouble::list(call))),
+    read("/mqtt/troubled/summary", |call| {
+        Box::pin(mqtt::trouble::summary(call))
+    }),
     lookup("/mqtt/presence", |call| {
         Box::pin(mqtt::device::presence(call))
     }),

@@ -15,6 +15,7 @@
 //! - [`delivery`]: reads the log for subscribers. A session is subscriptions and a cursor per
 //!   partition, so nothing is copied for offline clients.
 //! - [`rules`]: with security, the checks of sessions, publishes and deliveries.
+//! - [`incidents`]: the recent losses, rejections and other troubles of devices, for operators.
 //! - [`trie`] (pure): subscriptions and their matching.
 //!
 //! The parts that need no session are crates below this one: [`mainstem_broker_mqtt_routes`],
@@ -30,6 +31,7 @@
 pub mod backup;
 mod delivery;
 mod fanout;
+mod incidents;
 mod labels;
 mod leader;
 mod limits;
@@ -53,7 +55,7 @@ mod wiring;
 #[cfg(test)]
 mod tests;
 
-use std::sync::Arc;
+use std::{net::SocketAddr, sync::Arc};
 
 use bytes::Bytes;
 use mainstem_broker_core::{BrokerError, Caller, Core};
@@ -250,6 +252,19 @@ impl Mqtt {
         self.connections
             .metrics
             .report_shed(client_id, count, error);
+    }
+
+    /// Remembers for operators why a CONNECT was rejected after its login. `user` is the user name
+    /// in the packet.
+    pub fn note_rejection(
+        &self,
+        client_id: &str,
+        user: Option<&str>,
+        address: SocketAddr,
+        reason: &str,
+    ) {
+        let sessions = &self.connections.sessions;
+        sessions.note_rejection(client_id, user, address, reason);
     }
 
     /// Returns the number of clients that are connected to this node.

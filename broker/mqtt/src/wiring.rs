@@ -53,10 +53,12 @@ impl Mqtt {
         security: Option<Security>,
     ) -> Result<Self, BrokerError> {
         let metrics = Arc::new(MqttMetrics::new(&core.registry)?);
+        let tracer = Arc::new(Tracer::new(core));
         let rules = security
             .clone()
-            .map(|security| Arc::new(Rules::new(core, security)));
+            .map(|security| Arc::new(Rules::new(core, security, tracer.clone())));
         let sessions = Arc::new(Sessions::open(core, &metrics, rules.clone()).await?);
+        sessions.follow_failed_logins();
         let retained = Retained::open(core, metrics.drops.clone()).await?;
         let router = Router::start(core, metrics.drops.clone(), security.clone());
         let subscribers = Subscribers::default();
@@ -263,7 +265,7 @@ impl Mqtt {
             sessions: session_admin,
             starts,
             security,
-            tracer: Arc::new(Tracer::new(core)),
+            tracer,
             waiting,
         });
         Ok(Self {

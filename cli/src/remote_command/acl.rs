@@ -17,8 +17,8 @@ use mainstem_broker::security::{
 use mainstem_process::{escape, settings::path};
 
 use super::{
-    Action, CommandError, client::Client, hints, input, options::ConnectionOptions, output,
-    spelling,
+    Action, CommandError, client::Client, denials, hints, input, options::ConnectionOptions,
+    output, spelling,
 };
 
 /// The exit code of `acl check` for a denial.
@@ -45,6 +45,8 @@ pub(crate) enum AclAction {
     /// With --mqtt it asks about access over MQTT, otherwise over Kafka. Exit codes: 0 allowed or
     /// partly allowed, 1 the query failed, 2 usage error, 3 denied.
     Check(CheckArguments),
+    /// List the recent denials, failed logins and narrowed subscriptions of all nodes.
+    Denials,
     /// Add the rules of a Mosquitto ACL file.
     ///
     /// Nothing changes if a line is bad, or would grant other rights here than in Mosquitto. `topic`
@@ -245,6 +247,7 @@ impl Action for AclAction {
             Self::Remove(rule) => remove(options, &rule.acls()),
             Self::List { principal } => list(options, principal.clone()),
             Self::Check(arguments) => check(options, &arguments.query()),
+            Self::Denials => denials::list(&Client::new(options)?, options),
             Self::Import { mosquitto } => import(options, mosquitto),
         }
     }

@@ -11,6 +11,7 @@ pub(crate) mod cluster;
 mod configs;
 mod confirm;
 pub(crate) mod debug;
+mod denials;
 mod emqx_users;
 pub(crate) mod group;
 mod group_delete;

@@ -2,7 +2,7 @@
 
 use mainstem_broker::{
     Principal,
-    mqtt_api::{Device, Selection},
+    mqtt_api::{Device, Diagnosis, Error, Selection},
     security::{AclFilter, Security},
 };
 use serde::{Deserialize, Serialize};
@@ -12,7 +12,7 @@ use crate::{
     api::Rule,
     call::Call,
     query::{paging, parsed},
-    reply::{Reply, as_json},
+    reply::{Reply, add_unreachable, as_json},
 };
 
 /// The maximum number of ACLs that are listed.
@@ -22,6 +22,8 @@ const ACLS_LISTED_MAX: usize = 200;
 #[derive(Serialize, Deserialize)]
 pub struct Described {
     pub client_id: String,
+    #[serde(flatten)]
+    pub diagnosis: Diagnosis,
     #[serde(flatten)]
     pub device: Device,
     /// The rights of the device's user. `None` without security, without an MQTT session, or while
@@ -111,7 +113,19 @@ pub(crate) async fn list(mut call: Call) -> Reply {
 pub(crate) async fn show(mut call: Call) -> Reply {
     let OfClient { client_id } = call.parameters().await?;
     let mqtt = call.mqtt()?;
-    let device = mqtt.admin().device(&call.caller, &client_id).await?;
+    let (device, diagnosed) = tokio::join!(
+        mqtt.admin().device(&call.caller, &client_id),
+        mqtt.admin().diagnosis(&call.caller, &client_id),
+    );
+    let (diagnosis, unreachable) = diagnosed?;
+    let mut device = match device {
+        // The client id is known only from a rejection or from presence.
+        Err(Error::NotFound(_) | Error::Unavailable(_)) if diagnosis.verdict.is_some() => {
+            Device::default()
+        }
+        found => found?,
+    };
+    add_unreachable(&mut device.unreachable, unreachable);
     let node = call.admin().node()?;
     let is_open = node.config.security.mqtt_allow_without_acl;
     // The users must be loaded, or their roles would be missing.
@@ -120,6 +134,7 @@ pub(crate) async fn show(mut call: Call) -> Reply {
     let rights = security.and_then(|security| rights(security, &device, is_open));
     Ok(as_json(&Described {
         client_id,
+        diagnosis,
         device,
         rights,
         has_presence: node.metadata.image().presence_topic().is_some(),

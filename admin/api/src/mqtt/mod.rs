@@ -6,3 +6,4 @@ pub mod device;
 pub(super) mod inspect;
 pub mod requests;
 pub mod routes;
+pub(super) mod trouble;

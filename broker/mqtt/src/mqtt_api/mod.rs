@@ -4,6 +4,7 @@
 
 mod fleet;
 mod login;
+mod trouble;
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -17,6 +18,11 @@ use serde::{Deserialize, Serialize};
 pub use self::{
     fleet::{CountedBranch, Fleet, FleetWaiting, ListedDevice, MessageCount, RetainedValue},
     login::{ShownRights, ShownRule},
+    trouble::{
+        AccessFailures, ConnectionEnd, DeviceState, DeviceVerdict, Diagnosis, Grant,
+        GrantedSubscription, RejectedConnect, TroubleCount, TroubleSelection, TroubleSummary,
+        TroubledDevice, Wave, WaveKind,
+    },
 };
 
 /// The duration of a trace unless the caller asks for another, in seconds.
@@ -367,7 +373,8 @@ pub enum EventKind {
     Received,
     /// The broker sent a packet to the traced client.
     Sent,
-    /// The broker dropped a message instead of sending it to the traced client.
+    /// The broker dropped a message instead of sending it to the traced client, or the ACLs withhold
+    /// topics of a subscription.
     Unsent,
     /// The traced client's connection has ended.
     Closed,

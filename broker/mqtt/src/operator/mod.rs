@@ -27,6 +27,7 @@ mod sight;
 mod trace;
 mod tracer;
 mod tree;
+mod trouble;
 mod users;
 
 use std::sync::Arc;
@@ -305,6 +306,7 @@ impl MqttAdmin {
             let missing = "no session has this client id";
             let ended = self.end(client_id, request, missing).await?;
             self.audit(caller, "delete-session", "mqtt-session", client_id);
+            self.forget_trouble(client_id).await;
             Ok(ended)
         })
     }
@@ -379,6 +381,9 @@ impl MqttAdmin {
                 Answer::LastDisconnects(ids.iter().map(|id| sessions.last_disconnect(id)).collect())
             }
             Request::Fleet => Answer::Fleet(self.own_fleet()),
+            Request::Trouble(request) => {
+                Answer::Trouble(Box::pin(trouble::node::answer(sessions, request)).await)
+            }
             Request::Kick(client_id) => done(sessions.kick(&client_id).await),
             Request::Delete(client_id) => match sessions.delete(&client_id).await {
                 Ok(is_found) => done(is_found),
@@ -388,7 +393,7 @@ impl MqttAdmin {
                 }
             },
             Request::Trace(trace, cursor) => {
-                tracer.start(core, &trace)?;
+                self.trace_here(&trace).await?;
                 let from = cursor.get(&core.node_id().0).copied();
                 tracer
                     .read(&trace.id, from)

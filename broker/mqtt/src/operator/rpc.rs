@@ -19,6 +19,7 @@ use super::{
     AdminParts, MqttAdmin,
     fleet::NodeFleet,
     tracer::{Cursor, Definition, Recorded},
+    trouble::node::{TroubleAnswer, TroubleRequest},
 };
 use crate::mqtt_api::{
     Client, Device, LastDisconnect, ListedDevice, Selection, Session, Subscription,
@@ -35,6 +36,8 @@ pub(crate) enum Request {
     },
     Session(String),
     Device(String),
+    /// From feature level 5.
+    Trouble(TroubleRequest),
     Kick(String),
     Delete(String),
     /// Starts a client's packet trace on the receiving node unless the trace is running, and reads
@@ -64,6 +67,7 @@ pub(crate) enum Answer {
     Subscriptions(Scan<Subscription>),
     Session(Box<Session>),
     Device(Box<Device>),
+    Trouble(TroubleAnswer),
     Devices(Scan<ListedDevice>),
     /// The answering node's last disconnect of each requested client id, in the order of the
     /// request. `None` where the node remembers none.

@@ -22,6 +22,7 @@ use super::{
     MqttAdmin, check_client_id,
     rpc::{Answer, Request},
     tracer::{Cursor, Definition},
+    trouble::node::trace_withheld,
 };
 use crate::mqtt_api::{Event, TRACE_SECONDS_MAX, Trace, TracePage};
 
@@ -50,7 +51,7 @@ impl MqttAdmin {
                 client_id: client_id.to_owned(),
                 remaining: Duration::from_secs(seconds.into()),
             };
-            self.0.tracer.start(core, &trace)?;
+            self.trace_here(&trace).await?;
             self.audit(caller, "trace-client", "mqtt-session", client_id);
             let id = trace.id.clone();
             let answers = self.ask_all(Request::Trace(trace, Cursor::new())).await;
@@ -61,6 +62,16 @@ impl MqttAdmin {
                 unreachable: answers.unreachable,
             })
         })
+    }
+
+    /// Starts recording a trace at this node, unless the trace is running.
+    pub(super) async fn trace_here(&self, trace: &Definition) -> Result<(), Error> {
+        let parts = &self.0;
+        if parts.tracer.definition(&trace.id).is_none() {
+            parts.tracer.start(&parts.core, trace)?;
+            trace_withheld(&parts.sessions, &trace.client_id).await;
+        }
+        Ok(())
     }
 
     /// Returns the events since `cursor`, ordered by the clocks of the nodes. A message includes

@@ -238,6 +238,9 @@ impl<'a> CopyTerm<'a> {
             let id = stamp.map_or(ConnectionId::FOREIGN, |stamp| stamp.id);
             self.ledger
                 .load(client, id, record.value, record.timestamp.0);
+            if let Some(value) = record.value {
+                self.reporter.track_loss(client, value);
+            }
         }
         ControlFlow::Continue(())
     }
@@ -322,6 +325,11 @@ impl<'a> CopyTerm<'a> {
         let outputs = self.ledger.take();
         if outputs.is_empty() {
             return Ok(());
+        }
+        for output in &outputs {
+            if let Some(value) = &output.value {
+                self.reporter.track_loss(&output.client, value);
+            }
         }
         let source = self.source.topic;
         let next = self.next;

@@ -57,23 +57,33 @@ pub(super) struct Ledger {
     has_emqx_reasons: bool,
 }
 
-/// Returns EMQX's word for a disconnect reason, or `None` if EMQX uses the same word or has no such
-/// reason.
+/// Pairs of a disconnect reason and EMQX's word for the reason.
+const EMQX_REASONS: [(&str, &str); 13] = [
+    ("client", "normal"),
+    ("client_with_will", "disconnect_with_will_message"),
+    ("connection_lost", "tcp_closed"),
+    ("keep_alive", "keepalive_timeout"),
+    ("taken_over", "takenover"),
+    ("not_authorized", "not_authorized"),
+    ("user_removed", "not_authorized"),
+    ("token_expired", "not_authorized"),
+    ("malformed", "frame_error"),
+    ("packet_too_large", "frame_too_large"),
+    ("receive_maximum", "receive_maximum_exceeded"),
+    ("topic_alias", "topic_alias_invalid"),
+    ("internal", "internal_error"),
+];
+
+/// Returns EMQX's word for a disconnect reason, or `None` if the reason needs no translation.
 fn emqx_reason(reason: &str) -> Option<&'static str> {
-    Some(match reason {
-        "client" => "normal",
-        "client_with_will" => "disconnect_with_will_message",
-        "connection_lost" => "tcp_closed",
-        "keep_alive" => "keepalive_timeout",
-        "taken_over" => "takenover",
-        "user_removed" | "token_expired" => "not_authorized",
-        "malformed" => "frame_error",
-        "packet_too_large" => "frame_too_large",
-        "receive_maximum" => "receive_maximum_exceeded",
-        "topic_alias" => "topic_alias_invalid",
-        "internal" => "internal_error",
-        _ => return None,
-    })
+    let found = EMQX_REASONS.iter().find(|(own, _)| *own == reason);
+    found.map(|(_, word)| *word)
+}
+
+/// Returns the first disconnect reason that the word in a presence record stands for.
+pub(super) fn own_reason(word: &str) -> &str {
+    let found = EMQX_REASONS.iter().find(|(_, of_emqx)| *of_emqx == word);
+    found.map_or(word, |(own, _)| own)
 }
 
 impl Ledger {
@@ -94,7 +104,7 @@ impl Ledger {
         at_ms: i64,
     ) {
         let last = value.map(|value| {
-            let is_open = value.starts_with(b"{\"event\":\"connected\"");
+            let is_open = Presence::is_connected(value);
             let open = is_open.then(|| Presence::from_json(value)).flatten();
             let open = open.map(Box::new);
             LastRecord { id, at_ms, open }

@@ -10,6 +10,7 @@
 
 mod copy;
 mod ledger;
+mod losses;
 pub(crate) mod records;
 
 use std::{

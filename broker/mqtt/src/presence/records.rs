@@ -155,6 +155,11 @@ impl Presence {
         serde_json::to_vec(self).unwrap_or_default()
     }
 
+    /// Whether a record's JSON reports a connect. The JSON begins with the event.
+    pub(super) fn is_connected(value: &[u8]) -> bool {
+        value.starts_with(b"{\"event\":\"connected\"")
+    }
+
     pub(crate) fn from_json(json: &[u8]) -> Option<Self> {
         serde_json::from_slice(json).ok()
     }

@@ -15,6 +15,7 @@
 
 mod author;
 mod read;
+mod trace;
 mod user;
 
 use std::sync::{
@@ -33,13 +34,17 @@ pub(crate) use self::{
     read::{Offer, SessionRights, withhold_retained},
     user::Standing,
 };
-use crate::limits::{APPLY_WAIT, GRANT_WAIT};
+use crate::{
+    Tracer,
+    limits::{APPLY_WAIT, GRANT_WAIT},
+};
 
 /// Enforces the ACLs, user removals and bans on this node's MQTT sessions, publishes and
 /// deliveries. Exists only with security.
 pub(crate) struct Rules {
     core: Arc<Core>,
     pub(crate) security: Security,
+    pub(crate) tracer: Arc<Tracer>,
     /// True if a session passes to whichever user connects with the session's client id.
     allows_user_change: bool,
     /// The anonymous user, which is stored as the publisher of the retained messages of clients
@@ -57,7 +62,7 @@ pub(crate) struct Rules {
 // === impl Rules ===
 
 impl Rules {
-    pub(crate) fn new(core: &Arc<Core>, security: Security) -> Self {
+    pub(crate) fn new(core: &Arc<Core>, security: Security, tracer: Arc<Tracer>) -> Self {
         Self {
             core: core.clone(),
             allows_user_change: core.config.security.mqtt_allow_user_change,
@@ -69,6 +74,7 @@ impl Rules {
             granted: watch::channel(security.authorizer().version()).0,
             is_late: AtomicBool::new(false),
             security,
+            tracer,
         }
     }
 

@@ -27,7 +27,7 @@ pub(crate) mod connection;
 pub(crate) mod inbox;
 pub(crate) mod keeper;
 pub(crate) mod lifecycle;
-mod pace;
+pub(crate) mod pace;
 pub(crate) mod plan;
 pub(crate) mod presence;
 pub(crate) mod records;

@@ -10,7 +10,7 @@ use std::{
     fmt::Display,
     io::{self, IoSlice},
     path::Path,
-    sync::Arc,
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
@@ -36,14 +36,21 @@ const GATHER: Duration = Duration::from_millis(500);
 #[derive(Clone)]
 pub struct Audit(Arc<AuditShared>);
 
+/// A function that gets the claimed caller and the reason of each failed login.
+type LoginObserver = Box<dyn Fn(&Caller, &str) + Send + Sync>;
+
 struct AuditShared {
     env: Env,
     pending: Mutex<PendingEvents>,
     recent: Mutex<RecentDenials>,
+    recent_logins: Mutex<RecentDenials>,
+    recent_narrowed: Mutex<RecentDenials>,
+    login_observer: OnceLock<LoginObserver>,
     recorded: Notify,
     logins: IntCounterVec,
     denied: IntCounterVec,
     skipped_deliveries: IntCounter,
+    narrowed: IntCounter,
 }
 
 // === impl Audit ===
@@ -68,9 +75,16 @@ impl Audit {
         )?;
         let denied = counter(
             "mainstem_denied_total",
-            "Operations that the ACLs denied, and MQTT deliveries that they withheld (deliver).",
+            "Operations that the ACLs denied. The operation deliver counts MQTT messages that \
+             matched the granted part of a subscription and were then withheld, as by a Deny.",
             "operation",
         )?;
+        let narrowed = IntCounter::new(
+            "mainstem_narrowed_subscriptions_total",
+            "MQTT subscriptions from which the ACLs withhold topics, counted at SUBSCRIBE, when a \
+             session resumes, and when its ACLs change.",
+        )?;
+        core.registry.register(Box::new(narrowed.clone()))?;
         for protocol in [Protocol::Kafka, Protocol::Mqtt, Protocol::Admin] {
             for result in ["ok", "failed"] {
                 logins.with_label_values(&[protocol.name(), result]);
@@ -80,6 +94,10 @@ impl Audit {
             env: core.env.clone(),
             pending: Mutex::default(),
             recent: Mutex::new(RecentDenials::new(core.node_id().0)),
+            recent_logins: Mutex::new(RecentDenials::new(core.node_id().0)),
+            recent_narrowed: Mutex::new(RecentDenials::new(core.node_id().0)),
+            login_observer: OnceLock::new(),
+            narrowed,
             recorded: Notify::new(),
             skipped_deliveries: denied.with_label_values(&[Protocol::Mqtt.name(), "deliver"]),
             logins,
@@ -101,6 +119,42 @@ impl Audit {
         let labels = [caller.protocol.name(), "failed"];
         self.0.logins.with_label_values(&labels).inc();
         self.record(Event::new(Kind::LoginFailed, caller, method, &reason));
+        let now_ms = self.0.env.wall_ms();
+        self.0
+            .recent_logins
+            .lock()
+            .add(caller, method, reason, now_ms);
+        if let Some(observer) = self.0.login_observer.get() {
+            observer(caller, reason);
+        }
+    }
+
+    /// Passes the claimed caller and the reason of each failed login to `observer`, which must not
+    /// block. Only the first observer is kept.
+    pub fn on_failed_login(&self, observer: impl Fn(&Caller, &str) + Send + Sync + 'static) {
+        self.0.login_observer.get_or_init(|| Box::new(observer));
+    }
+
+    /// The last failed logins, newest first. `operation` is the method, and `resource` the reason.
+    pub fn recent_failed_logins(&self) -> Vec<Denial> {
+        self.0.recent_logins.lock().list()
+    }
+
+    /// Lists and counts a granted MQTT subscription from which the ACLs withhold topics. No event
+    /// is recorded, because no request was denied.
+    pub fn narrowed(&self, caller: &Caller, filter: &str) {
+        self.0.narrowed.inc();
+        let resource = format!("{}{filter}", crate::FILTER_PREFIX);
+        let now_ms = self.0.env.wall_ms();
+        self.0
+            .recent_narrowed
+            .lock()
+            .add(caller, "read", &resource, now_ms);
+    }
+
+    /// The last narrowed subscriptions, newest first.
+    pub fn recent_narrowed(&self) -> Vec<Denial> {
+        self.0.recent_narrowed.lock().list()
     }
 
     /// Records and counts a denial.

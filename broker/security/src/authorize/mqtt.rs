@@ -136,17 +136,35 @@ impl MqttRights {
     }
 
     pub(super) fn narrow_at(&self, filter: &str, levels: u8) -> Vec<String> {
-        let stored = || self.subscribe(filter).1;
-        let granted = match &self.list {
-            None => stored(),
-            Some(_) if self.deny_covering(filter).is_some() => Vec::new(),
-            Some(list) => Self::listed_filters(list, filter, levels, stored),
-        };
+        let granted = self.readable_filters(filter, levels);
         if granted.is_empty() && self.grants_any_filter {
             vec![filter.to_owned()]
         } else {
             granted
         }
+    }
+
+    fn readable_filters(&self, filter: &str, levels: u8) -> Vec<String> {
+        let stored = || self.subscribe(filter).1;
+        match &self.list {
+            None => stored(),
+            Some(_) if self.deny_covering(filter).is_some() => Vec::new(),
+            Some(list) => Self::listed_filters(list, filter, levels, stored),
+        }
+    }
+
+    /// Whether `mqtt.allow.denied.subscription` grants `filter` although none of the filter's
+    /// topics is readable.
+    pub fn grants_in_vain(&self, filter: &str) -> bool {
+        self.grants_any_filter && self.readable_filters(filter, ANY_QOS).is_empty()
+    }
+
+    /// Whether a Deny withholds some topics of `filter`. [`Self::narrow`] does not remove those
+    /// topics, because a filter cannot express an exception.
+    pub fn denies_part_of(&self, filter: &str) -> bool {
+        let denies = |list: &List| list.whole(Read, filter, ANY_QOS).for_any() == Some(false);
+        matches!(self.read_all(filter), Verdict::Rule(rule) if !rule.is_allow())
+            || self.list.as_deref().is_some_and(denies)
     }
 
     /// Whether the subject may subscribe to `$share/group/filter`.

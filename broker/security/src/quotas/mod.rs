@@ -117,6 +117,11 @@ impl Rate {
         }
     }
 
+    /// The name of the quota that limits this rate.
+    pub fn quota_name(self) -> &'static str {
+        self.key().0.name()
+    }
+
     fn bit(self) -> u8 {
         1 << self as u8
     }

@@ -1,4 +1,4 @@
-//! `mainstem mqtt device` shows one client's session, counters, backlog and rights.
+//! `mainstem mqtt device` shows one client's verdict, session, counters, backlog and rights.
 
 use std::process::ExitCode;
 
@@ -6,14 +6,14 @@ use mainstem_admin_api::mqtt::{
     device::{Described, Rights},
     requests::OfClient,
 };
-use mainstem_broker::mqtt_api::{Backlog, Counters};
+use mainstem_broker::mqtt_api::{Backlog, Counters, DeviceState, Diagnosis};
 use mainstem_process::escape;
 
 use super::sessions::session_lines;
 use crate::remote_command::{
     CommandError, acl,
     client::Client,
-    listing::{self, time},
+    listing::{self, number, optional, time},
     options::ConnectionOptions,
     output, user_test,
 };
@@ -23,7 +23,56 @@ pub(super) fn show(client_id: &str, options: &ConnectionOptions) -> Result<ExitC
     let client = Client::new(options)?;
     let described: Described = client.look_up("/api/v1/mqtt/device", &OfClient { client_id })?;
     listing::warn_of(described.device.unreachable.clone(), &mut Vec::new());
+    let verdict = described.diagnosis.verdict.as_ref();
+    if output::has_tables() || options.json {
+        return output::show(options, &described, |described| {
+            let lead = verdict.map(|verdict| vec![escape::line(&verdict.text), String::new()]);
+            [
+                lead.unwrap_or_default(),
+                diagnosis_lines(&described.diagnosis),
+                lines(described),
+            ]
+            .concat()
+        });
+    }
+    // Scripts depend on the lines that a pipe gets, so the verdict goes to standard error.
+    if let Some(verdict) = verdict.filter(|verdict| DeviceState::TROUBLES.contains(&verdict.state))
+    {
+        output::warn(&verdict.text);
+    }
     output::show(options, &described, lines)
+}
+
+fn diagnosis_lines(diagnosis: &Diagnosis) -> Vec<String> {
+    let subscriptions = diagnosis.subscriptions.iter().map(|subscription| {
+        format!(
+            "subscriptions filter={} qos={} grant={} narrowed_to={}",
+            escape::value(&subscription.filter),
+            subscription.qos,
+            subscription.grant.name(),
+            output::list(&subscription.narrowed_to),
+        )
+    });
+    let rejection = diagnosis.last_rejection.iter().map(|rejection| {
+        format!(
+            "last_rejection at={} reason={} user={} host={} node={}",
+            time(Some(rejection.at_ms)),
+            escape::value(&rejection.reason),
+            optional(rejection.user.as_deref()),
+            rejection.host,
+            rejection.node,
+        )
+    });
+    let disconnects = diagnosis.disconnects.iter().map(|end| {
+        format!(
+            "disconnects at={} reason={} host={} node={}",
+            time(Some(end.at_ms)),
+            escape::value(&end.reason),
+            number(end.host),
+            end.node,
+        )
+    });
+    subscriptions.chain(rejection).chain(disconnects).collect()
 }
 
 fn counters(of: Counters) -> String {

@@ -7,6 +7,7 @@ mod retained;
 mod route;
 mod sessions;
 mod trace;
+mod troubled;
 
 use std::process::ExitCode;
 
@@ -18,6 +19,7 @@ use self::{
     retained::RetainedArguments,
     sessions::{Selection, SessionsArguments, SubscriptionsArguments},
     trace::TraceArguments,
+    troubled::TroubledArguments,
 };
 use super::{
     Action, CommandError, options::ConnectionOptions, telemetry::TreeArguments,
@@ -33,7 +35,9 @@ pub(crate) enum MqttAction {
     Clients(Selection),
     /// List the sessions of all nodes, online and offline, or show or delete one.
     Sessions(SessionsArguments),
-    /// Show one client: its session, last disconnect, counters, rights, and what waits for it.
+    /// List the devices that are lost, rejected, flapping or otherwise in trouble, and say why.
+    Troubled(TroubledArguments),
+    /// Explain the state of one client, and show its session, subscriptions, backlog and rights.
     Device {
         /// The client id.
         client_id: String,
@@ -77,6 +81,7 @@ impl Action for MqttAction {
             Self::Route(action) => action.run(options),
             Self::Clients(selection) => sessions::clients(selection, options),
             Self::Sessions(arguments) => arguments.run(options),
+            Self::Troubled(arguments) => arguments.run(options),
             Self::Device { client_id } => device::show(client_id, options),
             Self::Subscriptions(arguments) => arguments.run(options),
             Self::Retained(arguments) => arguments.run(options),

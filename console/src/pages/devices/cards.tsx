@@ -3,7 +3,7 @@
 import type { ComponentChildren } from "preact";
 
 import { ApiError } from "../../api/client";
-import { useRead } from "../../api/hooks";
+import { type Loaded, useRead } from "../../api/hooks";
 import type { Read } from "../../api/types";
 import { count, dateTime, plural, size } from "../../lib/format";
 import { Card, Facts } from "../../ui/layout";
@@ -11,6 +11,7 @@ import { Empty, Failure, Loading, Missing, Notice } from "../../ui/notices";
 import { Table } from "../../ui/table";
 import { Bytes, Code, Text } from "../../ui/text";
 import { RULE_COLUMNS } from "../security/acls";
+import { History } from "./history";
 import { Reason } from "./state";
 
 type Device = Read<"/mqtt/device">;
@@ -163,14 +164,14 @@ function LoginRules({ of: login }: { of: NonNullable<Device["login_rights"]> }) 
 
 interface CardsProps {
   id: string;
+  of: Loaded<Device>;
   /** Without a session, the page already says that there is none. */
   hasSession: boolean;
   /** The cards that follow the waiting messages. */
   children: ComponentChildren;
 }
 
-export function DeviceCards({ id, hasSession, children }: CardsProps) {
-  const { data: device, error } = useRead("/mqtt/device", { client_id: id });
+export function DeviceCards({ id, of: { data: device, error }, hasSession, children }: CardsProps) {
   return (
     <>
       {hasSession && <Failure error={error} isStale={!!device} />}
@@ -178,7 +179,8 @@ export function DeviceCards({ id, hasSession, children }: CardsProps) {
       <Missing nodes={device?.unreachable} />
       {device && <Backlog of={device} />}
       {children}
-      {device && <Connection device={device} />}
+      {device && (device.counters ?? device.last_disconnect) && <Connection device={device} />}
+      {device && <History of={device} />}
       {(device ? device.has_presence : error && !hasSession) && <Presence id={id} />}
       {device?.rights && <Rights of={device.rights} />}
       {device?.login_rights && <LoginRules of={device.login_rights} />}

@@ -9,6 +9,7 @@ import { Badge, Empty, NoMatch } from "../../ui/notices";
 import { type Column, Listing } from "../../ui/table";
 import { Code, Text } from "../../ui/text";
 import { Presence, Reason } from "./state";
+import { LostWithoutSession, TroubledDevices, troubleTotal } from "./trouble";
 
 type Device = Item<"/mqtt/devices">;
 
@@ -18,8 +19,9 @@ const STATES = {
   offline: { online: false },
   waiting: { online: false, waiting: true },
 };
-type State = keyof typeof STATES;
-const STATE_NAMES = Object.keys(STATES) as State[];
+type SessionState = keyof typeof STATES;
+type State = SessionState | "troubled";
+const STATE_NAMES = [...Object.keys(STATES), "troubled"] as State[];
 
 function Waiting({ of: waiting }: { of: Device["waiting"] }) {
   if (waiting === null) return <Text of={null} />;
@@ -52,6 +54,7 @@ const COLUMNS: Column<Device>[] = [
 
 function States({ query, current }: { query: Place["query"]; current: State }) {
   const fleet = useRead("/mqtt/fleet", undefined).data;
+  const trouble = useRead("/mqtt/troubled/summary", undefined).data;
   // The totals are those of the whole fleet, so they would be wrong for a search.
   const totals = (query.prefix ?? query.user) ? undefined : fleet;
   const isComplete = totals?.unreachable.length === 0;
@@ -61,12 +64,13 @@ function States({ query, current }: { query: Place["query"]; current: State }) {
     online: ["Online", totals && atLeast(totals.online, isComplete)],
     offline: ["Offline", totals && atLeast(totals.offline, isComplete)],
     waiting: ["Offline with commands", waiting && atLeast(waiting.devices, waiting.complete)],
+    troubled: ["In trouble", totals && trouble && troubleTotal(trouble)],
   };
   return (
     <Tabs
       current={current}
       names={STATE_NAMES}
-      href={(state) => link("/devices", { ...query, state: state === "all" ? undefined : state })}
+      href={(state) => link("/devices", { ...query, trouble: undefined, state: state === "all" ? undefined : state })}
       label={(state) => (
         <>
           {labels[state][0]} <span class="total">{labels[state][1]}</span>
@@ -89,15 +93,12 @@ function Nothing({ state }: { state: State }) {
   );
 }
 
-export function Devices({ query }: Place) {
+function Sessions({ query, state }: { query: Place["query"]; state: SessionState }) {
   const { prefix, user } = query;
-  const state = STATE_NAMES.find((name) => name === query.state) ?? "all";
   const devices = useListing("/mqtt/devices", { prefix, user, ...STATES[state] });
   const noMatch = <NoMatch hint="Search looks at the start of a client id, and at the whole user name." />;
   return (
     <>
-      <Heading title="Devices" about="See which MQTT clients are online, and which have commands waiting." />
-      <States query={query} current={state} />
       <Card>
         <Listing
           label="Devices"
@@ -114,6 +115,25 @@ export function Devices({ query }: Place) {
           minor={["Last disconnect", "User", "Address", "Protocol", "Node"]}
         />
       </Card>
+      {(state === "all" || state === "offline") && !user && <LostWithoutSession prefix={prefix} />}
+    </>
+  );
+}
+
+export function Devices({ query }: Place) {
+  const state = STATE_NAMES.find((name) => name === query.state) ?? "all";
+  return (
+    <>
+      <Heading
+        title="Devices"
+        about="See which MQTT clients are online, which are in trouble, and which have commands waiting."
+      />
+      <States query={query} current={state} />
+      {state === "troubled" ? (
+        <TroubledDevices prefix={query.prefix} trouble={query.trouble} />
+      ) : (
+        <Sessions query={query} state={state} />
+      )}
     </>
   );
 }

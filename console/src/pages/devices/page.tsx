@@ -1,12 +1,12 @@
-import { change } from "../../api/client";
+import { ApiError, change } from "../../api/client";
 import { useListing, useRead } from "../../api/hooks";
-import type { Session } from "../../api/types";
+import type { Read, Session } from "../../api/types";
 import { count, dateTime, duration, NONE, plural, size, yesNo } from "../../lib/format";
 import { go, link, type Place } from "../../lib/router";
 import { plainFilter } from "../../lib/topics";
 import { Change } from "../../ui/dialog";
 import { Card, Facts, Heading } from "../../ui/layout";
-import { Empty, Failure, Loading } from "../../ui/notices";
+import { Badge, Empty, Failure, Loading } from "../../ui/notices";
 import { Listing } from "../../ui/table";
 import { Code, Text } from "../../ui/text";
 import { StartTrace } from "../mqtt/traces";
@@ -14,10 +14,30 @@ import { DeviceCards } from "./cards";
 import { SendCommand } from "./command";
 import { Published } from "./published";
 import { Presence } from "./state";
+import { Verdict } from "./trouble";
 
 const FOREVER_SECONDS = 0xffff_ffff;
 
-function Subscriptions({ of: { client_id: id, subscriptions: total } }: { of: Session }) {
+type Granted = Read<"/mqtt/device">["subscriptions"][number];
+
+const WITHHELD = { narrowed: "Narrowed", partly_denied: "Partly denied", denied: "Denied" };
+
+function Grant({ of: granted }: { of?: Granted }) {
+  if (!granted) return <Text of={null} />;
+  if (granted.grant === "allowed") return <>Allowed</>;
+  return (
+    <>
+      <Badge tone="warn">{WITHHELD[granted.grant]}</Badge>{" "}
+      {granted.narrowed_to.length > 0 && (
+        <>
+          to <Code of={granted.narrowed_to.join(", ")} max={300} />
+        </>
+      )}
+    </>
+  );
+}
+
+function Subscriptions({ of: { client_id: id, subscriptions: total }, grants }: { of: Session; grants?: Granted[] }) {
   const subscriptions = useListing("/mqtt/subscriptions", { client_id: id });
   const watch = (filter: string) => link("/messages", { filter: plainFilter(filter) });
   const none =
@@ -36,6 +56,7 @@ function Subscriptions({ of: { client_id: id, subscriptions: total } }: { of: Se
         columns={[
           ["Filter", (it) => <Code of={it.filter} max={300} />],
           ["QoS", (it) => it.qos],
+          ["Access", (subscription) => <Grant of={grants?.find(({ filter }) => filter === subscription.filter)} />],
           ["No local", (it) => yesNo(it.no_local)],
           ["Retain as published", (it) => yesNo(it.retain_as_published)],
           ["Identifier", (it) => it.subscription_id ?? NONE],
@@ -106,9 +127,13 @@ function Kick({ id }: { id: string }) {
   );
 }
 
-export function DevicePage({ query }: Place) {
-  const id = query.id ?? "";
-  const { data: session, error } = useRead("/mqtt/sessions/show", { client_id: id });
+function Device({ id }: { id: string }) {
+  const device = useRead("/mqtt/device", { client_id: id });
+  const { data: lastSession, error } = useRead("/mqtt/sessions/show", { client_id: id });
+  const verdict = device.error ? null : device.data?.verdict;
+  // The verdict explains a missing session better than the error does.
+  const isExplained = error instanceof ApiError && error.status === 404 && (!!verdict || device.isLoading);
+  const session = isExplained ? undefined : lastSession;
   const remove = async () => {
     await change("/mqtt/sessions/delete", { client_id: id });
     go("/devices");
@@ -124,7 +149,7 @@ export function DevicePage({ query }: Place) {
     <>
       <Heading title={<Text of={id} max={200} />} parent={["Devices", link("/devices")]}>
         {session && <SendCommand to={session} />}
-        {session && <StartTrace client={id} />}
+        <StartTrace client={id} />
         {session?.online && <Kick id={id} />}
         {session && (
           <Change label="Delete" title="Delete session" kind="danger" run={remove}>
@@ -138,12 +163,15 @@ export function DevicePage({ query }: Place) {
           </Change>
         )}
       </Heading>
-      <Failure error={error} isStale={!!session} />
+      {verdict && <Verdict of={verdict} />}
+      {!isExplained && <Failure error={error} isStale={!!session} />}
       {session ? <Details session={session} /> : !error && <Loading />}
-      <DeviceCards key={id} id={id} hasSession={!!session}>
+      <DeviceCards id={id} of={device} hasSession={!!session}>
         <Published id={id} />
-        {session && <Subscriptions of={session} />}
+        {session && <Subscriptions of={session} grants={device.data?.subscriptions} />}
       </DeviceCards>
     </>
   );
 }
+
+export const DevicePage = ({ query: { id = "" } }: Place) => <Device key={id} id={id} />;

@@ -5,8 +5,9 @@ import { count } from "../../lib/format";
 import { link } from "../../lib/router";
 import { Icon } from "../../ui/icon";
 import { Card } from "../../ui/layout";
-import { Badge, Empty, Loading } from "../../ui/notices";
+import { Badge, Empty, Loading, type Tone } from "../../ui/notices";
 import { Text } from "../../ui/text";
+import { troubleLink, type TroubleSummary } from "../devices/trouble";
 import { isStuck } from "../links/state";
 
 type Health = Read<"/cluster/health">;
@@ -21,6 +22,12 @@ export const VERDICTS = {
   note: ["Note", "plain"],
 } as const;
 
+const WAVE_PAGES = {
+  losses: troubleLink("lost"),
+  failed_logins: link("/denials"),
+  takeovers: troubleLink("shared_id"),
+};
+
 /** `reporting` are the nodes that have a page of figures. */
 function pageOf({ kind, subject, node }: Concern, reporting: number[]): string | undefined {
   if (kind === "link") return link("/links/show", { name: subject });
@@ -29,12 +36,11 @@ function pageOf({ kind, subject, node }: Concern, reporting: number[]): string |
   return node !== null && reporting.includes(node) ? link("/", { node }) : undefined;
 }
 
-function Line({ of: concern, href }: { of: Concern; href?: string }) {
-  const [word, tone] = VERDICTS[concern.severity];
+function Line({ badge: [word, tone], text, href }: { badge: readonly [string, Tone]; text: string; href?: string }) {
   const content = (
     <>
       <Badge tone={tone}>{word}</Badge>
-      <Text of={concern.text} max={400} />
+      <Text of={text} max={400} />
     </>
   );
   return href ? (
@@ -50,6 +56,7 @@ function Line({ of: concern, href }: { of: Concern; href?: string }) {
 interface AttentionProps {
   health?: Health;
   links?: Link[];
+  waves?: TroubleSummary["waves"];
   backups?: Read<"/backups">;
   reporting: number[];
 }
@@ -70,21 +77,26 @@ function concernsOf({ health, links = [], backups }: AttentionProps): Concern[] 
 }
 
 export function Attention(props: AttentionProps) {
-  const { health, reporting } = props;
+  const { health, reporting, waves = [] } = props;
   const [shown, setShown] = useState(SHOWN_STEP);
   const concerns = concernsOf(props);
   return (
     <Card title="Needs attention">
       {!health && <Loading />}
-      {health && concerns.length === 0 && (
+      {health && concerns.length === 0 && waves.length === 0 && (
         <Empty title="Nothing needs attention">
-          Faults of nodes, partitions, links, backups and clocks appear here.
+          Faults of nodes, partitions, links, backups and clocks appear here, and so do outages of many devices.
         </Empty>
       )}
       <ul class="entries" aria-label="Needs attention">
         {concerns.slice(0, shown).map((concern, index) => (
           <li key={index}>
-            <Line of={concern} href={pageOf(concern, reporting)} />
+            <Line badge={VERDICTS[concern.severity]} text={concern.text} href={pageOf(concern, reporting)} />
+          </li>
+        ))}
+        {waves.map(({ kind, text }) => (
+          <li key={kind}>
+            <Line badge={["Devices", "warn"]} text={text} href={WAVE_PAGES[kind]} />
           </li>
         ))}
       </ul>

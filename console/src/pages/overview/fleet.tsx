@@ -9,6 +9,7 @@ import { link } from "../../lib/router";
 import type { Tone } from "../../ui/notices";
 import { Text } from "../../ui/text";
 import { BACKUP_STATES, newestWhole } from "../cluster/backups";
+import { troubleLink, type TroubleSummary } from "../devices/trouble";
 import { isStuck } from "../links/state";
 
 /** The age of an older count of waiting commands is shown. */
@@ -49,6 +50,11 @@ function offline({ offline, unreachable }: Fleet): Reading {
   return { value: atLeast(offline, unreachable.length === 0), note: "with a session" };
 }
 
+function lost({ counts }: TroubleSummary): Reading {
+  const { devices = 0, complete = false } = counts.find(({ state }) => state === "lost") ?? {};
+  return { value: atLeast(devices, complete), note: "in the last 7 days", tone: devices > 0 ? "bad" : undefined };
+}
+
 function waiting({ waiting }: Fleet): Reading {
   if (!waiting) return { value: NONE, note: "Counting…" };
   const { devices, messages, complete, age_ms: ageMs } = waiting;
@@ -78,7 +84,9 @@ function backup(backups: Read<"/backups">): Reading {
 export function FleetTiles({
   allLinks,
   backups,
+  trouble,
 }: {
+  trouble: Loaded<TroubleSummary>;
   allLinks: Loaded<Read<"/links">>;
   backups: Loaded<Read<"/backups">>;
 }) {
@@ -87,6 +95,7 @@ export function FleetTiles({
     <section class="tiles" aria-label="Fleet">
       <Tile name="Devices online" href={link("/devices", { state: "online" })} of={fleet} read={online} />
       <Tile name="Devices offline" href={link("/devices", { state: "offline" })} of={fleet} read={offline} />
+      <Tile name="Devices lost" href={troubleLink("lost")} of={trouble} read={lost} />
       <Tile name="Waiting commands" href={link("/devices", { state: "waiting" })} of={fleet} read={waiting} />
       <Tile name="Links" href={link("/links")} of={allLinks} read={links} />
       <Tile name="Last backup" href={link("/backups")} of={backups} read={backup} />

@@ -16,6 +16,7 @@ import { LaggingGroups } from "./lagging";
 import { NodePage } from "./node";
 import { Nodes } from "./nodes";
 import { latest } from "./traffic";
+import { TroubleCounts } from "./troubled";
 
 const USAGE_MS = 5_000;
 
@@ -106,14 +107,23 @@ interface FleetProps {
 function Fleet({ health, reporting, isStale }: FleetProps) {
   const links = useRead("/links", undefined);
   const backups = useBackups();
+  const trouble = useRead("/mqtt/troubled/summary", undefined);
+  const summary = trouble.error ? undefined : trouble.data;
   const traffic = useStore(latest);
   return (
     <>
-      <FleetTiles allLinks={links} backups={backups} />
+      <FleetTiles allLinks={links} trouble={trouble} backups={backups} />
       <Missing nodes={traffic.data?.unreachable} />
       {!isStale && (
         <div class="concerns">
-          <Attention health={health} links={links.data} backups={backups.data} reporting={reporting} />
+          <Attention
+            health={health}
+            links={links.data}
+            backups={backups.data}
+            waves={summary?.waves}
+            reporting={reporting}
+          />
+          <TroubleCounts of={summary} />
           <LaggingGroups />
         </div>
       )}

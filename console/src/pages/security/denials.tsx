@@ -10,9 +10,10 @@ import { Dialog } from "../../ui/dialog";
 import { type Fields, Input, onFields, Select } from "../../ui/form";
 import { Card, Facts, Heading } from "../../ui/layout";
 import { Badge, Empty, Failure, Loading, Notice } from "../../ui/notices";
-import { Listing } from "../../ui/table";
+import { type Column, Listing } from "../../ui/table";
 import { Code, Text } from "../../ui/text";
 import { OPERATIONS, RESOURCES, RULE_COLUMNS } from "./acls";
+import { denialId, FailedLogins, NarrowedSubscriptions } from "./failures";
 
 type Question = NonNullable<Parameters<"/acls/check">>;
 
@@ -120,6 +121,15 @@ export function Denials() {
   const loaded = useRead("/denials", undefined);
   const denials = useSlices({ ...loaded, data: loaded.data?.items }, loaded.data?.unreachable);
   const [explained, setExplained] = useState<Denial>();
+  const why: Column<Denial> = [
+    "Explanation",
+    (it) => (
+      <button type="button" class="small" aria-haspopup="dialog" onClick={() => setExplained(it)}>
+        Why?
+      </button>
+    ),
+    "action",
+  ];
   return (
     <>
       <Heading
@@ -131,15 +141,8 @@ export function Denials() {
         <Listing
           label="Recent denials"
           of={denials}
-          id={(it) =>
-            JSON.stringify([it.node, it.principal, it.host, it.client_id, it.protocol, it.operation, it.resource])
-          }
-          empty={
-            <Empty title="Nothing was denied">
-              Each node keeps its last 100 denials until it restarts. Failed logins are counted on the page of each
-              node, and listed in the audit log.
-            </Empty>
-          }
+          id={denialId}
+          empty={<Empty title="Nothing was denied">Each node keeps its last 100 denials until it restarts.</Empty>}
           columns={[
             ["Last", (it) => dateTime(it.time_ms)],
             [
@@ -161,18 +164,12 @@ export function Denials() {
             ["Operation", (it) => it.operation, "nowrap"],
             ["Resource", (it) => <Code of={it.resource} />],
             ["Times", (it) => count(it.count), "number"],
-            [
-              "Explanation",
-              (it) => (
-                <button type="button" class="small" aria-haspopup="dialog" onClick={() => setExplained(it)}>
-                  Why?
-                </button>
-              ),
-              "action",
-            ],
+            why,
           ]}
         />
       </Card>
+      {loaded.data && <FailedLogins of={loaded.data.failed_logins} />}
+      {loaded.data && <NarrowedSubscriptions of={loaded.data.narrowed_subscriptions} why={why} />}
       {explained && (
         <Dialog title="Why was this denied?" onClose={() => setExplained(undefined)}>
           <Explanation denial={explained} />

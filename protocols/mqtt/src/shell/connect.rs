@@ -211,7 +211,12 @@ pub(crate) async fn open(
         };
         match opened {
             Ok(entered) => Ok((connect, entered)),
-            Err(error) => Err(Rejected::of_client(&connect, error)),
+            Err(error) => {
+                let user = connect.username.as_ref().map(Utf8Str::as_str);
+                let mqtt = context.broker.mqtt();
+                mqtt.note_rejection(connect.client_id.as_str(), user, address, error.what);
+                Err(Rejected::of_client(&connect, error))
+            }
         }
     };
     match entered.await {

@@ -439,6 +439,9 @@ impl<'s> Shell<'s> {
         if self.is_throttled() {
             self.deadlines.throttled();
         }
+        if let Some(quota) = self.throttle.take_report(self.deadlines.now) {
+            self.session.note_throttled(quota);
+        }
         let limit = self.context.answer_limit;
         self.deadlines
             .awaiting(limit.filter(|_| !self.inbound.is_idle()));

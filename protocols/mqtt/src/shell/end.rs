@@ -303,7 +303,7 @@ pub(crate) async fn finish(
     } = *remains;
     let client_id = session.client_id().to_owned();
     context.metrics.disconnected(end.label());
-    session.note_end(end.label());
+    session.note_end_from(address.ip(), end.label());
     session.note_loss(matches!(
         end,
         End::Shutdown | End::Moved | End::CutOff | End::Unavailable

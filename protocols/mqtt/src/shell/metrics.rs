@@ -94,6 +94,10 @@ impl Metrics {
             ),
             &["reason"],
         )?;
+        // An alert would miss the first increase of a series that does not begin at 0.
+        for reason in ["connection_lost", "keep_alive", "taken_over"] {
+            disconnects.with_label_values(&[reason]);
+        }
         let publish_seconds = HistogramVec::new(
             HistogramOpts::new(
                 "mainstem_mqtt_publish_seconds",

@@ -20,6 +20,9 @@ const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 /// The largest debt at which [`Throttle::lift`] succeeds.
 const LIFT_DEBT_MAX: Duration = Duration::from_secs(60);
 
+/// The seconds between two reports to operators that a connection is paused.
+const REPORT_INTERVAL_S: u64 = 10;
+
 const READ_RATES: &[Rate] = &[Rate::MqttMessages, Rate::ProducedBytes];
 const FEED_RATES: &[Rate] = &[Rate::ConsumedBytes];
 
@@ -28,6 +31,8 @@ pub(crate) struct Throttle {
     meter: Meter,
     /// `None` while the connection is within its quotas.
     pauses: Option<Box<Pauses>>,
+    /// The second of the monotonic clock from which a pause is reported again.
+    next_report_s: u64,
 }
 
 /// The ends of a connection's pauses, as times of the injected monotonic clock.
@@ -37,6 +42,8 @@ struct Pauses {
     feeding_until: Option<Duration>,
     /// True if reading is still charged, but no longer paused.
     is_lifted: bool,
+    /// The rate that was last exceeded.
+    exceeded: Option<Rate>,
     timer: Option<BoxFuture<'static, ()>>,
 }
 
@@ -67,6 +74,7 @@ impl Throttle {
         let mut throttle = Self {
             meter,
             pauses: None,
+            next_report_s: 0,
         };
         for &rate in READ_RATES.iter().chain(FEED_RATES) {
             throttle.charge(rate, 0, now);
@@ -84,6 +92,16 @@ impl Throttle {
     pub(crate) fn is_feeding_paused(&self) -> bool {
         let pauses = self.pauses.as_ref();
         pauses.is_some_and(|pauses| pauses.feeding_until.is_some())
+    }
+
+    /// Returns the name of the quota that pauses the connection, if a report of the pause is due.
+    pub(crate) fn take_report(&mut self, now: Duration) -> Option<&'static str> {
+        let rate = self.pauses.as_ref()?.exceeded?;
+        if now.as_secs() < self.next_report_s {
+            return None;
+        }
+        self.next_report_s = now.as_secs() + REPORT_INTERVAL_S;
+        Some(rate.quota_name())
     }
 
     /// The amount that may pass between two charges; `usize::MAX` without a quota.
@@ -160,6 +178,7 @@ impl Throttle {
             return;
         }
         let pauses = self.pauses.get_or_insert_default();
+        pauses.exceeded = Some(rate);
         let until = if FEED_RATES.contains(&rate) {
             &mut pauses.feeding_until
         } else if pauses.is_lifted {

@@ -215,11 +215,14 @@ impl Connections {
         }
         // The rules may have changed before the session was listed as online.
         if self.rules.is_some() {
-            Box::pin(
+            let rights = Box::pin(
                 self.subscriptions
                     .regrant(entry, &mut PresentEnds::default()),
             )
             .await;
+            if let Some(rights) = rights.filter(|_| session_present) {
+                Box::pin(self.subscriptions.report_all_withheld(entry, &rights)).await;
+            }
         }
         self.members.resumed(entry).await;
         self.metrics.inflight.add(outbound.len() as i64);

@@ -1,10 +1,14 @@
 //! A connection's reports to operators and to presence.
 
+use std::net::IpAddr;
+
 use mainstem_log::AppendError;
 
 use super::handle::Session;
 use crate::{
+    incidents::{QuotaPause, TAKEN_OVER, is_loss},
     limits::APPLY_WAIT,
+    mqtt_api::ConnectionEnd,
     session::{
         records::WillOrigin,
         state::connection::{Arrival, ConnectionInfo, OnlineConnection},
@@ -12,6 +16,10 @@ use crate::{
     },
     types::ConnectError,
 };
+
+/// An orderly disconnect counts toward flapping if the client's previous disconnect is this recent.
+/// A device that connects once a minute to publish is not in trouble.
+const HASTY_MS: i64 = 10_000;
 
 // === impl Session ===
 
@@ -103,19 +111,57 @@ impl Session {
     /// Records why this connection ends. `reason` is the label of
     /// `mainstem_mqtt_disconnects_total`.
     pub fn note_end(&self, reason: &'static str) {
+        let host = self.entry.state.lock().caller.address.ip();
+        self.note_end_from(host, reason);
+    }
+
+    /// As [`Session::note_end`], with the client's address. After a takeover, the session has the
+    /// address of the next connection.
+    pub fn note_end_from(&self, host: IpAddr, reason: &'static str) {
         let departure = Departure {
             at_ms: self.connections.core.env.wall_ms(),
             reason,
             counters: self.counters.read(),
         };
+        let mut has_assigned_id = false;
         {
             let mut state = self.entry.state.lock();
             if state.epoch == self.epoch {
+                has_assigned_id = state
+                    .link
+                    .as_ref()
+                    .is_some_and(|link| link.arrival.is_none());
                 state.note_end(reason, || departure.at_ms);
             }
         }
-        let devices = &self.connections.sessions.devices;
-        devices.remember(self.client_id(), departure);
+        let sessions = &self.connections.sessions;
+        let at_ms = departure.at_ms;
+        let previous = sessions.devices.remember(self.client_id(), departure);
+        if previous.is_some_and(|previous| is_loss(previous.reason)) {
+            sessions.incidents.forget_loss(self.client_id(), at_ms);
+        }
+        let is_hasty = previous.is_some_and(|previous| at_ms - previous.at_ms <= HASTY_MS);
+        // A client with an assigned id comes back under another id, and would stay lost forever.
+        if !has_assigned_id && (is_hasty || is_loss(reason) || reason == TAKEN_OVER) {
+            let end = ConnectionEnd {
+                at_ms,
+                node: self.connections.core.node_id().0,
+                reason: reason.to_owned(),
+                host: Some(host.to_canonical()),
+            };
+            sessions.incidents.note_end(&self.entry.client_id, end);
+        }
+    }
+
+    /// Records that the quota with this name pauses the connection. The device then counts as
+    /// throttled for 30 seconds.
+    pub fn note_throttled(&self, quota: &str) {
+        let pause = QuotaPause {
+            at_ms: self.connections.core.env.wall_ms(),
+            quota: quota.to_owned(),
+        };
+        let incidents = &self.connections.sessions.incidents;
+        incidents.note_pause(&self.entry.client_id, pause);
     }
 
     /// Records whether this node has ended the connection because it cannot serve the client. If so,

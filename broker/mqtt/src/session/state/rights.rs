@@ -54,7 +54,14 @@ impl Rules {
         let is_denied = |delivery: &mut Delivery| offer(self, rights, delivery) != Offer::Allowed;
         let denied: Vec<Delivery> = taken.extract_if(.., is_denied).collect();
         self.count_skipped(denied.len());
-        for Delivery { qos, token, .. } in denied {
+        for Delivery {
+            qos,
+            token,
+            message,
+            ..
+        } in denied
+        {
+            self.trace_message(&state.caller, &message);
             if qos > QoS::AtMostOnce {
                 state.inbox.withdraw_handed(&token);
             }

@@ -41,14 +41,17 @@ fn key(client_id: &str) -> u64 {
 // === impl Devices ===
 
 impl Devices {
-    pub(crate) fn remember(&self, client_id: &str, departure: Departure) {
+    /// Remembers a client's last disconnect, and returns the one before.
+    pub(crate) fn remember(&self, client_id: &str, departure: Departure) -> Option<Departure> {
         let key = key(client_id);
         let [newer, older] = &mut *self.departures.lock();
         if newer.len() >= GENERATION_MAX {
             std::mem::swap(newer, older);
             newer.clear();
         }
-        newer.insert(key, departure);
+        newer
+            .insert(key, departure)
+            .or_else(|| older.get(&key).copied())
     }
 
     /// Returns the end of the client's last connection to this `node`, if that is still remembered.

@@ -9,6 +9,7 @@ pub(crate) mod keeping;
 pub(crate) mod owners;
 mod park;
 mod record_set;
+mod rejections;
 pub(crate) mod restore;
 mod rights;
 mod stalls;
@@ -36,6 +37,7 @@ use super::{
     state::SessionEntry,
 };
 use crate::{
+    incidents::Incidents,
     limits::{ENDINGS_WAIT, UNMARKED_QOS2_MAX},
     metrics::MqttMetrics,
     rules::Rules,
@@ -68,6 +70,7 @@ pub(crate) struct Sessions {
     dirty: Mutex<Vec<Arc<SessionEntry>>>,
     pub(crate) timers: Timers,
     pub(crate) devices: Devices,
+    pub(crate) incidents: Incidents,
     pub(crate) replays: ReplayGate,
     pub(crate) stalled: Arc<StallBudget>,
     /// The background tasks that publish wills and delete sessions after a connection has ended. A
@@ -99,6 +102,7 @@ impl Sessions {
             dirty: Mutex::default(),
             timers: Timers::new(core.env.clone()),
             devices: Devices::default(),
+            incidents: Incidents::default(),
             replays: ReplayGate::new(metrics.replays.clone(), core.config.mqtt.replays_max),
             stalled: Arc::new(StallBudget::new(core.config.mqtt.stalled_bytes_max)),
             endings: TaskTracker::new(),

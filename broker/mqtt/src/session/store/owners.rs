@@ -173,6 +173,11 @@ impl Owners {
         known.session(client).is_some_and(StoredSession::is_offline)
     }
 
+    /// Whether the client has a stored session or claim.
+    pub(crate) fn has_records(&self, client: &str) -> bool {
+        self.part_of(client).known.lock().session(client).is_some()
+    }
+
     /// Whether the client's session has a stored ownership claim and no other record.
     pub(crate) fn has_only_claim(&self, client: &str) -> bool {
         let known = self.part_of(client).known.lock();

@@ -188,6 +188,7 @@ impl Subscriptions {
             group.give_back(partition, offset);
         }
         entry.notify.notify_one();
+        Box::pin(self.report_all_withheld(entry, &rights)).await;
         Some(rights)
     }
 

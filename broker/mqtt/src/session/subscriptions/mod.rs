@@ -8,6 +8,7 @@ mod replays;
 mod starts;
 mod subscribe;
 mod wide;
+mod withheld;
 
 use std::sync::Arc;
 

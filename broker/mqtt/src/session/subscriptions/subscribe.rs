@@ -212,10 +212,15 @@ impl Subscriptions {
             pace(at).await;
             self.go_live(entry, subscription);
         }
-        if rights.is_some_and(|rights| rights.depends_on_qos()) {
+        if rights
+            .as_ref()
+            .is_some_and(|rights| rights.depends_on_qos())
+        {
             // A replaced subscription has kept the grant of its former QoS, so grant again.
             entry.state.lock().rights = None;
             Box::pin(self.regrant(entry, &mut PresentEnds::default())).await;
+        } else if let Some(rights) = &rights {
+            Box::pin(self.report_withheld(entry, rights, &added)).await;
         }
         let stored = async {
             self.members.subscribed(entry, &added).await?;
@@ -410,6 +415,7 @@ impl Subscriptions {
         if granted.is_empty() {
             let caller = entry.state.lock().caller.clone();
             rules.audit_denial(&caller, "read", &asked.filter);
+            self.note_rejected(&caller, asked);
             return Err(Rejection::NotAuthorized);
         }
         Ok(self.narrowed(plain, granted))

@@ -1,0 +1,47 @@
+//! The routes that list and count troubled devices.
+
+use mainstem_broker::mqtt_api::{DeviceState, Error, TroubleSelection};
+use serde::Deserialize;
+
+use crate::{
+    call::Call,
+    query::{paging, parsed},
+    reply::{Reply, as_json},
+};
+
+/// The parameters of `/mqtt/troubled`.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct TroubledQuery {
+    prefix: Option<String>,
+    state: Option<String>,
+    has_session: Option<String>,
+    limit: Option<String>,
+    cursor: Option<String>,
+}
+
+fn trouble_named(name: &str) -> Result<DeviceState, Error> {
+    let mut states = DeviceState::TROUBLES.into_iter();
+    states.find(|state| state.name() == name).ok_or_else(|| {
+        let names = DeviceState::TROUBLES.map(DeviceState::name).join(", ");
+        Error::Invalid(format!("the state must be one of {names}"))
+    })
+}
+
+pub(crate) async fn list(mut call: Call) -> Reply {
+    let query: TroubledQuery = call.parameters().await?;
+    let selection = TroubleSelection {
+        prefix: query.prefix.unwrap_or_default(),
+        state: query.state.as_deref().map(trouble_named).transpose()?,
+        has_session: parsed("has_session", query.has_session)?,
+    };
+    let paging = paging(query.limit, query.cursor)?;
+    let mqtt = call.mqtt()?;
+    let page = mqtt.admin().troubled(&call.caller, &selection, &paging);
+    Ok(as_json(&page.await?))
+}
+
+pub(crate) async fn summary(call: Call) -> Reply {
+    let mqtt = call.mqtt()?;
+    Ok(as_json(&mqtt.admin().trouble_summary(&call.caller).await?))
+}

@@ -1,0 +1,82 @@
+//! One request of an operator takes several questions to all nodes. A node that has failed to answer
+//! is not asked again, so that the request waits for at most one timeout of that node.
+
+use mainstem_broker_core::query::{
+    common::{Error, Unreachable},
+    fanout::{self, Answers},
+};
+use mainstem_metadata::FeatureLevel;
+use mainstem_record::BrokerId;
+
+use super::{
+    evidence::Evidence,
+    node::{TroubleAnswer, TroubleRequest},
+};
+use crate::{
+    MqttAdmin,
+    operator::rpc::{Answer, Request},
+};
+
+pub(super) struct Inquiry<'a> {
+    admin: &'a MqttAdmin,
+    /// The nodes that have answered every question. `None` before the first question.
+    answering: Option<Vec<BrokerId>>,
+    pub(super) unreachable: Vec<Unreachable>,
+}
+
+impl<'a> Inquiry<'a> {
+    /// Fails unless every node understands the questions.
+    pub(super) fn new(admin: &'a MqttAdmin) -> Result<Self, Error> {
+        if admin.0.core.image().feature_level < FeatureLevel::V5 {
+            let text = "troubled devices are not listed until the whole cluster is upgraded";
+            return Err(Error::Unavailable(text.to_owned()));
+        }
+        Ok(Self {
+            admin,
+            answering: None,
+            unreachable: Vec::new(),
+        })
+    }
+
+    pub(super) async fn ask(&mut self, request: TroubleRequest) -> Answers<TroubleAnswer> {
+        let request = Request::Trouble(request);
+        let mut answers = match &self.answering {
+            None => self.admin.ask_all(request).await,
+            Some(nodes) => {
+                let requests = nodes.iter().map(|node| (*node, request.clone())).collect();
+                fanout::ask_each(&self.admin.0, requests).await
+            }
+        };
+        let answered = answers.answered.iter();
+        self.answering = Some(answered.map(|(node, _)| BrokerId(*node)).collect());
+        self.unreachable.append(&mut answers.unreachable);
+        answers.of(|answer| match answer {
+            Answer::Trouble(answer) => Some(answer),
+            _ => None,
+        })
+    }
+
+    /// Returns the combined evidence of all nodes on each client id.
+    pub(super) async fn evidence(
+        &mut self,
+        client_ids: Vec<String>,
+        is_diagnosis: bool,
+    ) -> Vec<Evidence> {
+        if client_ids.is_empty() {
+            return Vec::new();
+        }
+        let mut devices: Vec<Vec<Evidence>> = client_ids.iter().map(|_| Vec::new()).collect();
+        let request = TroubleRequest::Evidence {
+            client_ids,
+            is_diagnosis,
+        };
+        for (_, answer) in self.ask(request).await.answered {
+            if let TroubleAnswer::Evidence(found) = answer {
+                for (parts, part) in devices.iter_mut().zip(found) {
+                    parts.extend(part);
+                }
+            }
+        }
+        devices.into_iter().map(Evidence::combine).collect()
+    }
+}

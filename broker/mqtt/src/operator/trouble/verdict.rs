@@ -1,0 +1,196 @@
+//! Turns the evidence on a device into a verdict of one sentence. This module does no I/O.
+
+use std::collections::BTreeSet;
+
+use super::{evidence::Evidence, reasons};
+use crate::{
+    incidents::{RECENT_MS, TAKEN_OVER, THROTTLED_MS, is_loss},
+    mqtt_api::{DeviceState, DeviceVerdict, Grant},
+};
+
+/// The number of disconnects within [`RECENT_MS`] from which a device is flapping.
+const FLAPS_MIN: usize = 5;
+/// The number of takeovers within [`RECENT_MS`] from which a client id counts as shared. A device
+/// that replaces its own broken connection causes a single takeover.
+const TAKEOVERS_MIN: usize = 3;
+/// The time offline after which a device that was flapping is judged by its last disconnect.
+const GONE_MS: i64 = 60_000;
+
+/// Returns the first verdict that applies. The order puts causes before their effects.
+pub(super) fn decide(evidence: &Evidence, now_ms: i64) -> DeviceVerdict {
+    rejected(evidence, now_ms)
+        .or_else(|| unstable(evidence, now_ms))
+        .or_else(|| throttled(evidence, now_ms))
+        .or_else(|| withheld(evidence))
+        .or_else(|| online(evidence, now_ms))
+        .unwrap_or_else(|| offline(evidence, now_ms))
+}
+
+/// Formats a span of time in its largest unit, rounded down.
+pub(super) fn span(ms: i64) -> String {
+    match ms.max(0) / 1000 {
+        seconds @ ..120 => format!("{seconds} s"),
+        seconds @ ..7_200 => format!("{} min", seconds / 60),
+        seconds @ ..172_800 => format!("{} h", seconds / 3_600),
+        seconds => format!("{} days", seconds / 86_400),
+    }
+}
+
+fn verdict(state: DeviceState, at_ms: i64, text: String) -> DeviceVerdict {
+    let at_ms = Some(at_ms);
+    DeviceVerdict { state, at_ms, text }
+}
+
+fn rejected(evidence: &Evidence, now_ms: i64) -> Option<DeviceVerdict> {
+    let rejection = evidence.rejection.as_ref()?;
+    let left_ms = evidence.ends.first().map(|end| end.at_ms);
+    // Anyone can claim a client id, so a rejection says nothing about a device that was connected.
+    if evidence.connected_at_ms.is_some() || left_ms > Some(rejection.at_ms) {
+        return None;
+    }
+    let user = rejection
+        .user
+        .as_ref()
+        .map(|name| format!(" as user \"{name}\""));
+    let text = format!(
+        "Rejected at login {} ago, from {}{}: {}.",
+        span(now_ms - rejection.at_ms),
+        rejection.host,
+        user.unwrap_or_default(),
+        reasons::of_rejection(&rejection.reason),
+    );
+    Some(verdict(DeviceState::Rejected, rejection.at_ms, text))
+}
+
+fn unstable(evidence: &Evidence, now_ms: i64) -> Option<DeviceVerdict> {
+    let last = evidence.ends.first()?;
+    if evidence.connected_at_ms.is_none() && now_ms - last.at_ms > GONE_MS {
+        return None;
+    }
+    let window = span(RECENT_MS);
+    let recent = evidence
+        .ends
+        .iter()
+        .filter(|end| now_ms - end.at_ms <= RECENT_MS);
+    let takeovers: Vec<_> = recent
+        .clone()
+        .filter(|end| end.reason == TAKEN_OVER)
+        .collect();
+    if takeovers.len() >= TAKEOVERS_MIN {
+        let hosts: BTreeSet<_> = takeovers.iter().filter_map(|end| end.host).collect();
+        let hosts: Vec<_> = hosts.iter().map(ToString::to_string).collect();
+        let text = format!(
+            "Probably shares its id with another client: connections from {} took the id from each \
+             other at least {} times in {window}.",
+            hosts.join(" and "),
+            takeovers.len(),
+        );
+        return Some(verdict(DeviceState::SharedId, last.at_ms, text));
+    }
+    let count = recent.count();
+    (count >= FLAPS_MIN).then(|| {
+        let reason = reasons::of_disconnect(&last.reason);
+        let text = format!(
+            "Flapping: at least {count} disconnects in {window}, the last because {reason}."
+        );
+        verdict(DeviceState::Flapping, last.at_ms, text)
+    })
+}
+
+fn throttled(evidence: &Evidence, now_ms: i64) -> Option<DeviceVerdict> {
+    let pause = evidence.pause.as_ref()?;
+    (now_ms - pause.at_ms <= THROTTLED_MS).then(|| {
+        let quota = &pause.quota;
+        let text = format!(
+            "Online, but throttled: the quota {quota} is exceeded, so its messages are delayed."
+        );
+        verdict(DeviceState::Throttled, pause.at_ms, text)
+    })
+}
+
+fn withheld(evidence: &Evidence) -> Option<DeviceVerdict> {
+    let subscription = evidence.withheld.as_ref()?;
+    let name = match subscription.filter.as_str() {
+        "" => "one of its subscriptions".to_owned(),
+        filter => format!("its subscription \"{filter}\""),
+    };
+    let effect = match (subscription.grant, subscription.narrowed_to.as_slice()) {
+        (Grant::Denied, _) => format!("every topic of {name}"),
+        (Grant::PartlyDenied, _) => format!("the topics of {name} that a Deny rule covers"),
+        (_, []) => format!("some topics of {name}"),
+        (_, allowed) => format!(
+            "every topic of {name} except \"{}\"",
+            allowed.join("\", \"")
+        ),
+    };
+    let text = format!("Online, but the ACLs withhold {effect}.");
+    Some(verdict(
+        DeviceState::Withheld,
+        evidence.connected_at_ms?,
+        text,
+    ))
+}
+
+fn online(evidence: &Evidence, now_ms: i64) -> Option<DeviceVerdict> {
+    let since_ms = evidence.connected_at_ms?;
+    let text = format!("Online for {}.", span(now_ms - since_ms));
+    Some(verdict(DeviceState::Online, since_ms, text))
+}
+
+fn offline(evidence: &Evidence, now_ms: i64) -> DeviceVerdict {
+    let Some(last) = evidence.ends.first() else {
+        return DeviceVerdict {
+            state: DeviceState::Offline,
+            at_ms: evidence.offline_since_ms,
+            text: "Offline, and no node remembers why.".to_owned(),
+        };
+    };
+    let age = span(now_ms - last.at_ms);
+    let reason = reasons::of_disconnect(&last.reason);
+    if is_loss(&last.reason) {
+        verdict(
+            DeviceState::Lost,
+            last.at_ms,
+            format!("Lost {age} ago: {reason}."),
+        )
+    } else {
+        verdict(
+            DeviceState::Offline,
+            last.at_ms,
+            format!("Offline for {age}: {reason}."),
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{incidents::QuotaPause, mqtt_api::ConnectionEnd};
+
+    #[test]
+    fn flapping_and_throttling_end_with_time() {
+        let end = ConnectionEnd {
+            at_ms: 0,
+            node: 1,
+            reason: "keep_alive".to_owned(),
+            host: None,
+        };
+        let mut evidence = Evidence {
+            ends: vec![end; FLAPS_MIN],
+            ..Evidence::default()
+        };
+        assert_eq!(decide(&evidence, GONE_MS).state, DeviceState::Flapping);
+        assert_eq!(decide(&evidence, GONE_MS + 1).state, DeviceState::Lost);
+        evidence.connected_at_ms = Some(1);
+        evidence.pause = Some(QuotaPause {
+            at_ms: RECENT_MS,
+            quota: "mqtt_message_rate".to_owned(),
+        });
+        assert_eq!(decide(&evidence, RECENT_MS).state, DeviceState::Flapping);
+        assert_eq!(
+            decide(&evidence, RECENT_MS + 1).state,
+            DeviceState::Throttled
+        );
+        assert_eq!(decide(&evidence, 2 * RECENT_MS).state, DeviceState::Online);
+    }
+}

@@ -1,0 +1,50 @@
+//! `mainstem acl denials` lists the recent denials, failed logins and narrowed subscriptions.
+
+use std::process::ExitCode;
+
+use mainstem_admin_api::api::Denials;
+use mainstem_broker::security::Denial;
+use mainstem_process::escape;
+
+use super::{
+    CommandError,
+    client::Client,
+    listing::{self, time},
+    options::ConnectionOptions,
+    output,
+};
+
+pub(super) fn list(client: &Client, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
+    let denials: Denials = client.get("/api/v1/denials")?;
+    listing::warn_of(denials.unreachable.clone(), &mut Vec::new());
+    let lines = lines(&denials);
+    output::note_if_empty(options, &lines, "nothing was denied");
+    output::show(options, &denials, |_| lines)
+}
+
+fn lines(denials: &Denials) -> Vec<String> {
+    let denied = denials.items.iter();
+    let denied = denied.map(|denial| line("denied", "resource", "operation", denial));
+    let logins = denials.failures.failed_logins.iter();
+    let logins = logins.map(|login| line("failed_login", "reason", "method", login));
+    let narrowed = denials.failures.narrowed_subscriptions.iter();
+    let narrowed =
+        narrowed.map(|subscription| line("narrowed", "resource", "operation", subscription));
+    denied.chain(logins).chain(narrowed).collect()
+}
+
+fn line(label: &str, resource_name: &str, operation_name: &str, denial: &Denial) -> String {
+    format!(
+        "{label} principal={} {resource_name}={} {operation_name}={} client_id={} count={} at={} \
+         host={} protocol={} node={}",
+        escape::value(&denial.principal),
+        escape::value(&denial.resource),
+        escape::value(&denial.operation),
+        escape::value(&denial.client_id),
+        denial.count,
+        time(Some(denial.time_ms)),
+        escape::value(&denial.host),
+        escape::value(&denial.protocol),
+        denial.node,
+    )
+}

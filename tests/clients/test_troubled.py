@@ -1,0 +1,287 @@
+"""Every node explains why a device is missing, in the admin API, on the command line and in the console."""
+
+import re
+from contextlib import ExitStack, closing
+
+import pytest
+from playwright.sync_api import expect
+
+from harness.api import Api
+from harness.browser import NARROW, WIDE, cell
+from harness.command_line import CommandLine
+from harness.gateways import Gateways
+from harness.ruled import RuledClient
+from harness.secured import ADMIN, basic
+from harness.secured_cluster import SecuredCluster
+from harness.wait import until
+
+LIMIT_S = 60
+DEVICE = ("device", "a password of the devices")
+WRONG = ("device", "an old password")
+HTML = "<img src=x onerror=alert(1)>"
+LOST = [f"site-lost-{number}" for number in range(6)]
+# The state of each troubled device of `fleet`, and a part of the explanation.
+EXPECTED = {
+    **dict.fromkeys(LOST, ("lost", "closed without a DISCONNECT")),
+    "site-flapper": ("flapping", "disconnects in 5 min"),
+    "site-narrow": ("withheld", '"commands/site-narrow/#" except "commands/site-narrow"'),
+    "site-rotated": ("rejected", 'from 127.0.0.1 as user "device": the password is wrong'),
+    "site-stranger": ("rejected", "there is no such user"),
+    "site-talker": ("throttled", "mqtt_message_rate"),
+    "site-twin": ("shared_id", "connections from 127.0.0.1"),
+}
+pytestmark = pytest.mark.timeout(240)
+
+
+def states(api, **query):
+    return {one["client_id"]: one["verdict"]["state"] for one in api.items("/mqtt/troubled", **query)}
+
+
+def wait_states(api, expected, **query):
+    until(lambda: states(api, **query) == expected, lambda: states(api, **query), LIMIT_S)
+
+
+def verdict(api, client_id):
+    return api.get("/mqtt/device", client_id=client_id)["verdict"]
+
+
+def counted(api, state):
+    (count,) = (one for one in api.get("/mqtt/troubled/summary")["counts"] if one["state"] == state)
+    return count["devices"], count["complete"]
+
+
+def connect(node, client_id, **options):
+    client = RuledClient(node, client_id, DEVICE, **options)
+    assert client.reason == 0
+    return client
+
+
+def fail(node, client_id, login=WRONG, **options):
+    with closing(RuledClient(node, client_id, login, **options)) as client:
+        assert client.reason >= 0x80
+
+
+def lose(node, client_id, **options):
+    """Breaks a connection, and waits until the node has noticed."""
+    connect(node, client_id, **options).close()
+    until(lambda: not Api(node).items("/mqtt/clients", prefix=client_id), "the end of the connection", LIMIT_S)
+
+
+@pytest.fixture(scope="module")
+def nodes(request):
+    """Three brokers and a gateway, with presence."""
+    cluster = SecuredCluster(request.session.directory / "troubled", 3, {"mqtt.presence.enable": "true"})
+    request.session.clusters.append(cluster)
+    first = cluster.start().nodes[1]
+    first.add_user(*DEVICE)
+    first.allow("User:device", "read", "--mqtt", "commands/%c")
+    first.allow("User:device", "read,write", "--mqtt", "news/#")
+    first.cli("quota", "set", "--client-id", "site-talker", "mqtt_message_rate=1")
+    with Gateways(cluster) as gateways:
+        yield [*cluster.nodes.values(), gateways.add()]
+    cluster.kill()
+
+
+@pytest.fixture(scope="module")
+def fleet(nodes):
+    with ExitStack() as stack:
+
+        def stay(node, client_id):
+            return stack.enter_context(closing(connect(node, client_id)))
+
+        for number, client_id in enumerate(LOST):
+            lose(nodes[number % 4], client_id)
+            lose(nodes[number % 4], "site-flapper")
+            stay(nodes[number % 4], "site-twin")
+        stay(nodes[0], "site-flapper")
+        assert stay(nodes[3], "site-narrow").subscribe("commands/site-narrow/#", "news/today") == [1, 1]
+        connect(nodes[0], "site-rotated").leave()
+        stay(nodes[0], "site-fine")
+        for node in nodes[2:]:
+            fail(node, "site-rotated")
+            fail(node, "site-fine")
+        fail(nodes[1], "site-stranger", (HTML, "a guess"))
+        talker = stay(nodes[1], "site-talker")
+        talker.send(talker.publish_packet("news/chatter", b"x", qos=0) * 500)
+        wait_states(Api(nodes[0]), {name: state for name, (state, _) in EXPECTED.items()}, prefix="site-")
+        yield nodes
+
+
+def test_every_node_explains_each_device_and_reports_the_waves(fleet):
+    for api in map(Api, fleet):
+        listed = api.items("/mqtt/troubled", prefix="site-", limit=5)
+        assert [one["client_id"] for one in listed] == sorted(EXPECTED)
+        for one in listed:
+            state, text = EXPECTED[one["client_id"]]
+            assert one["verdict"]["state"] == verdict(api, one["client_id"])["state"] == state
+            assert text in one["verdict"]["text"]
+        waves = {wave["kind"]: wave["count"] for wave in api.get("/mqtt/troubled/summary")["waves"]}
+        assert waves == {"losses": 6, "failed_logins": 5, "takeovers": 5}
+        assert (counted(api, "lost"), api.get("/mqtt/fleet")["offline"]) == ((6, True), 0)
+    until(lambda: api.get("/cluster/health")["verdict"] == "healthy", "a healthy cluster", LIMIT_S)
+    assert api.get_status("/mqtt/troubled", state="online") == 400
+
+
+def test_a_failed_login_changes_neither_an_online_verdict_nor_presence(fleet):
+    api = Api(fleet[0])
+    fine = api.get("/mqtt/device", client_id="site-fine")
+    assert (fine["verdict"]["state"], fine["last_rejection"]["reason"]) == ("online", "bad_password")
+    assert api.get("/mqtt/presence", client="site-fine")["event"] == "connected"
+    until(lambda: api.get_status("/mqtt/presence", client="site-stranger") == 404, "no record", LIMIT_S)
+
+
+def test_the_command_line_explains_each_device(fleet):
+    cli = CommandLine(fleet[0], (ADMIN, fleet[0].admin_password))
+    listed = cli.on_terminal("mqtt", "troubled", columns=80)
+    for client_id, (_, text) in EXPECTED.items():
+        assert re.search(f"{client_id} .*{re.escape(text)}", listed), listed
+    shown = cli.on_terminal("mqtt", "device", "site-narrow")
+    assert shown.startswith("Online, but the ACLs withhold")
+    assert re.search(r"news/today +1 +allowed", shown)
+    piped = fleet[0].cli("mqtt", "device", "site-stranger")
+    assert (piped.stdout, "no such user" in piped.stderr) == ("session none\n", True)
+    assert fleet[0].cli("mqtt", "troubled", "--state", "shared_id").stdout.startswith("client_id=site-twin ")
+    assert "needs attention: 6 devices were lost" in fleet[0].cli("mqtt", "troubled", "--summary").stdout
+    denials = fleet[0].cli("acl", "denials").stdout
+    assert "failed_login principal=User:device reason=bad_password" in denials
+    assert re.search("^narrowed .*commands/site-narrow/#", denials, re.MULTILINE)
+    assert fleet[3].metric("mainstem_narrowed_subscriptions_total") == 1
+
+
+@pytest.mark.parametrize("size", [WIDE, NARROW], ids=["wide", "narrow"])
+def test_the_overview_leads_to_each_explanation(fleet, visit, size):
+    console = visit(fleet[0], size)
+    console.expected.add("404")
+    console.open("/")
+    console.log_in(ADMIN, fleet[0].admin_password)
+    expect(console.tile("Devices lost").locator("strong")).to_have_text("6")
+    expect(console.main.get_by_role("list", name="Needs attention")).to_contain_text("6 devices were lost")
+    console.look(f"trouble-overview-{size[0]}")
+    counts = console.main.get_by_role("list", name="Devices in trouble")
+    for state, text in dict(EXPECTED.values()).items():
+        console.open("/")
+        counts.get_by_role("link", name=state.replace("_", " ")).click()
+        expect(console.rows("Devices in trouble").last).to_contain_text(text)
+    console.open("/devices")
+    expect(cell(console.rows("Lost, without a session"), "Client id")).to_have_text(LOST)
+    console.look(f"trouble-devices-{size[0]}")
+    console.open("/devices", state="troubled")
+    expect(console.row("Devices in trouble", "site-stranger")).to_contain_text(HTML)
+    console.look(f"trouble-list-{size[0]}")
+    for client_id in ("site-rotated", "site-narrow"):
+        console.open("/devices/show", id=client_id)
+        expect(console.region("Verdict")).to_contain_text(EXPECTED[client_id][1])
+        expect(console.main.get_by_role("alert")).to_have_count(0)
+        console.look(f"trouble-{client_id}-{size[0]}")
+    console.open("/denials")
+    expect(console.row("Failed logins", "site-stranger")).to_contain_text("unknown_user")
+    console.press("Why?", console.row("Narrowed subscriptions", "site-narrow"))
+    expect(console.page.get_by_role("dialog")).to_contain_text("Partly allowed")
+    console.page.keyboard.press("Escape")
+    console.look(f"trouble-denials-{size[0]}")
+
+
+def test_a_viewer_sees_no_filter_that_a_deny_hides(fleet):
+    node = fleet[0]
+    viewer = Api(node, basic("viewer", node.add_user("viewer")))
+    assert {viewer.get_status(path) for path in ("/mqtt/troubled", "/mqtt/troubled/summary")} == {403}
+    node.allow("User:viewer", "describe", "--cluster")
+    node.allow("User:viewer", "read", "--mqtt", "#")
+    node.deny("User:viewer", "read", "--mqtt", "commands/#")
+    device = viewer.get("/mqtt/device", client_id="site-narrow")
+    assert [one["filter"] for one in device["subscriptions"]] == ["news/today"]
+    assert device["verdict"]["text"] == "Online, but the ACLs withhold some topics of one of its subscriptions."
+    trace = Api(node).post("/mqtt/traces/start", client_id="site-narrow")["id"]
+    for path, query in (("/mqtt/troubled", {}), ("/denials", {}), ("/mqtt/traces/events", {"id": trace})):
+        assert ["commands/" in str(api.get(path, **query)) for api in (Api(node), viewer)] == [True, False], path
+
+
+def test_the_verdict_and_the_trace_follow_the_acls(nodes):
+    api = Api(nodes[0])
+    with closing(connect(nodes[1], "reader")) as reader:
+        assert reader.subscribe("news/local/#") == [1]
+        assert verdict(api, "reader")["state"] == "online"
+        trace = api.post("/mqtt/traces/start", client_id="reader")["id"]
+        rule = ("--principal", "User:device", "--deny", "read", "--mqtt", "news/local/secret")
+        nodes[0].cli("acl", "add", *rule)
+        wait_states(api, {"reader": "withheld"}, prefix="reader")
+        for topic in ("news/local/secret", "news/local/open"):
+            api.post("/mqtt/publish", topic=topic, payload={"text": "x"}, qos=1)
+        assert reader.message().topic == "news/local/open"
+
+        def unsent():
+            events = api.get("/mqtt/traces/events", id=trace)["items"]
+            return [event for event in events if ["reason", "acl"] in event["fields"]]
+
+        until(lambda: (unsent()[-1]["message"] or {}).get("topic") == "news/local/secret", unsent)
+        assert ["grant", "partly_denied"] in unsent()[0]["fields"]
+        nodes[0].cli("acl", "remove", *rule)
+        wait_states(api, {}, prefix="reader")
+        assert reader.subscribe("closed/#") == [0x87]
+        assert verdict(api, "reader")["text"].endswith('every topic of its subscription "closed/#".')
+        reader.leave()
+
+
+def test_trouble_ends_when_a_device_returns_at_another_node_or_is_deleted(nodes):
+    api = Api(nodes[0])
+    lose(nodes[0], "roamer")
+    fail(nodes[1], "roamer", will=("closed/will", 0), login=DEVICE)
+    assert "no Write on the will topic" in verdict(api, "roamer")["text"]
+    connect(nodes[2], "roamer").leave()
+    wait_states(api, {}, prefix="roamer")
+    until(lambda: verdict(api, "roamer")["state"] == "offline", "the end of the connection")
+    lose(nodes[1], "retired", clean=False)
+    until(lambda: api.get("/mqtt/presence", client="retired")["event"] == "disconnected", "the record")
+    assert [states(api, prefix="retired", has_session=has) for has in (True, False)] == [{"retired": "lost"}, {}]
+    api.post("/mqtt/sessions/delete", client_id="retired")
+    assert states(api, prefix="retired") == {}
+
+
+def test_the_clean_sessions_of_a_failed_node_are_lost(nodes):
+    api = Api(nodes[0])
+    with closing(connect(nodes[2], "orphan")):
+        nodes[2].kill()
+    until(lambda: api.get("/mqtt/troubled", prefix="orphan", state="lost")["items"], "the loss", LIMIT_S)
+    assert "its node failed" in verdict(api, "orphan")["text"]
+    assert not counted(api, "lost")[1]
+
+
+def test_made_up_client_ids_evict_no_real_device(make_secured):
+    node = make_secured("troubled-flood", {"connection.failed.authentication.delay.ms": "0"})
+    node.add_user(*DEVICE)
+    api = Api(node)
+    lose(node, "real-lost")
+    connect(node, "real-rotated").leave()
+    fail(node, "real-rotated")
+    fail(node, "made-up")
+    for number in range(80):
+        fail(node, str(number).rjust(60_000, "x"), None)
+    assert api.get_status("/mqtt/device", client_id="made-up") == 404
+    assert states(api, prefix="real") == {"real-lost": "lost", "real-rotated": "rejected"}
+    assert (counted(api, "lost"), counted(api, "rejected")[1]) == ((1, True), False)
+    node.stop()
+
+
+@pytest.mark.parametrize("has_emqx_reasons", ["false", "true"])
+def test_disconnects_survive_a_restart_with_presence(make_broker, has_emqx_reasons):
+    settings = {"mqtt.presence.enable": "true", "mqtt.emqx.reasons": has_emqx_reasons}
+    node = make_broker(f"troubled-restart-{has_emqx_reasons}", settings, restartable=True)
+    for client_id in ("lost", "returned", ""):
+        lose(node, client_id)
+    connect(node, "returned").leave()
+    assert states(Api(node)) == {"lost": "lost"}
+    before = Api(node).get("/mqtt/device", client_id="lost")["disconnects"]
+    node.restart()
+    api = Api(node)
+    wait_states(api, {"lost": "lost"})
+    assert api.get("/mqtt/device", client_id="lost")["disconnects"] == before
+    until(lambda: "the client disconnected" in str(api.send("GET", "/mqtt/device", {"client_id": "returned"})), "why")
+    node.stop()
+
+
+def test_there_is_no_verdict_until_the_whole_cluster_is_upgraded(make_broker):
+    node = make_broker("troubled-held", {"mainstem.feature.level.max": "4"})
+    with closing(connect(node, "pump")):
+        assert verdict(Api(node), "pump") is None
+    assert Api(node).get_status("/mqtt/troubled") == 503
+    node.stop()
