@@ -684,6 +684,8 @@ paths:
         - {name: prefix, in: query, schema: {type: string}, description: The start of the client id.}
         - {name: user, in: query, schema: {type: string}}
         - {name: online, in: query, schema: {type: boolean}, description: "Only those with a connection, or without one."}
+        - {name: address, in: query, schema: {type: string},
+          description: 'An IP address, with or without a port, or the start of one.'}
         - {name: waiting, in: query, schema: {type: boolean, default: false},
           description: 'Only devices for which messages wait, or whose count is not `complete`.'}
         - *limit
@@ -846,12 +848,42 @@ paths:
         '404': {$ref: '#/components/responses/Rejected', description: No message with this id waits.}
         '409': {$ref: '#/components/responses/Rejected', description: The message is being published.}
         default: *rejected
+  /mqtt/top/devices:
+    get:
+      operationId: rankDevices
+      summary: The connected devices that publish most
+      description: The request measures the connections that exist at its start for `window_ms`.
+      x-needs: describe
+      parameters:
+        - {name: window_ms, in: query, schema: {type: integer, minimum: 100, maximum: 5000, default: 500}}
+        - {name: limit, in: query, schema: {type: integer, minimum: 1, maximum: 500, default: 20}}
+      responses: &rankDevices
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/DeviceRanking'}}}}
+        default: *rejected
+    post: {operationId: rankDevicesByPost, x-needs: describe, requestBody: *lookup, responses: *rankDevices}
+  /mqtt/top/topics:
+    get:
+      operationId: rankMqttTopics
+      summary: The MQTT topics with most messages
+      description: The request reads the last 10 seconds of the log, for about a second at most.
+      x-needs: describe
+      x-also-needs: The rights of a subscriber
+      parameters:
+        - {name: filter, in: query, schema: {type: string, default: '#'}}
+        - {name: limit, in: query, schema: {type: integer, minimum: 1, maximum: 500, default: 20}}
+      responses: &rankMqttTopics
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/MqttTopicRanking'}}}}
+        default: *rejected
+    post: {operationId: rankMqttTopicsByPost, x-needs: describe, requestBody: *lookup, responses: *rankMqttTopics}
   /mqtt/publish:
     post:
       operationId: publish
       summary: Publish a message
       description: The body may have 64 MiB; without Alter on Cluster 4 MiB, and quotas apply.
       x-needs: write
+      parameters:
+        - {name: recipients, in: query, schema: {type: boolean, default: false},
+          description: 'Counts the sessions that will get the message, which visits every session.'}
       requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/NewMessage'}}}}
       responses:
         '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/Published'}}}}
@@ -1347,7 +1379,8 @@ components:
       required: [method, path, needs]
       properties: {method: {type: string, enum: [GET, POST]}, path: {type: string},
         needs: {type: [string, 'null'], enum: [describe, alter, write, null]}}
-    Info: {type: object, required: [security], properties: {security: {type: boolean}}}
+    Info: {type: object, required: [security], properties: {security: {type: boolean},
+      client_security: {type: boolean, description: 'Only in the demo, which has users and ACLs but no login here.'}}}
     Login:
       type: object
       required: [token, principal, expires_at_ms, may_alter]
@@ -2186,7 +2219,49 @@ components:
     Published:
       type: object
       required: [topic, payload_bytes]
-      properties: {topic: {type: string}, payload_bytes: {type: integer}}
+      properties:
+        topic: {type: string}
+        payload_bytes: {type: integer}
+        recipients:
+          description: >-
+            Null without `recipients=true`, or without Describe on Cluster. A shared subscription counts as one session.
+          type: [object, 'null']
+          required: [online, offline, complete, reasons, unreachable]
+          properties:
+            online: {type: integer}
+            offline: {type: integer}
+            complete: {type: boolean, description: 'If false, the counts are lower bounds.'}
+            reasons: {type: array, items: {type: string}, description: Why sessions will not get the message.}
+            unreachable: {type: array, items: {$ref: '#/components/schemas/Unreachable'}}
+    Ranking:
+      type: object
+      required: [window_ms, complete, unreachable]
+      properties:
+        window_ms: {type: integer}
+        complete: {type: boolean, description: 'If false, items may be missing, and rates of topics are lower bounds.'}
+        unreachable: {type: array, items: {$ref: '#/components/schemas/Unreachable'}}
+    DeviceRanking:
+      allOf: [{$ref: '#/components/schemas/Ranking'}]
+      required: [items]
+      properties:
+        items:
+          type: array
+          items:
+            type: object
+            required: [client_id, node, address, messages_in_per_second, bytes_in_per_second, messages_out_per_second,
+              messages_in]
+            properties: {client_id: {type: string}, node: {type: integer}, address: {type: string},
+              messages_in_per_second: {type: number}, bytes_in_per_second: {type: number},
+              messages_out_per_second: {type: number},
+              messages_in: {type: integer, description: The publishes since the connection began.}}
+    MqttTopicRanking:
+      allOf: [{$ref: '#/components/schemas/Ranking'}]
+      required: [items]
+      properties:
+        items:
+          type: array
+          items: {type: object, required: [topic, messages_per_second],
+            properties: {topic: {type: string}, messages_per_second: {type: number}}}
     NewTrace:
       description: It records for 60 seconds by default.
       type: object

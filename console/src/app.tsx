@@ -29,5 +29,5 @@ export function App() {
     );
   }
   if (isSecured && !login) return <Login hasLapsed={hasLapsed} />;
-  return <Shell isSecured={isSecured} />;
+  return <Shell isSecured={info.data?.client_security ?? isSecured} />;
 }

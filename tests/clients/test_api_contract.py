@@ -126,6 +126,8 @@ def walk_mqtt(api):
         api.post("/cluster/configs/alter", set={"mqtt.presence.enable": "true"})
         until(lambda: api.get_status("/mqtt/presence", client="pump") == 200, "the record of a connected client")
         api.get("/mqtt/retained/show", topic="pumps/2")
+        assert api.get("/mqtt/top/devices", window_ms=100)["items"]
+        api.get("/mqtt/top/topics")
         api.post("/mqtt/retained/delete", topic="pumps/2")
         api.post("/mqtt/publish", topic="$delayed/3600/pumps/2", payload={"text": "on"})
         api.post("/mqtt/delayed/cancel", id=api.items("/mqtt/delayed")[0]["id"])

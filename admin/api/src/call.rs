@@ -100,6 +100,16 @@ impl Call {
         self.session.is_secured
     }
 
+    /// Whether the caller has a right on Cluster. The lack of that right is not audited.
+    pub(super) fn is_allowed_on_cluster(&self, operation: Operation) -> Result<bool, Rejection> {
+        if !self.is_secured() {
+            return Ok(true);
+        }
+        let security = self.security()?;
+        let authorizer = security.authorizer();
+        Ok(authorizer.allows(&self.caller, operation, Resource::Cluster))
+    }
+
     pub(super) fn grant(&self) -> Option<&Grant> {
         self.grant.as_ref()
     }
@@ -215,12 +225,7 @@ impl Call {
     where
         T: DeserializeOwned + Send + 'static,
     {
-        let is_operator = !self.is_secured() || {
-            let security = self.security()?;
-            let authorizer = security.authorizer();
-            authorizer.allows(&self.caller, Operation::Alter, Resource::Cluster)
-        };
-        if is_operator {
+        if self.is_allowed_on_cluster(Operation::Alter)? {
             return self.json(LIST_BODY_BYTES_MAX).await;
         }
         let exhausted = |text: String| Rejection::from(mqtt_api::Error::Exhausted(text));

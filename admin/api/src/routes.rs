@@ -95,6 +95,10 @@ const VERSIONED: &[Route] = &[
     lookup("/cluster/transactions", |call| {
         Box::pin(changes::transactions(call))
     }),
+    lookup("/mqtt/top/devices", |call| {
+        Box::pin(mqtt::top::devices(call))
+    }),
+    lookup("/mqtt/top/topics", |call| Box::pin(mqtt::top::topics(call))),
     lookup("/mqtt/delayed", |call| Box::pin(mqtt::delayed::list(call))),
     change("/mqtt/delayed/cancel", |call| {
         Box::pin(mqtt::delayed::cancel(call))

@@ -19,7 +19,8 @@ use crate::{
     links::LinkCheckpoints,
     metrics::MqttMetrics,
     operator::{
-        AdminParts, MqttAdmin, Tracer, backlog_gauge, fleet::WaitingTotals, sessions::SessionAdmin,
+        AdminParts, MqttAdmin, Tracer, backlog_gauge, busiest::RankingGate, fleet::WaitingTotals,
+        sessions::SessionAdmin,
     },
     presence::Reporter,
     publish::{DuePublisher, Publisher},
@@ -255,6 +256,7 @@ impl Mqtt {
         core.spawn("mqtt metadata", changes.follow_metadata());
         presence.start(events).await?;
         let admin = MqttAdmin::start(AdminParts {
+            rankings: RankingGate::default(),
             core: core.clone(),
             rules,
             router,

@@ -7,6 +7,7 @@
 
 pub mod api;
 mod backups;
+mod busiest_topics;
 mod change;
 mod ends;
 mod groups;

@@ -2,7 +2,7 @@
 
 import { present } from "../lib/router";
 import { persisted, Store } from "../lib/store";
-import type { Body, Changed, ChangePath, Parameters, Read, ReadPath } from "./types";
+import type { Body, Changed, ChangeParameters, ChangePath, Parameters, Read, ReadPath } from "./types";
 
 /** Longer parameters are sent as a body, where the route takes one. */
 const QUERY_LENGTH_MAX = 2_000;
@@ -81,8 +81,13 @@ export function read<P extends ReadPath>(path: P, parameters: Parameters<P>, sig
   return send(query ? `${path}?${query}` : path, { signal });
 }
 
-export function change<P extends ChangePath>(path: P, body: Body<P>): Promise<Changed<P>> {
-  return send(path, { body });
+export function change<P extends ChangePath>(
+  path: P,
+  body: Body<P>,
+  parameters?: ChangeParameters<P>,
+): Promise<Changed<P>> {
+  const query = new URLSearchParams(present(parameters ?? {})).toString();
+  return send(query ? `${path}?${query}` : path, { body });
 }
 
 export function basic(user: string, password: string): string {

@@ -13,6 +13,7 @@ export type ChangePath = Exclude<Having<"post">, ReadPath>;
 export type Parameters<P extends ReadPath> = paths[P]["get"]["parameters"]["query"];
 export type Read<P extends ReadPath> = Success<paths[P]["get"]>;
 export type Body<P extends ChangePath> = Json<paths[P]["post"]["requestBody"]>;
+export type ChangeParameters<P extends ChangePath> = paths[P]["post"]["parameters"]["query"];
 export type Changed<P extends ChangePath> = Success<paths[P]["post"]>;
 export type Item<P extends ReadPath> = Read<P> extends { items: (infer T)[] } ? T : never;
 

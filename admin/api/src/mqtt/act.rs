@@ -1,12 +1,23 @@
 //! The routes that kick, delete, publish, and start or stop a trace.
 
-use mainstem_broker::mqtt_api::TRACE_SECONDS_DEFAULT;
+use mainstem_broker::{
+    mqtt_api::{PublishReport, TRACE_SECONDS_DEFAULT},
+    security::Operation,
+};
+use serde::Deserialize;
 
 use super::requests::{OfClient, OfTopic, OfTrace, StartTrace};
 use crate::{
     call::{BODY_BYTES_MAX, Call},
+    query::parsed,
     reply::{Reply, as_json},
 };
+
+/// The parameters of a publish. The count is optional, because it visits every session.
+#[derive(Deserialize)]
+struct PublishQuery {
+    recipients: Option<String>,
+}
 
 pub(crate) async fn kick(mut call: Call) -> Reply {
     let mqtt = call.mqtt()?;
@@ -31,7 +42,19 @@ pub(crate) async fn delete_retained(mut call: Call) -> Reply {
 pub(crate) async fn publish(mut call: Call) -> Reply {
     let mqtt = call.mqtt()?;
     let message = call.published(1).await?;
-    Ok(as_json(&mqtt.admin().publish(&call.caller, message).await?))
+    let query: PublishQuery = call.query()?;
+    let wants_count = parsed("recipients", query.recipients)?.unwrap_or(false);
+    // The count comes first, because a device may disconnect as soon as it has its command.
+    let recipients = if wants_count && call.is_allowed_on_cluster(Operation::Describe)? {
+        Some(mqtt.admin().recipients(&call.caller, &message).await?)
+    } else {
+        None
+    };
+    let published = mqtt.admin().publish(&call.caller, message).await?;
+    Ok(as_json(&PublishReport {
+        published,
+        recipients,
+    }))
 }
 
 pub(crate) async fn start_trace(mut call: Call) -> Reply {

@@ -94,8 +94,17 @@ pub(crate) async fn fleet(call: Call) -> Reply {
     Ok(as_json(&mqtt.admin().fleet().await?))
 }
 
+/// The parameters of the list of devices, which may name an address.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct WithAddress {
+    #[serde(flatten)]
+    query: DevicesQuery,
+    address: Option<String>,
+}
+
 pub(crate) async fn list(mut call: Call) -> Reply {
-    let query: DevicesQuery = call.parameters().await?;
+    let WithAddress { query, address } = call.parameters().await?;
     let selection = Selection {
         prefix: query.prefix.unwrap_or_default(),
         user: query.user,
@@ -104,9 +113,11 @@ pub(crate) async fn list(mut call: Call) -> Reply {
     let only_waiting = parsed("waiting", query.waiting)?.unwrap_or(false);
     let paging = paging(query.limit, query.cursor)?;
     let mqtt = call.mqtt()?;
-    let page = mqtt
-        .admin()
-        .devices(&call.caller, selection, only_waiting, &paging);
+    let admin = mqtt.admin();
+    let page = match &address {
+        Some(address) => admin.devices_at(&call.caller, address, selection, only_waiting, &paging),
+        None => admin.devices(&call.caller, selection, only_waiting, &paging),
+    };
     Ok(as_json(&page.await?))
 }
 

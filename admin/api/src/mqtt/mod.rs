@@ -6,4 +6,5 @@ pub mod device;
 pub(super) mod inspect;
 pub mod requests;
 pub mod routes;
+pub(super) mod top;
 pub(super) mod trouble;

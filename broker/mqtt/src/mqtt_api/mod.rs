@@ -2,8 +2,10 @@
 //! admin HTTP and out of the command line. Every key of a response is always present, and is `null`
 //! if the key does not apply. Times are milliseconds since the Unix epoch.
 
+mod busiest;
 mod fleet;
 mod login;
+mod recipients;
 mod trouble;
 
 use std::net::{IpAddr, SocketAddr};
@@ -16,8 +18,10 @@ use mainstem_broker_mapping::{MessageProperties, USER_PROPERTIES_MAX};
 use serde::{Deserialize, Serialize};
 
 pub use self::{
+    busiest::{DeviceRate, MqttTopicRate, Ranking, check_ranking_limit},
     fleet::{CountedBranch, Fleet, FleetWaiting, ListedDevice, MessageCount, RetainedValue},
     login::{ShownRights, ShownRule},
+    recipients::{PublishReport, Recipients},
     trouble::{
         AccessFailures, ConnectionEnd, DeviceState, DeviceVerdict, Diagnosis, Grant,
         GrantedSubscription, RejectedConnect, TroubleCount, TroubleSelection, TroubleSummary,

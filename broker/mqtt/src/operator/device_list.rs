@@ -11,9 +11,11 @@ use mainstem_broker_core::{
     },
 };
 use mainstem_env::BoxFuture;
+use serde::{Deserialize, Serialize};
 
 use super::{
     MqttAdmin,
+    address::{AddressPattern, FOUND_MAX},
     backlog::{BacklogCounter, Purpose},
     list::{ClientIds, is_selected},
     rpc::{Answer, Request},
@@ -33,10 +35,23 @@ pub(super) async fn here(
     only_waiting: bool,
     range: &Range,
 ) -> Scan<ListedDevice> {
+    let ids = ClientIds::of_page(sessions, of, Scope::of(of), range);
+    describe(sessions, ids, of, only_waiting, range, None).await
+}
+
+/// Describes the selected sessions among `ids`. If `ids` lacks later sessions, `last` is the id at
+/// which the page must end.
+async fn describe(
+    sessions: &SessionAdmin,
+    mut ids: ClientIds<'_>,
+    of: &Selection,
+    only_waiting: bool,
+    range: &Range,
+    last: Option<&str>,
+) -> Scan<ListedDevice> {
     let env = &sessions.core.env;
     let deadline = env.now() + PAGE_TIME;
     let scope = Scope::of(of);
-    let mut ids = ClientIds::of_page(sessions, of, scope, range);
     let mut counter = BacklogCounter::new(sessions, Purpose::Listing);
     let mut collector = Collector::new(range.limit);
     while let Some(id) = ids.next().await.filter(|id| id.starts_with(&of.prefix)) {
@@ -57,13 +72,37 @@ pub(super) async fn here(
         if !collector.examine(&id, || device) {
             break;
         }
-        if env.now() >= deadline {
+        if env.now() >= deadline || last == Some(&*id) {
             collector.stop_at(&id);
             break;
         }
         tokio::task::consume_budget().await;
     }
     collector.finish()
+}
+
+/// A request for one page of the devices at an address.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct AddressSearch {
+    address: AddressPattern,
+    of: Selection,
+    only_waiting: bool,
+    range: Range,
+}
+
+impl AddressSearch {
+    pub(super) async fn here(self, sessions: &SessionAdmin) -> Scan<ListedDevice> {
+        let Self {
+            address,
+            of,
+            only_waiting,
+            range,
+        } = self;
+        let found = address.find(&sessions.sessions, &of, &range).await;
+        let last = found.get(FOUND_MAX - 1).cloned();
+        let ids = ClientIds::only(sessions, found);
+        describe(sessions, ids, &of, only_waiting, &range, last.as_deref()).await
+    }
 }
 
 impl MqttAdmin {
@@ -101,18 +140,51 @@ impl MqttAdmin {
                 only_waiting,
                 range,
             };
-            let scans = self.ask_all(request).await.of(|answer| match answer {
-                Answer::Devices(scan) => Some(scan),
-                _ => None,
-            });
-            let mut page = page::merge(scans, limit);
-            self.add_last_disconnects(&mut page.items).await;
-            let sight = self.sight(caller);
-            for device in &mut page.items {
-                sight.hide_will(&mut device.session);
-            }
-            Ok(page)
+            Ok(self.device_page(caller, request, limit).await)
         })
+    }
+
+    /// Like [`MqttAdmin::devices`], for the sessions at an IP address, at an address and port, or at
+    /// the IP addresses that start with `address`.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] for a bad address, limit or cursor.
+    pub fn devices_at<'a>(
+        &'a self,
+        caller: &'a Caller,
+        address: &'a str,
+        of: Selection,
+        only_waiting: bool,
+        paging: &'a Paging,
+    ) -> BoxFuture<'a, Result<Page<ListedDevice>, Error>> {
+        Box::pin(async move {
+            let request = Request::DevicesAt(AddressSearch {
+                address: AddressPattern::parse(address)?,
+                of,
+                only_waiting,
+                range: paging.range()?,
+            });
+            Ok(self.device_page(caller, request, paging.limit).await)
+        })
+    }
+
+    async fn device_page(
+        &self,
+        caller: &Caller,
+        request: Request,
+        limit: usize,
+    ) -> Page<ListedDevice> {
+        let scans = self.ask_all(request).await.of(|answer| match answer {
+            Answer::Devices(scan) => Some(scan),
+            _ => None,
+        });
+        let mut page = page::merge(scans, limit);
+        self.add_last_disconnects(&mut page.items).await;
+        let sight = self.sight(caller);
+        for device in &mut page.items {
+            sight.hide_will(&mut device.session);
+        }
+        page
     }
 
     /// Fills in the last disconnect of each listed device. Every node is asked, because a client's

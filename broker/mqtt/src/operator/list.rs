@@ -19,7 +19,8 @@ const STEP: usize = 256;
 pub(super) struct ClientIds<'a> {
     sessions: &'a SessionAdmin,
     scope: Scope,
-    from: Bound<Arc<str>>,
+    /// The position of the next read. `None` if `read` has all remaining ids.
+    from: Option<Bound<Arc<str>>>,
     read: vec::IntoIter<Arc<str>>,
 }
 
@@ -28,7 +29,7 @@ impl<'a> ClientIds<'a> {
         Self {
             sessions,
             scope,
-            from: from.map(Arc::from),
+            from: Some(from.map(Arc::from)),
             read: Vec::new().into_iter(),
         }
     }
@@ -46,12 +47,22 @@ impl<'a> ClientIds<'a> {
         Self::new(sessions, from, scope)
     }
 
+    /// Creates an iterator over only `ids`, which must be sorted.
+    pub(super) fn only(sessions: &'a SessionAdmin, ids: Vec<Arc<str>>) -> Self {
+        Self {
+            sessions,
+            scope: Scope::All,
+            from: None,
+            read: ids.into_iter(),
+        }
+    }
+
     pub(super) async fn next(&mut self) -> Option<Arc<str>> {
         if self.read.len() == 0 {
             tokio::task::yield_now().await;
-            let from = self.from.as_ref().map(|from| &**from);
+            let from = self.from.as_ref()?.as_ref().map(|from| &**from);
             let read = self.sessions.client_ids(from, self.scope);
-            self.from = Bound::Excluded(read.last()?.clone());
+            self.from = Some(Bound::Excluded(read.last()?.clone()));
             self.read = read.into_iter();
         }
         self.read.next()

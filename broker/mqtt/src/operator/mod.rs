@@ -5,8 +5,10 @@
 //! Retained messages are known to every node. Admin HTTP checks the caller's right to the cluster,
 //! and this module checks the rights to topics.
 
+mod address;
 mod backlog;
 pub(crate) mod backlog_gauge;
+pub(crate) mod busiest;
 mod delayed;
 mod device;
 mod device_list;
@@ -19,6 +21,7 @@ mod offline;
 mod pacer;
 mod presence;
 mod publish;
+mod recipients;
 mod retained;
 mod retained_values;
 mod rpc;
@@ -82,6 +85,7 @@ pub(crate) struct AdminParts {
     /// The ACLs that decide which MQTT topics an operator may see and change. `None` if security is
     /// off.
     pub(crate) rules: Option<Arc<Rules>>,
+    pub(crate) rankings: busiest::RankingGate,
     pub(crate) router: Arc<Router>,
     pub(crate) retained: Arc<Retained>,
     pub(crate) delayed: Arc<Delayed>,
@@ -400,6 +404,13 @@ impl MqttAdmin {
                     .map_or(Answer::Absent, Answer::Events)
             }
             Request::CancelDelayed(ids) => Box::pin(self.cancel_here(&ids)).await?,
+            Request::Recipients { topic, qos } => {
+                Answer::Recipients(Box::pin(recipients::here(&self.0, &topic, qos)).await?)
+            }
+            Request::Busiest { window_ms, limit } => {
+                Answer::Busiest(Box::pin(busiest::here(&self.0, window_ms, limit)).await)
+            }
+            Request::DevicesAt(search) => Answer::Devices(Box::pin(search.here(sessions)).await),
             Request::StopTrace(id) => done(tracer.stop(&id)),
         })
     }

@@ -9,8 +9,11 @@ use std::{ops::Bound, sync::Arc};
 use crate::session::{
     state::SessionEntry,
     store::{
-        Sessions, keeping::KeeperRule, owners::SessionsPartition, restore::ReplayedSession,
-        table::ALWAYS,
+        Sessions,
+        keeping::KeeperRule,
+        owners::SessionsPartition,
+        restore::ReplayedSession,
+        table::{ALWAYS, StoredSession},
     },
 };
 
@@ -49,8 +52,17 @@ impl<'a> OfflineSessions<'a> {
 
     /// Returns the offline sessions among the next few stored sessions, or `None` at the end.
     pub(super) fn step(&mut self) -> Option<Vec<Arc<SessionEntry>>> {
+        self.step_where(|_, _| true)
+    }
+
+    /// Like [`Self::step`], but skips a session without decoding it unless `is_wanted` accepts the
+    /// client id and the stored records.
+    pub(super) fn step_where(
+        &mut self,
+        is_wanted: impl FnMut(&Arc<str>, &StoredSession) -> bool,
+    ) -> Option<Vec<Arc<SessionEntry>>> {
         let (part, later) = self.parts.split_first()?;
-        let found = self.read(part);
+        let found = self.read(part, is_wanted);
         if self.after.is_none() {
             self.parts = later;
         }
@@ -68,7 +80,11 @@ impl<'a> OfflineSessions<'a> {
         Some(entries.filter(is_offline).collect())
     }
 
-    fn read(&mut self, part: &SessionsPartition) -> Vec<Found> {
+    fn read(
+        &mut self,
+        part: &SessionsPartition,
+        mut is_wanted: impl FnMut(&Arc<str>, &StoredSession) -> bool,
+    ) -> Vec<Found> {
         let keeping = KeeperRule::of(self.sessions, part);
         let from = self.after.take();
         let from = from.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
@@ -77,7 +93,7 @@ impl<'a> OfflineSessions<'a> {
         let known = part.known.lock();
         for (client, stored) in known.table.sessions(from).take(STEP) {
             self.after = Some(client.clone());
-            if !keeping.keeps(stored) {
+            if !keeping.keeps(stored) || !is_wanted(client, stored) {
                 continue;
             }
             // An entry is removed only after its records are applied, which the lock prevents.

@@ -17,12 +17,14 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     AdminParts, MqttAdmin,
+    device_list::AddressSearch,
     fleet::NodeFleet,
+    recipients::NodeRecipients,
     tracer::{Cursor, Definition, Recorded},
     trouble::node::{TroubleAnswer, TroubleRequest},
 };
 use crate::mqtt_api::{
-    Client, Device, LastDisconnect, ListedDevice, Selection, Session, Subscription,
+    Client, Device, DeviceRate, LastDisconnect, ListedDevice, Selection, Session, Subscription,
 };
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -44,6 +46,19 @@ pub(crate) enum Request {
     /// the events after the cursor.
     Trace(Definition, Cursor),
     StopTrace(String),
+    /// Asks a node which of its sessions would get a message.
+    Recipients {
+        topic: String,
+        qos: u8,
+    },
+    /// Asks a node to measure its connections, and to return the busiest.
+    Busiest {
+        window_ms: u64,
+        limit: usize,
+    },
+    /// Asks for the part of `Devices` that is at an address. An older node would ignore a new key
+    /// of `Devices`, and list all its sessions.
+    DevicesAt(AddressSearch),
     /// Cancels delayed messages by id. From feature level 3.
     CancelDelayed(Vec<String>),
     /// Asks a node for a page of its MQTT sessions, each with the count of waiting messages. From
@@ -76,6 +91,8 @@ pub(crate) enum Answer {
     Events(Recorded),
     /// The number of delayed messages that are cancelled, and the number that are being published.
     Cancelled(usize, usize),
+    Recipients(NodeRecipients),
+    Busiest(Vec<DeviceRate>),
     Done,
     /// The answering node does not have the session, connection or trace that the operator's
     /// request names.

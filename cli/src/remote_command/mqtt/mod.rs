@@ -6,6 +6,7 @@ mod publish;
 mod retained;
 mod route;
 mod sessions;
+mod top;
 mod trace;
 mod troubled;
 
@@ -57,6 +58,9 @@ pub(crate) enum MqttAction {
         client_id: String,
     },
     /// Publish one message, and wait until it is durable. Needs Write on its topic.
+    ///
+    /// With Describe on Cluster, it says how many sessions will get the message, and warns on
+    /// standard error if none will.
     Publish(PublishArguments),
     /// Print the messages that a topic filter matches as they arrive, until Ctrl-C.
     ///
@@ -64,6 +68,8 @@ pub(crate) enum MqttAction {
     /// messages and no $SYS topics. A terminal gets the time, the topic and the payload, and a pipe
     /// gets the payloads as they are. With --json each message is one line.
     Subscribe(SubscribeArguments),
+    /// Rank the connected devices, or the MQTT topics, by messages per second.
+    Top(top::TopArguments),
     /// Print the packets of one client id at all nodes, and why its connections close.
     ///
     /// Payloads are cut at 256 bytes, and need Read on their topic. Passwords and authentication data
@@ -89,6 +95,7 @@ impl Action for MqttAction {
             Self::Kick { client_id } => sessions::kick(client_id, options),
             Self::Publish(arguments) => arguments.run(options),
             Self::Subscribe(arguments) => arguments.run(options),
+            Self::Top(arguments) => arguments.run(options),
             Self::Trace(arguments) => arguments.run(options),
             Self::Tree(arguments) => arguments.run(options),
         }

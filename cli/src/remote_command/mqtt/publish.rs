@@ -3,11 +3,11 @@
 use std::{ffi::OsString, path::PathBuf, process::ExitCode};
 
 use clap::Args;
-use mainstem_broker::mqtt_api::{Binary, Message, Properties, Published};
+use mainstem_broker::mqtt_api::{Binary, Message, Properties, PublishReport, Recipients};
 use mainstem_process::{escape, settings::path};
 
 use crate::remote_command::{
-    CommandError, client::Client, input, options::ConnectionOptions, output,
+    CommandError, client::Client, input, listing, options::ConnectionOptions, output,
 };
 
 #[derive(Debug, Args)]
@@ -56,6 +56,19 @@ struct Payload {
     stdin: bool,
 }
 
+fn has_any(recipients: &Recipients) -> bool {
+    recipients.online + recipients.offline > 0
+}
+
+fn recipients_line(recipients: &Recipients) -> String {
+    let bound = if recipients.complete { "" } else { "at least " };
+    let online = recipients.online;
+    let offline = output::counted(recipients.offline, "offline session");
+    let mut clauses = vec![format!("{bound}{online} online and {offline} will get it")];
+    clauses.extend_from_slice(&recipients.reasons);
+    escape::line(&clauses.join("; "))
+}
+
 impl PublishArguments {
     pub(super) fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
         let client = Client::new(options)?;
@@ -78,11 +91,44 @@ impl PublishArguments {
                 user_properties: self.user_property.clone(),
             },
         };
-        let published: Published = client.post("/mqtt/publish", &message)?;
-        output::show(options, &published, |published| {
-            let bytes = output::counted(published.payload_bytes, "byte");
-            let topic = escape::value(&published.topic);
-            vec![format!("published {bytes} to {topic}")]
-        })
+        let report: PublishReport = client.post("/mqtt/publish?recipients=true", &message)?;
+        let code = output::show(
+            options,
+            &report,
+            |PublishReport {
+                 published,
+                 recipients,
+             }| {
+                let bytes = output::counted(published.payload_bytes, "byte");
+                let topic = escape::value(&published.topic);
+                let mut lines = vec![format!("published {bytes} to {topic}")];
+                let shown = recipients
+                    .as_ref()
+                    .filter(|found| output::has_tables() && has_any(found));
+                lines.extend(shown.map(recipients_line));
+                lines
+            },
+        )?;
+        if let Some(recipients) = report.recipients {
+            self.warn_of(recipients);
+        }
+        Ok(code)
+    }
+
+    fn warn_of(&self, recipients: Recipients) {
+        if !has_any(&recipients) {
+            let finding = if recipients.complete {
+                "no MQTT session will get this message"
+            } else {
+                "the count is incomplete, and found no MQTT session that will get this message"
+            };
+            let mut clauses = vec![finding.to_owned()];
+            clauses.extend(recipients.reasons);
+            if self.retain {
+                clauses.push("--retain still takes effect for later subscribers".to_owned());
+            }
+            output::warn(&clauses.join("; "));
+        }
+        listing::warn_of(recipients.unreachable, &mut Vec::new());
     }
 }

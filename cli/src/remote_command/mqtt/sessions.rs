@@ -44,9 +44,13 @@ pub(crate) struct Selection {
 #[derive(Debug, Default, PartialEq, Eq, Args)]
 struct SessionSelection {
     /// Only those for which messages wait. With `--online false`, the offline devices that have
-    /// commands waiting. A pipe and --json get the counts only with this flag.
+    /// commands waiting. A pipe and --json get the counts only with this flag or --address.
     #[arg(long)]
     waiting: bool,
+    /// Only those at this IP address, which may have a port, or at the addresses that start with
+    /// this, such as `10.0.3.`. An offline session keeps its IP address only if it has a user.
+    #[arg(long)]
+    address: Option<String>,
     #[command(flatten)]
     clients: Selection,
 }
@@ -286,7 +290,7 @@ impl SessionSelection {
     fn list(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
         let client = self.clients.connect(options)?;
         // A script gets the counts only if it asks, because counting reads the log.
-        if !self.waiting && (options.json || !output::has_tables()) {
+        if !self.waiting && self.address.is_none() && (options.json || !output::has_tables()) {
             let fetch = |position| client.look_up("/mqtt/sessions", &self.clients.query(position));
             return self.clients.page.list(options, fetch, session_line);
         }
@@ -313,6 +317,11 @@ impl SessionSelection {
             limit: sessions.limit.clone(),
             cursor: sessions.cursor.clone(),
         };
+        if let Some(address) = &self.address {
+            let mut query = serde_json::to_value(&devices)?;
+            query["address"] = address.as_str().into();
+            return client.look_up("/api/v1/mqtt/devices", &query);
+        }
         let error = match client.look_up("/api/v1/mqtt/devices", &devices) {
             Ok(page) => return Ok(page),
             Err(error) => error,

@@ -5,8 +5,8 @@ import { matches, plainFilter } from "../../lib/topics";
 import { Change } from "../../ui/dialog";
 import { type Fields, Input, Lines } from "../../ui/form";
 import { Notice } from "../../ui/notices";
-import { Text } from "../../ui/text";
 import { Encoding, payloadOf } from "../messages/publish";
+import { outcomeOf } from "../messages/recipients";
 
 const SUBSCRIPTIONS_MAX = 1_000;
 
@@ -26,15 +26,13 @@ export function SendCommand({ to: { client_id: id, online, subscriptions: total 
     const isSubscribed = subscriptions?.items.some(
       ({ filter }) => matches(filter, topic) || matches(plainFilter(filter), topic),
     );
-    if (isListed && !isSubscribed) throw new Error("None of the device's subscriptions matches this topic.");
-    await change("/mqtt/publish", { topic, payload: payloadOf(fields), qos: 1 });
-    return {
-      done: (
-        <>
-          Published to <Text of={topic} />.
-        </>
-      ),
-    };
+    if (isListed && !isSubscribed) {
+      const hint = filters.length > 0 ? ` It subscribes to ${filters.join(", ")}` : "";
+      throw new Error(`None of the device's subscriptions matches this topic.${hint}`);
+    }
+    return outcomeOf(
+      await change("/mqtt/publish", { topic, payload: payloadOf(fields), qos: 1 }, { recipients: true }),
+    );
   };
   return (
     <Change label="Send command" submit="Send" icon="send" kind="primary" run={send} isPublish>

@@ -8,6 +8,7 @@ import { Card, Heading, Tabs } from "../../ui/layout";
 import { Badge, Empty, NoMatch } from "../../ui/notices";
 import { type Column, Listing } from "../../ui/table";
 import { Code, Text } from "../../ui/text";
+import { Busiest } from "./busiest";
 import { Presence, Reason } from "./state";
 import { LostWithoutSession, TroubledDevices, troubleTotal } from "./trouble";
 
@@ -20,8 +21,8 @@ const STATES = {
   waiting: { online: false, waiting: true },
 };
 type SessionState = keyof typeof STATES;
-type State = SessionState | "troubled";
-const STATE_NAMES = [...Object.keys(STATES), "troubled"] as State[];
+type State = SessionState | "troubled" | "busiest";
+const STATE_NAMES = [...Object.keys(STATES), "troubled", "busiest"] as State[];
 
 function Waiting({ of: waiting }: { of: Device["waiting"] }) {
   if (waiting === null) return <Text of={null} />;
@@ -56,7 +57,7 @@ function States({ query, current }: { query: Place["query"]; current: State }) {
   const fleet = useRead("/mqtt/fleet", undefined).data;
   const trouble = useRead("/mqtt/troubled/summary", undefined).data;
   // The totals are those of the whole fleet, so they would be wrong for a search.
-  const totals = (query.prefix ?? query.user) ? undefined : fleet;
+  const totals = (query.prefix ?? query.user ?? query.address) ? undefined : fleet;
   const isComplete = totals?.unreachable.length === 0;
   const waiting = totals?.waiting;
   const labels: Record<State, [name: string, total?: string | null]> = {
@@ -65,6 +66,7 @@ function States({ query, current }: { query: Place["query"]; current: State }) {
     offline: ["Offline", totals && atLeast(totals.offline, isComplete)],
     waiting: ["Offline with commands", waiting && atLeast(waiting.devices, waiting.complete)],
     troubled: ["In trouble", totals && trouble && troubleTotal(trouble)],
+    busiest: ["Busiest"],
   };
   return (
     <Tabs
@@ -94,9 +96,11 @@ function Nothing({ state }: { state: State }) {
 }
 
 function Sessions({ query, state }: { query: Place["query"]; state: SessionState }) {
-  const { prefix, user } = query;
-  const devices = useListing("/mqtt/devices", { prefix, user, ...STATES[state] });
-  const noMatch = <NoMatch hint="Search looks at the start of a client id, and at the whole user name." />;
+  const { prefix, user, address } = query;
+  const devices = useListing("/mqtt/devices", { prefix, user, address, ...STATES[state] });
+  const noMatch = (
+    <NoMatch hint="Search looks at the start of a client id or an address, and at the whole user name." />
+  );
   return (
     <>
       <Card>
@@ -107,15 +111,16 @@ function Sessions({ query, state }: { query: Place["query"]; state: SessionState
             <>
               <Search label="Client id starts with" name="prefix" />
               <Search label="User" name="user" />
+              <Search label="Address" name="address" />
             </>
           }
           id={(device) => `${device.node}/${device.client_id}`}
-          empty={(prefix ?? user) ? noMatch : <Nothing state={state} />}
+          empty={(prefix ?? user ?? address) ? noMatch : <Nothing state={state} />}
           columns={COLUMNS}
           minor={["Last disconnect", "User", "Address", "Protocol", "Node"]}
         />
       </Card>
-      {(state === "all" || state === "offline") && !user && <LostWithoutSession prefix={prefix} />}
+      {(state === "all" || state === "offline") && !user && !address && <LostWithoutSession prefix={prefix} />}
     </>
   );
 }
@@ -131,6 +136,8 @@ export function Devices({ query }: Place) {
       <States query={query} current={state} />
       {state === "troubled" ? (
         <TroubledDevices prefix={query.prefix} trouble={query.trouble} />
+      ) : state === "busiest" ? (
+        <Busiest filter={query.filter} />
       ) : (
         <Sessions query={query} state={state} />
       )}

@@ -6,7 +6,7 @@ import { fromHex } from "../../lib/bytes";
 import { isJson } from "../../lib/json";
 import { Change } from "../../ui/dialog";
 import { Check, Choice, Fields, Input, Lines, Select } from "../../ui/form";
-import { Text } from "../../ui/text";
+import { Published } from "./recipients";
 import type { Selector } from "./records";
 
 const ENCODINGS: [string, string][] = [
@@ -30,18 +30,18 @@ export const Encoding = ({ initial }: { initial?: string }) => (
 );
 
 async function publish(fields: Fields) {
-  const { topic } = await change("/mqtt/publish", {
-    topic: fields.text("mqtt-topic"),
-    payload: payloadOf(fields),
-    qos: ([0, 1, 2] as const).find((qos) => qos === fields.number("qos")),
-    retain: fields.isChecked("retain"),
-    properties: { content_type: fields.optional("content-type"), user_properties: fields.pairs("pairs") },
-  });
-  return (
-    <>
-      Published to <Text of={topic} />.
-    </>
+  const report = await change(
+    "/mqtt/publish",
+    {
+      topic: fields.text("mqtt-topic"),
+      payload: payloadOf(fields),
+      qos: ([0, 1, 2] as const).find((qos) => qos === fields.number("qos")),
+      retain: fields.isChecked("retain"),
+      properties: { content_type: fields.optional("content-type"), user_properties: fields.pairs("pairs") },
+    },
+    { recipients: true },
   );
+  return <Published of={report} />;
 }
 
 async function produce(fields: Fields) {

@@ -15,6 +15,8 @@ use crate::session::state::SessionEntry;
 
 /// The number of separately locked shards in the node's table of in-memory sessions.
 const SHARDS: usize = 16;
+/// The number of sessions that [`Entries::runs`] reads while it holds the lock of a shard.
+const RUN_MAX: usize = 256;
 
 type Shard = RwLock<BTreeMap<Arc<str>, Arc<SessionEntry>>>;
 
@@ -69,6 +71,23 @@ impl Entries {
         all.retain(|entry| is_wanted(entry));
         all.sort_unstable_by_key(|entry| entry.number);
         all
+    }
+
+    /// Iterates over all in-memory sessions in short runs, between which no lock is held.
+    pub(crate) fn runs(&self) -> impl Iterator<Item = Vec<Arc<SessionEntry>>> + Send {
+        let mut shard = 0;
+        let mut after: Option<Arc<str>> = None;
+        std::iter::from_fn(move || {
+            let entries = self.shards.get(shard)?.read();
+            let from = after.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
+            let rest = entries.range::<str, _>((from, Bound::Unbounded));
+            let run: Vec<_> = rest.take(RUN_MAX).map(|(_, entry)| entry.clone()).collect();
+            after = run.get(RUN_MAX - 1).map(|last| last.client_id.clone());
+            if after.is_none() {
+                shard += 1;
+            }
+            Some(run)
+        })
     }
 
     /// Returns, for each shard of the node's table of in-memory sessions, the first `count` client

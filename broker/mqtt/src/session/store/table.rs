@@ -6,6 +6,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
+    net::IpAddr,
     ops::Bound,
     sync::Arc,
 };
@@ -21,8 +22,8 @@ use mainstem_record::Member;
 
 use super::record_set::{Record, RecordSet};
 use crate::session::records::{
-    CLAIM, PROGRESS, SESSION, SessionHead, SessionRecord, VECTOR, WILL, claim_of, decode_claim,
-    is_of_client,
+    CLAIM, PROGRESS, SESSION, SUBSCRIPTION, SessionHead, SessionRecord, VECTOR, WILL, claim_of,
+    decode_claim, is_of_client,
     packed::{reference, unpack},
     progress::ProgressRecord,
     vector::VectorId,
@@ -264,6 +265,20 @@ impl StoredSession {
         let claimed = || decode_claim(self.value(CLAIM)?)?.1;
         let recorded = || Some(SessionRecord::decode(self.value(SESSION)?)?.user?.0);
         claimed().or_else(recorded)
+    }
+
+    /// Returns the IP address of the last connection, which is stored unless the user is anonymous.
+    pub(crate) fn address(&self) -> Option<IpAddr> {
+        Some(SessionRecord::decode(self.value(SESSION)?)?.user?.1)
+    }
+
+    /// Iterates over the filters of the session's subscriptions, as the client wrote them.
+    pub(crate) fn filters(&self) -> impl Iterator<Item = &str> {
+        let filters = self
+            .0
+            .iter()
+            .filter_map(|record| record.key.strip_prefix(&[SUBSCRIPTION]));
+        filters.filter_map(|filter| std::str::from_utf8(filter).ok())
     }
 
     /// Whether the session's last connection is recorded as ended.
