@@ -1,11 +1,18 @@
 //! `mainstem demo` runs a temporary node with a simulated fleet, and removes the node's data at the
 //! end.
 
-use std::{io::Write as _, process::ExitCode, sync::Arc};
+use std::{io::Write as _, net::Ipv4Addr, process::ExitCode, sync::Arc};
 
-use mainstem::NodeDeps;
+use mainstem::{Node, NodeDeps};
+use mainstem_broker::{
+    Caller, Protocol,
+    security::{
+        Acl, AdminError, EntityName, FILTER_PREFIX, NewPassword, Operation, PatternType,
+        Permission, QuotaChange, QuotaEntity, QuotaKey, ResourceType,
+    },
+};
 use mainstem_config::Config;
-use mainstem_demo::demo::{self, DemoArguments, DemoDirectory};
+use mainstem_demo::demo::{self, DemoArguments, DemoDirectory, trouble};
 use mainstem_env::Env;
 use mainstem_metadata::StoreKind;
 use mainstem_process::{escape, settings};
@@ -34,6 +41,42 @@ pub(crate) fn command(arguments: &DemoArguments) -> ExitCode {
     ExitCode::FAILURE
 }
 
+/// Adds the users, the ACL and the quota that the demo's troubled devices run into.
+async fn add_rules(node: &Node, password: &str) -> Result<(), AdminError> {
+    let (Some(security), Some(broker)) = (&node.security, &node.broker) else {
+        unreachable!("the demo's settings are those of a broker with security");
+    };
+    let caller = Caller::anonymous(Protocol::Admin, (Ipv4Addr::LOCALHOST, 0).into(), "");
+    for name in [trouble::REJECTED, trouble::WITHHELD] {
+        let password = NewPassword::Chosen(password.to_owned());
+        let roles = vec!["device".to_owned()];
+        security.users().add(&caller, name, password, roles).await?;
+    }
+    let acl = Acl {
+        principal: "Role:device".to_owned(),
+        resource: ResourceType::Topic,
+        name: format!("{FILTER_PREFIX}{}", trouble::ALLOWED_FILTER),
+        pattern: PatternType::Literal,
+        host: "*".to_owned(),
+        operation: Operation::Read,
+        permission: Permission::Allow,
+    };
+    security
+        .authorizer()
+        .create_acls(&caller, vec![acl])
+        .await?;
+    let quota = QuotaChange {
+        entity: QuotaEntity {
+            user: None,
+            client_id: Some(EntityName::Named(trouble::FLOODING.to_owned())),
+            ip: None,
+        },
+        key: QuotaKey::MqttMessageRate,
+        value: Some(trouble::FLOODING_QUOTA),
+    };
+    broker.quotas().alter(&caller, vec![quota]).await
+}
+
 /// Runs the node and its clients until a signal arrives.
 async fn run(
     env: Env,
@@ -44,11 +87,15 @@ async fn run(
     if let Ok(space) = env.fs.space(&config.data_dir) {
         config.fit_to_disk(space.total);
     }
+    // The admin API works as without security: it asks for no login, and checks a browser's `Host`.
+    let mut admin_config = config.clone();
+    admin_config.security.enable = false;
     let deps = NodeDeps::load(env.clone(), Arc::new(config), StoreKind::RocksDb).await?;
     // A signal during the start is handled afterwards, since only a drain closes the node's files.
-    let serving = serve::start(deps).await?;
+    let serving = serve::start(deps, &admin_config).await?;
     let stop = CancellationToken::new();
     let shown = async {
+        add_rules(&serving.node, directory.password()).await?;
         let banner = demo::start(&env, &serving.addresses, directory, stop.clone()).await?;
         // A closed standard output must not stop the demo.
         let _ = write!(std::io::stdout(), "{banner}");

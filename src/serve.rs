@@ -5,6 +5,7 @@ use std::{io::Write as _, path::PathBuf, sync::Arc};
 
 use mainstem::{Listeners, Node, NodeDeps, StartError};
 use mainstem_admin_api::{Admin, Started};
+use mainstem_broker::security::AdminError;
 use mainstem_config::Config;
 use mainstem_demo::demo::ClientError;
 use mainstem_env::Env;
@@ -44,11 +45,13 @@ pub(crate) enum ServeError {
     },
     #[error("failed to start the demo's clients: {0}")]
     DemoClients(#[from] ClientError),
+    #[error("failed to create the demo's users and rules: {0}")]
+    DemoRules(#[from] AdminError),
 }
 
 /// A node that accepts clients.
 pub(crate) struct Serving {
-    node: Node,
+    pub(crate) node: Node,
     /// `None` without `admin.listen`.
     admin: Option<Listening>,
     /// The TLS files of the listeners.
@@ -114,8 +117,9 @@ pub(crate) async fn serve(
     }
     let deps = NodeDeps::load(env, Arc::new(config), StoreKind::RocksDb).await?;
     let mut restart = Restart::new(&deps.registry)?;
+    let admin_config = deps.config.clone();
     let serving = tokio::select! {
-        started = start(deps) => started?,
+        started = start(deps, &admin_config) => started?,
         // Exiting immediately is safe, because nothing is served yet and every file can be
         // recovered.
         _ = terminate.recv() => return Ok(()),
@@ -160,8 +164,12 @@ pub(crate) async fn serve(
     Ok(())
 }
 
-/// Starts the admin listener, the node and the client listeners.
-pub(crate) async fn start(mut deps: NodeDeps) -> Result<Serving, ServeError> {
+/// Starts the admin listener, the node and the client listeners. `admin_config` decides whether
+/// the admin API asks for a login.
+pub(crate) async fn start(
+    mut deps: NodeDeps,
+    admin_config: &Config,
+) -> Result<Serving, ServeError> {
     let env = deps.env.clone();
     let config = deps.config.clone();
     let began = env.now();
@@ -173,7 +181,7 @@ pub(crate) async fn start(mut deps: NodeDeps) -> Result<Serving, ServeError> {
     }
     let tls = listeners.tls().to_vec();
     let admin = Arc::new(Admin::new(deps.registry.clone()));
-    let handler = mainstem_admin_api::handler(&env, &config, admin.clone());
+    let handler = mainstem_admin_api::handler(&env, admin_config, admin.clone());
     let admin_listening = listeners.serve_admin(&env, &config, handler).await;
     let admin_listening = admin_listening.map_err(explain)?;
     let reported = admin.clone();

@@ -3,6 +3,8 @@
 With BROKER_SCREENSHOTS=DIRECTORY, each page is saved there in light and dark.
 """
 
+import re
+
 import pytest
 from playwright.sync_api import expect
 
@@ -24,7 +26,8 @@ def test_the_plot_moves_and_the_overview_leads_to_a_device_that_takes_a_command(
     console.page.wait_for_function("old => document.querySelector('canvas').toDataURL() !== old", arg=picture)
 
     console.page.get_by_role("link", name="Overview").click()
-    expect(console.tile("Devices online")).to_contain_text("188 of 200")
+    # The flapping device comes and goes.
+    expect(console.tile("Devices online")).to_contain_text(re.compile(r"19[12] of 20\d"))
     expect(console.main.get_by_role("list", name="Groups with most lag")).to_contain_text("analytics")
     expect(console.tile("Waiting commands")).to_contain_text("18 for 9 offline devices", timeout=COUNTED_MS)
     console.tile("Waiting commands").click()
@@ -39,10 +42,34 @@ def test_the_plot_moves_and_the_overview_leads_to_a_device_that_takes_a_command(
     expect(console.dialog.get_by_label("Topic")).to_have_value("commands/berlin-office")
     console.submit("Send", {"Payload": '{"heat":10}'})
     expect(console.dialog).to_have_count(0)
+    expect(console.page.locator(".toast")).to_contain_text("1 online and 0 offline sessions will get it")
     console.open("/messages", filter="commands/berlin-office", text="heat")
     expect(cell(console.rows("Records"), "Payload")).to_have_text('{"heat":10}')
     console.open("/retained", search="status/berlin-office")
     expect(console.main.locator(".leaf .last")).to_contain_text('"online":true')
+
+
+@pytest.mark.parametrize("size", [WIDE, NARROW], ids=["wide", "narrow"])
+def test_the_flood_is_found_and_a_withheld_command_is_explained(visit, demo, size):
+    console = visit(demo, size)
+    console.open("/devices")
+    console.main.get_by_role("link", name="Busiest").click()
+    busiest = console.rows("Busiest devices").first
+    expect(busiest).to_contain_text("pump-6", timeout=COUNTED_MS)
+    expect(console.rows("Busiest MQTT topics").first).to_contain_text("alarms/pump-6", timeout=COUNTED_MS)
+    console.look(f"busiest-{size[0]}")
+    address = cell(console.row("Busiest devices", "pump-6"), "Address").text_content()
+    console.open("/devices")
+    console.main.get_by_role("searchbox", name="Address").fill(address)
+    expect(cell(console.rows("Devices"), "Client id")).to_have_text(["pump-6"])
+    console.look(f"address-{size[0]}")
+
+    console.open("/devices/show", id="valve-5")
+    expect(console.rows("Subscriptions")).to_have_count(1)
+    console.press("Send command")
+    console.submit("Send", {"Topic": "commands/valve-5/open"})
+    expect(console.dialog).to_contain_text("No MQTT session will get it.The ACLs withhold it from 'valve-5'.")
+    console.look(f"withheld-{size[0]}")
 
 
 @pytest.mark.parametrize("size", [WIDE, NARROW], ids=["wide", "narrow"])

@@ -5,7 +5,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -16,7 +16,9 @@ import pytest
 from harness import network
 from harness.api import Api
 from harness.broker import STOP_LIMIT_S, binary
-from harness.demo import Demo
+from harness.command_line import CommandLine
+from harness.demo import TROUBLED, Demo
+from harness.packet_client import PacketClient
 from harness.wait import until
 
 LIMIT_S = 60.0
@@ -48,7 +50,7 @@ def celsius(record: Any) -> float:
 
 def test_the_fleet_is_complete_when_the_text_is_printed(demo: Demo) -> None:
     api = Api(demo)
-    assert len(api.items("/mqtt/clients")) == 188
+    assert len([one for one in api.items("/mqtt/clients") if one["client_id"] not in TROUBLED]) == 188
     offline = [session["client_id"] for session in api.items("/mqtt/sessions", online=False)]
     waiting = [api.get("/mqtt/device", client_id=name)["backlog"]["messages"] for name in offline]
     assert sorted(waiting) == sorted([0, 1, 2, 3] * 3)
@@ -108,6 +110,19 @@ def test_the_suggested_commands_work_when_pasted(demo: Demo, tmp_path: Path) -> 
     fields = [list(json.loads(line)) for line in paste(consume, tmp_path).splitlines()]
     assert fields == [["celsius", "humidity", "battery"]] * 5
     assert "backlog messages=3 " in paste(device, tmp_path)
+
+
+def test_the_flooding_device_and_its_topic_rank_first(demo: Demo) -> None:
+    cli = CommandLine(demo)
+    until(lambda: cli.text("mqtt", "top").startswith("client_id=pump-6 "), "the device is first", LIMIT_S)
+    until(lambda: cli.text("mqtt", "top", "--topics").startswith("topic=alarms/pump-6 "), "the topic is first", LIMIT_S)
+
+
+def test_nobody_needs_a_login_and_other_sites_stay_out(demo: Demo) -> None:
+    with closing(PacketClient((demo.host, demo.ports["mqtt"]), "mine", user="admin", password="any")) as client:
+        assert (client.reason, client.subscribe("mine/#")) == (0, [1])
+    assert [user["name"] for user in Api(demo).get("/users")["users"]] == ["gate-2", "valve-5"]
+    assert Api(demo, {"Host": "other.example", "User-Agent": "Mozilla/5.0"}).get_status("/users") == 403
 
 
 def test_the_clients_return_after_a_kick_and_the_deletion_of_their_topic(demo: Demo) -> None:

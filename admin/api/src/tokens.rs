@@ -44,7 +44,12 @@ struct LoginSession {
 struct Empty {}
 
 pub(super) fn info(call: &Call) -> Reply {
-    Ok(as_json(&json!({ "security": call.is_secured() })))
+    let mut info = json!({ "security": call.is_secured() });
+    // The demo's node has users and ACLs, although its admin API asks for no login.
+    if !call.is_secured() && call.security().is_ok() {
+        info["client_security"] = true.into();
+    }
+    Ok(as_json(&info))
 }
 
 pub(super) async fn log_in(mut call: Call) -> Reply {

@@ -7,6 +7,8 @@ from pathlib import Path
 from .broker import START_LIMIT_S, Broker, binary
 from .wait import until
 
+TROUBLED = ("freezer-1", "gate-2", "tracker-3", "meter-4", "valve-5", "pump-6")
+
 
 class Demo(Broker):
     """`start` returns once the fleet is complete. The demo makes its directory in `temporary`.

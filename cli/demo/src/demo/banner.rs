@@ -8,10 +8,11 @@ use super::{
     DemoAddresses,
     analytics::GROUP,
     fleet::{Device, SENSORS},
+    trouble,
 };
 
 const CONTAINER_NOTE: &str =
-    "\nThe demo has no security, so publish the container's ports on 127.0.0.1 only.\n";
+    "\nThe demo asks for no login, so publish the container's ports on 127.0.0.1 only.\n";
 const SLOW_NOTE: &str = "\nThis build is slow, because it is not optimised. \
     `make run` builds and runs the fast one.\n";
 
@@ -59,6 +60,7 @@ pub(super) fn text(addresses: DemoAddresses, directory: &Path) -> String {
     let city = Device::PLOTTED.city();
     let command_topic = Device::PLOTTED.command_topic();
     let offline_id = Device::OFFLINE.client_id();
+    let troubled = trouble::ALL.join(", ");
     format!(
         r#"
 The Mainstem demo is running: {devices} devices, of which {offline} are offline, with a day of history,
@@ -80,6 +82,9 @@ Open the plot, and try these in another terminal:
 
   # See the commands that wait for an offline device.
   {program} mqtt device {offline_id} --admin {admin}
+
+Six more devices are in trouble: {troubled}.
+To learn why, give that last command one of these names, or open Devices in the console.
 
 Ctrl-C stops the demo and removes its data.
 {notes}"#

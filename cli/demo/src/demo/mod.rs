@@ -4,7 +4,7 @@
 //!   node.rs        the node's settings and its directory     device.rs      one device's MQTT client
 //!   fleet.rs       the devices' names and readings           dispatcher.rs  the service that sends commands
 //!   history.rs     the topics, and a day of readings         analytics.rs   the consumer group with lag
-//!   banner.rs      the addresses, and three things to try
+//!   banner.rs      the addresses, and three things to try    trouble.rs     six devices in trouble
 //! ```
 //!
 //! The user may kick clients and delete topics, so each client starts again after a failure.
@@ -16,6 +16,7 @@ mod dispatcher;
 mod fleet;
 mod history;
 mod node;
+pub mod trouble;
 
 use std::{
     convert::Infallible,
@@ -90,6 +91,7 @@ pub fn start<'a>(
         };
         history::create_topics(&demo).await?;
         history::produce(&demo).await?;
+        trouble::start(&demo, directory).await?;
         try_join_all(Device::all().map(|device| DeviceClient::start(&demo, device))).await?;
         dispatcher::start(&demo).await?;
         Analytics::start(&demo).await?;

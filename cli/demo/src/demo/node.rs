@@ -25,20 +25,30 @@ const LISTENERS: [(&str, u16); 4] = [
     ("mqtt.ws.listen", 8083),
 ];
 
-const SETTINGS: [(&str, &str); 5] = [
-    ("mainstem.log.level", "warn"),
+const SETTINGS: [(&str, &str); 11] = [
+    // The warnings about the troubled devices would push the banner off the terminal.
+    ("mainstem.log.level", "error"),
     // Temporary data needs no sync, and so no preallocated journal.
     ("mainstem.flush", "os"),
     // These two bound each partition, so that the demo may run for days.
     ("log.retention.bytes", "67108864"),
     ("log.segment.bytes", "8388608"),
     ("group.initial.rebalance.delay.ms", "0"),
+    // A rejected login and an ACL need security. Any client but the stored users may do everything.
+    ("mainstem.security.enable", "true"),
+    ("mainstem.bootstrap.user", "demo-admin"),
+    ("super.users", "User:ANONYMOUS"),
+    ("mqtt.allow.anonymous", "true"),
+    ("mqtt.allow.unknown.user", "true"),
+    ("listener.security.protocol.map", "kafka:PLAINTEXT"),
 ];
 
 /// The data directory of a demo, under a random name in the system's temporary directory.
 pub struct DemoDirectory {
     path: PathBuf,
     is_created: bool,
+    /// The password of the demo's users.
+    password: String,
 }
 
 impl DemoDirectory {
@@ -48,6 +58,7 @@ impl DemoDirectory {
         Self {
             path: std::env::temp_dir().join(name),
             is_created: false,
+            password: format!("{:016x}", Env::real().random_u64()),
         }
     }
 
@@ -55,11 +66,25 @@ impl DemoDirectory {
         &self.path
     }
 
-    /// Creates the directory, for this user only. Fails if the name exists.
+    pub fn password(&self) -> &str {
+        &self.password
+    }
+
+    pub(super) fn password_file(&self) -> PathBuf {
+        self.path.join("demo.password")
+    }
+
+    /// The file with a password that no user has.
+    pub(super) fn old_password_file(&self) -> PathBuf {
+        self.path.join("old.password")
+    }
+
+    /// Creates the directory with the password files, for this user only. Fails if the name exists.
     pub fn create(&mut self) -> io::Result<()> {
         DirBuilder::new().mode(0o700).create(&self.path)?;
         self.is_created = true;
-        Ok(())
+        fs::write(self.password_file(), &self.password)?;
+        fs::write(self.old_password_file(), "factory default")
     }
 
     /// Removes the directory with its content, if this value has created the directory.
@@ -79,8 +104,18 @@ impl DemoArguments {
 
     /// Returns all the settings of the demo's node.
     pub fn sources(&self, directory: &DemoDirectory) -> Sources {
-        let data_dir = directory.path.to_string_lossy().into_owned();
-        let mut flags = vec![("data.dir".to_owned(), data_dir)];
+        let paths = [
+            ("data.dir", directory.path.clone()),
+            (
+                "mainstem.bootstrap.password.file",
+                directory.password_file(),
+            ),
+            // Without a file, the failed logins go to the terminal at any log level.
+            ("mainstem.audit.file", directory.path.join("audit.log")),
+        ];
+        let mut flags = Vec::from(
+            paths.map(|(key, path)| (key.to_owned(), path.to_string_lossy().into_owned())),
+        );
         for (key, port) in LISTENERS {
             let mut address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
             if self.free_ports || TcpListener::bind(address).is_err() {
