@@ -9,6 +9,7 @@ import pytest
 from playwright.sync_api import expect
 
 from harness.browser import NARROW, PAGES, WIDE, cell
+from harness.demo import TROUBLED
 
 # A node counts the waiting messages of offline devices in the background.
 COUNTED_MS = 90_000
@@ -47,6 +48,22 @@ def test_the_plot_moves_and_the_overview_leads_to_a_device_that_takes_a_command(
     expect(cell(console.rows("Records"), "Payload")).to_have_text('{"heat":10}')
     console.open("/retained", search="status/berlin-office")
     expect(console.main.locator(".leaf .last")).to_contain_text('"online":true')
+
+
+def test_the_list_of_devices_leads_to_each_verdict(visit, demo):
+    console = visit(demo)
+    # Some of the devices have no session.
+    console.expected.add("404")
+    console.open("/devices")
+    console.main.get_by_role("link", name="In trouble").click()
+    expect(console.rows("Devices in trouble")).to_have_count(len(TROUBLED), timeout=COUNTED_MS)
+    console.look("troubled")
+    for name, (_, word) in TROUBLED.items():
+        console.main.get_by_role("link", name=name).click()
+        expect(console.region("Verdict")).to_contain_text(word)
+        console.page.go_back()
+    console.open("/denials")
+    expect(console.main).to_contain_text("gate-2")
 
 
 @pytest.mark.parametrize("size", [WIDE, NARROW], ids=["wide", "narrow"])

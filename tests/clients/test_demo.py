@@ -112,6 +112,17 @@ def test_the_suggested_commands_work_when_pasted(demo: Demo, tmp_path: Path) -> 
     assert "backlog messages=3 " in paste(device, tmp_path)
 
 
+def test_each_troubled_device_gets_its_verdict_and_no_other_device_has_one(demo: Demo) -> None:
+    def states() -> dict[str, str]:
+        return {one["client_id"]: one["verdict"]["state"] for one in Api(demo).items("/mqtt/troubled")}
+
+    expected = {name: state for name, (state, _) in TROUBLED.items()}
+    until(lambda: states() == expected, lambda: f"{expected} instead of {states()}", LIMIT_S)
+    for name, (_, word) in TROUBLED.items():
+        assert name in demo.text
+        assert word in CommandLine(demo).on_terminal("mqtt", "device", name).splitlines()[0]
+
+
 def test_the_flooding_device_and_its_topic_rank_first(demo: Demo) -> None:
     cli = CommandLine(demo)
     until(lambda: cli.text("mqtt", "top").startswith("client_id=pump-6 "), "the device is first", LIMIT_S)

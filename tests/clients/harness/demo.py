@@ -7,7 +7,15 @@ from pathlib import Path
 from .broker import START_LIMIT_S, Broker, binary
 from .wait import until
 
-TROUBLED = ("freezer-1", "gate-2", "tracker-3", "meter-4", "valve-5", "pump-6")
+# The state of each troubled device, and a word of its verdict.
+TROUBLED = {
+    "freezer-1": ("lost", "Lost"),
+    "gate-2": ("rejected", "password"),
+    "tracker-3": ("flapping", "Flapping"),
+    "meter-4": ("shared_id", "shares its id"),
+    "valve-5": ("withheld", "commands/valve-5/#"),
+    "pump-6": ("throttled", "mqtt_message_rate"),
+}
 
 
 class Demo(Broker):

@@ -84,7 +84,7 @@ Open the plot, and try these in another terminal:
   {program} mqtt device {offline_id} --admin {admin}
 
 Six more devices are in trouble: {troubled}.
-To learn why, give that last command one of these names, or open Devices in the console.
+To learn why, give that last command one of these names, or open Devices > In trouble in the console.
 
 Ctrl-C stops the demo and removes its data.
 {notes}"#
