@@ -56,7 +56,8 @@ def test_which_devices_are_offline_with_commands_waiting(console, broker, device
     expect(cell(rows, "Waiting")).to_have_text(["3", "1"])
     expect(cell(rows, "Last disconnect")).to_have_text(["The client disconnected"] * 2)
     tabs = console.main.get_by_role("navigation").get_by_role("link")
-    expect(tabs).to_have_text(["All 4", "Online 1", "Offline 3", "Offline with commands 2"])
+    # The two publishers have closed their sockets without a DISCONNECT, and so are lost.
+    expect(tabs).to_have_text(["All 4", "Online 1", "Offline 3", "Offline with commands 2", "In trouble 2"])
 
     console.open("/clients")
     expect(cell(rows, "Client id")).to_have_text(["awake"])

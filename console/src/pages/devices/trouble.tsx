@@ -13,7 +13,7 @@ import { Text } from "../../ui/text";
 type Troubled = Item<"/mqtt/troubled">;
 type DeviceVerdict = Troubled["verdict"];
 export type TroubleSummary = Read<"/mqtt/troubled/summary">;
-export type Trouble = TroubleSummary["counts"][number]["state"];
+type Trouble = TroubleSummary["counts"][number]["state"];
 
 const SENTENCE_MAX = 1_000;
 const TROUBLES: Trouble[] = ["lost", "rejected", "flapping", "shared_id", "withheld", "throttled"];

@@ -3,16 +3,7 @@
 import { plural } from "../../lib/format";
 import { Icon } from "../../ui/icon";
 import { Card } from "../../ui/layout";
-import { StateBadge, type Trouble, troubleLink, type TroubleSummary } from "../devices/trouble";
-
-const DESCRIPTIONS: Record<Trouble, string> = {
-  lost: "gone without warning",
-  rejected: "unable to log in",
-  flapping: "reconnecting often",
-  shared_id: "taken over often",
-  withheld: "limited by ACLs",
-  throttled: "slowed by a quota",
-};
+import { StateBadge, troubleLink, type TroubleSummary } from "../devices/trouble";
 
 export function TroubleCounts({ of: summary }: { of?: TroubleSummary }) {
   const counts = summary?.counts.filter(({ devices }) => devices > 0) ?? [];
@@ -25,7 +16,7 @@ export function TroubleCounts({ of: summary }: { of?: TroubleSummary }) {
             <a href={troubleLink(state)}>
               <span class="text">
                 {!complete && "At least "}
-                {plural(devices, "device")} {DESCRIPTIONS[state]}
+                {plural(devices, "device")}
               </span>
               <StateBadge of={state} />
               <Icon name="chevron" />
