@@ -852,7 +852,9 @@ paths:
     get:
       operationId: rankDevices
       summary: The connected devices that publish most
-      description: The request measures the connections that exist at its start for `window_ms`.
+      description: >-
+        The request measures the connections that exist at its start for `window_ms`.
+        A rate is null if there were fewer than two messages. Among equal rates, the higher total comes first.
       x-needs: describe
       parameters:
         - {name: window_ms, in: query, schema: {type: integer, minimum: 100, maximum: 5000, default: 500}}
@@ -2251,8 +2253,8 @@ components:
             required: [client_id, node, address, messages_in_per_second, bytes_in_per_second, messages_out_per_second,
               messages_in]
             properties: {client_id: {type: string}, node: {type: integer}, address: {type: string},
-              messages_in_per_second: {type: number}, bytes_in_per_second: {type: number},
-              messages_out_per_second: {type: number},
+              messages_in_per_second: {type: [number, 'null']}, bytes_in_per_second: {type: [number, 'null']},
+              messages_out_per_second: {type: [number, 'null']},
               messages_in: {type: integer, description: The publishes since the connection began.}}
     MqttTopicRanking:
       allOf: [{$ref: '#/components/schemas/Ranking'}]

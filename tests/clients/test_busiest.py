@@ -36,7 +36,7 @@ def test_the_present_rate_outranks_a_higher_total(broker):
         first, second = ranking.result()["items"]
         assert first["client_id"] == "now" and 0 < first["messages_in_per_second"] <= 11
         assert first["bytes_in_per_second"] > 50 * first["messages_in_per_second"]
-        assert (second["messages_in_per_second"], second["messages_in"]) == (0, 100)
+        assert (second["messages_in_per_second"], second["messages_in"]) == (None, 100)
     assert "from 100 to 5000 ms" in cli.error("mqtt", "top", "--window", "1h")
 
 

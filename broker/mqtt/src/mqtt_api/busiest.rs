@@ -21,16 +21,17 @@ pub struct Ranking<T> {
     pub unreachable: Vec<Unreachable>,
 }
 
-/// The traffic of one MQTT connection. `in` is what the device publishes.
+/// The traffic of one MQTT connection. `in` is what the device publishes. A rate is `None` if the
+/// window had fewer than two messages in that direction.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct DeviceRate {
     pub client_id: String,
     pub node: i32,
     pub address: SocketAddr,
-    pub messages_in_per_second: f64,
+    pub messages_in_per_second: Option<f64>,
     /// The rate of payload bytes.
-    pub bytes_in_per_second: f64,
-    pub messages_out_per_second: f64,
+    pub bytes_in_per_second: Option<f64>,
+    pub messages_out_per_second: Option<f64>,
     /// The number of publishes since the connection began.
     pub messages_in: u64,
 }

@@ -39,9 +39,10 @@ impl Default for RankingGate {
     }
 }
 
-/// Returns the rate of a count in tenths per second, which is the precision of a ranking.
-fn tenths_per_second(count: u64, elapsed: Duration) -> u64 {
-    (count as f64 * 10.0 / elapsed.as_secs_f64()).round() as u64
+/// Returns the rate of an `amount` that came in `messages`, in tenths per second. A single message
+/// gives no rate, because the next one may follow in a second or in a day.
+fn tenths_per_second(amount: u64, messages: u64, elapsed: Duration) -> Option<u64> {
+    (messages > 1).then(|| (amount as f64 * 10.0 / elapsed.as_secs_f64()).round() as u64)
 }
 
 impl CounterSample {
@@ -55,14 +56,17 @@ impl CounterSample {
     }
 
     fn rate(&self, after: Counters, elapsed: Duration, node: i32) -> DeviceRate {
-        let per_second = |count| tenths_per_second(count, elapsed) as f64 / 10.0;
+        let per_second =
+            |amount, messages| Some(tenths_per_second(amount, messages, elapsed)? as f64 / 10.0);
+        let published = after.messages_in - self.before.messages_in;
+        let delivered = after.messages_out - self.before.messages_out;
         DeviceRate {
             client_id: self.entry.client_id.to_string(),
             node,
             address: self.entry.state.lock().caller.address,
-            messages_in_per_second: per_second(after.messages_in - self.before.messages_in),
-            bytes_in_per_second: per_second(after.bytes_in - self.before.bytes_in),
-            messages_out_per_second: per_second(after.messages_out - self.before.messages_out),
+            messages_in_per_second: per_second(published, published),
+            bytes_in_per_second: per_second(after.bytes_in - self.before.bytes_in, published),
+            messages_out_per_second: per_second(delivered, delivered),
             messages_in: after.messages_in,
         }
     }
@@ -88,7 +92,8 @@ pub(super) async fn here(parts: &AdminParts, window_ms: u64, limit: usize) -> Ve
         let elapsed = env.now().saturating_sub(began);
         for sample in samples {
             let after = sample.counters.read();
-            let rate = tenths_per_second(after.messages_in - sample.before.messages_in, elapsed);
+            let published = after.messages_in - sample.before.messages_in;
+            let rate = tenths_per_second(published, published, elapsed);
             let rank = (rate, after.messages_in, Reverse(sample.entry.number));
             if busiest.len() >= limit {
                 if busiest.keys().next().is_some_and(|lowest| rank < *lowest) {
@@ -128,10 +133,9 @@ impl MqttAdmin {
                     items.extend(part);
                 }
             }
+            let rate = |device: &DeviceRate| device.messages_in_per_second.unwrap_or(0.0);
             items.sort_by(|one, other| {
-                let by_rate = other
-                    .messages_in_per_second
-                    .total_cmp(&one.messages_in_per_second);
+                let by_rate = rate(other).total_cmp(&rate(one));
                 by_rate.then_with(|| other.messages_in.cmp(&one.messages_in))
             });
             items.truncate(limit);

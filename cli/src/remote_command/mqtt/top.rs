@@ -19,7 +19,8 @@ pub(crate) struct TopArguments {
     /// rights of a subscriber.
     #[arg(long, value_name = "FILTER", num_args = 0..=1, default_missing_value = "#")]
     topics: Option<String>,
-    /// Measure the devices for this long, from 100ms to 5s [default: 500ms].
+    /// Measure the devices for this long, from 100ms to 5s [default: 500ms]. A device with fewer
+    /// than two messages in that time has no rate, and is ranked by its total.
     #[arg(long, value_name = "DURATION", conflicts_with = "topics", value_parser = units::duration)]
     window: Option<Duration>,
     /// Print at most this many, up to 500 [default: 20].
@@ -29,13 +30,13 @@ pub(crate) struct TopArguments {
 
 fn device_line(device: &DeviceRate) -> String {
     format!(
-        "client_id={} messages_in_per_s={:.1} bytes_in_per_s={:.0} messages_in={} \
-         messages_out_per_s={:.1} address={} node={}",
+        "client_id={} messages_in_per_s={} bytes_in_per_s={} messages_in={} \
+         messages_out_per_s={} address={} node={}",
         escape::value(&device.client_id),
-        device.messages_in_per_second,
-        device.bytes_in_per_second,
+        listing::number(device.messages_in_per_second),
+        listing::number(device.bytes_in_per_second.map(f64::round)),
         device.messages_in,
-        device.messages_out_per_second,
+        listing::number(device.messages_out_per_second),
         device.address,
         device.node,
     )

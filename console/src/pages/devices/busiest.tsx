@@ -4,7 +4,7 @@ import { useRef } from "preact/hooks";
 
 import { read } from "../../api/client";
 import { useLoad, useRead, useSlices } from "../../api/hooks";
-import { atLeast, count, duration, size } from "../../lib/format";
+import { atLeast, count, duration, NONE, size } from "../../lib/format";
 import { link } from "../../lib/router";
 import { Search } from "../../ui/form";
 import { Card } from "../../ui/layout";
@@ -16,6 +16,8 @@ const RANKED = 10;
 /** The first answer comes quickly, and later ones measure for longer. */
 const LATER_WINDOW_MS = 3_000;
 const PAUSE_MS = 2_000;
+
+const rate = (value: number | null, format = count) => (value === null ? NONE : `${format(value)}/s`);
 
 const Window = ({ ms }: { ms?: number }) =>
   ms === undefined ? null : <span class="faint">Rates of the last {duration(ms / 1_000)}</span>;
@@ -45,10 +47,10 @@ function BusiestDevices() {
               </a>
             ),
           ],
-          ["Publishes", (device) => `${count(device.messages_in_per_second)}/s`, "number"],
-          ["Payload", (device) => `${size(device.bytes_in_per_second)}/s`, "number"],
+          ["Publishes", (device) => rate(device.messages_in_per_second), "number"],
+          ["Payload", (device) => rate(device.bytes_in_per_second, size), "number"],
           ["Since connecting", (device) => count(device.messages_in), "number"],
-          ["Receives", (device) => `${count(device.messages_out_per_second)}/s`, "number"],
+          ["Receives", (device) => rate(device.messages_out_per_second), "number"],
           ["Address", (device) => <Code of={device.address} />, "nowrap"],
           ["Node", (device) => device.node, "number"],
         ]}
