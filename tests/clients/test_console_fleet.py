@@ -57,7 +57,7 @@ def test_which_devices_are_offline_with_commands_waiting(console, broker, device
     expect(cell(rows, "Last disconnect")).to_have_text(["The client disconnected"] * 2)
     tabs = console.main.get_by_role("navigation").get_by_role("link")
     # The two publishers have closed their sockets without a DISCONNECT, and so are lost.
-    expect(tabs).to_have_text(["All 4", "Online 1", "Offline 3", "Offline with commands 2", "In trouble 2"])
+    expect(tabs).to_have_text(["All 4", "Online 1", "Offline 3", "Offline with commands 2", "In trouble 2", "Busiest"])
 
     console.open("/clients")
     expect(cell(rows, "Client id")).to_have_text(["awake"])
