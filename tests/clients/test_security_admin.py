@@ -113,7 +113,9 @@ def test_no_route_serves_a_caller_without_login_or_rights(secured):
         assert status(method, path, nobody) == 403, route
         # No backup or restore has run.
         served = (404,) if path.endswith(("/tier/restore/status", "/backup/status")) else (200, 400)
-        assert status(method, path, reader) in ((403,) if is_change else served), route
+        # The ranking of topics reads records, which Describe on Cluster does not allow.
+        is_denied = is_change or path == "/api/v1/mqtt/top/topics"
+        assert status(method, path, reader) in ((403,) if is_denied else served), route
         assert status(method, path, basic(ADMIN, secured.admin_password)) in served, route
         assert {status(other, path, {}) for other in ("HEAD", "GET", "POST", "DELETE")} == {401}, route
         # Without the prefix, `/` is the console.
