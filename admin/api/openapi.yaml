@@ -458,6 +458,12 @@ paths:
         - {name: limit, in: query, schema: {type: integer, minimum: 1, maximum: 1000, default: 100}}
         - {name: wait_ms, in: query, schema: {type: integer, minimum: 0, maximum: 30000, default: 0}}
         - {name: bytes_max, in: query, schema: {type: integer, minimum: 0}}
+        - &toOffset {name: to_offset, in: query, schema: {type: integer, minimum: 0},
+          description: 'Ends a forward read before this offset. `tail` is then that end, for `until` of later pages.'}
+        - &toTime {name: to_time_ms, in: query, schema: {type: integer, minimum: 0},
+          description: 'As `to_offset`, with the first record of each partition that is at or after this time.'}
+        - {name: all_fields, in: query, schema: {type: boolean},
+          description: 'Adds `all_fields` to each record. It implies `decode`, and excludes `bytes_max`.'}
         - &text {name: text, in: query, schema: {type: string},
           description: 'Only records whose value, MQTT topic, key or headers contain this text.'}
         - &where {name: where, in: query, schema: {type: string},
@@ -489,6 +495,8 @@ paths:
         - {name: time_ms, in: query, schema: {type: integer, minimum: 0}}
         - {name: cursor, in: query, schema: {type: string}, description: '`next` or `tail` of a page.'}
         - {name: until, in: query, schema: {type: string}, description: '`tail` of a page, at which the read ends.'}
+        - *toOffset
+        - *toTime
         - *text
         - *where
         - *decode
@@ -987,6 +995,32 @@ paths:
       requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/ImportUsers'}}}}
       responses:
         '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/UsersImported'}}}}
+        '409': {$ref: '#/components/responses/Rejected', description: Security is off.}
+        default: *rejected
+  /users/import/plan:
+    post:
+      operationId: planImport
+      summary: Read a CSV of users, and generate the passwords of new ones
+      description: >-
+        This stores nothing. Save the generated passwords, and then send `users` to `/users/import/apply`.
+        The file may have 32 MiB and 200,000 users.
+      x-needs: alter
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/PlanImport'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/ImportPlan'}}}}
+        '409': {$ref: '#/components/responses/Rejected', description: Security is off.}
+        default: *rejected
+  /users/import/apply:
+    post:
+      operationId: applyImport
+      summary: Store planned users
+      description: >-
+        A request may be repeated, at any node. A new user never replaces a stored one, and a change never brings a
+        removed user back.
+      x-needs: alter
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/ApplyImport'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/Provisioned'}}}}
         '409': {$ref: '#/components/responses/Rejected', description: Security is off.}
         default: *rejected
   /acls:
@@ -1963,6 +1997,8 @@ components:
         kafka: {oneOf: [{$ref: '#/components/schemas/KafkaView'}, {type: 'null'}]},
         mqtt: {oneOf: [{$ref: '#/components/schemas/MqttView'}, {type: 'null'}]},
         decoded: {$ref: '#/components/schemas/Decoded'},
+        all_fields: {type: object, additionalProperties: {type: string},
+          description: 'The text of each field, by path. It is absent if the payload exceeds a limit.'},
         fields: {type: array, items: {oneOf: [{$ref: '#/components/schemas/Excerpt'}, {type: 'null'}]}}}
     Excerpt:
       description: Bytes or their start. `bytes` is the size of the whole.
@@ -2318,7 +2354,44 @@ components:
       description: '`password` is present if it was generated.'
       type: object
       required: [name]
-      properties: {name: {type: string}, password: {type: string}}
+      properties: {name: {type: string}, password: {type: string}, warnings: {type: array, items: {type: string}}}
+    PlanImport:
+      description: '`roles` are for each new user whose row names none.'
+      type: object
+      additionalProperties: false
+      required: [file]
+      properties: {file: {$ref: '#/components/schemas/Binary'}, roles: {type: array, items: {type: string}}}
+    ImportPlan:
+      description: '`users` is empty if there are `bad_rows`.'
+      type: object
+      required: [users, bad_rows, warnings]
+      properties: {users: {type: array, items: {$ref: '#/components/schemas/PlannedUser'}},
+        bad_rows: {type: array, items: {$ref: '#/components/schemas/BadRow'}},
+        warnings: {type: array, items: {type: string}}}
+    BadRow:
+      type: object
+      required: [line, error]
+      properties: {line: {type: integer}, error: {type: string}}
+    PlannedUser:
+      description: >-
+        A null `password` and empty `roles` change nothing. Set `generated` only for a password of the plan, because
+        such a password is also stored with a fast hash.
+      type: object
+      additionalProperties: false
+      required: [name, new, password, generated, roles]
+      properties: {name: {type: string}, new: {type: boolean}, password: {type: [string, 'null']},
+        generated: {type: boolean}, roles: {type: array, items: {type: string}}}
+    ApplyImport:
+      type: object
+      additionalProperties: false
+      required: [users]
+      properties: {users: {type: array, maxItems: 250, items: {$ref: '#/components/schemas/PlannedUser'}}}
+    Provisioned:
+      description: '`conflicts` are the users that were left alone, because someone else has changed them.'
+      type: object
+      required: [added, changed, unchanged, conflicts]
+      properties: {added: {type: integer}, changed: {type: integer}, unchanged: {type: integer},
+        conflicts: {type: array, items: {type: string}}}
     RemoveUser:
       description: '`keep_retained` lets subscribers go on getting its retained messages. `dry_run` only counts them.'
       type: object

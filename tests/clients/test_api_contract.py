@@ -87,6 +87,7 @@ def walk_security(api):
     assert api.post("/users/add", name="ann", roles=["staff"])["password"]
     api.post("/users/passwd", name="ann", password="chosen")
     assert api.post("/users/test", name="ann", password="chosen")["result"] == "allowed"
+    api.post("/users/import/apply", users=api.post("/users/import/plan", file={"text": "name\nann"})["users"])
     api.post("/users/import", users=[{"name": "bob", "hash": f"$6${hashed}"}])
     assert len(api.get("/users")["users"]) == 2
     api.post("/users/remove", name="bob")

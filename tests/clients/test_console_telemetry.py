@@ -140,11 +140,44 @@ def test_fields_become_columns_that_sort_and_export(console, broker):
     expect(cell(console.rows("Records").first, "Payload")).to_have_text('CBOR {"t":-2}')
 
     console.press("Export")
-    expect(console.dialog).to_contain_text("3 records to save")
     rows = list(csv.DictReader(io.StringIO(saved(console, "Save as CSV"))))
     assert [(row["t"], row["note"]) for row in rows] == [("10", "'=1+1"), ("-2", ""), ("9", "")]
     records = [json.loads(line) for line in saved(console, "Save as JSON lines").splitlines()]
     assert [record["offset"] for record in records] == [0, 1, 2]
+
+
+def test_a_range_of_many_pages_is_exported_with_all_fields(console, broker):
+    store_readings(broker, "day", 11_000, 0)
+    console.open("/messages", filter="day/#")
+    console.press("Export")
+    console.fill(console.dialog, {"From": "2023-11-14T22:14", "To": "2023-11-15T01:14"})
+    rows = list(csv.DictReader(io.StringIO(saved(console, "Save as CSV"))))
+    assert [int(row["n"]) for row in rows] == list(range(40, 10_840))
+    expect(console.dialog).to_contain_text("Exported 10,800 records")
+    console.fill(console.dialog, {"To": "2023-11-14T22:15", "Fields": "n,celcius"})
+    saved(console, "Save as CSV")
+    expect(console.dialog.locator(".warn")).to_have_text("No record that was read has the field celcius.")
+    for width, height in (WIDE, NARROW):
+        console.page.set_viewport_size({"width": width, "height": height})
+        console.look(f"export-{width}")
+
+
+def test_a_large_export_streams_into_a_picked_file(console, broker):
+    for _ in range(48):
+        publish(broker, "bulky/a", b"x" * 900_000)
+    console.open("/messages", filter="bulky/#")
+    # A headless browser has no dialog for files, so the picker returns a file in the page's own storage.
+    picked = "(await navigator.storage.getDirectory()).getFileHandle('picked', { create: true })"
+    console.page.evaluate(f"() => {{ window.showSaveFilePicker = async () => {picked} }}")
+    console.press("Export")
+    console.submit("Save as JSON lines")
+    console.dialog.get_by_role("button", name="Choose a file").click(timeout=90_000)
+    expect(console.dialog).to_contain_text("Exported 48 records", timeout=90_000)
+    offsets = """async () => {
+        const text = await (await (await showSaveFilePicker()).getFile()).text();
+        return text.trim().split("\\n").map((line) => JSON.parse(line).offset);
+    }"""
+    assert console.page.evaluate(offsets) == list(range(48))
 
 
 def test_a_list_is_sorted_and_filtered_beyond_its_page(console, broker):

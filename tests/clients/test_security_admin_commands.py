@@ -34,7 +34,8 @@ def mqtt_login(node, user, password):
 def test_user_is_added_changed_and_removed(secured):
     added = secured.cli("user", "add", "ann", "--role", "a", "--role", "b")
     (generated,) = added.stdout.splitlines()
-    assert added.stderr == "" and mqtt_login(secured, "ann", generated) == 0
+    assert added.stderr == 'mainstem: warning: no ACL names these roles yet: "a", "b"\n'
+    assert mqtt_login(secured, "ann", generated) == 0
     assert "name=ann roles=a,b credentials=SCRAM-SHA-256,SCRAM-SHA-512\n" in secured.cli("user", "list").stdout
     assert secured.cli("user", "add", "ann", code=FAILED).stdout == ""
 
@@ -58,7 +59,8 @@ def test_user_is_added_changed_and_removed(secured):
 
 
 def test_user_without_a_password_has_only_roles(secured):
-    assert shown(secured, "user", "add", "by-certificate", "--no-password", "--role", "r") == {"name": "by-certificate"}
+    added = shown(secured, "user", "add", "by-certificate", "--no-password", "--role", "r")
+    assert added == {"name": "by-certificate", "warnings": ['no ACL names these roles yet: "r"']}
     assert users(secured)["by-certificate"] == {"name": "by-certificate", "roles": ["r"], "credentials": []}
     assert mqtt_login(secured, "by-certificate", "") == BAD_PASSWORD
 

@@ -97,6 +97,16 @@ pub struct UserChanged {
     pub password: Option<String>,
 }
 
+/// The response of `POST /users/add` and `/users/passwd`.
+#[derive(Serialize, Deserialize)]
+pub struct UserSet {
+    #[serde(flatten)]
+    pub user: UserChanged,
+    /// Warnings about a name or roles that ACLs do not match.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
+}
+
 /// The body of `POST /users/import`.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -12,6 +12,7 @@
 //! describes the routes, and a test compares that file with the route table.
 
 mod acls;
+pub mod all_fields;
 pub mod api;
 pub mod attention;
 pub mod backup;
@@ -41,6 +42,7 @@ mod status;
 pub mod tier;
 mod tokens;
 mod topics;
+pub mod user_import;
 pub mod user_test;
 mod users;
 

@@ -5,12 +5,13 @@ use std::time::Duration;
 use mainstem_broker::{
     mqtt_api::PAGE_ITEMS_DEFAULT,
     operator_api::{
-        FIELDS_MAX, Grouping, Origin, ReadRecords, Search, Selector, Start, WAIT_MS_MAX,
+        Encoding, FIELDS_MAX, Grouping, Origin, ReadRecords, Search, Selector, Start, WAIT_MS_MAX,
     },
 };
 use serde::Deserialize;
 
 use super::{
+    all_fields,
     call::Call,
     query::parsed,
     reply::{Rejection, Reply, as_json},
@@ -37,6 +38,8 @@ struct Query {
     time_ms: Option<String>,
     cursor: Option<String>,
     until: Option<String>,
+    to_offset: Option<String>,
+    to_time_ms: Option<String>,
     limit: Option<String>,
     wait_ms: Option<String>,
     bytes_max: Option<String>,
@@ -44,6 +47,7 @@ struct Query {
     #[serde(rename = "where")]
     condition: Option<String>,
     fields: Option<String>,
+    all_fields: Option<String>,
     decode: Option<String>,
     client_id: Option<String>,
     // Only a summary takes the next three parameters.
@@ -56,12 +60,43 @@ fn invalid<T>(text: &str) -> Result<T, Rejection> {
     Err(Rejection::Invalid(text.to_owned()))
 }
 
+fn number(name: &str, text: Option<String>) -> Result<Option<i64>, Rejection> {
+    match parsed::<i64>(name, text)? {
+        Some(..0) => invalid(&format!("{name} must not be negative")),
+        number => Ok(number),
+    }
+}
+
+/// Makes `read` stop at `end`, if that is given. Returns the cursor of the end, which becomes the
+/// page's `tail`, so that later pages need not locate the end again.
+async fn stop_at(
+    call: &Call,
+    read: &mut ReadRecords,
+    end: Option<Origin>,
+) -> Result<Option<String>, Rejection> {
+    let Some(end) = end else {
+        return Ok(None);
+    };
+    if read.start.is_backward() {
+        return invalid("only a forward read takes to_offset or to_time_ms");
+    }
+    let operator = call.operator()?;
+    read.until = Some(Box::pin(operator.cursor_at(&call.caller, read, end)).await?);
+    Ok(read.until.clone())
+}
+
 impl Query {
+    fn end(&mut self) -> Result<Option<Origin>, Rejection> {
+        let offset = number("to_offset", self.to_offset.take())?.map(Origin::Offset);
+        let time = number("to_time_ms", self.to_time_ms.take())?.map(Origin::TimeMs);
+        match (offset, time, self.until.as_ref().or(self.wait_ms.as_ref())) {
+            (None, None, _) => Ok(None),
+            (end, None, None) | (None, end, None) => Ok(end),
+            _ => invalid("give only one of to_offset, to_time_ms, until and wait_ms"),
+        }
+    }
+
     fn start(&mut self) -> Result<Start, Rejection> {
-        let number = |name, text| match parsed::<i64>(name, text)? {
-            Some(..0) => invalid(&format!("{name} must not be negative")),
-            number => Ok(number),
-        };
         let offset = number("offset", self.offset.take())?;
         let time_ms = number("time_ms", self.time_ms.take())?;
         let origin = match (self.from.as_deref(), offset, time_ms) {
@@ -135,19 +170,31 @@ pub(super) async fn read(mut call: Call) -> Reply {
     if query.field.is_some() || query.step_ms.is_some() || query.merged.is_some() {
         return invalid("only a summary takes field, step_ms or merged");
     }
+    let has_all_fields = parsed("all_fields", query.all_fields.take())?.unwrap_or(false);
+    if has_all_fields && query.bytes_max.is_some() {
+        return invalid("give only one of all_fields and bytes_max");
+    }
+    let end = query.end()?;
     let (mut read, wait) = query.into_read()?;
+    let fields_encoding = has_all_fields.then(|| *read.search.decode.get_or_insert(Encoding::Auto));
+    let tail = stop_at(&call, &mut read, end).await?;
     let operator = call.operator()?;
     let env = call.env().clone();
     let deadline = env.now() + wait;
     loop {
         let began = env.now();
         let reading = operator.records_by(&call.caller, &read, client_id.as_deref());
-        let found = Box::pin(reading).await?;
+        let mut found = Box::pin(reading).await?;
         let left = deadline.saturating_sub(env.now());
         let pause = POLL_PAUSE.max((env.now() - began) * REST_FACTOR).min(left);
         let is_idle = found.page.items.is_empty() && !found.page.more && !left.is_zero();
         if !is_idle || !call.pause(pause).await? {
-            return call.blocking(move || as_json(&found)).await;
+            found.page.tail = tail.unwrap_or(found.page.tail);
+            let render = move || match fields_encoding {
+                Some(encoding) => as_json(&all_fields::add(found, encoding)),
+                None => as_json(&found),
+            };
+            return call.blocking(render).await;
         }
         read.start = Start::Cursor(found.page.next);
     }
@@ -161,11 +208,12 @@ pub(super) async fn summary(mut call: Call) -> Reply {
         &query.wait_ms,
         &query.bytes_max,
         &query.fields,
+        &query.all_fields,
         &query.client_id,
     ];
     if unused.iter().any(|given| given.is_some()) {
         return invalid(
-            "a summary takes no direction, limit, wait_ms, bytes_max, fields or client_id",
+            "a summary takes no direction, limit, wait_ms, bytes_max, fields, all_fields or client_id",
         );
     }
     let grouping = Grouping {
@@ -173,10 +221,13 @@ pub(super) async fn summary(mut call: Call) -> Reply {
         step_ms: parsed("step_ms", query.step_ms.take())?,
         is_merged: parsed("merged", query.merged.take())?.unwrap_or(false),
     };
-    let (read, _) = query.into_read()?;
+    let end = query.end()?;
+    let (mut read, _) = query.into_read()?;
+    let tail = stop_at(&call, &mut read, end).await?;
     let operator = call.operator()?;
-    let page = Box::pin(operator.search_summaries(&call.caller, &read, grouping)).await?;
-    call.blocking(move || as_json(&page)).await
+    let mut found = Box::pin(operator.search_summaries(&call.caller, &read, grouping)).await?;
+    found.page.tail = tail.unwrap_or(found.page.tail);
+    call.blocking(move || as_json(&found)).await
 }
 
 pub(super) async fn produce(mut call: Call) -> Reply {

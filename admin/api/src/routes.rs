@@ -16,7 +16,7 @@ use super::{
     mqtt::{self, act, inspect},
     quotas, records,
     reply::{Reply, as_json},
-    status, tier, tokens, topics, user_test, users,
+    status, tier, tokens, topics, user_import, user_test, users,
 };
 
 /// The prefix of the API's paths.
@@ -46,6 +46,12 @@ const VERSIONED: &[Route] = &[
     read("/denials", |call| Box::pin(acls::denials(call))),
     change("/debug/file", |call| Box::pin(debug::file(call))),
     lookup("/acls/page", |call| Box::pin(acls::page(call))),
+    change("/users/import/plan", |call| {
+        Box::pin(user_import::plan(call))
+    }),
+    change("/users/import/apply", |call| {
+        Box::pin(user_import::apply(call))
+    }),
     lookup("/topics", |call| Box::pin(topics::list(call))),
     lookup("/topics/show", |call| Box::pin(topics::show(call))),
     lookup("/topics/partitions", |call| {

@@ -9,11 +9,12 @@ use mainstem_config::SaslMechanism;
 
 use super::{
     api::{
-        HashedUser, ImportUsers, RemoveUser, SetUser, USERS_PAGE_MAX, User, UserChanged,
+        HashedUser, ImportUsers, RemoveUser, SetUser, USERS_PAGE_MAX, User, UserChanged, UserSet,
         UsersImported, UsersPage, UsersQuery,
     },
     call::{BODY_BYTES_MAX, Call, LIST_BODY_BYTES_MAX},
     reply::{Rejection, Reply, as_json},
+    user_import::warnings,
 };
 
 /// The number of users in a page if the query has no `limit`.
@@ -72,8 +73,12 @@ pub(super) async fn add(mut call: Call) -> Reply {
     let name = body.name;
     let roles = body.roles.unwrap_or_default();
     let users = security.users();
-    let password = users.add(&call.caller, &name, password, roles).await?;
-    Ok(as_json(&UserChanged { name, password }))
+    let password = users
+        .add(&call.caller, &name, password, roles.clone())
+        .await?;
+    let warnings = warnings::of_names(&security, [&name], &roles);
+    let user = UserChanged { name, password };
+    Ok(as_json(&UserSet { user, warnings }))
 }
 
 pub(super) async fn passwd(mut call: Call) -> Reply {
@@ -85,9 +90,11 @@ pub(super) async fn passwd(mut call: Call) -> Reply {
     let password = new_password(body.password, body.no_password)?;
     let name = body.name;
     let users = security.users();
-    let changed = users.set_password(&call.caller, &name, password, body.roles);
+    let changed = users.set_password(&call.caller, &name, password, body.roles.clone());
     let password = changed.await?;
-    Ok(as_json(&UserChanged { name, password }))
+    let warnings = warnings::of_names(&security, [], body.roles.iter().flatten());
+    let user = UserChanged { name, password };
+    Ok(as_json(&UserSet { user, warnings }))
 }
 
 async fn set_roles(security: &Security, caller: &Caller, body: SetUser) -> Reply {
@@ -97,8 +104,13 @@ async fn set_roles(security: &Security, caller: &Caller, body: SetUser) -> Reply
     };
     let name = body.name;
     let password = None;
-    security.users().set_roles(caller, &name, roles).await?;
-    Ok(as_json(&UserChanged { name, password }))
+    security
+        .users()
+        .set_roles(caller, &name, roles.clone())
+        .await?;
+    let warnings = warnings::of_names(security, [], &roles);
+    let user = UserChanged { name, password };
+    Ok(as_json(&UserSet { user, warnings }))
 }
 
 pub(super) async fn remove(mut call: Call) -> Reply {

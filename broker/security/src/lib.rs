@@ -38,7 +38,7 @@ use std::sync::Arc;
 
 pub use mainstem_broker_core::SecurityError;
 use mainstem_broker_core::{BrokerError, Core};
-pub use mainstem_broker_mapping::UserId;
+pub use mainstem_broker_mapping::{UserId, filter::is_safe_value as fills_placeholder};
 use mainstem_env::BoxFuture;
 pub use mainstem_metadata::security::{
     Acl, BanTarget, EntityName, Operation, PatternType, Permission, QuotaChange, QuotaEntity,
@@ -62,8 +62,8 @@ pub use self::{
     enable::reconcile_setting,
     quotas::{Meter, Quotas, Rate, TooManyConnections},
     users::{
-        ImportedUser, NewPassword, PASSWORD_BYTES_MAX, ScramChange, ScramMechanism,
-        USER_NAME_BYTES_MAX, USERS_TOPIC, UserInfo, Users, generate_password,
+        ImportedUser, NewPassword, PASSWORD_BYTES_MAX, PlannedUser, Provisioned, ScramChange,
+        ScramMechanism, USER_NAME_BYTES_MAX, USERS_TOPIC, UserInfo, Users, generate_password,
     },
 };
 

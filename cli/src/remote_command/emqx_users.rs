@@ -15,6 +15,7 @@ use std::collections::HashSet;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use clap::{Args, ValueEnum};
+use mainstem_admin_api::user_import::decode_text;
 use mainstem_broker::security::ImportedUser;
 use serde_json::{Map, Value};
 
@@ -81,7 +82,7 @@ type Entry = (String, Map<String, Value>);
 
 /// Parses an export into users, in file order. The error names the first invalid user.
 pub(super) fn parse(file: &[u8], scheme: &Scheme) -> Result<Vec<EmqxUser>, String> {
-    let text = decode(file).ok_or(
+    let text = decode_text(file).ok_or(
         "the file is not UTF-8; expected EMQX's CSV or JSON, not the archive of `emqx ctl data export`",
     )?;
     let text = text.strip_prefix('\u{feff}').unwrap_or(&text);
@@ -104,18 +105,6 @@ pub(super) fn parse(file: &[u8], scheme: &Scheme) -> Result<Vec<EmqxUser>, Strin
         })
     });
     users.collect()
-}
-
-/// Decodes a file in UTF-8, or in the UTF-16 that spreadsheets call Unicode text.
-fn decode(file: &[u8]) -> Option<String> {
-    let unit = match file {
-        [0xFF, 0xFE, ..] => u16::from_le_bytes,
-        [0xFE, 0xFF, ..] => u16::from_be_bytes,
-        _ => return String::from_utf8(file.to_vec()).ok(),
-    };
-    let (pairs, rest) = file.as_chunks();
-    let units: Vec<u16> = pairs.iter().map(|pair| unit(*pair)).collect();
-    String::from_utf16(&units).ok().filter(|_| rest.is_empty())
 }
 
 fn json_entries(text: &str) -> Result<Vec<Entry>, String> {

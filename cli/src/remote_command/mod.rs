@@ -10,6 +10,7 @@ mod client;
 pub(crate) mod cluster;
 mod configs;
 mod confirm;
+mod csv;
 pub(crate) mod debug;
 mod denials;
 mod emqx_users;
@@ -25,6 +26,7 @@ mod offset_gap;
 mod options;
 mod origin;
 mod output;
+mod password_file;
 pub(crate) mod profile;
 mod progress;
 pub(crate) mod quota;
@@ -35,6 +37,7 @@ mod telemetry;
 pub(crate) mod tier;
 pub(crate) mod topic;
 pub(crate) mod user;
+mod user_sheet;
 mod user_test;
 
 use std::{

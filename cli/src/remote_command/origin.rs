@@ -3,7 +3,9 @@
 use chrono::{DateTime, Local, NaiveDate, NaiveDateTime, NaiveTime};
 use mainstem_broker::operator_api::Origin;
 use mainstem_env::Env;
+use serde_json::{Value, json};
 
+use super::CommandError;
 use crate::units;
 
 const EXPECTED: &str = "expected earliest, latest, an offset, an age such as 1h30m (s, m, h, d or w), \
@@ -13,6 +15,28 @@ const EXPECTED: &str = "expected earliest, latest, an offset, an age such as 1h3
 /// Parses a position for clap. An age counts back from this machine's clock.
 pub(super) fn parse(text: &str) -> Result<Origin, &'static str> {
     parse_at(text, Env::real().wall_ms()).ok_or(EXPECTED)
+}
+
+/// Adds the end of the range from `from` to `to` to the query of a read's first page. The `tail` of
+/// that page is then the end.
+pub(super) fn set_end(query: &mut Value, from: Origin, to: Origin) -> Result<(), CommandError> {
+    let is_empty = match (from, to) {
+        (Origin::Offset(from), Origin::Offset(to)) | (Origin::TimeMs(from), Origin::TimeMs(to)) => {
+            to <= from
+        }
+        _ => from == Origin::Latest || to == Origin::Earliest,
+    };
+    if is_empty {
+        let text = "--to must be later than --from; the range ends before --to, so a whole day \
+                    ends at the next date";
+        return Err(CommandError::Usage(text.to_owned()));
+    }
+    match to {
+        Origin::Offset(offset) => query["to_offset"] = json!(offset.to_string()),
+        Origin::TimeMs(time_ms) => query["to_time_ms"] = json!(time_ms.to_string()),
+        Origin::Earliest | Origin::Latest => {}
+    }
+    Ok(())
 }
 
 fn parse_at(text: &str, now_ms: i64) -> Option<Origin> {

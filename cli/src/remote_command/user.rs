@@ -9,7 +9,7 @@ use std::{
 use clap::{Args, Subcommand};
 use hyper::StatusCode;
 use mainstem_admin_api::api::{
-    HashedUser, ImportUsers, RemoveUser, SetUser, USERS_PAGE_MAX, User, UserChanged, UsersImported,
+    HashedUser, ImportUsers, RemoveUser, SetUser, USERS_PAGE_MAX, User, UserSet, UsersImported,
     UsersPage, UsersQuery,
 };
 use mainstem_broker::mqtt_api::UserRemoved;
@@ -24,6 +24,7 @@ use super::{
     input,
     options::ConnectionOptions,
     output, spelling,
+    user_sheet::SheetArguments,
     user_test::TestArguments,
 };
 
@@ -78,14 +79,19 @@ pub(crate) enum UserAction {
     /// For a user that is not stored, the node calls its login service, whatever it has cached. The
     /// exit status is 0 if the login is allowed, 3 if it is denied, and 1 if it cannot be checked.
     Test(TestArguments),
-    /// Import the users of a Mosquitto password file, or those of EMQX's built-in database.
+    /// Import users from a spreadsheet's CSV, a Mosquitto password file or EMQX's built-in database.
     ///
-    /// Nothing changes if a line is bad. EMQX's hashes, and those of the kinds $6$, $7$, $argon2id$,
-    /// bcrypt and PBKDF2$sha512$, serve MQTT passwords and SASL PLAIN, and become SCRAM credentials at
-    /// the first login. A user that exists gets the file's password and keeps its roles.
+    /// Nothing changes if a line is bad. In a CSV, an empty cell changes nothing, and a new user
+    /// without a password gets a generated one.
+    ///
+    /// EMQX's hashes, and those of the kinds $6$, $7$, $argon2id$, bcrypt and PBKDF2$sha512$, serve
+    /// MQTT passwords and SASL PLAIN, and become SCRAM credentials at the first login. A user that
+    /// exists gets the file's hash and keeps its roles.
     Import {
+        #[command(flatten)]
+        sheet: SheetArguments,
         /// Mosquitto's password file.
-        #[arg(long, value_name = "FILE", value_parser = path(), required_unless_present = "emqx")]
+        #[arg(long, value_name = "FILE", value_parser = path())]
         mosquitto: Option<PathBuf>,
         /// EMQX 5's CSV or JSON of user_id, password_hash and salt, or EMQX 4's data export.
         #[arg(long, value_name = "FILE", value_parser = path(), conflicts_with = "mosquitto")]
@@ -360,13 +366,14 @@ impl Action for UserAction {
             Self::List => list(options),
             Self::Test(arguments) => arguments.run(options),
             Self::Import {
+                sheet,
                 mosquitto,
                 emqx,
                 hashes,
             } => match (mosquitto, emqx) {
                 (Some(path), _) => import_mosquitto(options, path),
                 (None, Some(path)) => import_emqx(options, path, hashes),
-                (None, None) => Err(CommandError::Usage("give --mosquitto or --emqx".to_owned())),
+                (None, None) => sheet.run(options),
             },
         }
     }
@@ -399,12 +406,15 @@ impl UserArguments {
         let client = Client::for_secrets(options)?;
         let password = self.password_stdin.then(input::password_stdin);
         body.password = password.transpose()?;
-        let changed: UserChanged = client.post(route, &body)?;
-        match &changed.password {
+        let changed: UserSet = client.post(route, &body)?;
+        for warning in &changed.warnings {
+            output::warn(warning);
+        }
+        match &changed.user.password {
             Some(password) => {
                 output::show_or_fail(options, &changed, |_| vec![escape::line(password)])
             }
-            None => output::show(options, &changed, |user| {
+            None => output::show(options, &changed, |UserSet { user, .. }| {
                 vec![format!("{verb} user {}", escape::value(&user.name))]
             }),
         }

@@ -37,9 +37,10 @@ export function fromHex(text: string): Binary {
   return { base64: btoa(digits.replace(/../g, (pair) => String.fromCharCode(parseInt(pair, 16)))) };
 }
 
-export function download(name: string, content: Binary): void {
+export function download(name: string, content: Binary | Blob): void {
+  const part = content instanceof Blob ? content : bytesOf(content);
   const anchor = document.createElement("a");
-  anchor.href = URL.createObjectURL(new Blob([bytesOf(content)], { type: "application/octet-stream" }));
+  anchor.href = URL.createObjectURL(new Blob([part], { type: "application/octet-stream" }));
   anchor.download = name;
   anchor.click();
   setTimeout(() => URL.revokeObjectURL(anchor.href), 60_000);

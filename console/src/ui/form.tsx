@@ -25,6 +25,11 @@ export class Fields {
     return this.text(name) ? Number(this.text(name)) : undefined;
   }
 
+  file(name: string): File | undefined {
+    const value = this.data.get(name);
+    return value instanceof File ? value : undefined;
+  }
+
   isChecked(name: string): boolean {
     return this.data.has(name);
   }
@@ -89,7 +94,7 @@ function useField({ label, hint, name, required }: FieldProps) {
 }
 
 interface InputProps extends FieldProps {
-  kind?: "number" | "password" | "time";
+  kind?: "number" | "password" | "time" | "file";
   autocomplete?: "username" | "current-password" | "new-password";
   suggestions?: string[];
   onInput?: (value: string) => void;
@@ -100,6 +105,7 @@ const KINDS = {
   password: { type: "password" },
   number: { type: "number", min: 0, max: Number.MAX_SAFE_INTEGER },
   time: { type: "datetime-local", step: 1 },
+  file: { type: "file" },
 } as const;
 
 export function Input(props: InputProps) {

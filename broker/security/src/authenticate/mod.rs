@@ -131,16 +131,21 @@ fn start_queue(core: &Core) -> Result<HashQueue, BrokerError> {
         "Logins that wait for a thread to hash their password.",
     )?;
     core.registry.register(Box::new(length.clone()))?;
-    let threads = match core.config.security.hash_threads {
-        0 => (std::thread::available_parallelism().map_or(1, NonZero::get) / 2).max(1),
-        threads => threads,
-    };
+    let threads = hash_threads(core);
     let queue = HashQueue::start(&core.env, threads, length, &core.stop);
     Ok(queue.map_err(|error| SecurityError::Unusable {
         key: "mainstem.auth.threads",
         location: threads.to_string(),
         reason: error.to_string(),
     })?)
+}
+
+/// The effective value of `mainstem.auth.threads`.
+pub(crate) fn hash_threads(core: &Core) -> usize {
+    match core.config.security.hash_threads {
+        0 => (std::thread::available_parallelism().map_or(1, NonZero::get) / 2).max(1),
+        threads => threads,
+    }
 }
 
 // === impl Login ===

@@ -450,7 +450,7 @@ impl Users {
         })
     }
 
-    fn store(&self) -> Result<&Store, AdminError> {
+    pub(super) fn store(&self) -> Result<&Store, AdminError> {
         let reason =
             || "this node is only a controller and holds no users; ask a broker".to_owned();
         self.0.store.as_ref().ok_or_else(|| invalid(reason()))
@@ -480,7 +480,7 @@ fn with_scram(present: Option<Record>, edits: &[ScramEdit]) -> Decision {
 }
 
 /// Describes a user and any new roles for the audit log.
-fn describe(name: &str, roles: Option<&Vec<String>>) -> String {
+pub(super) fn describe(name: &str, roles: Option<&Vec<String>>) -> String {
     match roles {
         Some(roles) => format!("user {name} with roles [{}]", roles.join(", ")),
         None => format!("user {name}"),
@@ -494,6 +494,6 @@ fn not_found(name: &str) -> AdminError {
     )
 }
 
-fn stopping() -> AdminError {
+pub(super) fn stopping() -> AdminError {
     AdminError::new(ErrorCode::UnknownServerError, "the node is shutting down")
 }

@@ -69,6 +69,12 @@ pub fn generate_password(random: &dyn Random) -> String {
     }
 }
 
+/// Whether `password` has the length and the alphabet of [`generate_password`].
+pub(super) fn has_generated_form(password: &str) -> bool {
+    let bytes = BASE64_URL_SAFE_NO_PAD.decode(password);
+    bytes.is_ok_and(|bytes| bytes.len() == GENERATED_BYTES)
+}
+
 /// The tag of `parts`, joined.
 pub(crate) fn tag(key: &hmac::Key, parts: &[&[u8]]) -> Tag {
     let mut context = hmac::Context::with_key(key);

@@ -17,6 +17,7 @@ pub(super) mod credential;
 pub(super) mod imported;
 mod leader;
 mod local;
+mod provision;
 pub(super) mod record;
 mod store;
 mod table;
@@ -35,6 +36,7 @@ use tokio::sync::watch;
 
 pub use self::{
     credential::{ScramMechanism, generate_password},
+    provision::{PlannedUser, Provisioned},
     validate::{PASSWORD_BYTES_MAX, USER_NAME_BYTES_MAX},
 };
 use self::{

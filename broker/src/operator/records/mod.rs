@@ -11,6 +11,7 @@ mod condition;
 mod cursor;
 mod payload;
 mod probe;
+mod range;
 mod scan;
 mod tally;
 mod turns;

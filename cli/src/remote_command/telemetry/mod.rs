@@ -1,8 +1,8 @@
 //! `mainstem topic search`, `mainstem topic plot` and `mainstem mqtt tree`. For all three commands,
 //! the node scans the records and returns one bounded page at a time.
 
+mod columns;
 mod condition;
-mod csv;
 mod plot;
 mod search;
 mod tree;
@@ -42,6 +42,9 @@ struct Reading {
     /// zone), a date in UTC, or @MILLISECONDS since the Unix epoch.
     #[arg(long, value_name = "PLACE", default_value = "earliest", value_parser = origin::parse)]
     from: Origin,
+    /// End before this offset, age, time or date, written as for --from.
+    #[arg(long, value_name = "PLACE", value_parser = origin::parse)]
+    to: Option<Origin>,
     /// Only records whose value, MQTT topic, key or headers contain this text. Case matters.
     #[arg(long, allow_hyphen_values = true)]
     text: Option<String>,
@@ -65,15 +68,18 @@ impl Source {
 }
 
 impl Reading {
-    /// Fetches all pages up to the current end. `each` receives the items of each page, and may
-    /// change the query for the next page.
+    /// Fetches all pages up to `--to` or the current end. `each` receives the items of each page, and
+    /// may change the query for the next page.
+    ///
+    /// Returns the cursor of the end. A query that has this cursor as `until` reads the same records
+    /// again, without repeating the warnings.
     fn pages<T: DeserializeOwned>(
         &self,
         client: &Client,
         path: &str,
         mut query: Value,
         mut each: impl FnMut(Vec<T>, &mut Value) -> Result<ControlFlow<()>, CommandError>,
-    ) -> Result<(), CommandError> {
+    ) -> Result<Value, CommandError> {
         let (start, place) = match self.from {
             Origin::Earliest => ("from", "earliest".to_owned()),
             Origin::Latest => ("from", "latest".to_owned()),
@@ -81,6 +87,10 @@ impl Reading {
             Origin::TimeMs(time_ms) => ("time_ms", time_ms.to_string()),
         };
         query[start] = json!(place);
+        let is_first_pass = query["until"].is_null();
+        if let Some(to) = self.to.filter(|_| is_first_pass) {
+            origin::set_end(&mut query, self.from, to)?;
+        }
         query["text"] = json!(self.text);
         let mut condition = Where::of(&self.conditions)?;
         query["where"] = json!(condition.as_ref().map(|condition| &condition.text));
@@ -90,19 +100,25 @@ impl Reading {
         loop {
             let found: SearchPage<T> = client.look_up(path, &query)?;
             let page = found.page;
+            if query["until"].is_null() {
+                query["until"] = json!(page.tail);
+            }
             if let Some(condition) = &mut condition {
                 condition.add(found.condition)?;
             }
             let has_enough = each(page.items, &mut query)?.is_break();
-            if let Some(condition) = condition.as_ref().filter(|_| has_enough || !page.more) {
+            if is_first_pass
+                && let Some(condition) = condition.as_ref().filter(|_| has_enough || !page.more)
+            {
                 condition.warn_of_absent_fields();
             }
             if has_enough {
-                return Ok(());
+                return Ok(query["until"].take());
             }
             scanned = scanned.saturating_add(page.scanned);
             if !page.more {
-                return page.unavailable.first().map_or(Ok(()), |one| {
+                let end = query["until"].take();
+                return page.unavailable.first().map_or(Ok(end), |one| {
                     Err(CommandError::rejected(format!(
                         "the result is incomplete: cannot read {}-{}: {}",
                         one.topic, one.partition, one.error
@@ -116,11 +132,11 @@ impl Reading {
                 )));
             }
             progress.show(|| state);
-            query[start] = Value::Null;
-            query["cursor"] = json!(page.next);
-            if query["until"].is_null() {
-                query["until"] = json!(page.tail);
+            if let Some(parameters) = query.as_object_mut() {
+                parameters
+                    .retain(|name, _| ![start, "to_offset", "to_time_ms"].contains(&name.as_str()));
             }
+            query["cursor"] = json!(page.next);
         }
     }
 }

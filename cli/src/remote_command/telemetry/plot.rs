@@ -7,9 +7,9 @@ use mainstem_broker::operator_api::Summary;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::{Reading, SUMMARY_PATH, Source, csv};
+use super::{Reading, SUMMARY_PATH, Source};
 use crate::remote_command::{
-    CommandError, client::Client, listing, options::ConnectionOptions, output,
+    CommandError, client::Client, csv, listing, options::ConnectionOptions, output,
 };
 
 /// The length of the bar for the greatest mean, in characters.

@@ -1,18 +1,20 @@
 //! `mainstem topic search`.
 
-use std::{ops::ControlFlow, process::ExitCode};
+use std::{collections::BTreeSet, io::Write, ops::ControlFlow, process::ExitCode};
 
 use clap::Args;
+use mainstem_admin_api::all_fields::{ALL_FIELDS_MAX, FlatRecord};
 use mainstem_broker::operator_api::{Excerpt, RECORDS_PAGE_MAX, Record};
 use mainstem_process::escape;
 use serde_json::{Value, json};
 
-use super::{Reading, Source, csv};
-use crate::remote_command::{
-    CommandError, client::Client, listing, options::ConnectionOptions, output, readable, table,
+use super::{
+    Reading, Source,
+    columns::{COLUMNS, FieldColumns},
 };
-
-const COLUMNS: [&str; 6] = ["time", "topic", "partition", "offset", "mqtt_topic", "key"];
+use crate::remote_command::{
+    CommandError, client::Client, csv, listing, options::ConnectionOptions, output, readable, table,
+};
 
 #[derive(Debug, Args)]
 pub(crate) struct SearchArguments {
@@ -23,6 +25,9 @@ pub(crate) struct SearchArguments {
     /// Also print these fields of each payload, such as celsius,cells.0.volts.
     #[arg(long, value_name = "PATHS", value_delimiter = ',')]
     fields: Vec<String>,
+    /// With --csv or --json, print every field of the payloads. A CSV reads the records twice.
+    #[arg(long, conflicts_with = "fields")]
+    all_fields: bool,
     /// Stop after this many records.
     #[arg(long, short = 'n', value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
@@ -32,7 +37,7 @@ pub(crate) struct SearchArguments {
 }
 
 /// Returns a record's cells: the [`COLUMNS`], the requested fields and the payload.
-fn cells(record: &Record) -> Vec<String> {
+fn cells(record: &Record, fields: Vec<String>) -> Vec<String> {
     let text = |part: Option<&Excerpt>| {
         part.map_or_else(String::new, |excerpt| csv::text(&excerpt.content))
     };
@@ -47,7 +52,7 @@ fn cells(record: &Record) -> Vec<String> {
             .map_or_else(String::new, |mqtt| mqtt.topic.clone()),
         text(record.kafka.as_ref().and_then(|kafka| kafka.key.as_ref())),
     ];
-    cells.extend(record.fields.iter().map(|field| text(field.as_ref())));
+    cells.extend(fields);
     let decoded = record.decoded.as_ref().map(|payload| &payload.json);
     cells.push(text(decoded.or(record.value.as_ref())));
     cells
@@ -86,61 +91,128 @@ impl SearchArguments {
             let text = "--json cannot be used with --csv";
             return Err(CommandError::Usage(text.to_owned()));
         }
+        if self.all_fields && !self.csv && !options.json {
+            return Err(CommandError::Usage(
+                "--all-fields needs --csv or --json".to_owned(),
+            ));
+        }
         let client = Client::new(options)?;
         let mut query = self.source.query();
-        let count = self.count.unwrap_or(u64::MAX);
-        query["limit"] = json!(count.min(RECORDS_PAGE_MAX as u64).to_string());
-        query["fields"] = json!((!self.fields.is_empty()).then(|| self.fields.join(",")));
-        let fields = self.fields.iter().map(String::as_str);
+        let columns = self.columns(&client, &mut query)?;
+        listing::print(|out| self.print(options, &client, query, columns, out))
+    }
+
+    /// Adds the fields to `query`. For a CSV of all fields, reads the records to find the header,
+    /// and makes `query` end where that read has ended.
+    fn columns(
+        &self,
+        client: &Client,
+        query: &mut Value,
+    ) -> Result<FieldColumns<'_>, CommandError> {
+        if !self.all_fields {
+            query["fields"] = json!((!self.fields.is_empty()).then(|| self.fields.join(",")));
+            return Ok(FieldColumns::Named {
+                paths: &self.fields,
+                seen: BTreeSet::new(),
+            });
+        }
+        query["all_fields"] = json!("true");
+        let mut paths = self.csv.then(BTreeSet::new);
+        if let Some(paths) = &mut paths {
+            query["until"] = self.read(client, query.clone(), &mut |records| {
+                for fields in records.into_iter().filter_map(|found| found.all_fields) {
+                    paths.extend(fields.into_keys());
+                }
+                if paths.len() > ALL_FIELDS_MAX {
+                    return Err(CommandError::rejected(format!(
+                        "the records have more than {ALL_FIELDS_MAX} different fields; use --fields \
+                         or --json"
+                    )));
+                }
+                Ok(())
+            })?;
+        }
+        Ok(FieldColumns::All {
+            paths,
+            incomplete: 0,
+        })
+    }
+
+    /// Passes the pages of the first `--count` records to `each`. Returns the cursor of the end.
+    fn read(
+        &self,
+        client: &Client,
+        mut query: Value,
+        each: &mut dyn FnMut(Vec<FlatRecord>) -> Result<(), CommandError>,
+    ) -> Result<Value, CommandError> {
+        let mut left = usize::try_from(self.count.unwrap_or(u64::MAX)).unwrap_or(usize::MAX);
+        query["limit"] = json!(left.min(RECORDS_PAGE_MAX).to_string());
+        self.reading
+            .pages(client, "/api/v1/records", query, |mut records, _| {
+                records.truncate(left);
+                left -= records.len();
+                each(records)?;
+                Ok(if left == 0 {
+                    ControlFlow::Break(())
+                } else {
+                    ControlFlow::Continue(())
+                })
+            })
+    }
+
+    fn print(
+        &self,
+        options: &ConnectionOptions,
+        client: &Client,
+        query: Value,
+        mut columns: FieldColumns<'_>,
+        out: &mut dyn Write,
+    ) -> Result<(), CommandError> {
+        let headings = columns.headings();
+        let fields = headings.iter().map(String::as_str);
         let names: Vec<&str> = COLUMNS.into_iter().chain(fields).chain(["value"]).collect();
         let is_terminal = output::has_tables();
-        let line = |record: &Record| -> Result<String, CommandError> {
-            Ok(match (options.json, self.csv) {
-                (true, _) => listing::json(record)?,
-                (_, true) if is_terminal => escape::line(&csv::row(cells(record))),
-                (_, true) => csv::row(cells(record)),
-                _ if is_terminal => terminal_line(&names, &cells(record)),
-                _ => {
-                    let pair =
-                        |(name, cell): (&&str, String)| format!("{name}={}", escape::value(&cell));
-                    let pairs: Vec<_> = names.iter().zip(cells(record)).map(pair).collect();
-                    pairs.join(" ")
-                }
+        let shown = |row: String| if is_terminal { escape::line(&row) } else { row };
+        let mut line = |found: &FlatRecord| -> Result<String, CommandError> {
+            let fields = columns.cells(found);
+            if options.json {
+                return listing::json(found);
+            }
+            let cells = cells(&found.record, fields);
+            Ok(if self.csv {
+                shown(csv::row(cells))
+            } else if is_terminal {
+                terminal_line(&names, &cells)
+            } else {
+                let pair =
+                    |(name, cell): (&&str, String)| format!("{name}={}", escape::value(&cell));
+                let pairs: Vec<_> = names.iter().zip(cells).map(pair).collect();
+                pairs.join(" ")
             })
         };
-        listing::print(|out| {
-            let mut printed = 0_u64;
-            let mut header = self.csv.then(|| csv::row(&names));
-            let each =
-                |records: Vec<Record>, _: &mut Value| -> Result<ControlFlow<()>, CommandError> {
-                    if let Some(header) = header.take() {
-                        writeln!(out, "{header}").map_err(CommandError::Output)?;
-                    }
-                    let left = usize::try_from(count - printed).unwrap_or(usize::MAX);
-                    let lines = records.iter().take(left).map(line);
-                    let mut lines = lines.collect::<Result<Vec<_>, _>>()?;
-                    printed += lines.len() as u64;
-                    if is_terminal && !options.json && !self.csv {
-                        // Each page is a separate table, so that a match appears as soon as the
-                        // node finds the match.
-                        lines = table::lay_out(&lines, output::width(), readable::without_unit);
-                    }
-                    for text in lines {
-                        writeln!(out, "{text}").map_err(CommandError::Output)?;
-                    }
-                    out.flush().map_err(CommandError::Output)?;
-                    Ok(if printed == count {
-                        ControlFlow::Break(())
-                    } else {
-                        ControlFlow::Continue(())
-                    })
-                };
-            self.reading
-                .pages(&client, "/api/v1/records", query, each)?;
-            if printed == 0 {
-                eprintln!("mainstem: no record matches");
+        let mut printed = 0;
+        let mut header = self.csv.then(|| shown(csv::row(&names)));
+        self.read(client, query, &mut |records| {
+            let mut lines = records
+                .iter()
+                .map(&mut line)
+                .collect::<Result<Vec<_>, _>>()?;
+            printed += lines.len();
+            if is_terminal && !options.json && !self.csv {
+                // Each page is a separate table, so that a match appears as soon as the node finds
+                // the match.
+                lines = table::lay_out(&lines, output::width(), readable::without_unit);
             }
-            Ok(())
-        })
+            for text in header.take().into_iter().chain(lines) {
+                writeln!(out, "{text}").map_err(CommandError::Output)?;
+            }
+            out.flush().map_err(CommandError::Output)
+        })?;
+        if printed == 0 {
+            eprintln!("mainstem: no record matches");
+        } else {
+            columns.warn();
+        }
+        Ok(())
     }
 }

@@ -17,7 +17,7 @@ use super::{
     last::{self, Begin},
 };
 use crate::remote_command::{
-    CommandError, client::Client, listing, options::ConnectionOptions, output,
+    CommandError, client::Client, listing, options::ConnectionOptions, origin, output,
 };
 
 /// The longest wait for new records in one request.
@@ -47,6 +47,9 @@ pub(crate) struct ConsumeArguments {
     #[arg(long, value_name = "PLACE", default_value = "earliest", value_parser = last::parse_begin)]
     #[arg(allow_negative_numbers = true)]
     from: Begin,
+    /// End before this offset, age, time or date, written as for --from.
+    #[arg(long, value_name = "PLACE", value_parser = origin::parse, conflicts_with_all = ["last", "follow"])]
+    to: Option<Origin>,
     /// Begin with the newest N records of all partitions together, at most 100000.
     #[arg(long, value_name = "N", conflicts_with = "from", value_parser = last::parse_count)]
     last: Option<usize>,
@@ -122,6 +125,7 @@ impl SubscribeArguments {
             filter: Some(self.filter.clone()),
             partition: None,
             from: self.from,
+            to: None,
             last: self.last,
             count: self.count,
             follow: true,
@@ -216,7 +220,18 @@ impl ConsumeArguments {
         out: &mut dyn Write,
     ) -> Result<(u64, Value), CommandError> {
         let wanted = match self.last.map_or(self.from, Begin::Last) {
-            Begin::At(origin) => return Ok((0, parameters_of(origin))),
+            Begin::At(from) => {
+                let mut start = parameters_of(from);
+                if let Some(to) = self.to {
+                    origin::set_end(&mut start, from, to)?;
+                }
+                return Ok((0, start));
+            }
+            Begin::Last(_) if self.to.is_some() => {
+                return Err(CommandError::Usage(
+                    "--to cannot be used with --from -N".to_owned(),
+                ));
+            }
             Begin::Last(wanted) => wanted,
         };
         let fetch = |start, limit| self.fetch(client, start, limit, format);
@@ -271,6 +286,7 @@ impl ConsumeArguments {
 
     fn advice(&self) -> &'static str {
         match (self.from, &self.filter) {
+            _ if self.to.is_some() => "an earlier --from, or a later --to",
             (Begin::At(Origin::Earliest) | Begin::Last(_), None) => {
                 "--follow, or `mainstem topic produce`"
             }

@@ -1,70 +1,115 @@
-import { useState } from "preact/hooks";
+import { useRef, useState } from "preact/hooks";
 
-import type { Binary, LogRecord } from "../../api/types";
-import { download } from "../../lib/bytes";
-import { csv } from "../../lib/csv";
-import { count, plural } from "../../lib/format";
+import { count, dateTime, plural } from "../../lib/format";
+import { useLeaving } from "../../lib/leaving";
+import { OutputFile } from "../../lib/output";
 import { Dialog } from "../../ui/dialog";
-import { Notice } from "../../ui/notices";
-import { useFound } from "./found";
-import { columnsOf, type Selector, type Start } from "./records";
-import { Problems, Progress } from "./scan";
-
-const RECORDS_MAX = 10_000;
-const COLUMNS = ["time", "topic", "partition", "offset", "mqtt_topic", "key"];
+import { type Fields, Input, onFields, useAction } from "../../ui/form";
+import { Failure, Notice } from "../../ui/notices";
+import { AbsentFields } from "./absent";
+import { type Exported, Exporter, type ExportProgress } from "./exporter";
+import type { Selector, Start } from "./records";
 
 interface ExportProps {
   selector: Selector;
-  start: Start;
+  start?: Start;
 }
 
-const textOf = (content?: Binary | null) =>
-  !content ? "" : "text" in content ? content.text : `base64:${content.base64}`;
-
-function cells(record: LogRecord): string[] {
-  const time = new Date(record.timestamp_ms);
-  return [
-    record.timestamp_ms < 0 || Number.isNaN(time.getTime()) ? "" : time.toISOString(),
-    record.topic,
-    String(record.partition),
-    String(record.offset),
-    record.mqtt?.topic ?? "",
-    textOf(record.kafka?.key),
-    ...(record.fields ?? []).map(textOf),
-    textOf(record.decoded?.json ?? record.value),
-  ];
+function rangeOf(fields: Fields) {
+  const timeOf = (name: string) => (fields.text(name) ? new Date(fields.text(name)).getTime() : undefined);
+  const range = { offset: fields.number("offset"), time_ms: timeOf("from"), to_time_ms: timeOf("to") };
+  if ((range.to_time_ms ?? Infinity) <= (range.time_ms ?? 0)) throw new Error("To must be later than From.");
+  return range;
 }
 
-/** Reads the records again, since a list has only the start of each. */
-function Collector({ selector, start }: ExportProps) {
-  const { items, scan } = useFound(selector, start, RECORDS_MAX);
-  const saveLines = () => download("records.jsonl", { text: items.map((it) => `${JSON.stringify(it)}\n`).join("") });
-  const saveCsv = () =>
-    download("records.csv", { text: csv([[...COLUMNS, ...columnsOf(selector), "value"], ...items.map(cells)]) });
+function Running({ of: { step, scanned, remaining } }: { of: ExportProgress }) {
   return (
     <>
-      <div class="card-head">
-        <Progress of={scan} />
-      </div>
-      <Problems of={scan} />
-      {scan.phase === "full" && (
+      <progress aria-label="Progress" value={scanned} max={scanned + remaining} />
+      <p class="faint">
+        {step}: {plural(scanned, "record")} scanned, about {count(remaining)} left. Closing this dialog cancels the
+        export.
+      </p>
+    </>
+  );
+}
+
+function Result({ of: { records, incomplete, absentFields } }: { of: Exported }) {
+  return (
+    <>
+      <Notice tone={records ? "good" : "warn"}>
+        {records ? `Exported ${plural(records, "record")}.` : "No record matches."}
+      </Notice>
+      <AbsentFields of={absentFields} />
+      {incomplete > 0 && (
+        <Notice tone="warn">The fields of {plural(incomplete, "large record")} are only in the column value.</Notice>
+      )}
+    </>
+  );
+}
+
+function ExportForm({ selector, start }: ExportProps) {
+  const action = useAction();
+  const signal = useLeaving(!!action.isBusy);
+  const format = useRef("csv");
+  const [progress, setProgress] = useState<ExportProgress>();
+  const [exported, setExported] = useState<Exported>();
+  const [waiting, setWaiting] = useState<{ resume: () => void }>();
+  const clicked = async () => {
+    await new Promise<void>((resume) => setWaiting({ resume }));
+    setWaiting(undefined);
+  };
+  const save = async (fields: Fields) => {
+    setExported(undefined);
+    const exporter = new Exporter(
+      { ...selector, fields: fields.optional("fields") },
+      rangeOf(fields),
+      setProgress,
+      signal,
+    );
+    const file = new OutputFile(`records.${format.current}`, clicked);
+    try {
+      const result = await exporter.write(file, format.current === "csv");
+      if (result.records > 0) await file.save();
+      setExported(result);
+    } catch (error) {
+      await file.discard();
+      throw error;
+    } finally {
+      setProgress(undefined);
+    }
+  };
+  const from = start?.time_ms === undefined ? undefined : dateTime(start.time_ms).replace(" ", "T");
+  return (
+    <form class="form" onSubmit={onFields((fields) => action.run(() => save(fields)))}>
+      <p>This saves the records of the present filter and search, oldest first. Times are local and optional.</p>
+      {start?.offset === undefined ? (
+        <Input label="From" name="from" kind="time" initial={from} />
+      ) : (
+        <Input label="From offset" name="offset" kind="number" initial={String(start.offset)} />
+      )}
+      <Input label="To" name="to" kind="time" hint="The export ends before this time." />
+      <Input label="Fields" name="fields" initial={selector.fields} placeholder="All fields" />
+      {progress && <Running of={progress} />}
+      {waiting && (
         <Notice tone="warn">
-          An export holds up to {count(RECORDS_MAX)} records or 64 MiB. The command <code>mainstem topic search</code>{" "}
-          exports more.
+          This export is large, and continues straight into a file.{" "}
+          <button type="button" class="small" onClick={waiting.resume}>
+            Choose a file
+          </button>
         </Notice>
       )}
-      <div class="part actions">
-        <p class="tail">
-          {plural(items.length, "record")} {scan.phase === "done" ? "to save" : "so far"}
-        </p>
-        <button type="button" onClick={saveLines}>
-          Save as JSON lines
-        </button>
-        <button type="button" onClick={saveCsv}>
+      {exported && <Result of={exported} />}
+      <Failure error={action.error} />
+      <div class="actions">
+        <button class="primary" aria-disabled={action.isBusy} onClick={() => (format.current = "csv")}>
           Save as CSV
         </button>
+        <button aria-disabled={action.isBusy} onClick={() => (format.current = "jsonl")}>
+          Save as JSON lines
+        </button>
       </div>
-    </>
+    </form>
   );
 }
 
@@ -77,7 +122,7 @@ export function Export(props: ExportProps) {
       </button>
       {isOpen && (
         <Dialog title="Export" onClose={() => setOpen(false)}>
-          <Collector {...props} />
+          <ExportForm {...props} />
         </Dialog>
       )}
     </>

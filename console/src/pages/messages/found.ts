@@ -1,4 +1,4 @@
-// Collects the records of a search or an export.
+// Collects the records of a search.
 
 import { useState } from "preact/hooks";
 
@@ -11,8 +11,8 @@ const PAGE_RECORDS_MAX = 1_000;
 /** The characters that the tab holds. The page that exceeds them is the last. */
 const CHARACTERS_MAX = 64 << 20;
 
-/** Up to `limit` records, each cut to `bytesMax` if that is given. */
-export function useFound(selector: Selector, start: Start, limit: number, bytesMax?: number) {
+/** Up to `limit` records, each cut to `bytesMax`. */
+export function useFound(selector: Selector, start: Start, limit: number, bytesMax: number) {
   const [found] = useState(() => ({ items: [] as LogRecord[], characters: 0 }));
   const scan = useScan<RecordPage>({
     isLive: false,

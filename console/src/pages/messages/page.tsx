@@ -191,7 +191,7 @@ export function Messages({ query }: Place) {
   return (
     <>
       <Heading title="Messages" about="One log, two views: each record as MQTT subscribers and Kafka consumers get it.">
-        {viewOf(query) === "records" && <Export selector={selector} start={start ?? { direction: "backward" }} />}
+        {viewOf(query) === "records" && <Export selector={selector} start={start} />}
         <Publish selector={selector} />
       </Heading>
       <Tabs current={viewOf(query)} names={VIEWS} href={(name) => link("/messages", { ...query, view: name })} />

@@ -9,13 +9,7 @@ import { Card, Heading } from "../../ui/layout";
 import { Badge, Copyable, Empty, NoMatch } from "../../ui/notices";
 import { Listing } from "../../ui/table";
 import { Text } from "../../ui/text";
-
-const rolesOf = (fields: Fields) =>
-  fields
-    .text("roles")
-    .split(",")
-    .map((role) => role.trim())
-    .filter(Boolean);
+import { ImportUsers, rolesOf, Warnings } from "./import";
 
 const NewPassword = () => (
   <Input
@@ -28,12 +22,17 @@ const NewPassword = () => (
 );
 
 /** A generated password is shown instead of `text`. */
-function outcome(text: string, { name, password }: Changed<"/users/add">) {
+function outcome(text: string, { name, password, warnings = [] }: Changed<"/users/add">) {
   if (!password)
     return {
       done: (
         <>
           {text} <Text of={name} />.
+          {warnings.map((warning) => (
+            <div key={warning}>
+              Warning: <Text of={warning} max={600} />
+            </div>
+          ))}
         </>
       ),
     };
@@ -48,6 +47,7 @@ function outcome(text: string, { name, password }: Changed<"/users/add">) {
           . It is shown only once.
         </p>
         <Copyable text={password} />
+        <Warnings of={warnings} />
       </>
     ),
   };
@@ -141,6 +141,7 @@ export function Users({ query: { prefix } }: Place) {
   return (
     <>
       <Heading title="Users" about="Manage the logins for MQTT, Kafka and this console.">
+        <ImportUsers />
         <Change label="Add user" submit="Add" icon="plus" kind="primary" run={add}>
           <Input label="Name" name="name" required />
           <NewPassword />

@@ -1,0 +1,103 @@
+//! Lists every field of the payloads in a page of records, for an export that names no fields.
+
+use std::collections::BTreeMap;
+
+use mainstem_broker::{
+    mqtt_api::Binary,
+    operator_api::{Encoding, Record, RecordPage, SearchPage},
+};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+/// The maximum number of fields of one record, and of the field columns of an export.
+pub const ALL_FIELDS_MAX: usize = 1_000;
+/// The maximum size of a payload's JSON.
+const JSON_BYTES_MAX: usize = 256 << 10;
+/// The maximum size of one record's paths together. Each path repeats the names above its field.
+const PATHS_BYTES_MAX: usize = 64 << 10;
+/// A longer array, such as a waveform, is one field.
+const ARRAY_ITEMS_MAX: usize = 64;
+
+/// A record of a read with `all_fields`.
+#[derive(Serialize, Deserialize)]
+pub struct FlatRecord {
+    #[serde(flatten)]
+    pub record: Record,
+    /// The text of each field, by path. `None` if the payload exceeds a limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub all_fields: Option<BTreeMap<String, String>>,
+}
+
+/// The fields that have been found in one payload.
+#[derive(Default)]
+struct FoundFields {
+    texts: BTreeMap<String, String>,
+    path_bytes: usize,
+}
+
+/// Adds the fields to a page that was read with `encoding`.
+pub(super) fn add(found: SearchPage<Record>, encoding: Encoding) -> SearchPage<FlatRecord> {
+    let SearchPage { page, condition } = found;
+    let items = page.items.into_iter().map(|record| FlatRecord {
+        all_fields: fields_of(&record, encoding),
+        record,
+    });
+    let page = RecordPage {
+        items: items.collect(),
+        next: page.next,
+        more: page.more,
+        tail: page.tail,
+        unavailable: page.unavailable,
+        scanned: page.scanned,
+        remaining: page.remaining,
+    };
+    SearchPage { page, condition }
+}
+
+fn fields_of(record: &Record, encoding: Encoding) -> Option<BTreeMap<String, String>> {
+    let may_be_json = matches!(encoding, Encoding::Auto | Encoding::Json);
+    let decoded = record.decoded.as_ref().map(|payload| &payload.json);
+    let mut found = FoundFields::default();
+    if let Some(payload) = decoded.or(record.value.as_ref()) {
+        if payload.bytes > JSON_BYTES_MAX {
+            return None;
+        }
+        if (may_be_json || decoded.is_some())
+            && let Binary::Text(text) = &payload.content
+            && let Ok(value) = serde_json::from_str(text)
+        {
+            found.collect(None, value)?;
+        }
+    }
+    Some(found.texts)
+}
+
+impl FoundFields {
+    /// Adds the fields at and below `path`, which is `None` for the whole payload. Returns `None`
+    /// once a limit is exceeded.
+    fn collect(&mut self, path: Option<&str>, value: Value) -> Option<()> {
+        self.path_bytes += path.map_or(0, str::len);
+        if self.path_bytes > PATHS_BYTES_MAX || self.texts.len() == ALL_FIELDS_MAX {
+            return None;
+        }
+        let mut descend = |name: &str, child| match path {
+            Some(path) => self.collect(Some(&format!("{path}.{name}")), child),
+            None => self.collect(Some(name), child),
+        };
+        let text = match value {
+            Value::Object(fields) if !fields.is_empty() => {
+                return fields
+                    .into_iter()
+                    .try_for_each(|(name, child)| descend(&name, child));
+            }
+            Value::Array(items) if (1..=ARRAY_ITEMS_MAX).contains(&items.len()) => {
+                let mut items = items.into_iter().enumerate();
+                return items.try_for_each(|(index, child)| descend(&index.to_string(), child));
+            }
+            Value::String(text) => text,
+            other => other.to_string(),
+        };
+        self.texts.extend(path.map(|path| (path.to_owned(), text)));
+        Some(())
+    }
+}

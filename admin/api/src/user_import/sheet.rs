@@ -1,0 +1,232 @@
+//! Finds the header and the rows in a CSV of users, as spreadsheets save it. The module does no I/O.
+//!
+//! The header decides the separator and the meaning of each column. A file without a header is
+//! rejected, because a guess could take a role or a site for a password.
+
+use csv::StringRecord;
+
+use super::{BadRow, cells, warnings::naming};
+
+const SEPARATORS: [u8; 4] = *b",;\t|";
+/// The number of rows among which the header must be.
+const HEADER_ROWS_MAX: usize = 50;
+/// The maximum length of a line, which fits the longest password and the most roles.
+const LINE_BYTES_MAX: usize = 256 << 10;
+
+const USER_HEADINGS: &[&str] = &["user", "username", "userid", "login"];
+/// The headings of the name in a file that has none of [`USER_HEADINGS`].
+const NAME_HEADINGS: &[&str] = &["name", "device", "deviceid", "devicename", "clientid"];
+const PASSWORD_HEADINGS: &[&str] = &["password", "passwords", "passwd", "pass", "pwd"];
+const ROLE_HEADINGS: &[&str] = &["role", "roles"];
+
+/// The cells of one user. Never `Debug`.
+pub(super) struct Row {
+    pub(super) name: String,
+    pub(super) password: Option<String>,
+    pub(super) roles: Vec<String>,
+}
+
+pub(super) struct Sheet {
+    /// The file with LF as its line ending, and an empty line at the end.
+    text: String,
+    header: Header,
+}
+
+/// A row that has a heading for the name, with the indexes of the columns of each meaning.
+struct Header {
+    line: usize,
+    separator: u8,
+    cells: StringRecord,
+    names: Vec<usize>,
+    passwords: Vec<usize>,
+    roles: Vec<usize>,
+}
+
+/// Decodes a file in UTF-8, or in the UTF-16 that spreadsheets call Unicode text.
+pub fn decode_text(file: &[u8]) -> Option<String> {
+    let unit = match file {
+        [0xFF, 0xFE, ..] => u16::from_le_bytes,
+        [0xFE, 0xFF, ..] => u16::from_be_bytes,
+        _ => return String::from_utf8(file.to_vec()).ok(),
+    };
+    let (pairs, rest) = file.as_chunks();
+    let units: Vec<u16> = pairs.iter().map(|pair| unit(*pair)).collect();
+    String::from_utf16(&units).ok().filter(|_| rest.is_empty())
+}
+
+/// Returns the rows that are not empty, each with the line on which the row begins.
+fn records(text: &str, separator: u8) -> impl Iterator<Item = (usize, StringRecord)> {
+    let reader = csv::ReaderBuilder::new()
+        .delimiter(separator)
+        .has_headers(false)
+        .flexible(true)
+        .from_reader(text.as_bytes());
+    // A flexible reader of valid UTF-8 in memory cannot fail.
+    let rows = reader.into_records().flatten().filter(|row| width(row) > 0);
+    rows.map(move |row| {
+        let line = row.position().map_or(0, |position| {
+            // The reported position precedes any blank lines before the row.
+            let rest = text.bytes().skip(position.byte() as usize);
+            position.line() as usize + rest.take_while(|byte| *byte == b'\n').count()
+        });
+        (line, row)
+    })
+}
+
+/// Counts a row's cells up to the last one that is not empty.
+fn width(row: &StringRecord) -> usize {
+    row.len()
+        - row
+            .iter()
+            .rev()
+            .take_while(|cell| cell.trim().is_empty())
+            .count()
+}
+
+/// Reduces `User name` and `USER_NAME` to `username`.
+fn heading(cell: &str) -> String {
+    cell.replace(|character: char| !character.is_alphanumeric(), "")
+        .to_lowercase()
+}
+
+// === impl Sheet ===
+
+impl Sheet {
+    pub(super) fn open(text: &str) -> Result<Self, BadRow> {
+        let bad_row = |line, error: &str| BadRow {
+            line,
+            error: error.to_owned(),
+        };
+        let text = text.trim_start_matches('\u{feff}');
+        let text = text.replace("\r\n", "\n").replace('\r', "\n") + "\n\n";
+        if let Some(index) = text.lines().position(|line| line.len() > LINE_BYTES_MAX) {
+            let error = format!("the line is longer than {LINE_BYTES_MAX} bytes");
+            return Err(bad_row(index + 1, &error));
+        }
+        let expected =
+            "expected a header such as name,password,roles, of which only name is required";
+        let header = Header::find(&text).ok_or_else(|| bad_row(1, expected))?;
+        header
+            .check()
+            .map_err(|error| bad_row(header.line, error))?;
+        // An open quote takes the rest of the file into its cell, with the added empty line.
+        if let Some((line, row)) = records(&text, header.separator).last()
+            && row
+                .iter()
+                .next_back()
+                .is_some_and(|cell| cell.ends_with("\n\n"))
+        {
+            return Err(bad_row(line, "a quote is not closed"));
+        }
+        Ok(Self { text, header })
+    }
+
+    /// Returns each row below the header, with its line.
+    pub(super) fn rows(&self) -> impl Iterator<Item = (usize, Result<Row, String>)> {
+        records(&self.text, self.header.separator)
+            .filter(|(line, _)| *line > self.header.line)
+            .map(|(line, row)| (line, self.header.read(&row)))
+    }
+
+    /// Names the parts of the file that are not imported.
+    pub(super) fn warnings(&self) -> Vec<String> {
+        let header = &self.header;
+        let used = header.columns().map(Vec::as_slice).concat();
+        let ignored = header.cells.iter().take(width(&header.cells)).enumerate();
+        let ignored = ignored.filter(|(index, _)| !used.contains(index));
+        let mut warnings = Vec::from_iter(naming(
+            "these columns are ignored",
+            ignored.map(|(_, cell)| cell),
+        ));
+        let first = records(&self.text, header.separator).next();
+        if first.is_some_and(|(line, _)| line < header.line) {
+            warnings.push(format!(
+                "the text above the header on line {} is ignored",
+                header.line
+            ));
+        }
+        warnings
+    }
+}
+
+// === impl Header ===
+
+impl Header {
+    /// Returns the first of the rows with the most known headings, because a title may have one too.
+    fn find(text: &str) -> Option<Self> {
+        let candidates = SEPARATORS.into_iter().flat_map(|separator| {
+            let rows = records(text, separator).take(HEADER_ROWS_MAX);
+            rows.filter_map(move |(line, cells)| Self::of(line, separator, cells))
+        });
+        candidates.min_by_key(|header| {
+            let missing = header
+                .columns()
+                .into_iter()
+                .filter(|found| found.is_empty());
+            (
+                missing.count(),
+                header.line,
+                std::cmp::Reverse(header.cells.len()),
+            )
+        })
+    }
+
+    fn of(line: usize, separator: u8, cells: StringRecord) -> Option<Self> {
+        let find = |known: &[&str]| -> Vec<usize> {
+            let is_known = |index: &usize| known.contains(&heading(&cells[*index]).as_str());
+            (0..cells.len()).filter(is_known).collect()
+        };
+        let mut names = [USER_HEADINGS, NAME_HEADINGS].into_iter().map(find);
+        Some(Self {
+            line,
+            separator,
+            names: names.find(|found| !found.is_empty())?,
+            passwords: find(PASSWORD_HEADINGS),
+            roles: find(ROLE_HEADINGS),
+            cells,
+        })
+    }
+
+    fn columns(&self) -> [&Vec<usize>; 3] {
+        [&self.names, &self.passwords, &self.roles]
+    }
+
+    fn check(&self) -> Result<(), &'static str> {
+        let has = |part: &str| self.cells.iter().any(|cell| heading(cell).contains(part));
+        if self.names.len() > 1 {
+            Err("several columns may hold the user's name: call only that one username")
+        } else if self.passwords.len() > 1 || self.roles.len() > 1 {
+            Err("the header has two columns of passwords or of roles")
+        } else if has("passwordhash") {
+            Err("the file has password hashes: use `mainstem user import --emqx`")
+        } else if self.passwords.is_empty() && ["passw", "pasw", "secret"].into_iter().any(has) {
+            Err("a column seems to hold passwords: call it password, or remove it")
+        } else {
+            Ok(())
+        }
+    }
+
+    fn read(&self, row: &StringRecord) -> Result<Row, String> {
+        // In a row of another width, a cell may have moved into the column of the password.
+        let expected = width(&self.cells);
+        if row.len() < expected || width(row) > expected {
+            return Err(format!(
+                "the header has {expected} cells, but this row has {}",
+                row.len()
+            ));
+        }
+        let cell = |columns: &[usize]| columns.first().map_or("", |index| &row[*index]);
+        let is_repeated = |index: &usize| heading(&row[*index]) == heading(&self.cells[*index]);
+        if self.names.iter().all(is_repeated) {
+            return Err("the row repeats the header, or the file has no header".to_owned());
+        }
+        if row.len() == 1 && row[0].contains([';', '|']) {
+            return Err("the row has a separator, but the header has one cell".to_owned());
+        }
+        Ok(Row {
+            name: cells::name(cell(&self.names))?,
+            password: cells::password(cell(&self.passwords))?,
+            roles: cells::roles(cell(&self.roles))?,
+        })
+    }
+}

@@ -1,0 +1,258 @@
+//! Creates and changes many users whose passwords are in clear text, as a spreadsheet has them.
+//!
+//! An import is planned minutes before its last user is stored, and a request may be repeated. So
+//! each entry says whether its user is new. A new user never replaces a stored one, a change never
+//! brings a removed user back, and an entry that already holds writes nothing.
+
+use std::{
+    collections::HashSet,
+    sync::atomic::{AtomicBool, Ordering},
+};
+
+use mainstem_broker_core::{
+    Caller,
+    rights::{MayAlterCluster, op},
+};
+use mainstem_config::SecurityConfig;
+use mainstem_env::{BoxFuture, Random};
+use serde::{Deserialize, Serialize};
+
+use super::{
+    Users,
+    change::{describe, stopping},
+    credential::{Credentials, has_generated_form},
+    record::Record,
+    validate::{self, check_name, invalid},
+};
+use crate::{AdminError, authenticate::hash_threads, super_users::is_super_user};
+
+/// One user that an import creates or changes. Never `Debug`.
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PlannedUser {
+    pub name: String,
+    /// Whether the user is to be created.
+    pub new: bool,
+    /// The password in clear text. `None` keeps the password of an existing user.
+    pub password: Option<String>,
+    /// Whether the password comes from [`generate_password`](super::generate_password), so that a
+    /// login needs no slow hash.
+    pub generated: bool,
+    /// The roles that replace the user's roles. An empty list changes nothing.
+    pub roles: Vec<String>,
+}
+
+/// The outcome of storing planned users.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Provisioned {
+    pub added: usize,
+    pub changed: usize,
+    pub unchanged: usize,
+    /// The users that were left alone, because someone else has added, changed or removed them.
+    pub conflicts: Vec<String>,
+}
+
+/// The write that one planned user needs.
+struct UserWrite {
+    /// The stored user from which `after` was derived.
+    before: Option<Record>,
+    after: Record,
+    /// Whether the stored user differed from `before` at the last decision.
+    has_conflict: AtomicBool,
+}
+
+// === impl PlannedUser ===
+
+impl PlannedUser {
+    /// Checks the entry, and sorts its roles.
+    ///
+    /// # Errors
+    /// `InvalidRequest`, with a message that quotes no password.
+    pub fn validated(mut self, config: &SecurityConfig) -> Result<Self, AdminError> {
+        check_name(&self.name).map_err(invalid)?;
+        if is_super_user(config, &self.name) {
+            return Err(invalid(format!(
+                "{} is a super user, which a spreadsheet cannot add or change",
+                self.name
+            )));
+        }
+        match &self.password {
+            Some(password) => validate::password(password)?,
+            None if self.new => return Err(invalid("a new user needs a password")),
+            None => {}
+        }
+        if self.generated && !self.password.as_deref().is_some_and(has_generated_form) {
+            let name = &self.name;
+            return Err(invalid(format!(
+                "the password of {name} is not a generated one"
+            )));
+        }
+        self.roles = validate::roles(self.roles)?;
+        Ok(self)
+    }
+
+    /// Hashes the password, which is slow. Returns `None` if `before` contradicts the plan.
+    fn write(&self, before: Option<Record>, random: &dyn Random) -> Option<UserWrite> {
+        let is_stored = |password: &[u8]| {
+            before.as_ref().is_some_and(|user| {
+                user.credentials.matches_fast(password) || user.credentials.matches(password)
+            })
+        };
+        let password = self.password.as_deref().map(str::as_bytes);
+        let new_password = password.filter(|password| !is_stored(password));
+        let after = match &before {
+            None if !self.new => return None,
+            Some(_) if self.new && new_password.is_some() => return None,
+            // An earlier attempt has created this user.
+            Some(user) if self.new => user.clone(),
+            _ => {
+                let mut user = before.clone().unwrap_or_default();
+                user.credentials = match new_password {
+                    Some(password) if self.generated => {
+                        Credentials::derive_generated(password, random)
+                    }
+                    Some(password) => Credentials::derive(password, random),
+                    None => user.credentials,
+                };
+                if !self.roles.is_empty() {
+                    user.roles.clone_from(&self.roles);
+                }
+                user
+            }
+        };
+        Some(UserWrite {
+            before,
+            after,
+            has_conflict: AtomicBool::new(false),
+        })
+    }
+}
+
+// === impl Users ===
+
+impl Users {
+    /// Like [`Self::catch_up`], within the timeout of a change.
+    ///
+    /// # Errors
+    /// The node holds no users, or their topic is unavailable.
+    pub fn refresh(&self) -> BoxFuture<'_, Result<(), AdminError>> {
+        Box::pin(async move {
+            self.store()?
+                .update(&[], |(): &(), present| Ok(present))
+                .await
+        })
+    }
+
+    /// Stores planned users, and audits each change.
+    ///
+    /// # Errors
+    /// All users are checked before any is written. If the topic becomes unavailable, some users
+    /// may be stored, and the call can be repeated.
+    pub fn provision<'a>(
+        &'a self,
+        caller: &'a Caller,
+        users: Vec<PlannedUser>,
+    ) -> BoxFuture<'a, Result<Provisioned, AdminError>> {
+        Box::pin(async move {
+            let core = &self.0.core;
+            let permit = core.rights(caller).cluster(op::Alter)?;
+            let users = users
+                .into_iter()
+                .map(|user| user.validated(&core.config.security));
+            let mut users = users.collect::<Result<Vec<_>, _>>()?;
+            let mut names = HashSet::new();
+            if let Some(user) = users.iter().find(|user| !names.insert(&user.name)) {
+                return Err(invalid(format!("user {} is listed twice", user.name)));
+            }
+            self.refresh().await?;
+            let this = self.clone();
+            let caller = caller.clone();
+            let storing = async move {
+                let mut outcome = Provisioned::default();
+                this.store_planned(&permit, &caller, &users, &mut outcome)
+                    .await?;
+                // A conflict may be with an earlier attempt that was still running, or with a login
+                // that has converted an imported hash. A second look tells those from real ones.
+                let conflicts = std::mem::take(&mut outcome.conflicts);
+                users.retain(|user| conflicts.contains(&user.name));
+                if !users.is_empty() {
+                    this.store_planned(&permit, &caller, &users, &mut outcome)
+                        .await?;
+                }
+                Ok(outcome)
+            };
+            core.to_the_end("provision users", storing).await
+        })
+    }
+
+    /// Prepares each user's write, on as many threads as logins have for their hashes.
+    async fn hash_planned(
+        &self,
+        users: &[PlannedUser],
+    ) -> Result<Vec<(String, Option<UserWrite>)>, AdminError> {
+        let core = &self.0.core;
+        let share = users.len().div_ceil(hash_threads(core)).max(1);
+        let mut jobs = Vec::new();
+        for part in users.chunks(share).map(<[_]>::to_vec) {
+            let this = self.clone();
+            let hash = move || {
+                let writes = part.into_iter().map(|user| {
+                    let before = this.stored(&user.name).map(|stored| stored.record);
+                    let write = user.write(before, &*this.0.core.env.random);
+                    (user.name, write)
+                });
+                writes.collect::<Vec<_>>()
+            };
+            let env = core.env.clone();
+            let hashing = async move { env.blocking("derive credentials", hash).await };
+            jobs.push(core.env.start("hash users", hashing));
+        }
+        let mut writes = Vec::new();
+        for job in jobs {
+            writes.extend(job.await.ok().flatten().ok_or_else(stopping)?);
+        }
+        Ok(writes)
+    }
+
+    async fn store_planned(
+        &self,
+        _: &MayAlterCluster,
+        caller: &Caller,
+        users: &[PlannedUser],
+        outcome: &mut Provisioned,
+    ) -> Result<(), AdminError> {
+        let mut edits = Vec::new();
+        for (name, write) in self.hash_planned(users).await? {
+            match write {
+                None => outcome.conflicts.push(name),
+                Some(write) if write.before.as_ref() == Some(&write.after) => {
+                    outcome.unchanged += 1
+                }
+                Some(write) => edits.push((name, write)),
+            }
+        }
+        let decide = |write: &UserWrite, present: Option<Record>| {
+            let has_conflict = present != write.before;
+            write.has_conflict.store(has_conflict, Ordering::Relaxed);
+            Ok(if has_conflict {
+                present
+            } else {
+                Some(write.after.clone())
+            })
+        };
+        self.store()?.update(&edits, decide).await?;
+        for (name, write) in edits {
+            if write.has_conflict.into_inner() {
+                outcome.conflicts.push(name);
+                continue;
+            }
+            match write.before {
+                Some(_) => outcome.changed += 1,
+                None => outcome.added += 1,
+            }
+            let resource = describe(&name, Some(&write.after.roles));
+            self.0.audit.changed(caller, "import-user", &resource);
+        }
+        Ok(())
+    }
+}
