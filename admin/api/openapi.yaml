@@ -771,6 +771,20 @@ paths:
         '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/SubscriptionPage'}}}}
         default: *rejected
     post: {operationId: listSubscriptionsByPost, x-needs: describe, requestBody: *lookup, responses: *listSubscriptions}
+  /mqtt/subscriptions/shared:
+    get:
+      operationId: listSharedSubscriptions
+      summary: Shared subscriptions, with their members, waiting messages and lag time
+      description: A page has at most 50 items. The route answers 503 until the whole cluster is upgraded.
+      x-needs: describe
+      parameters:
+        - {name: topic, in: query, schema: {type: string}, description: Only those that match this topic name.}
+        - *limit
+        - *cursor
+      responses: &listSharedSubscriptions
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/SharedSubscriptionPage'}}}}
+        default: *rejected
+    post: {operationId: listSharedSubscriptionsByPost, x-needs: describe, requestBody: *lookup, responses: *listSharedSubscriptions}
   /mqtt/retained:
     get:
       operationId: listRetained
@@ -1582,7 +1596,7 @@ components:
         `counters` are those of the present connection. `backlog` and `rights` are null without a session, and `rights`
         also without security.
       type: object
-      required: [client_id, session, counters, last_disconnect, backlog, rights, login_rights, by_service, has_presence, unreachable,
+      required: [client_id, session, counters, last_disconnect, backlog, shared, rights, login_rights, by_service, has_presence, unreachable,
         verdict, subscriptions, disconnects, last_rejection]
       properties:
         verdict: {description: Null below feature level 5., oneOf: [{$ref: '#/components/schemas/DeviceVerdict'}, {type: 'null'}]}
@@ -1594,6 +1608,7 @@ components:
         counters: {oneOf: [{$ref: '#/components/schemas/Counters'}, {type: 'null'}]}
         last_disconnect: {oneOf: [{$ref: '#/components/schemas/LastDisconnect'}, {type: 'null'}]}
         backlog: {oneOf: [{$ref: '#/components/schemas/Backlog'}, {type: 'null'}]}
+        shared: {type: array, maxItems: 51, items: {$ref: '#/components/schemas/SharedSubscription'}}
         rights: {oneOf: [{$ref: '#/components/schemas/Rights'}, {type: 'null'}]}
         login_rights: {oneOf: [{$ref: '#/components/schemas/LoginRights'}, {type: 'null'}]}
         by_service: {type: boolean, description: Whether the login service has admitted the session's last login.}
@@ -1667,7 +1682,7 @@ components:
     Backlog:
       description: >-
         Unsent messages of QoS 1 and 2, for subscriptions that are neither shared nor replays. Unless it is `complete`,
-        more may wait. `oldest` leaves out what the caller may not read.
+        more may wait, for example in a shared subscription. `oldest` leaves out what the caller may not read.
       type: object
       required: [messages, payload_bytes, complete, oldest]
       properties: {messages: {type: integer}, payload_bytes: {type: integer}, complete: {type: boolean},
@@ -2061,10 +2076,33 @@ components:
         or if a leader has not answered. It omits partitions without a commit; `uncommitted_partitions` counts
         them, if there are any.
       type: object
-      required: [id, node, state, group_type, protocol_type, members, lag]
+      required: [id, node, state, group_type, protocol_type, members, lag, lag_time, last_commit_ms]
       properties: {id: {type: string}, node: {type: integer}, state: {type: string},
         group_type: {type: string, enum: [classic, consumer, share]}, protocol_type: {type: string},
-        members: {type: integer}, lag: {type: [integer, 'null']}, uncommitted_partitions: {type: integer}}
+        members: {type: integer}, lag: {type: [integer, 'null']}, uncommitted_partitions: {type: integer},
+        lag_time: {oneOf: [{$ref: '#/components/schemas/LagTime'}, {type: 'null'}]}, last_commit_ms: {type: [integer, 'null']}}
+    LagTime:
+      description: >-
+        The age of the oldest unfinished record, by its timestamp. Unless it is `complete`, a partition could not be read
+        or has an implausible timestamp, and `seconds` is a lower bound. `trend` is the change within two minutes. It is
+        null for a single partition, and without two complete measurements. Like `lag`, it omits partitions without a commit.
+      type: object
+      required: [seconds, complete, trend]
+      properties: {seconds: {type: integer}, complete: {type: boolean},
+        trend: {type: [string, 'null'], enum: [growing, steady, shrinking, null]}}
+    SharedSubscription:
+      description: >-
+        `waiting` counts unsent and unacknowledged messages in up to 4 MiB of the log; those of QoS 0 only while a member is
+        online. `node` is the coordinator. It and the members are null if the coordinator has not answered.
+      type: object
+      required: [filter, node, online_members, offline_members, waiting, lag_time]
+      properties: {filter: {type: string}, node: {type: [integer, 'null']}, online_members: {type: [integer, 'null']},
+        offline_members: {type: [integer, 'null']}, waiting: {$ref: '#/components/schemas/MessageCount'},
+        lag_time: {$ref: '#/components/schemas/LagTime'}}
+    SharedSubscriptionPage:
+      allOf: [{$ref: '#/components/schemas/Page'}]
+      required: [items]
+      properties: {items: {type: array, items: {$ref: '#/components/schemas/SharedSubscription'}}}
     LaggingGroups:
       description: >-
         Groups without lag are left out. `groups` is the number of groups that were compared. Unless it is `complete`, a
@@ -2091,9 +2129,10 @@ components:
         A partition that the group has committed in or is assigned. Its lag is null without a commit. In a share group,
         `committed` is the group's start offset, `lag` omits the records that are done, and `member_id` is null.
       type: object
-      required: [topic, partition, committed, start_offset, end_offset, lag, member_id]
+      required: [topic, partition, committed, start_offset, end_offset, lag, lag_time, member_id]
       properties: {topic: {type: string}, partition: {type: integer}, committed: {type: [integer, 'null']},
         start_offset: {type: [integer, 'null']},
+        lag_time: {oneOf: [{$ref: '#/components/schemas/LagTime'}, {type: 'null'}]},
         end_offset: {type: [integer, 'null']}, lag: {type: [integer, 'null']}, member_id: {type: [string, 'null']}}
     GroupOffsetPage:
       allOf: [{$ref: '#/components/schemas/Page'}]

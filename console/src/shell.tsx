@@ -20,6 +20,7 @@ import { LinkPage } from "./pages/links/page";
 import { Messages } from "./pages/messages/page";
 import { RetainedPage } from "./pages/mqtt/retained";
 import { Routes } from "./pages/mqtt/routes";
+import { Subscriptions } from "./pages/mqtt/subscriptions";
 import { Traces } from "./pages/mqtt/traces";
 import { Overview } from "./pages/overview/page";
 import { useSampling } from "./pages/overview/traffic";
@@ -68,6 +69,7 @@ const SECTIONS: [string, Entry[]][] = [
   [
     "MQTT",
     [
+      ["/subscriptions", "Subscriptions", "subscriptions", Subscriptions],
       ["/retained", "Retained", "retained", RetainedPage],
       ["/routes", "Routes", "routes", Routes],
       ["/traces", "Traces", "traces", Traces],

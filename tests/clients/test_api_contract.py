@@ -114,6 +114,8 @@ def walk_mqtt(api):
     login = (ADMIN, api.node.admin_password)
     with closing(RuledClient(api.node, "pump", login, clean=False, will=("pumps/gone", 60))) as client:
         client.subscribe_as(7, "pumps/set")
+        client.subscribe_as(8, "$share/pumps/pumps/jobs")
+        until(lambda: api.items("/mqtt/subscriptions/shared"), "the shared subscription")
         client.store("pumps/1", "on")
         properties = {"expiry_seconds": 60, "correlation_data": {"base64": "AAE="}, "user_properties": [["by", "ann"]]}
         api.post("/mqtt/publish", topic="pumps/2", payload={"text": "off"}, qos=1, retain=True, properties=properties)
@@ -150,7 +152,9 @@ def walk_kafka(api):
     api.get("/topics/rates", name="kept")
     api.get("/topics/segments", name="kept", partition=0)
     api.post("/groups/reset", id="readers", topic="kept", to={"offset": 1})
-    assert api.items("/groups") == api.get("/groups/lagging")["items"] != []
+    lists = (api.items("/groups"), api.get("/groups/lagging")["items"])
+    listed, lagging = ([(one["id"], one["lag"]) for one in groups] for groups in lists)
+    assert listed == lagging != []
     for part in ("show", "members", "offsets"):
         api.get(f"/groups/{part}", id="readers")
     api.post("/groups/offsets/delete", id="readers", topic="kept", dry_run=True)

@@ -2,6 +2,7 @@
 
 import time
 from contextlib import ExitStack, closing
+from unittest.mock import ANY
 
 import pytest
 from confluent_kafka import Consumer
@@ -13,6 +14,8 @@ from harness.wait import until
 SETTINGS = {"group.consumer.heartbeat.interval.ms": "200", "group.consumer.min.heartbeat.interval.ms": "200"}
 LIMIT_S = 30.0
 ENDS = [10, 5, 0]
+# The lag time differs between two requests.
+AGEING = {"lag_time": ANY}
 START_MS = int(time.time() * 1000) - 60_000
 
 
@@ -47,8 +50,9 @@ def test_members_and_lag_are_those_of_the_consumers(broker, api, protocol):
             return shares == [1, 2] and api.get("/groups/show", id=group)["state"] == "Stable"
 
         until(is_balanced, "two members with partitions", LIMIT_S)
-        shown = api.get("/groups/show", id=group)
+        shown = api.get("/groups/show", id=group) | AGEING
         kind = {"group_type": protocol, "protocol_type": "consumer", "uncommitted_partitions": 2}
+        kind |= {"last_commit_ms": ANY, **AGEING}
         assert shown == {"id": group, "node": 1, "state": "Stable", "members": 2, "lag": 6, **kind}
         assert api.items("/groups", search=group) == [shown]
         owned = {name: sorted(one.partition for one in it.assignment()) for name, it in consumers.items()}
@@ -131,7 +135,7 @@ def test_groups_with_any_id_are_listed_in_order(api):
         api.post("/groups/reset", id=name, topic="jobs", to="earliest")
     listed = api.items("/groups", search="any ", limit=2)
     assert [(one["id"], one["lag"]) for one in listed] == [(name, 15) for name in names]
-    assert [api.post("/groups/show", id=name) for name in names] == listed
+    assert [api.post("/groups/show", id=name) | AGEING for name in names] == listed
 
 
 def test_offsets_of_a_deleted_topic_do_not_hide_the_lag(broker, api):

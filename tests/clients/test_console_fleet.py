@@ -99,7 +99,7 @@ def test_the_groups_with_most_lag_come_first(console, broker):
         commit(broker, group, "orders", {0: offset})
     console.page.reload()
     groups = console.main.get_by_role("list", name="Groups with most lag").get_by_role("link")
-    expect(groups).to_have_text(["billing8", "alerts2"])
+    expect(groups).to_have_text([re.compile(r"^billing .*8$"), re.compile(r"^alerts .*2$")])
     groups.first.click()
     expect(cell(console.rows("Offsets"), "Lag")).to_have_text("8")
 

@@ -136,6 +136,9 @@ const VERSIONED: &[Route] = &[
     lookup("/mqtt/presence", |call| {
         Box::pin(mqtt::device::presence(call))
     }),
+    lookup("/mqtt/subscriptions/shared", |call| {
+        Box::pin(mqtt::shared::list(call))
+    }),
     lookup("/mqtt/retained/tree", |call| {
         Box::pin(inspect::retained_tree(call))
     }),

@@ -33,6 +33,7 @@ mod delivery;
 mod fanout;
 mod incidents;
 mod labels;
+pub mod lag_time;
 mod leader;
 mod limits;
 mod links;

@@ -20,7 +20,7 @@ use crate::{
     metrics::MqttMetrics,
     operator::{
         AdminParts, MqttAdmin, Tracer, backlog_gauge, busiest::RankingGate, fleet::WaitingTotals,
-        sessions::SessionAdmin,
+        sessions::SessionAdmin, shared::ShareLagSampler,
     },
     presence::Reporter,
     publish::{DuePublisher, Publisher},
@@ -251,6 +251,7 @@ impl Mqtt {
             reader: delivery,
             drops: metrics.drops.clone(),
         });
+        let share_lag = ShareLagSampler::start(&session_admin, &shares.coordinator)?;
         backlog_gauge::start(&session_admin)?;
         let waiting = WaitingTotals::start(&session_admin)?;
         core.spawn("mqtt metadata", changes.follow_metadata());
@@ -265,6 +266,7 @@ impl Mqtt {
             publisher,
             presence,
             sessions: session_admin,
+            share_lag,
             starts,
             security,
             tracer,

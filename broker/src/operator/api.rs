@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use mainstem_broker_core::query::bounded::list;
 use mainstem_broker_core::query::common::{Binary, Unreachable};
 pub use mainstem_broker_core::traffic::TopicRates;
+use mainstem_broker_mqtt::lag_time::LagTime;
 pub use mainstem_broker_mqtt::mqtt_api::MqttView;
 pub use mainstem_broker_security::Denial;
 use serde::{Deserialize, Serialize};
@@ -387,6 +388,10 @@ pub struct Group {
     /// missing from the group's `lag`. Absent if zero.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uncommitted_partitions: Option<usize>,
+    /// The longest lag time of the group's [`GroupOffset`]s, with its trend. `None` without commits.
+    pub lag_time: Option<LagTime>,
+    /// The time of the group's last commit. `None` without commits, and for a share group.
+    pub last_commit_ms: Option<i64>,
 }
 
 /// A member of a group.
@@ -416,6 +421,8 @@ pub struct GroupOffset {
     /// The group's lag in this partition: the number of offsets from the commit, or from the log
     /// start if that is later, to the end. Records that a share group has finished do not count.
     pub lag: Option<i64>,
+    /// The age of the first record that counts as lag, without a trend. `None` without a commit.
+    pub lag_time: Option<LagTime>,
     /// The member that the partition is assigned to. Always `None` in a share group.
     pub member_id: Option<String>,
     /// The log start offset of the partition that the group reads. `None` if the leader did not

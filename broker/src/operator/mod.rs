@@ -39,6 +39,8 @@ pub struct Operator(Arc<OperatorState>);
 
 struct OperatorState {
     broker: Broker,
+    first_unread: groups::FirstUnread,
+    lag_samples: groups::LagSamples,
     history: usage::History,
     turns: records::InspectionGate,
 }
@@ -80,11 +82,17 @@ impl Operator {
     pub fn start(broker: Broker) -> Self {
         let shared = Arc::new(OperatorState {
             broker,
+            first_unread: groups::FirstUnread::default(),
+            lag_samples: groups::LagSamples::default(),
             history: usage::History::default(),
             turns: records::InspectionGate::default(),
         });
         fanout::serve(&shared);
-        Self(shared)
+        let operator = Self(shared);
+        if let Err(error) = operator.start_lag_sampler() {
+            tracing::warn!(%error, "failed to start sampling the lag time of groups");
+        }
+        operator
     }
 
     fn core(&self) -> &Arc<Core> {

@@ -13,6 +13,7 @@ use mainstem_broker_core::{
     rights::UNCHECKED,
     traffic::TopicRates,
 };
+use mainstem_broker_mqtt::lag_time::LagTime;
 use mainstem_broker_security::Denial;
 use mainstem_env::BoxFuture;
 use mainstem_peers::Service;
@@ -24,7 +25,7 @@ use super::{
     api::{Config, ConfigsAltered, NodeSample, NodeTraffic, NodeUsage, OpenTransaction},
     change::Task,
     ends::Bounds,
-    groups::{Commit, Snapshot},
+    groups::{Commit, ReadPosition, Snapshot},
     produce::Appended,
 };
 use crate::backup::{Backups, NewestJob};
@@ -32,6 +33,8 @@ use crate::backup::{Backups, NewestJob};
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) enum Request {
     Ends(Vec<PartitionId>),
+    /// Asks a leader for the lag time at each position. Requires feature level 5.
+    LagTimes(Vec<ReadPosition>),
     Produce(PartitionId, Binary),
     /// Asks a coordinator for a page of the consumer and share groups whose id contains the text.
     Groups(String, Range),
@@ -57,6 +60,7 @@ pub(crate) enum Request {
 pub(crate) enum Answer {
     /// The start and end offsets of those requested partitions that the answering node leads.
     Ends(Vec<(PartitionId, Bounds)>),
+    LagTimes(Vec<(ReadPosition, LagTime)>),
     Appended(Appended),
     Groups(Scan<Snapshot>),
     Group(Box<Snapshot>),
@@ -80,6 +84,11 @@ pub(super) fn unexpected() -> Error {
     Error::Unavailable("unexpected response from another node".to_owned())
 }
 
+/// Returns the caller of work that needs no check of rights. This caller is used only in logs.
+pub(super) fn internal_caller() -> Caller {
+    Caller::anonymous(Protocol::Admin, ([0, 0, 0, 0], 0).into(), "")
+}
+
 impl Responder for OperatorState {
     const SERVICE: Service = Service::OPERATOR;
     type Request = Request;
@@ -91,12 +100,14 @@ impl Responder for OperatorState {
 
     fn answer(self: Arc<Self>, request: Request) -> BoxFuture<'static, Result<Answer, Error>> {
         let here = Operator(self);
-        // The requesting node has already checked the operator's rights. This caller is used only
-        // in logs.
-        let caller = Caller::anonymous(Protocol::Admin, ([0, 0, 0, 0], 0).into(), "");
+        // The requesting node has already checked the operator's rights.
+        let caller = internal_caller();
         Box::pin(async move {
             Ok(match request {
                 Request::Ends(partitions) => Answer::Ends(here.led_ends(partitions)),
+                Request::LagTimes(positions) => {
+                    Answer::LagTimes(here.led_lag_times(positions).await)
+                }
                 Request::Produce(id, batch) => {
                     Answer::Appended(Box::pin(here.append_led(UNCHECKED, id, batch)).await?)
                 }

@@ -17,6 +17,7 @@ use super::{
     Action, CommandError,
     client::Client,
     confirm::{self, Confirmation},
+    lag_time,
     listing::{self, PageArguments, number, optional},
     options::ConnectionOptions,
     origin, output,
@@ -26,7 +27,8 @@ use super::{
 pub(crate) enum GroupAction {
     /// List the consumer groups and share groups of all nodes, with their state and lag.
     ///
-    /// On a terminal, a + marks a lag that omits partitions without a commit.
+    /// On a terminal, a + marks a lag that omits partitions without a commit. A terminal and --json
+    /// also get the age of the oldest unread record, its trend, and the time of the last commit.
     List {
         /// Only groups whose id contains this text.
         #[arg(long, value_name = "TEXT")]
@@ -85,20 +87,37 @@ struct Description {
 
 fn line(group: &Group) -> String {
     let protocol = Some(group.protocol_type.as_str()).filter(|name| !name.is_empty());
-    let is_partial = group.lag.is_some() && group.uncommitted_partitions.is_some();
-    let mark = if is_partial && output::has_tables() {
-        "+"
-    } else {
-        ""
-    };
+    if output::has_tables() {
+        return row(group, protocol);
+    }
     format!(
-        "group={} state={} type={} protocol_type={} members={} lag={}{mark} coordinator={}",
+        "group={} state={} type={} protocol_type={} members={} lag={} coordinator={}",
         escape::value(&group.id),
         escape::value(&group.state),
         escape::value(&group.group_type),
         optional(protocol),
         group.members,
         number(group.lag),
+        group.node,
+    )
+}
+
+/// Formats a group for a terminal, which omits the last columns if the table is too wide.
+fn row(group: &Group, protocol: Option<&str>) -> String {
+    let is_partial = group.lag.is_some() && group.uncommitted_partitions.is_some();
+    let mark = if is_partial { "+" } else { "" };
+    format!(
+        "group={} state={} members={} lag={}{mark} lag_time={} trend={} last_commit={} type={} \
+         protocol_type={} coordinator={}",
+        escape::value(&group.id),
+        escape::value(&group.state),
+        group.members,
+        number(group.lag),
+        lag_time::readable(group.lag_time),
+        lag_time::trend(group.lag_time),
+        listing::time(group.last_commit_ms),
+        escape::value(&group.group_type),
+        optional(protocol),
         group.node,
     )
 }
@@ -120,8 +139,13 @@ fn member_line(member: &Member) -> String {
 }
 
 fn offset_line(offset: &GroupOffset) -> String {
+    let time = if output::has_tables() {
+        format!(" lag_time={}", lag_time::readable(offset.lag_time))
+    } else {
+        String::new()
+    };
     format!(
-        "  topic={} partition={} committed={} end_offset={} lag={} member={}",
+        "  topic={} partition={} committed={} end_offset={} lag={}{time} member={}",
         escape::value(&offset.topic),
         offset.partition,
         number(offset.committed),

@@ -19,6 +19,7 @@ mod group_delete;
 mod hints;
 mod input;
 mod job;
+mod lag_time;
 pub(crate) mod link;
 mod listing;
 pub(crate) mod mqtt;

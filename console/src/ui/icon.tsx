@@ -4,6 +4,7 @@ const PATHS = {
   topics: "M4 5h16v4H4zM4 15h16v4H4zM4 12h16",
   groups: "M4 6h16M4 12h11M4 18h6M19 10v4M14 16v4",
   devices: "M7 7h10v10H7zM10 3v4M14 3v4M10 17v4M14 17v4M3 10h4M3 14h4M17 10h4M17 14h4",
+  subscriptions: "M5 4a15 15 0 0 1 15 15M5 11a8 8 0 0 1 8 8M5 18v1h1v-1z",
   retained: "M6 4h12v17l-6-4-6 4z",
   routes: "M3 6h4c5 0 4 6 9 6h5M3 18h4c5 0 4-6 9-6M18 9l3 3-3 3",
   users: "M12 4a4 4 0 1 0 0 8 4 4 0 0 0 0-8zM4 21c1-7 15-7 16 0",

@@ -21,7 +21,7 @@ const UNITS: Partial<Record<string, number>> = {
   h: 3_600,
   d: 86_400,
 };
-const QUANTITY = /^(-?\d[\d,]*(?:\.\d+)?(?:e[+-]?\d+)?) ?([a-z]*)(?:\/s)?$/i;
+const QUANTITY = /^(-?\d[\d,]*(?:\.\d+)?(?:e[+-]?\d+)?) ?([a-z]*)(?:\/s)?\+?$/i;
 const natural = new Intl.Collator("en", { numeric: true });
 
 /** The number in a text such as `-3.5`, `1,200` or `15 MiB`; otherwise NaN. */

@@ -26,6 +26,7 @@ PAGES = {
     "/topics": "Topics",
     "/groups": "Consumer groups",
     "/devices": "Devices",
+    "/subscriptions": "Subscriptions",
     "/retained": "Retained",
     "/routes": "Routes",
     "/users": "Users",

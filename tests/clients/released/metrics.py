@@ -114,6 +114,10 @@ def provoke(deployment: Deployment) -> None:
             while connection.recv(4096):
                 pass
     provoke_mqtt(node)
+    # The lag of a shared subscription.
+    member = Device(node, "member").start(expiry=3600)
+    member.subscribe("$share/workers/readings/#", qos=1)
+    member.stop()
     # A link, which stays paused.
     options = {"url": f"mqtt://{node.host}:{node.mqtt_port}", "out": ["readings/#"]}
     Api(node).post("/links/add", name="paused", options=options, paused=True, check=False)

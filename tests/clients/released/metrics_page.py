@@ -32,6 +32,7 @@ Most metrics describe one node and can be summed over nodes. Mind these points i
   reports them for the whole cluster.
 - Use `max by (group)` for `mainstem_consumer_group_lag_records`. The group's coordinator reports it, for up to 1,000
   consumer groups and 1,000 Kafka share groups. A partition whose leader does not respond may be left out.
+  The same holds for the two metrics of [lag as time](../tasks/monitoring.md#lag-as-time).
 - Each replica reports `mainstem_partitions` and `mainstem_topic_size_bytes`, so `sum` counts every copy.
 - A metric with labels may be absent until its first event, so an alert must not rely on a zero.
 - A histogram has the series `_bucket` (with the label `le`), `_sum` and `_count`.

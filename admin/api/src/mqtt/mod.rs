@@ -6,5 +6,6 @@ pub mod device;
 pub(super) mod inspect;
 pub mod requests;
 pub mod routes;
+pub(super) mod shared;
 pub(super) mod top;
 pub(super) mod trouble;

@@ -220,6 +220,30 @@ impl Groups {
         ids.take(LAG_GROUPS_MAX).collect()
     }
 
+    /// Returns the metric label of each consumer group and share group whose lag is reported, by id.
+    pub fn lag_labels(&self) -> BTreeMap<String, String> {
+        let ids = self.commits().map(|(group, _)| group.name.to_string());
+        let ids = ids.chain(self.share_group_ids());
+        ids.map(|id| (id.clone(), label(&id))).collect()
+    }
+
+    /// Returns the time of a group's last commit in each topic, in milliseconds since the Unix
+    /// epoch. The caller checks the rights.
+    pub fn last_commits_ms(&self, group: &str) -> BTreeMap<String, i64> {
+        let Ok(Some(group)) = self.coordinator.group_unchecked(group) else {
+            return BTreeMap::new();
+        };
+        let data = group.data.lock();
+        let mut last = BTreeMap::new();
+        for (topic, partitions) in data.offsets.topics() {
+            let times = partitions
+                .values()
+                .map(|committed| committed.stored.commit_ms);
+            last.extend(times.max().map(|time| (topic.to_owned(), time)));
+        }
+        last
+    }
+
     /// Reads the stored offsets of a share group, for [`Groups::lag_of`].
     pub async fn stored_share_offsets(&self, group: &str) -> Result<Vec<ShareOffset>, ErrorCode> {
         self.coordinator.starts()?.share_offsets(group).await

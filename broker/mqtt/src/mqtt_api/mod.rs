@@ -6,6 +6,7 @@ mod busiest;
 mod fleet;
 mod login;
 mod recipients;
+mod shared;
 mod trouble;
 
 use std::net::{IpAddr, SocketAddr};
@@ -22,12 +23,14 @@ pub use self::{
     fleet::{CountedBranch, Fleet, FleetWaiting, ListedDevice, MessageCount, RetainedValue},
     login::{ShownRights, ShownRule},
     recipients::{PublishReport, Recipients},
+    shared::SharedSubscription,
     trouble::{
         AccessFailures, ConnectionEnd, DeviceState, DeviceVerdict, Diagnosis, Grant,
         GrantedSubscription, RejectedConnect, TroubleCount, TroubleSelection, TroubleSummary,
         TroubledDevice, Wave, WaveKind,
     },
 };
+pub use crate::lag_time::{LagTime, LagTrend};
 
 /// The duration of a trace unless the caller asks for another, in seconds.
 pub const TRACE_SECONDS_DEFAULT: u32 = 60;
@@ -118,6 +121,9 @@ pub struct Device {
     pub last_disconnect: Option<LastDisconnect>,
     /// The QoS 1 and 2 messages that are yet to be sent to the session. `None` without a session.
     pub backlog: Option<Backlog>,
+    /// The session's shared subscriptions, whose messages wait for any member.
+    #[serde(default)]
+    pub shared: Vec<SharedSubscription>,
     /// The roles and access rules that a login service or token granted at the session's last
     /// login. `None` if the login brought none.
     #[serde(default)]
@@ -167,8 +173,8 @@ pub struct LastDisconnect {
 pub struct Backlog {
     pub messages: u64,
     pub payload_bytes: u64,
-    /// True if the count of the session's backlog read the log to the end. Otherwise more messages
-    /// may be waiting.
+    /// True if the count of the session's backlog read the log to the end, and nothing waits for
+    /// the session's shared subscriptions. Otherwise more messages may be waiting.
     pub complete: bool,
     /// The oldest messages in the session's backlog by timestamp, limited to the messages that the
     /// caller may read.

@@ -22,6 +22,7 @@ pub(super) async fn here(sessions: &SessionAdmin, client_id: &str) -> Option<Dev
     if let Some(view) = sessions.view(client_id, Scope::All) {
         let mut counter = BacklogCounter::new(sessions, Purpose::Device);
         device.backlog = Some(counter.backlog(&view.entry).await);
+        device.shared = super::shared::of_session(&view.entry);
         (device.session, device.counters) = (Some(view.session()), view.counters());
         let caller = view.entry.state.lock().caller.clone();
         let rights = caller.login_rights.as_deref();
@@ -68,6 +69,7 @@ impl MqttAdmin {
             if let Some(session) = &mut device.session {
                 self.sight(caller).hide_will(session);
             }
+            self.measure_shared_of(caller, &mut device).await;
             if let (Some(rules), Some(backlog)) = (&self.0.rules, &mut device.backlog) {
                 let rights = rules.compile(caller);
                 let oldest = &mut backlog.oldest;

@@ -26,6 +26,7 @@ mod retained;
 mod retained_values;
 mod rpc;
 pub(crate) mod sessions;
+pub(crate) mod shared;
 mod sight;
 mod trace;
 mod tracer;
@@ -92,6 +93,7 @@ pub(crate) struct AdminParts {
     pub(crate) publisher: Arc<Publisher>,
     pub(crate) presence: Arc<Reporter>,
     pub(crate) sessions: Arc<SessionAdmin>,
+    pub(crate) share_lag: Arc<shared::ShareLagSampler>,
     pub(crate) starts: Arc<StartFinder>,
     pub(crate) security: Option<Security>,
     pub(crate) tracer: Arc<Tracer>,
@@ -411,6 +413,7 @@ impl MqttAdmin {
                 Answer::Busiest(Box::pin(busiest::here(&self.0, window_ms, limit)).await)
             }
             Request::DevicesAt(search) => Answer::Devices(Box::pin(search.here(sessions)).await),
+            Request::Shared(filters) => Answer::Shared(self.own_shared(&filters).await),
             Request::StopTrace(id) => done(tracer.stop(&id)),
         })
     }

@@ -24,7 +24,8 @@ use super::{
     trouble::node::{TroubleAnswer, TroubleRequest},
 };
 use crate::mqtt_api::{
-    Client, Device, DeviceRate, LastDisconnect, ListedDevice, Selection, Session, Subscription,
+    Client, Device, DeviceRate, LastDisconnect, ListedDevice, Selection, Session,
+    SharedSubscription, Subscription,
 };
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -36,6 +37,9 @@ pub(crate) enum Request {
         topic: Option<String>,
         range: Range,
     },
+    /// Asks a node to measure the shared subscriptions that it coordinates among these filters.
+    /// From feature level 5.
+    Shared(Vec<String>),
     Session(String),
     Device(String),
     /// From feature level 5.
@@ -80,6 +84,7 @@ pub(crate) enum Answer {
     Clients(Scan<Client>),
     Sessions(Scan<Session>),
     Subscriptions(Scan<Subscription>),
+    Shared(Vec<SharedSubscription>),
     Session(Box<Session>),
     Device(Box<Device>),
     Trouble(TroubleAnswer),

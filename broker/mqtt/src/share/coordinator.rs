@@ -308,7 +308,7 @@ impl Coordinator {
 impl CoordinatorTerm {
     /// Returns the authority by which this node would coordinate the share group `name` from now
     /// on, or `None` if another node is the coordinator.
-    fn of(coordinator: &Coordinator, name: &str) -> Option<Self> {
+    pub(super) fn of(coordinator: &Coordinator, name: &str) -> Option<Self> {
         if !is_cluster_wide(&coordinator.core) {
             return Some(Self::Node);
         }

@@ -33,6 +33,7 @@ pub(crate) mod members;
 mod metrics;
 pub(crate) mod name;
 mod outbox;
+pub(crate) mod position;
 mod prefetch;
 mod protocol;
 mod records;

@@ -32,6 +32,6 @@ impl ShareGroup {
 }
 
 /// Returns the topic filter of a share group whose `name` is `{group}/{filter}`.
-pub(super) fn filter_of(name: &str) -> &str {
+pub(crate) fn filter_of(name: &str) -> &str {
     name.split_once('/').map_or(name, |(_, filter)| filter)
 }

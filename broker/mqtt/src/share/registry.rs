@@ -132,6 +132,20 @@ impl GroupRegistry {
         self.groups.lock().len()
     }
 
+    pub(super) fn names(&self) -> Vec<Arc<str>> {
+        self.groups.lock().keys().cloned().collect()
+    }
+
+    /// Counts a group's persistent subscribers that are not among the client ids `present`.
+    pub(super) fn count_subscribers_beyond(&self, name: &str, present: &[Arc<str>]) -> usize {
+        self.groups.lock().get(name).map_or(0, |group| {
+            let stored = present
+                .iter()
+                .filter(|client| group.subscribers.contains(&***client));
+            group.subscribers.len().saturating_sub(stored.count())
+        })
+    }
+
     pub(super) fn contains(&self, name: &str) -> bool {
         self.groups.lock().contains_key(name)
     }

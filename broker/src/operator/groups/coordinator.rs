@@ -15,6 +15,7 @@ use mainstem_metadata::Image;
 use mainstem_record::{LeaderEpoch, Offset, PartitionIndex};
 use serde::{Deserialize, Serialize};
 
+use super::sampler::TopicLagTimes;
 use crate::operator::{
     Operator,
     api::{Group, Member},
@@ -32,6 +33,12 @@ pub(crate) struct Snapshot {
     /// the lag, by topic.
     #[serde(default)]
     pub(in crate::operator) uncommitted: BTreeMap<String, usize>,
+    /// The time of the last commit in each topic. Empty from a coordinator of release 0.4.0.
+    #[serde(default)]
+    pub(super) last_commits_ms: BTreeMap<String, i64>,
+    /// The earlier lag times from which the trend is measured. Empty if there are none.
+    #[serde(default)]
+    pub(super) baseline: TopicLagTimes,
 }
 
 /// The committed offset of a partition, or the start offset of a share group.
@@ -161,6 +168,8 @@ impl Operator {
         let commits = commits.map_err(error_of)?;
         Ok(Snapshot {
             uncommitted: uncommitted(&self.core().image(), &members, &commits),
+            last_commits_ms: self.0.broker.groups().last_commits_ms(id),
+            baseline: self.0.lag_samples.baseline(id, self.core().env.now()),
             group,
             members,
             commits,
@@ -217,6 +226,8 @@ impl Operator {
             protocol_type: protocol_type.to_owned(),
             members,
             lag: None,
+            lag_time: None,
+            last_commit_ms: None,
             uncommitted_partitions: None,
         };
         let classic = groups.describe(caller, id);

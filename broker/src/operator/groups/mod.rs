@@ -2,7 +2,10 @@
 //! the topics that the caller may not describe.
 
 mod coordinator;
+mod first_unread;
+mod lag_times;
 mod lagging;
+mod sampler;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,6 +17,7 @@ use mainstem_broker_core::{
     },
 };
 use mainstem_broker_groups::ShareOffset;
+use mainstem_broker_mqtt::lag_time::LagTime;
 use mainstem_broker_security::{Operation, Resource};
 use mainstem_metadata::Image;
 use mainstem_record::{Offset, PartitionId, PartitionIndex};
@@ -21,7 +25,9 @@ use mainstem_record::{Offset, PartitionId, PartitionIndex};
 use self::coordinator::in_use;
 pub(crate) use self::coordinator::{Commit, Snapshot};
 pub(super) use self::coordinator::{SHARE, error_of};
+pub(crate) use self::first_unread::ReadPosition;
 pub use self::lagging::LaggingGroups;
+pub(super) use self::{first_unread::FirstUnread, sampler::LagSamples};
 use super::{
     Operator,
     api::{Group, GroupOffset, GroupReset, Member, MovedOffset, ResetGroup},
@@ -35,6 +41,13 @@ fn id_of(image: &Image, topic: &str, partition: i32) -> Option<PartitionId> {
         topic: image.topic(topic)?.id,
         index: PartitionIndex(partition),
     })
+}
+
+fn commits_of(snapshots: &[Snapshot]) -> Vec<&Commit> {
+    snapshots
+        .iter()
+        .flat_map(|snapshot| &snapshot.commits)
+        .collect()
 }
 
 fn lag(image: &Image, ends: &Ends, commit: &Commit) -> Option<i64> {
@@ -148,10 +161,17 @@ impl Operator {
         let ids = keys.filter_map(|(topic, partition)| id_of(&image, topic, *partition));
         let ids = ids.collect();
         let ends = self.ends(ids).await;
+        let commits = page
+            .items
+            .iter()
+            .filter_map(|(_, (commit, _))| commit.as_ref());
+        let commits: Vec<_> = commits.collect();
+        let times = self.lag_times(&commits, &ends).await;
         Ok(
             page.filter_map(|((topic, partition), (commit, member_id))| {
                 let bounds = id_of(&image, &topic, partition).and_then(|id| ends.get(&id));
                 Some(GroupOffset {
+                    lag_time: commit.as_ref().map(|commit| times.of(commit)),
                     lag: commit
                         .as_ref()
                         .and_then(|commit| lag(&image, &ends, commit)),
@@ -279,6 +299,8 @@ impl Operator {
             |topic: &str| self.allows(caller, Operation::Describe, Resource::Topic(topic));
         snapshot.commits.retain(|commit| is_shown(&commit.topic));
         snapshot.uncommitted.retain(|topic, _| is_shown(topic));
+        snapshot.last_commits_ms.retain(|topic, _| is_shown(topic));
+        snapshot.baseline.retain(|topic, _| is_shown(topic));
         let missing: usize = snapshot.uncommitted.values().sum();
         snapshot.group.uncommitted_partitions = (missing > 0).then_some(missing);
         for member in &mut snapshot.members {
@@ -287,22 +309,36 @@ impl Operator {
         snapshot
     }
 
+    async fn ends_of(&self, commits: &[&Commit]) -> Ends {
+        let image = self.core().image();
+        let id = |commit: &&Commit| id_of(&image, &commit.topic, commit.partition);
+        let ids: BTreeSet<_> = commits.iter().filter_map(id).collect();
+        self.ends(Vec::from_iter(ids)).await
+    }
+
     async fn with_lag(&self, snapshots: Vec<Snapshot>) -> Vec<Group> {
         let image = self.core().image();
-        let commits = snapshots.iter().flat_map(|snapshot| &snapshot.commits);
-        let ids = commits.filter_map(|commit| id_of(&image, &commit.topic, commit.partition));
-        let ids = Vec::from_iter(ids.collect::<BTreeSet<_>>());
-        let ends = self.ends(ids).await;
-        let groups = snapshots
-            .into_iter()
-            .map(|Snapshot { group, commits, .. }| {
-                let total = commits.iter().try_fold(0_i64, |total, commit| {
-                    let lag = lag(&image, &ends, commit)?;
-                    Some(total.saturating_add(lag))
-                });
-                let lag = total.filter(|_| !commits.is_empty());
-                Group { lag, ..group }
+        let commits = commits_of(&snapshots);
+        let ends = self.ends_of(&commits).await;
+        let times = self.lag_times(&commits, &ends).await;
+        let groups = snapshots.into_iter().map(|snapshot| {
+            let commits = &snapshot.commits;
+            let total = commits.iter().try_fold(0_i64, |total, commit| {
+                let lag = lag(&image, &ends, commit)?;
+                Some(total.saturating_add(lag))
             });
+            let longest = commits
+                .iter()
+                .map(|commit| times.of(commit))
+                .reduce(LagTime::longest);
+            let baseline = snapshot.baseline.into_values().reduce(LagTime::longest);
+            Group {
+                lag: total.filter(|_| !commits.is_empty()),
+                lag_time: longest.map(|lag| lag.with_trend(baseline)),
+                last_commit_ms: snapshot.last_commits_ms.into_values().max(),
+                ..snapshot.group
+            }
+        });
         groups.collect()
     }
 }

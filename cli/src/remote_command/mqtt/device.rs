@@ -137,6 +137,7 @@ fn lines(described: &Described) -> Vec<String> {
         )
     }));
     lines.extend(device.backlog.iter().flat_map(backlog_lines));
+    lines.extend(super::shared::device_lines(&device.shared));
     lines.extend(described.rights.iter().flat_map(rights_lines));
     let of_login = device.login_rights.iter().flat_map(user_test::rights_lines);
     lines.extend(of_login.map(|line| format!("login {line}")));

@@ -6,6 +6,7 @@ mod publish;
 mod retained;
 mod route;
 mod sessions;
+mod shared;
 mod top;
 mod trace;
 mod troubled;

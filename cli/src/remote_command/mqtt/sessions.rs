@@ -91,6 +91,9 @@ pub(crate) struct SubscriptionsArguments {
     /// Only those whose filter matches this topic.
     #[arg(long)]
     topic: Option<String>,
+    /// List each shared subscription once, with its members, waiting messages and lag time.
+    #[arg(long, conflicts_with = "client")]
+    shared: bool,
     #[command(flatten)]
     page: PageArguments,
 }
@@ -379,6 +382,14 @@ impl SessionsArguments {
 impl SubscriptionsArguments {
     pub(super) fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
         let client = Client::new(options)?;
+        if self.shared {
+            let fetch = |(limit, cursor)| {
+                let query =
+                    serde_json::json!({ "topic": self.topic, "limit": limit, "cursor": cursor });
+                client.look_up("/api/v1/mqtt/subscriptions/shared", &query)
+            };
+            return self.page.list(options, fetch, super::shared::line);
+        }
         let fetch = |(limit, cursor)| {
             let query = SubscriptionsQuery {
                 client_id: self.client.clone(),

@@ -10,6 +10,7 @@ import { Card, Facts } from "../../ui/layout";
 import { Empty, Failure, Loading, Missing, Notice } from "../../ui/notices";
 import { Table } from "../../ui/table";
 import { Bytes, Code, Text } from "../../ui/text";
+import { SharedOfDevice } from "../mqtt/subscriptions";
 import { RULE_COLUMNS } from "../security/acls";
 import { History } from "./history";
 import { Reason } from "./state";
@@ -71,7 +72,7 @@ function Presence({ id }: { id: string }) {
   );
 }
 
-function Backlog({ of: { backlog, session } }: { of: Device }) {
+function Backlog({ of: { backlog, session, shared } }: { of: Device }) {
   if (!backlog) return null;
   const { messages, payload_bytes, complete, oldest } = backlog;
   // An offline device gets its unacknowledged messages again, so they wait too.
@@ -81,6 +82,9 @@ function Backlog({ of: { backlog, session } }: { of: Device }) {
     resent > 0
       ? `${plural(messages + resent, "message")}: ${count(resent)} unacknowledged, ${count(messages)} unsent`
       : unsent;
+  const more = shared.some((group) => group.waiting.messages > 0)
+    ? "More messages wait for any member of its shared subscriptions."
+    : "The count has not reached the end of the log, so more may wait.";
   const listed = `${oldest.length > 0 ? `The oldest ${count(oldest.length)}` : "None"} that you may read`;
   return (
     <Card title="Waiting messages">
@@ -89,7 +93,7 @@ function Backlog({ of: { backlog, session } }: { of: Device }) {
           of={[["Waiting", `${complete ? "" : "At least "}${waiting}`], oldest.length < messages && ["Listed", listed]]}
         />
       </div>
-      {!complete && <Notice tone="warn">The count has not reached the end of the log, so more may wait.</Notice>}
+      {!complete && <Notice tone="warn">{more}</Notice>}
       {oldest.length > 0 && (
         <Table
           label="Waiting messages"
@@ -178,6 +182,7 @@ export function DeviceCards({ id, of: { data: device, error }, hasSession, child
       {hasSession && !device && !error && <Loading />}
       <Missing nodes={device?.unreachable} />
       {device && <Backlog of={device} />}
+      {device && <SharedOfDevice of={device.shared} />}
       {children}
       {device && (device.counters ?? device.last_disconnect) && <Connection device={device} />}
       {device && <History of={device} />}

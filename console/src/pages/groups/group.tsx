@@ -1,10 +1,11 @@
 import { change, session } from "../../api/client";
 import { useListing, useRead } from "../../api/hooks";
 import type { Group, Item } from "../../api/types";
-import { count, plural } from "../../lib/format";
+import { ago, count, NONE, plural } from "../../lib/format";
 import { link, type Place } from "../../lib/router";
 import { ConfigTable } from "../../ui/configs";
-import { Card, Figures, Heading } from "../../ui/layout";
+import { BehindBy, Trend } from "../../ui/lag";
+import { Card, Facts, Figures, Heading } from "../../ui/layout";
 import { Empty, Failure, Loading, Notice } from "../../ui/notices";
 import { type Column, Listing } from "../../ui/table";
 import { Code, Text } from "../../ui/text";
@@ -41,6 +42,7 @@ function Offsets({ id, isShare }: { id: string; isShare: boolean }) {
           ["Start offset", (it) => count(it.start_offset), "number"],
           ["End offset", (it) => count(it.end_offset), "number"],
           ["Lag", (it) => <Lag lag={it.lag} among={offsets.data?.items} />, "number"],
+          ["Behind by", (it) => <BehindBy of={it.lag_time} />, "number"],
           ["Unread messages", unread, "action"],
         ]}
       />
@@ -108,10 +110,10 @@ export function GroupPage({ query }: Place) {
             of={[
               ["State", <GroupState group={group} />],
               ["Lag", count(group.lag)],
+              ["Behind by", <BehindBy of={group.lag_time} />],
+              ["Trend", <Trend of={group.lag_time} />],
+              ["Last commit", group.last_commit_ms === null ? NONE : ago(group.last_commit_ms)],
               ["Members", count(group.members)],
-              ["Coordinator", `Node ${group.node}`],
-              ["Protocol", group.group_type],
-              ["Protocol type", <Text of={group.protocol_type || null} max={20} />],
             ]}
           />
           {!!group.uncommitted_partitions && (
@@ -121,6 +123,17 @@ export function GroupPage({ query }: Place) {
           )}
           <Offsets id={id} isShare={group.group_type === "share"} />
           <Members id={id} />
+          <Card title="Coordination">
+            <div class="part columns">
+              <Facts
+                of={[
+                  ["Coordinator", `Node ${group.node}`],
+                  ["Protocol", group.group_type],
+                  ["Protocol type", <Text of={group.protocol_type || null} max={20} />],
+                ]}
+              />
+            </div>
+          </Card>
           {group.group_type !== "classic" && <Configs group={group} />}
         </>
       )}

@@ -5,6 +5,7 @@ import { kcat } from "../../lib/commands";
 import { count } from "../../lib/format";
 import { link, type Place } from "../../lib/router";
 import { Search } from "../../ui/form";
+import { BehindBy, Trend } from "../../ui/lag";
 import { Card, Heading } from "../../ui/layout";
 import { Badge, Empty, NoMatch } from "../../ui/notices";
 import { Listing } from "../../ui/table";
@@ -77,6 +78,8 @@ export function Groups({ query }: Place) {
               (group) => <Lag lag={group.lag} isPartial={!!group.uncommitted_partitions} among={groups.data?.items} />,
               "number",
             ],
+            ["Behind by", (group) => <BehindBy of={group.lag_time} />, "number"],
+            ["Trend", (group) => <Trend of={group.lag_time} />],
           ]}
         />
       </Card>

@@ -1,6 +1,7 @@
 import { session } from "../../api/client";
 import { useRead } from "../../api/hooks";
 import { link } from "../../lib/router";
+import { BehindBy } from "../../ui/lag";
 import { Card } from "../../ui/layout";
 import { Empty, Failure, Loading } from "../../ui/notices";
 import { Text } from "../../ui/text";
@@ -22,7 +23,14 @@ export function LaggingGroups() {
         {data?.items.map((group) => (
           <li key={`${group.node}/${group.id}`}>
             <a href={link("/groups/show", { id: group.id })}>
-              <Text of={group.id} max={80} />
+              <span>
+                <Text of={group.id} max={80} />{" "}
+                {!!group.lag_time?.seconds && (
+                  <small class="faint">
+                    behind by <BehindBy of={group.lag_time} />
+                  </small>
+                )}
+              </span>
               <Lag lag={group.lag} isPartial={!!group.uncommitted_partitions} among={data.items} />
             </a>
           </li>

@@ -1,0 +1,28 @@
+//! Formats the lag time of groups and shared subscriptions.
+
+use std::time::Duration;
+
+use mainstem_broker::mqtt_api::{LagTime, LagTrend};
+
+use crate::units::readable_duration;
+
+/// Formats a lag time for a terminal. A `+` marks a lower bound.
+pub(super) fn readable(lag: Option<LagTime>) -> String {
+    match lag {
+        None => "-".to_owned(),
+        Some(LagTime::UNKNOWN) => "unknown".to_owned(),
+        Some(lag) => {
+            let mark = if lag.complete { "" } else { "+" };
+            readable_duration(Duration::from_secs(lag.seconds)) + mark
+        }
+    }
+}
+
+pub(super) fn trend(lag: Option<LagTime>) -> &'static str {
+    match lag.and_then(|lag| lag.trend) {
+        None => "-",
+        Some(LagTrend::Growing) => "growing",
+        Some(LagTrend::Steady) => "steady",
+        Some(LagTrend::Shrinking) => "shrinking",
+    }
+}

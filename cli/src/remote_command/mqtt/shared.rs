@@ -1,0 +1,47 @@
+//! The shared subscriptions in `mainstem mqtt subscriptions --shared` and `mainstem mqtt device`.
+
+use mainstem_broker::mqtt_api::SharedSubscription;
+use mainstem_process::escape;
+
+use crate::remote_command::{lag_time, listing::number, output};
+
+pub(super) fn line(shared: &SharedSubscription) -> String {
+    let waiting = shared.waiting;
+    let lag = shared.lag_time;
+    let backlog = if output::has_tables() {
+        let mark = if waiting.complete { "" } else { "+" };
+        let time = lag_time::readable(Some(lag));
+        format!("waiting={}{mark} lag_time={time}", waiting.messages)
+    } else {
+        format!(
+            "waiting={} waiting_complete={} lag_seconds={} lag_complete={}",
+            waiting.messages, waiting.complete, lag.seconds, lag.complete
+        )
+    };
+    format!(
+        "filter={} {backlog} trend={} online={} offline={} coordinator={}",
+        escape::value(&shared.filter),
+        lag_time::trend(Some(lag)),
+        number(shared.online_members),
+        number(shared.offline_members),
+        number(shared.node),
+    )
+}
+
+/// Returns a device's shared subscriptions for a terminal. The lines of a pipe are a released
+/// interface, so a pipe gets warnings on standard error instead.
+pub(super) fn device_lines(all: &[SharedSubscription]) -> Vec<String> {
+    if output::has_tables() {
+        return all
+            .iter()
+            .map(|shared| format!("shared {}", line(shared)))
+            .collect();
+    }
+    for shared in all.iter().filter(|shared| shared.waiting.messages > 0) {
+        output::warn(&format!(
+            "the backlog omits a shared subscription: {}",
+            line(shared)
+        ));
+    }
+    Vec::new()
+}
