@@ -10,7 +10,7 @@ from pathlib import Path
 from signal import SIGKILL
 from typing import Any
 from urllib.parse import urlencode
-from urllib.request import ProxyHandler, build_opener
+from urllib.request import ProxyHandler, Request, build_opener
 
 from ..harness.context import ClientError
 from ..harness.targets import Mainstem, free_ports
@@ -30,6 +30,13 @@ OPENER = build_opener(ProxyHandler({}))
 def read(node: Any, path: str, **parameters: object) -> Any:
     url = f"http://127.0.0.1:{node.admin_port}/api/v1{path}?{urlencode(parameters)}"
     with OPENER.open(url, timeout=LIMIT_S) as answer:
+        return json.load(answer)
+
+
+def post(node: Any, path: str, **body: object) -> Any:
+    url = f"http://127.0.0.1:{node.admin_port}/api/v1{path}"
+    request = Request(url, json.dumps(body).encode(), {"Content-Type": "application/json"})
+    with OPENER.open(request, timeout=LIMIT_S) as answer:
         return json.load(answer)
 
 
