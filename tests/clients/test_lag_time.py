@@ -176,6 +176,24 @@ def test_jobs_wait_for_an_offline_member_until_they_are_acknowledged(broker, vis
         assert [(one["online_members"], one["offline_members"]) for one in device["shared"]] == [(1, 0)]
 
 
+def test_a_search_by_topic_finds_rare_subscribers_among_many(make_broker):
+    node = make_broker("lag-rare", restartable=True)
+    filters = {5: "rare/a", 2000: "rare/+", 2001: "$share/g/rare/#", 2002: "#", 2099: "rare/a"}
+    for number in range(2100):
+        with closing(history.Client(node, f"device-{number:04}", clean=False)) as client:
+            if number in filters:
+                client.subscribe(filters[number])
+    node.stop()
+    with closing(history.Client(node.start(), "online")) as online:
+        online.subscribe("+/a")
+
+        def found(limit):
+            return [one["filter"] for one in Api(node).items("/mqtt/subscriptions", topic="rare/a", limit=limit)]
+
+        becomes(lambda: [found(limit) for limit in (1, 3, 100)], [[*filters.values(), "+/a"]] * 3)
+    node.stop()
+
+
 def test_a_long_backlog_is_a_lower_bound_with_an_exact_age(broker):
     stopped_readers(broker, "large")
     history.produce(broker, "large", [(0, bytes(100_000), ago(3))] * 80)

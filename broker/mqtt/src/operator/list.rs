@@ -8,12 +8,16 @@ use mainstem_broker_mapping::topic;
 use super::{
     keys::{split_subscription_key, subscription_key},
     sessions::{Scope, SessionAdmin},
+    subscribers,
 };
 use crate::mqtt_api::{Selection, Session, Subscription};
 
 /// The number of a session's subscriptions that an operator's listing reads while holding the
 /// session's lock. Other tasks run in between.
 const STEP: usize = 256;
+/// The number of sessions beyond a page's limit after which a search by topic assumes that
+/// subscribers are rare, and skips the other sessions.
+const ORDERED_MAX: usize = 1_000;
 
 /// An iterator over the client ids of this node's MQTT sessions, in sorted order.
 pub(super) struct ClientIds<'a> {
@@ -22,6 +26,8 @@ pub(super) struct ClientIds<'a> {
     /// The position of the next read. `None` if `read` has all remaining ids.
     from: Option<Bound<Arc<str>>>,
     read: vec::IntoIter<Arc<str>>,
+    /// True if no wanted client id follows those in `read`.
+    is_last_run: bool,
 }
 
 impl<'a> ClientIds<'a> {
@@ -31,6 +37,7 @@ impl<'a> ClientIds<'a> {
             scope,
             from: Some(from.map(Arc::from)),
             read: Vec::new().into_iter(),
+            is_last_run: false,
         }
     }
 
@@ -58,7 +65,7 @@ impl<'a> ClientIds<'a> {
     }
 
     pub(super) async fn next(&mut self) -> Option<Arc<str>> {
-        if self.read.len() == 0 {
+        if self.read.len() == 0 && !self.is_last_run {
             tokio::task::yield_now().await;
             let from = self.from.as_ref()?.as_ref().map(|from| &**from);
             let read = self.sessions.client_ids(from, self.scope);
@@ -115,12 +122,28 @@ pub(super) async fn subscriptions(
     let from = Bound::Included(last_id.max(client_id.unwrap_or("")));
     let mut ids = ClientIds::new(sessions, from, Scope::All);
     let mut collector = Collector::new(range.limit);
+    let mut visited = 0;
     while let Some(id) = ids.next().await {
         let after = if *id == *last_id { last_filter } else { "" };
         if client_id.is_some_and(|wanted| *wanted != *id)
             || !subscriptions_of(sessions, &id, after, topic, &mut collector).await
         {
             break;
+        }
+        visited += 1;
+        if let Some(topic) = topic
+            && visited >= range.limit + ORDERED_MAX
+            && ids.read.len() == 0
+            && !ids.is_last_run
+        {
+            // One further subscriber tells whether another page follows.
+            let next = subscribers::first(&sessions.sessions, topic, &id, range.limit + 1).await;
+            let Some(last) = next.last() else {
+                break;
+            };
+            ids.from = Bound::Excluded(last.clone());
+            ids.is_last_run = next.len() <= range.limit;
+            ids.read = next.into_iter();
         }
     }
     collector.finish()

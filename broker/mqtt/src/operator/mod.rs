@@ -28,6 +28,7 @@ mod rpc;
 pub(crate) mod sessions;
 pub(crate) mod shared;
 mod sight;
+mod subscribers;
 mod trace;
 mod tracer;
 mod tree;
