@@ -26,8 +26,6 @@ pub(super) struct ClientIds<'a> {
     /// The position of the next read. `None` if `read` has all remaining ids.
     from: Option<Bound<Arc<str>>>,
     read: vec::IntoIter<Arc<str>>,
-    /// True if no wanted client id follows those in `read`.
-    is_last_run: bool,
 }
 
 impl<'a> ClientIds<'a> {
@@ -37,7 +35,6 @@ impl<'a> ClientIds<'a> {
             scope,
             from: Some(from.map(Arc::from)),
             read: Vec::new().into_iter(),
-            is_last_run: false,
         }
     }
 
@@ -65,7 +62,7 @@ impl<'a> ClientIds<'a> {
     }
 
     pub(super) async fn next(&mut self) -> Option<Arc<str>> {
-        if self.read.len() == 0 && !self.is_last_run {
+        if self.read.len() == 0 {
             tokio::task::yield_now().await;
             let from = self.from.as_ref()?.as_ref().map(|from| &**from);
             let read = self.sessions.client_ids(from, self.scope);
@@ -134,15 +131,11 @@ pub(super) async fn subscriptions(
         if let Some(topic) = topic
             && visited >= range.limit + ORDERED_MAX
             && ids.read.len() == 0
-            && !ids.is_last_run
+            && ids.from.is_some()
         {
             // One further subscriber tells whether another page follows.
             let next = subscribers::first(&sessions.sessions, topic, &id, range.limit + 1).await;
-            let Some(last) = next.last() else {
-                break;
-            };
-            ids.from = Bound::Excluded(last.clone());
-            ids.is_last_run = next.len() <= range.limit;
+            ids.from = next.get(range.limit).cloned().map(Bound::Excluded);
             ids.read = next.into_iter();
         }
     }
