@@ -138,8 +138,8 @@ def test_the_command_line_explains_each_device(fleet):
     shown = cli.on_terminal("mqtt", "device", "site-narrow")
     assert shown.startswith("Online, but the ACLs withhold")
     assert re.search(r"news/today +1 +allowed", shown)
-    piped = fleet[0].cli("mqtt", "device", "site-stranger")
-    assert (piped.stdout, "no such user" in piped.stderr) == ("session none\n", True)
+    piped = fleet[0].cli("mqtt", "device", "site-stranger", code=1)
+    assert (piped.stdout, "no such user" in piped.stderr) == ("", True)
     assert fleet[0].cli("mqtt", "troubled", "--state", "shared_id").stdout.startswith("client_id=site-twin ")
     assert "needs attention: 6 devices were lost" in fleet[0].cli("mqtt", "troubled", "--summary").stdout
     denials = fleet[0].cli("acl", "denials").stdout

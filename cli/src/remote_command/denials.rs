@@ -35,8 +35,8 @@ fn lines(denials: &Denials) -> Vec<String> {
 
 fn line(label: &str, resource_name: &str, operation_name: &str, denial: &Denial) -> String {
     format!(
-        "{label} principal={} {resource_name}={} {operation_name}={} client_id={} count={} at={} \
-         host={} protocol={} node={}",
+        "{label} principal={} {resource_name}={} {operation_name}={} last_client_id={} count={} \
+         at={} host={} protocol={} node={}",
         escape::value(&denial.principal),
         escape::value(&denial.resource),
         escape::value(&denial.operation),

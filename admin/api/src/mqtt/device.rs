@@ -129,11 +129,15 @@ pub(crate) async fn show(mut call: Call) -> Reply {
         mqtt.admin().diagnosis(&call.caller, &client_id),
     );
     let (diagnosis, unreachable) = diagnosed?;
+    let has_lost_its_node = diagnosis
+        .disconnects
+        .first()
+        .is_some_and(|end| end.reason == "node_lost");
     let mut device = match device {
         // The client id is known only from a rejection or from presence.
-        Err(Error::NotFound(_) | Error::Unavailable(_)) if diagnosis.verdict.is_some() => {
-            Device::default()
-        }
+        Err(Error::NotFound(_)) if diagnosis.verdict.is_some() => Device::default(),
+        // Any other device may be online at the node that does not answer.
+        Err(Error::Unavailable(_)) if has_lost_its_node => Device::default(),
         found => found?,
     };
     add_unreachable(&mut device.unreachable, unreachable);

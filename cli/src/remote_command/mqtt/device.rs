@@ -24,6 +24,16 @@ pub(super) fn show(client_id: &str, options: &ConnectionOptions) -> Result<ExitC
     let described: Described = client.look_up("/api/v1/mqtt/device", &OfClient { client_id })?;
     listing::warn_of(described.device.unreachable.clone(), &mut Vec::new());
     let verdict = described.diagnosis.verdict.as_ref();
+    // Scripts test for a device by the exit code, which a stranger's failed login must not change.
+    let is_unknown =
+        described.device.session.is_none() && described.device.last_disconnect.is_none();
+    if let Some(verdict) = verdict.filter(|_| is_unknown && (options.json || !output::has_tables()))
+    {
+        output::warn(&verdict.text);
+        return Err(CommandError::rejected(
+            "no session or recent connection has this client id",
+        ));
+    }
     if output::has_tables() || options.json {
         return output::show(options, &described, |described| {
             let lead = verdict.map(|verdict| vec![escape::line(&verdict.text), String::new()]);

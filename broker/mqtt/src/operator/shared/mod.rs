@@ -111,10 +111,10 @@ impl MqttAdmin {
     pub(super) async fn measure_shared_of(&self, caller: &Caller, device: &mut Device) {
         if self.measures_shared() {
             self.measure_shared(&mut device.shared).await;
-        }
-        if let Some(backlog) = &mut device.backlog {
-            let mut counts = device.shared.iter().map(|shared| shared.waiting);
-            backlog.complete &= counts.all(|count| count.complete && count.messages == 0);
+            if let Some(backlog) = &mut device.backlog {
+                let mut counts = device.shared.iter().map(|shared| shared.waiting);
+                backlog.complete &= counts.all(|count| count.complete && count.messages == 0);
+            }
         }
         let sight = self.sight(caller);
         device
