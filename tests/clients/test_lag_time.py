@@ -247,7 +247,8 @@ def test_shared_subscriptions_are_not_measured_below_feature_level_5(make_broker
     with closing(history.Client(node, "worker")) as worker:
         worker.subscribe("$share/w/jobs/#")
         assert Api(node).get_status(SHARED) == 503
-        assert not Api(node).get("/mqtt/device", client_id="worker")["backlog"]["complete"]
+        device = Api(node).get("/mqtt/device", client_id="worker")
+        assert device["backlog"]["complete"] and not device["shared"][0]["waiting"]["complete"]
     node.stop()
 
 

@@ -98,37 +98,47 @@ impl Catalog {
     /// other positions, those of consumer groups and share groups can be set beyond the end.
     pub fn cover_commits(&mut self, chunk: &Chunk) {
         for (key, value) in &chunk.records {
-            if let Some((end, offset)) = self.end_and_position(chunk.store, &key.0, &value.0)
+            let Some((place, index, offset)) = self.position(chunk.store, &key.0, &value.0) else {
+                continue;
+            };
+            let topic = &mut self.topics[place];
+            if let Some((end, _)) = topic.ends.get_mut(index.0.unsigned_abs() as usize)
+                && offset > *end
                 && offset.0.abs_diff(end.0) <= OffsetGap::MAX
             {
-                *end = offset.max(*end);
+                // Clients still see the former end, also in a partition without records.
+                if let Err(at) = topic
+                    .shown_ends
+                    .binary_search_by_key(&index, |(index, _)| *index)
+                {
+                    topic.shown_ends.insert(at, (index, *end));
+                }
+                *end = offset;
             }
         }
     }
 
-    /// Returns the end of the partition that a group's record names, and the group's position there.
-    fn end_and_position(
-        &mut self,
+    /// Returns the place of the topic that a group's record names, the partition and the offset.
+    fn position(
+        &self,
         store: Store,
         key: &[u8],
         value: &[u8],
-    ) -> Option<(&mut Offset, Offset)> {
-        let topics = &mut self.topics;
-        let (place, index, offset) = match store {
+    ) -> Option<(usize, PartitionIndex, Offset)> {
+        let topics = &self.topics;
+        match store {
             Store::Offsets => {
                 let (name, index, offset) = commit_of(key, value)?;
                 let place = topics.binary_search_by(|topic| topic.name.as_bytes().cmp(name));
-                (place.ok()?, index, offset)
+                Some((place.ok()?, PartitionIndex(index.try_into().ok()?), offset))
             }
             Store::Shares => {
                 let (id, offset) = share_position(key, value)?;
                 let place = topics.iter().position(|topic| topic.id == id.topic)?;
-                (place, usize::try_from(id.index.0).ok()?, offset)
+                Some((place, id.index, offset))
             }
-            _ => return None,
-        };
-        let (end, _) = topics[place].ends.get_mut(index)?;
-        Some((end, offset))
+            _ => None,
+        }
     }
 }
 
