@@ -105,6 +105,14 @@ impl LinkNode {
         self.0.rights(caller)
     }
 
+    /// Returns the rule that marks records in a framed topic. See [`Core::framing`].
+    pub fn framing(
+        &self,
+        topic: mainstem_record::TopicId,
+    ) -> Option<mainstem_broker_core::Framing> {
+        self.0.framing(topic)
+    }
+
     /// The metadata that this node has applied.
     pub fn image(&self) -> Arc<Image> {
         self.0.image()

@@ -38,7 +38,7 @@ pub(crate) const KAFKA_UNITS: [(&str, &str); 4] = [
 const INTERVAL_KEY: &str = "mainstem.flush.interval.ms";
 const KAFKA_INTERVAL_KEY: &str = "log.flush.interval.ms";
 /// The keys whose value is a path.
-const PATH_KEYS: [&str; 12] = [
+const PATH_KEYS: [&str; 14] = [
     "data.dir",
     "mainstem.audit.file",
     "mainstem.auth.http.ca.file",
@@ -49,6 +49,8 @@ const PATH_KEYS: [&str; 12] = [
     "mainstem.ssl.crl.location",
     "mainstem.ssl.key.location",
     "mqtt.tls.psk.file",
+    "schema.registry.ca.file",
+    "schema.registry.login.file",
     "ssl.keystore.location",
     "ssl.truststore.location",
 ];

@@ -122,6 +122,8 @@ section! {
         backup: BackupConfig,
         /// The settings of links to other brokers.
         link: crate::link::LinkConfig,
+        /// The settings of the schema registry.
+        schema: crate::schema::SchemaConfig,
         /// The keys that were set explicitly, even if to their default values.
         explicit: ExplicitKeys,
     }

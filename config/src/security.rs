@@ -228,7 +228,7 @@ fn is_jwks_url(text: &str) -> bool {
     text.is_empty() || text.starts_with("file:") || is_protected(text) == Some(true)
 }
 
-fn is_service_url(text: &str) -> bool {
+pub(crate) fn is_service_url(text: &str) -> bool {
     text.is_empty() || is_protected(text).is_some()
 }
 

@@ -32,6 +32,7 @@ pub(crate) fn respell(key: &BrokerKey, text: &str) -> Result<Option<String>, Str
             | "mainstem.tier.url"
             | "mainstem.backup.url"
             | "mainstem.auth.http.url"
+            | "schema.registry.url"
             | "sasl.oauthbearer.jwks.endpoint.url" => Ok(None),
             name if name.ends_with(".listen") => address(text),
             _ => Ok(Some(word(&key.allowed, text))),

@@ -141,6 +141,7 @@ static KEYS: LazyLock<Vec<BrokerKey>> = LazyLock::new(|| {
     keys.extend(tier::keys(&defaults));
     keys.extend(backup::keys(&defaults));
     keys.extend(crate::link::keys(&defaults));
+    keys.extend(crate::schema::keys(&defaults));
     let of_topics = topic::synonym_keys(&defaults);
     // A synonym that the storage section also declares belongs to that section. `Config::settle`
     // copies the value to the topic defaults.

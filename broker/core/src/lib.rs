@@ -87,7 +87,9 @@ pub use crate::{
     partition::{
         fetch::{FetchError, FetchPartition, Isolation},
         offsets::{FoundOffset, OffsetQuery},
-        produce::{Acks, ProduceError, ProduceTicket, Produced, RECORD_ERRORS_MAX, Verified},
+        produce::{
+            Acks, Framing, ProduceError, ProduceTicket, Produced, RECORD_ERRORS_MAX, Verified,
+        },
         source::FetchSubscription,
     },
     tier::{

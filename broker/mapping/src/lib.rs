@@ -22,7 +22,9 @@ mod user;
 
 use mainstem_broker_core::{core::is_legal_topic_name, internal_topics};
 use mainstem_config::{MqttAccess, MqttRetained, OVERFLOW_TOPIC, TopicConfig};
-use mainstem_metadata::{Image, PRESENCE_TOPIC, RouteTarget, Topic, mqtt_routes::MqttRoute};
+use mainstem_metadata::{
+    Image, PRESENCE_TOPIC, RouteTarget, Topic, TopicOrigin, mqtt_routes::MqttRoute,
+};
 use mainstem_record::{Offset, PartitionId};
 
 pub use handover::{Handovers, loses_topics, must_settle_before, shares_topics, topics_near};
@@ -34,13 +36,16 @@ pub use limits::{
 pub use message::{Message, MessageProperties, QUEUED_OVERHEAD_BYTES, QoS};
 pub use reach::{first_offset, is_routed_to, shares_first_level};
 pub use record::{
-    Encode, RecordKey, Source, View, encode, encode_as, encode_into, encode_into_as, is_retained,
+    Encode, RecordKey, Source, Stored, View, encode, encode_as, encode_into, encode_into_as,
+    encode_stored, encode_stored_into, is_retained,
 };
 pub use topic_of::{KeyPrefix, TopicOf, routes_fingerprint};
 pub use user::{Author, User, UserId};
 
 /// The header that holds the MQTT topic when the key does not.
 pub(crate) const HEADER_TOPIC: &str = "mqtt.topic";
+/// The header that holds the reason why a dead letter does not fit its schema.
+pub const HEADER_ERROR: &str = "mqtt.error";
 /// An empty header that marks a publish whose route has used the whole MQTT topic as the key.
 const HEADER_ROUTED: &str = "mqtt.routed";
 /// The prefix of the broker's own headers.
@@ -145,6 +150,9 @@ pub fn is_misrouted(image: &Image, mqtt_topic: &str, kafka_topic: &str) -> bool 
 pub fn access(topic: &Topic, config: &TopicConfig) -> MqttAccess {
     // Older releases allow clients to create a topic with the name of an internal topic.
     if topic.internal || internal_topics::find(&topic.name).is_some() {
+        return MqttAccess::None;
+    }
+    if topic.origin == TopicOrigin::DeadLetters {
         return MqttAccess::None;
     }
     if topic.is_presence() {

@@ -7,12 +7,13 @@ use mainstem_broker_core::{LoginRights, Principal};
 use mainstem_log::{QOS2_HEADER, Qos2Id};
 use mainstem_metadata::mqtt_routes::RoutePattern;
 use mainstem_record::{
-    EncodedRecord, EncodedRecords, PartitionIndex, RecordView, partition_for_key,
+    EncodedRecord, EncodedRecords, FrameMark, PartitionIndex, RecordView, partition_for_key,
 };
 use smallvec::SmallVec;
 
 use crate::{
-    HEADER_ROUTED, HEADER_TOPIC, HeaderFormat, Message, MessageProperties, QoS, User, UserId,
+    HEADER_ERROR, HEADER_ROUTED, HEADER_TOPIC, HeaderFormat, Message, MessageProperties, QoS, User,
+    UserId,
     header_format::read_number,
     limits::{SHARED_BATCH_BYTES_MAX, SHARED_PAYLOAD_PART},
     properties::{self, Name},
@@ -26,6 +27,9 @@ const RETAIN_BIT: u8 = 1 << 6;
 
 /// The number of headers that a record's header list holds without an allocation.
 const HEADERS_INLINE: usize = 8;
+
+/// The size up to which a payload is joined with its prefix without an allocation.
+const FRAMED_INLINE_BYTES: usize = 256;
 
 /// A name and a value.
 type Header<'a> = (&'a [u8], Option<&'a [u8]>);
@@ -55,6 +59,18 @@ pub struct Encode<'a> {
     pub qos2: Option<Qos2Id>,
 }
 
+/// The form in which a record holds a message's payload.
+#[derive(Debug, Clone, Copy)]
+pub enum Stored<'a> {
+    /// The value is the payload.
+    Bare,
+    /// The value is a schema registry's prefix and the payload. An empty payload is a null value,
+    /// which deserializers accept.
+    Framed { prefix: &'a [u8], mark: FrameMark },
+    /// The value is a payload that does not fit the schema, and a header has the error.
+    DeadLetter { error: &'a str },
+}
+
 /// As [`encode_as`], with binary headers.
 pub fn encode(message: &Encode<'_>) -> (EncodedRecord, u8) {
     encode_as(HeaderFormat::Binary, message)
@@ -67,9 +83,18 @@ pub fn encode_into(message: &Encode<'_>, records: &mut EncodedRecords) -> usize 
 
 /// Encodes a message as a record. Returns the record and its attributes byte.
 pub fn encode_as(format: HeaderFormat, message: &Encode<'_>) -> (EncodedRecord, u8) {
+    encode_stored(format, message, Stored::Bare)
+}
+
+/// As [`encode_as`], with the payload in the form `stored`.
+pub fn encode_stored(
+    format: HeaderFormat,
+    message: &Encode<'_>,
+    stored: Stored<'_>,
+) -> (EncodedRecord, u8) {
     let key = message.key.text().map(str::as_bytes);
-    let record = with_headers(format, message, |headers| {
-        EncodedRecord::new(key, Some(message.payload), headers.iter().copied())
+    let record = with_fields(format, message, stored, |value, headers| {
+        EncodedRecord::new(key, value, headers.iter().copied())
     });
     let retain = if message.retain { RETAIN_BIT } else { 0 };
     (record, (message.qos as u8) << QOS_SHIFT | retain)
@@ -81,16 +106,28 @@ pub fn encode_into_as(
     message: &Encode<'_>,
     records: &mut EncodedRecords,
 ) -> usize {
+    encode_stored_into(format, message, Stored::Bare, records)
+}
+
+/// As [`encode_into_as`], with the payload in the form `stored`.
+pub fn encode_stored_into(
+    format: HeaderFormat,
+    message: &Encode<'_>,
+    stored: Stored<'_>,
+    records: &mut EncodedRecords,
+) -> usize {
     let key = message.key.text().map(str::as_bytes);
-    with_headers(format, message, |headers| {
-        records.push(key, Some(message.payload), headers.iter().copied())
+    with_fields(format, message, stored, |value, headers| {
+        records.push(key, value, headers.iter().copied())
     })
 }
 
-fn with_headers<T>(
+/// Calls `write` with the value and the headers of a message's record.
+fn with_fields<T>(
     format: HeaderFormat,
     message: &Encode<'_>,
-    write: impl FnOnce(&[Header<'_>]) -> T,
+    stored: Stored<'_>,
+    write: impl FnOnce(Option<&[u8]>, &[Header<'_>]) -> T,
 ) -> T {
     let numbers = properties::Numbers::of(message.properties, format);
     let identity = message.qos2.map(|id| match format {
@@ -138,7 +175,24 @@ fn with_headers<T>(
         };
         headers.push((name, Some(value.as_bytes())));
     }
-    write(&headers)
+    let mut framed;
+    let value = match &stored {
+        Stored::Bare => Some(message.payload),
+        Stored::Framed { .. } if message.payload.is_empty() => None,
+        Stored::Framed { prefix, mark } => {
+            headers.push(mark.header());
+            let bytes = prefix.len() + message.payload.len();
+            framed = SmallVec::<[u8; FRAMED_INLINE_BYTES]>::with_capacity(bytes);
+            framed.extend_from_slice(prefix);
+            framed.extend_from_slice(message.payload);
+            Some(&framed[..])
+        }
+        Stored::DeadLetter { error } => {
+            headers.push((HEADER_ERROR.as_bytes(), Some(error.as_bytes())));
+            Some(message.payload)
+        }
+    };
+    write(value, &headers)
 }
 
 /// Whether a record that was encoded with these attributes is to be retained.
@@ -180,6 +234,14 @@ impl<'a> RecordKey<'a> {
         Self {
             text: Some(pattern.key(mqtt_topic)),
             header: Some(header),
+        }
+    }
+
+    /// The key of a dead letter, which is the whole MQTT topic.
+    pub fn of_dead_letter(mqtt_topic: &'a str) -> Self {
+        Self {
+            text: Some(Cow::Borrowed(mqtt_topic)),
+            header: Some((HEADER_TOPIC, mqtt_topic)),
         }
     }
 
@@ -266,7 +328,7 @@ impl<'a> View<'a> {
     /// Decodes the message, and also returns the number of headers that were dropped. `topic` is
     /// the record's MQTT topic.
     pub fn message(&self, topic: &str, source: &Source<'_>) -> (Message, usize) {
-        let payload = share(source.batch, self.record.value.unwrap_or_default());
+        let payload = share(source.batch, self.record.bare_value());
         self.message_with(topic, source, payload)
     }
 

@@ -143,6 +143,9 @@ pub struct CatalogTopic {
     /// The offsets without records, which a restore must not count. From feature level 5.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     gaps: Vec<(PartitionId, InnerGaps)>,
+    /// The topic's schema, from feature level 5.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    schema: Option<Arc<mainstem_metadata::schemas::TopicSchema>>,
 }
 
 /// The effective retention of a topic. The retention is recorded because the values may come from
@@ -316,6 +319,7 @@ impl Broker {
                     .collect(),
                 retention: Some(Retention::of(&self.core.topic_config(topic))),
                 gaps: image.inner_gaps(topic),
+                schema: image.schemas.get(&topic.id).cloned(),
                 shown_ends: gap::shown_ends(topic, &ends),
             });
         let stores = Store::ALL.map(|store| (store, store.partition_count(&self.core)));

@@ -15,7 +15,7 @@ use mainstem_broker_core::{
 use mainstem_broker_mqtt::backup as mqtt;
 use mainstem_metadata::{
     ApplyError, Command, FeatureLevel, Image, PRESENCE_TOPIC, RestoreState, RestoredTopic,
-    RouteTarget, TopicOrigin, security::QuotaChange,
+    RouteTarget, TopicOrigin, schemas::AlterSchema, security::QuotaChange,
 };
 use mainstem_record::{Offset, PartitionId, PartitionIndex};
 use serde::{Deserialize, Serialize};
@@ -167,6 +167,9 @@ impl Broker {
                 .await?;
         }
         for command in commands(catalog, self.core.env.wall_ms()) {
+            metadata.propose(command).await?;
+        }
+        for command in schema_commands(catalog, &image) {
             metadata.propose(command).await?;
         }
         restore_routes(&self.core, catalog).await?;
@@ -474,6 +477,22 @@ fn with_commit_time(mut value: Vec<u8>, now_ms: i64) -> Option<Bytes> {
         *value.last_chunk_mut()? = now_ms.to_be_bytes();
     }
     Some(value.into())
+}
+
+/// Returns the commands that restore the topics' schemas. A topic that `mainstem tier restore` has
+/// created keeps a schema that was set since.
+fn schema_commands(catalog: &Catalog, image: &Image) -> Vec<Command> {
+    let topics = catalog.topics.iter();
+    topics
+        .filter(|topic| topic.schema.is_some() && !image.schemas.contains_key(&topic.id))
+        .map(|topic| {
+            Command::AlterSchema(AlterSchema {
+                topic: topic.id,
+                expected: None,
+                schema: topic.schema.clone(),
+            })
+        })
+        .collect()
 }
 
 /// Returns the commands that create the links. The links are paused, because the backed-up cluster

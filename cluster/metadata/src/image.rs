@@ -97,6 +97,8 @@ pub struct Image {
     pub restore: Option<RestoreState>,
     /// The links to other brokers, by name.
     pub links: OrdMap<String, Arc<crate::links::Link>>,
+    /// The schema of each topic that has one.
+    pub schemas: OrdMap<TopicId, Arc<crate::schemas::TopicSchema>>,
     /// The steps of the cluster's time.
     pub clock: ClockRecord,
     /// The claim on each backup store: the token that this cluster found in the store, and the
@@ -216,6 +218,8 @@ pub enum TopicOrigin {
     Mqtt,
     /// The broker, for itself.
     Internal,
+    /// The broker, for the messages that do not fit another topic's schema. From feature level 5.
+    DeadLetters,
 }
 
 /// The permanent routing decision for a first level of MQTT topics.

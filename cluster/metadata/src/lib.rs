@@ -36,6 +36,7 @@ mod quorum;
 mod raft;
 mod recovery;
 pub mod rules;
+pub mod schemas;
 pub mod security;
 mod service;
 mod snapshot;

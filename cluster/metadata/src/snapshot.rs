@@ -71,6 +71,8 @@ struct Form {
     restore: Option<crate::RestoreState>,
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
     links: OrdMap<String, Arc<crate::links::Link>>,
+    #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
+    schemas: OrdMap<TopicId, Arc<crate::schemas::TopicSchema>>,
     #[serde(default, skip_serializing_if = "ClockRecord::is_unused")]
     clock: ClockRecord,
     #[serde(default, skip_serializing_if = "Vector::is_empty")]
@@ -100,6 +102,7 @@ pub(crate) fn encode(image: &Image) -> Result<Vec<u8>, StoreError> {
         tier: image.tier.clone(),
         restore: image.restore,
         links: image.links.clone(),
+        schemas: image.schemas.clone(),
         clock: image.clock.clone(),
         backup_claims: image.backup_claims.clone(),
         routes: image
@@ -162,6 +165,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Image, StoreError> {
         tier: form.tier,
         restore: form.restore,
         links: form.links,
+        schemas: form.schemas,
         clock: form.clock,
         backup_claims: form.backup_claims,
         routes,

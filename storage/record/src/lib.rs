@@ -18,6 +18,7 @@ pub mod builder;
 pub mod compression;
 pub mod control;
 pub mod fields;
+mod frame_mark;
 pub mod ids;
 pub mod partitioner;
 mod recompress;
@@ -34,6 +35,7 @@ pub use batch::{
 pub use builder::{BatchBuilder, BatchOptions, EncodedRecord, EncodedRecords};
 pub use compression::{Codec, CodecError, Compression, compress, decompress};
 pub use control::{ControlType, Marker, control_type};
+pub use frame_mark::FrameMark;
 pub use ids::{
     BrokerId, Incarnation, LeaderEpoch, Member, Offset, PartitionId, PartitionIndex, PartitionName,
     ProducerEpoch, ProducerId, SegmentId, Sequence, TimestampMs, TopicId, UNCLEAN_GAP,

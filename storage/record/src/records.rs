@@ -15,6 +15,7 @@ use thiserror::Error;
 
 use crate::batch::{BATCH_HEADER_BYTES, BatchError, BatchHeader, TimestampType, whole};
 use crate::compression::{Codec, decompress, decompress_own};
+use crate::frame_mark::FrameMark;
 use crate::ids::{Offset, TimestampMs};
 use crate::varint::{VarintError, read_varint, read_varlong};
 
@@ -113,6 +114,8 @@ pub struct Headers<'a> {
 pub struct RecordsSummary {
     /// True if at least one record has a null key, which a compacted topic rejects.
     pub any_null_key: bool,
+    /// False if no record has a [`FrameMark`].
+    pub may_have_frame_mark: bool,
     /// The smallest timestamp of the records that have one ([`TimestampMs::NONE`] if none has).
     pub min_timestamp: TimestampMs,
     /// The largest timestamp of the records ([`TimestampMs::NONE`] if there are none).
@@ -154,10 +157,12 @@ pub fn validate_records(
 ) -> Result<RecordsSummary, BatchError> {
     let records = records(batch, decompressed_bytes_max)?;
     let mut any_null_key = false;
+    let mut may_have_frame_mark = false;
     let (mut min, mut max): (Option<TimestampMs>, Option<TimestampMs>) = (None, None);
     for record in records.iter() {
         let record = record?;
         any_null_key |= record.key.is_none();
+        may_have_frame_mark |= FrameMark::may_end(&record.headers);
         max = max.max(Some(record.timestamp));
         if record.timestamp != TimestampMs::NONE {
             min = Some(min.map_or(record.timestamp, |min| min.min(record.timestamp)));
@@ -165,6 +170,7 @@ pub fn validate_records(
     }
     Ok(RecordsSummary {
         any_null_key,
+        may_have_frame_mark,
         min_timestamp: min.unwrap_or(TimestampMs::NONE),
         max_timestamp: max.unwrap_or(TimestampMs::NONE),
         body_bytes: records.body_bytes(),

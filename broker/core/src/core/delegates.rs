@@ -657,7 +657,14 @@ impl Core {
         batch: Bytes,
         config: &TopicConfig,
     ) -> Result<Bytes, ProduceError> {
-        self.produce_path.checked_batch(batch, config).await
+        let (batch, _) = self.produce_path.checked_batch(batch, config).await?;
+        Ok(batch)
+    }
+
+    /// Returns the rule that marks producers' records in a topic, or `None` if the topic is not
+    /// framed.
+    pub fn framing(&self, topic: mainstem_record::TopicId) -> Option<crate::Framing> {
+        self.produce_path.framing(topic)
     }
 
     /// Starts verifying that `targets` are in the transaction.

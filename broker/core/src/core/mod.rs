@@ -173,7 +173,7 @@ impl Core {
                 tasks: TaskTracker::new(),
                 stop: CancellationToken::new(),
             });
-            let core = Arc::new(Self::assemble(node, topic_configs, tier));
+            let core = Arc::new(Self::assemble(node, topic_configs, tier)?);
             crate::cluster::rpc::serve(&core.cluster_admin);
             core.routing.start();
             core.tiering.start();
@@ -187,7 +187,7 @@ impl Core {
         node: Arc<LocalNode>,
         topic_configs: Arc<TopicConfigs>,
         tier: Option<Arc<Tier>>,
-    ) -> Self {
+    ) -> Result<Self, prometheus::Error> {
         let partitions = Arc::new(Partitions::new(node.clone(), topic_configs));
         let cluster_admin = Arc::new(ClusterAdmin::new(node.clone()));
         let config_admin = Arc::new(ConfigAdmin {
@@ -212,7 +212,7 @@ impl Core {
             partitions: partitions.clone(),
             routing: routing.clone(),
         });
-        let produce_path = ProducePath::new(node.clone(), partitions.clone());
+        let produce_path = ProducePath::new(node.clone(), partitions.clone())?;
         let fetch_path = FetchPath {
             node: node.clone(),
             partitions: partitions.clone(),
@@ -221,7 +221,7 @@ impl Core {
             gateway: gateway.clone(),
             late_reads: LateReads::default(),
         };
-        Self {
+        Ok(Self {
             env: node.env.clone(),
             config: node.config.clone(),
             metadata: node.metadata.clone(),
@@ -247,7 +247,7 @@ impl Core {
             is_loading_users: AtomicBool::new(false),
             is_loading_sessions: AtomicBool::new(false),
             is_stopping: AtomicBool::new(false),
-        }
+        })
     }
 
     /// Performs the first step of a stop, while clients are still served. A broker hands partitions

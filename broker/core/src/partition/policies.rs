@@ -107,7 +107,11 @@ impl TopicConfigs {
     fn segment_bytes_max(&self, topic: &Topic) -> u64 {
         let part = match topic.origin {
             TopicOrigin::Internal => INTERNAL_SEGMENT_PART,
-            TopicOrigin::Mqtt if !topic.configs.contains_key("segment.bytes") => MQTT_SEGMENT_PART,
+            TopicOrigin::Mqtt | TopicOrigin::DeadLetters
+                if !topic.configs.contains_key("segment.bytes") =>
+            {
+                MQTT_SEGMENT_PART
+            }
             _ => return u64::MAX,
         };
         (self.disk_bytes / part).max(FITTED_SEGMENT_BYTES_MIN)

@@ -283,7 +283,7 @@ fn scan_batch(
             unpacked: counts.unpacked,
             view: View::new(&record, is_mqtt),
             presence: record.value.filter(|_| is_presence),
-            payload: record.value.unwrap_or_default(),
+            payload: record.bare_value(),
             batch: shared,
             drops: scan.drops,
         };

@@ -59,6 +59,16 @@ impl Rights {
         if is_topic && self.login().is_some() && self.is_closed_by_list(routing, operation, name) {
             return Verdict::Login(false);
         }
+        // A dead letter is readable only by those who could have read the message in its topic.
+        if is_topic
+            && operation == Operation::Read
+            && let Some(source) = routing.source_of_dead_letters(name)
+        {
+            let verdict = self.over_kafka(routing, operation, Resource::Topic(source));
+            if !verdict.is_allowed() {
+                return verdict;
+            }
+        }
         Verdict::of(self.on(Allow, operation, kind, name))
     }
 

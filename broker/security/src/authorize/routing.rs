@@ -8,14 +8,15 @@
 
 use std::sync::Arc;
 
-use imbl::{OrdMap, ordmap::DiffItem};
+use imbl::{OrdMap, OrdSet, ordmap::DiffItem};
 use mainstem_broker_core::{core::is_legal_topic_name, internal_topics};
 use mainstem_broker_mapping::{self as mapping, filter, presence, topic, was_always_own};
 use mainstem_config::{MqttAccess, OVERFLOW_TOPIC};
 use mainstem_metadata::{
-    Image, RouteTarget, Topic,
+    Image, RouteTarget, Topic, TopicOrigin,
     apply::ROUTES_MAX,
     mqtt_routes::{MqttRoute, RouteTable},
+    schemas::DEAD_LETTER_SUFFIX,
 };
 
 /// The first level of the broker's statistics.
@@ -53,6 +54,8 @@ pub(super) struct Routing {
     has_presence: bool,
     /// The names of internal topics that clients' topics have taken, which older releases allow.
     taken_names: Vec<&'static str>,
+    /// The names of the broker's dead-letter topics.
+    dead_letters: OrdSet<String>,
     /// The operator's routes, which come before the levels.
     pub(super) routes: Arc<RouteTable>,
 }
@@ -103,6 +106,14 @@ impl Routing {
         for level in changed {
             next.levels.remove(&level);
             next.exceptions.remove(&level);
+            if image
+                .topic(&level)
+                .is_some_and(|topic| topic.origin == TopicOrigin::DeadLetters)
+            {
+                next.dead_letters.insert(level.clone());
+            } else {
+                next.dead_letters.remove(&level);
+            }
             let Some(placement) = next.decide(image, &level, &access) else {
                 continue;
             };
@@ -139,6 +150,12 @@ impl Routing {
         } else {
             Placement::Own
         })
+    }
+
+    /// Returns the name of the topic whose invalid messages the topic `name` holds, if there is one.
+    pub(super) fn source_of_dead_letters<'a>(&self, name: &'a str) -> Option<&'a str> {
+        let source = name.strip_suffix(DEAD_LETTER_SUFFIX)?;
+        self.dead_letters.contains(name).then_some(source)
     }
 
     pub(super) fn placement(&self, level: &str) -> Placement {

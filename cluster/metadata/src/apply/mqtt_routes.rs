@@ -208,6 +208,10 @@ fn is_spent(image: &Image, route: &MqttRoute) -> bool {
     let Some(removed) = &route.removed else {
         return false;
     };
+    // The route decides which filter Denies close the dead letters that came by it.
+    if image.dead_letter_topic(&route.topic).is_some() {
+        return false;
+    }
     let has_records = |(id, ends): (&TopicId, &Vec<Offset>)| {
         let Some(topic) = image.topic_by_id(*id) else {
             return false;

@@ -88,12 +88,14 @@ pub(super) fn delete(image: &mut Image, id: TopicId) -> Result<Applied, ApplyErr
     {
         return Err(ApplyError::TopicProtected);
     }
+    crate::schemas::check_deletion(image, id)?;
     tier::remember_deleted(image, id)?;
     let topic = image
         .topics_by_id
         .remove(&id)
         .ok_or(ApplyError::UnknownTopic)?;
     image.topics.remove(&topic.name);
+    image.schemas.remove(&id);
     image.topic_index.remove(&topic);
     let epochs = topic.partitions.iter().map(|partition| partition.epoch());
     if let Some(last) = epochs.max()

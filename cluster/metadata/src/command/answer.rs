@@ -400,6 +400,10 @@ pub enum ApplyError {
         "the topic is protected against deletion: switch mainstem.deletion.protection off first"
     )]
     TopicProtected,
+    /// The change conflicts with a schema, or with the limit on schemas. Returned from feature
+    /// level 5.
+    #[error("{reason}")]
+    SchemaConflict { reason: String },
 }
 
 // === impl ApplyError ===

@@ -418,6 +418,8 @@ pub enum Command {
         segment: SegmentId,
         from: Offset,
     },
+    /// Sets or removes the schema of a topic. Returns [`Applied::ConfigsAltered`].
+    AlterSchema(crate::schemas::AlterSchema),
 }
 
 // === impl Command ===
@@ -445,6 +447,7 @@ impl Command {
             Self::SetFeatureLevel { level } => FeatureLevel::V2.max(*level),
             Self::SetSideline { .. }
             | Self::NoteGaps { .. }
+            | Self::AlterSchema(_)
             | Self::ReserveOffsets { .. }
             | Self::SkipReserved { .. }
             | Self::WithChoices { .. }

@@ -85,6 +85,7 @@ impl RestoredTopic {
     pub(super) fn needs_level_5(&self) -> bool {
         let mut partitions = self.partitions.iter();
         self.layers.is_some()
+            || self.origin == TopicOrigin::DeadLetters
             || self.offset_floor.is_some()
             || partitions.any(|partition| partition.records_end.is_some())
     }

@@ -3,10 +3,11 @@
 use std::{collections::BTreeMap, ops::RangeInclusive, sync::Arc};
 
 use mainstem_broker::{Topic, op};
+use mainstem_broker_core::Framing;
 use mainstem_log::{Ack, Append};
 use mainstem_record::{
-    BATCH_HEADER_BYTES, EncodedRecord, PartitionId, PartitionIndex, RecordView, TimestampMs,
-    TimestampType, partition_for_key,
+    BATCH_HEADER_BYTES, EncodedRecord, FrameMark, PartitionId, PartitionIndex, RecordView,
+    TimestampMs, TimestampType, partition_for_key,
 };
 
 use crate::{
@@ -35,6 +36,8 @@ pub(super) struct LocalTopic<'a> {
     topic: Arc<Topic>,
     batch_bytes_max: usize,
     needs_key: bool,
+    /// The rule that marks records. `None` unless the topic is framed.
+    framing: Option<Framing>,
     timestamps: RangeInclusive<i64>,
     pending: BTreeMap<PartitionIndex, Vec<(EncodedRecord, TimestampMs)>>,
     pending_bytes: usize,
@@ -65,6 +68,7 @@ impl<'a> LocalTopic<'a> {
         let config = node.topic_config(&topic);
         let now = link.remote.env.wall_ms();
         Ok(Self {
+            framing: node.framing(topic.id),
             link,
             topic,
             batch_bytes_max: config.batch_bytes_max().saturating_sub(BATCH_HEADER_BYTES),
@@ -108,7 +112,15 @@ impl<'a> LocalTopic<'a> {
             return Err(Unfit::Never(Skip::TooLarge));
         }
         let mark = (MARK_HEADER, Some(mark.as_str().as_bytes()));
-        let headers = record.headers.iter().chain([mark]);
+        let framing = self.framing.as_ref();
+        let framed = framing.and_then(|framing| framing.mark(record.value?));
+        let headers = record
+            .headers
+            .iter()
+            .filter(|(name, _)| *name != FrameMark::NAME);
+        let headers = headers
+            .chain([mark])
+            .chain(framed.as_ref().map(FrameMark::header));
         let encoded = EncodedRecord::new(record.key, record.value, headers);
         if encoded.size_bytes() + RECORD_OVERHEAD_BYTES > self.batch_bytes_max {
             Err(Unfit::Never(Skip::TooLarge))

@@ -90,7 +90,7 @@ pub fn percent_of(core: &Core, topic: &Topic) -> Option<u8> {
 pub(super) fn shared_percent(partitions: &Partitions, topic: &Topic) -> Option<u8> {
     let mqtt = &partitions.node.config.mqtt;
     let config = partitions.topic_config(topic);
-    let applies = topic.origin == TopicOrigin::Mqtt
+    let applies = matches!(topic.origin, TopicOrigin::Mqtt | TopicOrigin::DeadLetters)
         && config.cleanup.delete
         && !topic.configs.contains_key(RETENTION_BYTES)
         && !is_longer(config.retention_ms, mqtt.created_topic_retention_ms);
@@ -115,7 +115,7 @@ pub(crate) fn exemption(
     let leaves = is_longer(config.retention_ms, before_ms)
         || (set.contains_key("retention.ms") && !is_lowered);
     let stays_out = config.cleanup.delete && shared_percent(partitions, topic).is_none();
-    let is_needed = topic.origin == TopicOrigin::Mqtt
+    let is_needed = matches!(topic.origin, TopicOrigin::Mqtt | TopicOrigin::DeadLetters)
         && !after.contains_key(RETENTION_BYTES)
         && (leaves || stays_out);
     is_needed.then(|| {

@@ -27,7 +27,7 @@ fn outgrown(image: &Image, wanted: i16, fixed: bool) -> Vec<Arc<Topic>> {
     let small = topics.filter(|topic| {
         let grows = match topic.origin {
             TopicOrigin::Internal => true,
-            TopicOrigin::AutoCreated | TopicOrigin::Mqtt => !fixed,
+            TopicOrigin::AutoCreated | TopicOrigin::Mqtt | TopicOrigin::DeadLetters => !fixed,
             TopicOrigin::Admin => false,
         };
         let is_assigned = || {

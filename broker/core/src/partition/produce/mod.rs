@@ -1,6 +1,7 @@
 //! Serves Produce: validates a batch and appends the batch to a partition's log.
 
 mod compression;
+mod framing;
 mod producer_ids;
 mod record_errors;
 mod rejections;
@@ -20,7 +21,7 @@ use mainstem_log::{Ack, Append, AppendTicket};
 use mainstem_metadata::Topic;
 use mainstem_record::{
     BATCH_HEADER_BYTES, BatchError, BatchHeader, LeaderEpoch, Offset, PartitionId, PartitionIndex,
-    TimestampMs, TimestampType, stamp_max_timestamp, validate, validate_records,
+    RecordsSummary, TimestampMs, TimestampType, stamp_max_timestamp, validate, validate_records,
 };
 
 use crate::{
@@ -33,6 +34,7 @@ use crate::{
     partition::leading::leads_since,
     rights::{Permit, op},
 };
+pub use framing::Framing;
 use producer_ids::ProducerIds;
 pub use record_errors::RECORD_ERRORS_MAX;
 use record_errors::RecordRules;
@@ -58,6 +60,8 @@ pub(crate) struct ProducePath {
     validation: CpuJobQueue,
     /// Recompresses batches with the topic's codec.
     recompression: CpuJobQueue,
+    /// Counts the records in framed topics that keep their bytes for MQTT readers.
+    unframed: prometheus::IntCounter,
 }
 
 /// The point at which a produce is acknowledged.
@@ -248,15 +252,19 @@ impl Future for ProduceTicket {
 // === impl ProducePath ===
 
 impl ProducePath {
-    pub(crate) fn new(node: Arc<LocalNode>, partitions: Arc<Partitions>) -> Self {
-        Self {
+    pub(crate) fn new(
+        node: Arc<LocalNode>,
+        partitions: Arc<Partitions>,
+    ) -> Result<Self, prometheus::Error> {
+        Ok(Self {
+            unframed: framing::register_unframed(&node.registry)?,
             node,
             partitions,
             producer_ids: Mutex::default(),
             rejections: Rejections::default(),
             validation: CpuJobQueue::new("validate"),
             recompression: CpuJobQueue::new("recompress"),
-        }
+        })
     }
 
     /// Appends one batch. The call only waits for room in the log's queue. When the call returns,
@@ -321,7 +329,7 @@ impl ProducePath {
         {
             Box::pin(self.node.reveal_pauses()).await;
         }
-        let batch = match self.checked_batch(batch, &config).await {
+        let (batch, summary) = match self.checked_batch(batch, &config).await {
             // A leader whose machine was paused has an old time, and its producer must try again.
             Err(error) if error.code == ErrorCode::InvalidTimestamp => {
                 let missed_before = self.node.missed_time();
@@ -336,7 +344,11 @@ impl ProducePath {
             }
             checked => checked?,
         };
-        let batch = self.recompressed(batch, &config).await?;
+        let mut batch = self.recompressed(batch, &config).await?;
+        let framing = self.framing(topic.id);
+        if framing.is_some() || summary.may_have_frame_mark {
+            batch = Box::pin(self.remarked(&batch, framing)).await?;
+        }
         let earlier = sequenced.and_then(|sequenced| self.rejections.before(sequenced));
         if let Some((sequenced, code)) = sequenced.zip(earlier)
             && !partition.knows_producer(sequenced.producer())
@@ -430,7 +442,7 @@ impl ProducePath {
         &self,
         batch: Bytes,
         config: &TopicConfig,
-    ) -> Result<Bytes, ProduceError> {
+    ) -> Result<(Bytes, RecordsSummary), ProduceError> {
         compression::check_size(&batch, config)?;
         let header = validate(&batch)?;
         check_marks(&header)?;
@@ -449,14 +461,14 @@ impl ProducePath {
             }
         }
         if config.message_timestamp_type == TimestampType::LogAppendTime {
-            return Ok(batch);
+            return Ok((batch, summary));
         }
         if summary.max_timestamp == header.max_timestamp {
-            return Ok(batch);
+            return Ok((batch, summary));
         }
         let mut corrected = BytesMut::from(&batch[..]);
         stamp_max_timestamp(&mut corrected, summary.max_timestamp);
-        Ok(corrected.freeze())
+        Ok((corrected.freeze(), summary))
     }
 
     /// Runs `walk` over all records. Records of more than [`INLINE_BYTES_MAX`] bytes are walked off
