@@ -10,6 +10,7 @@ use mainstem_tests::workspace_root;
 /// Crate -> our crates that it may depend on. What is not here may depend on none.
 const ALLOWED: &[(&str, &[&str])] = &[
     ("mainstem-env", &[]),
+    ("mainstem-payload", &[]),
     ("mainstem-record", &["mainstem-env"]),
     ("mainstem-config", &["mainstem-env", "mainstem-record"]),
     // The log is told what to do: it never reads metadata or the configuration.
@@ -117,6 +118,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     (
         "mainstem-broker",
         &[
+            "mainstem-http-client",
             "mainstem-broker-kafka",
             "mainstem-broker-core",
             "mainstem-broker-mapping",
@@ -181,6 +183,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     (
         "mainstem-http-client",
         &[
+            "mainstem-payload",
             "mainstem-env",
             "mainstem-config",
             "mainstem-broker-security",
@@ -302,6 +305,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     (
         "mainstem-fuzz",
         &[
+            "mainstem-payload",
             "mainstem",
             "mainstem-links",
             "mainstem-broker",
@@ -327,6 +331,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
 ];
 
 const BELOW_BROKER: &[&str] = &[
+    "mainstem-payload",
     "mainstem-env",
     "mainstem-record",
     "mainstem-config",

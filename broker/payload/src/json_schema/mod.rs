@@ -1,0 +1,116 @@
+//! JSON Schema, from draft 4 to 2020-12: the compiled form of a schema.
+//!
+//! `format` is only an annotation. The keywords that depend on the path of the evaluation, such as
+//! `unevaluatedProperties` and `$dynamicRef`, are rejected, so that no rule is silently ignored.
+
+mod compile;
+mod references;
+mod validate;
+
+use std::{
+    cmp::Ordering,
+    collections::{BTreeMap, BTreeSet},
+    ops::RangeInclusive,
+};
+
+use regex_lite::Regex;
+use serde_json::{Number, Value};
+
+pub(crate) use self::{
+    compile::compile,
+    validate::{check, parse},
+};
+
+/// The position of a subschema in [`Rules`]. The root is at 0.
+type NodeId = usize;
+
+/// The rules of each subschema.
+#[derive(Debug)]
+pub(crate) struct Rules(Vec<Vec<Rule>>);
+
+#[derive(Debug)]
+enum Rule {
+    Never,
+    Type(Vec<&'static str>),
+    /// The allowed values in their [`canonical`] form.
+    Enum(BTreeSet<String>),
+    /// A number must lie on the given side of the limit.
+    Bound {
+        limit: Number,
+        side: Ordering,
+        is_exclusive: bool,
+    },
+    MultipleOf(Number),
+    Length(RangeInclusive<usize>),
+    Pattern(Pattern),
+    ItemCount(RangeInclusive<usize>),
+    Items {
+        first: Vec<NodeId>,
+        others: Option<NodeId>,
+    },
+    Contains(NodeId, RangeInclusive<usize>),
+    UniqueItems,
+    PropertyCount(RangeInclusive<usize>),
+    Properties(Properties),
+    PropertyNames(NodeId),
+    Required(Vec<String>),
+    /// The rule applies to an object that has the named property.
+    Dependent(String, Box<Rule>),
+    AllOf(Vec<NodeId>),
+    AnyOf(Vec<NodeId>),
+    OneOf(Vec<NodeId>),
+    Not(NodeId),
+    If {
+        condition: NodeId,
+        then: Option<NodeId>,
+        otherwise: Option<NodeId>,
+    },
+}
+
+#[derive(Debug, Default)]
+struct Properties {
+    named: BTreeMap<String, NodeId>,
+    patterns: Vec<(Pattern, NodeId)>,
+    others: Option<NodeId>,
+}
+
+#[derive(Debug)]
+struct Pattern {
+    regex: Regex,
+    /// An upper bound on the automaton's states, and so on the steps for each byte of a text.
+    states: usize,
+}
+
+/// Returns a number as an integer if it has no fraction, because JSON Schema equates 1.0 and 1.
+fn whole(number: &Number) -> Option<i128> {
+    let float = number
+        .as_f64()
+        .filter(|float| float.fract() == 0.0 && float.abs() < 1e38);
+    number.as_i128().or(float.map(|float| float as i128))
+}
+
+/// Returns a text that is the same for exactly those values that JSON Schema calls equal.
+fn canonical(value: &Value) -> String {
+    fn write(value: &Value, out: &mut String) {
+        match value {
+            Value::Array(items) => {
+                *out += &format!("[{} ", items.len());
+                items.iter().for_each(|item| write(item, out));
+            }
+            Value::Object(members) => {
+                *out += &format!("{{{} ", members.len());
+                for (name, member) in members {
+                    *out += &format!("{name:?}");
+                    write(member, out);
+                }
+            }
+            _ => match value.as_number().and_then(whole) {
+                Some(integer) => *out += &format!("{integer} "),
+                None => *out += &format!("{value} "),
+            },
+        }
+    }
+    let mut out = String::new();
+    write(value, &mut out);
+    out
+}

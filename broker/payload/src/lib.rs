@@ -1,0 +1,128 @@
+//! Checks, decodes and encodes payloads by a Protobuf, Avro or JSON schema. The crate does no I/O.
+//!
+//! A [`Source`] is the text of a schema with all its references, and a [`Schema`] is its compiled
+//! form. A payload is *bare* as a device sends it, and *framed* behind Confluent's prefix.
+//!
+//! Schemas and payloads are both users' input, and checks run on the path of a publish. So every
+//! recursion has a limit, and all work that is not linear in the payload draws on a budget.
+
+mod avro;
+mod error;
+mod frame;
+mod json_file;
+mod json_schema;
+mod limits;
+mod protobuf;
+mod scalar;
+mod source;
+pub mod wire;
+
+use serde_json::Value;
+
+pub use self::{
+    error::{PayloadError, SchemaError},
+    frame::{framed_id, prefix_len},
+    limits::{FILES_MAX, SOURCE_BYTES_MAX},
+    protobuf::{decode_by_numbers, imports},
+    source::{Format, Source, SourceFile},
+};
+
+/// A compiled schema.
+#[derive(Debug)]
+pub struct Schema(Compiled);
+
+#[derive(Debug)]
+enum Compiled {
+    Protobuf(protobuf::Descriptors),
+    Avro(avro::Types),
+    Json(json_schema::Rules),
+}
+
+/// The degree to which a schema describes a valid payload.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fit {
+    Exact,
+    /// The Protobuf payload has fields that the schema lacks, so another version may fit better.
+    UnknownFields,
+}
+
+impl Schema {
+    /// Compiles a schema. References are resolved only among the files of `source`.
+    pub fn compile(source: &Source) -> Result<Self, SchemaError> {
+        source.validate()?;
+        Ok(Self(match source.format {
+            Format::Protobuf => Compiled::Protobuf(protobuf::compile(source)?),
+            Format::Avro => Compiled::Avro(avro::compile(source)?),
+            Format::Json => Compiled::Json(json_schema::compile(source)?),
+        }))
+    }
+
+    pub fn format(&self) -> Format {
+        match self.0 {
+            Compiled::Protobuf(_) => Format::Protobuf,
+            Compiled::Avro(_) => Format::Avro,
+            Compiled::Json(_) => Format::Json,
+        }
+    }
+
+    /// Returns the full name of the Protobuf message, or `None` for the other formats.
+    pub fn message(&self) -> Option<&str> {
+        match &self.0 {
+            Compiled::Protobuf(descriptors) => Some(&descriptors.root().name),
+            _ => None,
+        }
+    }
+
+    /// Checks a bare payload. No value is built for Protobuf and Avro.
+    pub fn check(&self, bare: &[u8]) -> Result<Fit, PayloadError> {
+        match &self.0 {
+            Compiled::Protobuf(descriptors) => return protobuf::check(descriptors, bare),
+            Compiled::Avro(types) => avro::check(types, bare)?,
+            Compiled::Json(rules) => json_schema::check(rules, bare)?,
+        }
+        Ok(Fit::Exact)
+    }
+
+    /// Decodes a bare payload. A payload that fails [`Self::check`] may still be decodable.
+    pub fn decode(&self, bare: &[u8]) -> Result<Value, PayloadError> {
+        match &self.0 {
+            Compiled::Protobuf(descriptors) => {
+                protobuf::decode(descriptors, descriptors.root(), bare)
+            }
+            Compiled::Avro(types) => avro::decode(types, bare),
+            Compiled::Json(_) => json_schema::parse(bare),
+        }
+    }
+
+    /// Decodes a framed payload, whatever its id. The prefix selects the Protobuf message.
+    pub fn decode_framed(&self, framed: &[u8]) -> Result<Value, PayloadError> {
+        let mut indexes = Vec::new();
+        let bare = frame::strip(self.format(), framed, |index| indexes.push(index));
+        let bare = bare.ok_or_else(|| PayloadError::new("the prefix is malformed"))?;
+        let Compiled::Protobuf(descriptors) = &self.0 else {
+            return self.decode(bare);
+        };
+        let message = descriptors.by_indexes(&indexes);
+        let message = message.ok_or_else(|| PayloadError::new("the prefix names no message"))?;
+        protobuf::decode(descriptors, message, bare)
+    }
+
+    /// Encodes JSON of the form that [`Self::decode`] returns as a valid bare payload.
+    pub fn encode(&self, json: &Value) -> Result<Vec<u8>, PayloadError> {
+        let bare = match &self.0 {
+            Compiled::Protobuf(descriptors) => protobuf::encode(descriptors, json)?,
+            Compiled::Avro(types) => avro::encode(types, json)?,
+            Compiled::Json(_) => json.to_string().into_bytes(),
+        };
+        self.check(&bare)?;
+        Ok(bare)
+    }
+
+    /// Returns Confluent's prefix for this schema under the registry's `id`.
+    pub fn prefix(&self, id: u32) -> Vec<u8> {
+        match &self.0 {
+            Compiled::Protobuf(descriptors) => frame::prefix(id, &descriptors.root().indexes),
+            _ => frame::prefix(id, &[]),
+        }
+    }
+}

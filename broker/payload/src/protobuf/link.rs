@@ -1,0 +1,169 @@
+//! Resolves the imports and type names of parsed `.proto` files.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{
+    Descriptors, Field, Kind, Label, Message,
+    parse::{ParsedFile, ParsedMessage, parse, qualify},
+    well_known,
+};
+use crate::{SchemaError, Source, SourceFile, error::quote};
+
+/// The messages and enums of all files, by their full names.
+type Symbols = BTreeMap<String, Kind>;
+
+/// Returns the paths that a `.proto` file imports, without the built-in `google/protobuf/` files.
+pub fn imports(file: &SourceFile) -> Result<Vec<String>, SchemaError> {
+    let parsed = parse(&file.name, file.content())?;
+    let paths: BTreeSet<_> = parsed.imports.iter().map(|(path, _)| *path).collect();
+    let own = paths
+        .into_iter()
+        .filter(|path| well_known::text(path).is_none());
+    Ok(own.map(str::to_owned).collect())
+}
+
+pub(crate) fn compile(source: &Source) -> Result<Descriptors, SchemaError> {
+    let mut built_in = BTreeMap::new();
+    let mut files = Vec::new();
+    for file in &source.files {
+        let parsed = parse(&file.name, file.content())?;
+        for (path, line) in &parsed.imports {
+            if source.files.iter().all(|given| given.name != *path) {
+                let reason = format!("the import `{}` was not found", quote(path));
+                let missing = || SchemaError::new(&file.name, *line, reason);
+                built_in.insert(*path, well_known::text(path).ok_or_else(missing)?);
+            }
+        }
+        files.push(parsed);
+    }
+    source.in_dependency_order()?;
+    for (path, text) in &built_in {
+        files.push(parse(path, text)?);
+    }
+
+    let symbols = symbols(&files)?;
+    let mut descriptors = Descriptors {
+        root: root(&files[0], source.message.as_deref())?,
+        ..Descriptors::default()
+    };
+    for (position, message) in files[0].messages.iter().enumerate() {
+        descriptors
+            .indexed
+            .insert(message.indexes.clone(), position);
+    }
+    for file in files {
+        for message in &file.messages {
+            descriptors.messages.push(link(&file, message, &symbols)?);
+        }
+        descriptors
+            .enums
+            .extend(file.enums.into_iter().map(|parsed| parsed.values));
+    }
+    Ok(descriptors)
+}
+
+fn symbols(files: &[ParsedFile<'_>]) -> Result<Symbols, SchemaError> {
+    let mut symbols = Symbols::new();
+    let mut message_kinds = (0..).map(Kind::Message);
+    let mut enum_kinds = (0..).map(Kind::Enum);
+    for file in files {
+        let messages = file
+            .messages
+            .iter()
+            .map(|parsed| (&parsed.name, parsed.line));
+        let enums = file.enums.iter().map(|parsed| (&parsed.name, parsed.line));
+        let types = messages
+            .zip(&mut message_kinds)
+            .chain(enums.zip(&mut enum_kinds));
+        for ((name, line), kind) in types {
+            if symbols.insert(qualify(file.package, name), kind).is_some() {
+                let reason = format!("`{}` is defined twice", quote(name));
+                return Err(SchemaError::new(file.name, line, reason));
+            }
+        }
+    }
+    Ok(symbols)
+}
+
+/// Finds the wanted message, whose name may leave out the package.
+fn root(file: &ParsedFile<'_>, wanted: Option<&str>) -> Result<usize, SchemaError> {
+    let wanted = wanted.map(|name| name.trim_start_matches('.'));
+    let found = file.messages.iter().position(|message| match wanted {
+        Some(name) => message.name == name || qualify(file.package, &message.name) == name,
+        None => message.indexes == [0],
+    });
+    found.ok_or_else(|| {
+        let outer = file
+            .messages
+            .iter()
+            .filter(|message| message.indexes.len() == 1);
+        let names: Vec<_> = outer.map(|message| message.name.as_str()).collect();
+        let mut reason = "the file has no message".to_owned();
+        if let Some(name) = wanted.filter(|_| !names.is_empty()) {
+            reason += &format!(" `{}`; it has {}", quote(name), quote(&names.join(", ")));
+        }
+        SchemaError::new(file.name, 1, reason)
+    })
+}
+
+/// Looks for a type from the innermost scope outwards.
+fn resolve(symbols: &Symbols, mut scope: &str, name: &str) -> Option<Kind> {
+    if let Some(absolute) = name.strip_prefix('.') {
+        return symbols.get(absolute).copied();
+    }
+    loop {
+        let found = symbols.get(&qualify(scope, name));
+        if found.is_some() || scope.is_empty() {
+            return found.copied();
+        }
+        scope = scope.rsplit_once('.').map_or("", |(outer, _)| outer);
+    }
+}
+
+fn link(
+    file: &ParsedFile<'_>,
+    parsed: &ParsedMessage<'_>,
+    symbols: &Symbols,
+) -> Result<Message, SchemaError> {
+    let name = qualify(file.package, &parsed.name);
+    let mut fields = BTreeMap::new();
+    let mut names = BTreeSet::new();
+    for field in &parsed.fields {
+        let error = |reason| SchemaError::new(file.name, field.line, reason);
+        let number = field.number;
+        let kind =
+            Kind::scalar(&field.type_name).or_else(|| resolve(symbols, &name, &field.type_name));
+        let kind =
+            kind.ok_or_else(|| error(format!("unknown type `{}`", quote(&field.type_name))))?;
+        if !names.insert(field.name) {
+            return Err(error(format!("`{}` is defined twice", quote(field.name))));
+        }
+        let linked = Field {
+            name: field.name.to_owned(),
+            number,
+            label: field.label,
+            kind,
+        };
+        if fields.insert(number, linked).is_some() {
+            return Err(error(format!("the field number {number} is used twice")));
+        }
+    }
+    for range in &parsed.reserved {
+        let first = u32::try_from(*range.start()).unwrap_or(0);
+        if let Some((number, _)) = fields.range(first..).next()
+            && range.contains(&i64::from(*number))
+        {
+            let reason = format!("the message uses the reserved field number {number}");
+            return Err(SchemaError::new(file.name, parsed.line, reason));
+        }
+    }
+    let required = fields
+        .values()
+        .filter(|field| field.label == Label::Required);
+    Ok(Message {
+        name,
+        indexes: parsed.indexes.clone(),
+        required: required.map(|field| field.number).collect(),
+        fields: fields.into_values().collect(),
+    })
+}
