@@ -56,6 +56,16 @@ fn is_url_path(text: &str) -> bool {
     text.is_empty() || (text.starts_with('/') && text.bytes().all(is_plain))
 }
 
+fn is_metrics_topic(name: &str) -> bool {
+    const NAME_BYTES_MAX: usize = 249;
+    let is_legal = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
+    name.len() <= NAME_BYTES_MAX
+        && name.bytes().all(is_legal)
+        && name.bytes().next().is_none_or(|first| first.is_ascii_alphabetic())
+        && !name.starts_with("mqtt.")
+        && !name.starts_with("spBv1.0")
+}
+
 section! {
     /// The settings of the MQTT server.
     pub struct MqttConfig, at mqtt, titled "MQTT clients" {
@@ -190,6 +200,16 @@ section! {
         /// Whether presence names the reason of a disconnect in EMQX's words, such as `normal` and
         /// `takenover`. Set the same value on every node.
         "mqtt.emqx.reasons" => emqx_reasons: bool = false, Boolean, BOOLEAN;
+        /// Whether each Sparkplug birth is also retained under `$sparkplug/certificates/`. Set the
+        /// same value on every node.
+        "mqtt.sparkplug.certificates" => sparkplug_certificates: bool = true, Boolean, BOOLEAN;
+        /// The maximum number of Sparkplug certificates.
+        "mqtt.sparkplug.max.certificates" => sparkplug_certificates_max: usize = 200_000, Int,
+            int_from(0);
+        /// The Kafka topic that gets each Sparkplug metric as a JSON record; empty: none. Its readers
+        /// see all edge nodes, whatever the rules on `spBv1.0` say. Set the same value on every node.
+        "mqtt.sparkplug.metrics.topic" => sparkplug_metrics_topic: Option<String> = None, String,
+            Allowed::Matching(is_metrics_topic, "a topic name that begins with a letter and not with mqtt. or spBv1.0, or empty");
         /// The maximum number of delayed messages that wait in the cluster.
         "mqtt.delayed.max.messages" => delayed_messages_max: usize = 1_000_000, Int, int_from(0);
         /// The maximum bytes of delayed messages that wait in the cluster. Every node holds them in

@@ -57,6 +57,8 @@ declare! {
     RETAINED = "__mqtt_retained";
     /// The topic of delayed messages.
     DELAYED = "__mqtt_delayed";
+    /// The topic with the positions and alias tables of the Sparkplug decoder.
+    SPARKPLUG = "__mqtt_sparkplug";
     /// The topic of the messages that links have set aside.
     SET_ASIDE = "__link_set_aside";
     /// The topic of users and their credentials. Without security the name is free, and a node

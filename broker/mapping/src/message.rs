@@ -41,6 +41,8 @@ pub struct Message {
     pub deadline_ms: Option<i64>,
     /// The publisher of a retained message, if security was on.
     pub author: Option<Box<Author>>,
+    /// True if the broker has derived the message from a Sparkplug birth.
+    pub is_certificate: bool,
     encoded_properties: OnceLock<Bytes>,
 }
 
@@ -156,6 +158,7 @@ impl Message {
             timestamp_ms,
             deadline_ms: expiry_ms.map(|expiry| timestamp_ms.saturating_add(expiry)),
             author: None,
+            is_certificate: false,
             encoded_properties: OnceLock::new(),
         }
     }

@@ -17,6 +17,7 @@ use crate::{
     header_format::read_number,
     limits::{SHARED_BATCH_BYTES_MAX, SHARED_PAYLOAD_PART},
     properties::{self, Name},
+    sparkplug,
 };
 
 /// The position of the QoS in the record attributes (bits 4-5). These bits count only in a batch
@@ -285,6 +286,18 @@ impl<'a> View<'a> {
     #[inline]
     pub fn retain(&self) -> bool {
         self.is_mqtt && self.record.attributes & RETAIN_BIT != 0
+    }
+
+    /// Whether the record is a Sparkplug birth from which a certificate is derived.
+    #[inline]
+    pub fn is_birth(&self) -> bool {
+        self.is_mqtt && self.record.attributes & sparkplug::BIRTH_BIT != 0
+    }
+
+    /// Whether the record is a decoded Sparkplug metric with a historical value.
+    pub fn is_historical(&self) -> bool {
+        let name = sparkplug::HISTORICAL_HEADER.as_bytes();
+        self.record.headers.last(name).is_some()
     }
 
     /// The client id of the publisher, if the record came by MQTT.

@@ -118,6 +118,9 @@ impl Authorizer {
                 Decision::of(rights.share(group, filter, ANY_QOS))
             }
             Some(ParsedFilter::Plain(name)) if topic::is_legal_name(name) => {
+                let birth = mapping::sparkplug::birth_of(name);
+                let birth = birth.filter(|_| !rights.denies(Operation::Read, name));
+                let name = birth.unwrap_or(name);
                 let is_stored = topic::split_first_level(name).0 != SYS
                     || self.0.state.load().routing.is_presence(name);
                 let stored_in = is_stored.then(|| self.stored_in(name));
@@ -130,7 +133,13 @@ impl Authorizer {
                 }
             }
             Some(ParsedFilter::Plain(filter)) => {
-                let decision = match rights.subscribe(filter) {
+                let mut granted = rights.subscribe(filter);
+                for births in mapping::sparkplug::births_behind(filter) {
+                    if granted.0.is_none() && granted.1.is_empty() {
+                        granted = rights.subscribe(&births);
+                    }
+                }
+                let decision = match granted {
                     (None, filters) if !filters.is_empty() => Decision::of(rights.without_rule()),
                     (rule, _) => Decision::of(Verdict::of(rule.as_ref())),
                 };

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mainstem_broker_mapping::{filter, presence, topic::split_first_level};
+use mainstem_broker_mapping::{filter, presence, sparkplug, topic::split_first_level};
 use mainstem_config::{OVERFLOW_TOPIC, SecurityConfig};
 use mainstem_metadata::PRESENCE_TOPIC;
 
@@ -144,7 +144,28 @@ impl MqttRights {
         }
     }
 
+    /// Whether a filter Deny or the login's list forbids `operation` on `topic`.
+    pub fn denies(&self, operation: Operation, topic: &str) -> bool {
+        let verdict = self.record(operation, topic, None);
+        !verdict.is_allowed() && !matches!(verdict, Verdict::NoRule)
+    }
+
+    /// Returns the readable part of a filter, which includes the certificates of readable
+    /// Sparkplug births.
     fn readable_filters(&self, filter: &str, levels: u8) -> Vec<String> {
+        let mut granted = self.readable_messages(filter, levels);
+        let births = sparkplug::births_behind(filter);
+        if births.is_empty() || self.filter_rule(Deny, filter, filter::covers).is_some() {
+            return granted;
+        }
+        for asked in births {
+            let readable = self.readable_messages(&asked, levels);
+            granted.extend(readable.iter().map(|part| sparkplug::certificate_of(part)));
+        }
+        filter::without_covered(granted)
+    }
+
+    fn readable_messages(&self, filter: &str, levels: u8) -> Vec<String> {
         let stored = || self.subscribe(filter).1;
         match &self.list {
             None => stored(),
