@@ -61,7 +61,10 @@ fn is_metrics_topic(name: &str) -> bool {
     let is_legal = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
     name.len() <= NAME_BYTES_MAX
         && name.bytes().all(is_legal)
-        && name.bytes().next().is_none_or(|first| first.is_ascii_alphabetic())
+        && name
+            .bytes()
+            .next()
+            .is_none_or(|first| first.is_ascii_alphabetic())
         && !name.starts_with("mqtt.")
         && !name.starts_with("spBv1.0")
 }

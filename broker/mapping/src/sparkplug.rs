@@ -33,7 +33,8 @@ pub fn certificate_of(births: &str) -> String {
 /// Returns the topic of the birth whose certificate has the topic `name`.
 #[inline]
 pub fn birth_of(name: &str) -> Option<&str> {
-    name.strip_prefix(CERTIFICATE_PREFIX).filter(|birth| is_birth(birth))
+    name.strip_prefix(CERTIFICATE_PREFIX)
+        .filter(|birth| is_birth(birth))
 }
 
 /// Returns filters for the births whose certificates the filter `asked` matches.

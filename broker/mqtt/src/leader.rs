@@ -11,7 +11,7 @@ use mainstem_broker_core::{
         wire::{Item, Payload},
     },
 };
-use mainstem_broker_mapping::is_retained;
+use mainstem_broker_mapping::{is_retained, sparkplug::BIRTH_BIT};
 use mainstem_broker_mqtt_base::{append_error, drops::Dropped};
 use mainstem_broker_mqtt_retained::{Pending, Retained};
 use mainstem_broker_mqtt_routes::RouteFence;
@@ -142,7 +142,9 @@ impl LeaderAppends {
         fence: &mut Fence<'_>,
     ) -> Enqueued {
         let is_retained = match &item.payload {
-            Payload::Record { attributes, .. } => is_retained(*attributes),
+            Payload::Record { attributes, .. } => {
+                is_retained(*attributes) || attributes & BIRTH_BIT != 0
+            }
             Payload::Burst { .. } | Payload::Records(_) => false,
         };
         let mut pending = None;

@@ -300,7 +300,9 @@ impl LinkView {
         topic: &str,
     ) -> Result<Option<(RetainedRecord, bool)>, PublishError> {
         let own: &str = &self.caller.client_id;
-        if let Some(entry) = self.retained.page(topic, None, 1).await?.entries.pop() {
+        if let Some(entry) = self.retained.page(topic, None, 1).await?.entries.pop()
+            && !entry.message.is_certificate
+        {
             let is_inbound = *entry.publisher == *own;
             return Ok(Some((record_of(entry), is_inbound)));
         }
@@ -341,6 +343,8 @@ impl LinkView {
                 return None;
             }
             withhold_retained(&self.core, rules, &mut page.entries);
+            // A link would never update a certificate, because no record has the certificate's topic.
+            page.entries.retain(|entry| !entry.message.is_certificate);
             let own: &str = &self.caller.client_id;
             let inbound = page
                 .entries

@@ -27,6 +27,7 @@ use crate::{
     rules::Rules,
     session::{
         broadcast::Broadcasts,
+        certificates::Announcer,
         checkpoint,
         claims::Claims,
         connection::Connections,
@@ -103,6 +104,7 @@ impl Mqtt {
         let coordinator = shares.coordinator.clone();
 
         let broadcasts = Arc::new(Broadcasts::new(trie.clone(), metrics.clone()));
+        Announcer::start(core, &retained, &trie, &metrics);
         let writer = Arc::new(SessionWriter {
             core: core.clone(),
             leader: leader.clone(),

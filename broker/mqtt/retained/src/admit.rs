@@ -106,9 +106,28 @@ impl Drop for Reservation {
 
 impl Retained {
     /// Admits a publish that has the RETAIN flag. Beyond the limits, the publish is rejected if
-    /// `may_be_rejected`, and otherwise loses the flag. Returns `None` if the publish is not
-    /// retained.
+    /// `may_be_rejected`, and otherwise loses the flag. Returns `None` if the publish is neither
+    /// retained nor a birth that gets a certificate.
     pub async fn admit(
+        self: &Arc<Self>,
+        publish: &mut Publish,
+        client_id: &str,
+        may_be_rejected: bool,
+    ) -> Result<Option<Candidate>, PublishError> {
+        let retained = self
+            .admit_flagged(publish, client_id, may_be_rejected)
+            .await?;
+        Ok(retained.or_else(|| {
+            self.certifies(&publish.topic).then(|| Candidate {
+                bytes: publish.topic.len() + publish.payload.len(),
+                _setting: None,
+                _clearing: None,
+                turn: None,
+            })
+        }))
+    }
+
+    async fn admit_flagged(
         self: &Arc<Self>,
         publish: &mut Publish,
         client_id: &str,

@@ -105,12 +105,17 @@ impl Retained {
             (Key::Topic(topic), Some(value)) => {
                 let entry = Entry::decode(value)?;
                 let bytes = record.key.len() + value.len();
+                let is_new_certificate = entry.place.is_certificate
+                    && !entry.is_deletion()
+                    && self.index.read().latest(topic) != Some(entry.place);
                 if !self
                     .index
                     .write()
                     .apply(topic, &entry, record.offset, bytes)
                 {
                     self.sweep.notify_one();
+                } else if is_new_certificate {
+                    self.new_certificates.add(topic);
                 }
             }
             (Key::Topic(topic), None) => self.index.write().apply_tombstone(topic, record.offset),

@@ -90,6 +90,7 @@ mod tests {
 
     fn entry(payload: &[u8]) -> RetainedEntry {
         let place = Place {
+            is_certificate: false,
             partition: PartitionId {
                 topic: TopicId(uuid::Uuid::nil()),
                 index: PartitionIndex(0),

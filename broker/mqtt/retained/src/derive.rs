@@ -23,6 +23,7 @@ use mainstem_record::{BatchHeader, Batches, LeaderEpoch, Offset, PartitionId, Ti
 use super::{
     Place, Retained,
     admit::Reservation,
+    certificates::{Births, certificate_of},
     deferred::DeferredEntries,
     records::{Entry, Key, encode_progress},
     source::{Source, has_led_since},
@@ -40,7 +41,7 @@ pub(super) struct LastValueTopics {
 /// The kind of records that a pass over the log derives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Pass {
-    /// Records with the RETAIN flag.
+    /// Records with the RETAIN flag, and Sparkplug births.
     Flagged,
     /// Keyed records below the last stable offset, except aborted ones.
     Stable,
@@ -310,8 +311,8 @@ impl Retained {
         Ok((next, self.store_latest(partition.id(), pass, latest).await?))
     }
 
-    /// Reads once at `from`. Returns the latest record of each topic, and the offset at which to
-    /// continue.
+    /// Reads once at `from`, and stores the certificates of the births among the records. Returns
+    /// the latest retained record of each topic, and the offset at which to continue.
     async fn read_latest(
         &self,
         partition: &Partition,
@@ -339,7 +340,12 @@ impl Retained {
             );
         }
         pass.narrow(&mut chunk);
-        Ok(self.collect(id, pass, &chunk, from))
+        let mut births = Births::new();
+        let collected = self.collect(id, pass, &chunk, from, &mut births);
+        if !births.is_empty() {
+            Box::pin(self.store_certificates(births)).await?;
+        }
+        Ok(collected)
     }
 
     /// Stores the entries of a partition's records, and returns the ends of the writes.
@@ -374,6 +380,7 @@ impl Retained {
         pass: Pass,
         chunk: &Chunk,
         from: Offset,
+        births: &mut Births,
     ) -> (Latest, Offset) {
         let mut latest = Latest::new();
         let mut next = chunk.next;
@@ -392,7 +399,10 @@ impl Retained {
         let skipped = inspect(&how, chunk, from, &mut String::new(), |scanned| {
             // A record whose key cannot be part of an MQTT topic gets the name of the Kafka topic.
             let is_keyed = scanned.view.has_key() && scanned.topic != topic.name;
-            if !scanned.view.retain() && (pass == Pass::Flagged || !is_keyed) {
+            let is_retained = scanned.view.retain()
+                || (pass != Pass::Flagged && is_keyed && !scanned.view.is_historical());
+            let is_birth = pass == Pass::Flagged && scanned.view.is_birth();
+            if !is_retained && !is_birth {
                 return ControlFlow::Continue(());
             }
             let is_produced = scanned.view.publisher().is_none();
@@ -402,6 +412,14 @@ impl Retained {
             if bytes >= RETAINED_PAGE_BYTES {
                 next = scanned.offset;
                 return ControlFlow::Break(());
+            }
+            if is_birth {
+                let certificate = certificate_of(id, scanned);
+                bytes += certificate.message.queued_bytes();
+                births.insert(certificate.topic.clone(), certificate);
+            }
+            if !is_retained {
+                return ControlFlow::Continue(());
             }
             let mut derived = self.derived(topic, id, scanned);
             let earlier = latest.get(scanned.topic);
@@ -425,6 +443,7 @@ impl Retained {
             // Clamp the timestamp: a producer must not mark a removal, or outlast the publishes to
             // other partitions.
             timestamp: scanned.timestamp.min(now).max(TimestampMs::NONE),
+            is_certificate: false,
         };
         let message = scanned.message("");
         let is_admitted = message.retain || topic.is_presence();
@@ -473,7 +492,7 @@ impl Retained {
             let known = self.index.read().latest(topic)?;
             let is_rival =
                 !derived.place.is_after(&known) || (is_foreign(&known) && known.is_removal());
-            is_rival.then(|| (topic.clone(), known))
+            (is_rival && !known.is_certificate).then(|| (topic.clone(), known))
         };
         let rivals: Vec<(String, Place)> = latest.iter().filter_map(rival).collect();
         let is_gone = |known: &Place| {

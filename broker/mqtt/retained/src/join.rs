@@ -157,6 +157,7 @@ impl Retained {
     ) -> Result<(), PublishError> {
         for (offset, topic, payload) in records {
             let place = super::Place {
+                is_certificate: false,
                 partition: id,
                 offset: Offset(*offset),
                 timestamp: mainstem_record::TimestampMs(0),

@@ -18,6 +18,7 @@
 //!   turns.rs     keeps the retained publishes of one topic waiting while a will reads its value
 //!   derive.rs    from such a partition to entries
 //!   deferred.rs  the entries of QoS 0 messages, which wait in memory for their replacements
+//!   certificates.rs  the entries of Sparkplug births
 //!   store.rs     `__mqtt_retained`; records.rs has its formats
 //!   apply.rs     from there to the index, and waiting for that
 //!   join.rs      waiting for the entries of records that are committed already
@@ -32,6 +33,7 @@ mod admit;
 mod apply;
 mod authors;
 mod cache;
+mod certificates;
 mod deferred;
 mod derive;
 mod index;
@@ -63,6 +65,7 @@ use self::{
     admit::Admitted,
     apply::{DeletedTopics, MetadataCheck},
     cache::Cache,
+    certificates::NewCertificates,
     deferred::UnmarkedRecords,
     derive::LastValueTopics,
     index::Index,
@@ -90,6 +93,7 @@ pub struct Retained {
     index: RwLock<Index>,
     cache: Mutex<Cache>,
     admitted: Admitted,
+    new_certificates: NewCertificates,
     sources: RwLock<BTreeMap<PartitionId, Arc<Source>>>,
     /// The memory that the deferred entries of all sources take.
     deferred_bytes: AtomicUsize,
@@ -129,6 +133,8 @@ struct Place {
     partition: PartitionId,
     offset: Offset,
     timestamp: TimestampMs,
+    /// True if the record is a Sparkplug birth, and the entry is its certificate.
+    is_certificate: bool,
 }
 
 // === impl RetainedEntry ===
@@ -139,6 +145,7 @@ impl RetainedEntry {
             partition: self.partition,
             offset: self.offset,
             timestamp: self.timestamp,
+            is_certificate: self.message.is_certificate,
         }
     }
 }
@@ -190,6 +197,7 @@ impl Retained {
             index: RwLock::default(),
             cache: Mutex::new(Cache::new(config.retained_cache_bytes)),
             admitted: Admitted::default(),
+            new_certificates: NewCertificates::default(),
             sources: RwLock::default(),
             deferred_bytes: AtomicUsize::new(0),
             unmarked: Arc::new(UnmarkedRecords(retained.clone())),
@@ -223,9 +231,10 @@ impl Retained {
         });
     }
 
-    /// The number of retained messages.
+    /// The number of retained messages, without Sparkplug certificates.
     pub fn count(&self) -> usize {
-        self.index.read().len()
+        let index = self.index.read();
+        index.len() - index.certificates()
     }
 
     /// Whether a wait for `__mqtt_retained` has timed out, and nothing has come since.

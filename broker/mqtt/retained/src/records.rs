@@ -25,8 +25,10 @@ use mainstem_record::{Offset, PartitionId, TimestampMs};
 
 use super::{Place, RetainedEntry, source::Progress};
 
-/// The format of all values.
+/// The format of all values but certificates.
 const FORMAT: u8 = 1;
+/// The format of the entry of a Sparkplug certificate, from feature level 5. The fields are the same.
+const CERTIFICATE_FORMAT: u8 = 2;
 /// The value of the unused leader epoch field. Offsets alone decide which record is later.
 const NO_EPOCH: u32 = 0;
 
@@ -153,7 +155,12 @@ impl<'a> Entry<'a> {
     }
 
     fn encode(&self) -> Bytes {
-        let mut writer = Writer::new(FORMAT);
+        let format = if self.place.is_certificate {
+            CERTIFICATE_FORMAT
+        } else {
+            FORMAT
+        };
+        let mut writer = Writer::new(format);
         writer
             .partition(self.place.partition)
             .u32(NO_EPOCH)
@@ -170,7 +177,12 @@ impl<'a> Entry<'a> {
     }
 
     pub(super) fn decode(bytes: &'a [u8]) -> Option<Self> {
-        let mut reader = versioned(bytes)?;
+        let mut reader = Reader::new(bytes);
+        let is_certificate = match reader.u8()? {
+            FORMAT => false,
+            CERTIFICATE_FORMAT => true,
+            _ => return None,
+        };
         let partition = reader.partition()?;
         let _epoch = reader.u32()?;
         Some(Self {
@@ -178,6 +190,7 @@ impl<'a> Entry<'a> {
                 partition,
                 offset: reader.offset()?,
                 timestamp: TimestampMs(reader.i64()?),
+                is_certificate,
             },
             publisher: reader.text()?,
             qos: QoS::read(&mut reader)?,
@@ -207,6 +220,7 @@ impl<'a> Entry<'a> {
             })
         };
         message.author = self.user.map(author);
+        message.is_certificate = place.is_certificate;
         RetainedEntry {
             topic: topic.into(),
             message: Arc::new(message),
@@ -260,6 +274,7 @@ mod tests {
 
     fn encoded(user: Option<User>) -> Bytes {
         let place = Place {
+            is_certificate: false,
             partition: PartitionId {
                 topic: TopicId(Uuid::from_u128(1)),
                 index: PartitionIndex(0),

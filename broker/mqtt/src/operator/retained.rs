@@ -12,9 +12,10 @@ use mainstem_broker_core::{
         page::{self, Collector, EXAMINED_MAX},
     },
 };
-use mainstem_broker_mapping::{MessageProperties, QoS};
+use mainstem_broker_mapping::{MessageProperties, QoS, sparkplug};
 use mainstem_broker_mqtt_base::{Publish, PublishError};
 use mainstem_broker_mqtt_retained::RetainedEntry;
+use mainstem_broker_security::Operation;
 use mainstem_env::BoxFuture;
 
 use super::{AdminParts, MqttAdmin, check_filter, check_topic};
@@ -161,7 +162,7 @@ impl MqttAdmin {
     }
 
     /// Clears the retained message of a topic as a client would: by an empty retained publish, which
-    /// subscribers and Kafka consumers get.
+    /// subscribers and Kafka consumers get. A Sparkplug certificate is cleared without a message.
     ///
     /// # Errors
     /// [`Error::NotFound`], or the errors of [`MqttAdmin::publish`].
@@ -174,7 +175,10 @@ impl MqttAdmin {
             check_topic(name)?;
             // The publish to a hidden topic is denied, whether or not the topic has a message.
             if self.sight(caller).shows(name) {
-                self.retained_entry(name).await?;
+                let entry = self.retained_entry(name).await?;
+                if entry.message.is_certificate {
+                    return self.clear_certificate(caller, &entry).await;
+                }
             }
             let clear = Publish {
                 topic: name.to_owned(),
@@ -187,6 +191,40 @@ impl MqttAdmin {
             let published = self.store(caller, clear).await?;
             self.audit(caller, "delete-retained", "mqtt", name);
             Ok(published)
+        })
+    }
+
+    /// Clears a certificate, if `caller` may publish its birth.
+    async fn clear_certificate(
+        &self,
+        caller: &Caller,
+        certificate: &RetainedEntry,
+    ) -> Result<Published, Error> {
+        let parts = &self.0;
+        let name = &*certificate.topic;
+        if let Some(rules) = &parts.rules {
+            let rights = rules.compile(caller);
+            let image = parts.core.image();
+            let birth =
+                sparkplug::birth_of(name).zip(image.topic_by_id(certificate.partition.topic));
+            let may_write =
+                birth.is_some_and(|(birth, stored_in)| rights.may_write(birth, &stored_in.name));
+            if !may_write || rights.denies(Operation::Write, name) {
+                rules.audit_denial(caller, "write", name);
+                let principal = &caller.principal;
+                let text =
+                    format!("{principal} is not allowed to publish this certificate's birth");
+                return Err(Error::Denied(text));
+            }
+        }
+        let cleared = parts.retained.clear_certificate(certificate).await;
+        cleared.map_err(|error| {
+            Error::Unavailable(format!("failed to clear the certificate: {error}"))
+        })?;
+        self.audit(caller, "delete-retained", "mqtt", name);
+        Ok(Published {
+            topic: name.to_owned(),
+            payload_bytes: 0,
         })
     }
 

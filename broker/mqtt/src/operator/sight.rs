@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use mainstem_broker_core::Caller;
-use mainstem_broker_mapping::{replay, topic::ParsedFilter};
-use mainstem_broker_security::MqttRights;
+use mainstem_broker_mapping::{replay, sparkplug, topic::ParsedFilter};
+use mainstem_broker_security::{MqttRights, Operation};
 use mainstem_metadata::Image;
 
 use super::{AdminParts, MqttAdmin};
@@ -48,6 +48,10 @@ impl VisibleTopics<'_> {
     /// Whether the operator's ACLs allow the MQTT topic `name` to appear in listings and traces.
     pub(super) fn shows(&self, name: &str) -> bool {
         self.rights.as_ref().is_none_or(|rights| {
+            let name = match sparkplug::birth_of(name) {
+                Some(_) if rights.denies(Operation::Read, name) => return false,
+                birth => birth.unwrap_or(name),
+            };
             rights.may_describe(name, self.parts.router.read_from(&self.image, name))
         })
     }

@@ -23,8 +23,8 @@ use mainstem_broker_core::{
         wire::{Guard, Item, Routed},
     },
 };
-use mainstem_broker_mapping::HeaderFormat;
 use mainstem_broker_mapping::{Encode, RecordKey, User, UserId, encode_as, topic};
+use mainstem_broker_mapping::{HeaderFormat, sparkplug::BIRTH_BIT};
 use mainstem_broker_mqtt_base::{
     Publish, PublishError, Rejection, append_error, is_reserved_for_presence,
 };
@@ -535,7 +535,7 @@ impl Publisher {
         qos2: Option<Qos2Id>,
         ack: Ack,
     ) -> Result<Append, PublishError> {
-        let (record, attributes) = encode_as(
+        let (record, mut attributes) = encode_as(
             self.header_format(),
             &Encode {
                 key: destination.key(&publish.topic),
@@ -554,6 +554,9 @@ impl Publisher {
         );
         if !destination.takes(record.size_bytes()) {
             return Err(Rejection::TooLarge.into());
+        }
+        if self.retained.certifies(&publish.topic) {
+            attributes |= BIRTH_BIT;
         }
         let timestamp = TimestampMs(self.core.env.wall_ms());
         Ok(Append::Record {

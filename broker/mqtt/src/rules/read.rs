@@ -7,10 +7,10 @@
 use std::sync::Arc;
 
 use mainstem_broker_core::{Caller, Core};
-use mainstem_broker_mapping::{self as mapping, Message, QoS, topic};
+use mainstem_broker_mapping::{self as mapping, Message, QoS, sparkplug, topic};
 use mainstem_broker_mqtt_base::is_readable;
 use mainstem_broker_mqtt_retained::RetainedEntry;
-use mainstem_broker_security::MqttRights;
+use mainstem_broker_security::{MqttRights, Operation};
 use mainstem_config::OVERFLOW_TOPIC;
 use mainstem_metadata::{Image, PRESENCE_TOPIC, Topic, mqtt_routes::MqttRoute};
 use mainstem_record::TopicId;
@@ -51,6 +51,16 @@ enum StoredIn {
     /// The Kafka topic is unknown here, because it is new or was deleted while the message was
     /// queued.
     Unknown,
+}
+
+/// Returns the MQTT topic on which a reader of `message` needs Read: for a certificate, the topic of
+/// its birth. Returns `None` if `rights` deny the certificate's own topic.
+#[inline]
+fn topic_to_read<'a>(rights: &MqttRights, message: &'a Message) -> Option<&'a str> {
+    if !message.is_certificate {
+        return Some(&message.topic);
+    }
+    sparkplug::birth_of(&message.topic).filter(|_| !rights.denies(Operation::Read, &message.topic))
 }
 
 // === impl StoredIn ===
@@ -105,8 +115,10 @@ impl StoredIn {
         };
         match self {
             Self::Nowhere | Self::In(_) => false,
+            // Only a publish gets a certificate, so the rules for writing have bound its author.
+            Self::Misrouted(_) if message.is_certificate => false,
             Self::Misrouted(topic) => !has_route_to(Some(&topic.name)),
-            Self::Unknown => has_route_to(None),
+            Self::Unknown => message.is_certificate || has_route_to(None),
         }
     }
 
@@ -150,7 +162,8 @@ impl SessionRights {
         let store = StoredIn::cached(&mut self.last, core, id);
         let stored_in = store.name(core, message);
         !store.withholds(core, message)
-            && self.rights.may_deliver(&message.topic, stored_in, qos)
+            && topic_to_read(&self.rights, message)
+                .is_some_and(|topic| self.rights.may_deliver(topic, stored_in, qos))
             && rules.is_authorized(message, stored_in)
     }
 }
@@ -185,9 +198,11 @@ impl Rules {
             StoredIn::Nowhere | StoredIn::Unknown => true,
         };
         let stored_in = store.name(core, message);
+        let rights = self.compile(caller);
         is_open
             && !store.withholds(core, message)
-            && self.compile(caller).may_read(&message.topic, stored_in)
+            && topic_to_read(&rights, message)
+                .is_some_and(|topic| rights.may_read(topic, stored_in))
     }
 
     /// Whether `rights` allow a link to read a message that is stored in the topic `id`.

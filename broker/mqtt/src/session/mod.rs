@@ -21,6 +21,7 @@
 //! ```
 
 pub(crate) mod broadcast;
+pub(crate) mod certificates;
 pub(crate) mod checkpoint;
 pub(crate) mod claims;
 pub(crate) mod connection;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use mainstem_broker_mapping::{RecordKey, topic};
+use mainstem_broker_mapping::{RecordKey, sparkplug, topic};
 use mainstem_broker_mqtt_base::partitions_of;
 use mainstem_config::OVERFLOW_TOPIC;
 use mainstem_metadata::{Image, Topic};
@@ -56,7 +56,15 @@ impl StartFinder {
         let mut ruled_out = BTreeSet::new();
         let mut partitions = BTreeSet::new();
         let mut levels = BTreeSet::new();
-        for &filter in filters {
+        let births = filters
+            .iter()
+            .flat_map(|filter| sparkplug::births_behind(filter));
+        let births: Vec<String> = births.collect();
+        for filter in filters
+            .iter()
+            .copied()
+            .chain(births.iter().map(String::as_str))
+        {
             let exact = Some(filter).filter(|filter| !filter.contains(['+', '#']));
             if exact.is_some_and(topic::is_reserved) {
                 continue;

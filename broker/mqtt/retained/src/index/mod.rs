@@ -85,10 +85,25 @@ pub(super) struct Index {
     stored_bytes: u64,
     /// The number of messages that have a deadline.
     expiring: usize,
+    /// The number of messages that are Sparkplug certificates.
+    certificates: usize,
     deletions: Deletions,
     overtaken: BTreeMap<Arc<str>, Overtaken>,
     /// For each partition, the offset after the latest record that has an entry.
     passed: HashMap<PartitionId, Offset>,
+}
+
+/// Whether `entry` wins over the record at `latest`, which is a message if `is_present`, and
+/// otherwise a deletion.
+pub(super) fn replaces(entry: &Entry<'_>, latest: &Place, is_present: bool) -> bool {
+    let place = entry.place;
+    if place.is_certificate != latest.is_certificate {
+        // A client's message wins over a certificate, and neither kind deletes the other.
+        return !is_present || (latest.is_certificate && !entry.is_deletion());
+    }
+    // A message may be written twice or removed, but does not return after a removal.
+    place.is_after(latest)
+        || (place.is_of_same_record(latest) && (is_present || entry.is_deletion()))
 }
 
 // === impl Index ===
@@ -98,18 +113,22 @@ impl Index {
         self.slots.len()
     }
 
+    pub(super) fn certificates(&self) -> usize {
+        self.certificates
+    }
+
     /// The approximate memory of the index in bytes.
     pub(super) fn memory_bytes(&self) -> usize {
         self.slots.bytes()
     }
 
     /// Returns the number and the approximate memory of the messages, excluding those from the
-    /// Kafka topic `exempt`.
+    /// Kafka topic `exempt`. The number also excludes certificates.
     pub(super) fn usage_without(&self, exempt: Option<TopicId>) -> (usize, usize) {
         let (messages, name_bytes) = exempt.map_or((0, 0), |topic| self.origins.totals(topic));
         let bytes = name_bytes + messages * SLOT_BYTES;
         (
-            self.len() - messages,
+            self.len() - messages - self.certificates,
             self.memory_bytes().saturating_sub(bytes),
         )
     }
@@ -154,7 +173,7 @@ impl Index {
     /// Returns the recent deletions by clients from the number `from` on, with their numbers.
     pub(super) fn cleared(&self, from: usize) -> impl Iterator<Item = (usize, &str, Place)> {
         let since = self.deletions.since(from);
-        since.filter(|(_, _, place)| !place.is_removal())
+        since.filter(|(_, _, place)| !place.is_removal() && !place.is_certificate)
     }
 
     /// A number that changes whenever [`Index::kafka_topics`] does.
@@ -200,15 +219,13 @@ impl Index {
     ) -> bool {
         let place = entry.place;
         let former = self.get(topic);
-        if !place.is_removal() {
+        if !place.is_removal() && !place.is_certificate {
             let passed = self.passed.entry(place.partition).or_insert(Offset::ZERO);
             *passed = place.offset.next().max(*passed);
         }
         let latest = former.map(|former| former.place);
         if let Some(latest) = latest.or_else(|| self.deletions.get(topic))
-            && !place.is_after(&latest)
-            // A message may be written twice or removed, but does not return after a removal.
-            && !(place.is_of_same_record(&latest) && (former.is_some() || entry.is_deletion()))
+            && !replaces(entry, &latest, former.is_some())
         {
             if former.is_none() && entry.is_deletion() {
                 // The log ends with a tombstone either way.
@@ -334,10 +351,13 @@ impl Index {
 
     fn insert(&mut self, topic: &str, slot: &IndexSlot) {
         self.stored_bytes += slot.bytes as u64;
+        self.certificates += usize::from(slot.place.is_certificate);
         self.expiring += usize::from(slot.deadline_ms.is_some());
         let mut writer = Writer::default();
+        let origin = self.origins.acquire(slot.place.partition, topic) as u64;
         writer
-            .varint(self.origins.acquire(slot.place.partition, topic) as u64)
+            // The lowest bit marks a certificate, so that other messages take no further byte.
+            .varint(origin << 1 | u64::from(slot.place.is_certificate))
             .offset(slot.place.offset)
             .varint(slot.place.timestamp.0.cast_unsigned())
             .offset(slot.location)
@@ -356,15 +376,18 @@ impl Index {
     /// Takes a slot that is replaced or removed out of the counts.
     fn release(&mut self, topic: &str, slot: &IndexSlot) {
         self.stored_bytes -= slot.bytes as u64;
+        self.certificates -= usize::from(slot.place.is_certificate);
         self.expiring -= usize::from(slot.deadline_ms.is_some());
         self.origins.release(slot.place.partition, topic);
     }
 
     fn unpack(&self, packed: &[u8]) -> Option<IndexSlot> {
         let mut reader = Reader::new(packed);
+        let origin = reader.varint()?;
         Some(IndexSlot {
             place: Place {
-                partition: self.origins.get(usize::try_from(reader.varint()?).ok()?)?,
+                partition: self.origins.get(usize::try_from(origin >> 1).ok()?)?,
+                is_certificate: origin & 1 == 1,
                 offset: reader.offset()?,
                 timestamp: TimestampMs(reader.varint()?.cast_signed()),
             },

@@ -20,6 +20,7 @@ struct Applied {
 
 fn place(kafka_topic: u128, offset: i64, timestamp: i64) -> Place {
     Place {
+        is_certificate: false,
         partition: PartitionId {
             topic: TopicId(Uuid::from_u128(kafka_topic)),
             index: PartitionIndex(0),

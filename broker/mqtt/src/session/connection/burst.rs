@@ -6,7 +6,7 @@
 
 use std::sync::atomic::Ordering;
 
-use mainstem_broker_mapping::{Encode, QoS, encode_into_as};
+use mainstem_broker_mapping::{Encode, QoS, encode_into_as, sparkplug};
 use mainstem_broker_mqtt_base::Publish;
 use mainstem_broker_security::PublishKind;
 use mainstem_log::{Ack, Append, BURST_BYTES_MAX};
@@ -44,7 +44,8 @@ impl Session {
         else {
             return 1;
         };
-        if count_max == 1 || first.retain || record.size_bytes() >= BURST_BYTES_MAX {
+        let has_entry = first.retain || attributes & sparkplug::BIRTH_BIT != 0;
+        if count_max == 1 || has_entry || record.size_bytes() >= BURST_BYTES_MAX {
             return 1;
         }
         let partition = destination.partition_index(&first.topic);
@@ -128,6 +129,9 @@ impl Session {
         first: &Destination,
         partition: PartitionIndex,
     ) -> Option<Destination> {
+        if sparkplug::is_birth(topic) {
+            return None;
+        }
         self.connections.publisher.check_topic(topic).ok()?;
         let own = self
             .known_destination(topic, PublishKind::new(qos, false))

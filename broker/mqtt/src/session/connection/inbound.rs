@@ -17,7 +17,7 @@ use mainstem_broker_core::{
     coordinator::KeyValue,
     routing::{AccessTicket, PartitionAccess},
 };
-use mainstem_broker_mapping::QoS;
+use mainstem_broker_mapping::{QoS, sparkplug};
 use mainstem_broker_mqtt_base::{Publish, PublishError, Rejection, append_error};
 use mainstem_broker_mqtt_delayed::Submitter;
 use mainstem_broker_mqtt_retained::Candidate;
@@ -89,7 +89,11 @@ impl Session {
         followers: impl ExactSizeIterator<Item = Follower<'a>>,
     ) -> Option<Result<PublishTicket, PublishError>> {
         let qos = first.qos;
-        if qos == QoS::ExactlyOnce || first.retain || self.may_wait_for_takeover() {
+        if qos == QoS::ExactlyOnce
+            || first.retain
+            || sparkplug::is_birth(&first.topic)
+            || self.may_wait_for_takeover()
+        {
             return None;
         }
         let known = self.known_destination(&first.topic, PublishKind::new(qos, false));
@@ -275,7 +279,7 @@ impl Session {
         if destination.is_delayed() {
             return Ok((self.delayed_append(publish, begun)?, None));
         }
-        let candidate = if publish.retain {
+        let candidate = if publish.retain || sparkplug::is_birth(&publish.topic) {
             Box::pin(self.admit_retained(publish, begun)).await?
         } else {
             None
@@ -283,7 +287,7 @@ impl Session {
         let identity = begun.map(|turn| self.identity(turn.sequence));
         // A retained record must be committed before its entry is derived.
         let ack = match publish.qos {
-            QoS::AtMostOnce if !publish.retain => Ack::None,
+            QoS::AtMostOnce if candidate.is_none() => Ack::None,
             QoS::AtMostOnce if destination.defers_syncs(&self.connections.core) => Ack::Readable,
             _ => Ack::Durable,
         };

@@ -211,7 +211,7 @@ impl Phase {
     fn is_live(&self, entry: &RetainedEntry) -> bool {
         let partition = entry.partition;
         let offset = entry.offset;
-        if !self.subscription.covers(partition, offset) {
+        if entry.message.is_certificate || !self.subscription.covers(partition, offset) {
             return false;
         }
         let is_acknowledged =

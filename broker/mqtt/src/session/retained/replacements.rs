@@ -4,6 +4,7 @@
 use std::collections::HashMap;
 
 use mainstem_broker_follower::LogFollower;
+use mainstem_broker_mapping::sparkplug::HISTORICAL_HEADER;
 use mainstem_record::{Offset, PartitionId};
 
 use crate::{
@@ -37,7 +38,10 @@ impl Replacements {
     pub(super) fn note(&mut self, delivery: &Delivery) {
         let message = &delivery.message;
         let token = &delivery.token;
-        if matches!(token.origin, Origin::OwnFollower) {
+        let mut properties = message.properties.user.iter();
+        let is_historical =
+            !message.retain && properties.any(|(name, _)| name == HISTORICAL_HEADER);
+        if matches!(token.origin, Origin::OwnFollower) && !is_historical {
             let latest = self.topics.entry(topic_hash(&message.topic)).or_default();
             latest.any = Some((token.partition, token.offset));
             if message.retain {

@@ -103,12 +103,20 @@ impl Walker<'_> {
                 unreachable!("the phase is pending");
             };
             let delivery = phase.delivery(entry);
-            match phase.verdict(
-                &delivery,
-                inbox.follower(),
-                &pending.replacements,
-                self.index,
-            ) {
+            // The log brings no certificate, and a newer one is announced to the session.
+            let verdict = if !entry.message.is_certificate {
+                phase.verdict(
+                    &delivery,
+                    inbox.follower(),
+                    &pending.replacements,
+                    self.index,
+                )
+            } else if self.index.is_present(entry) {
+                Verdict::Queue
+            } else {
+                Verdict::Skip
+            };
+            match verdict {
                 Verdict::Wait => return (passed, true),
                 Verdict::Skip => {}
                 Verdict::Queue => {

@@ -1,0 +1,134 @@
+//! Derives Sparkplug certificates, which show a late host the present births.
+//!
+//! A birth is appended like a retained publish, with a bit of its own in place of RETAIN. So the
+//! partition's mark covers the birth, and a crash cannot separate it from its certificate. The
+//! certificate is an entry under `$sparkplug/certificates/` that has the place of the birth. A birth
+//! that gets no certificate deletes the former one, whose aliases may be wrong by now.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use mainstem_broker_mapping::{QoS, sparkplug};
+use mainstem_broker_mqtt_base::{PublishError, drops::Dropped, scan::Scanned};
+use mainstem_metadata::FeatureLevel;
+use mainstem_record::{Offset, PartitionId, TimestampMs};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::{Retained, RetainedEntry, index::replaces, records::Entry, store::Writes};
+
+/// The certificates for the latest births of one read, by topic.
+pub(super) type Births = BTreeMap<Arc<str>, RetainedEntry>;
+
+/// The topics of the certificates that this node has applied and not yet sent to its subscribers.
+#[derive(Default)]
+pub(super) struct NewCertificates {
+    topics: Mutex<BTreeSet<Arc<str>>>,
+    added: Notify,
+}
+
+/// Returns the certificate of a birth, which has no location yet.
+pub(super) fn certificate_of(partition: PartitionId, birth: &Scanned<'_>) -> RetainedEntry {
+    let mut message = birth.message("");
+    message.topic = sparkplug::certificate_of(birth.topic);
+    message.qos = QoS::AtMostOnce;
+    message.is_certificate = true;
+    RetainedEntry {
+        topic: message.topic.as_str().into(),
+        message: Arc::new(message),
+        publisher: "".into(),
+        partition,
+        offset: birth.offset,
+        timestamp: birth.timestamp,
+        location: Offset::ZERO,
+    }
+}
+
+impl NewCertificates {
+    pub(super) fn add(&self, topic: &str) {
+        self.topics.lock().insert(topic.into());
+        self.added.notify_one();
+    }
+}
+
+impl Retained {
+    /// Whether a publish to `topic` is a birth that sets or deletes a certificate.
+    #[inline]
+    pub fn certifies(&self, topic: &str) -> bool {
+        sparkplug::is_birth(topic)
+            && self.core.image().feature_level >= FeatureLevel::V5
+            && (self.core.config.mqtt.sparkplug_certificates
+                || self.certified_birth(topic).is_some())
+    }
+
+    /// Returns the partition and the time of the birth at `topic` that has the present certificate.
+    pub fn certified_birth(&self, topic: &str) -> Option<(PartitionId, TimestampMs)> {
+        let place = self
+            .index
+            .read()
+            .get(&sparkplug::certificate_of(topic))?
+            .place;
+        place
+            .is_certificate
+            .then_some((place.partition, place.timestamp))
+    }
+
+    /// Whether `entry` is still the message of its topic.
+    pub fn is_present(&self, entry: &RetainedEntry) -> bool {
+        let slot = self.index.read().get(&entry.topic);
+        slot.is_some_and(|slot| slot.place == entry.place())
+    }
+
+    /// Waits for new certificates, and returns their topics. Cancelling the call loses none.
+    pub async fn new_certificates(&self) -> BTreeSet<Arc<str>> {
+        self.new_certificates.added.notified().await;
+        std::mem::take(&mut *self.new_certificates.topics.lock())
+    }
+
+    /// Waits until the metadata has the Kafka topics of all applied entries.
+    pub async fn learn_kafka_topics(&self) {
+        self.find_deleted_topics().await;
+    }
+
+    /// Deletes a certificate, unless a later birth has replaced it.
+    pub async fn clear_certificate(&self, certificate: &RetainedEntry) -> Result<(), PublishError> {
+        let topic = &*certificate.topic;
+        let records = Entry::deletion(certificate.place().removal()).records(topic);
+        let mut writes = Writes::default();
+        writes.push(self.store.index_of(topic), records);
+        self.write_and_apply(writes).await
+    }
+
+    /// Stores certificates, and waits until the index counts them.
+    pub(super) async fn store_certificates(&self, births: Births) -> Result<(), PublishError> {
+        let config = &self.core.config.mqtt;
+        let mut count = self.index.read().certificates();
+        let mut writes = Writes::default();
+        for (topic, certificate) in &births {
+            let mut entry = Entry::of(certificate);
+            if !config.sparkplug_certificates {
+                entry = Entry::deletion(entry.place);
+            }
+            let index = self.index.read();
+            let is_present = index.contains(topic);
+            let is_superseded = |latest| !replaces(&entry, &latest, is_present);
+            let store_index = self.store.index_of(topic);
+            if index.latest(topic).is_some_and(is_superseded)
+                || self.store.check(store_index).is_err()
+            {
+                continue;
+            }
+            if !is_present && !entry.is_deletion() {
+                if count >= config.sparkplug_certificates_max {
+                    self.drops.record(Dropped::RetainedLimit, "", 1, topic);
+                    continue;
+                }
+                count += 1;
+            }
+            writes.push(store_index, entry.records(topic));
+        }
+        self.write_and_apply(writes).await
+    }
+}
