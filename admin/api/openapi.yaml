@@ -461,7 +461,7 @@ paths:
         - &toOffset {name: to_offset, in: query, schema: {type: integer, minimum: 0},
           description: 'Ends a forward read before this offset. `tail` is then that end, for `until` of later pages.'}
         - &toTime {name: to_time_ms, in: query, schema: {type: integer, minimum: 0},
-          description: 'As `to_offset`, with the first record of each partition that is at or after this time.'}
+          description: 'Selects the timestamps from `time_ms` to before this time, up to the present end. `tail` then serves only as `until`.'}
         - {name: all_fields, in: query, schema: {type: boolean},
           description: 'Adds `all_fields` to each record. It implies `decode`, and excludes `bytes_max`.'}
         - &text {name: text, in: query, schema: {type: string},
@@ -686,14 +686,14 @@ paths:
     get:
       operationId: listDevices
       summary: Online and offline sessions, with their waiting messages and last disconnects
-      description: The messages are counted for each request, and a page ends after about a second of counting.
+      description: The messages are counted for each request, and a page ends after about a second of counting. Shared subscriptions are not counted.
       x-needs: describe
       parameters:
         - {name: prefix, in: query, schema: {type: string}, description: The start of the client id.}
         - {name: user, in: query, schema: {type: string}}
         - {name: online, in: query, schema: {type: boolean}, description: "Only those with a connection, or without one."}
         - {name: address, in: query, schema: {type: string},
-          description: 'An IP address, with or without a port, or the start of one.'}
+          description: 'An IP address, with or without a port, or the start of one. An offline session keeps no port, and an anonymous one no address.'}
         - {name: waiting, in: query, schema: {type: boolean, default: false},
           description: 'Only devices for which messages wait, or whose count is not `complete`.'}
         - *limit
@@ -707,7 +707,10 @@ paths:
       operationId: getDevice
       summary: A client's verdict, session, subscriptions, disconnects, counters, backlog and rights
       x-needs: describe
-      parameters: [{name: client_id, in: query, required: true, schema: {type: string}}]
+      parameters:
+        - {name: client_id, in: query, required: true, schema: {type: string}}
+        - {name: missing, in: query, schema: {type: boolean, default: false},
+          description: 'Also explains an id that is known only from a rejection or from presence, instead of failing.'}
       responses: &getDevice
         '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/Device'}}}}
         default: *rejected
@@ -1661,8 +1664,9 @@ components:
       properties: {client_id: {type: string}, has_session: {type: boolean}, verdict: {$ref: '#/components/schemas/DeviceVerdict'}}
     TroubledPage:
       allOf: [{$ref: '#/components/schemas/Page'}]
-      required: [items]
-      properties: {items: {type: array, items: {$ref: '#/components/schemas/TroubledDevice'}}}
+      required: [items, evicted]
+      properties: {items: {type: array, items: {$ref: '#/components/schemas/TroubledDevice'}},
+        evicted: {type: boolean, description: 'A node has evicted older entries, so devices may be missing.'}}
     TroubleSummary:
       description: A count that is not `complete` is a lower bound.
       type: object
@@ -1682,7 +1686,7 @@ components:
     Backlog:
       description: >-
         Unsent messages of QoS 1 and 2, for subscriptions that are neither shared nor replays. Unless it is `complete`,
-        more may wait, for example in a shared subscription. `oldest` leaves out what the caller may not read.
+        more may wait. `oldest` leaves out what the caller may not read.
       type: object
       required: [messages, payload_bytes, complete, oldest]
       properties: {messages: {type: integer}, payload_bytes: {type: integer}, complete: {type: boolean},
@@ -2428,8 +2432,9 @@ components:
     Provisioned:
       description: '`conflicts` are the users that were left alone, because someone else has changed them.'
       type: object
-      required: [added, changed, unchanged, conflicts]
+      required: [added, changed, unchanged, new_passwords, conflicts]
       properties: {added: {type: integer}, changed: {type: integer}, unchanged: {type: integer},
+        new_passwords: {type: array, items: {type: string}, description: The users whose password was replaced by a different one.},
         conflicts: {type: array, items: {type: string}}}
     RemoveUser:
       description: '`keep_retained` lets subscribers go on getting its retained messages. `dry_run` only counts them.'

@@ -9,6 +9,9 @@ import "./styles/telemetry.css";
 import { render } from "preact";
 
 import { App } from "./app";
+import { deleteSpools } from "./lib/spool";
 
 const root = document.getElementById("app");
 if (root) render(<App />, root);
+// A browser that blocks storage has nothing to delete.
+deleteSpools().catch(() => undefined);

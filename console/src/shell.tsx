@@ -121,7 +121,7 @@ function Content({ at, entry, isSecured }: { at: Place; entry?: Entry; isSecured
   );
 }
 
-function Account() {
+function Account({ isSecured }: { isSecured: boolean }) {
   const login = useStore(session);
   const scheme = useStore(theme);
   const status = useStore(node);
@@ -138,7 +138,7 @@ function Account() {
         </div>
       ) : (
         <div>
-          <Badge tone="warn">Security is off</Badge>
+          <Badge tone="warn">{isSecured ? "No login required" : "Security is off"}</Badge>
         </div>
       )}
       <Choice
@@ -208,7 +208,7 @@ export function Shell({ isSecured }: { isSecured: boolean }) {
             </div>
           ))}
         </nav>
-        <Account />
+        <Account isSecured={isSecured} />
       </header>
       <main>
         <Content key={identity} at={at} entry={entry} isSecured={isSecured} />

@@ -75,5 +75,6 @@ def test_online_and_offline_devices_are_found_by_address(secured):
         assert found("127.9.9.9") == found("128.") == []
         (line,) = secured.cli("mqtt", "sessions", "--address", f"{host}:{port}").stdout.splitlines()
         assert line.startswith("client_id=here ")
+    assert "omits offline devices" in secured.cli("mqtt", "sessions", "--address", "128.").stderr
     for bad in ("", "pump", "127.0.0.0/8", "1" * 100):
         assert api.get_status("/mqtt/devices", address=bad) == 400

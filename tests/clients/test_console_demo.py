@@ -79,6 +79,7 @@ def test_the_flood_is_found_and_a_withheld_command_is_explained(visit, demo, siz
     console.open("/devices")
     console.main.get_by_role("searchbox", name="Address").fill(address)
     expect(cell(console.rows("Devices"), "Client id")).to_have_text(["pump-6"])
+    expect(console.main).to_contain_text("omits offline devices")
     console.look(f"address-{size[0]}")
 
     console.open("/devices/show", id="valve-5")
@@ -104,3 +105,11 @@ def test_every_page_loads_and_fits_the_window(visit, demo, size):
         console.settle()
         expect(console.main.get_by_role("alert")).to_have_count(0)
         console.look(f"{title}-{size[0]}")
+
+
+def test_a_search_finds_a_rejected_device_and_the_sidebar_does_not_deny_security(visit, demo):
+    console = visit(demo)
+    console.open("/devices", prefix="gate")
+    expect(console.page.locator(".account")).to_contain_text("No login required")
+    expect(console.rows("In trouble, without a session")).to_contain_text("the password is wrong")
+    console.look("search-rejected")

@@ -15,6 +15,7 @@ from playwright.sync_api import expect
 from harness.api import Api, to_binary
 from harness.browser import NARROW, WIDE, cell
 from harness.readings import PEAK, START_MS, store_readings
+from harness.wait import until
 
 SETTINGS = {"num.partitions": "1"}
 MILLION = pytest.param(1_000_000, marks=[pytest.mark.long, pytest.mark.timeout(900)])
@@ -178,6 +179,21 @@ def test_a_large_export_streams_into_a_picked_file(console, broker):
         return text.trim().split("\\n").map((line) => JSON.parse(line).offset);
     }"""
     assert console.page.evaluate(offsets) == list(range(48))
+
+
+def test_a_large_export_goes_through_the_disk_without_a_file_picker(console, broker):
+    for _ in range(48):
+        publish(broker, "bulkier/a", b"x" * 900_000)
+    console.open("/messages", filter="bulkier/#")
+    console.page.evaluate("delete window.showSaveFilePicker")
+    console.press("Export")
+    with console.page.expect_download(timeout=90_000) as download:
+        console.submit("Save as JSON lines")
+    lines = Path(download.value.path()).read_text().splitlines()
+    assert [json.loads(line)["offset"] for line in lines] == list(range(48))
+    assert len(console.page.evaluate("indexedDB.databases()")) == 1
+    console.page.reload()
+    until(lambda: not console.page.evaluate("indexedDB.databases()"), "the browser's copy is deleted")
 
 
 def test_a_list_is_sorted_and_filtered_beyond_its_page(console, broker):

@@ -47,14 +47,18 @@ def test_each_command_ends_before_to(cli, source):
     assert len(cli.records(*source, "--from", second(2_998), "--to", "2999-01-01")) == 2
 
 
-def test_adjacent_ranges_have_each_record_once_despite_disorder(cli, broker):
+def test_a_range_of_time_has_exactly_its_records_despite_disorder(cli, broker):
     Api(broker).post("/topics/create", name="late", configs={"retention.ms": "-1"})
     producer = Producer({"bootstrap.servers": broker.bootstrap})
-    for number in (1, 7, 2, 8):
-        producer.produce("late", str(number), timestamp=START_MS + number * 1000)
+    for number in (1, 9_000, *range(2, 1_500), 0, 7):
+        producer.produce("late", json.dumps({"n": number}), timestamp=START_MS + number * 1000)
     assert producer.flush(60) == 0
-    halves = [cli.text("topic", "consume", "late", flag, second(5)).split() for flag in ("--to", "--from")]
-    assert halves == [["1"], ["7", "2", "8"]]
+    selected = ("late", "--from", second(5), "--to", second(1_200))
+    wanted = [*range(5, 1_200), 7]
+    assert [json.loads(line)["n"] for line in cli.text("topic", "consume", *selected).splitlines()] == wanted
+    assert [int(row["n"]) for row in table(cli.text("topic", "search", *selected, "--all-fields", "--csv"))] == wanted
+    points = table(cli.text("topic", "plot", *selected, "--field", "n", "--csv"))
+    assert sum(int(point["count"]) for point in points) == len(wanted)
 
 
 def test_an_impossible_range_is_rejected(cli, broker):

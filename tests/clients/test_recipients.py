@@ -71,6 +71,15 @@ def test_a_near_miss_is_named_but_not_another_device(broker):
     assert api.post("/mqtt/publish", topic="commands/dev-015", payload={"text": "x"})["recipients"] is None
 
 
+def test_a_topic_that_is_closed_to_subscribers_is_a_reason(broker):
+    api = Api(broker)
+    leave_subscribed(broker, "auditor", "+/closed")
+    api.post("/topics/create", name="inbox", configs={"mqtt.access": "write"})
+    found = publish(api, "inbox/closed")
+    assert counts(found) == (0, 0, True)
+    assert found["reasons"] == ["the topic config mqtt.access withholds it from 'auditor'"]
+
+
 def test_a_warning_changes_neither_the_exit_code_nor_a_pipe(broker):
     cli = CommandLine(broker)
     leave_subscribed(broker, "door", "doors/front")

@@ -42,7 +42,7 @@ def wait_states(api, expected, **query):
 
 
 def verdict(api, client_id):
-    return api.get("/mqtt/device", client_id=client_id)["verdict"]
+    return api.get("/mqtt/device", client_id=client_id, missing=True)["verdict"]
 
 
 def counted(api, state):
@@ -124,6 +124,7 @@ def test_every_node_explains_each_device_and_reports_the_waves(fleet):
 
 def test_a_failed_login_changes_neither_an_online_verdict_nor_presence(fleet):
     api = Api(fleet[0])
+    assert api.get_status("/mqtt/device", client_id="site-stranger") == 404
     fine = api.get("/mqtt/device", client_id="site-fine")
     assert (fine["verdict"]["state"], fine["last_rejection"]["reason"]) == ("online", "bad_password")
     assert api.get("/mqtt/presence", client="site-fine")["event"] == "connected"
@@ -246,7 +247,21 @@ def test_the_clean_sessions_of_a_failed_node_are_lost(nodes):
     assert not counted(api, "lost")[1]
 
 
-def test_made_up_client_ids_evict_no_real_device(make_secured):
+def test_a_failed_login_gives_no_verdict_while_the_node_of_the_device_is_silent(request):
+    cluster = SecuredCluster(request.session.directory / "troubled-silent", 3)
+    request.session.clusters.append(cluster)
+    first, _, silent = cluster.start().nodes.values()
+    first.add_user(*DEVICE)
+    with closing(connect(silent, "pump")):
+        fail(first, "pump")
+        assert verdict(Api(first), "pump")["state"] == "online"
+        silent.pause()
+        status, body = Api(first).send("GET", "/mqtt/device", {"client_id": "pump", "missing": True})
+        assert (status, "node 3" in body["error"]) == (503, True), body
+    cluster.kill()
+
+
+def test_made_up_client_ids_evict_no_real_device(make_secured, visit):
     node = make_secured("troubled-flood", {"connection.failed.authentication.delay.ms": "0"})
     node.add_user(*DEVICE)
     api = Api(node)
@@ -256,7 +271,15 @@ def test_made_up_client_ids_evict_no_real_device(make_secured):
     fail(node, "made-up")
     for number in range(80):
         fail(node, str(number).rjust(60_000, "x"), None)
-    assert api.get_status("/mqtt/device", client_id="made-up") == 404
+    assert "evicted" in node.cli("mqtt", "troubled", "--prefix", "made").stderr
+    assert not api.get("/mqtt/troubled", state="lost")["evicted"]
+    console = visit(node)
+    console.open("/devices", state="troubled", prefix="real")
+    console.log_in(ADMIN, node.admin_password)
+    expect(console.main).to_contain_text("Devices may be missing")
+    console.look("trouble-evicted")
+    console.page.close()
+    assert api.get_status("/mqtt/device", client_id="made-up", missing=True) == 404
     assert states(api, prefix="real") == {"real-lost": "lost", "real-rotated": "rejected"}
     assert (counted(api, "lost"), counted(api, "rejected")[1]) == ((1, True), False)
     node.stop()
@@ -274,8 +297,9 @@ def test_disconnects_survive_a_restart_with_presence(make_broker, has_emqx_reaso
     node.restart()
     api = Api(node)
     wait_states(api, {"lost": "lost"})
-    assert api.get("/mqtt/device", client_id="lost")["disconnects"] == before
-    until(lambda: "the client disconnected" in str(api.send("GET", "/mqtt/device", {"client_id": "returned"})), "why")
+    assert api.get("/mqtt/device", client_id="lost", missing=True)["disconnects"] == before
+    query = {"client_id": "returned", "missing": True}
+    until(lambda: "the client disconnected" in str(api.send("GET", "/mqtt/device", query)), "why")
     node.stop()
 
 

@@ -111,6 +111,18 @@ def test_unknown_roles_and_unmatchable_names_get_a_warning(cli, sheet):
         assert 'roles yet: "devcie"\n' in warnings and 'begins with $: "c/' in warnings
 
 
+def test_an_outdated_sheet_names_everyone_whom_it_lets_in_again(cli, secured, sheet):
+    secured.add_user("h-same", "kept")
+    secured.add_user("h-rotated")
+    secured.allow("User:h-removed", "read", "--mqtt", "doors/#")
+    sheet.write_text("name,password\nh-removed,leaked\n")
+    assert cli.answered("n", "user", "import", sheet)[0] == 1
+    sheet.write_text("name,password\nh-same,kept\nh-rotated,leaked\nh-removed,leaked\n")
+    warnings = cli.error("user", "import", sheet, code=0)
+    assert 'removed on purpose: "h-removed"\n' in warnings and 'already name them: "h-removed"\n' in warnings
+    assert [f'replaced the password of "{name}"' in warnings for name in ("h-same", "h-rotated")] == [False, True]
+
+
 def test_no_user_is_stored_unless_its_password_is_saved(cli, secured, sheet, saved):
     sheet.write_text("name\nd-1\n")
     saved.write_text("earlier")

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use mainstem_broker::{
     mqtt_api::Binary,
-    operator_api::{Encoding, Record, RecordPage, SearchPage},
+    operator_api::{Encoding, Record, SearchPage},
 };
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -38,19 +38,11 @@ struct FoundFields {
 /// Adds the fields to a page that was read with `encoding`.
 pub(super) fn add(found: SearchPage<Record>, encoding: Encoding) -> SearchPage<FlatRecord> {
     let SearchPage { page, condition } = found;
-    let items = page.items.into_iter().map(|record| FlatRecord {
+    let flatten = |record| FlatRecord {
         all_fields: fields_of(&record, encoding),
         record,
-    });
-    let page = RecordPage {
-        items: items.collect(),
-        next: page.next,
-        more: page.more,
-        tail: page.tail,
-        unavailable: page.unavailable,
-        scanned: page.scanned,
-        remaining: page.remaining,
     };
+    let page = page.map_items(|records| records.into_iter().map(flatten).collect());
     SearchPage { page, condition }
 }
 

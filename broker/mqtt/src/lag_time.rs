@@ -4,10 +4,15 @@
 //! oldest. Producers choose the timestamps, so an implausible timestamp counts as unknown. The trend
 //! compares the lag time with a sample that the group's coordinator has taken earlier.
 
-use std::{collections::VecDeque, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
 
+use mainstem_broker_core::gauges::count;
 use mainstem_env::Timeline;
 use mainstem_record::TimestampMs;
+use prometheus::{IntGaugeVec, core::Collector as _};
 use serde::{Deserialize, Serialize};
 
 /// The pause between two samples of a group's lag time.
@@ -54,6 +59,28 @@ pub enum LagTrend {
 /// The samples of one group within the period of the trend, each with its monotonic time.
 #[derive(Debug, Default)]
 pub struct LagHistory<T>(VecDeque<(Duration, T)>);
+
+/// Sets each label's longest known lag time, and removes the other labels. A reset of the gauge would
+/// let a concurrent scrape miss a group, which restarts the group's alerts.
+pub fn set_gauge(gauge: &IntGaugeVec, lags: impl IntoIterator<Item = (String, LagTime)>) {
+    let mut longest = BTreeMap::new();
+    for (label, lag) in lags.into_iter().filter(|(_, lag)| *lag != LagTime::UNKNOWN) {
+        let seconds = longest.entry(label).or_default();
+        *seconds = lag.seconds.max(*seconds);
+    }
+    for family in gauge.collect() {
+        for metric in family.get_metric() {
+            if let [label] = metric.get_label()
+                && !longest.contains_key(label.value())
+            {
+                let _ = gauge.remove_label_values(&[label.value()]);
+            }
+        }
+    }
+    for (label, seconds) in longest {
+        gauge.with_label_values(&[label]).set(count(seconds));
+    }
+}
 
 // === impl LagTime ===
 
@@ -128,9 +155,23 @@ impl<T> LagHistory<T> {
         self.0.push_back((now, sample));
     }
 
-    /// Returns the oldest sample, unless that sample is too recent to show a trend.
+    /// Returns the oldest sample of the period, unless that sample is too recent to show a trend.
     pub fn baseline(&self, now: Duration) -> Option<&T> {
-        let (taken, sample) = self.0.front()?;
+        let mut samples = self.0.iter();
+        let (taken, sample) = samples.find(|(taken, _)| now < *taken + TREND_PERIOD)?;
         (now >= *taken + TREND_PERIOD_MIN).then_some(sample)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sample_from_before_the_period_gives_no_trend() {
+        let mut history = LagHistory::default();
+        history.push(Duration::ZERO, 1);
+        assert_eq!(history.baseline(TREND_PERIOD_MIN), Some(&1));
+        assert_eq!(history.baseline(TREND_PERIOD), None);
     }
 }

@@ -105,6 +105,13 @@ fn apply(client: &Client, users: &[PlannedUser]) -> Result<Provisioned, CommandE
                 escape::quoted(name)
             ));
         }
+        for name in &stored.new_passwords {
+            output::warn(&format!(
+                "replaced the password of {}",
+                escape::quoted(name)
+            ));
+        }
+        total.new_passwords.extend(stored.new_passwords);
         done += batch.len() - stored.conflicts.len();
         total.added += stored.added;
         total.changed += stored.changed;
@@ -132,11 +139,17 @@ impl SheetArguments {
             .iter()
             .try_for_each(|role| spelling::check_role(role))?;
         let client = Client::for_secrets(options)?;
-        let mut users = self.plan(&client, file)?;
+        let ImportPlan {
+            mut users,
+            warnings,
+            ..
+        } = self.plan(&client, file)?;
         if self.dry_run {
             return show_plan(options, &users);
         }
-        self.confirm(&users)?;
+        if !warnings.is_empty() && self.confirmation.is_needed() {
+            confirm::ask("This imports the file despite the warnings above.")?;
+        }
         match &self.passwords {
             Some(path) if self.resume => password_file::restore(path, &mut users)?,
             _ if !users.iter().any(|user| user.generated) => {}
@@ -171,7 +184,7 @@ impl SheetArguments {
     }
 
     /// Has the node read the file, and prints the node's warnings.
-    fn plan(&self, client: &Client, path: &Path) -> Result<Vec<PlannedUser>, CommandError> {
+    fn plan(&self, client: &Client, path: &Path) -> Result<ImportPlan, CommandError> {
         let body = PlanImport {
             file: Binary::Base64(STANDARD.encode(input::read(path, FILE_BYTES_MAX as u64)?)),
             roles: self.roles.clone(),
@@ -193,20 +206,6 @@ impl SheetArguments {
         for warning in &plan.warnings {
             output::warn(warning);
         }
-        Ok(plan.users)
-    }
-
-    fn confirm(&self, users: &[PlannedUser]) -> Result<(), CommandError> {
-        let existing = users.iter().filter(|user| !user.new);
-        let count = existing
-            .filter(|user| user.password.is_some() || !user.roles.is_empty())
-            .count();
-        if count == 0 || !self.confirmation.is_needed() {
-            return Ok(());
-        }
-        let users = output::counted(count, "existing user");
-        confirm::ask(&format!(
-            "This replaces the password or the roles of {users}."
-        ))
+        Ok(plan)
     }
 }

@@ -1,11 +1,14 @@
 // A file that the console writes piece by piece.
 //
 // A small file is an ordinary download. A large one goes straight to a file that the user picks, if the browser
-// allows that. Otherwise the pieces wait as blobs, which the browser holds outside the page's memory.
+// allows that. Otherwise the pieces go to the browser's storage on disk, and are downloaded from there.
 
 import { download } from "./bytes";
+import { Spool } from "./spool";
 
-const DOWNLOAD_BYTES_MAX = 32 << 20;
+const HELD_LENGTH_MAX = 32 << 20;
+/** The time that the browser gets to copy a spool, because a page cannot see the end of a download. */
+const DOWNLOAD_MS = 30 * 60_000;
 
 declare global {
   interface Window {
@@ -14,8 +17,10 @@ declare global {
 }
 
 export class OutputFile {
-  private pieces: Blob[] = [];
-  private bytes = 0;
+  private spool?: Spool;
+  /** The text that is not on disk yet, and its length. */
+  private pieces: string[] = [];
+  private length = 0;
   private stream?: FileSystemWritableFileStream;
 
   /** `clicked` waits for a click of the user, without which a browser opens no file picker. */
@@ -26,29 +31,30 @@ export class OutputFile {
 
   async write(text: string): Promise<void> {
     if (this.stream) return this.stream.write(text);
-    const piece = new Blob([text]);
-    // A browser that has no room for a blob reports that only to a reader.
-    await piece
-      .slice(-1)
-      .text()
-      .catch(() => {
-        throw new Error("The browser has no room for this file. Export a shorter range, or use mainstem topic search.");
-      });
-    this.pieces.push(piece);
-    this.bytes += piece.size;
-    if (this.bytes <= DOWNLOAD_BYTES_MAX || !window.showSaveFilePicker) return;
+    this.pieces.push(text);
+    this.length += text.length;
+    if (this.length <= HELD_LENGTH_MAX) return;
+    const held = new Blob(this.pieces.splice(0));
+    this.length = 0;
+    if (!window.showSaveFilePicker) {
+      this.spool ??= await Spool.open();
+      return this.spool.add(held);
+    }
     await this.clicked();
     const file = await window.showSaveFilePicker({ suggestedName: this.name });
     this.stream = await file.createWritable();
-    await this.stream.write(new Blob(this.pieces.splice(0)));
+    await this.stream.write(held);
   }
 
   async save(): Promise<void> {
-    if (this.stream) await this.stream.close();
-    else download(this.name, new Blob(this.pieces));
+    if (this.stream) return this.stream.close();
+    const spooled = (await this.spool?.pieces()) ?? [];
+    download(this.name, new Blob([...spooled, ...this.pieces.splice(0)]));
+    setTimeout(() => this.spool?.delete(), DOWNLOAD_MS);
   }
 
   async discard(): Promise<void> {
+    this.spool?.delete();
     await this.stream?.abort();
   }
 }

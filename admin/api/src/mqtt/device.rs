@@ -7,7 +7,7 @@ use mainstem_broker::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::requests::{DevicesQuery, OfClient, PresenceQuery};
+use super::requests::{DevicesQuery, PresenceQuery};
 use crate::{
     api::Rule,
     call::Call,
@@ -121,8 +121,17 @@ pub(crate) async fn list(mut call: Call) -> Reply {
     Ok(as_json(&page.await?))
 }
 
+/// The parameters of `/mqtt/device`.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct DeviceQuery {
+    client_id: String,
+    missing: Option<String>,
+}
+
 pub(crate) async fn show(mut call: Call) -> Reply {
-    let OfClient { client_id } = call.parameters().await?;
+    let DeviceQuery { client_id, missing } = call.parameters().await?;
+    let explains_missing = parsed("missing", missing)?.unwrap_or(false);
     let mqtt = call.mqtt()?;
     let (device, diagnosed) = tokio::join!(
         mqtt.admin().device(&call.caller, &client_id),
@@ -134,6 +143,8 @@ pub(crate) async fn show(mut call: Call) -> Reply {
         .first()
         .is_some_and(|end| end.reason == "node_lost");
     let mut device = match device {
+        // Scripts test for a device by the status, which a failed login must not change.
+        found if !explains_missing => found?,
         // The client id is known only from a rejection or from presence.
         Err(Error::NotFound(_)) if diagnosis.verdict.is_some() => Device::default(),
         // Any other device may be online at the node that does not answer.

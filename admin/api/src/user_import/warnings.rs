@@ -64,10 +64,26 @@ pub(super) fn of_plan(
         "the file's roles replace those of existing users",
         names(|user| !user.new && !user.roles.is_empty()),
     ));
+    // A removed user leaves no trace, so the row of such a user looks like a new one.
+    if users.iter().any(|user| !user.generated) {
+        warnings.extend(naming(
+            "these users do not exist and will get access, so check that none was removed on purpose",
+            names(|user| user.new),
+        ));
+    }
+    let acls = security.authorizer().acls(&AclFilter::default());
+    let holders = acls
+        .iter()
+        .filter_map(|acl| acl.principal.strip_prefix("User:"));
+    let holders: BTreeSet<_> = holders.collect();
+    warnings.extend(naming(
+        "these new users inherit the ACLs that already name them",
+        names(|user| user.new).filter(|name| holders.contains(name.as_str())),
+    ));
     if config.http_url.is_some() || config.mqtt_allow_unknown_user {
         warnings.extend(naming(
-            "the login service and mqtt.allow.unknown.user do not apply to stored users, so \
-             clients with these names will need the imported password",
+            "the login service and mqtt.allow.unknown.user do not apply to stored users, so the \
+             imported password, and no other, admits these names even if the service rejects them",
             names(|user| user.new),
         ));
     }

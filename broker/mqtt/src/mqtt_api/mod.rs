@@ -27,7 +27,7 @@ pub use self::{
     trouble::{
         AccessFailures, ConnectionEnd, DeviceState, DeviceVerdict, Diagnosis, Grant,
         GrantedSubscription, RejectedConnect, TroubleCount, TroubleSelection, TroubleSummary,
-        TroubledDevice, Wave, WaveKind,
+        TroubledDevice, TroubledPage, Wave, WaveKind,
     },
 };
 pub use crate::lag_time::{LagTime, LagTrend};
@@ -173,8 +173,8 @@ pub struct LastDisconnect {
 pub struct Backlog {
     pub messages: u64,
     pub payload_bytes: u64,
-    /// True if the count of the session's backlog read the log to the end, and nothing waits for
-    /// the session's shared subscriptions. Otherwise more messages may be waiting.
+    /// True if the count of the session's backlog read the log to the end. Otherwise more messages
+    /// may be waiting.
     pub complete: bool,
     /// The oldest messages in the session's backlog by timestamp, limited to the messages that the
     /// caller may read.

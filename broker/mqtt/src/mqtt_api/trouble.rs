@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use mainstem_broker_security::Denial;
 use serde::{Deserialize, Serialize};
 
-use super::Unreachable;
+use super::{Page, Unreachable};
 
 /// The state of a device. Every state other than `Online` and `Offline` counts as trouble.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -115,6 +115,15 @@ pub struct TroubledDevice {
     pub client_id: String,
     pub has_session: bool,
     pub verdict: DeviceVerdict,
+}
+
+/// A page of the list of troubled devices.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct TroubledPage {
+    #[serde(flatten)]
+    pub page: Page<TroubledDevice>,
+    /// True if a node has evicted incidents of a listed state, so that devices may be missing.
+    pub evicted: bool,
 }
 
 /// The cluster's numbers of troubled devices, and the waves that need attention.

@@ -27,38 +27,46 @@ use crate::mqtt_api::{ListedDevice, Selection};
 /// its part of a page of the device list.
 const PAGE_TIME: Duration = Duration::from_secs(1);
 
+/// A request for one page of the device list.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct DeviceSearch {
+    of: Selection,
+    only_waiting: bool,
+    range: Range,
+}
+
 /// Lists this node's MQTT sessions for one page of the device list, each with the count of waiting
 /// messages. The last disconnects are added later.
 pub(super) async fn here(
     sessions: &SessionAdmin,
-    of: &Selection,
-    only_waiting: bool,
-    range: &Range,
+    search: DeviceSearch,
+    address: Option<AddressPattern>,
 ) -> Scan<ListedDevice> {
-    let ids = ClientIds::of_page(sessions, of, Scope::of(of), range);
-    describe(sessions, ids, of, only_waiting, range, None).await
-}
-
-/// Describes the selected sessions among `ids`. If `ids` lacks later sessions, `last` is the id at
-/// which the page must end.
-async fn describe(
-    sessions: &SessionAdmin,
-    mut ids: ClientIds<'_>,
-    of: &Selection,
-    only_waiting: bool,
-    range: &Range,
-    last: Option<&str>,
-) -> Scan<ListedDevice> {
+    let DeviceSearch {
+        of,
+        only_waiting,
+        range,
+    } = search;
+    let scope = Scope::of(&of);
+    // A search by address keeps a bounded number of ids, so the page must end at the last one.
+    let mut last = None;
+    let mut ids = match address {
+        Some(address) => {
+            let found = address.find(&sessions.sessions, &of, &range).await;
+            last = found.get(FOUND_MAX - 1).cloned();
+            ClientIds::only(sessions, found)
+        }
+        None => ClientIds::of_page(sessions, &of, scope, &range),
+    };
     let env = &sessions.core.env;
     let deadline = env.now() + PAGE_TIME;
-    let scope = Scope::of(of);
     let mut counter = BacklogCounter::new(sessions, Purpose::Listing);
     let mut collector = Collector::new(range.limit);
     while let Some(id) = ids.next().await.filter(|id| id.starts_with(&of.prefix)) {
         let mut device = None;
         if let Some(view) = sessions.view(&id, scope)
             && let session = view.session()
-            && is_selected(of, &session)
+            && is_selected(&of, &session)
         {
             let waiting = counter.waiting(&view.entry).await;
             // A device whose count is incomplete may have messages, and must not be overlooked.
@@ -72,37 +80,13 @@ async fn describe(
         if !collector.examine(&id, || device) {
             break;
         }
-        if env.now() >= deadline || last == Some(&*id) {
+        if env.now() >= deadline || last.as_deref() == Some(&*id) {
             collector.stop_at(&id);
             break;
         }
         tokio::task::consume_budget().await;
     }
     collector.finish()
-}
-
-/// A request for one page of the devices at an address.
-#[derive(Clone, Serialize, Deserialize)]
-pub(crate) struct AddressSearch {
-    address: AddressPattern,
-    of: Selection,
-    only_waiting: bool,
-    range: Range,
-}
-
-impl AddressSearch {
-    pub(super) async fn here(self, sessions: &SessionAdmin) -> Scan<ListedDevice> {
-        let Self {
-            address,
-            of,
-            only_waiting,
-            range,
-        } = self;
-        let found = address.find(&sessions.sessions, &of, &range).await;
-        let last = found.get(FOUND_MAX - 1).cloned();
-        let ids = ClientIds::only(sessions, found);
-        describe(sessions, ids, &of, only_waiting, &range, last.as_deref()).await
-    }
 }
 
 impl MqttAdmin {
@@ -135,11 +119,11 @@ impl MqttAdmin {
                 }));
             }
             let limit = range.limit;
-            let request = Request::Devices {
+            let request = Request::Devices(DeviceSearch {
                 of,
                 only_waiting,
                 range,
-            };
+            });
             Ok(self.device_page(caller, request, limit).await)
         })
     }
@@ -158,12 +142,12 @@ impl MqttAdmin {
         paging: &'a Paging,
     ) -> BoxFuture<'a, Result<Page<ListedDevice>, Error>> {
         Box::pin(async move {
-            let request = Request::DevicesAt(AddressSearch {
-                address: AddressPattern::parse(address)?,
+            let search = DeviceSearch {
                 of,
                 only_waiting,
                 range: paging.range()?,
-            });
+            };
+            let request = Request::DevicesAt(AddressPattern::parse(address)?, search);
             Ok(self.device_page(caller, request, paging.limit).await)
         })
     }

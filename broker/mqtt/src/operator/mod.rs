@@ -377,13 +377,9 @@ impl MqttAdmin {
             Request::Device(client_id) => Box::pin(device::here(sessions, &client_id))
                 .await
                 .map_or(Answer::Absent, |device| Answer::Device(Box::new(device))),
-            Request::Devices {
-                of,
-                only_waiting,
-                range,
-            } => Answer::Devices(
-                Box::pin(device_list::here(sessions, &of, only_waiting, &range)).await,
-            ),
+            Request::Devices(search) => {
+                Answer::Devices(Box::pin(device_list::here(sessions, search, None)).await)
+            }
             Request::LastDisconnects(ids) => {
                 Answer::LastDisconnects(ids.iter().map(|id| sessions.last_disconnect(id)).collect())
             }
@@ -413,7 +409,9 @@ impl MqttAdmin {
             Request::Busiest { window_ms, limit } => {
                 Answer::Busiest(Box::pin(busiest::here(&self.0, window_ms, limit)).await)
             }
-            Request::DevicesAt(search) => Answer::Devices(Box::pin(search.here(sessions)).await),
+            Request::DevicesAt(address, search) => {
+                Answer::Devices(Box::pin(device_list::here(sessions, search, Some(address))).await)
+            }
             Request::Shared(filters) => Answer::Shared(self.own_shared(&filters).await),
             Request::StopTrace(id) => done(tracer.stop(&id)),
         })

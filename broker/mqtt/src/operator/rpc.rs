@@ -17,7 +17,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     AdminParts, MqttAdmin,
-    device_list::AddressSearch,
+    address::AddressPattern,
+    device_list::DeviceSearch,
     fleet::NodeFleet,
     recipients::NodeRecipients,
     tracer::{Cursor, Definition, Recorded},
@@ -62,16 +63,12 @@ pub(crate) enum Request {
     },
     /// Asks for the part of `Devices` that is at an address. An older node would ignore a new key
     /// of `Devices`, and list all its sessions.
-    DevicesAt(AddressSearch),
+    DevicesAt(AddressPattern, DeviceSearch),
     /// Cancels delayed messages by id. From feature level 3.
     CancelDelayed(Vec<String>),
     /// Asks a node for a page of its MQTT sessions, each with the count of waiting messages. From
     /// feature level 4.
-    Devices {
-        of: Selection,
-        only_waiting: bool,
-        range: Range,
-    },
+    Devices(DeviceSearch),
     /// Asks for the last disconnect of each client id. From feature level 4.
     LastDisconnects(Vec<String>),
     /// Asks a node for its numbers of online and offline MQTT sessions and of waiting messages.

@@ -14,19 +14,25 @@ pub(crate) struct GroupPosition {
     /// The progress in each partition that the group has followed, sorted by partition.
     pub(crate) partitions: Vec<Progress>,
     pub(crate) in_progress: InProgress,
-    /// The client ids of the connected members.
-    pub(crate) online: Vec<Arc<str>>,
+    /// The number of connected members.
+    pub(crate) online: usize,
 }
 
 impl Coordinator {
-    /// Returns the sorted names of all share groups in the cluster.
-    pub(crate) fn stored_names(&self) -> Vec<Arc<str>> {
-        self.registry.names()
+    /// Returns the first `limit` names of the cluster's share groups, in order.
+    pub(crate) fn stored_names(&self, limit: usize) -> Vec<Arc<str>> {
+        self.registry.names(limit)
     }
 
-    /// Counts the persistent sessions that subscribe to a group and are not among `online`.
-    pub(crate) fn offline_members(&self, name: &str, online: &[Arc<str>]) -> usize {
-        self.registry.count_subscribers_beyond(name, online)
+    /// Counts the persistent sessions that subscribe to a group and are not connected.
+    pub(crate) fn offline_members(&self, name: &str) -> usize {
+        let group = self.groups.lock().get(name).cloned();
+        let mut online = Vec::new();
+        if let Some(group) = group {
+            let state = group.state.lock();
+            online.extend(state.members.iter().map(|member| member.client_id.clone()));
+        }
+        self.registry.count_subscribers_beyond(name, &online)
     }
 
     /// Returns the position of a group, or `None` unless this node coordinates the group.
@@ -43,11 +49,10 @@ impl Coordinator {
             return None;
         }
         state.skip_passed();
-        let members = state.members.iter();
         Some(GroupPosition {
             partitions: state.ledger.progress(),
             in_progress: state.in_progress.clone(),
-            online: members.map(|member| member.client_id.clone()).collect(),
+            online: state.members.len(),
         })
     }
 
@@ -60,7 +65,7 @@ impl Coordinator {
         Some(GroupPosition {
             partitions,
             in_progress,
-            online: Vec::new(),
+            online: 0,
         })
     }
 }

@@ -132,8 +132,8 @@ impl GroupRegistry {
         self.groups.lock().len()
     }
 
-    pub(super) fn names(&self) -> Vec<Arc<str>> {
-        self.groups.lock().keys().cloned().collect()
+    pub(super) fn names(&self, limit: usize) -> Vec<Arc<str>> {
+        self.groups.lock().keys().take(limit).cloned().collect()
     }
 
     /// Counts a group's persistent subscribers that are not among the client ids `present`.

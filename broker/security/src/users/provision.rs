@@ -48,6 +48,8 @@ pub struct Provisioned {
     pub added: usize,
     pub changed: usize,
     pub unchanged: usize,
+    /// The changed users whose password was replaced by a different one.
+    pub new_passwords: Vec<String>,
     /// The users that were left alone, because someone else has added, changed or removed them.
     pub conflicts: Vec<String>,
 }
@@ -247,7 +249,12 @@ impl Users {
                 continue;
             }
             match write.before {
-                Some(_) => outcome.changed += 1,
+                Some(before) => {
+                    outcome.changed += 1;
+                    if before.credentials != write.after.credentials {
+                        outcome.new_passwords.push(name.clone());
+                    }
+                }
                 None => outcome.added += 1,
             }
             let resource = describe(&name, Some(&write.after.roles));

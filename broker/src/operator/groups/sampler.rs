@@ -6,8 +6,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, stream};
-use mainstem_broker_core::gauges::count;
-use mainstem_broker_mqtt::lag_time::{LagHistory, LagTime, SAMPLE_INTERVAL};
+use mainstem_broker_mqtt::lag_time::{LagHistory, LagTime, SAMPLE_INTERVAL, set_gauge};
 use parking_lot::Mutex;
 use prometheus::{IntGaugeVec, Opts};
 
@@ -83,7 +82,7 @@ impl Operator {
         let now = self.core().env.now();
         let mut histories = self.0.lag_samples.0.lock();
         histories.retain(|id, _| labels.contains_key(id));
-        gauge.reset();
+        let mut lags = Vec::new();
         for snapshot in &snapshots {
             let id = &snapshot.group.id;
             let mut sample = TopicLagTimes::new();
@@ -93,12 +92,11 @@ impl Operator {
             }
             let longest = sample.values().copied().reduce(LagTime::longest);
             if let Some(lag) = longest.filter(|lag| *lag != LagTime::UNKNOWN) {
-                gauge
-                    .with_label_values(&[&labels[id]])
-                    .set(count(lag.seconds));
+                lags.push((labels[id].clone(), lag));
                 histories.entry(id.clone()).or_default().push(now, sample);
             }
         }
+        set_gauge(gauge, lags);
         commits.len()
     }
 

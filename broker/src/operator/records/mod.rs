@@ -35,6 +35,7 @@ pub(super) use self::turns::InspectionGate;
 use self::{
     cursor::{Cursor, Direction},
     probe::Probe,
+    range::RangeEnd,
     scan::{Budget, Scan, ScanError},
     tally::Tally,
     view::Viewer,
@@ -124,6 +125,21 @@ fn unscanned_ms(cursor: &Cursor, ends: &Ends, scans: &[Scan], failures: &Failure
         cursor.has_more(**id, bounds) && !scanned.contains(*id) && !failures.contains_key(*id)
     });
     left.map(|(id, _)| cursor.newest_ms(*id)).max()
+}
+
+impl<T> RecordPage<T> {
+    /// Converts the items, and keeps the cursors and counts.
+    pub fn map_items<U>(self, convert: impl FnOnce(Vec<T>) -> Vec<U>) -> RecordPage<U> {
+        RecordPage {
+            items: convert(self.items),
+            next: self.next,
+            more: self.more,
+            tail: self.tail,
+            unavailable: self.unavailable,
+            scanned: self.scanned,
+            remaining: self.remaining,
+        }
+    }
 }
 
 impl Start {
@@ -216,19 +232,13 @@ impl Operator {
         let page = self.record_page(caller, read, &probe, take).await?;
         let condition = probe.report()?;
         let finish = move || {
-            let mut items = Vec::new();
-            for tally in page.items {
-                tally.finish(&probe, &mut items);
-            }
-            RecordPage {
-                items,
-                next: page.next,
-                more: page.more,
-                tail: page.tail,
-                unavailable: page.unavailable,
-                scanned: page.scanned,
-                remaining: page.remaining,
-            }
+            page.map_items(|tallies| {
+                let mut items = Vec::new();
+                for tally in tallies {
+                    tally.finish(&probe, &mut items);
+                }
+                items
+            })
         };
         let finished = self.core().env.blocking("sum up records", finish).await;
         let page = finished.ok_or_else(|| Error::Unavailable("the node is stopping".to_owned()))?;
@@ -245,20 +255,23 @@ impl Operator {
         probe: &Arc<Probe>,
         take: impl FnOnce(&mut [Scan], Direction, i64) -> Vec<T>,
     ) -> Result<RecordPage<T>, Error> {
-        let viewers = self.viewers(caller, read, probe).await?;
+        let mut viewers = self.viewers(caller, read, probe).await?;
         let ids: Vec<_> = viewers.iter().map(|viewer| viewer.id).collect();
         let mut cursor = match &read.start {
             Start::Forward(origin) => Cursor::new(Direction::Forward, *origin, &ids),
             Start::Backward(origin) => Cursor::new(Direction::Backward, *origin, &ids),
             Start::Cursor(text) => Cursor::decode(text)?,
         };
-        let until = read.until.as_deref().map(Cursor::decode).transpose()?;
         let mut ends = self.ends(ids.clone()).await;
         cursor.follow(&ids, &ends);
         let mut tail = Cursor::new(Direction::Forward, Origin::Latest, &ids);
         tail.follow(&ids, &ends);
-        if let Some(until) = until {
-            until.cap(&mut ends);
+        if let Some(until) = &read.until {
+            let end = RangeEnd::decode(until, cursor.origin)?;
+            end.cursor.cap(&mut ends);
+            for viewer in &mut viewers {
+                viewer.times_ms.clone_from(&end.times_ms);
+            }
         }
 
         let leaderless = ids.iter().filter(|id| !ends.contains_key(id));
@@ -354,6 +367,7 @@ impl Operator {
                 topic: topic.clone(),
                 lens: lens.clone(),
                 filter: filter.clone(),
+                times_ms: None,
                 has_mqtt,
                 has_kafka,
                 bytes_max: read.bytes_max,

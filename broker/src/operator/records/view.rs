@@ -1,6 +1,6 @@
 //! Selects records, and converts each record to the Kafka view and the MQTT view.
 
-use std::sync::Arc;
+use std::{ops::Range, sync::Arc};
 
 use mainstem_broker_core::query::common::Binary;
 use mainstem_broker_mapping::{View, topic};
@@ -27,6 +27,8 @@ pub(super) struct Viewer {
     pub(super) lens: Arc<Lens>,
     /// If set, only records that a subscriber of this filter would receive are selected.
     pub(super) filter: Option<Arc<str>>,
+    /// If set, only records with these timestamps are selected.
+    pub(super) times_ms: Option<Range<i64>>,
     /// Whether MQTT subscribers get records of the topic.
     pub(super) has_mqtt: bool,
     /// Whether the caller may read the topic over Kafka.
@@ -84,6 +86,11 @@ impl Viewer {
         is_mqtt: bool,
         name: &mut String,
     ) -> bool {
+        if let Some(times_ms) = &self.times_ms
+            && !times_ms.contains(&record.timestamp.0)
+        {
+            return false;
+        }
         let is_covered = self.filter.as_ref().is_none_or(|filter| {
             self.lens.name(&self.topic, self.id, record, is_mqtt, name)
                 && topic::matches(filter, name)

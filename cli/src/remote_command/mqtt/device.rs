@@ -2,12 +2,11 @@
 
 use std::process::ExitCode;
 
-use mainstem_admin_api::mqtt::{
-    device::{Described, Rights},
-    requests::OfClient,
-};
+use hyper::StatusCode;
+use mainstem_admin_api::mqtt::device::{Described, Rights};
 use mainstem_broker::mqtt_api::{Backlog, Counters, DeviceState, Diagnosis};
 use mainstem_process::escape;
+use serde_json::json;
 
 use super::sessions::session_lines;
 use crate::remote_command::{
@@ -19,9 +18,15 @@ use crate::remote_command::{
 };
 
 pub(super) fn show(client_id: &str, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
-    let client_id = client_id.to_owned();
     let client = Client::new(options)?;
-    let described: Described = client.look_up("/api/v1/mqtt/device", &OfClient { client_id })?;
+    let look_up = |query| client.look_up::<Described>("/api/v1/mqtt/device", &query);
+    let described = match look_up(json!({ "client_id": client_id, "missing": "true" })) {
+        // An older node rejects the parameter.
+        Err(error) if error.status() == Some(StatusCode::BAD_REQUEST) => {
+            look_up(json!({ "client_id": client_id }))?
+        }
+        described => described?,
+    };
     listing::warn_of(described.device.unreachable.clone(), &mut Vec::new());
     let verdict = described.diagnosis.verdict.as_ref();
     // Scripts test for a device by the exit code, which a stranger's failed login must not change.

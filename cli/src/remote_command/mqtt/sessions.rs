@@ -297,6 +297,17 @@ impl SessionSelection {
             let fetch = |position| client.look_up("/mqtt/sessions", &self.clients.query(position));
             return self.clients.page.list(options, fetch, session_line);
         }
+        if self.address.is_some() {
+            eprintln!(
+                "mainstem: --address omits offline devices that are anonymous or have no session, \
+                 and with a port it may omit any offline device; see `mainstem mqtt troubled`"
+            );
+        }
+        if self.waiting && output::has_tables() {
+            eprintln!(
+                "mainstem: shared subscriptions are not counted; see `mainstem mqtt subscriptions --shared`"
+            );
+        }
         let fetch = |position| self.fetch(&client, position);
         let line = if output::has_tables() {
             device_row

@@ -37,7 +37,9 @@ pub(super) fn device_lines(all: &[SharedSubscription]) -> Vec<String> {
             .map(|shared| format!("shared {}", line(shared)))
             .collect();
     }
-    for shared in all.iter().filter(|shared| shared.waiting.messages > 0) {
+    let may_wait =
+        |shared: &&SharedSubscription| shared.waiting.messages > 0 || !shared.waiting.complete;
+    for shared in all.iter().filter(may_wait) {
         output::warn(&format!(
             "the backlog omits a shared subscription: {}",
             line(shared)

@@ -1,9 +1,9 @@
 //! `mainstem mqtt troubled` lists the devices that are in trouble, each with the explanation.
 
-use std::process::ExitCode;
+use std::{cell::Cell, process::ExitCode};
 
 use clap::Args;
-use mainstem_broker::mqtt_api::{DeviceState, TroubleSummary, TroubledDevice};
+use mainstem_broker::mqtt_api::{DeviceState, TroubleSummary, TroubledDevice, TroubledPage};
 use mainstem_process::escape;
 use serde_json::json;
 
@@ -73,11 +73,16 @@ impl TroubledArguments {
             listing::warn_of(summary.unreachable.clone(), &mut Vec::new());
             return output::show(options, &summary, summary_lines);
         }
+        let has_warned = Cell::new(false);
         let fetch = |(limit, cursor)| {
             let query = json!({
                 "state": self.state, "prefix": self.prefix, "limit": limit, "cursor": cursor,
             });
-            client.look_up("/api/v1/mqtt/troubled", &query)
+            let found: TroubledPage = client.look_up("/api/v1/mqtt/troubled", &query)?;
+            if found.evicted && !has_warned.replace(true) {
+                output::warn("devices may be missing, because a node has evicted older entries");
+            }
+            Ok(found.page)
         };
         self.page.list(options, fetch, device_line)
     }

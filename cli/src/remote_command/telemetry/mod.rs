@@ -42,7 +42,8 @@ struct Reading {
     /// zone), a date in UTC, or @MILLISECONDS since the Unix epoch.
     #[arg(long, value_name = "PLACE", default_value = "earliest", value_parser = origin::parse)]
     from: Origin,
-    /// End before this offset, age, time or date, written as for --from.
+    /// End before this offset, age, time or date, written as for --from. A time selects records by
+    /// their timestamps, which may be out of order, so the scan runs to the present end.
     #[arg(long, value_name = "PLACE", value_parser = origin::parse)]
     to: Option<Origin>,
     /// Only records whose value, MQTT topic, key or headers contain this text. Case matters.

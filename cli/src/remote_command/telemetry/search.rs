@@ -25,7 +25,8 @@ pub(crate) struct SearchArguments {
     /// Also print these fields of each payload, such as celsius,cells.0.volts.
     #[arg(long, value_name = "PATHS", value_delimiter = ',')]
     fields: Vec<String>,
-    /// With --csv or --json, print every field of the payloads. A CSV reads the records twice.
+    /// Print every field of the payloads, without naming them. Needs --csv or --json. For a CSV, the
+    /// records are read twice, because the header must list all fields first.
     #[arg(long, conflicts_with = "fields")]
     all_fields: bool,
     /// Stop after this many records.

@@ -47,7 +47,8 @@ pub(crate) struct ConsumeArguments {
     #[arg(long, value_name = "PLACE", default_value = "earliest", value_parser = last::parse_begin)]
     #[arg(allow_negative_numbers = true)]
     from: Begin,
-    /// End before this offset, age, time or date, written as for --from.
+    /// End before this offset, age, time or date, written as for --from. A time selects records by
+    /// their timestamps, which may be out of order, so the scan runs to the present end.
     #[arg(long, value_name = "PLACE", value_parser = origin::parse, conflicts_with_all = ["last", "follow"])]
     to: Option<Origin>,
     /// Begin with the newest N records of all partitions together, at most 100000.

@@ -82,9 +82,6 @@ function Backlog({ of: { backlog, session, shared } }: { of: Device }) {
     resent > 0
       ? `${plural(messages + resent, "message")}: ${count(resent)} unacknowledged, ${count(messages)} unsent`
       : unsent;
-  const more = shared.some((group) => group.waiting.messages > 0)
-    ? "More messages wait for any member of its shared subscriptions."
-    : "The count has not reached the end of the log, so more may wait.";
   const listed = `${oldest.length > 0 ? `The oldest ${count(oldest.length)}` : "None"} that you may read`;
   return (
     <Card title="Waiting messages">
@@ -93,7 +90,8 @@ function Backlog({ of: { backlog, session, shared } }: { of: Device }) {
           of={[["Waiting", `${complete ? "" : "At least "}${waiting}`], oldest.length < messages && ["Listed", listed]]}
         />
       </div>
-      {!complete && <Notice tone="warn">{more}</Notice>}
+      {!complete && <Notice tone="warn">The count has not reached the end of the log, so more may wait.</Notice>}
+      {shared.length > 0 && <Notice tone="plain">Its shared subscriptions are counted separately, below.</Notice>}
       {oldest.length > 0 && (
         <Table
           label="Waiting messages"

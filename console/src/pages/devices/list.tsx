@@ -119,6 +119,11 @@ function Sessions({ query, state }: { query: Place["query"]; state: SessionState
           columns={COLUMNS}
           minor={["Last disconnect", "User", "Address", "Protocol", "Node"]}
         />
+        <p class="part faint">
+          {address &&
+            "A search by address omits offline devices that are anonymous or have no session. With a port, it may omit any offline device. "}
+          Messages that wait for <a href={link("/subscriptions")}>a shared group</a> are not counted here.
+        </p>
       </Card>
       {(state === "all" || state === "offline") && !user && !address && <LostWithoutSession prefix={prefix} />}
     </>

@@ -128,7 +128,7 @@ function Kick({ id }: { id: string }) {
 }
 
 function Device({ id }: { id: string }) {
-  const device = useRead("/mqtt/device", { client_id: id });
+  const device = useRead("/mqtt/device", { client_id: id, missing: true });
   const { data: lastSession, error } = useRead("/mqtt/sessions/show", { client_id: id });
   const verdict = device.error ? null : device.data?.verdict;
   // The verdict explains a missing session better than the error does.

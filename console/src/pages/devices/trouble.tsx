@@ -1,7 +1,10 @@
 // The verdicts on devices, and the list of the devices that are in trouble.
 
-import { useListing } from "../../api/hooks";
-import type { Item, Read } from "../../api/types";
+import { useState } from "preact/hooks";
+
+import { read } from "../../api/client";
+import { usePages } from "../../api/hooks";
+import type { Item, Parameters, Read } from "../../api/types";
 import { atLeast, dateTime } from "../../lib/format";
 import { link } from "../../lib/router";
 import { Search } from "../../ui/form";
@@ -67,9 +70,22 @@ const COLUMNS: Column<Troubled>[] = [
   ["Time", ({ verdict }) => dateTime(verdict.at_ms), "nowrap"],
 ];
 
+function useTroubled(selection: Parameters<"/mqtt/troubled">) {
+  const [isEvicted, setEvicted] = useState(false);
+  const devices = usePages<Troubled>(JSON.stringify(selection), async (paging, signal) => {
+    const page = await read("/mqtt/troubled", { ...selection, ...paging }, signal);
+    setEvicted(page.evicted);
+    return page;
+  });
+  const warning = isEvicted && (
+    <Notice tone="warn">Devices may be missing, because a node has evicted older entries.</Notice>
+  );
+  return { devices, warning };
+}
+
 export function TroubledDevices({ prefix, trouble }: { prefix?: string; trouble?: string }) {
   const state = TROUBLES.find((name) => name === trouble);
-  const devices = useListing("/mqtt/troubled", { prefix, state });
+  const { devices, warning } = useTroubled({ prefix, state });
   const none = (
     <Empty title={state ? "No device is in this state" : "No device is in trouble"}>
       Devices appear here when they are lost, rejected, flapping or throttled, share an id, or have topics withheld.
@@ -82,6 +98,7 @@ export function TroubledDevices({ prefix, trouble }: { prefix?: string; trouble?
           Only <StateBadge of={state} /> is listed. <a href={troubleLink()}>Show every device in trouble</a>
         </Notice>
       )}
+      {warning}
       <Listing
         label="Devices in trouble"
         of={devices}
@@ -95,14 +112,16 @@ export function TroubledDevices({ prefix, trouble }: { prefix?: string; trouble?
   );
 }
 
-/** A clean session ends with its connection, so the list of sessions lacks these devices. */
+/** A clean session ends with its connection, so the list of sessions lacks these devices. A search finds any trouble. */
 export function LostWithoutSession({ prefix }: { prefix?: string }) {
-  const devices = useListing("/mqtt/troubled", { prefix, state: "lost", has_session: false });
-  if (!devices.data?.items.length && devices.number === 1) return null;
+  const { devices, warning } = useTroubled({ prefix, state: prefix ? undefined : "lost", has_session: false });
+  const title = `${prefix ? "In trouble" : "Lost"}, without a session`;
+  if (!devices.data?.items.length && devices.number === 1 && !warning) return null;
   return (
-    <Card title="Lost, without a session">
+    <Card title={title}>
+      {warning}
       <Listing
-        label="Lost, without a session"
+        label={title}
         of={devices}
         id={(device) => device.client_id}
         empty={null}

@@ -96,6 +96,7 @@ function ChooseFile({ onPlan }: { onPlan: (plan: Plan) => void }) {
 
 function Outcome({ batches }: { batches: Stored[] }) {
   const sum = (key: "added" | "changed" | "unchanged") => batches.reduce((total, batch) => total + batch[key], 0);
+  const replaced = batches.flatMap((batch) => batch.new_passwords);
   const conflicts = batches.flatMap((batch) => batch.conflicts);
   return (
     <>
@@ -103,6 +104,11 @@ function Outcome({ batches }: { batches: Stored[] }) {
         Added {plural(sum("added"), "user")}, changed {count(sum("changed"))}, and left {count(sum("unchanged"))}{" "}
         unchanged.
       </p>
+      {replaced.length > 0 && (
+        <Notice tone="warn">
+          Replaced the password of {plural(replaced.length, "user")}: <Text of={replaced.join(", ")} max={2_000} />
+        </Notice>
+      )}
       {conflicts.length > 0 && (
         <Notice tone="bad">
           Someone else has changed {plural(conflicts.length, "user")} meanwhile, whose rows and generated passwords do

@@ -55,7 +55,7 @@ fn unmeasured(filter: String) -> SharedSubscription {
 }
 
 /// Returns a session's shared subscriptions, for [`MqttAdmin::measure_shared_of`]. One entry beyond
-/// the limit stays unmeasured, and so keeps the device's backlog from counting as complete.
+/// the limit stays unmeasured, and so shows that more messages may wait.
 pub(super) fn of_session(entry: &SessionEntry) -> Vec<SharedSubscription> {
     let state = entry.state.lock();
     let shared = state
@@ -98,7 +98,7 @@ impl MqttAdmin {
                 cursor: None,
                 limit: range.limit.min(MEASURED_MAX),
             };
-            let names = self.0.share_lag.coordinator.stored_names();
+            let names = self.0.share_lag.coordinator.stored_names(usize::MAX);
             let page = capped.page(names.into_iter().filter(is_selected), ToString::to_string)?;
             let mut page = page.filter_map(|name| Some(unmeasured(format!("{PREFIX}{name}"))));
             page.unreachable = self.measure_shared(&mut page.items).await;
@@ -106,15 +106,10 @@ impl MqttAdmin {
         })
     }
 
-    /// Measures a device's shared subscriptions. Their messages may go to this device, so the
-    /// device's own backlog is only a lower bound while any of those messages wait.
+    /// Measures a device's shared subscriptions. The result omits those that `caller` may not see.
     pub(super) async fn measure_shared_of(&self, caller: &Caller, device: &mut Device) {
         if self.measures_shared() {
             self.measure_shared(&mut device.shared).await;
-            if let Some(backlog) = &mut device.backlog {
-                let mut counts = device.shared.iter().map(|shared| shared.waiting);
-                backlog.complete &= counts.all(|count| count.complete && count.messages == 0);
-            }
         }
         let sight = self.sight(caller);
         device
@@ -195,8 +190,8 @@ impl MqttAdmin {
         Some(SharedSubscription {
             filter: filter.to_owned(),
             node: Some(core.node_id().0),
-            online_members: Some(position.online.len()),
-            offline_members: Some(sampler.coordinator.offline_members(name, &position.online)),
+            online_members: Some(position.online),
+            offline_members: Some(sampler.coordinator.offline_members(name)),
             waiting,
             lag_time: lag_time.with_trend(sampler.baseline(name)),
         })

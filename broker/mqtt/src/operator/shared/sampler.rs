@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
-use mainstem_broker_core::{gauges::count, share::Progress};
+use mainstem_broker_core::share::Progress;
 use mainstem_broker_mapping::topic;
 use mainstem_record::{Offset, PartitionId, TimestampMs};
 use parking_lot::Mutex;
@@ -15,13 +15,15 @@ use super::{
     unfinished::{UnfinishedReader, next_unfinished},
 };
 use crate::{
-    lag_time::{LagHistory, LagTime, REREAD_INTERVAL, SAMPLE_INTERVAL},
+    lag_time::{LagHistory, LagTime, REREAD_INTERVAL, SAMPLE_INTERVAL, set_gauge},
     operator::{inputs::CountInputs, pacer::Pacer, sessions::SessionAdmin},
     share::coordinator::Coordinator,
 };
 
 /// The maximum number of shared subscriptions that one node samples.
 const SAMPLED_MAX: usize = 1_000;
+/// The number of names among which a node looks for its own. Each session may have its own group.
+const EXAMINED_MAX: usize = 10_000;
 /// The number of characters of a group's name that its label keeps.
 const LABEL_CHARS_MAX: usize = 255;
 /// The factor by which each pause exceeds the work before it, which limits sampling to about 5% of
@@ -103,12 +105,11 @@ impl ShareLagSampler {
         let now = self.admin.core.env.now();
         let mut histories = self.histories.lock();
         histories.retain(|name, _| samples.contains_key(name));
-        self.gauge.reset();
+        set_gauge(
+            &self.gauge,
+            samples.iter().map(|(name, lag)| (label(name), *lag)),
+        );
         for (name, lag) in samples {
-            if lag != LagTime::UNKNOWN {
-                let gauge = self.gauge.with_label_values(&[label(&name)]);
-                gauge.set(gauge.get().max(count(lag.seconds)));
-            }
             if lag.complete {
                 histories.entry(name).or_default().push(now, lag);
             }
@@ -123,7 +124,7 @@ impl ShareLagSampler {
         let mut inputs = CountInputs::new(&self.admin);
         let mut pacer = Pacer::new(env, REST_FACTOR);
         let mut samples = BTreeMap::new();
-        for name in self.coordinator.stored_names() {
+        for name in self.coordinator.stored_names(EXAMINED_MAX) {
             pacer.rest().await;
             let Some(position) = self.coordinator.position(&name) else {
                 continue;

@@ -90,7 +90,7 @@ impl<'a> UnfinishedReader<'a> {
 
     /// Whether QoS 0 messages count. A group without a connected member skips those messages.
     pub(super) fn counts_qos0(&self) -> bool {
-        !self.position.online.is_empty()
+        self.position.online > 0
     }
 
     /// Returns the group's progress in each partition that the filter may match, including the
@@ -179,7 +179,7 @@ impl<'a> UnfinishedReader<'a> {
         match Box::pin(deliverer.read_unmetered(&request, &self.filters)).await {
             Reading::Chunk(chunk) => {
                 self.count(progress, &chunk, found);
-                Some(chunk.next)
+                (chunk.next > request.from).then_some(chunk.next)
             }
             Reading::Gap(next, _) if next > request.from => Some(next),
             Reading::Gap(..) | Reading::Gone | Reading::Retry => None,

@@ -10,7 +10,7 @@ use mainstem_record::BrokerId;
 
 use super::{
     evidence::Evidence,
-    node::{TroubleAnswer, TroubleRequest},
+    node::{NodeTotals, TroubleAnswer, TroubleRequest},
 };
 use crate::{
     MqttAdmin,
@@ -54,6 +54,20 @@ impl<'a> Inquiry<'a> {
             Answer::Trouble(answer) => Some(answer),
             _ => None,
         })
+    }
+
+    /// Adds up the totals of all nodes.
+    pub(super) async fn totals(&mut self) -> NodeTotals {
+        let mut totals = NodeTotals::default();
+        for (_, answer) in self.ask(TroubleRequest::Totals).await.answered {
+            if let TroubleAnswer::Totals(part) = answer {
+                totals.online += part.online;
+                totals.failed_logins += part.failed_logins;
+                totals.takeovers += part.takeovers;
+                totals.incomplete.extend(part.incomplete);
+            }
+        }
+        totals
     }
 
     /// Returns the combined evidence of all nodes on each client id.

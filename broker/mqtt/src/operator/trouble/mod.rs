@@ -33,7 +33,7 @@ use self::{
 use super::{MqttAdmin, check_client_id, sight::VisibleTopics};
 use crate::mqtt_api::{
     AccessFailures, ConnectionEnd, DeviceState, Diagnosis, Presence, TroubleSelection,
-    TroubledDevice,
+    TroubledDevice, TroubledPage,
 };
 
 /// The number of suspects that are examined for one page.
@@ -127,12 +127,14 @@ impl MqttAdmin {
         caller: &'a Caller,
         of: &'a TroubleSelection,
         paging: &'a Paging,
-    ) -> BoxFuture<'a, Result<Page<TroubledDevice>, Error>> {
+    ) -> BoxFuture<'a, Result<TroubledPage, Error>> {
         Box::pin(async move {
             let mut inquiry = Inquiry::new(self)?;
             let mut page = self.troubled_page(&mut inquiry, caller, of, paging).await?;
+            let mut incomplete = inquiry.totals().await.incomplete.into_iter();
+            let evicted = incomplete.any(|state| of.state.is_none_or(|wanted| wanted == state));
             page.unreachable = inquiry.unreachable;
-            Ok(page)
+            Ok(TroubledPage { page, evicted })
         })
     }
 

@@ -3,12 +3,7 @@
 use mainstem_broker_core::{Caller, query::common::Error};
 use mainstem_env::BoxFuture;
 
-use super::{
-    SUSPECTS_PER_PAGE,
-    inquiry::Inquiry,
-    node::{NodeTotals, TroubleAnswer, TroubleRequest},
-    verdict::span,
-};
+use super::{SUSPECTS_PER_PAGE, inquiry::Inquiry, verdict::span};
 use crate::{
     MqttAdmin,
     incidents::RECENT_MS,
@@ -63,15 +58,7 @@ impl MqttAdmin {
     ) -> BoxFuture<'a, Result<TroubleSummary, Error>> {
         Box::pin(async move {
             let mut inquiry = Inquiry::new(self)?;
-            let mut totals = NodeTotals::default();
-            for (_, answer) in inquiry.ask(TroubleRequest::Totals).await.answered {
-                if let TroubleAnswer::Totals(part) = answer {
-                    totals.online += part.online;
-                    totals.failed_logins += part.failed_logins;
-                    totals.takeovers += part.takeovers;
-                    totals.incomplete.extend(part.incomplete);
-                }
-            }
+            let totals = inquiry.totals().await;
             let mut counts = Vec::new();
             let mut waves = Vec::new();
             for state in DeviceState::TROUBLES {
