@@ -19,6 +19,7 @@ from harness.broker import STOP_LIMIT_S, binary
 from harness.command_line import CommandLine
 from harness.demo import TROUBLED, Demo
 from harness.packet_client import PacketClient
+from harness.sparkplug import names_in_tools, stored
 from harness.wait import until
 
 LIMIT_S = 60.0
@@ -50,7 +51,7 @@ def celsius(record: Any) -> float:
 
 def test_the_fleet_is_complete_when_the_text_is_printed(demo: Demo) -> None:
     api = Api(demo)
-    assert len([one for one in api.items("/mqtt/clients") if one["client_id"] not in TROUBLED]) == 188
+    assert len([one for one in api.items("/mqtt/clients") if one["client_id"] not in TROUBLED]) == 189
     offline = [session["client_id"] for session in api.items("/mqtt/sessions", online=False)]
     waiting = [api.get("/mqtt/device", client_id=name)["backlog"]["messages"] for name in offline]
     assert sorted(waiting) == sorted([0, 1, 2, 3] * 3)
@@ -78,6 +79,11 @@ def test_the_linked_plot_has_five_lines_that_move(demo: Demo) -> None:
         return {record["mqtt"]["topic"] for record in newest(demo, plotted, 50) if record["timestamp_ms"] > before}
 
     until(lambda: len(lines_that_have_moved()) == 5, "five devices have new readings", LIMIT_S)
+
+
+def test_the_sparkplug_node_has_names_in_the_tools_and_as_json(demo: Demo) -> None:
+    until(lambda: len(stored(demo, "plant-metrics")) > 4, "the births and some data are decoded", LIMIT_S)
+    assert set(names_in_tools(Api(demo), "spBv1.0/+/DDATA/#").values()) == {"Pressure", "Flow", "Temperature"}
 
 
 def test_the_group_has_a_member_that_commits_and_stays_behind(demo: Demo) -> None:

@@ -46,6 +46,7 @@ mod restore_fence;
 mod rules;
 mod session;
 mod share;
+mod sparkplug;
 mod starts;
 mod topic_changes;
 mod totals;
@@ -58,6 +59,7 @@ mod tests;
 
 use std::{net::SocketAddr, sync::Arc};
 
+pub use crate::sparkplug::SparkplugBirths;
 use bytes::Bytes;
 use mainstem_broker_core::{BrokerError, Caller, Core};
 use mainstem_broker_mapping::UserId;

@@ -40,6 +40,7 @@ use crate::{
         wills::{LateWills, Losses, Wills},
     },
     share::Shares,
+    sparkplug,
     starts::StartFinder,
     topic_changes::TopicChanges,
 };
@@ -258,6 +259,7 @@ impl Mqtt {
         let waiting = WaitingTotals::start(&session_admin)?;
         core.spawn("mqtt metadata", changes.follow_metadata());
         presence.start(events).await?;
+        sparkplug::start_decoder(&starts)?;
         let admin = MqttAdmin::start(AdminParts {
             rankings: RankingGate::default(),
             core: core.clone(),

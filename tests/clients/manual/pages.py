@@ -161,6 +161,22 @@ SHARE_GROUPS = Page(
     prints=["camera-1.*picture", "type=share"],
 )
 
+SPARKPLUG = Page(
+    given=r"""
+serve
+printf '\x12\x10\x0a\x08Pressure\x10\x01\x20\x03\x50\x03' | mosquitto_pub -q 1 -s -t spBv1.0/plant/DBIRTH/line-1/pump
+printf '\x12\x04\x10\x01\x50\x05' | mosquitto_pub -q 1 -s -t spBv1.0/plant/DDATA/line-1/pump
+""",
+    before={
+        "topic consume": """
+serve --set mqtt.sparkplug.metrics.topic=plant-metrics
+eventually '"value":5' mainstem topic consume plant-metrics
+""",
+    },
+    edits={"mosquitto_sub": "follow pump mosquitto_sub"},
+    prints=[r"metrics\.Pressure=5", r"^\$sparkplug/.*/pump$", '^plant-metrics/plant/line-1/pump/Pressure .*"value":5'],
+)
+
 TELEMETRY = Page(
     given="""
 serve
@@ -231,6 +247,7 @@ PAGES = {
         },
     ),
     "docs/tasks/share-groups.md": SHARE_GROUPS,
+    "docs/tasks/sparkplug.md": SPARKPLUG,
     "docs/tasks/telemetry.md": TELEMETRY,
     "docs/tasks/tiering.md": Page(given="", prints=["^topic=events partition=0 "]),
     "docs/tasks/troubleshooting.md": TROUBLESHOOTING,

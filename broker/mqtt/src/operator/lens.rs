@@ -1,17 +1,19 @@
 //! Shows records of the log as a subscriber with an operator's rights would get them.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use mainstem_broker_core::{Caller, query::common::Error};
 use mainstem_broker_mapping::{self as mapping, Source, TopicOf, View, topic};
 use mainstem_broker_mqtt_base::{is_readable, is_reserved_for_presence};
 use mainstem_broker_security::MqttRights;
+use mainstem_env::BoxFuture;
+use mainstem_log::Chunk;
 use mainstem_metadata::{Image, Topic};
 use mainstem_record::{PartitionId, RecordView};
 
 use super::{AdminParts, MqttAdmin, check_filter};
-use crate::mqtt_api::MqttView;
+use crate::{SparkplugBirths, mqtt_api::MqttView};
 
 /// Shows Kafka records to an operator as the MQTT messages that a subscriber would get. The lens
 /// holds a snapshot of the routes and of the operator's rights.
@@ -100,6 +102,24 @@ impl Lens {
     pub fn may_read(&self, name: &str, topic: &Topic) -> bool {
         let rights = self.rights.as_ref();
         rights.is_none_or(|rights| rights.may_read(name, Some(&topic.name)))
+    }
+
+    /// Finds the births that name the aliases in a chunk of `topic`, as far as the caller may read them.
+    pub fn sparkplug_births<'a>(
+        &'a self,
+        topic: &'a Topic,
+        id: PartitionId,
+        chunk: &'a Chunk,
+        deadline: Duration,
+    ) -> BoxFuture<'a, SparkplugBirths> {
+        let may_read = move |birth: &str| self.may_read(birth, topic);
+        Box::pin(SparkplugBirths::find(
+            &self.parts.starts,
+            id,
+            chunk,
+            deadline,
+            may_read,
+        ))
     }
 
     /// Returns the subscriber's view of a record whose MQTT topic is `name`.

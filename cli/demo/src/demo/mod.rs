@@ -4,6 +4,7 @@
 //!   node.rs        the node's settings and its directory     device.rs      one device's MQTT client
 //!   fleet.rs       the devices' names and readings           dispatcher.rs  the service that sends commands
 //!   history.rs     the topics, and a day of readings         analytics.rs   the consumer group with lag
+//!   sparkplug.rs   an edge node with one pump
 //!   banner.rs      the addresses, and three things to try    trouble.rs     six devices in trouble
 //! ```
 //!
@@ -16,6 +17,7 @@ mod dispatcher;
 mod fleet;
 mod history;
 mod node;
+mod sparkplug;
 pub mod trouble;
 
 use std::{
@@ -95,6 +97,7 @@ pub fn start<'a>(
         try_join_all(Device::all().map(|device| DeviceClient::start(&demo, device))).await?;
         dispatcher::start(&demo).await?;
         Analytics::start(&demo).await?;
+        sparkplug::start(&demo).await?;
         Ok(banner::text(addresses, directory.path()))
     })
 }

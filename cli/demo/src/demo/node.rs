@@ -25,7 +25,7 @@ const LISTENERS: [(&str, u16); 4] = [
     ("mqtt.ws.listen", 8083),
 ];
 
-const SETTINGS: [(&str, &str); 11] = [
+const SETTINGS: [(&str, &str); 12] = [
     // The warnings about the troubled devices would push the banner off the terminal.
     ("mainstem.log.level", "error"),
     // Temporary data needs no sync, and so no preallocated journal.
@@ -34,6 +34,7 @@ const SETTINGS: [(&str, &str); 11] = [
     ("log.retention.bytes", "67108864"),
     ("log.segment.bytes", "8388608"),
     ("group.initial.rebalance.delay.ms", "0"),
+    ("mqtt.sparkplug.metrics.topic", "plant-metrics"),
     // A rejected login and an ACL need security. Any client but the stored users may do everything.
     ("mainstem.security.enable", "true"),
     ("mainstem.bootstrap.user", "demo-admin"),

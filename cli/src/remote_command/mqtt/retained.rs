@@ -50,6 +50,8 @@ enum RetainedAction {
     },
     /// Delete one retained message, by an empty retained publish that subscribers get too.
     ///
+    /// A Sparkplug certificate is deleted without a publish, and needs Write on its birth's topic.
+    ///
     /// Needs Write on its topic. Fails if there is no such message.
     Delete {
         /// The topic name.

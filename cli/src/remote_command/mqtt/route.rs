@@ -93,6 +93,16 @@ impl Action for RouteAction {
                     from_now: arguments.from_now,
                 };
                 let added: MqttRoute = client.post("/mqtt/routes/add", &body)?;
+                if mainstem_sparkplug::route_may_split(
+                    &added.filter,
+                    added.key.as_deref(),
+                    added.partitions,
+                ) {
+                    output::warn(
+                        "this route can send the messages of one Sparkplug edge node to several partitions, where \
+                         aliases get no names; use --filter 'spBv1.0/{group}/+/{node}/#' --key '{group}/{node}'",
+                    );
+                }
                 output::show(options, &added, |route| {
                     vec![format!("added {}", line(route))]
                 })

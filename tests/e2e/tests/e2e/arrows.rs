@@ -11,6 +11,7 @@ use mainstem_tests::workspace_root;
 const ALLOWED: &[(&str, &[&str])] = &[
     ("mainstem-env", &[]),
     ("mainstem-payload", &[]),
+    ("mainstem-sparkplug", &["mainstem-payload"]),
     ("mainstem-record", &["mainstem-env"]),
     ("mainstem-config", &["mainstem-env", "mainstem-record"]),
     // The log is told what to do: it never reads metadata or the configuration.
@@ -220,6 +221,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     (
         "mainstem-demo",
         &[
+            "mainstem-payload",
             "mainstem-env",
             "mainstem-config",
             "mainstem-links",
@@ -241,6 +243,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     (
         "mainstem-cli",
         &[
+            "mainstem-sparkplug",
             "mainstem-env",
             "mainstem-config",
             "mainstem-record",
@@ -305,6 +308,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     (
         "mainstem-fuzz",
         &[
+            "mainstem-sparkplug",
             "mainstem-payload",
             "mainstem",
             "mainstem-links",
@@ -331,6 +335,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
 ];
 
 const BELOW_BROKER: &[&str] = &[
+    "mainstem-sparkplug",
     "mainstem-payload",
     "mainstem-env",
     "mainstem-record",

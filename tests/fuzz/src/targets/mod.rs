@@ -12,6 +12,7 @@ mod mosquitto;
 mod node;
 mod peers;
 mod security;
+mod sparkplug;
 mod tier;
 
 use crate::Trace;
@@ -70,6 +71,7 @@ pub static TARGETS: &[Target] = &[
     security::USER_RECORD,
     security::MOSQUITTO_PASSWORDS,
     security::MOSQUITTO_ACLS,
+    sparkplug::PAYLOAD,
     links::MQTT_REMOTE,
     mosquitto::CONF,
     mosquitto::DATABASE,

@@ -57,7 +57,7 @@ impl Wills {
         let publisher = &self.publisher;
         let prepared = Box::pin(publisher.prepare(once, None, sender, publish.clone())).await?;
         if let Some(WillOrigin::LostAt(lost_at)) = due.origin
-            && (prepared.candidate.is_some()
+            && ((publish.retain && prepared.candidate.is_some())
                 || publisher.retained.is_last_value(prepared.partition))
         {
             let sending = self.send_late(entry.guard(), &publish.topic, prepared, lost_at);

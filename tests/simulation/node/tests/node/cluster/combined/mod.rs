@@ -6,6 +6,7 @@ mod clocks;
 mod half_working;
 mod link;
 mod routes;
+mod sparkplug;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -69,10 +70,11 @@ enum Feature {
     Names,
     /// One node returns with damaged active segments.
     DamagedSegments,
+    Sparkplug,
 }
 
 impl Feature {
-    const ALL: [Self; 16] = [
+    const ALL: [Self; 17] = [
         Self::Basics,
         Self::Transactions,
         Self::ShareGroups,
@@ -89,6 +91,7 @@ impl Feature {
         Self::HalfWorking,
         Self::Names,
         Self::DamagedSegments,
+        Self::Sparkplug,
     ];
 
     fn flags(self) -> Vec<(&'static str, &'static str)> {
@@ -97,6 +100,7 @@ impl Feature {
             Self::Presence => vec![("mqtt.presence.enable", "true")],
             Self::Delayed => vec![("mqtt.emqx.topics", "true")],
             Self::TextHeaders => vec![("mqtt.header.format", "text")],
+            Self::Sparkplug => vec![("mqtt.sparkplug.metrics.topic", sparkplug::METRICS)],
             Self::Tier => [tier::FLAGS, tier::CLUSTER_FLAGS, TIER_FLAGS].concat(),
             _ => Vec::new(),
         }
@@ -254,6 +258,7 @@ fn clients<'a>(
                 .boxed_local()
         }
         Feature::Routes => routes::work(run, door).boxed_local(),
+        Feature::Sparkplug => sparkplug::work(run, door).boxed_local(),
         Feature::Link => link::work(run, door).boxed_local(),
         Feature::Backups => backups::work(run, door).boxed_local(),
         Feature::Tier

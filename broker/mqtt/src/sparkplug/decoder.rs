@@ -1,0 +1,382 @@
+//! Writes each metric of the Sparkplug messages as a JSON record, at least once.
+//!
+//! The leader of `__mqtt_sparkplug` follows all partitions that hold such messages. The next leader
+//! continues from the last checkpoint, and so needs neither the births in the log nor the
+//! certificates, which may be newer than the checkpoint.
+
+use std::{collections::BTreeMap, convert::Infallible, sync::Arc, time::Duration};
+
+use mainstem_broker_core::{BrokerError, ErrorCode, coordinator::InternalTopic, internal_topics};
+use mainstem_broker_mapping::sparkplug::{BIRTHS, MESSAGES, certificate_of};
+use mainstem_broker_mqtt_base::partitions_of;
+use mainstem_metadata::FeatureLevel;
+use mainstem_record::{Offset, PartitionId};
+use mainstem_sparkplug::{Decoded, Error, Receipt, Tables, Topic};
+use tokio::sync::Notify;
+
+use super::{
+    SparkplugRecord, holds_sparkplug,
+    output::{DecoderMetrics, Output},
+    source::Cursor,
+    state::{Checkpoints, SourceState},
+};
+use crate::{limits::RETRY_PAUSE, starts::StartFinder};
+
+/// The memory of all alias tables, which is enough for about a million metrics.
+const TABLES_BYTES_MAX: usize = 256 << 20;
+/// The memory that full tables free beyond their excess, so that not every birth sorts them.
+const TABLES_SLACK_BYTES: usize = 1 << 20;
+/// The interval between checkpoints, and between searches for new partitions.
+const TICK: Duration = Duration::from_secs(1);
+/// The pause after the decoder has caught up, so that the readings of a busy plant form batches.
+const LINGER: Duration = Duration::from_millis(10);
+/// The shortest interval between two warnings of skipped messages.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+struct Decoder {
+    parts: Arc<StartFinder>,
+    /// The name of the topic of decoded metrics.
+    output: String,
+    metrics: DecoderMetrics,
+}
+
+/// The decoder's state during one leadership of `__mqtt_sparkplug`.
+struct DecoderTerm<'a> {
+    decoder: &'a Decoder,
+    checkpoints: &'a Checkpoints,
+    output: Output<'a>,
+    /// Wakes the decoder when a source has new records.
+    more: Arc<Notify>,
+    /// The memory of the tables of all sources.
+    tables_bytes: usize,
+    next_warning: Duration,
+}
+
+/// Registers the counters, and starts the task if `mqtt.sparkplug.metrics.topic` is set.
+pub(crate) fn start_decoder(parts: &Arc<StartFinder>) -> Result<(), BrokerError> {
+    let core = &parts.core;
+    let metrics = DecoderMetrics::new(core)?;
+    let output = core.config.mqtt.sparkplug_metrics_topic.clone();
+    if let Some(output) = output.filter(|_| !core.is_gateway()) {
+        let decoder = Decoder {
+            parts: parts.clone(),
+            output,
+            metrics,
+        };
+        core.spawn("mqtt sparkplug", async move {
+            decoder
+                .parts
+                .core
+                .stop
+                .run_until_cancelled(Box::pin(decoder.run()))
+                .await;
+        });
+    }
+    Ok(())
+}
+
+// === impl Decoder ===
+
+impl Decoder {
+    async fn run(&self) {
+        let core = &self.parts.core;
+        loop {
+            if let Some(checkpoints) = self.lead().await {
+                let mut term = DecoderTerm {
+                    decoder: self,
+                    checkpoints: &checkpoints,
+                    output: Output::new(core, &self.output, &self.metrics),
+                    more: Arc::default(),
+                    tables_bytes: 0,
+                    next_warning: Duration::ZERO,
+                };
+                let Err(error) = Box::pin(term.work()).await;
+                if checkpoints.check().is_ok() {
+                    tracing::warn!(%error, "failed to load or store the Sparkplug decoder's state; retrying");
+                }
+            }
+            core.env.sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// Returns the checkpoints if this node leads their topic, which is created with the first source.
+    async fn lead(&self) -> Option<Checkpoints> {
+        let core = &self.parts.core;
+        let name = internal_topics::SPARKPLUG;
+        let image = core.image();
+        if image.feature_level < FeatureLevel::V5 || image.is_restoring() {
+            return None;
+        }
+        if image.topic(name).is_none()
+            && !self.partitions().is_empty()
+            && let Err(error) = InternalTopic::create(core, name, 1).await
+        {
+            tracing::warn!(topic = name, %error, "failed to create internal topic; retrying");
+        }
+        let topic = InternalTopic::find(core, name)?;
+        let (_, since) = topic.led().pop()?;
+        Some(Checkpoints { topic, since })
+    }
+
+    /// Returns the partitions that may hold Sparkplug messages.
+    fn partitions(&self) -> Vec<PartitionId> {
+        let image = self.parts.core.image();
+        let mut topics = self.parts.router.relevant_topics(&image, [MESSAGES]);
+        topics.retain(|topic| topic.name != self.output && holds_sparkplug(&image, &topic.name));
+        topics
+            .into_iter()
+            .flat_map(|topic| partitions_of(topic))
+            .collect()
+    }
+}
+
+// === impl DecoderTerm ===
+
+impl DecoderTerm<'_> {
+    async fn work(&mut self) -> Result<Infallible, ErrorCode> {
+        let env = &self.decoder.parts.core.env;
+        let mut sources = self.checkpoints.load().await?;
+        let mut next_tick = Duration::ZERO;
+        loop {
+            if env.now() >= next_tick {
+                Box::pin(self.tick(&mut sources)).await?;
+                next_tick = env.now() + TICK;
+            }
+            let mut has_read = false;
+            for (id, source) in &mut sources {
+                has_read |= Box::pin(self.step(*id, source)).await?;
+            }
+            self.flush().await?;
+            if !has_read {
+                // A timeout only leads to the next tick.
+                let _ = env.timeout(TICK, self.more.notified()).await;
+                env.sleep(LINGER).await;
+            }
+        }
+    }
+
+    /// Opens new sources, forgets deleted ones, and stores a checkpoint. No output may be waiting.
+    async fn tick(
+        &mut self,
+        sources: &mut BTreeMap<PartitionId, SourceState>,
+    ) -> Result<(), ErrorCode> {
+        let parts = &self.decoder.parts;
+        for id in self.decoder.partitions() {
+            sources.entry(id).or_default();
+        }
+        self.tables_bytes = sources
+            .values()
+            .map(|source| source.tables.memory_bytes())
+            .sum();
+        for (id, source) in &mut *sources {
+            if parts.core.image().partition(*id).is_none() {
+                self.clear(source);
+            } else if !source.is_open {
+                source.is_open = self.open(*id, source).await.is_some();
+            }
+            self.checkpoints.store(*id, source).await?;
+        }
+        sources.retain(|_, source| source.cursor.is_some());
+        Ok(())
+    }
+
+    fn clear(&mut self, source: &mut SourceState) {
+        self.tables_bytes -= source.tables.memory_bytes();
+        source.tables.shrink_to(0);
+        source.cursor = None;
+    }
+
+    /// Gives a source a valid cursor. Returns `None` if that must be tried again.
+    async fn open(&mut self, id: PartitionId, source: &mut SourceState) -> Option<()> {
+        let core = &self.decoder.parts.core;
+        let ends = core.leader_ends(id).await.ok()?;
+        // A power cut under `flush=os` can take records that the decoder has read.
+        if source
+            .cursor
+            .is_some_and(|cursor| cursor.next <= ends.log_end)
+        {
+            return Some(());
+        }
+        self.clear(source);
+        let thinned = core
+            .image()
+            .partition(id)?
+            .thinned
+            .iter()
+            .map(|range| range.offsets.end)
+            .max();
+        let next = thinned.unwrap_or(Offset::ZERO).max(ends.log_start);
+        if next > Offset::ZERO
+            && self
+                .learn_certificates(id, next, &mut source.tables)
+                .await
+                .is_none()
+        {
+            self.clear(source);
+            return None;
+        }
+        source.cursor = Some(Cursor {
+            next,
+            complete_from: Offset::ZERO,
+        });
+        Some(())
+    }
+
+    /// Applies the certificates of the births below `start`. Their values are old, and are not written.
+    async fn learn_certificates(
+        &mut self,
+        id: PartitionId,
+        start: Offset,
+        tables: &mut Tables,
+    ) -> Option<()> {
+        let parts = &self.decoder.parts;
+        let mut node_births = BTreeMap::new();
+        // The edge nodes come first.
+        for filter in BIRTHS.map(certificate_of) {
+            if !parts.join_retained(&[&filter]).await || !parts.retained.catch_up(&[&filter]).await
+            {
+                return None;
+            }
+            let mut after = None;
+            loop {
+                let page = parts
+                    .retained
+                    .page(&filter, after.as_deref(), usize::MAX)
+                    .await
+                    .ok()?;
+                for birth in page
+                    .entries
+                    .iter()
+                    .filter_map(SparkplugRecord::certified_by)
+                {
+                    let offset = birth.receipt.offset;
+                    if birth.partition == id
+                        && offset < start.0
+                        && let Some(topic) = Topic::parse(&birth.topic)
+                    {
+                        if topic.device.is_none() {
+                            node_births.insert(birth.topic.clone(), offset);
+                        }
+                        if node_births.get(&topic.node_birth()) <= Some(&offset) {
+                            self.apply(&birth, Offset::ZERO, tables);
+                            tables.forget_sequence(&topic);
+                        }
+                    }
+                    tokio::task::yield_now().await;
+                }
+                after = page.next;
+                if after.is_none() {
+                    break;
+                }
+            }
+        }
+        Some(())
+    }
+
+    /// Decodes one read of a source. Returns whether there was anything to read.
+    async fn step(&mut self, id: PartitionId, source: &mut SourceState) -> Result<bool, ErrorCode> {
+        let parts = &self.decoder.parts;
+        let Some(cursor) = source.cursor.filter(|_| source.is_open) else {
+            return Ok(false);
+        };
+        let Some(page) = source
+            .reader
+            .read(&parts.delivery, id, cursor, &self.more)
+            .await
+        else {
+            return Ok(false);
+        };
+        for (message, complete_from) in &page.messages {
+            for reading in self
+                .apply(message, *complete_from, &mut source.tables)
+                .readings
+            {
+                self.output.push(&reading);
+                if self.output.is_full() {
+                    self.flush().await?;
+                }
+            }
+            // A small payload can take long to decompress.
+            tokio::task::yield_now().await;
+        }
+        if page.end.complete_from > cursor.complete_from && self.may_warn() {
+            tracing::warn!(
+                partition = %parts.core.partition_name(id), end = %page.end.complete_from,
+                "records are missing; Sparkplug aliases are unknown until the next births"
+            );
+        }
+        source.cursor = Some(page.end);
+        tokio::task::yield_now().await;
+        Ok(true)
+    }
+
+    /// Applies a message to its partition's tables, and reports what is skipped.
+    fn apply(
+        &mut self,
+        message: &SparkplugRecord,
+        complete_from: Offset,
+        tables: &mut Tables,
+    ) -> Decoded {
+        let Decoder { parts, metrics, .. } = self.decoder;
+        let Some(topic) = Topic::parse(&message.topic) else {
+            return Decoded::default();
+        };
+        let is_last_birth = |born: Receipt| {
+            (complete_from.0..message.receipt.offset).contains(&born.offset)
+                && !message.may_be_reborn_elsewhere(&topic, born, &parts.publisher)
+        };
+        let others_bytes = self.tables_bytes - tables.memory_bytes();
+        let decoded = tables.apply(&topic, &message.payload, message.receipt, is_last_birth);
+        let room = TABLES_BYTES_MAX.saturating_sub(others_bytes);
+        if tables.memory_bytes() > room {
+            metrics
+                .tables_full
+                .inc_by(tables.shrink_to(room.saturating_sub(TABLES_SLACK_BYTES)));
+        }
+        self.tables_bytes = others_bytes + tables.memory_bytes();
+        let decoded = decoded.unwrap_or_else(|error| Decoded {
+            readings: Vec::new(),
+            skipped: vec![error],
+        });
+        decoded
+            .skipped
+            .iter()
+            .for_each(|error| metrics.count(*error));
+        if let Some(error) = decoded.skipped.first()
+            && self.may_warn()
+        {
+            if *error == Error::Undeclared && message.is_split(&topic, &parts.publisher) {
+                tracing::warn!(
+                    topic = %message.topic,
+                    "the messages of a Sparkplug edge node go to several partitions; add a route whose key is the group and the node"
+                );
+            } else {
+                tracing::warn!(topic = %message.topic, %error, "skipped Sparkplug metrics");
+            }
+        }
+        decoded
+    }
+
+    fn may_warn(&mut self) -> bool {
+        let now = self.decoder.parts.core.env.now();
+        let is_due = now >= self.next_warning;
+        if is_due {
+            self.next_warning = now + WARNING_INTERVAL;
+        }
+        is_due
+    }
+
+    /// Stores the waiting output. Fails only when the term is over.
+    async fn flush(&mut self) -> Result<(), ErrorCode> {
+        loop {
+            self.checkpoints.check()?;
+            let Err(error) = Box::pin(self.output.flush()).await else {
+                return Ok(());
+            };
+            if self.may_warn() {
+                tracing::warn!(topic = %self.decoder.output, %error, "failed to store Sparkplug metrics; retrying");
+            }
+            self.decoder.parts.core.env.sleep(RETRY_PAUSE).await;
+        }
+    }
+}

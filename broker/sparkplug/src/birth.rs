@@ -1,0 +1,153 @@
+//! The names, aliases and types that one birth declares.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use mainstem_payload::wire::{Wire, put};
+
+use crate::{
+    Budget, DECODED_BYTES_MAX, DEPTH_MAX, Error, METRIC_BYTES,
+    message::{self, Metric, Payload, RawValue, metrics},
+};
+
+/// The metric that pairs an edge node's death with its birth.
+const BD_SEQ: &str = "bdSeq";
+/// The memory of the first nodes of a table's two maps.
+const TABLE_BYTES: usize = 1024;
+
+/// The declarations of an edge node's or a device's birth.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Birth {
+    pub(crate) table: Table,
+    pub(crate) timestamp: Option<u64>,
+    pub(crate) bd_seq: Option<u64>,
+    memory_bytes: usize,
+}
+
+/// The metrics of a birth, or the members of a template.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Table {
+    pub(crate) by_name: BTreeMap<Arc<str>, Declaration>,
+    /// The name is `None` if several metrics have the alias.
+    by_alias: BTreeMap<u64, Option<Arc<str>>>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Declaration {
+    pub(crate) datatype: u64,
+    alias: Option<u64>,
+    pub(crate) members: Option<Box<Table>>,
+}
+
+impl Birth {
+    /// Reads the payload of a birth.
+    pub fn parse(payload: &[u8]) -> Result<Self, Error> {
+        let payload = message::expand(payload)?;
+        let mut budget = Budget::new();
+        let table = Table::parse(&payload, 0, &mut budget)?;
+        Ok(Self {
+            timestamp: Payload::parse(&payload)?.timestamp,
+            bd_seq: table.bd_seq_in(&payload)?,
+            table,
+            memory_bytes: DECODED_BYTES_MAX - budget.0,
+        })
+    }
+
+    /// The approximate size of the declarations in memory.
+    pub fn memory_bytes(&self) -> usize {
+        self.memory_bytes
+    }
+
+    /// Returns a birth's payload with the same declarations, and no value but that of `bdSeq`.
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let mut payload = self.table.encode(self.bd_seq);
+        put_number(&mut payload, 1, self.timestamp);
+        payload
+    }
+}
+
+pub(crate) fn put_number(message: &mut Vec<u8>, field: u32, number: Option<u64>) {
+    if let Some(number) = number {
+        put(message, field, Wire::Varint(number));
+    }
+}
+
+impl Table {
+    fn parse(message: &[u8], depth: usize, budget: &mut Budget) -> Result<Self, Error> {
+        if depth > DEPTH_MAX {
+            return Err(Error::TooLarge);
+        }
+        budget.spend(TABLE_BYTES)?;
+        let mut table = Self::default();
+        for metric in metrics(message) {
+            let Metric {
+                name,
+                alias,
+                datatype,
+                value,
+                ..
+            } = metric?;
+            budget.spend(METRIC_BYTES + name.len())?;
+            if name.is_empty() {
+                continue;
+            }
+            let members = match value {
+                RawValue::Template(template) => {
+                    Some(Box::new(Self::parse(template, depth + 1, budget)?))
+                }
+                _ => None,
+            };
+            table.by_name.entry(name.into()).or_insert(Declaration {
+                datatype,
+                alias,
+                members,
+            });
+        }
+        for (name, declaration) in &table.by_name {
+            if let Some(alias) = declaration.alias {
+                let owner = table
+                    .by_alias
+                    .entry(alias)
+                    .and_modify(|owner| *owner = None);
+                owner.or_insert_with(|| Some(name.clone()));
+            }
+        }
+        Ok(table)
+    }
+
+    fn encode(&self, bd_seq: Option<u64>) -> Vec<u8> {
+        let mut message = Vec::new();
+        for (name, declaration) in &self.by_name {
+            let mut metric = Vec::new();
+            put(&mut metric, 1, Wire::Bytes(name.as_bytes()));
+            put_number(&mut metric, 2, declaration.alias);
+            put_number(&mut metric, 4, Some(declaration.datatype));
+            put_number(&mut metric, 11, bd_seq.filter(|_| **name == *BD_SEQ));
+            if let Some(members) = &declaration.members {
+                put(&mut metric, 18, Wire::Bytes(&members.encode(None)));
+            }
+            put(&mut message, 2, Wire::Bytes(&metric));
+        }
+        message
+    }
+
+    /// Returns a metric's own name, or else the name that its alias stands for.
+    pub(crate) fn name_of<'a>(&'a self, metric: &Metric<'a>) -> Option<&'a str> {
+        if metric.name.is_empty() {
+            self.by_alias.get(&metric.alias?)?.as_deref()
+        } else {
+            Some(metric.name)
+        }
+    }
+
+    /// Returns the value of the metric `bdSeq` in a payload.
+    pub(crate) fn bd_seq_in(&self, payload: &[u8]) -> Result<Option<u64>, Error> {
+        for metric in metrics(payload) {
+            let metric = metric?;
+            if let (Some(BD_SEQ), RawValue::Integer(number)) = (self.name_of(&metric), metric.value)
+            {
+                return Ok(Some(number));
+            }
+        }
+        Ok(None)
+    }
+}

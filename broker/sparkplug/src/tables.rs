@@ -1,0 +1,402 @@
+//! Follows the births and deaths in one partition, and turns the partition's messages into readings.
+//!
+//! A *sender* is an edge node or a device. Its key is `GROUP/NODE/DEVICE`, with an empty device for
+//! the edge node, so an edge node's key is the prefix of the keys of its devices.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Bound,
+    sync::Arc,
+};
+
+use mainstem_payload::wire::{Wire, put};
+use serde_json::Value;
+
+use crate::{
+    Birth, Error, Kind, Topic,
+    birth::{Table, put_number},
+    message::{self, Payload, fields, metrics},
+    sequence::Sequence,
+    value::{Converter, type_name},
+};
+
+const BAD: i32 = 0;
+const GOOD: i32 = 192;
+const STALE: i32 = 500;
+
+/// The offset of a message in its partition, and the time at which the broker received it.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub struct Receipt {
+    pub offset: i64,
+    pub timestamp_ms: i64,
+}
+
+/// One value of one metric.
+#[derive(Debug, PartialEq)]
+pub struct Reading {
+    /// The sender, as `GROUP/NODE/DEVICE`.
+    pub sender: Arc<str>,
+    pub name: Arc<str>,
+    pub is_historical: bool,
+    datatype: &'static str,
+    value: Value,
+    timestamp_ms: u64,
+    quality: i32,
+}
+
+/// The outcome of one message.
+#[derive(Debug, Default, PartialEq)]
+pub struct Decoded {
+    pub readings: Vec<Reading>,
+    /// The reason for each metric that was skipped.
+    pub skipped: Vec<Error>,
+}
+
+/// The last birth of each sender in one partition.
+#[derive(Debug, Default)]
+pub struct Tables {
+    senders: BTreeMap<Arc<str>, SenderState>,
+    /// The senders whose stored form has changed since [`Tables::take_changes`].
+    changed: BTreeSet<Arc<str>>,
+    memory_bytes: usize,
+}
+
+#[derive(Debug, Default)]
+struct SenderState {
+    birth: Birth,
+    born: Receipt,
+    is_dead: bool,
+    /// True if a later birth may have been missed. The birth then serves only for a death.
+    is_outdated: bool,
+    /// The numbers of an edge node's messages, which include those of its devices.
+    sequence: Sequence,
+}
+
+fn node_key(topic: &Topic<'_>) -> String {
+    format!("{}/{}/", topic.group, topic.node)
+}
+
+fn sender_key(topic: &Topic<'_>) -> Arc<str> {
+    (node_key(topic) + topic.device.unwrap_or_default()).into()
+}
+
+/// Converts the metrics of a birth or a data message. `sent_ms` is the time of a metric without one.
+fn read(sender: &Arc<str>, payload: &[u8], table: &Table, sent_ms: u64) -> Result<Decoded, Error> {
+    let mut decoded = Decoded::default();
+    let mut converter = Converter::strict();
+    for metric in metrics(payload) {
+        let metric = metric?;
+        match converter.resolve(&metric, table, 0) {
+            Ok(resolved) => decoded.readings.push(Reading {
+                sender: sender.clone(),
+                name: resolved.name.into(),
+                is_historical: metric.is_historical,
+                datatype: resolved.datatype,
+                value: resolved.value,
+                timestamp_ms: metric.timestamp.unwrap_or(sent_ms),
+                quality: metric.quality()?.unwrap_or(GOOD),
+            }),
+            Err(error) => decoded.skipped.push(error),
+        }
+    }
+    Ok(decoded)
+}
+
+// === impl Reading ===
+
+impl Reading {
+    /// Returns the value of the reading's record.
+    pub fn to_json(&self) -> String {
+        let mut ids = self.sender.split('/');
+        let mut next_id = || Value::from(ids.next().filter(|id| !id.is_empty()));
+        let quality = match self.quality {
+            BAD => "bad",
+            GOOD => "good",
+            STALE => "stale",
+            code => &code.to_string(),
+        };
+        format!(
+            r#"{{"group":{},"node":{},"device":{},"name":{},"type":"{}","value":{},"timestamp":{},"historical":{},"quality":"{quality}"}}"#,
+            next_id(),
+            next_id(),
+            next_id(),
+            Value::from(&*self.name),
+            self.datatype,
+            self.value,
+            self.timestamp_ms,
+            self.is_historical,
+        )
+    }
+}
+
+// === impl Tables ===
+
+impl Tables {
+    /// Applies the partition's next message. `is_last_birth` is asked whether the caller has passed
+    /// on every birth of the sender since the one with the given receipt.
+    pub fn apply(
+        &mut self,
+        topic: &Topic<'_>,
+        payload: &[u8],
+        receipt: Receipt,
+        is_last_birth: impl FnOnce(Receipt) -> bool,
+    ) -> Result<Decoded, Error> {
+        let key = sender_key(topic);
+        match topic.kind {
+            Kind::Command => return Ok(Decoded::default()),
+            // Even a birth that cannot be read ends the former aliases.
+            Kind::Birth => {
+                for ended in self.with_devices(&key) {
+                    self.remove(&ended);
+                }
+            }
+            Kind::Data | Kind::Death => {}
+        }
+        let payload = message::expand(payload)?;
+        let head = Payload::parse(&payload)?;
+        let received_ms = u64::try_from(receipt.timestamp_ms).unwrap_or(0);
+        let sent_ms = head.timestamp.unwrap_or(received_ms);
+        let seq = head.seq.and_then(|seq| u8::try_from(seq).ok());
+        let node = node_key(topic);
+        let unknown = Table::default();
+        if topic.kind == Kind::Birth {
+            self.advance(&node, seq);
+            let mut state = SenderState {
+                birth: Birth::parse(&payload)?,
+                born: receipt,
+                ..SenderState::default()
+            };
+            state.sequence.last = seq;
+            let decoded = read(&key, &payload, &state.birth.table, sent_ms);
+            self.insert(key.clone(), state);
+            self.changed.insert(key);
+            return decoded;
+        }
+        if self
+            .usable(&key)
+            .is_some_and(|state| !is_last_birth(state.born))
+        {
+            self.outdate(&key);
+        }
+        match (topic.kind, topic.device) {
+            (Kind::Death, Some(_)) => {
+                self.advance(&node, seq);
+                Ok(self.mark_dead(&key, sent_ms))
+            }
+            (Kind::Death, None) => {
+                if let Some(SenderState { birth, .. }) = self.usable(&key)
+                    && let Some((present, ended)) =
+                        birth.bd_seq.zip(birth.table.bd_seq_in(&payload)?)
+                    && present != ended
+                {
+                    return Ok(Decoded::default());
+                }
+                // The death is a will, whose own timestamp dates from the CONNECT.
+                Ok(self.mark_dead(&key, received_ms))
+            }
+            _ => {
+                let table = self.table_for_data(&node, &key, seq, head.timestamp);
+                read(&key, &payload, table.unwrap_or(&unknown), sent_ms)
+            }
+        }
+    }
+
+    /// Returns the table of the birth that a data message refers to, if that birth is known.
+    fn table_for_data(
+        &mut self,
+        node: &str,
+        key: &Arc<str>,
+        seq: Option<u8>,
+        sent_ms: Option<u64>,
+    ) -> Option<&Table> {
+        let is_next = self
+            .senders
+            .get(node)
+            .and_then(|node| node.sequence.is_continued_by(seq));
+        let born_ms = self
+            .senders
+            .get(key)
+            .and_then(|state| state.birth.timestamp);
+        if is_next == Some(false) && sent_ms.is_some() && sent_ms < born_ms {
+            // A link or a bridge has repeated a message from before the birth.
+            return None;
+        }
+        self.advance(node, seq);
+        let state = self.senders.get_mut(key)?;
+        if std::mem::take(&mut state.is_dead) {
+            state.is_outdated |= is_next != Some(true);
+            self.changed.insert(key.clone());
+        }
+        self.usable(key).map(|state| &state.birth.table)
+    }
+
+    /// Notes the number of a message from an edge node or its devices. After a death, only the next
+    /// number shows that the death was a late will, rather than that a birth is missing.
+    fn advance(&mut self, node: &str, seq: Option<u8>) {
+        let Some(state) = self.senders.get_mut(node) else {
+            return;
+        };
+        let is_next = state.sequence.is_continued_by(seq) == Some(true);
+        let was_dead = std::mem::take(&mut state.is_dead);
+        if was_dead {
+            self.changed.insert(node.into());
+        }
+        if state.sequence.advance(seq) || (was_dead && !is_next) {
+            for key in self.with_devices(node) {
+                self.outdate(&key);
+            }
+        }
+    }
+
+    /// Returns a stale reading for each metric of a sender and its devices, except dead ones.
+    fn mark_dead(&mut self, key: &str, timestamp_ms: u64) -> Decoded {
+        let mut decoded = Decoded::default();
+        for sender in self.with_devices(key) {
+            let Some(state) = self.senders.get_mut(&sender).filter(|state| !state.is_dead) else {
+                continue;
+            };
+            state.is_dead = true;
+            let declared = state.birth.table.by_name.iter();
+            decoded
+                .readings
+                .extend(declared.map(|(name, declaration)| Reading {
+                    sender: sender.clone(),
+                    name: name.clone(),
+                    is_historical: false,
+                    datatype: type_name(declaration.datatype),
+                    value: Value::Null,
+                    timestamp_ms,
+                    quality: STALE,
+                }));
+            self.changed.insert(sender);
+        }
+        decoded
+    }
+
+    fn usable(&self, key: &str) -> Option<&SenderState> {
+        self.senders.get(key).filter(|state| !state.is_outdated)
+    }
+
+    fn outdate(&mut self, key: &Arc<str>) {
+        if let Some(state) = self.senders.get_mut(key).filter(|state| !state.is_outdated) {
+            state.is_outdated = true;
+            self.changed.insert(key.clone());
+        }
+    }
+
+    /// Returns the known senders among `key` and, if that is an edge node, its devices.
+    fn with_devices(&self, key: &str) -> Vec<Arc<str>> {
+        let later = self
+            .senders
+            .range::<str, _>((Bound::Included(key), Bound::Unbounded));
+        let belongs =
+            |other: &Arc<str>| **other == *key || (key.ends_with('/') && other.starts_with(key));
+        later
+            .map(|(other, _)| other.clone())
+            .take_while(belongs)
+            .collect()
+    }
+
+    fn insert(&mut self, key: Arc<str>, state: SenderState) {
+        self.memory_bytes += key.len() + state.birth.memory_bytes();
+        self.senders.insert(key, state);
+    }
+
+    fn remove(&mut self, key: &str) {
+        if let Some((key, state)) = self.senders.remove_entry(key) {
+            self.memory_bytes -= key.len() + state.birth.memory_bytes();
+            self.changed.insert(key);
+        }
+    }
+
+    /// Forgets an edge node's last number, because the next message does not follow it in the log.
+    pub fn forget_sequence(&mut self, topic: &Topic<'_>) {
+        if let Some(state) = self.senders.get_mut(node_key(topic).as_str()) {
+            state.sequence = Sequence::default();
+        }
+    }
+
+    /// The approximate size of the tables in memory.
+    pub fn memory_bytes(&self) -> usize {
+        self.memory_bytes
+    }
+
+    /// Forgets senders until the tables have at most `bytes_max`: first the dead and outdated ones,
+    /// and then the most recently born. Returns the number of living senders among them.
+    pub fn shrink_to(&mut self, bytes_max: usize) -> u64 {
+        let rank = |(key, state): (&Arc<str>, &SenderState)| {
+            (
+                state.is_dead || state.is_outdated,
+                state.born.offset,
+                key.clone(),
+            )
+        };
+        let mut ranked: Vec<_> = self.senders.iter().map(rank).collect();
+        ranked.sort_unstable();
+        let mut living = 0;
+        while self.memory_bytes > bytes_max
+            && let Some((is_over, _, key)) = ranked.pop()
+        {
+            self.remove(&key);
+            if !is_over {
+                living += 1;
+            }
+        }
+        living
+    }
+
+    /// Iterates over the senders that have changed since the last call, each with its stored form,
+    /// or with `None` if it is forgotten.
+    pub fn take_changes(&mut self) -> impl Iterator<Item = (Arc<str>, Option<Vec<u8>>)> {
+        let changed = std::mem::take(&mut self.changed);
+        changed.into_iter().map(|key| {
+            let stored = self.senders.get(&key).map(SenderState::encode);
+            (key, stored)
+        })
+    }
+
+    /// Applies one item of [`Tables::take_changes`]. A corrupt item forgets the sender.
+    pub fn load(&mut self, key: &str, stored: Option<&[u8]>) {
+        self.remove(key);
+        self.changed.remove(key);
+        if let Some(Ok(state)) = stored.map(SenderState::decode) {
+            self.insert(key.into(), state);
+        }
+    }
+}
+
+// === impl SenderState ===
+
+impl SenderState {
+    fn encode(&self) -> Vec<u8> {
+        let mut stored = Vec::new();
+        put(&mut stored, 1, Wire::Bytes(&self.birth.encode()));
+        put_number(&mut stored, 2, Some(self.born.offset.cast_unsigned()));
+        put_number(&mut stored, 3, Some(self.born.timestamp_ms.cast_unsigned()));
+        put_number(&mut stored, 4, self.is_dead.then_some(1));
+        put_number(&mut stored, 5, self.is_outdated.then_some(1));
+        // A living sender's number changes without a new record.
+        put_number(
+            &mut stored,
+            6,
+            self.sequence.last.filter(|_| self.is_dead).map(u64::from),
+        );
+        stored
+    }
+
+    fn decode(stored: &[u8]) -> Result<Self, Error> {
+        let mut state = Self::default();
+        for field in fields(stored) {
+            match field? {
+                (1, Wire::Bytes(birth)) => state.birth = Birth::parse(birth)?,
+                (2, Wire::Varint(offset)) => state.born.offset = offset.cast_signed(),
+                (3, Wire::Varint(time)) => state.born.timestamp_ms = time.cast_signed(),
+                (4, _) => state.is_dead = true,
+                (5, _) => state.is_outdated = true,
+                (6, Wire::Varint(seq)) => state.sequence.last = u8::try_from(seq).ok(),
+                _ => {}
+            }
+        }
+        Ok(state)
+    }
+}

@@ -1,0 +1,199 @@
+use std::io::Write;
+
+use mainstem_payload::wire::{
+    Wire,
+    Wire::{Bytes, Fixed32, Fixed64, Varint},
+    put,
+};
+use serde_json::json;
+
+use super::*;
+
+fn message<const N: usize>(fields: [(u32, Wire<'_>); N]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    for (number, wire) in fields {
+        put(&mut bytes, number, wire);
+    }
+    bytes
+}
+
+fn metric<const N: usize>(fields: [(u32, Wire<'_>); N]) -> Vec<u8> {
+    message([(2, Bytes(&message(fields)))])
+}
+
+fn declared(name: &str, alias: u64, value: u64) -> Vec<u8> {
+    metric([
+        (1, Bytes(name.as_bytes())),
+        (2, Varint(alias)),
+        (4, Varint(3)),
+        (10, Varint(value)),
+    ])
+}
+
+fn aliased(alias: u64, value: u64) -> Vec<u8> {
+    metric([(2, Varint(alias)), (10, Varint(value))])
+}
+
+fn typed(datatype: u64, field: u32, value: Wire<'_>) -> Vec<u8> {
+    metric([(1, Bytes(b"m")), (4, Varint(datatype)), (field, value)])
+}
+
+/// Applies a message, and returns the names of its readings.
+fn apply(tables: &mut Tables, topic: &str, seq: u64, parts: &[Vec<u8>]) -> String {
+    let name = format!("spBv1.0/g/{topic}");
+    let topic = Topic::parse(&name).expect("a Sparkplug topic");
+    let payload = [message([(3, Varint(seq))]), parts.concat()].concat();
+    let decoded = tables.apply(&topic, &payload, Receipt::default(), |_| true);
+    let readings = decoded.unwrap_or_default().readings;
+    Vec::from_iter(readings.iter().map(|reading| &*reading.name)).join(" ")
+}
+
+/// Returns the tables of an edge node and its device, whose next number is 2.
+fn born() -> Tables {
+    let mut tables = Tables::default();
+    let sent = message([(1, Varint(1000))]);
+    apply(
+        &mut tables,
+        "NBIRTH/n",
+        0,
+        &[sent, declared("a", 0, 0), declared("bdSeq", 9, 7)],
+    );
+    apply(&mut tables, "DBIRTH/n/d", 1, &[declared("b", 1, 0)]);
+    tables
+}
+
+#[test]
+fn values_follow_their_types() {
+    for (payload, expected) in [
+        (typed(1, 10, Varint(0xe9)), json!(-23)),
+        (typed(1, 10, Varint(0xffff_ffe9)), json!(-23)),
+        (typed(4, 11, Varint(1 << 63)), json!(i64::MIN)),
+        (typed(8, 11, Varint(u64::MAX)), json!(u64::MAX)),
+        (typed(0, 10, Varint(255)), json!("255 if unsigned")),
+        (typed(9, 12, Fixed32(21.1_f32.to_bits())), json!(21.1)),
+        (
+            typed(9, 12, Fixed32(f32::NEG_INFINITY.to_bits())),
+            json!("-Infinity"),
+        ),
+        (typed(10, 13, Fixed64(f64::NAN.to_bits())), json!("NaN")),
+        (typed(3, 7, Varint(1)), json!(null)),
+        (
+            typed(23, 16, Bytes(&[0xd0, 0x8a, 0x30, 0x75])),
+            json!([-30000, 30000]),
+        ),
+        (
+            typed(32, 16, Bytes(&[3, 0, 0, 0, 0x20])),
+            json!([false, false, true]),
+        ),
+        (typed(33, 16, Bytes(b"a\0\0")), json!(["a", ""])),
+    ] {
+        assert_eq!(
+            to_json(&payload, None),
+            Ok(json!({"metrics": {"m": expected}}))
+        );
+    }
+}
+
+#[test]
+fn members_of_a_template_get_their_types_from_the_birth() {
+    let birth = Birth::parse(&typed(19, 18, Bytes(&declared("x", 4, 0)))).expect("a birth");
+    let data = typed(0, 18, Bytes(&aliased(4, u32::MAX.into())));
+    assert_eq!(
+        to_json(&data, Some(&birth)),
+        Ok(json!({"metrics": {"m": {"metrics": {"x": -1}}}}))
+    );
+    assert_eq!(Birth::parse(&birth.encode()), Ok(birth));
+}
+
+#[test]
+fn deep_large_and_compressed_payloads_are_bounded() {
+    let deep = (0..100).fold(Vec::new(), |inner, _| typed(19, 18, Bytes(&inner)));
+    assert_eq!(Birth::parse(&deep), Err(Error::TooLarge));
+    let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+    encoder
+        .write_all(&vec![0; PAYLOAD_BYTES_MAX + 1])
+        .expect("in memory");
+    let body = encoder.finish().expect("in memory");
+    let compressed = message([(4, Bytes(b"SPBV1.0_COMPRESSED")), (5, Bytes(&body))]);
+    for payload in [deep, compressed, typed(22, 16, Bytes(&vec![0; 1 << 20]))] {
+        assert_eq!(to_json(&payload, None), Err(Error::TooLarge));
+    }
+}
+
+#[test]
+fn any_birth_of_a_node_ends_all_its_aliases() {
+    for birth in [
+        vec![vec![0xff]],
+        vec![declared("x", 0, 0), declared("y", 0, 0)],
+    ] {
+        let tables = &mut born();
+        apply(tables, "NBIRTH/n2", 0, &birth);
+        assert_eq!(apply(tables, "DDATA/n/d", 2, &[aliased(1, 5)]), "b");
+        apply(tables, "NBIRTH/n", 0, &birth);
+        assert_eq!(apply(tables, "NDATA/n", 1, &[aliased(0, 5)]), "");
+        assert_eq!(apply(tables, "DDATA/n/d", 2, &[aliased(1, 5)]), "");
+    }
+}
+
+#[test]
+fn only_the_present_births_death_counts_and_only_once() {
+    for death in [aliased(9, 7), Vec::new()] {
+        let tables = &mut Tables::default();
+        for (key, stored) in born().take_changes() {
+            tables.load(&key, stored.as_deref());
+        }
+        assert_eq!(apply(tables, "NDEATH/n", 0, &[aliased(9, 6)]), "");
+        assert_eq!(apply(tables, "NDEATH/n", 0, &[death]), "a bdSeq b");
+        assert_eq!(apply(tables, "NDEATH/n", 0, &[]), "");
+    }
+}
+
+#[test]
+fn data_after_a_death_has_names_only_if_it_continues_the_numbers() {
+    for (seq, expected) in [(2, "b"), (5, "")] {
+        let tables = &mut born();
+        apply(tables, "NDEATH/n", 0, &[]);
+        apply(tables, "NDATA/n", seq, &[]);
+        assert_eq!(
+            apply(tables, "DDATA/n/d", seq + 1, &[aliased(1, 5)]),
+            expected
+        );
+    }
+}
+
+#[test]
+fn lost_data_keeps_the_names_and_a_lost_birth_ends_them() {
+    let tables = &mut born();
+    let repeated = [message([(1, Varint(999))]), aliased(0, 5)];
+    assert_eq!(apply(tables, "NDATA/n", 80, &repeated), "");
+    for (seq, expected) in [(40, "a"), (1, ""), (2, "")] {
+        assert_eq!(apply(tables, "NDATA/n", seq, &[aliased(0, 5)]), expected);
+    }
+}
+
+#[test]
+fn full_tables_forget_the_dead_first() {
+    let tables = &mut born();
+    apply(tables, "DDEATH/n/d", 2, &[]);
+    assert_eq!(tables.shrink_to(tables.memory_bytes() - 1), 0);
+    assert_eq!((tables.shrink_to(0), tables.memory_bytes()), (1, 0));
+}
+
+#[test]
+fn a_route_splits_a_node_by_its_filter_or_by_its_key() {
+    for (filter, key, partitions, expected) in [
+        ("spBv1.0/#", None, 1, false),
+        ("spBv1.0/#", None, 4, true),
+        ("spBv1.0/{g}/+/{n}/#", Some("{g}/{n}"), 4, false),
+        ("spBv1.0/{g}/+/{n}/{d...}", Some("{n}/{d}"), 4, true),
+        ("spBv1.0/+/DDATA/#", None, 1, true),
+        ("spBv1.0/+/+/+", None, 1, true),
+        ("spBv1.0/STATE/+", None, 4, false),
+    ] {
+        assert_eq!(
+            route_may_split(filter, key, partitions),
+            expected,
+            "{filter}"
+        );
+    }
+}
