@@ -13,6 +13,7 @@ mod ends;
 mod groups;
 mod produce;
 mod records;
+mod registry;
 mod rpc;
 mod search;
 mod topics;

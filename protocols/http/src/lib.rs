@@ -1,10 +1,11 @@
-//! The HTTP/1 client of the command line, the JWKS download and the login service.
+//! The HTTP/1 client of the command line, the JWKS download, the login service and the schema registry.
 //!
 //! A request is bounded in time and in response size, and uses its own connection, plain or over
 //! TLS. Only the login service keeps connections open, in a [`pool`]. The client uses no proxy, and
 //! only [`get`] follows redirects.
 
 mod pool;
+mod registry;
 
 use std::{
     io,
@@ -31,7 +32,10 @@ use rustls::{
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 
-pub use self::pool::login_service;
+pub use self::{
+    pool::login_service,
+    registry::{Registered, Registry, RegistryError, RegistryOptions},
+};
 
 /// The limits of [`get`].
 const GET_LIMITS: Limits = Limits {

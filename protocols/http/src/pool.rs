@@ -60,7 +60,7 @@ struct Connection {
 
 /// The reason why the login service's URL, headers file or CA file is unusable.
 #[derive(Debug, thiserror::Error)]
-enum SettingError {
+pub(super) enum SettingError {
     #[error("the node is shutting down")]
     ShuttingDown,
     #[error(transparent)]
@@ -125,7 +125,7 @@ pub async fn login_service(env: &Env, config: &Config) -> Result<Option<HttpsPos
     Ok(Some(post))
 }
 
-async fn read(env: &Env, path: &Path) -> Result<Vec<u8>, SettingError> {
+pub(super) async fn read(env: &Env, path: &Path) -> Result<Vec<u8>, SettingError> {
     let fs = env.fs.clone();
     let path = path.to_owned();
     let read = env.blocking("read secret", move || fs.read(&path, FILE_BYTES_MAX));
@@ -133,7 +133,10 @@ async fn read(env: &Env, path: &Path) -> Result<Vec<u8>, SettingError> {
     Ok(read?)
 }
 
-async fn trust(env: &Env, ca_file: Option<&Path>) -> Result<Arc<ClientConfig>, SettingError> {
+pub(super) async fn trust(
+    env: &Env,
+    ca_file: Option<&Path>,
+) -> Result<Arc<ClientConfig>, SettingError> {
     let trust = match ca_file {
         None => Trust::System,
         Some(path) => {

@@ -10,6 +10,7 @@ mod kafka_link;
 mod links;
 mod mosquitto;
 mod node;
+mod payloads;
 mod peers;
 mod security;
 mod sparkplug;
@@ -73,6 +74,8 @@ pub static TARGETS: &[Target] = &[
     security::MOSQUITTO_ACLS,
     sparkplug::PAYLOAD,
     links::MQTT_REMOTE,
+    payloads::SCHEMA,
+    payloads::PAYLOAD,
     mosquitto::CONF,
     mosquitto::DATABASE,
     mosquitto::DYNAMIC_SECURITY,
