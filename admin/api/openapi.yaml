@@ -468,8 +468,8 @@ paths:
           description: 'Only records whose value, MQTT topic, key or headers contain this text.'}
         - &where {name: where, in: query, schema: {type: string},
           description: 'Only records whose payload meets this condition, such as `celsius>30 and not (mode=off or state="door open")`.'}
-        - &decode {name: decode, in: query, schema: {type: string, enum: [auto, json, cbor, msgpack]},
-          description: 'How payloads are read. With it, a binary payload is also given as `decoded`.'}
+        - &decode {name: decode, in: query, schema: {type: string, enum: [auto, all, json, cbor, msgpack]},
+          description: 'How payloads are read. With it, CBOR and MessagePack are also given as `decoded`, and with `all` every known encoding is.'}
         - {name: fields, in: query, schema: {type: string}, description: 'Up to 16 paths, separated by commas.'}
         - {name: client_id, in: query, schema: {type: string}, description: Only records that this MQTT client has published.}
       responses: &readRecords
@@ -834,7 +834,8 @@ paths:
       summary: A retained message
       x-needs: describe
       x-also-needs: Read on the MQTT topic
-      parameters: [{name: topic, in: query, required: true, schema: {type: string}}]
+      parameters: [{name: topic, in: query, required: true, schema: {type: string}},
+        {name: decode, in: query, schema: {type: boolean}, description: Also gives a binary payload as `decoded`.}]
       responses: &getRetained
         '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/Message'}}}}
         '404': {$ref: '#/components/responses/Rejected', description: No such retained message.}
@@ -1979,7 +1980,8 @@ components:
       description: A binary payload as the text of JSON.
       type: object
       required: [encoding, json]
-      properties: {encoding: {type: string, enum: [cbor, msgpack]}, json: {$ref: '#/components/schemas/Excerpt'}}
+      properties: {encoding: {type: string, enum: [cbor, msgpack, protobuf, protobuf_numbers, avro, framed_json]},
+        json: {$ref: '#/components/schemas/Excerpt'}}
     Scanned:
       description: How far a read of records has come.
       type: object
@@ -2233,6 +2235,7 @@ components:
       required: [topic, qos, payload_bytes, published_at_ms, expires_at_ms, withheld]
       properties: {topic: {type: string}, qos: {$ref: '#/components/schemas/Qos'}, payload_bytes: {type: integer},
         published_at_ms: {type: integer}, expires_at_ms: {type: [integer, 'null']}, withheld: {type: boolean},
+        decoded: {$ref: '#/components/schemas/Decoded'},
         payload: {description: 'Only with `values`: the first 256 bytes, or null if the caller may not read the message.',
           oneOf: [{$ref: '#/components/schemas/Binary'}, {type: 'null'}]}}
     RetainedPage:
@@ -2262,7 +2265,7 @@ components:
       description: '`topic` is the full name. `below` counts the messages of all deeper levels.'
       type: object
       required: [topic, has_children, retained]
-      properties: {topic: {type: string}, has_children: {type: boolean}, below: {$ref: '#/components/schemas/MessageCount'},
+      properties: {topic: {type: string}, has_children: {type: boolean}, decoded: {$ref: '#/components/schemas/Decoded'}, below: {$ref: '#/components/schemas/MessageCount'},
         retained: {oneOf: [{$ref: '#/components/schemas/Retained'}, {type: 'null'}]}}
     RetainedTreePage:
       allOf: [{$ref: '#/components/schemas/Page'}]
@@ -2271,14 +2274,21 @@ components:
     Message:
       type: object
       required: [topic, payload, qos, retain, properties]
-      properties: {topic: {type: string}, payload: {$ref: '#/components/schemas/Binary'},
+      properties: {topic: {type: string}, payload: {$ref: '#/components/schemas/Binary'}, decoded: {$ref: '#/components/schemas/Decoded'},
         qos: {$ref: '#/components/schemas/Qos'}, retain: {type: boolean},
         properties: {$ref: '#/components/schemas/Properties'}}
+    JsonToEncode:
+      description: The text of JSON, which the node encodes by the topic's newest schema.
+      type: object
+      additionalProperties: false
+      required: [encode]
+      properties: {encode: {type: string}}
     NewMessage:
       type: object
       additionalProperties: false
       required: [topic, payload]
-      properties: {topic: {type: string}, payload: {$ref: '#/components/schemas/Binary'},
+      properties: {topic: {type: string},
+        payload: {oneOf: [{$ref: '#/components/schemas/Binary'}, {$ref: '#/components/schemas/JsonToEncode'}]},
         qos: {$ref: '#/components/schemas/Qos'}, retain: {type: boolean},
         properties: {$ref: '#/components/schemas/NewProperties'}}
     Properties:

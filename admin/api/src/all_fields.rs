@@ -47,7 +47,7 @@ pub(super) fn add(found: SearchPage<Record>, encoding: Encoding) -> SearchPage<F
 }
 
 fn fields_of(record: &Record, encoding: Encoding) -> Option<BTreeMap<String, String>> {
-    let may_be_json = matches!(encoding, Encoding::Auto | Encoding::Json);
+    let may_be_json = matches!(encoding, Encoding::All | Encoding::Json);
     let decoded = record.decoded.as_ref().map(|payload| &payload.json);
     let mut found = FoundFields::default();
     if let Some(payload) = decoded.or(record.value.as_ref()) {

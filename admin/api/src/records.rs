@@ -176,7 +176,10 @@ pub(super) async fn read(mut call: Call) -> Reply {
     }
     let end = query.end()?;
     let (mut read, wait) = query.into_read()?;
-    let fields_encoding = has_all_fields.then(|| *read.search.decode.get_or_insert(Encoding::Auto));
+    if has_all_fields && matches!(read.search.decode, None | Some(Encoding::Auto)) {
+        read.search.decode = Some(Encoding::All);
+    }
+    let fields_encoding = read.search.decode.filter(|_| has_all_fields);
     let tail = stop_at(&call, &mut read, end).await?;
     let operator = call.operator()?;
     let env = call.env().clone();

@@ -293,7 +293,7 @@ pub struct Record {
     /// subscribers do not receive the record.
     pub mqtt: Option<MqttView>,
     /// The record's value, decoded for display. Absent unless the read requests decoding and the
-    /// value is CBOR or MessagePack.
+    /// value has a known binary encoding.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub decoded: Option<Decoded>,
     /// The text of each field that the read asked to extract from the record's payload, or `None`

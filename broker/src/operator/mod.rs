@@ -44,6 +44,7 @@ struct OperatorState {
     lag_samples: groups::LagSamples,
     history: usage::History,
     turns: records::InspectionGate,
+    registered: registry::SchemaCache,
 }
 
 /// Returns the partition with the index `only`, or all partitions of the topic. Fails if there is
@@ -87,6 +88,7 @@ impl Operator {
             lag_samples: groups::LagSamples::default(),
             history: usage::History::default(),
             turns: records::InspectionGate::default(),
+            registered: registry::SchemaCache::default(),
         });
         fanout::serve(&shared);
         let operator = Self(shared);

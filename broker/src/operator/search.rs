@@ -48,17 +48,27 @@ pub struct ConditionReport {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Encoding {
-    /// Detects JSON, or a map or an array in CBOR or MessagePack.
+    /// Uses a schema, or detects the encoding. Only CBOR and MessagePack are also returned as JSON,
+    /// because released clients know no other encoding.
     Auto,
     Json,
     Cbor,
     Msgpack,
+    /// Like [`Self::Auto`], and returns every binary payload as JSON. A read cannot name the
+    /// following encodings, which are only its results.
+    All,
+    Protobuf,
+    /// Protobuf without a schema, whose fields are named by their numbers.
+    ProtobufNumbers,
+    Avro,
+    /// JSON behind Confluent's prefix.
+    FramedJson,
 }
 
 /// A binary payload as JSON.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Decoded {
-    /// The binary encoding that the payload was decoded from: CBOR or MessagePack.
+    /// The binary encoding that the payload was decoded from.
     pub encoding: Encoding,
     /// The JSON as text, so that a reader need not round large integers.
     pub json: Excerpt,
@@ -95,7 +105,7 @@ pub struct Summary {
     /// The value of the latest summarised record. `None` for a tombstone, and if a field is
     /// measured.
     pub value: Option<Excerpt>,
-    /// The value of the latest summarised record as JSON, if the value is CBOR or MessagePack and
+    /// The value of the latest summarised record as JSON, if the value is binary and
     /// not truncated.
     pub decoded: Option<Decoded>,
     /// The minimum, maximum, mean and last value of the measured payload field. `None` unless a
@@ -119,10 +129,11 @@ impl FromStr for Encoding {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         match text {
             "auto" => Ok(Self::Auto),
+            "all" => Ok(Self::All),
             "json" => Ok(Self::Json),
             "cbor" => Ok(Self::Cbor),
             "msgpack" => Ok(Self::Msgpack),
-            _ => Err("expected auto, json, cbor or msgpack"),
+            _ => Err("expected auto, all, json, cbor or msgpack"),
         }
     }
 }

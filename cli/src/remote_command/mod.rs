@@ -12,6 +12,7 @@ mod configs;
 mod confirm;
 mod csv;
 pub(crate) mod debug;
+mod decoding;
 mod denials;
 mod emqx_users;
 pub(crate) mod group;

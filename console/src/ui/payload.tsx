@@ -17,7 +17,14 @@ const SHOWN_PAIRS_MAX = 100;
 
 type Format = "text" | "json" | "hex";
 
-export const ENCODINGS = { cbor: "CBOR", msgpack: "MessagePack" };
+export const ENCODINGS = {
+  cbor: "CBOR",
+  msgpack: "MessagePack",
+  protobuf: "Protobuf",
+  protobuf_numbers: "Protobuf?",
+  avro: "Avro",
+  framed_json: "JSON",
+};
 
 interface PayloadProps {
   content: Binary;
@@ -79,6 +86,7 @@ export function Payload({ content, bytes: wholeBytes, decoded, file, whole }: Pa
       <p class="part-foot">
         <span>
           {shown < total && `Cut: the first ${size(shown)} of ${size(total)}.`}
+          {format === "json" && decoded?.encoding === "protobuf_numbers" && "No schema fits, so types are guessed."}
           {isUnformatted && `Not formatted: this JSON has over ${DEPTH_MAX} levels or ${count(LINES_MAX)} lines.`}
         </span>
         <button type="button" class="link" onClick={save}>

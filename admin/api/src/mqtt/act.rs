@@ -6,7 +6,10 @@ use mainstem_broker::{
 };
 use serde::Deserialize;
 
-use super::requests::{OfClient, OfTopic, OfTrace, StartTrace};
+use super::{
+    payloads::NewMessage,
+    requests::{OfClient, OfTopic, OfTrace, StartTrace},
+};
 use crate::{
     call::{BODY_BYTES_MAX, Call},
     query::parsed,
@@ -41,7 +44,8 @@ pub(crate) async fn delete_retained(mut call: Call) -> Reply {
 
 pub(crate) async fn publish(mut call: Call) -> Reply {
     let mqtt = call.mqtt()?;
-    let message = call.published(1).await?;
+    let message: NewMessage = call.published(1).await?;
+    let message = message.encode(&call).await?;
     let query: PublishQuery = call.query()?;
     let wants_count = parsed("recipients", query.recipients)?.unwrap_or(false);
     // The count comes first, because a device may disconnect as soon as it has its command.

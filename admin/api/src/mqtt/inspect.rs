@@ -3,8 +3,11 @@
 use mainstem_broker::mqtt_api::{Paging, Selection};
 use serde::Deserialize;
 
-use super::requests::{
-    EventsQuery, OfClient, OfTopic, RetainedQuery, SessionsQuery, SubscriptionsQuery, TreeQuery,
+use super::{
+    payloads::{WithDecoded, decode_page},
+    requests::{
+        EventsQuery, OfClient, RetainedQuery, SessionsQuery, SubscriptionsQuery, TreeQuery,
+    },
 };
 use crate::{
     call::Call,
@@ -25,6 +28,13 @@ struct WithValues<T> {
 #[serde(deny_unknown_fields)]
 struct CountQuery {
     filter: Option<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct MessageQuery {
+    topic: String,
+    decode: Option<String>,
 }
 
 pub(crate) async fn clients(mut call: Call) -> Reply {
@@ -64,7 +74,8 @@ pub(crate) async fn retained(mut call: Call) -> Reply {
     let admin = mqtt.admin();
     let paging = paging(listing.limit, listing.cursor)?;
     Ok(if parsed("values", values)?.unwrap_or(false) {
-        as_json(&admin.retained_values(&call.caller, filter, &paging).await?)
+        let page = admin.retained_values(&call.caller, filter, &paging).await?;
+        as_json(&decode_page(&call, page, |value| Some(value)).await?)
     } else {
         as_json(&admin.retained(&call.caller, filter, &paging).await?)
     })
@@ -78,7 +89,7 @@ pub(crate) async fn retained_tree(mut call: Call) -> Reply {
     let paging = paging(listing.limit, listing.cursor)?;
     Ok(if parsed("values", values)?.unwrap_or(false) {
         let page = admin.retained_tree_values(&call.caller, parent, &paging);
-        as_json(&page.await?)
+        as_json(&decode_page(&call, page.await?, |branch| branch.retained.as_ref()).await?)
     } else {
         as_json(&admin.retained_tree(&call.caller, parent, &paging).await?)
     })
@@ -93,10 +104,17 @@ pub(crate) async fn retained_count(mut call: Call) -> Reply {
 }
 
 pub(crate) async fn retained_message(mut call: Call) -> Reply {
-    let OfTopic { topic } = call.parameters().await?;
+    let MessageQuery { topic, decode } = call.parameters().await?;
     let mqtt = call.mqtt()?;
-    let message = mqtt.admin().retained_message(&call.caller, &topic).await?;
-    Ok(as_json(&message))
+    let item = mqtt.admin().retained_message(&call.caller, &topic).await?;
+    let mut decoded = None;
+    if parsed("decode", decode)?.unwrap_or(false) {
+        let operator = call.operator()?;
+        decoded = operator
+            .decode_retained(&call.caller, &topic, &item.payload, usize::MAX)
+            .await;
+    }
+    Ok(as_json(&WithDecoded { item, decoded }))
 }
 
 pub(crate) async fn events(mut call: Call) -> Reply {

@@ -4,6 +4,7 @@ pub(super) mod act;
 pub mod delayed;
 pub mod device;
 pub(super) mod inspect;
+pub mod payloads;
 pub mod requests;
 pub mod routes;
 pub(super) mod shared;

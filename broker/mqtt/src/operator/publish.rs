@@ -8,6 +8,7 @@ use mainstem_broker_mqtt_base::{
     Publish, PublishError, Rejection, is_reserved_for_presence, limits::STORED_PACKET_BYTES_MAX,
 };
 use mainstem_env::BoxFuture;
+use mainstem_record::TopicId;
 
 use super::{MqttAdmin, STRING_BYTES_MAX, check_topic};
 use crate::{
@@ -105,6 +106,28 @@ impl MqttAdmin {
             self.audit(caller, "publish", "mqtt", &published.topic);
             Ok(published)
         })
+    }
+
+    /// Returns the Kafka topic that would store a publish to `name`, if that topic exists.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] for a bad name, or [`Error::Denied`] if `caller` may not publish there.
+    pub fn destination(&self, caller: &Caller, name: &str) -> Result<Option<TopicId>, Error> {
+        check_topic(name)?;
+        let parts = &self.0;
+        let image = parts.core.image();
+        let name = parts.delayed.topics.target(name);
+        let stored_in = parts.router.planned_route(&image, name);
+        if let Some(rules) = &parts.rules
+            && !rules.compile(caller).may_write(name, stored_in)
+        {
+            rules.audit_denial(caller, "write", name);
+            let principal = &caller.principal;
+            return Err(Error::Denied(format!(
+                "{principal} is not allowed to publish to this topic"
+            )));
+        }
+        Ok(image.topic(stored_in).map(|topic| topic.id))
     }
 
     pub(super) async fn store(

@@ -20,6 +20,7 @@ use mainstem_env::BoxFuture;
 
 use super::{AdminParts, MqttAdmin, check_filter, check_topic};
 use crate::{
+    RetainedRecord,
     limits::RETAINED_SCAN_STEP,
     mqtt_api::{Message, Properties, Published, Retained},
 };
@@ -125,6 +126,31 @@ impl MqttAdmin {
         name: &'a str,
     ) -> BoxFuture<'a, Result<Message, Error>> {
         Box::pin(async move {
+            let parts = &self.0;
+            let message = self.retained_record(caller, name).await?.message;
+            Ok(Message {
+                topic: message.topic.clone(),
+                payload: Binary::of(&message.payload),
+                qos: message.qos as u8,
+                retain: true,
+                properties: Properties {
+                    expiry_seconds: message.seconds_left(&parts.core.env.timeline()),
+                    ..message.properties.clone().into()
+                },
+            })
+        })
+    }
+
+    /// Like [`Self::retained_message`], with the position of the message's record.
+    ///
+    /// # Errors
+    /// As [`Self::retained_message`].
+    pub fn retained_record<'a>(
+        &'a self,
+        caller: &'a Caller,
+        name: &'a str,
+    ) -> BoxFuture<'a, Result<RetainedRecord, Error>> {
+        Box::pin(async move {
             check_topic(name)?;
             let parts = &self.0;
             let denied = || {
@@ -148,15 +174,10 @@ impl MqttAdmin {
             {
                 return Err(denied());
             }
-            Ok(Message {
-                topic: message.topic.clone(),
-                payload: Binary::of(&message.payload),
-                qos: message.qos as u8,
-                retain: true,
-                properties: Properties {
-                    expiry_seconds: message.seconds_left(&parts.core.env.timeline()),
-                    ..message.properties.clone().into()
-                },
+            Ok(RetainedRecord {
+                message: entry.message,
+                partition: entry.partition,
+                offset: entry.offset,
             })
         })
     }

@@ -9,6 +9,8 @@
 
 mod condition;
 mod cursor;
+mod decoder;
+mod messages;
 mod payload;
 mod probe;
 mod range;
@@ -34,6 +36,7 @@ pub use self::condition::Condition;
 pub(super) use self::turns::InspectionGate;
 use self::{
     cursor::{Cursor, Direction},
+    decoder::Decoder,
     probe::Probe,
     range::RangeEnd,
     scan::{Budget, Scan, ScanError},
@@ -43,8 +46,8 @@ use self::{
 use super::{
     Operator,
     api::{
-        Grouping, Origin, RECORDS_PAGE_MAX, ReadRecords, Record, RecordPage, SearchPage, Selector,
-        Start, Summary, Unavailable,
+        Encoding, Grouping, Origin, RECORDS_PAGE_MAX, ReadRecords, Record, RecordPage, SearchPage,
+        Selector, Start, Summary, Unavailable,
     },
     ends::{Bounds, Ends},
     partitions_of,
@@ -223,10 +226,10 @@ impl Operator {
             return Err(Error::Invalid("step_ms must be at least 1".to_owned()));
         }
         let probe = Arc::new(Probe::new(&read.search, Some(grouping))?);
-        let take = |scans: &mut [Scan], _: Direction, _: i64| -> Vec<Tally> {
+        let take = |scans: &mut [Scan], _: Direction, _: i64| -> Vec<(Tally, Viewer)> {
             scans
                 .iter_mut()
-                .map(|scan| std::mem::take(&mut scan.tally))
+                .map(|scan| (std::mem::take(&mut scan.tally), scan.viewer.clone()))
                 .collect()
         };
         let page = self.record_page(caller, read, &probe, take).await?;
@@ -234,8 +237,8 @@ impl Operator {
         let finish = move || {
             page.map_items(|tallies| {
                 let mut items = Vec::new();
-                for tally in tallies {
-                    tally.finish(&probe, &mut items);
+                for (tally, viewer) in tallies {
+                    tally.finish(&viewer, &mut items);
                 }
                 items
             })
@@ -362,6 +365,9 @@ impl Operator {
             }
             let has_mqtt = lens.shows(&topic);
             let has_kafka = self.allows(caller, Operation::Read, Resource::Topic(&topic.name));
+            let versions = probe.uses_schemas().then(|| self.schema_versions(topic.id));
+            let encoding = probe.encoding.unwrap_or(Encoding::Auto);
+            let decoder = Decoder::new(encoding, versions.unwrap_or_default());
             viewers.extend(ids.into_iter().map(|id| Viewer {
                 id,
                 topic: topic.clone(),
@@ -372,6 +378,7 @@ impl Operator {
                 has_kafka,
                 bytes_max: read.bytes_max,
                 probe: probe.clone(),
+                decoder: decoder.clone(),
             }));
         }
         Ok(viewers)
@@ -483,7 +490,8 @@ impl Operator {
             began: position,
             position,
             reached_ms: None,
+            wanted: BTreeSet::new(),
         };
-        scan.run(self.core(), &self.0.turns).await
+        scan.run(self).await
     }
 }

@@ -3,7 +3,7 @@
 use mainstem_broker_core::query::common::Error;
 use serde_json::Value;
 
-use super::{condition::Condition, payload};
+use super::condition::Condition;
 use crate::operator::api::{ConditionReport, Encoding, FIELDS_MAX, Grouping, Search};
 
 /// The maximum size of a search text or a field path.
@@ -66,16 +66,25 @@ impl Probe {
         self.encoding.is_some() || !self.fields.is_empty()
     }
 
-    pub(super) fn decode(&self, value: Option<&[u8]>) -> Option<(Encoding, Value)> {
-        payload::decode(value?, self.encoding.unwrap_or(Encoding::Auto))
+    /// Whether the result would be wrong if a payload's fields were missing.
+    pub(super) fn needs_fields(&self) -> bool {
+        let measured = self
+            .grouping
+            .as_ref()
+            .and_then(|groups| groups.field.as_ref());
+        self.condition.is_some() || measured.is_some() || !self.fields.is_empty()
     }
 
-    /// Whether a payload meets the condition, if there is one.
-    pub(super) fn accepts(&self, value: Option<&[u8]>) -> bool {
-        self.condition.as_ref().is_none_or(|condition| {
-            let decoded = self.decode(value);
-            condition.holds(decoded.as_ref().map(|(_, value)| value))
-        })
+    /// Whether the read has a use for schemas.
+    pub(super) fn uses_schemas(&self) -> bool {
+        self.needs_fields() || self.encoding == Some(Encoding::All)
+    }
+
+    /// Whether a payload meets the condition, if there is one. Only then is `decode` called.
+    pub(super) fn accepts(&self, decode: impl FnOnce() -> Option<(Encoding, Value)>) -> bool {
+        self.condition
+            .as_ref()
+            .is_none_or(|condition| condition.holds(decode().as_ref().map(|(_, value)| value)))
     }
 
     /// Returns the condition's findings, or `None` without a condition.

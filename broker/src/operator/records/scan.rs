@@ -6,21 +6,27 @@
 //! scan's position. The window doubles after each read, which crosses holes and gaps in few reads,
 //! and halves if a single read does not cover the window.
 
-use std::{collections::VecDeque, ops::Range, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeSet, VecDeque},
+    ops::Range,
+    sync::Arc,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use mainstem_broker_core::{Core, ErrorCode, Isolation, routing::Reader};
 use mainstem_log::{Chunk, LabelFilters, Read, ReadError};
-use mainstem_record::{BatchError, BatchHeader, Batches, Offset, records};
+use mainstem_record::{BatchError, BatchHeader, Batches, Offset, RecordView, records};
 use tokio::sync::Notify;
 
 use super::{
+    SCAN_WAIT,
     cursor::Direction,
+    decoder::Stored,
     tally::Tally,
-    turns::InspectionGate,
     view::{SizedRecord, Viewer},
 };
-use crate::operator::ends::Bounds;
+use crate::operator::{Operator, ends::Bounds, registry::LOOKUP_WAIT};
 
 /// The maximum bytes that a partition scan for the admin API reads from the log at once.
 const READ_BYTES_MAX: usize = 1 << 20;
@@ -33,6 +39,11 @@ const SEARCH_WIDTH: i64 = 16_384;
 /// The factor by which the bytes of a summary's topic name count against a scan's byte budget,
 /// because a page holds less than the scans read.
 const NAME_WEIGHT: usize = 8;
+/// The maximum number of schema ids that the scan of a partition looks up for one page.
+const SCHEMA_IDS_MAX: usize = 64;
+/// The number of records after which a scan looks at the clock. A large schema can make even small
+/// payloads slow to decode.
+const RECORDS_PER_TIME_CHECK: usize = 64;
 
 /// The error for a partition that currently cannot be read.
 #[derive(Debug, thiserror::Error)]
@@ -47,6 +58,8 @@ pub(super) enum ScanError {
     OffsetOfTime,
     #[error("read timed out")]
     TimedOut,
+    #[error("failed to get the schema with id {id}: {reason}")]
+    Schema { id: u32, reason: String },
 }
 
 /// The limits on the records, bytes and time of one partition's scan for a page of records. A scan
@@ -79,6 +92,8 @@ pub(super) struct Scan {
     pub(super) position: Offset,
     /// The record timestamp at the offset that the scan has reached, if known.
     pub(super) reached_ms: Option<i64>,
+    /// The schema ids to look up before the scan can take the batch at its position.
+    pub(super) wanted: BTreeSet<u32>,
 }
 
 /// Opens a reader and waits until the reader has every record below `end`. A replica may lag behind
@@ -115,11 +130,8 @@ impl Scan {
 
     /// Scans the partition for matching records, until the end of the partition or of the scan's
     /// budget.
-    pub(super) async fn run(
-        mut self,
-        core: &Arc<Core>,
-        turns: &InspectionGate,
-    ) -> Result<Self, ScanError> {
+    pub(super) async fn run(mut self, operator: &Operator) -> Result<Self, ScanError> {
+        let core = operator.core();
         if self.is_finished() {
             return Ok(self);
         }
@@ -182,20 +194,26 @@ impl Scan {
                 self.position = if is_forward { window.end } else { window.start };
                 continue;
             }
-            let limit = core.config.storage.decompressed_batch_bytes_max;
             let chunk = Arc::new(chunk);
             while window.start < window.end && !self.is_spent() {
-                let permit = turns.take(&self.viewer.probe).await;
+                let permit = operator.0.turns.take(&self.viewer.probe).await;
                 let chunk = chunk.clone();
                 let rest = window.clone();
+                let examining = core.clone();
                 let examine = move || {
                     // The closure holds the permit, because the work continues even if the request
                     // is cancelled.
                     let _permit = permit;
-                    self.examine(&chunk, &rest, limit).map(|()| self)
+                    self.examine(&chunk, &rest, &examining).map(|()| self)
                 };
                 let examined = core.env.blocking("read records", examine).await;
                 self = examined.ok_or(ScanError::Open(ErrorCode::LeaderNotAvailable))??;
+                match Box::pin(self.look_up_schemas(operator)).await {
+                    Ok(()) => {}
+                    // The next page begins at the batch that needs the schema.
+                    Err(_) if self.position != from => return Ok(self),
+                    Err(error) => return Err(error),
+                }
                 if is_forward {
                     window.start = self.position;
                 } else {
@@ -204,6 +222,51 @@ impl Scan {
             }
         }
         Ok(self)
+    }
+
+    /// Looks up the wanted schemas. A listing shows a record without its schema as bytes, but a
+    /// read that needs fields fails, because it would silently miss the record.
+    async fn look_up_schemas(&mut self, operator: &Operator) -> Result<(), ScanError> {
+        for id in std::mem::take(&mut self.wanted) {
+            let lookup = if self.viewer.decoder.looked_up.len() < SCHEMA_IDS_MAX {
+                operator
+                    .registered_schema(id, self.budget.until + LOOKUP_WAIT)
+                    .await
+            } else {
+                Err(format!("a batch names more than {SCHEMA_IDS_MAX} ids"))
+            };
+            let schema = match lookup {
+                Err(reason) if self.viewer.probe.needs_fields() => {
+                    return Err(ScanError::Schema { id, reason });
+                }
+                lookup => lookup.unwrap_or(None),
+            };
+            self.viewer.decoder.looked_up.insert(id, schema);
+        }
+        Ok(())
+    }
+
+    /// Notes the id that the registry must resolve for a record. One id beyond the limit is noted,
+    /// so that the lookup reports the excess.
+    fn note_wanted(&mut self, record: &RecordView<'_>, is_mqtt: bool, name: &mut String) {
+        let decoder = &self.viewer.decoder;
+        if decoder.looked_up.len() + self.wanted.len() <= SCHEMA_IDS_MAX
+            && let Some(id) =
+                Stored::of(record, is_mqtt).and_then(|stored| decoder.wanted_id(stored))
+            && self.viewer.covers(record, is_mqtt, name)
+        {
+            self.wanted.insert(id);
+        }
+    }
+
+    /// Ends the work on a batch, at its record `index`, once no request waits for the result.
+    fn check_time(&self, core: &Core, index: usize) -> Result<(), ScanError> {
+        if index.is_multiple_of(RECORDS_PER_TIME_CHECK)
+            && core.env.now() > self.budget.until + SCAN_WAIT
+        {
+            return Err(ScanError::TimedOut);
+        }
+        Ok(())
     }
 
     /// Records the timestamp that a filtered scan has reached ([`Scan::reached_ms`]) by reading the
@@ -239,8 +302,8 @@ impl Scan {
         &mut self,
         chunk: &Chunk,
         window: &Range<Offset>,
-        decompressed_bytes_max: usize,
-    ) -> Result<(), BatchError> {
+        core: &Core,
+    ) -> Result<(), ScanError> {
         let runs = chunk.batches.iter().cloned();
         let mut batches = runs.flat_map(Batches::new).collect::<Result<Vec<_>, _>>()?;
         batches.retain(|(header, _)| {
@@ -256,7 +319,7 @@ impl Scan {
             }
             let mut cost = bytes.len();
             if !header.attributes.is_control() && !chunk.is_aborted(header) {
-                match self.take(header, bytes, window, decompressed_bytes_max)? {
+                match self.take(header, bytes, window, core)? {
                     Some(body_bytes) => cost = cost.max(body_bytes),
                     None => return Ok(()),
                 }
@@ -276,19 +339,32 @@ impl Scan {
     }
 
     /// Takes the matching records of a batch. Returns the batch's decompressed size, or `None` if
-    /// the budget ran out inside the batch.
+    /// the budget ran out inside the batch, or if schemas must be looked up first.
     fn take(
         &mut self,
         header: &BatchHeader,
         bytes: &Bytes,
         window: &Range<Offset>,
-        decompressed_bytes_max: usize,
-    ) -> Result<Option<usize>, BatchError> {
-        let opened = records(bytes, decompressed_bytes_max)?;
+        core: &Core,
+    ) -> Result<Option<usize>, ScanError> {
+        let opened = records(bytes, core.config.storage.decompressed_batch_bytes_max)?;
         let is_mqtt = header.attributes.is_mqtt();
         let mut name = String::new();
+        if core.config.schema.registry_url.is_some() && self.viewer.probe.uses_schemas() {
+            for (index, record) in opened.iter().enumerate() {
+                self.check_time(core, index)?;
+                let record = record?;
+                if window.contains(&record.offset) {
+                    self.note_wanted(&record, is_mqtt, &mut name);
+                }
+            }
+            if !self.wanted.is_empty() {
+                return Ok(None);
+            }
+        }
         let mut selected = VecDeque::new();
-        for record in opened.iter() {
+        for (index, record) in opened.iter().enumerate() {
+            self.check_time(core, index)?;
             let record = record?;
             if !window.contains(&record.offset) || !self.viewer.selects(&record, is_mqtt, &mut name)
             {

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use mainstem_record::RecordView;
 
 use super::{
+    decoder::{Framing, Stored},
     payload,
-    probe::Probe,
     view::{Viewer, decoded, excerpt},
 };
-use crate::operator::api::{Grouping, Numbers, Summary};
+use crate::operator::api::{Encoding, Grouping, Numbers, Summary};
 
 /// The maximum bytes that a summary of records keeps of the latest value, and of a record key that
 /// serves as the summary's name.
@@ -24,6 +24,7 @@ struct Group {
     last_ms: i64,
     /// The first bytes of the latest value among the summarised records.
     start: Vec<u8>,
+    framing: Framing,
     /// The full size of the latest value among the summarised records. `None` for a tombstone, and
     /// if a field is measured.
     bytes: Option<usize>,
@@ -48,7 +49,7 @@ impl Tally {
         };
         let number = match &grouping.field {
             Some(path) => {
-                let (_, value) = viewer.probe.decode(record.value)?;
+                let (_, value) = viewer.decode(record, is_mqtt)?;
                 Some(payload::number(payload::field(&value, path)?)?.as_f64()?)
             }
             None => None,
@@ -67,18 +68,24 @@ impl Tally {
             None => self.0.entry(name.clone()).or_default(),
         };
         let group = steps.entry(time_ms).or_default();
-        group.add(record, number);
+        group.add(record, is_mqtt, number);
         (group.count == 1).then_some(name.len())
     }
 
-    pub(super) fn finish(self, probe: &Probe, summaries: &mut Vec<Summary>) {
+    pub(super) fn finish(self, viewer: &Viewer, summaries: &mut Vec<Summary>) {
+        let requested = viewer.probe.encoding.unwrap_or(Encoding::Auto);
         for (name, steps) in self.0 {
             for (time_ms, group) in steps {
                 let is_whole = group.bytes == Some(group.start.len());
-                let found = probe.decode(is_whole.then_some(group.start.as_slice()));
+                let stored = Stored {
+                    value: &group.start,
+                    framing: group.framing,
+                };
+                let found = is_whole.then(|| viewer.decoder.decode(stored)).flatten();
+                let shown = viewer.shown_value(stored);
                 let value = group.bytes.map(|bytes| {
-                    let mut value = excerpt(&group.start, KEPT_BYTES_MAX);
-                    value.bytes = bytes;
+                    let mut value = excerpt(shown, KEPT_BYTES_MAX);
+                    value.bytes = bytes - (group.start.len() - shown.len());
                     value
                 });
                 summaries.push(Summary {
@@ -87,8 +94,9 @@ impl Tally {
                     count: group.count,
                     last_ms: group.last_ms,
                     value,
-                    decoded: found
-                        .and_then(|(encoding, value)| decoded(encoding, &value, KEPT_BYTES_MAX)),
+                    decoded: found.and_then(|(encoding, value)| {
+                        decoded(requested, encoding, &value, KEPT_BYTES_MAX)
+                    }),
                     numbers: group.numbers,
                 });
             }
@@ -97,7 +105,7 @@ impl Tally {
 }
 
 impl Group {
-    fn add(&mut self, record: &RecordView<'_>, number: Option<f64>) {
+    fn add(&mut self, record: &RecordView<'_>, is_mqtt: bool, number: Option<f64>) {
         self.count += 1;
         let is_last = self.count == 1 || record.timestamp.0 >= self.last_ms;
         if is_last {
@@ -120,7 +128,10 @@ impl Group {
         } else if is_last {
             let value = record.value.unwrap_or_default();
             // One extra byte lets `excerpt` see that the value is truncated.
-            let kept = value.len().min(KEPT_BYTES_MAX + 1);
+            let kept = value.len().min(record.prefix_len() + KEPT_BYTES_MAX + 1);
+            self.framing = Stored::of(record, is_mqtt)
+                .map(|stored| stored.framing)
+                .unwrap_or_default();
             self.start.clear();
             self.start.extend_from_slice(&value[..kept]);
             self.bytes = record.value.map(<[u8]>::len);

@@ -14,6 +14,8 @@ pub(in crate::operator) struct InspectionGate {
     /// The semaphore that searches and summaries of records acquire before `work`, so that a plain
     /// listing waits behind at most one search.
     searches: Arc<Semaphore>,
+    /// The semaphore for single messages, so that a command never waits behind a search.
+    messages: Arc<Semaphore>,
 }
 
 /// The permission to inspect payloads, released on drop.
@@ -35,11 +37,17 @@ impl Default for InspectionGate {
         Self {
             work: Arc::new(Semaphore::new(1)),
             searches: Arc::new(Semaphore::new(1)),
+            messages: Arc::new(Semaphore::new(1)),
         }
     }
 }
 
 impl InspectionGate {
+    /// Waits for the node's permit to decode or encode a single MQTT message.
+    pub(super) async fn take_for_message(&self) -> Option<OwnedSemaphorePermit> {
+        enter(&self.messages, true).await
+    }
+
     /// Waits for the node's permit to inspect record payloads. A read that inspects no payload does
     /// not wait.
     pub(super) async fn take(&self, probe: &Probe) -> InspectionPermit {

@@ -10,6 +10,7 @@ use mainstem_record::{PartitionId, RecordView};
 use serde_json::Value;
 
 use super::{
+    decoder::{Decoder, Stored},
     payload,
     probe::{Probe, contains},
 };
@@ -35,6 +36,7 @@ pub(super) struct Viewer {
     pub(super) has_kafka: bool,
     pub(super) bytes_max: usize,
     pub(super) probe: Arc<Probe>,
+    pub(super) decoder: Decoder,
 }
 
 /// A record with the approximate size of the record's JSON.
@@ -60,15 +62,51 @@ pub(super) fn excerpt(whole: &[u8], bytes_max: usize) -> Excerpt {
     }
 }
 
-/// Renders a binary payload as JSON. Returns `None` for a JSON payload, which needs no second copy.
-pub(super) fn decoded(encoding: Encoding, value: &Value, bytes_max: usize) -> Option<Decoded> {
-    (encoding != Encoding::Json).then(|| Decoded {
+/// Renders a binary payload as JSON, if a read with the `requested` encoding shows it. A JSON
+/// payload needs no second copy.
+pub(super) fn decoded(
+    requested: Encoding,
+    encoding: Encoding,
+    value: &Value,
+    bytes_max: usize,
+) -> Option<Decoded> {
+    let is_shown = match encoding {
+        Encoding::Json => false,
+        Encoding::Cbor | Encoding::Msgpack => true,
+        _ => requested == Encoding::All,
+    };
+    is_shown.then(|| Decoded {
         encoding,
         json: excerpt(value.to_string().as_bytes(), bytes_max),
     })
 }
 
 impl Viewer {
+    pub(super) fn decode(
+        &self,
+        record: &RecordView<'_>,
+        is_mqtt: bool,
+    ) -> Option<(Encoding, Value)> {
+        self.decoder.decode(Stored::of(record, is_mqtt)?)
+    }
+
+    /// Returns the value as the read's protocol gives it: a read by MQTT filter gets it bare.
+    pub(super) fn shown_value<'a>(&self, stored: Stored<'a>) -> &'a [u8] {
+        match self.filter {
+            Some(_) => stored.bare(),
+            None => stored.value,
+        }
+    }
+
+    /// Whether the record matches the filter, if there is one. `name` is a scratch buffer.
+    pub(super) fn covers(&self, record: &RecordView<'_>, is_mqtt: bool, name: &mut String) -> bool {
+        self.filter.as_ref().is_none_or(|filter| {
+            self.lens.name(&self.topic, self.id, record, is_mqtt, name)
+                && topic::matches(filter, name)
+                && self.lens.may_read(name, &self.topic)
+        })
+    }
+
     /// Writes the record's MQTT topic to `name`. Returns false if the record has no MQTT topic.
     pub(super) fn mqtt_name(
         &self,
@@ -91,18 +129,14 @@ impl Viewer {
         {
             return false;
         }
-        let is_covered = self.filter.as_ref().is_none_or(|filter| {
-            self.lens.name(&self.topic, self.id, record, is_mqtt, name)
-                && topic::matches(filter, name)
-                && self.lens.may_read(name, &self.topic)
-        });
+        let is_covered = self.covers(record, is_mqtt, name);
         let has_text = |text: &str| self.has_text(record, is_mqtt, name, text);
         let is_by =
             |client_id: &str| View::new(record, is_mqtt).publisher() == Some(client_id.as_bytes());
         is_covered
             && self.probe.publisher.as_deref().is_none_or(is_by)
             && self.probe.text.as_deref().is_none_or(has_text)
-            && self.probe.accepts(record.value)
+            && self.probe.accepts(|| self.decode(record, is_mqtt))
     }
 
     /// Whether the record contains `text`. Only the parts visible to the caller are searched, so
@@ -127,20 +161,26 @@ impl Viewer {
     }
 
     /// Returns the decoded payload and the extracted fields, if the read requests either.
-    fn contents(&self, record: &RecordView<'_>) -> (Option<Decoded>, Vec<Option<Excerpt>>) {
+    fn contents(
+        &self,
+        record: &RecordView<'_>,
+        is_mqtt: bool,
+    ) -> (Option<Decoded>, Vec<Option<Excerpt>>) {
         let Probe {
             fields, encoding, ..
         } = &*self.probe;
         let is_wanted = self.probe.shows_contents();
-        let found = self.probe.decode(record.value.filter(|_| is_wanted));
+        let found = is_wanted.then(|| self.decode(record, is_mqtt)).flatten();
         let fields = fields.iter().map(|path| {
             let (_, value) = found.as_ref()?;
             let text = payload::text(payload::field(value, path)?);
             Some(excerpt(text.as_bytes(), self.bytes_max))
         });
-        let shown = found.as_ref().filter(|_| encoding.is_some());
+        let shown = encoding.zip(found.as_ref());
         (
-            shown.and_then(|(encoding, value)| decoded(*encoding, value, self.bytes_max)),
+            shown.and_then(|(requested, (encoding, value))| {
+                decoded(requested, *encoding, value, self.bytes_max)
+            }),
             fields.collect(),
         )
     }
@@ -151,7 +191,7 @@ impl Viewer {
             bytes += whole.len().min(self.bytes_max);
             excerpt(whole, self.bytes_max)
         };
-        let value = record.value.map(&mut cut);
+        let value = Stored::of(record, is_mqtt).map(|stored| cut(self.shown_value(stored)));
         let kafka = self.has_kafka.then(|| {
             let key = record.key.map(&mut cut);
             let headers = record.headers.iter().take(HEADERS_MAX);
@@ -171,7 +211,7 @@ impl Viewer {
                 |(name, value): (&[u8], Option<&[u8]>)| name.len() + value.map_or(0, <[u8]>::len);
             bytes += record.headers.iter().map(size).sum::<usize>();
         }
-        let (decoded, fields) = self.contents(record);
+        let (decoded, fields) = self.contents(record, is_mqtt);
         let added = fields
             .iter()
             .flatten()

@@ -3,7 +3,8 @@
 use std::{ffi::OsString, path::PathBuf, process::ExitCode};
 
 use clap::Args;
-use mainstem_broker::mqtt_api::{Binary, Message, Properties, PublishReport, Recipients};
+use mainstem_admin_api::mqtt::payloads::{NewMessage, NewPayload};
+use mainstem_broker::mqtt_api::{Binary, Properties, PublishReport, Recipients};
 use mainstem_process::{escape, settings::path};
 
 use crate::remote_command::{
@@ -16,6 +17,9 @@ pub(crate) struct PublishArguments {
     topic: String,
     #[command(flatten)]
     payload: Payload,
+    /// Take the payload as JSON, and encode it by the topic's newest schema.
+    #[arg(long)]
+    encode: bool,
     /// The quality of service. Offline sessions get only 1 and 2.
     #[arg(long, short, default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..=2))]
     qos: u8,
@@ -77,7 +81,17 @@ impl PublishArguments {
             Some(text) => of_argument(text),
             None => Binary::of(&input::payload(self.payload.file.as_deref())?),
         };
-        let message = Message {
+        let payload = match payload {
+            Binary::Text(json) if self.encode => NewPayload::Encode(json),
+            Binary::Text(text) => NewPayload::Text(text),
+            Binary::Base64(_) if self.encode => {
+                return Err(CommandError::Usage(
+                    "--encode needs JSON in UTF-8".to_owned(),
+                ));
+            }
+            Binary::Base64(text) => NewPayload::Base64(text),
+        };
+        let message = NewMessage {
             topic: self.topic.clone(),
             payload,
             qos: self.qos,

@@ -6,14 +6,20 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
-use mainstem_admin_api::mqtt::requests::{OfTopic, RetainedQuery};
+use hyper::StatusCode;
+use mainstem_admin_api::mqtt::{
+    payloads::WithDecoded,
+    requests::{OfTopic, RetainedQuery},
+};
 use mainstem_broker::mqtt_api::{Message, Retained};
 use mainstem_process::escape;
+use serde_json::json;
 
 use crate::remote_command::{
     CommandError,
     client::Client,
     confirm::{self, Confirmation},
+    decoding,
     listing::{self, PageArguments, binary, time},
     options::ConnectionOptions,
     output,
@@ -47,6 +53,9 @@ enum RetainedAction {
         /// Write only the bytes of the payload, to a file or a pipe.
         #[arg(long)]
         raw: bool,
+        /// Print a binary payload as JSON, as on a terminal. With --json, it is added as `decoded`.
+        #[arg(long, conflicts_with = "raw")]
+        decode: bool,
     },
     /// Delete one retained message, by an empty retained publish that subscribers get too.
     ///
@@ -125,6 +134,21 @@ fn show(topic: &str, is_raw: bool, options: &ConnectionOptions) -> Result<ExitCo
     listing::print(|out| out.write_all(&payload).map_err(CommandError::Output))
 }
 
+fn show_decoded(topic: &str, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
+    let query = json!({ "topic": topic, "decode": "true" });
+    let found: WithDecoded<Message> =
+        Client::new(options)?.look_up("/mqtt/retained/show", &query)?;
+    output::show(options, &found, |found| {
+        let mut message = found.item.clone();
+        if let Some(decoded) = &found.decoded {
+            message.payload = decoded.json.content.clone();
+        }
+        let mut lines = message_lines(&message);
+        lines.extend(found.decoded.as_ref().map(decoding::note));
+        lines
+    })
+}
+
 fn delete(
     topic: &str,
     confirmation: &Confirmation,
@@ -178,7 +202,21 @@ impl RetainedArguments {
         listing::check_unused(&self.selection)?;
         match action {
             RetainedAction::List(selection) => selection.list(options),
-            RetainedAction::Show { topic, raw } => show(topic, *raw, options),
+            RetainedAction::Show {
+                topic,
+                decode: true,
+                ..
+            } => show_decoded(topic, options),
+            RetainedAction::Show {
+                topic, raw: false, ..
+            } if output::has_tables() && !options.json => match show_decoded(topic, options) {
+                // An older node cannot decode, and rejects the parameter.
+                Err(error) if error.status() == Some(StatusCode::BAD_REQUEST) => {
+                    show(topic, false, options)
+                }
+                shown => shown,
+            },
+            RetainedAction::Show { topic, raw, .. } => show(topic, *raw, options),
             RetainedAction::Delete {
                 topic,
                 confirmation,

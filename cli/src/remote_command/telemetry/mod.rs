@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use self::condition::Where;
 pub(crate) use self::{plot::PlotArguments, search::SearchArguments, tree::TreeArguments};
-use super::{CommandError, client::Client, origin, progress::ProgressLines};
+use super::{CommandError, client::Client, decoding, origin, output, progress::ProgressLines};
 
 const SUMMARY_PATH: &str = "/api/v1/records/summary";
 
@@ -53,9 +53,10 @@ struct Reading {
     /// It may use and, or, not, parentheses and quoted text. If repeated, all conditions must hold.
     #[arg(long = "where", value_name = "CONDITION")]
     conditions: Vec<String>,
-    /// How payloads are encoded.
-    #[arg(long, value_name = "ENCODING", default_value = "auto", value_parser = ["auto", "json", "cbor", "msgpack"])]
-    decode: String,
+    /// How payloads are encoded; `auto` uses the topic's schema, or detects the encoding. A pipe gets
+    /// Protobuf and Avro values as JSON only with this flag [default: auto].
+    #[arg(long, value_name = "ENCODING", value_parser = ["auto", "json", "cbor", "msgpack"])]
+    decode: Option<String>,
     /// Fail once this many records are scanned and more are left.
     #[arg(long, value_name = "N", default_value_t = 10_000_000)]
     scan_max: u64,
@@ -95,11 +96,18 @@ impl Reading {
         query["text"] = json!(self.text);
         let mut condition = Where::of(&self.conditions)?;
         query["where"] = json!(condition.as_ref().map(|condition| &condition.text));
-        query["decode"] = json!(self.decode);
+        query["decode"] = json!("auto");
+        let shown = self
+            .decode
+            .as_deref()
+            .or(output::has_tables().then_some("auto"));
         let mut scanned = 0_u64;
         let mut progress = ProgressLines::new();
         loop {
-            let found: SearchPage<T> = client.look_up(path, &query)?;
+            let found: SearchPage<T> = match shown {
+                Some(encoding) => decoding::look_up(client, path, &query, encoding)?,
+                None => client.look_up(path, &query)?,
+            };
             let page = found.page;
             if query["until"].is_null() {
                 query["until"] = json!(page.tail);

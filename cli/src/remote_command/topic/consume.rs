@@ -17,7 +17,7 @@ use super::{
     last::{self, Begin},
 };
 use crate::remote_command::{
-    CommandError, client::Client, listing, options::ConnectionOptions, origin, output,
+    CommandError, client::Client, decoding, listing, options::ConnectionOptions, origin, output,
 };
 
 /// The longest wait for new records in one request.
@@ -60,8 +60,8 @@ pub(crate) struct ConsumeArguments {
     /// At the end, wait for new records.
     #[arg(long, short)]
     follow: bool,
-    /// Print values in CBOR or MessagePack as JSON. With --json, it is added as `decoded` [default:
-    /// auto on a terminal].
+    /// Print binary values as JSON; `auto` uses the topic's schema, or detects the encoding. With
+    /// --json, it is added as `decoded` [default: auto on a terminal].
     #[arg(long, value_name = "ENCODING", value_parser = ["auto", "cbor", "msgpack"])]
     decode: Option<String>,
     #[command(flatten)]
@@ -83,7 +83,8 @@ pub(crate) struct SubscribeArguments {
     /// Stop after this many messages.
     #[arg(long, short = 'n', value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
-    /// Print payloads in CBOR or MessagePack as JSON [default: auto on a terminal].
+    /// Print binary payloads as JSON; `auto` uses the topic's schema, or detects the encoding
+    /// [default: auto on a terminal].
     #[arg(long, value_name = "ENCODING", value_parser = ["auto", "cbor", "msgpack"])]
     decode: Option<String>,
     #[command(flatten)]
@@ -263,18 +264,20 @@ impl ConsumeArguments {
         query["partition"] = json!(self.partition.map(|index| index.to_string()));
         query["limit"] = json!(limit.to_string());
         query["bytes_max"] = json!(format.bytes_max().map(|bytes| bytes.to_string()));
-        if let Some(encoding) = &self.decode {
-            query["decode"] = json!(encoding);
-        } else if matches!(format, Format::Readable { .. }) {
-            let mut decoding = query.clone();
-            decoding["decode"] = json!("auto");
-            match client.look_up::<RecordPage>("/api/v1/records", &decoding) {
-                // An older node cannot decode, and rejects the parameter.
-                Err(error) if error.status() == Some(StatusCode::BAD_REQUEST) => {}
-                page => return page,
+        let path = "/api/v1/records";
+        let mut page: RecordPage = match (&self.decode, format) {
+            (Some(encoding), _) => decoding::look_up(client, path, &query, encoding)?,
+            (None, Format::Readable { .. }) => {
+                match decoding::look_up(client, path, &query, "auto") {
+                    // An older node cannot decode, and rejects the parameter.
+                    Err(error) if error.status() == Some(StatusCode::BAD_REQUEST) => {
+                        client.look_up(path, &query)?
+                    }
+                    page => page?,
+                }
             }
-        }
-        let mut page: RecordPage = client.look_up("/api/v1/records", &query)?;
+            (None, _) => client.look_up(path, &query)?,
+        };
         if matches!(format, Format::Details | Format::Values(_)) {
             for record in &mut page.items {
                 if let Some(decoded) = record.decoded.take() {

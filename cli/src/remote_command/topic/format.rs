@@ -5,11 +5,11 @@ use std::{ffi::OsString, io::Write};
 use clap::Args;
 use mainstem_broker::{
     mqtt_api::Binary,
-    operator_api::{Encoding, Excerpt, Record},
+    operator_api::{Excerpt, Record},
 };
 use mainstem_process::escape;
 
-use crate::remote_command::{CommandError, listing};
+use crate::remote_command::{CommandError, decoding, listing};
 
 /// The length at which a terminal's line truncates an MQTT topic, a key or a value.
 const TERMINAL_BYTES_MAX: usize = 1_024;
@@ -98,12 +98,7 @@ fn readable(record: &Record, is_mqtt: bool) -> String {
             .map(|payload| &payload.json)
             .or(record.value.as_ref()),
     );
-    let mut notes = Vec::new();
-    match decoded.map(|payload| payload.encoding) {
-        Some(Encoding::Cbor) => notes.push("encoding=cbor".to_owned()),
-        Some(Encoding::Msgpack) => notes.push("encoding=msgpack".to_owned()),
-        Some(Encoding::Auto | Encoding::Json) | None => {}
-    }
+    let mut notes = Vec::from_iter(decoded.map(decoding::note));
     if !is_mqtt {
         notes.push(format!("partition={}", record.partition));
         notes.push(format!("offset={}", record.offset));

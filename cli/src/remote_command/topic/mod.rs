@@ -76,7 +76,7 @@ pub(crate) enum TopicAction {
     Consume(ConsumeArguments),
     /// Find records by text or by a field's value, or export them as JSON lines or CSV.
     ///
-    /// The node searches, oldest first, up to the present end. CBOR and MessagePack are decoded.
+    /// The node searches, oldest first, up to the present end. Binary payloads are decoded.
     /// Progress goes to standard error, and Ctrl-C cancels. With --json each record is one line.
     Search(SearchArguments),
     /// Print the mean, the least and the greatest value of a numeric field over time.

@@ -5,7 +5,7 @@ import { matches, plainFilter } from "../../lib/topics";
 import { Change } from "../../ui/dialog";
 import { type Fields, Input, Lines } from "../../ui/form";
 import { Notice } from "../../ui/notices";
-import { Encoding, payloadOf } from "../messages/publish";
+import { Encoding, mqttPayloadOf } from "../messages/publish";
 import { outcomeOf } from "../messages/recipients";
 
 const SUBSCRIPTIONS_MAX = 1_000;
@@ -31,7 +31,7 @@ export function SendCommand({ to: { client_id: id, online, subscriptions: total 
       throw new Error(`None of the device's subscriptions matches this topic.${hint}`);
     }
     return outcomeOf(
-      await change("/mqtt/publish", { topic, payload: payloadOf(fields), qos: 1 }, { recipients: true }),
+      await change("/mqtt/publish", { topic, payload: mqttPayloadOf(fields), qos: 1 }, { recipients: true }),
     );
   };
   return (
@@ -48,7 +48,7 @@ export function SendCommand({ to: { client_id: id, online, subscriptions: total 
         required
       />
       <Lines label="Payload" name="payload" rows={4} />
-      <Encoding />
+      <Encoding isMqtt />
     </Change>
   );
 }

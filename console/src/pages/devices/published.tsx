@@ -12,7 +12,7 @@ const SHOWN_MAX = 8;
 
 /** The newest messages that a device has published, kept up to date. */
 export function Published({ id }: { id: string }) {
-  const { items, unavailable, error } = useTail({ filter: "#", client_id: id, decode: "auto" }, false, SHOWN_MAX);
+  const { items, unavailable, error } = useTail({ filter: "#", client_id: id, decode: "all" }, false, SHOWN_MAX);
   if (isDenial(error)) {
     return (
       <Card title="Published">

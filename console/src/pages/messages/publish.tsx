@@ -16,7 +16,9 @@ const ENCODINGS: [string, string][] = [
   ["base64", "Base64"],
 ];
 
-export function payloadOf(fields: Fields): Binary {
+const BY_SCHEMA: [string, string] = ["schema", "JSON, encoded by the schema"];
+
+function payloadOf(fields: Fields): Binary {
   const [text, encoding] = [fields.text("payload"), fields.text("encoding")];
   if (encoding === "hex") return fromHex(text);
   if (encoding === "base64") return { base64: text.replace(/\s/g, "") };
@@ -24,9 +26,12 @@ export function payloadOf(fields: Fields): Binary {
   return { text };
 }
 
+export const mqttPayloadOf = (fields: Fields) =>
+  fields.text("encoding") === "schema" ? { encode: fields.text("payload") } : payloadOf(fields);
+
 /** The field from which `payloadOf` takes the encoding. */
-export const Encoding = ({ initial }: { initial?: string }) => (
-  <Select label="Encoding" name="encoding" initial={initial} options={ENCODINGS} />
+export const Encoding = ({ initial, isMqtt }: { initial?: string; isMqtt: boolean }) => (
+  <Select label="Encoding" name="encoding" initial={initial} options={isMqtt ? [...ENCODINGS, BY_SCHEMA] : ENCODINGS} />
 );
 
 async function publish(fields: Fields) {
@@ -34,7 +39,7 @@ async function publish(fields: Fields) {
     "/mqtt/publish",
     {
       topic: fields.text("mqtt-topic"),
-      payload: payloadOf(fields),
+      payload: mqttPayloadOf(fields),
       qos: ([0, 1, 2] as const).find((qos) => qos === fields.number("qos")),
       retain: fields.isChecked("retain"),
       properties: { content_type: fields.optional("content-type"), user_properties: fields.pairs("pairs") },
@@ -104,7 +109,7 @@ export function Publish({ selector }: { selector: Selector }) {
       )}
       <Lines label="Payload" {...named("payload")} rows={4} />
       <div class="fields">
-        <Encoding initial={last.optional("encoding")} />
+        <Encoding initial={last.optional("encoding")} isMqtt={protocol === "mqtt"} />
         <Lines
           label={protocol === "mqtt" ? "User properties" : "Headers"}
           {...named("pairs")}

@@ -153,7 +153,8 @@ export function useTail(selector: Selector, isPaused: boolean, limit = TAIL_RECO
 /** The record again with up to `bytesMax` of each part, or whole. */
 export async function reread(record: LogRecord, bytesMax?: number, signal?: AbortSignal): Promise<LogRecord> {
   const { topic, partition, offset, kafka, mqtt } = record;
-  const decode = record.decoded?.encoding;
+  const encoding = record.decoded?.encoding;
+  const decode = encoding === "cbor" || encoding === "msgpack" ? encoding : encoding && "all";
   // Who may read it only by MQTT must ask by MQTT.
   const selector = kafka || !mqtt ? { topic, partition } : { filter: mqtt.topic };
   const { items } = await read("/records", { ...selector, offset, limit: 1, bytes_max: bytesMax, decode }, signal);

@@ -25,7 +25,7 @@ const RANGES: [value: string, label: string, minutes?: number][] = [
   ["7d", "7 days", 7 * 24 * 60],
 ];
 const ENCODINGS: [NonNullable<Selector["decode"]>, string][] = [
-  ["auto", "Detect"],
+  ["all", "Detect"],
   ["json", "JSON"],
   ["cbor", "CBOR"],
   ["msgpack", "MessagePack"],
@@ -38,7 +38,7 @@ export function selectorOf(query: Place["query"]): Selector {
   const { topic, partition, filter, text, where } = query;
   const source =
     topic === undefined ? { filter: filter ?? "#" } : { topic, partition: partition ? Number(partition) : undefined };
-  const decode = ENCODINGS.find(([it]) => it === query.decode)?.[0] ?? "auto";
+  const decode = ENCODINGS.find(([it]) => it === query.decode)?.[0] ?? "all";
   const listed = viewOf(query) === "records" ? { fields: query.fields, client_id: query.client_id } : {};
   return { ...source, text, where, decode, ...listed };
 }
@@ -129,7 +129,7 @@ function show(fields: Fields, view: string) {
     where: fields.optional("where"),
     client_id: fields.optional("client_id"),
     fields: fields.optional("fields"),
-    decode: fields.text("decode") === "auto" ? undefined : fields.text("decode"),
+    decode: fields.text("decode") === "all" ? undefined : fields.text("decode"),
   });
 }
 

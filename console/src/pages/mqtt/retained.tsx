@@ -37,7 +37,7 @@ function Leaf({ name, retained, selected }: Picking & { name: string; retained: 
       <Code of={name} />
       <span class="last">
         {retained.payload && (
-          <Bytes of={{ ...retained.payload, truncated: retained.payload_bytes > VALUE_BYTES_SHOWN }} />
+          <Bytes of={retained.decoded?.json ?? { ...retained.payload, truncated: retained.payload_bytes > VALUE_BYTES_SHOWN }} />
         )}
       </span>
       {retained.withheld && <Badge tone="warn">withheld</Badge>}
@@ -54,7 +54,7 @@ function Branch({ node, selected, isOnly }: Picking & { node: Item<"/mqtt/retain
   const name = node.topic.slice(node.topic.lastIndexOf("/") + 1);
   return (
     <li>
-      {node.retained && <Leaf name={name} retained={node.retained} selected={selected} />}
+      {node.retained && <Leaf name={name} retained={{ ...node.retained, decoded: node.decoded }} selected={selected} />}
       {node.has_children && (
         <button type="button" aria-expanded={isOpen} onClick={() => setOpen(!isOpen)}>
           <Icon name="chevron" />
@@ -115,7 +115,7 @@ function Found({ filter, selected }: Picking & { filter: string }) {
 }
 
 function Detail({ topic }: { topic: string }) {
-  const { data: message, error } = useRead("/mqtt/retained/show", { topic }, 0);
+  const { data: message, error } = useRead("/mqtt/retained/show", { topic, decode: true }, 0);
   const remove = async () => {
     await change("/mqtt/retained/delete", { topic });
     amend({ topic: undefined });
@@ -134,7 +134,7 @@ function Detail({ topic }: { topic: string }) {
         <h2 class="view mqtt">As new subscribers get it</h2>
         <MqttFacts of={message} />
       </section>
-      <Payload content={message.payload} file="retained.bin" whole={() => Promise.resolve(message.payload)} />
+      <Payload content={message.payload} decoded={message.decoded} file="retained.bin" whole={() => Promise.resolve(message.payload)} />
       <div class="part actions">
         <a class="button" href={link("/messages", { filter: topic })}>
           View history

@@ -17,8 +17,8 @@ use serde_json::Value;
 
 use crate::operator::api::Encoding;
 
-/// The maximum size of a payload that is decoded as JSON, CBOR or MessagePack.
-const BYTES_MAX: usize = 256 << 10;
+/// The maximum size of a payload that is decoded.
+pub(super) const BYTES_MAX: usize = 256 << 10;
 /// The maximum nesting in CBOR and MessagePack. The JSON parser has a separate limit of 128.
 const DEPTH_MAX: usize = 32;
 /// The maximum number of items in CBOR and MessagePack. Each key, value and container counts as
@@ -49,6 +49,7 @@ pub(super) fn decode(bytes: &[u8], encoding: Encoding) -> Option<(Encoding, Valu
         Encoding::Json => serde_json::from_slice(bytes).ok(),
         Encoding::Cbor => whole(cbor::item),
         Encoding::Msgpack => whole(msgpack::item),
+        _ => None,
     };
     Some((encoding, value?))
 }

@@ -1,0 +1,167 @@
+//! Chooses how a payload is decoded. Every tool gets its fields from [`Decoder::decode`].
+//!
+//! A schema comes first: the one that a prefix names, or the topic's newest version that fits. Only
+//! then is the encoding detected from the bytes. The module does no I/O, so a scan looks up the ids
+//! that [`Decoder::wanted_id`] names before it decodes a batch.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use mainstem_payload::{Fit, Format, Schema, decode_by_numbers, framed_id};
+use mainstem_record::RecordView;
+use serde_json::Value;
+
+use super::payload;
+use crate::operator::api::Encoding;
+
+/// A record's value, with the facts that decide whether the value has a prefix.
+#[derive(Clone, Copy)]
+pub(super) struct Stored<'a> {
+    pub(super) value: &'a [u8],
+    pub(super) framing: Framing,
+}
+
+#[derive(Clone, Copy, Default)]
+pub(super) enum Framing {
+    /// A device's payload, which is never taken for a prefix, whatever it begins with.
+    #[default]
+    Bare,
+    /// The broker has marked a prefix of this size.
+    Marked(usize),
+    /// A producer's value, which may have a prefix.
+    Unknown,
+}
+
+/// Decodes the payloads of one topic for one request.
+#[derive(Clone)]
+pub(super) struct Decoder {
+    encoding: Encoding,
+    /// The topic's schemas with their ids, newest first.
+    versions: Vec<(Option<u32>, Arc<Schema>)>,
+    /// The ids that were looked up in the registry. `None` if the lookup gave no schema.
+    pub(super) looked_up: BTreeMap<u32, Option<Arc<Schema>>>,
+}
+
+fn encoding_of(schema: &Schema) -> Encoding {
+    match schema.format() {
+        Format::Protobuf => Encoding::Protobuf,
+        Format::Avro => Encoding::Avro,
+        Format::Json => Encoding::FramedJson,
+    }
+}
+
+impl<'a> Stored<'a> {
+    /// Returns `None` for a tombstone.
+    pub(super) fn of(record: &RecordView<'a>, is_mqtt: bool) -> Option<Self> {
+        let framing = match record.prefix_len() {
+            0 if is_mqtt => Framing::Bare,
+            0 => Framing::Unknown,
+            length => Framing::Marked(length),
+        };
+        record.value.map(|value| Self { value, framing })
+    }
+
+    /// Returns the payload as MQTT readers get it.
+    pub(super) fn bare(self) -> &'a [u8] {
+        match self.framing {
+            Framing::Marked(length) => self.value.get(length..).unwrap_or(self.value),
+            Framing::Bare | Framing::Unknown => self.value,
+        }
+    }
+
+    /// Returns the schema id of the prefix. Registries count from 1, and many values begin with zeros.
+    fn id(self) -> Option<u32> {
+        match self.framing {
+            Framing::Bare => None,
+            Framing::Marked(_) => framed_id(self.value),
+            Framing::Unknown => {
+                framed_id(self.value).filter(|id| i32::try_from(*id).is_ok_and(|id| id > 0))
+            }
+        }
+    }
+
+    /// Decodes a JSON object behind a prefix, which needs no schema.
+    fn framed_json(self) -> Option<(Encoding, Value)> {
+        self.id()?;
+        let bare = &self.value[mainstem_payload::prefix_len(Format::Json, self.value)?..];
+        let (_, value) = payload::decode(bare, Encoding::Json)?;
+        value.is_object().then_some((Encoding::FramedJson, value))
+    }
+}
+
+impl Decoder {
+    pub(super) fn new(encoding: Encoding, versions: Vec<(Option<u32>, Arc<Schema>)>) -> Self {
+        Self {
+            encoding,
+            versions,
+            looked_up: BTreeMap::new(),
+        }
+    }
+
+    /// Returns the actual encoding and the value, or `None` if the payload has no fields.
+    pub(super) fn decode(&self, stored: Stored<'_>) -> Option<(Encoding, Value)> {
+        let bare = stored.bare();
+        if !self.uses_schemas(stored) {
+            return payload::decode(bare, self.encoding);
+        }
+        let by_prefix = || {
+            let schema = self.by_id(stored.id()?)?;
+            Some((
+                encoding_of(schema),
+                schema.decode_framed(stored.value).ok()?,
+            ))
+        };
+        let by_version = || {
+            let schema = self.fitting_version(stored)?;
+            Some((encoding_of(schema), schema.decode(bare).ok()?))
+        };
+        by_prefix()
+            .or_else(by_version)
+            .or_else(|| stored.framed_json())
+            .or_else(|| payload::decode(bare, Encoding::Auto))
+            .or_else(|| Some((Encoding::ProtobufNumbers, decode_by_numbers(bare)?)))
+    }
+
+    /// Returns the id to look up in the registry before the value is decoded, if there is one.
+    pub(super) fn wanted_id(&self, stored: Stored<'_>) -> Option<u32> {
+        stored.id().filter(|id| {
+            self.uses_schemas(stored)
+                && !self.looked_up.contains_key(id)
+                && self.by_id(*id).is_none()
+                && self.fitting_version(stored).is_none()
+                && stored.framed_json().is_none()
+        })
+    }
+
+    /// An empty value clears a retained message, and must not be plotted as a message of zeros.
+    fn uses_schemas(&self, stored: Stored<'_>) -> bool {
+        matches!(self.encoding, Encoding::Auto | Encoding::All)
+            && (1..=payload::BYTES_MAX).contains(&stored.value.len())
+    }
+
+    fn by_id(&self, id: u32) -> Option<&Schema> {
+        match self.versions.iter().find(|(own, _)| *own == Some(id)) {
+            Some((_, schema)) => Some(schema),
+            None => self.looked_up.get(&id)?.as_deref(),
+        }
+    }
+
+    /// Returns the newest binary version that a value without a marked prefix fits best.
+    fn fitting_version(&self, stored: Stored<'_>) -> Option<&Schema> {
+        if let Framing::Marked(_) = stored.framing {
+            return None;
+        }
+        let mut inexact = None;
+        for (age, (_, schema)) in self.versions.iter().enumerate() {
+            // Bare Avro does not tell its version, and JSON needs none.
+            if let (Format::Avro, 1..) | (Format::Json, _) = (schema.format(), age) {
+                continue;
+            }
+            match schema.check(stored.value) {
+                Ok(Fit::Exact) => return Some(schema),
+                Ok(Fit::UnknownFields) => inexact = inexact.or(Some(&**schema)),
+                Err(_) => {}
+            }
+        }
+        inexact
+    }
+}
