@@ -288,12 +288,6 @@ impl<'a> View<'a> {
         self.is_mqtt && self.record.attributes & RETAIN_BIT != 0
     }
 
-    /// Whether the record is a Sparkplug birth from which a certificate is derived.
-    #[inline]
-    pub fn is_birth(&self) -> bool {
-        self.is_mqtt && self.record.attributes & sparkplug::BIRTH_BIT != 0
-    }
-
     /// Whether the record is a decoded Sparkplug metric with a historical value.
     pub fn is_historical(&self) -> bool {
         let name = sparkplug::HISTORICAL_HEADER.as_bytes();

@@ -8,8 +8,6 @@ pub const MESSAGES: &str = "spBv1.0/#";
 pub const BIRTHS: [&str; 2] = ["spBv1.0/+/NBIRTH/+", "spBv1.0/+/DBIRTH/+/+"];
 /// Matches all certificates.
 pub const CERTIFICATES: &str = "$sparkplug/certificates/spBv1.0/#";
-/// Record attributes, bit 3: the publish is a birth from which a certificate is derived.
-pub const BIRTH_BIT: u8 = 1 << 3;
 /// The header of a decoded metric that is not a present value, and so replaces no last value.
 pub const HISTORICAL_HEADER: &str = "sparkplug.historical";
 

@@ -11,7 +11,7 @@ use mainstem_broker_core::{
         wire::{Item, Payload},
     },
 };
-use mainstem_broker_mapping::{is_retained, sparkplug::BIRTH_BIT};
+use mainstem_broker_mapping::is_retained;
 use mainstem_broker_mqtt_base::{append_error, drops::Dropped};
 use mainstem_broker_mqtt_retained::{Pending, Retained};
 use mainstem_broker_mqtt_routes::RouteFence;
@@ -24,6 +24,7 @@ use crate::{
     delivery::Deliverer,
     links::LINK_CLIENT_PREFIX,
     metrics::MqttMetrics,
+    publish::birth_mark::{self, BIRTH_BIT},
     restore_fence,
     rules::Rules,
     session::store::{Sessions, admission::Admission, fence::Fence},
@@ -182,7 +183,10 @@ impl LeaderAppends {
             return failed(error);
         }
         let follow_up = pending.map(store_entry);
-        let append = item.append();
+        let mut append = item.append();
+        if is_retained {
+            birth_mark::remove(&mut append);
+        }
         let routed = item.routed.as_ref();
         let ticket = self.routes.append(partition, chain, append, routed).await;
         let ticket = ticket.map(AccessTicket::Local);

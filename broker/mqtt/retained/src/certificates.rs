@@ -1,6 +1,6 @@
 //! Derives Sparkplug certificates, which show a late host the present births.
 //!
-//! A birth is appended like a retained publish, with a bit of its own in place of RETAIN. So the
+//! A birth is appended like a retained publish, although its record lacks RETAIN. So the
 //! partition's mark covers the birth, and a crash cannot separate it from its certificate. The
 //! certificate is an entry under `$sparkplug/certificates/` that has the place of the birth. A birth
 //! that gets no certificate deletes the former one, whose aliases may be wrong by now.
@@ -56,7 +56,7 @@ impl NewCertificates {
 impl Retained {
     /// Whether a publish to `topic` is a birth that sets or deletes a certificate.
     #[inline]
-    pub fn certifies(&self, topic: &str) -> bool {
+    pub(super) fn certifies(&self, topic: &str) -> bool {
         sparkplug::is_birth(topic)
             && self.core.image().feature_level >= FeatureLevel::V5
             && (self.core.config.mqtt.sparkplug_certificates

@@ -401,7 +401,7 @@ impl Retained {
             let is_keyed = scanned.view.has_key() && scanned.topic != topic.name;
             let is_retained = scanned.view.retain()
                 || (pass != Pass::Flagged && is_keyed && !scanned.view.is_historical());
-            let is_birth = pass == Pass::Flagged && scanned.view.is_birth();
+            let is_birth = pass == Pass::Flagged && self.certifies(scanned.topic);
             if !is_retained && !is_birth {
                 return ControlFlow::Continue(());
             }

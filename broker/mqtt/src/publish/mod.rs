@@ -5,6 +5,7 @@
 //! because a session caches its route, and adds ordering, bursts and QoS 2 intents between the
 //! steps.
 
+pub(crate) mod birth_mark;
 mod delayed;
 mod due;
 mod repeat;
@@ -23,8 +24,8 @@ use mainstem_broker_core::{
         wire::{Guard, Item, Routed},
     },
 };
+use mainstem_broker_mapping::HeaderFormat;
 use mainstem_broker_mapping::{Encode, RecordKey, User, UserId, encode_as, topic};
-use mainstem_broker_mapping::{HeaderFormat, sparkplug::BIRTH_BIT};
 use mainstem_broker_mqtt_base::{
     Publish, PublishError, Rejection, append_error, is_reserved_for_presence,
 };
@@ -535,7 +536,7 @@ impl Publisher {
         qos2: Option<Qos2Id>,
         ack: Ack,
     ) -> Result<Append, PublishError> {
-        let (record, mut attributes) = encode_as(
+        let (record, attributes) = encode_as(
             self.header_format(),
             &Encode {
                 key: destination.key(&publish.topic),
@@ -554,9 +555,6 @@ impl Publisher {
         );
         if !destination.takes(record.size_bytes()) {
             return Err(Rejection::TooLarge.into());
-        }
-        if self.retained.certifies(&publish.topic) {
-            attributes |= BIRTH_BIT;
         }
         let timestamp = TimestampMs(self.core.env.wall_ms());
         Ok(Append::Record {
@@ -617,7 +615,7 @@ impl Publisher {
     async fn enqueue_retained(
         &self,
         access: &RoutedAccess,
-        append: Append,
+        mut append: Append,
         candidate: Candidate,
         session: Option<&dyn SessionClaim>,
     ) -> Result<Enqueued, PublishError> {
@@ -628,6 +626,7 @@ impl Publisher {
             // The leader answers when the entry is durable. The first retained publish to a
             // partition takes long, and other items in the forwarding queue must not wait for that.
             PartitionAccess::Remote(forwarder, _) => {
+                birth_mark::set(&mut append);
                 if let Leader::Here(partition) = self.core.leader(forwarder.id()) {
                     self.retained.begin(&partition).await?.cancel();
                 }

@@ -5,10 +5,7 @@
 
 use std::{ops::ControlFlow, sync::Arc};
 
-use mainstem_broker_core::{
-    Isolation,
-    routing::Reader,
-};
+use mainstem_broker_core::{Isolation, routing::Reader};
 use mainstem_broker_mqtt_base::{advanced, scan::inspect};
 use mainstem_log::{Chunk, Read};
 use mainstem_record::{Batches, Offset, PartitionId};

@@ -44,8 +44,11 @@ impl Session {
         else {
             return 1;
         };
-        let has_entry = first.retain || attributes & sparkplug::BIRTH_BIT != 0;
-        if count_max == 1 || has_entry || record.size_bytes() >= BURST_BYTES_MAX {
+        if count_max == 1
+            || first.retain
+            || sparkplug::is_birth(&first.topic)
+            || record.size_bytes() >= BURST_BYTES_MAX
+        {
             return 1;
         }
         let partition = destination.partition_index(&first.topic);
