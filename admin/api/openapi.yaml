@@ -1980,7 +1980,7 @@ components:
       description: A binary payload as the text of JSON.
       type: object
       required: [encoding, json]
-      properties: {encoding: {type: string, enum: [cbor, msgpack, protobuf, protobuf_numbers, avro, framed_json]},
+      properties: {encoding: {type: string, enum: [cbor, msgpack, protobuf, protobuf_numbers, avro, sparkplug, framed_json]},
         json: {$ref: '#/components/schemas/Excerpt'}}
     Scanned:
       description: How far a read of records has come.

@@ -60,6 +60,7 @@ pub enum Encoding {
     Protobuf,
     /// Protobuf without a schema, whose fields are named by their numbers.
     ProtobufNumbers,
+    Sparkplug,
     Avro,
     /// JSON behind Confluent's prefix.
     FramedJson,

@@ -23,6 +23,7 @@ export const ENCODINGS = {
   protobuf: "Protobuf",
   protobuf_numbers: "Protobuf?",
   avro: "Avro",
+  sparkplug: "Sparkplug B",
   framed_json: "JSON",
 };
 

@@ -1,6 +1,7 @@
 //! Chooses how a payload is decoded. Every tool gets its fields from [`Decoder::decode`].
 //!
-//! A schema comes first: the one that a prefix names, or the topic's newest version that fits. Only
+//! Except under a Sparkplug topic, a schema comes first:
+//! the one that a prefix names, or the topic's newest version that fits. Only
 //! then is the encoding detected from the bytes. The module does no I/O, so a scan looks up the ids
 //! that [`Decoder::wanted_id`] names before it decodes a batch.
 
@@ -8,6 +9,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use mainstem_payload::{Fit, Format, Schema, decode_by_numbers, framed_id};
 use mainstem_record::RecordView;
+use mainstem_sparkplug::Birth;
 use serde_json::Value;
 
 use super::payload;
@@ -18,6 +20,8 @@ use crate::operator::api::Encoding;
 pub(super) struct Stored<'a> {
     pub(super) value: &'a [u8],
     pub(super) framing: Framing,
+    /// The birth that names the aliases. `None` unless the value has a Sparkplug topic.
+    pub(super) birth: Option<&'a Birth>,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -57,7 +61,11 @@ impl<'a> Stored<'a> {
             0 => Framing::Unknown,
             length => Framing::Marked(length),
         };
-        record.value.map(|value| Self { value, framing })
+        record.value.map(|value| Self {
+            value,
+            framing,
+            birth: None,
+        })
     }
 
     /// Returns the payload as MQTT readers get it.
@@ -100,6 +108,12 @@ impl Decoder {
     /// Returns the actual encoding and the value, or `None` if the payload has no fields.
     pub(super) fn decode(&self, stored: Stored<'_>) -> Option<(Encoding, Value)> {
         let bare = stored.bare();
+        if stored.birth.is_some()
+            && matches!(self.encoding, Encoding::Auto | Encoding::All)
+            && let Ok(value) = mainstem_sparkplug::to_json(bare, stored.birth)
+        {
+            return Some((Encoding::Sparkplug, value));
+        }
         if !self.uses_schemas(stored) {
             return payload::decode(bare, self.encoding);
         }

@@ -4,6 +4,8 @@ use mainstem_broker_core::{
     Caller,
     query::common::{Binary, Error},
 };
+use mainstem_broker_mapping::sparkplug::birth_of;
+use mainstem_sparkplug::{Birth, Topic};
 
 use super::{
     decoder::{Decoder, Framing, Stored},
@@ -43,6 +45,8 @@ impl Operator {
         {
             return None;
         }
+        // A birth names its own metrics, and Sparkplug retains no other message.
+        let birth = Topic::parse(birth_of(topic).unwrap_or(topic)).map(|_| Birth::default());
         let decoder = Decoder::new(Encoding::All, self.schema_versions(record.partition.topic));
         let permit = self.0.turns.take_for_message().await;
         let decode = move || {
@@ -50,6 +54,7 @@ impl Operator {
             let stored = Stored {
                 value: &record.message.payload,
                 framing: Framing::Bare,
+                birth: birth.as_ref(),
             };
             let (encoding, value) = decoder.decode(stored)?;
             decoded(Encoding::All, encoding, &value, bytes_max)

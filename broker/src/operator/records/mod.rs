@@ -379,6 +379,7 @@ impl Operator {
                 bytes_max: read.bytes_max,
                 probe: probe.clone(),
                 decoder: decoder.clone(),
+                births: Arc::default(),
             }));
         }
         Ok(viewers)

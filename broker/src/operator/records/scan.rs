@@ -45,6 +45,9 @@ const SCHEMA_IDS_MAX: usize = 64;
 /// payloads slow to decode.
 const RECORDS_PER_TIME_CHECK: usize = 64;
 
+/// The time beyond its budget for which a scan searches for Sparkplug births.
+const BIRTHS_WAIT: Duration = Duration::from_secs(4);
+
 /// The error for a partition that currently cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ScanError {
@@ -58,6 +61,8 @@ pub(super) enum ScanError {
     OffsetOfTime,
     #[error("read timed out")]
     TimedOut,
+    #[error("failed to find the Sparkplug births in time; try again, or narrow the filter")]
+    Births,
     #[error("failed to get the schema with id {id}: {reason}")]
     Schema { id: u32, reason: String },
 }
@@ -194,6 +199,11 @@ impl Scan {
                 self.position = if is_forward { window.end } else { window.start };
                 continue;
             }
+            match self.find_births(&chunk).await {
+                Ok(()) => {}
+                Err(_) if self.position != from => break,
+                Err(error) => return Err(error),
+            }
             let chunk = Arc::new(chunk);
             while window.start < window.end && !self.is_spent() {
                 let permit = operator.0.turns.take(&self.viewer.probe).await;
@@ -222,6 +232,27 @@ impl Scan {
             }
         }
         Ok(self)
+    }
+
+    /// Finds the births for the Sparkplug records of `chunk`. If the search is cut short, a listing
+    /// shows aliases, but a read that needs fields fails.
+    async fn find_births(&mut self, chunk: &Chunk) -> Result<(), ScanError> {
+        let Viewer {
+            id,
+            topic,
+            lens,
+            probe,
+            births,
+            ..
+        } = &mut self.viewer;
+        if probe.uses_schemas() {
+            let deadline = self.budget.until + BIRTHS_WAIT;
+            *births = Arc::new(lens.sparkplug_births(topic, *id, chunk, deadline).await);
+        }
+        if births.is_partial() && probe.needs_fields() {
+            return Err(ScanError::Births);
+        }
+        Ok(())
     }
 
     /// Looks up the wanted schemas. A listing shows a record without its schema as bytes, but a

@@ -1,8 +1,9 @@
 //! Aggregates the records of one scan by name and time step. The module does no I/O.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use mainstem_record::RecordView;
+use mainstem_sparkplug::Birth;
 
 use super::{
     decoder::{Framing, Stored},
@@ -25,6 +26,7 @@ struct Group {
     /// The first bytes of the latest value among the summarised records.
     start: Vec<u8>,
     framing: Framing,
+    birth: Option<Arc<Birth>>,
     /// The full size of the latest value among the summarised records. `None` for a tombstone, and
     /// if a field is measured.
     bytes: Option<usize>,
@@ -68,7 +70,7 @@ impl Tally {
             None => self.0.entry(name.clone()).or_default(),
         };
         let group = steps.entry(time_ms).or_default();
-        group.add(record, is_mqtt, number);
+        group.add(viewer, record, is_mqtt, number);
         (group.count == 1).then_some(name.len())
     }
 
@@ -80,6 +82,7 @@ impl Tally {
                 let stored = Stored {
                     value: &group.start,
                     framing: group.framing,
+                    birth: group.birth.as_deref(),
                 };
                 let found = is_whole.then(|| viewer.decoder.decode(stored)).flatten();
                 let shown = viewer.shown_value(stored);
@@ -105,7 +108,13 @@ impl Tally {
 }
 
 impl Group {
-    fn add(&mut self, record: &RecordView<'_>, is_mqtt: bool, number: Option<f64>) {
+    fn add(
+        &mut self,
+        viewer: &Viewer,
+        record: &RecordView<'_>,
+        is_mqtt: bool,
+        number: Option<f64>,
+    ) {
         self.count += 1;
         let is_last = self.count == 1 || record.timestamp.0 >= self.last_ms;
         if is_last {
@@ -132,6 +141,7 @@ impl Group {
             self.framing = Stored::of(record, is_mqtt)
                 .map(|stored| stored.framing)
                 .unwrap_or_default();
+            self.birth = viewer.births.at(record.offset).cloned();
             self.start.clear();
             self.start.extend_from_slice(&value[..kept]);
             self.bytes = record.value.map(<[u8]>::len);

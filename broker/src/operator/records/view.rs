@@ -4,7 +4,7 @@ use std::{ops::Range, sync::Arc};
 
 use mainstem_broker_core::query::common::Binary;
 use mainstem_broker_mapping::{View, topic};
-use mainstem_broker_mqtt::Lens;
+use mainstem_broker_mqtt::{Lens, SparkplugBirths};
 use mainstem_metadata::Topic;
 use mainstem_record::{PartitionId, RecordView};
 use serde_json::Value;
@@ -37,6 +37,8 @@ pub(super) struct Viewer {
     pub(super) bytes_max: usize,
     pub(super) probe: Arc<Probe>,
     pub(super) decoder: Decoder,
+    /// The births for the chunk that is being examined.
+    pub(super) births: Arc<SparkplugBirths>,
 }
 
 /// A record with the approximate size of the record's JSON.
@@ -87,7 +89,10 @@ impl Viewer {
         record: &RecordView<'_>,
         is_mqtt: bool,
     ) -> Option<(Encoding, Value)> {
-        self.decoder.decode(Stored::of(record, is_mqtt)?)
+        self.decoder.decode(Stored {
+            birth: self.births.at(record.offset).map(Arc::as_ref),
+            ..Stored::of(record, is_mqtt)?
+        })
     }
 
     /// Returns the value as the read's protocol gives it: a read by MQTT filter gets it bare.
