@@ -230,8 +230,8 @@ impl LogFollower {
         self.shrink();
         let mut positions = self.positions();
         positions.retain(|(id, _)| !keep(id.topic) || self.tail(*id).is_none());
-        self.parked = Parked::default();
-        self.parked.extend(&positions);
+        positions.shrink_to_fit();
+        self.parked = Parked::from_sorted(positions);
         self.unfollow(keep);
     }
 
@@ -297,8 +297,19 @@ impl LogFollower {
     /// [`LogFollower::position`] of every partition that has one, in order.
     pub fn positions(&self) -> Vec<(PartitionId, Offset)> {
         let mut all = Vec::with_capacity(self.followed_count() + self.parked.len());
-        all.extend(self.followed());
-        all.extend(self.parked.iter());
+        if let Topics::Shared(shared) = &self.topics
+            && self.cursors.is_empty()
+            && self.deferred.is_empty()
+        {
+            // Without look-ups in the loop, the processor loads many tails at a time.
+            all.extend(shared.partitions().iter().map(|(id, tail)| match tail {
+                Some(tail) => (*id, tail.done()),
+                None => unreachable!("a partition without a tail is deferred"),
+            }));
+        } else {
+            all.extend(self.followed());
+        }
+        all.extend_from_slice(&self.parked.list());
         if self.parked.len() > 0 && !self.topics.is_empty() {
             all.sort_unstable();
         }

@@ -26,7 +26,7 @@ impl LogFollower {
     pub fn resume_all(
         &mut self,
         topics: &Arc<SharedTails>,
-        has_none: impl Fn(usize, Range<Offset>) -> bool,
+        mut has_none: impl FnMut(usize, Range<Offset>) -> bool,
     ) -> bool {
         if !self.topics.is_empty() {
             return false;
@@ -34,16 +34,19 @@ impl LogFollower {
         self.topics = Topics::Shared(topics.clone());
         self.passed_routes = 0;
         let former = std::mem::take(&mut self.parked);
+        let former = former.list();
         let mut parked = former.iter().peekable();
-        let mut kept = Vec::new();
-        for (place, &(id, ref tail)) in topics.partitions().iter().enumerate() {
-            while let Some(unfollowed) = parked.next_if(|(other, _)| *other < id) {
-                kept.push(unfollowed);
-            }
-            let position = parked.next_if(|(other, _)| *other == id);
+        let mut kept: Vec<(PartitionId, Offset)> = Vec::new();
+        for (place, (id, tail)) in topics.partitions().iter().enumerate() {
+            let position = parked.next_if(|(other, _)| other == id).or_else(|| {
+                while let Some(unfollowed) = parked.next_if(|(other, _)| other < id) {
+                    kept.push(*unfollowed);
+                }
+                parked.next_if(|(other, _)| other == id)
+            });
             let is_quiet = position
                 .zip(tail.as_ref())
-                .is_some_and(|((_, next), tail)| {
+                .is_some_and(|(&(_, next), tail)| {
                     // A reader that is at work may have matched records without this subscriber, or may
                     // still push QoS 0 from the time without a connection.
                     let end = tail.known_end();
@@ -52,7 +55,7 @@ impl LogFollower {
                 });
             if !is_quiet {
                 kept.extend(position);
-                self.deferred.insert(id, StartAt::Resumed);
+                self.deferred.insert(*id, StartAt::Resumed);
             }
         }
         kept.extend(parked);

@@ -55,6 +55,8 @@ enum Step {
     Answer(i64, usize),
     FallBehind,
     Reconnect,
+    /// Like `Reconnect`, by joining all tails in one pass.
+    ResumeAll,
     /// One more partition can be read.
     Open,
 }
@@ -69,6 +71,7 @@ fn step() -> impl Strategy<Value = Step> {
         3 => (1i64..9, 0usize..5).prop_map(|(count, room)| Step::Answer(count, room)),
         1 => Just(Step::FallBehind),
         1 => Just(Step::Reconnect),
+        2 => Just(Step::ResumeAll),
         1 => Just(Step::Open),
     ]
 }
@@ -148,10 +151,15 @@ impl World {
                     .read(&image, request.partition, range, records, take);
             }
             Step::FallBehind => self.follower.fall_behind_everywhere(),
-            Step::Reconnect => {
+            Step::Reconnect | Step::ResumeAll => {
                 self.follower.park(|_| false);
                 // The rounds in progress were matched while the subscriber was not listed.
                 self.is_unpushed.fill(false);
+                if matches!(step, Step::ResumeAll) {
+                    let all = Arc::new(SharedTails::new(vec![self.topic_tails(self.open)]));
+                    let has_none = |_, range| matching(range).next().is_none();
+                    assert!(self.follower.resume_all(&all, has_none));
+                }
                 self.follow();
             }
             Step::Open => {
@@ -174,6 +182,9 @@ proptest! {
         let mut world = World::new();
         for step in steps {
             world.apply(step);
+            let ids = (0..PARTITIONS).map(partition);
+            let each = ids.filter_map(|id| Some((id, world.follower.position(id)?)));
+            prop_assert_eq!(world.follower.positions(), each.collect::<Vec<_>>());
             for (index, taken) in world.taken.iter().enumerate() {
                 let position = world.follower.position(partition(index)).unwrap_or(Offset::ZERO);
                 let expected = matching(Offset::ZERO..position).map(|record| record.0);

@@ -2,12 +2,15 @@
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
-use mainstem_broker_follower::{ReadRequest, SharedTails};
+use mainstem_broker_follower::{LogFollower, ReadRequest, SharedTails};
 use mainstem_metadata::{Image, mqtt_routes::RouteTable};
 use mainstem_record::{Offset, PartitionId};
 use parking_lot::Mutex;
 
-use super::{Deliverer, Levels, ReadFilters, Reading, sketch::Sketch};
+use super::{
+    Deliverer, Levels, ReadFilters, Reading,
+    sketch::{Sketch, Summary},
+};
 
 /// The time for which the dispatchers keep running for the next session.
 const KEPT_FOR: Duration = Duration::from_secs(30);
@@ -21,9 +24,12 @@ const EXTEND_WAIT: Duration = Duration::from_millis(200);
 pub(crate) struct AllTails {
     version: u64,
     routes: Arc<RouteTable>,
-    pub(crate) topics: Arc<SharedTails>,
+    topics: Arc<SharedTails>,
     /// The sketch of each partition of `topics` that can be read.
     sketches: Vec<Option<Arc<Sketch>>>,
+    /// The last copy of each sketch. The copies lie together and under one lock, so a session
+    /// passes them several times faster than the sketches.
+    summaries: Mutex<Vec<Option<Summary>>>,
     /// The lowest offset to which each sketch has been extended. The lock is held during an
     /// extension, so that a returning fleet reads each record once.
     extended_to: tokio::sync::Mutex<Vec<Offset>>,
@@ -39,10 +45,19 @@ pub(crate) struct KeptTails {
 // === impl AllTails ===
 
 impl AllTails {
-    /// Whether it is certain that no filter matches a record in `range` of the partition at `place`.
-    pub(crate) fn has_none(&self, place: usize, range: Range<Offset>, filters: &[Levels]) -> bool {
-        let sketch = self.sketches[place].as_ref();
-        sketch.is_some_and(|sketch| sketch.has_none(&self.routes, &range, filters))
+    /// Calls [`LogFollower::resume_all`] for a follower that wants the records of `filters`.
+    pub(crate) fn resume(&self, follower: &mut LogFollower, filters: &[Levels]) -> bool {
+        let mut summaries = self.summaries.lock();
+        follower.resume_all(&self.topics, |place, range| {
+            let has_none = |summary: &Summary| summary.has_none(&range, filters);
+            let copy = &mut summaries[place];
+            if copy.as_ref().is_some_and(has_none) {
+                return true;
+            }
+            let sketch = self.sketches[place].as_ref();
+            *copy = sketch.and_then(|sketch| sketch.summary(&self.routes));
+            copy.as_ref().is_some_and(has_none)
+        })
     }
 }
 
@@ -83,6 +98,7 @@ impl Deliverer {
             version: image.version,
             routes: image.mqtt_routes.clone(),
             sketches: sketches.collect(),
+            summaries: vec![None; topics.partitions().len()].into(),
             extended_to: vec![Offset(i64::MAX); topics.partitions().len()].into(),
             topics: Arc::new(topics),
         }
@@ -100,7 +116,7 @@ impl Deliverer {
                     && from < extended_to[place]
                     && let (Some(sketch), Some(tail)) = (&all.sketches[place], tail)
                 {
-                    let start = sketch.look(&all.routes, |covered, _| covered.start);
+                    let start = sketch.summary(&all.routes).map(|known| known.range.start);
                     let end = start.unwrap_or_else(|| tail.done());
                     match end.0 - from.0 {
                         ..=0 => {}

@@ -24,11 +24,17 @@ pub(crate) struct Levels([u128; DEPTHS]);
 #[derive(Default)]
 pub(super) struct Sketch(OnceLock<Mutex<Option<Covered>>>);
 
-/// The levels of all records in a range of offsets.
+/// The present content of a sketch.
 struct Covered {
-    range: Range<Offset>,
     /// The routes by which the records got their MQTT topics.
     routes: Arc<RouteTable>,
+    summary: Summary,
+}
+
+/// The levels of all records in a range of offsets. A copy stays true while the routes last.
+#[derive(Clone)]
+pub(super) struct Summary {
+    pub(super) range: Range<Offset>,
     levels: Levels,
 }
 
@@ -92,6 +98,7 @@ impl Sketch {
         if let Some(known) = covered
             .as_ref()
             .filter(|known| Arc::ptr_eq(&known.routes, &routes))
+            .map(|known| &known.summary)
         {
             if range.end < known.range.start {
                 return;
@@ -101,36 +108,46 @@ impl Sketch {
                 levels.0 = std::array::from_fn(|depth| levels.0[depth] | known.levels.0[depth]);
             }
         }
-        *covered = Some(Covered {
-            range,
-            routes,
-            levels,
-        });
+        let summary = Summary { range, levels };
+        *covered = Some(Covered { routes, summary });
     }
 
-    /// Calls `look` with the covered range and its levels, if there is one for these routes.
-    pub(super) fn look<T>(
-        &self,
-        routes: &Arc<RouteTable>,
-        look: impl FnOnce(&Range<Offset>, &Levels) -> T,
-    ) -> Option<T> {
+    /// Returns a copy of the sketch's content, if it has one for these routes.
+    pub(super) fn summary(&self, routes: &Arc<RouteTable>) -> Option<Summary> {
         let covered = self.0.get()?.lock();
         let known = covered.as_ref()?;
-        Arc::ptr_eq(&known.routes, routes).then(|| look(&known.range, &known.levels))
+        Arc::ptr_eq(&known.routes, routes).then(|| known.summary.clone())
     }
+}
 
+// === impl Summary ===
+
+impl Summary {
     /// Whether it is certain that no record in `range` has all levels of one of the `filters`.
-    pub(super) fn has_none(
-        &self,
-        routes: &Arc<RouteTable>,
-        range: &Range<Offset>,
-        filters: &[Levels],
-    ) -> bool {
-        let has_none = |covered: &Range<Offset>, levels: &Levels| {
-            covered.start <= range.start
-                && range.end <= covered.end
-                && !filters.iter().any(|filter| levels.contains(filter))
+    pub(super) fn has_none(&self, range: &Range<Offset>, filters: &[Levels]) -> bool {
+        self.range.start <= range.start
+            && range.end <= self.range.end
+            && !filters.iter().any(|filter| self.levels.contains(filter))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn summary_rules_out_only_other_topics_within_its_range() {
+        let summary = Summary {
+            range: Offset(10)..Offset(20),
+            levels: Levels::of_filter("plant/pump-1/state").unwrap(),
         };
-        self.look(routes, has_none) == Some(true)
+        let has_none = |start, end, filter| {
+            let filters = [Levels::of_filter(filter).unwrap()];
+            summary.has_none(&(Offset(start)..Offset(end)), &filters)
+        };
+        assert!(has_none(10, 20, "+/pump-2/cmd"));
+        assert!(!has_none(10, 20, "+/pump-1/#"));
+        assert!(!has_none(9, 20, "+/pump-2/cmd"));
+        assert!(!has_none(10, 21, "+/pump-2/cmd"));
     }
 }

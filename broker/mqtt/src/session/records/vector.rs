@@ -110,7 +110,7 @@ pub(super) fn places<'a>(
 pub(super) fn difference(vector: &[Position], positions: &[Position]) -> Difference {
     let mut extra = Vec::new();
     let mut absent = Vec::new();
-    let mut changes = Vec::new();
+    let mut changes = Vec::with_capacity(positions.len());
     let mut next = 0;
     let mut kept = 0;
     let mut unchanged = 0;
@@ -212,12 +212,18 @@ impl BitWriter {
     /// for each bit beyond `order + 1`.
     fn code(&mut self, value: u64, order: u32) {
         let number = u128::from(value) + (1 << order);
-        let width = number.ilog2();
-        self.len += (width - order) as usize;
-        self.bytes.resize((self.len + width as usize) / 8 + 1, 0);
-        for bit in (0..=width).rev() {
-            self.bytes[self.len / 8] |= (((number >> bit) & 1) as u8) << (7 - self.len % 8);
-            self.len += 1;
+        self.len += (2 * number.ilog2() - order + 1) as usize;
+        if self.len > self.bytes.len() * 8 {
+            self.bytes.resize(self.len.div_ceil(8), 0);
+        }
+        // The number ends at the last bit so far, and is written from there backwards.
+        let mut rest = number << (self.len.wrapping_neg() % 8);
+        for byte in self.bytes.iter_mut().rev() {
+            *byte |= rest as u8;
+            rest >>= 8;
+            if rest == 0 {
+                break;
+            }
         }
     }
 }

@@ -59,6 +59,7 @@ impl Subscriptions {
     /// trie, the share groups and the followed partitions. The positions to resume from stay in the
     /// session's state.
     pub(crate) fn detach(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
+        self.keep_wide(entry);
         self.sessions.online.remove(&entry.number);
         let subscriptions: Vec<_> = entry.state.lock().subscriptions.values().cloned().collect();
         self.metrics.subscriptions.sub(subscriptions.len() as i64);

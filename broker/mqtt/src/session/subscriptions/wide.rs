@@ -35,6 +35,18 @@ fn wanted_levels(state: &SessionState) -> Option<Vec<Levels>> {
 }
 
 impl Subscriptions {
+    /// Keeps the tails of a wide session that is about to go offline. Most devices return within
+    /// seconds, and would otherwise start a dispatcher and read the log for each partition again.
+    pub(super) fn keep_wide(&self, entry: &SessionEntry) {
+        let may_return = {
+            let state = entry.state.lock();
+            state.is_persistent() && wanted_levels(&state).is_some()
+        };
+        if may_return {
+            self.delivery.all_tails(&self.core.image());
+        }
+    }
+
     /// Extends the sketches back to the positions of a wide session that is about to resume.
     pub(crate) async fn prepare_wide(&self, entry: &SessionEntry) {
         let positions = {
@@ -61,8 +73,7 @@ impl Subscriptions {
                 return false;
             }
             let follower = state.inbox.follower_mut();
-            let has_none = |place, range| all.has_none(place, range, &wanted);
-            if !follower.resume_all(&all.topics, has_none) {
+            if !all.resume(follower, &wanted) {
                 return false;
             }
             follower.deferred().map(|id| id.topic).collect()
