@@ -5,14 +5,15 @@ use std::{io::Write as _, net::Ipv4Addr, process::ExitCode, sync::Arc};
 
 use mainstem::{Node, NodeDeps};
 use mainstem_broker::{
-    Caller, Protocol,
+    Caller, Protocol, mqtt_api,
+    operator_api::{NewTopic, OnInvalid, SchemaFile, SchemaSource, SetSchema},
     security::{
         Acl, AdminError, EntityName, FILTER_PREFIX, NewPassword, Operation, PatternType,
         Permission, QuotaChange, QuotaEntity, QuotaKey, ResourceType,
     },
 };
 use mainstem_config::Config;
-use mainstem_demo::demo::{self, DemoArguments, DemoDirectory, trouble};
+use mainstem_demo::demo::{self, DemoArguments, DemoDirectory, trouble, turbine};
 use mainstem_env::Env;
 use mainstem_metadata::StoreKind;
 use mainstem_process::{escape, settings};
@@ -77,6 +78,36 @@ async fn add_rules(node: &Node, password: &str) -> Result<(), AdminError> {
     broker.quotas().alter(&caller, vec![quota]).await
 }
 
+/// Creates the topic of the demo's Protobuf device, with its schema.
+async fn add_schema(node: &Node) -> Result<(), mqtt_api::Error> {
+    let Some(operator) = &node.operator else {
+        unreachable!("the demo's settings are those of a broker");
+    };
+    let caller = Caller::anonymous(Protocol::Admin, (Ipv4Addr::LOCALHOST, 0).into(), "");
+    let topic = NewTopic {
+        name: turbine::TOPIC.to_owned(),
+        partitions: Some(1),
+        replication_factor: None,
+        configs: Default::default(),
+    };
+    operator.create_topic(&caller, topic).await?;
+    let file = SchemaFile {
+        name: "turbine.proto".to_owned(),
+        text: turbine::SCHEMA.to_owned(),
+    };
+    let set = SetSchema {
+        topic: turbine::TOPIC.to_owned(),
+        source: SchemaSource {
+            files: vec![file],
+            ..SchemaSource::default()
+        },
+        register: false,
+        on_invalid: Some(OnInvalid::DeadLetter),
+        frame: None,
+    };
+    operator.set_schema(&caller, set).await.map(drop)
+}
+
 /// Runs the node and its clients until a signal arrives.
 async fn run(
     env: Env,
@@ -96,6 +127,7 @@ async fn run(
     let stop = CancellationToken::new();
     let shown = async {
         add_rules(&serving.node, directory.password()).await?;
+        Box::pin(add_schema(&serving.node)).await?;
         let banner = demo::start(&env, &serving.addresses, directory, stop.clone()).await?;
         // A closed standard output must not stop the demo.
         let _ = write!(std::io::stdout(), "{banner}");

@@ -47,6 +47,8 @@ pub(crate) enum ServeError {
     DemoClients(#[from] ClientError),
     #[error("failed to create the demo's users and rules: {0}")]
     DemoRules(#[from] AdminError),
+    #[error("failed to set the demo's schema: {0}")]
+    DemoSchema(#[from] mainstem_broker::mqtt_api::Error),
 }
 
 /// A node that accepts clients.

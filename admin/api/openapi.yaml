@@ -330,6 +330,61 @@ paths:
         '404': {$ref: '#/components/responses/Rejected', description: No such topic.}
         default: *rejected
     post: {operationId: listReassignmentsByPost, x-needs: describe, requestBody: *lookup, responses: *listReassignments}
+  /schemas:
+    get:
+      operationId: listSchemas
+      summary: The schemas of topics, without their files
+      x-needs: describe
+      x-also-needs: DescribeConfigs on each listed topic
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {type: array, items: {$ref: '#/components/schemas/SchemaInfo'}}}}}
+        default: *rejected
+  /schemas/show:
+    get:
+      operationId: getSchema
+      summary: The schema of a topic
+      x-needs: describe
+      x-also-needs: DescribeConfigs on the topic
+      parameters: [{name: topic, in: query, required: true, schema: {type: string}}]
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/SchemaInfo'}}}}
+        '404': {$ref: '#/components/responses/Rejected', description: 'No such topic or schema.'}
+        default: *rejected
+  /schemas/set:
+    post:
+      operationId: setSchema
+      summary: Add a version to the schema of a topic, or change its effects
+      x-needs: alter
+      x-also-needs: AlterConfigs on the topic
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/SetSchema'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/SchemaInfo'}}}}
+        '404': {$ref: '#/components/responses/Rejected', description: 'No such topic.'}
+        '409': {$ref: '#/components/responses/Rejected', description: 'The format differs, the name for dead letters is taken, or the feature level is below 5.'}
+        default: *rejected
+  /schemas/check:
+    post:
+      operationId: checkSchema
+      summary: Try the newest records of a topic against a schema
+      x-needs: alter
+      x-also-needs: Read and DescribeConfigs on the topic
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/CheckSchema'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/SchemaChecked'}}}}
+        '404': {$ref: '#/components/responses/Rejected', description: 'No such topic or schema.'}
+        default: *rejected
+  /schemas/remove:
+    post:
+      operationId: removeSchema
+      summary: Remove the schema of a topic
+      x-needs: alter
+      x-also-needs: AlterConfigs on the topic
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/RemoveSchema'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/SchemaInfo'}}}}
+        '404': {$ref: '#/components/responses/Rejected', description: 'No such topic or schema.'}
+        '409': {$ref: '#/components/responses/Rejected', description: 'The schema has changed meanwhile.'}
+        default: *rejected
   /records/delete:
     post:
       operationId: deleteRecords
@@ -2307,10 +2362,85 @@ components:
         content_type: {type: [string, 'null']}, response_topic: {type: [string, 'null']},
         correlation_data: {oneOf: [{$ref: '#/components/schemas/Binary'}, {type: 'null'}]},
         user_properties: {type: array, items: {$ref: '#/components/schemas/Pair'}}}
+    SchemaFile:
+      type: object
+      required: [name, text]
+      properties: {name: {type: string}, text: {type: string}}
+    SchemaSource:
+      description: >-
+        Either `files` or a `subject` of the registry. The first file is the schema, and its name ends in `.proto`,
+        `.avsc` or `.json`. The other files have the names by which they are imported.
+      type: object
+      properties:
+        files: {type: array, items: {$ref: '#/components/schemas/SchemaFile'}}
+        message: {type: [string, 'null']}
+        subject: {type: [string, 'null']}
+        version: {type: [integer, 'null']}
+    OnInvalid: {type: string, enum: ['off', count, dead-letter, reject]}
+    SetSchema:
+      description: Whatever is absent stays as it is. `register` adds the files to the registry as `TOPIC-value`.
+      type: object
+      required: [topic]
+      properties:
+        topic: {type: string}
+        source: {$ref: '#/components/schemas/SchemaSource'}
+        register: {type: boolean}
+        on_invalid: {oneOf: [{$ref: '#/components/schemas/OnInvalid'}, {type: 'null'}]}
+        frame: {type: [boolean, 'null']}
+    RemoveSchema:
+      type: object
+      required: [topic]
+      properties: {topic: {type: string}}
+    SchemaInfo:
+      description: The versions are listed newest first. Only `/schemas/show` fills in their files.
+      type: object
+      required: [topic, format, on_invalid, frame, dead_letter_topic, versions, warnings]
+      properties:
+        topic: {type: string}
+        format: {type: string, enum: [protobuf, avro, json]}
+        on_invalid: {$ref: '#/components/schemas/OnInvalid'}
+        frame: {type: boolean}
+        dead_letter_topic: {type: [string, 'null']}
+        versions: {type: array, items: {$ref: '#/components/schemas/SchemaVersion'}}
+        warnings: {type: array, items: {type: string}}
+    SchemaVersion:
+      description: The topic counts `version` itself, and `id` is the registry's.
+      type: object
+      required: [version, id, subject, message, files]
+      properties:
+        version: {type: integer}
+        id: {type: [integer, 'null']}
+        subject: {type: [string, 'null']}
+        message: {type: [string, 'null']}
+        files: {type: array, items: {$ref: '#/components/schemas/SchemaFile'}}
+    CheckSchema:
+      description: Without `source`, the topic's own versions are tried.
+      type: object
+      required: [topic, limit]
+      properties:
+        topic: {type: string}
+        source: {$ref: '#/components/schemas/SchemaSource'}
+        limit: {type: integer, minimum: 1, maximum: 100000}
+    SchemaChecked:
+      description: A check stops at its limit or after 15 s, and is then not `complete`. It has up to 20 examples.
+      type: object
+      required: [checked, invalid, complete, examples, unavailable]
+      properties:
+        checked: {type: integer}
+        invalid: {type: integer}
+        complete: {type: boolean}
+        examples: {type: array, items: {$ref: '#/components/schemas/InvalidRecord'}}
+        unavailable: {type: array, items: {$ref: '#/components/schemas/Unavailable'}}
+    InvalidRecord:
+      type: object
+      required: [partition, offset, mqtt_topic, client_id, error]
+      properties: {partition: {type: integer}, offset: {type: integer}, mqtt_topic: {type: [string, 'null']},
+        client_id: {type: [string, 'null']}, error: {type: string}}
     Published:
       type: object
       required: [topic, payload_bytes]
       properties:
+        warning: {type: string, description: Why the payload does not fit its schema. `recipients` is then null.}
         topic: {type: string}
         payload_bytes: {type: integer}
         recipients:

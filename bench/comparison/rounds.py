@@ -10,7 +10,7 @@ from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 
-from ..fleet import to_kafka
+from ..fleet import protobuf, to_kafka
 from ..harness import machine
 from ..harness.context import Context, say
 from ..harness.setups import (
@@ -60,7 +60,9 @@ class Runner:
     def start(self, stack: ExitStack, row: Row, setup: Setup, binary: str) -> Target:
         if setup.kind.startswith("bridged"):
             return to_kafka.bridged(stack, self.context, setup.kind, self.kafka, self.seconds)
-        if row.reference.kind.startswith("bridged"):
+        if setup.kind == "node-framed":
+            return protobuf.start(stack, self.context, binary, self.seconds)
+        if row.reference.kind.startswith("bridged") or row.name == "fleet-protobuf":
             return to_kafka.start(stack, self.context, setup, binary, self.seconds)
         if row.name == "logins":
             return logins.start(stack, self.context, setup, binary, self.seconds)

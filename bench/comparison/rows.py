@@ -9,6 +9,7 @@ from ..harness.setups import (
     BRIDGED_TLS,
     BRIDGED_ZSTD,
     DISK,
+    FRAMED,
     KAFKA,
     LOGIN_SERVICE,
     MAINSTEM,
@@ -20,6 +21,7 @@ from ..harness.setups import (
     MOSQUITTO_PERSISTENT,
     NO_LOGINS,
     NO_PRESENCE,
+    NO_SCHEMA,
     NOT_REPACKED,
     ONE_NODE,
     PRESENCE,
@@ -111,6 +113,7 @@ ROWS = (
         (Figure("Fleet to Kafka, a stored 80 B JSON reading", "bytes", "bytes", 2.0),),
         rounds_max=1,
     ),
+    Row("fleet-protobuf", to_kafka.load, FRAMED, NO_SCHEMA, per_message("Fleet to Kafka, framed Protobuf", 1.15)),
     Row(
         "fleet-return",
         fleet_return.load,

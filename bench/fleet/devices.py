@@ -32,11 +32,12 @@ class Devices:
         kafka_port: int,
         logins: Sequence[tuple[str, ...]],
         is_clean: bool = True,
+        flags: Sequence[str] = (),
     ) -> None:
         home, is_secured = directory(context), len(logins[0]) > 1
         packets = (wire.mqtt_connect(login[0], *(login if is_secured else ()), clean=is_clean) for login in logins)
         (home / "connects").write_bytes(b"".join(packets))
-        client = program(CLIENTS / "fleet_load.c", context.work, "-lrdkafka", "-lssl", "-lcrypto", "-lpthread")
+        client = program(CLIENTS / "fleet_load.c", context.work, *flags, "-lrdkafka", "-lssl", "-lcrypto", "-lpthread")
         ports, transport = ",".join(map(str, mqtt_ports)), "tls" if is_secured else "tcp"
         command = [str(client), TOPIC, str(len(logins)), ports, str(home / "connects"), transport]
         command.append(bootstrap(kafka_port))

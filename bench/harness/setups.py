@@ -48,6 +48,9 @@ DISK = Setup("The disk", "disk")
 # Only security/logins.py starts the first.
 LOGIN_SERVICE = Setup("Mainstem", "node-logins")
 NO_LOGINS = Setup("Without security", "node", NO_FSYNC)
+# Only fleet/protobuf.py starts the first.
+FRAMED = Setup("Mainstem", "node-framed")
+NO_SCHEMA = Setup("Without a schema", "node")
 # Only fleet/to_kafka.py starts these.
 MAINSTEM_TLS = Setup("Mainstem", "node-tls")
 BRIDGED = Setup("Mosquitto, bridge and Kafka", "bridged")

@@ -16,7 +16,8 @@ use crate::{
     remote_command::{
         self, Invocation, acl::AclAction, ban::BanAction, cluster::ClusterAction,
         debug::DebugAction, group::GroupAction, mqtt::MqttAction, profile::ProfileAction,
-        quota::QuotaAction, tier::TierAction, topic::TopicAction, user::UserAction,
+        quota::QuotaAction, schema::SchemaAction, tier::TierAction, topic::TopicAction,
+        user::UserAction,
     },
 };
 
@@ -54,6 +55,11 @@ pub(crate) enum Command {
     /// Manage Kafka topics; produce, consume, search and plot records.
     #[command(after_help = EXIT_CODES)]
     Topic(Invocation<TopicAction>),
+    /// Give a topic a Protobuf, Avro or JSON schema, to decode, check and frame payloads.
+    #[command(
+        after_help = "Exit codes: 0 done, 1 failed, 2 usage error, 3 `check` finds invalid records."
+    )]
+    Schema(Invocation<SchemaAction>),
     /// Show consumer groups and their lag, or reset their offsets.
     #[command(after_help = EXIT_CODES)]
     Group(Invocation<GroupAction>),

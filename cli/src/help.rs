@@ -16,7 +16,10 @@ const LAST_WORDS: &str = "`mainstem help COMMAND` shows the options of a command
 /// The top-level commands under their headings.
 const GROUPS: [(&str, &[&str]); 5] = [
     ("Run a node", &["demo", "serve", "init", "import", "config"]),
-    ("Messages and devices", &["mqtt", "topic", "group", "link"]),
+    (
+        "Messages and devices",
+        &["mqtt", "topic", "schema", "group", "link"],
+    ),
     ("Access", &["user", "acl", "quota", "ban"]),
     (
         "Operate",

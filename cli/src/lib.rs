@@ -58,6 +58,7 @@ pub fn run(wiring: &Wiring) -> ExitCode {
         Command::Group(command) => command.run(),
         Command::User(command) => command.run(),
         Command::Acl(command) => command.run(),
+        Command::Schema(command) => command.run(),
         Command::Quota(command) => command.run(),
         Command::Ban(command) => command.run(),
         Command::Link(command) => command.run(),

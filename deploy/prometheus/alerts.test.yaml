@@ -503,6 +503,22 @@ tests:
               description: See "Devices in trouble" in Mainstem's docs/tasks/devices.md.
               runbook_url: file:///usr/share/doc/mainstem/docs/tasks/devices.md#devices-in-trouble
 
+  - name: a device sends invalid messages from minute 10
+    interval: 1m
+    input_series:
+      - series: mainstem_schema_invalid_messages_total{job="mainstem", instance="a", action="dead-letter"}
+        values: 0x10 1+1x10
+    alert_rule_test:
+      - {eval_time: 10m, alertname: MainstemInvalidMessages, exp_alerts: []}
+      - eval_time: 20m
+        alertname: MainstemInvalidMessages
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mainstem, action: dead-letter}
+            exp_annotations:
+              summary: Messages on mainstem do not fit their schema.
+              description: See "Invalid messages" in Mainstem's docs/tasks/schemas.md.
+              runbook_url: file:///usr/share/doc/mainstem/docs/tasks/schemas.md#invalid-messages
+
   - name: half of the calls to the login service fail from minute 10; denials are no failures
     interval: 1m
     input_series:

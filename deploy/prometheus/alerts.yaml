@@ -268,6 +268,16 @@ groups:
           description: See "Devices in trouble" in Mainstem's docs/tasks/devices.md.
           runbook_url: file:///usr/share/doc/mainstem/docs/tasks/devices.md#devices-in-trouble
 
+      - alert: MainstemInvalidMessages
+        expr: sum by (job, namespace, action) (increase(mainstem_schema_invalid_messages_total[15m])) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Messages on {{ $labels.job }} do not fit their schema."
+          description: See "Invalid messages" in Mainstem's docs/tasks/schemas.md.
+          runbook_url: file:///usr/share/doc/mainstem/docs/tasks/schemas.md#invalid-messages
+
   - name: mainstem-security
     rules:
       - alert: MainstemFailedLogins

@@ -106,6 +106,16 @@ def walk_security(api):
     api.post("/logout")
 
 
+def walk_schemas(api):
+    api.post("/mqtt/publish", topic="typed/1", payload={"text": "text"})
+    source = {"files": [{"name": "number.json", "text": '{"type":"number"}'}]}
+    assert api.post("/schemas/check", topic="typed", source=source, limit=10)["examples"]
+    assert [api.post("/schemas/set", topic="typed", source=source, on_invalid="count")] == api.get("/schemas")
+    assert api.post("/mqtt/publish", topic="typed/1", payload={"text": "text"})["warning"]
+    assert api.get("/schemas/show", topic="typed")["versions"][0]["files"] == source["files"]
+    api.post("/schemas/remove", topic="typed")
+
+
 def walk_mqtt(api):
     api.post("/mqtt/routes/add", filter="site/{s}/#", topic="sites", key="{s}", partitions=2)
     assert api.get("/mqtt/routes") == [api.get("/mqtt/routes/test", topic="site/a/b")["route"]]
@@ -215,6 +225,7 @@ def test_every_route_answers_as_described(make_secured, make_store):
     walk_kafka(api)
     walk_changes(api)
     walk_links(api)
+    walk_schemas(api)
     assert api.post("/backup/records", store="users", partition=0, **{"from": 0})["entries"]
     catalog = api.post("/backup/catalog")
     backups = f"file://{make_store('api-walk-backups').root}"

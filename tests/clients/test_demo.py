@@ -51,7 +51,7 @@ def celsius(record: Any) -> float:
 
 def test_the_fleet_is_complete_when_the_text_is_printed(demo: Demo) -> None:
     api = Api(demo)
-    assert len([one for one in api.items("/mqtt/clients") if one["client_id"] not in TROUBLED]) == 189
+    assert len([one for one in api.items("/mqtt/clients") if one["client_id"] not in TROUBLED]) == 190
     offline = [session["client_id"] for session in api.items("/mqtt/sessions", online=False)]
     waiting = [api.get("/mqtt/device", client_id=name)["backlog"]["messages"] for name in offline]
     assert sorted(waiting) == sorted([0, 1, 2, 3] * 3)
@@ -67,6 +67,11 @@ def test_a_device_has_a_day_of_readings_without_a_gap(demo: Demo) -> None:
     assert times == sorted(times)
     assert times[-1] - times[0] > 23.99 * HOUR_MS
     assert max(later - earlier for earlier, later in pairwise(times)) < HOUR_MS / 10
+
+
+def test_the_protobuf_device_has_fields_and_a_dead_letter(demo: Demo) -> None:
+    until(lambda: Api(demo).records(topic="turbines", where="wind>5"), "a decoded reading", LIMIT_S)
+    until(lambda: Api(demo).records(topic="turbines.invalid"), "a dead letter", LIMIT_S)
 
 
 def test_the_linked_plot_has_five_lines_that_move(demo: Demo) -> None:

@@ -16,7 +16,7 @@ PAGES = sorted(
 MANUAL = [page for page in PAGES if page.parent.name != "decisions"]
 SETTINGS = {"num.partitions": "1"}
 FENCED = re.compile(r"^ *```.*?^ *```", re.S | re.M)
-USER_WORDS_MAX = 52_900
+USER_WORDS_MAX = 55_400
 # The headings that the alert rules of release 0.3.0 link to. Those rules stay installed after an upgrade.
 RELEASED_ANCHORS = {
     "reference/alerts.md": [

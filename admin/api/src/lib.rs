@@ -38,6 +38,7 @@ mod quotas;
 mod records;
 mod reply;
 mod routes;
+mod schemas;
 mod status;
 pub mod tier;
 mod tokens;

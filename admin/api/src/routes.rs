@@ -16,7 +16,7 @@ use super::{
     mqtt::{self, act, inspect},
     quotas, records,
     reply::{Reply, as_json},
-    status, tier, tokens, topics, user_import, user_test, users,
+    schemas, status, tier, tokens, topics, user_import, user_test, users,
 };
 
 /// The prefix of the API's paths.
@@ -67,6 +67,11 @@ const VERSIONED: &[Route] = &[
     lookup("/topics/reassignments", |call| {
         Box::pin(changes::reassignments(call))
     }),
+    read("/schemas", |call| Box::pin(schemas::list(call))),
+    read("/schemas/show", |call| Box::pin(schemas::show(call))),
+    change("/schemas/set", |call| Box::pin(schemas::set(call))),
+    change("/schemas/check", |call| Box::pin(schemas::check(call))),
+    change("/schemas/remove", |call| Box::pin(schemas::remove(call))),
     change("/records/delete", |call| {
         Box::pin(changes::delete_records(call))
     }),

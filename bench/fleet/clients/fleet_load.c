@@ -28,11 +28,24 @@
 enum { PAYLOAD_BYTES = 200, LIST_MAX = 8, STALL_LIMIT_S = 15, WARM_UP_S = 1, CONNECTING_MAX = 32, SOURCE_ADDRESSES = 16 };
 #define NS 1000000000LL
 
+#ifdef PROTOBUF
+/* The message of ../protobuf.py. The broker stores a schema registry's prefix before it. */
+enum { PREFIX_BYTES = 6, DOUBLES = 8 };
+struct __attribute__((packed)) payload {
+    uint8_t number_tag;
+    int64_t number;
+    uint8_t due_tag;
+    int64_t due_ns;
+    char filling[PAYLOAD_BYTES - 18];
+};
+#else
+enum { PREFIX_BYTES = 0 };
 /* `number` counts the messages of all devices. */
 struct payload {
     int64_t number, due_ns;
     char filling[PAYLOAD_BYTES - 16];
 };
+#endif
 
 struct device {
     BIO *stream;
@@ -74,8 +87,8 @@ static void *consume(void *topic) {
         rd_kafka_message_t *record = rd_kafka_consume(topic, 0, 1000);
         if (!record) continue;
         require(!record->err, rd_kafka_err2str(record->err));
-        require(record->len == sizeof payload, "a record of the wrong length");
-        memcpy(&payload, record->payload, sizeof payload);
+        require(record->len == PREFIX_BYTES + sizeof payload, "a record of the wrong length");
+        memcpy(&payload, (char *)record->payload + PREFIX_BYTES, sizeof payload);
         require(payload.number >= 0 && payload.number < total && !memcmp(payload.filling, blank.filling, sizeof blank.filling),
                 "a message was changed");
         require(payload.number / device_count == devices[payload.number % device_count].consumed++,
@@ -248,6 +261,12 @@ int main(int argc, char **argv) {
         require(fread(packet, 2, 1, connects) && packet[1] < 128 && fread(packet + 2, packet[1], 1, connects), "CONNECTS is malformed");
     }
     memset(blank.filling, 'x', sizeof blank.filling);
+#ifdef PROTOBUF
+    blank.number_tag = 1 << 3 | 1, blank.due_tag = 2 << 3 | 1;
+    for (int index = 0; index < DOUBLES; index++) blank.filling[9 * index] = (char)((3 + index) << 3 | 1);
+    blank.filling[9 * DOUBLES] = (3 + DOUBLES) << 3 | 2;
+    blank.filling[9 * DOUBLES + 1] = sizeof blank.filling - 9 * DOUBLES - 2;
+#endif
     tls = strcmp(argv[5], "tls") ? NULL : SSL_CTX_new(TLS_client_method());
     /* OpenSSL's own first choice. A machine's openssl.cnf may prefer P-384, whose handshake costs ten times as much. */
     require(!tls || SSL_CTX_set1_groups_list(tls, "X25519"), "OpenSSL lacks X25519");

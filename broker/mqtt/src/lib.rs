@@ -44,6 +44,7 @@ mod presence;
 mod publish;
 mod restore_fence;
 mod rules;
+pub mod schemas;
 mod session;
 mod share;
 mod sparkplug;

@@ -80,6 +80,7 @@ impl Mqtt {
             rules: rules.clone(),
             retained: retained.clone(),
             delayed: Arc::new(Delayed::new(core)?),
+            schemas: crate::publish::SchemaChecks::new(&core.registry)?,
             writes_text_headers: false.into(),
         });
         let leader = Arc::new(LeaderAppends {

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 pub use super::change::api::*;
 pub use super::groups::LaggingGroups;
 pub use super::records::Condition;
+pub use super::schemas::api::*;
 pub use super::search::{
     ConditionReport, Decoded, Encoding, FIELDS_MAX, Grouping, Numbers, Search, SearchPage, Summary,
 };

@@ -15,6 +15,7 @@ mod produce;
 mod records;
 mod registry;
 mod rpc;
+mod schemas;
 mod search;
 mod topics;
 mod traffic;

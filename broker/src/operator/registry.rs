@@ -112,9 +112,9 @@ impl Operator {
 
     pub(super) fn schema_versions(
         &self,
-        _topic: mainstem_record::TopicId,
+        topic: mainstem_record::TopicId,
     ) -> Vec<(Option<u32>, Arc<Schema>)> {
-        Vec::new() // TEMP
+        self.0.broker.mqtt().publisher().schema_versions(topic)
     }
 
     /// Returns the registry's schema of `id`, waiting at most until `deadline`.

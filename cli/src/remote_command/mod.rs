@@ -33,6 +33,7 @@ pub(crate) mod profile;
 mod progress;
 pub(crate) mod quota;
 mod readable;
+pub(crate) mod schema;
 mod spelling;
 mod table;
 mod telemetry;

@@ -47,6 +47,11 @@ pub(super) fn show_lines<T: Serialize>(
     }
 }
 
+/// Prints lines without laying them out.
+pub(super) fn show_verbatim(lines: &[String]) -> Result<ExitCode, CommandError> {
+    unless_closed(print(lines))
+}
+
 /// Whether standard output gets tables.
 pub(super) fn has_tables() -> bool {
     io::stdout().is_terminal()

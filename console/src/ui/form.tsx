@@ -30,6 +30,11 @@ export class Fields {
     return value instanceof File ? value : undefined;
   }
 
+  /** The chosen files of a field that takes several. */
+  files(name: string): File[] {
+    return this.data.getAll(name).filter((value): value is File => value instanceof File && value.name !== "");
+  }
+
   isChecked(name: string): boolean {
     return this.data.has(name);
   }
@@ -94,7 +99,7 @@ function useField({ label, hint, name, required }: FieldProps) {
 }
 
 interface InputProps extends FieldProps {
-  kind?: "number" | "password" | "time" | "file";
+  kind?: "number" | "password" | "time" | "file" | "files";
   autocomplete?: "username" | "current-password" | "new-password";
   suggestions?: string[];
   onInput?: (value: string) => void;
@@ -106,6 +111,7 @@ const KINDS = {
   number: { type: "number", min: 0, max: Number.MAX_SAFE_INTEGER },
   time: { type: "datetime-local", step: 1 },
   file: { type: "file" },
+  files: { type: "file", multiple: true },
 } as const;
 
 export function Input(props: InputProps) {

@@ -153,6 +153,15 @@ kcat -b localhost:9092 -X security.protocol=SASL_SSL -X ssl.ca.location=node/ca.
     prints=[r'^\$presence/pump-7 \{"event":"connected"', "^read app$"],
 )
 
+SCHEMAS = Page(
+    given="""
+"$SRFAKE" >registry.url &
+eventually http cat registry.url
+serve --set "schema.registry.url=$(cat registry.url)"
+""",
+    prints=["^checked=1 invalid=0", "celsius=21", "pump-2.*mqtt.error", "00 00 00 00 01 00 08 16$", "^0816$"],
+)
+
 SHARE_GROUPS = Page(
     before={
         "share.delivery.count.limit": "follow picture $PYTHON -u program.py",
@@ -235,6 +244,7 @@ PAGES = {
         },
         prints=[r"\bhealthy\b"],
     ),
+    "docs/tasks/schemas.md": SCHEMAS,
     "docs/tasks/security.md": Page(given="", exempt={"systemctl restart": ROOT_RIGHTS}, prints=[r"^21\.5$"]),
     "docs/tasks/setup.md": Page(
         given="",

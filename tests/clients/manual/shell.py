@@ -11,6 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from harness import srfake
 from harness.broker import binary, free_ports
 
 LIMIT_S = 150
@@ -104,6 +105,8 @@ def run(text: str, directory: Path) -> str:
         "REMOTE_KAFKA": f"localhost:{remote_ports['9092']}",
         "SERVICE_PORT": remote_ports["8083"],
     }
+    if "$SRFAKE" in text:
+        environment["SRFAKE"] = str(srfake.program())
     output = directory / "output"
     with output.open("w") as file:
         shell = subprocess.Popen(

@@ -51,6 +51,7 @@ AREAS = {
     "Consumer groups": ("consumer_group", "share_group_"),
     "Transactions": ("transaction",),
     "MQTT": ("mqtt_",),
+    "Schemas": ("schema_",),
     "Links": ("link_",),
     "Topics and partitions": ("topic", "partition"),
     "Log": ("log_",),

@@ -55,6 +55,8 @@ pub(crate) async fn publish(mut call: Call) -> Reply {
         None
     };
     let published = mqtt.admin().publish(&call.caller, message).await?;
+    // The count does not know that an invalid message may reach nobody.
+    let recipients = recipients.filter(|_| published.warning.is_none());
     Ok(as_json(&PublishReport {
         published,
         recipients,

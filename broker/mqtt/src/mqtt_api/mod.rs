@@ -320,6 +320,9 @@ pub struct Properties {
 pub struct Published {
     pub topic: String,
     pub payload_bytes: usize,
+    /// The reason why the payload does not fit its topic's schema. Absent if it fits.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }
 
 /// The response to an operator who has disconnected an MQTT client or deleted a session.

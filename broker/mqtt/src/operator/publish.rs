@@ -148,6 +148,7 @@ impl MqttAdmin {
         stored.map_err(|_| unknown_outcome(&"timed out"))??;
         Ok(Published {
             payload_bytes: publish.payload.len(),
+            warning: self.0.publisher.explain_invalid(&publish),
             topic: publish.topic,
         })
     }
@@ -193,6 +194,11 @@ impl MqttAdmin {
     fn rejected(&self, caller: &Caller, publish: &Publish, why: Rejection) -> Error {
         let mut text = PublishError::Rejected(why).to_string();
         if let Some(cause) = self.0.delayed.explain(&publish.topic, why) {
+            text = format!("{text}: {cause}");
+        }
+        if why == Rejection::PayloadFormat
+            && let Some(cause) = self.0.publisher.explain_invalid(publish)
+        {
             text = format!("{text}: {cause}");
         }
         match why {

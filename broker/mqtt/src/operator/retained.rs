@@ -244,6 +244,7 @@ impl MqttAdmin {
         })?;
         self.audit(caller, "delete-retained", "mqtt", name);
         Ok(Published {
+            warning: None,
             topic: name.to_owned(),
             payload_bytes: 0,
         })

@@ -61,13 +61,14 @@ impl Publisher {
         self.delayed.accept(&envelope, due_ms, from)
     }
 
-    /// Rejects a message now if the target topic would reject it as too large when due.
+    /// Rejects a message now if the target topic would reject it as too large or invalid when due.
     fn check_fits(&self, envelope: &Envelope) -> Result<(), PublishError> {
         let publish = &envelope.publish;
         let author = PublishAuthor::of_delayed(envelope);
-        let Some(destination) = self.known_destination(&publish.topic) else {
+        let Some(mut destination) = self.known_destination(&publish.topic) else {
             return Ok(());
         };
+        self.check_schema(&mut destination, &envelope.client_id, publish)?;
         let identity = Qos2Id {
             session: [0; 16],
             epoch: 0,

@@ -179,13 +179,16 @@ impl LaneRound<'_> {
         let mut destination = self.authorize(&caller, envelope).await?;
         let earlier =
             earlier.and_then(|intent| Some((*intent.partitions.get(&id)?, intent.since_ms)));
-        let Some((former, since_ms)) = earlier else {
-            return Ok(Some((destination, None)));
-        };
-        if destination.partition_id(topic) != former {
+        if let Some((former, _)) = earlier
+            && destination.partition_id(topic) != former
+        {
             let still = publisher.former_destination(former, topic, None);
             destination = still.unwrap_or(destination);
         }
+        publisher.check_schema(&mut destination, &envelope.client_id, &envelope.publish)?;
+        let Some((former, since_ms)) = earlier else {
+            return Ok(Some((destination, None)));
+        };
         let is_moved = destination.partition_id(topic) != former;
         if !self.searched.contains_key(&(former, is_moved)) {
             let searched = self.search(former, since_ms, is_moved).await?;
@@ -336,17 +339,19 @@ impl LaneRound<'_> {
         let envelope = &planned.envelope;
         let destination = &planned.destination;
         let mut publish = envelope.publish.clone();
+        publish.retain &= !destination.is_dead_letter();
         let mut to = publisher.partition(destination, &publish.topic)?;
         to.access = to.access.in_chain(Some(chain.clone()));
         let admitted = publisher
             .retained
             .admit(&mut publish, &envelope.client_id, false);
-        let candidate = admitted.await?;
+        let candidate = admitted.await?.filter(|_| !destination.is_dead_letter());
         let author = PublishAuthor::of_delayed(envelope);
         let identity = Some(self.term.identity(self.lane, planned.id));
         let append = publisher.append_of(&publish, destination, author, identity, Ack::Durable)?;
         let append = append.with_doubt(planned.doubt);
         let enqueued = publisher.enqueue(&to, append, candidate, None).await?;
+        publisher.report_invalid(destination, &envelope.client_id, &publish.topic);
         Ok(MessageTicket(
             enqueued,
             destination.partition_id(&publish.topic),

@@ -6,6 +6,7 @@
 //! steps.
 
 pub(crate) mod birth_mark;
+mod check;
 mod delayed;
 mod due;
 mod repeat;
@@ -25,7 +26,7 @@ use mainstem_broker_core::{
     },
 };
 use mainstem_broker_mapping::HeaderFormat;
-use mainstem_broker_mapping::{Encode, RecordKey, User, UserId, encode_as, topic};
+use mainstem_broker_mapping::{Encode, RecordKey, User, UserId, encode_stored, topic};
 use mainstem_broker_mqtt_base::{
     Publish, PublishError, Rejection, append_error, is_reserved_for_presence,
 };
@@ -40,7 +41,8 @@ use mainstem_metadata::{FeatureLevel, Image, Topic};
 use mainstem_record::{BATCH_HEADER_BYTES, Offset, PartitionId, PartitionIndex, TimestampMs};
 use tokio::sync::oneshot;
 
-pub(crate) use self::due::DuePublisher;
+use self::check::Check;
+pub(crate) use self::{check::SchemaChecks, due::DuePublisher};
 use crate::rules::Rules;
 
 /// The most bytes that a Kafka record adds around the encoded key, value and headers of a publish:
@@ -54,6 +56,7 @@ pub struct Publisher {
     pub(crate) rules: Option<Arc<Rules>>,
     pub(crate) retained: Arc<Retained>,
     pub(crate) delayed: Arc<Delayed>,
+    pub(crate) schemas: SchemaChecks,
     /// True once the cluster has reached feature level 4, from which MQTT properties may be written
     /// as text headers. The flag saves each publish a metadata lookup.
     pub(crate) writes_text_headers: AtomicBool,
@@ -123,6 +126,7 @@ pub(crate) struct Destination {
     /// The fixed partition of the publish. `None` if the record's key decides the partition.
     index: Option<PartitionIndex>,
     pub(crate) stamp: Stamp,
+    check: Check,
 }
 
 /// The handle for appending a publish to its partition, and the version of the MQTT routes that the
@@ -205,6 +209,7 @@ impl Destination {
             record_bytes_max: 0,
             index: Some(index),
             stamp,
+            check: Check::Off,
         }
     }
 
@@ -224,6 +229,9 @@ impl Destination {
 
     /// Returns the Kafka record key for a message that is published to `mqtt_topic`.
     pub(crate) fn key<'a>(&self, mqtt_topic: &'a str) -> RecordKey<'a> {
+        if self.is_dead_letter() {
+            return RecordKey::of_dead_letter(mqtt_topic);
+        }
         key_of(&self.via, mqtt_topic)
     }
 
@@ -354,13 +362,15 @@ impl Publisher {
             .rules
             .as_ref()
             .map(|rules| rules.compile_for(caller, kind));
-        let (identity, doubt, destination) = match once {
+        let (identity, doubt, mut destination) = match once {
             Some((identity, doubt, destination)) => (Some(identity), doubt, destination),
             None => {
                 let destination = self.destination(caller, &publish.topic, rights.as_ref());
                 (None, None, destination.await?)
             }
         };
+        self.check_schema(&mut destination, client_id, &publish)?;
+        publish.retain &= !destination.is_dead_letter();
         self.core.env.clocks_compared().await;
         let mut partition = self.partition(&destination, &publish.topic)?;
         let chain = order.map(|order| order.admit(&destination.stamp));
@@ -383,7 +393,7 @@ impl Publisher {
             let admitted = self
                 .retained
                 .admit(&mut publish, client_id, sender.must_keep_retain);
-            let candidate = admitted.await?;
+            let candidate = admitted.await?.filter(|_| !destination.is_dead_letter());
             let rights = rights.filter(|_| publish.retain);
             let note = rights.and_then(|rights| rights.retained_note(&publish.topic, kind));
             let author = PublishAuthor {
@@ -394,6 +404,7 @@ impl Publisher {
             let append = self.append_of(&publish, &destination, author, identity, Ack::Durable);
             (append?, candidate)
         };
+        self.report_invalid(&destination, client_id, &publish.topic);
         Ok(Prepared {
             partition: destination.partition_id(&publish.topic),
             access: partition,
@@ -471,6 +482,7 @@ impl Publisher {
     ) -> Destination {
         let batch_bytes_max = batch_bytes_max(&topic, &self.core.topic_config(&topic));
         Destination {
+            check: self.check_for(topic.id),
             topic,
             via,
             record_bytes_max: batch_bytes_max.saturating_sub(BATCH_HEADER_BYTES),
@@ -536,7 +548,7 @@ impl Publisher {
         qos2: Option<Qos2Id>,
         ack: Ack,
     ) -> Result<Append, PublishError> {
-        let (record, attributes) = encode_as(
+        let (record, attributes) = encode_stored(
             self.header_format(),
             &Encode {
                 key: destination.key(&publish.topic),
@@ -552,6 +564,7 @@ impl Publisher {
                 login_rights: author.login_rights,
                 qos2,
             },
+            destination.stored(),
         );
         if !destination.takes(record.size_bytes()) {
             return Err(Rejection::TooLarge.into());

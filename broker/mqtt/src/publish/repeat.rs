@@ -1,16 +1,17 @@
 //! Encodes a retained value again, so that the value can follow the will of a lost node's client.
 
-use mainstem_broker_mapping::{Encode, MessageProperties, QoS, encode_as};
+use mainstem_broker_mapping::{Encode, MessageProperties, QoS, Stored, encode_stored};
 use mainstem_broker_mqtt_base::PublishError;
 use mainstem_broker_mqtt_retained::RetainedEntry;
+use mainstem_broker_mqtt_routes::Stamp;
 use mainstem_log::{Ack, Append};
 use mainstem_record::{PartitionId, TimestampMs};
 
-use super::{Publisher, key_of};
+use super::Publisher;
 
 impl Publisher {
     /// Returns the append that repeats `value` in the partition `id`, in the name of the value's
-    /// publisher. Returns `None` if the value has expired.
+    /// publisher. Returns `None` if the value has expired, or if a newer schema excludes it.
     pub(crate) fn repeat_of(
         &self,
         value: &RetainedEntry,
@@ -24,14 +25,20 @@ impl Publisher {
             return Ok(None);
         }
         let route = self.router.former_route(id, &value.topic);
-        let (_, via) = route.ok_or_else(|| self.unavailable(id, &"the route has changed"))?;
+        let (topic, via) = route.ok_or_else(|| self.unavailable(id, &"the route has changed"))?;
+        let destination = self.destination_in(topic, via, None, Stamp::default());
+        let stored = match destination.try_payload(&message.payload) {
+            Ok(stored) => stored,
+            Err(_) if destination.keeps_invalid() => Stored::Bare,
+            Err(_) => return Ok(None),
+        };
         let properties = MessageProperties {
             expiry_s,
             ..message.properties.clone()
         };
         let author = message.author.as_deref();
         let repeat = Encode {
-            key: key_of(&via, &value.topic),
+            key: destination.key(&value.topic),
             payload: &message.payload,
             qos: message.qos.min(QoS::AtLeastOnce),
             retain: true,
@@ -41,7 +48,7 @@ impl Publisher {
             login_rights: author.and_then(|author| author.login_rights.as_deref()),
             qos2: None,
         };
-        let (record, attributes) = encode_as(self.header_format(), &repeat);
+        let (record, attributes) = encode_stored(self.header_format(), &repeat, stored);
         Ok(Some(Append::Record {
             record,
             attributes,

@@ -60,6 +60,8 @@ pub(super) fn text(addresses: DemoAddresses, directory: &Path) -> String {
     let city = Device::PLOTTED.city();
     let command_topic = Device::PLOTTED.command_topic();
     let offline_id = Device::OFFLINE.client_id();
+    let turbine = super::turbine::CLIENT_ID;
+    let turbines = super::turbine::TOPIC;
     let troubled = trouble::ALL.join(", ");
     format!(
         r#"
@@ -83,6 +85,7 @@ Open the plot, and try these in another terminal:
   # See the commands that wait for an offline device.
   {program} mqtt device {offline_id} --admin {admin}
 
+The device {turbine} sends Protobuf: see its schema and its invalid messages under Topics > {turbines}.
 Six more devices are in trouble: {troubled}.
 To learn why, give that last command one of these names, or open Devices > In trouble in the console.
 

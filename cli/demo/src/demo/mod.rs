@@ -6,6 +6,7 @@
 //!   history.rs     the topics, and a day of readings         analytics.rs   the consumer group with lag
 //!   sparkplug.rs   an edge node with one pump
 //!   banner.rs      the addresses, and three things to try    trouble.rs     six devices in trouble
+//!   turbine.rs     a device that sends Protobuf
 //! ```
 //!
 //! The user may kick clients and delete topics, so each client starts again after a failure.
@@ -19,6 +20,7 @@ mod history;
 mod node;
 mod sparkplug;
 pub mod trouble;
+pub mod turbine;
 
 use std::{
     convert::Infallible,
@@ -94,6 +96,7 @@ pub fn start<'a>(
         history::create_topics(&demo).await?;
         history::produce(&demo).await?;
         trouble::start(&demo, directory).await?;
+        turbine::start(&demo).await?;
         try_join_all(Device::all().map(|device| DeviceClient::start(&demo, device))).await?;
         dispatcher::start(&demo).await?;
         Analytics::start(&demo).await?;

@@ -123,6 +123,9 @@ impl PublishArguments {
                 lines
             },
         )?;
+        if let Some(warning) = &report.published.warning {
+            output::warn(warning);
+        }
         if let Some(recipients) = report.recipients {
             self.warn_of(recipients);
         }

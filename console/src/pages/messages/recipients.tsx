@@ -16,9 +16,14 @@ function summary({ online, offline, complete }: Recipients): string {
   return `${complete ? "" : "At least "}${count(online)} online and ${plural(offline, "offline session")} will get it.`;
 }
 
-export const Published = ({ of: { topic, recipients } }: { of: Report }) => (
+export const Published = ({ of: { topic, recipients, warning } }: { of: Report }) => (
   <>
     Published to <Text of={topic} />. {recipients && summary(recipients)}
+    {warning && (
+      <>
+        But <Text of={warning} max={600} />.
+      </>
+    )}
   </>
 );
 

@@ -12,9 +12,10 @@ import { Listing } from "../../ui/table";
 import { Text } from "../../ui/text";
 import { isProtected, Reassignments, TopicActions } from "./change";
 import { TopicFigures } from "./figures";
+import { Schema } from "./schema";
 import { Segments } from "./segments";
 
-const TABS = ["partitions", "segments", "configs"];
+const TABS = ["partitions", "segments", "configs", "schema"];
 
 function Partitions({ name }: { name: string }) {
   const partitions = useListing("/topics/partitions", { name });
@@ -128,6 +129,7 @@ export function TopicPage({ query }: Place) {
           <Tabs current={tab} names={TABS} href={(one) => link("/topics/show", { name, tab: one })} />
           {tab === "partitions" && <Partitions name={name} />}
           {tab === "segments" && <Segments topic={topic} partition={Number(query.partition ?? 0)} />}
+          {tab === "schema" && <Schema name={name} isDenied={!topic.configs} />}
           {tab === "configs" && <Configs topic={topic} search={query.search} />}
         </>
       )}

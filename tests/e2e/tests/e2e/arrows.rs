@@ -243,6 +243,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     (
         "mainstem-cli",
         &[
+            "mainstem-payload",
             "mainstem-sparkplug",
             "mainstem-env",
             "mainstem-config",

@@ -6,7 +6,7 @@
 
 use std::sync::atomic::Ordering;
 
-use mainstem_broker_mapping::{Encode, QoS, encode_into_as, sparkplug};
+use mainstem_broker_mapping::{Encode, QoS, encode_stored_into, sparkplug};
 use mainstem_broker_mqtt_base::Publish;
 use mainstem_broker_security::PublishKind;
 use mainstem_log::{Ack, Append, BURST_BYTES_MAX};
@@ -67,6 +67,9 @@ impl Session {
             {
                 break;
             }
+            let Ok(stored) = own.try_payload(follower.payload) else {
+                break;
+            };
             let records = records.get_or_insert_with(|| {
                 EncodedRecords::starting_with(record, count_max, BURST_BYTES_MAX)
             });
@@ -81,7 +84,7 @@ impl Session {
                 login_rights: None,
                 qos2: None,
             };
-            if !own.takes(encode_into_as(format, &message, records))
+            if !own.takes(encode_stored_into(format, &message, stored, records))
                 || records.size_bytes() > BURST_BYTES_MAX
             {
                 records.pop();

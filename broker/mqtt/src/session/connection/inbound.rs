@@ -143,13 +143,23 @@ impl Session {
                 None => self.destination(&publish.topic, kind).await,
             }
         };
-        let destination = match routed.await {
+        let mut destination = match routed.await {
             Err(PublishError::Rejected(Rejection::NotAuthorized)) => {
                 return Box::pin(self.deny(publish)).await;
             }
             Ok(present) if qos == QoS::ExactlyOnce => self.resend_destination(publish, present)?,
             routed => routed?,
         };
+        let publisher = &self.connections.publisher;
+        if destination.needs_check() {
+            match publisher.check_schema(&mut destination, self.client_id(), publish) {
+                Err(PublishError::Rejected(why)) if qos == QoS::ExactlyOnce => {
+                    return Box::pin(self.reject_qos2(publish.packet_id, why)).await;
+                }
+                checked => checked?,
+            }
+            publish.retain &= !destination.is_dead_letter();
+        }
         if let Some(is_alone) = is_alone {
             self.appends().check_routes(is_alone, &destination.stamp)?;
         }
@@ -230,6 +240,7 @@ impl Session {
             },
         };
         self.count_taken(qos, &destination, count);
+        publisher.report_invalid(&destination, self.client_id(), &publish.topic);
         Ok(PublishTicket::new(ticket, count, qos, forwarded, self.appends()).holding(chain))
     }
 
@@ -268,6 +279,22 @@ impl Session {
         Err(Rejection::NotAuthorized.into())
     }
 
+    /// Rejects a QoS 2 publish that does not fit the schema. A resend may repeat a publish from
+    /// before the schema, and is handled as in [`Self::deny`].
+    async fn reject_qos2(
+        &self,
+        packet_id: u16,
+        why: Rejection,
+    ) -> Result<PublishTicket, PublishError> {
+        let known = self.entry.state.lock().inbound.get(&packet_id).copied();
+        match known {
+            Some(known) if known.is_stored => return Ok(self.nothing_appended(QoS::ExactlyOnce)),
+            Some(_) => _ = self.release_inner(packet_id).await?,
+            None => {}
+        }
+        Err(why.into())
+    }
+
     /// Encodes a client's publish as an append. For a retained publish, also returns the
     /// reservation in the retained store.
     async fn prepare(
@@ -279,7 +306,8 @@ impl Session {
         if destination.is_delayed() {
             return Ok((self.delayed_append(publish, begun)?, None));
         }
-        let candidate = if publish.retain || sparkplug::is_birth(&publish.topic) {
+        let has_entry = publish.retain || sparkplug::is_birth(&publish.topic);
+        let candidate = if has_entry && !destination.is_dead_letter() {
             Box::pin(self.admit_retained(publish, begun)).await?
         } else {
             None

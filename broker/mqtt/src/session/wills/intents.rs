@@ -46,7 +46,8 @@ impl Wills {
         let mut once = None;
         if let Some(identity) = due.identity() {
             self.publisher.check_publish(publish)?;
-            let Some(destination) = Box::pin(self.will_destination(due, identity)).await? else {
+            let Some(destination) = Box::pin(self.will_destination(due, publish, identity)).await?
+            else {
                 return Ok(());
             };
             let partition = destination.partition_id(&publish.topic);
@@ -83,6 +84,7 @@ impl Wills {
     async fn will_destination(
         &self,
         due: &DueWill,
+        publish: &Publish,
         identity: Qos2Id,
     ) -> Result<Option<Destination>, PublishError> {
         let publisher = &self.publisher;
@@ -93,14 +95,17 @@ impl Wills {
         let present = publisher.destination(&due.caller, topic, rights.as_ref());
         let mut destination = present.await?;
         let known = *due.attempts.lock();
+        if let Some(id) = known.map(|attempts| attempts.intent.partition)
+            && destination.partition_id(topic) != id
+        {
+            let former = publisher.former_destination(id, topic, rights.as_ref());
+            destination = former.unwrap_or(destination);
+        }
+        publisher.check_schema(&mut destination, &due.caller.client_id, publish)?;
         let Some(mut attempts) = known else {
             return Ok(Some(destination));
         };
         let id = attempts.intent.partition;
-        if destination.partition_id(topic) != id {
-            let former = publisher.former_destination(id, topic, rights.as_ref());
-            destination = former.unwrap_or(destination);
-        }
         let unavailable = || publisher.unavailable(id, &"failed to search for a QoS 2 will");
         let is_moved = destination.partition_id(topic) != id;
         if is_moved {

@@ -29,6 +29,8 @@ struct Message {
 pub(crate) struct Publisher {
     name: String,
     pub(crate) topic: String,
+    /// Turns the number and the usual value of a message into its payload.
+    pub(crate) shape: fn(u64, String) -> String,
     qos: u8,
     dice: Dice,
     has_session: bool,
@@ -47,6 +49,7 @@ impl Publisher {
         Self {
             name: name.to_owned(),
             topic: topic.to_owned(),
+            shape: |_, value| value,
             qos,
             dice: Dice::new(seed),
             has_session: false,
@@ -101,6 +104,7 @@ impl Publisher {
     fn make(&mut self) -> Message {
         self.numbers += 1;
         let value = value(&self.name, self.numbers, &mut self.dice);
+        let value = (self.shape)(self.numbers, value);
         self.sent.push(value.clone());
         loop {
             self.last_id = self.last_id % IDS + 1;

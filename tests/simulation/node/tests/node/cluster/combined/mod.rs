@@ -6,6 +6,7 @@ mod clocks;
 mod half_working;
 mod link;
 mod routes;
+mod schemas;
 mod sparkplug;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -71,10 +72,12 @@ enum Feature {
     /// One node returns with damaged active segments.
     DamagedSegments,
     Sparkplug,
+    /// Checking, dead letters, and framing that comes and goes.
+    Schemas,
 }
 
 impl Feature {
-    const ALL: [Self; 17] = [
+    const ALL: [Self; 18] = [
         Self::Basics,
         Self::Transactions,
         Self::ShareGroups,
@@ -92,6 +95,7 @@ impl Feature {
         Self::Names,
         Self::DamagedSegments,
         Self::Sparkplug,
+        Self::Schemas,
     ];
 
     fn flags(self) -> Vec<(&'static str, &'static str)> {
@@ -259,6 +263,7 @@ fn clients<'a>(
         }
         Feature::Routes => routes::work(run, door).boxed_local(),
         Feature::Sparkplug => sparkplug::work(run, door).boxed_local(),
+        Feature::Schemas => schemas::work(run, door).boxed_local(),
         Feature::Link => link::work(run, door).boxed_local(),
         Feature::Backups => backups::work(run, door).boxed_local(),
         Feature::Tier

@@ -1,0 +1,185 @@
+//! Checks a publish against the schema of its Kafka topic.
+//!
+//! The check runs once the route is known, and before the partition is used, because an invalid
+//! message may go to the dead-letter topic instead. To the later steps that looks like another
+//! route, so ordering, retries and QoS 2 need no code of their own for dead letters.
+
+use std::sync::Arc;
+
+use mainstem_broker_mapping::Stored;
+use mainstem_broker_mqtt_base::{Publish, PublishError, Rejection};
+use mainstem_metadata::schemas::OnInvalid;
+use mainstem_payload::Schema;
+use mainstem_record::TopicId;
+use prometheus::{IntCounterVec, Opts, Registry};
+
+use super::{Destination, Publisher};
+use crate::schemas::{CompiledSchema, SchemaCache};
+
+/// The schemas by which this node checks publishes, and the count of invalid ones.
+pub(crate) struct SchemaChecks {
+    cache: SchemaCache,
+    invalid: IntCounterVec,
+}
+
+/// The state of a publish's check against the schema.
+#[derive(Debug, Clone)]
+pub(super) enum Check {
+    /// The Kafka topic checks no payloads.
+    Off,
+    /// The payload has yet to be checked.
+    Pending(Arc<CompiledSchema>),
+    /// The payload fits the version at this index.
+    Fits(Arc<CompiledSchema>, usize),
+    /// The payload has this error, and is stored in its topic all the same.
+    Counted(Box<str>),
+    /// The payload has this error, and the destination is the dead-letter topic.
+    DeadLetter(Box<str>),
+}
+
+impl SchemaChecks {
+    pub(crate) fn new(registry: &Registry) -> Result<Self, prometheus::Error> {
+        let options = Opts::new(
+            "mainstem_schema_invalid_messages_total",
+            "MQTT messages that do not fit their topic's schema, by action (count, dead-letter or \
+             reject).",
+        );
+        let invalid = IntCounterVec::new(options, &["action"])?;
+        registry.register(Box::new(invalid.clone()))?;
+        for action in [OnInvalid::Count, OnInvalid::DeadLetter, OnInvalid::Reject] {
+            invalid.with_label_values(&[action.name()]);
+        }
+        Ok(Self {
+            cache: SchemaCache::default(),
+            invalid,
+        })
+    }
+
+    fn report(&self, action: OnInvalid, client_id: &str, topic: &str, error: &str) {
+        let action = action.name();
+        self.invalid.with_label_values(&[action]).inc();
+        tracing::warn!(%client_id, reason = "schema", topic, action, error, "invalid mqtt payload");
+    }
+}
+
+impl Destination {
+    /// Whether the publish goes to a dead-letter topic, where it must not be retained.
+    pub(crate) fn is_dead_letter(&self) -> bool {
+        matches!(self.check, Check::DeadLetter(_))
+    }
+
+    /// Whether the publish must still pass [`Publisher::check_schema`].
+    #[inline]
+    pub(crate) fn needs_check(&self) -> bool {
+        matches!(self.check, Check::Pending(_))
+    }
+
+    /// Returns the form in which the checked payload is stored.
+    #[inline]
+    pub(super) fn stored(&self) -> Stored<'_> {
+        debug_assert!(!self.needs_check(), "a publish has skipped its schema");
+        match &self.check {
+            Check::Off | Check::Pending(_) | Check::Counted(_) => Stored::Bare,
+            Check::Fits(schema, index) => schema.stored(*index),
+            Check::DeadLetter(error) => Stored::DeadLetter { error },
+        }
+    }
+
+    /// Checks a payload without any effect. Returns the form in which it is stored, or its error.
+    #[inline]
+    pub(crate) fn try_payload(&self, payload: &[u8]) -> Result<Stored<'_>, String> {
+        match &self.check {
+            Check::Pending(schema) => Ok(schema.stored(schema.fit(payload)?)),
+            _ => Ok(Stored::Bare),
+        }
+    }
+
+    /// Whether the Kafka topic stores invalid payloads too.
+    pub(super) fn keeps_invalid(&self) -> bool {
+        matches!(&self.check, Check::Pending(schema) if schema.settings.on_invalid == OnInvalid::Count)
+    }
+}
+
+impl Publisher {
+    /// Returns the registry's id and the compiled form of each version of a topic's schema, newest
+    /// first. The list is empty if the topic has no schema.
+    pub fn schema_versions(&self, topic: TopicId) -> Vec<(Option<u32>, Arc<Schema>)> {
+        let schema = self.schemas.cache.get(&self.core.image(), topic);
+        schema
+            .and_then(|schema| schema.versions().ok())
+            .unwrap_or_default()
+    }
+
+    pub(super) fn check_for(&self, topic: TopicId) -> Check {
+        match self.schemas.cache.get(&self.core.image(), topic) {
+            Some(schema) if schema.settings.on_invalid != OnInvalid::Off => Check::Pending(schema),
+            _ => Check::Off,
+        }
+    }
+
+    /// Checks a publish, unless that is done or not needed, and redirects a dead letter. The caller
+    /// reports a stored invalid message with [`Self::report_invalid`].
+    pub(crate) fn check_schema(
+        &self,
+        destination: &mut Destination,
+        client_id: &str,
+        publish: &Publish,
+    ) -> Result<(), PublishError> {
+        let Check::Pending(schema) = &destination.check else {
+            return Ok(());
+        };
+        let check = match (schema.fit(&publish.payload), schema.settings.on_invalid) {
+            (Ok(index), _) => Check::Fits(schema.clone(), index),
+            (Err(error), OnInvalid::Off | OnInvalid::Count) => Check::Counted(error.into()),
+            (Err(error), OnInvalid::Reject) => {
+                self.schemas
+                    .report(OnInvalid::Reject, client_id, &publish.topic, &error);
+                return Err(Rejection::PayloadFormat.into());
+            }
+            (Err(error), OnInvalid::DeadLetter) => {
+                *destination = self.dead_letter_destination(destination)?;
+                Check::DeadLetter(error.into())
+            }
+        };
+        destination.check = check;
+        Ok(())
+    }
+
+    fn dead_letter_destination(&self, of: &Destination) -> Result<Destination, PublishError> {
+        let image = self.core.image();
+        // The metadata keeps the dead-letter topic for as long as the schema needs it.
+        let changed = || PublishError::Transient("the topic's schema has changed".to_owned());
+        let topic = image
+            .dead_letter_topic(of.kafka_topic())
+            .ok_or_else(changed)?;
+        Ok(self.destination_in(topic.clone(), of.via.clone(), None, of.stamp.clone()))
+    }
+
+    /// Counts and logs a publish if it is stored in spite of an error.
+    #[inline]
+    pub(crate) fn report_invalid(&self, destination: &Destination, client_id: &str, topic: &str) {
+        let (action, error) = match &destination.check {
+            Check::Counted(error) => (OnInvalid::Count, error),
+            Check::DeadLetter(error) => (OnInvalid::DeadLetter, error),
+            Check::Off | Check::Pending(_) | Check::Fits(..) => return,
+        };
+        self.schemas.report(action, client_id, topic, error);
+    }
+
+    /// Explains to an operator that a publish does not fit its topic's schema, and where it goes.
+    pub(crate) fn explain_invalid(&self, publish: &Publish) -> Option<String> {
+        let destination = self.known_destination(&publish.topic)?;
+        let Check::Pending(schema) = &destination.check else {
+            return None;
+        };
+        let error = schema.fit(&publish.payload).err()?;
+        let topic = destination.kafka_topic();
+        let fate = match schema.settings.on_invalid {
+            OnInvalid::DeadLetter => "; it is stored as a dead letter, and no subscriber gets it",
+            OnInvalid::Off | OnInvalid::Count | OnInvalid::Reject => "",
+        };
+        Some(format!(
+            "the payload does not fit the schema of {topic}: {error}{fate}"
+        ))
+    }
+}

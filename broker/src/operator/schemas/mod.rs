@@ -1,0 +1,236 @@
+//! Shows, sets and removes the schemas of topics.
+//!
+//! A change is validated before the registry or the metadata is written. The node that gets the
+//! request talks to the registry, and copies everything that publishes need into the metadata.
+
+pub(super) mod api;
+mod check;
+mod plan;
+mod source;
+
+use std::sync::Arc;
+
+use mainstem_broker_core::{
+    Caller, TopicError,
+    core::is_legal_topic_name,
+    query::common::Error,
+    topics::{NewTopic, Replicas, configs::choices},
+};
+use mainstem_broker_mqtt::schemas::{CompiledSchema, source_of};
+use mainstem_broker_security::{Operation, Resource};
+use mainstem_config::OVERFLOW_TOPIC;
+use mainstem_metadata::{
+    ApplyError, Command, FeatureLevel, Image, ProposeError, Topic, TopicOrigin,
+    schemas::{AlterSchema, DEAD_LETTER_SUFFIX, OnInvalid, TopicSchema},
+};
+
+use self::{
+    api::{SchemaInfo, SetSchema},
+    plan::Plan,
+};
+use super::Operator;
+
+fn no_schema(topic: &str) -> Error {
+    Error::NotFound(format!("topic '{topic}' has no schema"))
+}
+
+fn check_may_have_schema(image: &Image, topic: &Topic) -> Result<(), Error> {
+    if image.feature_level < FeatureLevel::V5 {
+        let text = "schemas need feature level 5: upgrade every node, and do not hold the level";
+        return Err(Error::Conflict(text.to_owned()));
+    }
+    let name = &topic.name;
+    if topic.is_brokers_own() || topic.origin == TopicOrigin::DeadLetters || name == OVERFLOW_TOPIC
+    {
+        return Err(Error::Invalid(format!(
+            "topic '{name}' belongs to the broker, and cannot have a schema"
+        )));
+    }
+    Ok(())
+}
+
+/// Returns the name of a topic's dead-letter topic, unless that name cannot be used.
+fn dead_letter_name(image: &Image, topic: &str) -> Result<String, Error> {
+    let name = format!("{topic}{DEAD_LETTER_SUFFIX}");
+    if !is_legal_topic_name(&name) {
+        return Err(Error::Invalid(format!(
+            "the name '{name}' is too long for a topic"
+        )));
+    }
+    let is_used = image.topic(&name).is_some() || !image.mqtt_routes.to_topic(&name).is_empty();
+    if is_used && image.dead_letter_topic(topic).is_none() {
+        return Err(Error::Conflict(format!(
+            "dead letters need the name '{name}', which another topic or a route has"
+        )));
+    }
+    Ok(name)
+}
+
+impl Operator {
+    fn schema_info(&self, caller: &Caller, topic: &Topic, schema: &TopicSchema) -> SchemaInfo {
+        let image = self.core().image();
+        let dead_letters = image
+            .dead_letter_topic(&topic.name)
+            .map(|topic| topic.name.clone());
+        let rights = self.core().rights(caller);
+        SchemaInfo {
+            topic: topic.name.clone(),
+            format: schema.format,
+            on_invalid: schema.on_invalid,
+            frame: schema.frame,
+            dead_letter_topic: dead_letters.filter(|name| rights.may_describe_topic(name)),
+            versions: schema.versions.clone(),
+            warnings: Vec::new(),
+        }
+    }
+
+    fn schema_summary(&self, caller: &Caller, topic: &Topic, schema: &TopicSchema) -> SchemaInfo {
+        let mut info = self.schema_info(caller, topic, schema);
+        for version in &mut info.versions {
+            version.files.clear();
+        }
+        info
+    }
+
+    /// Lists the schemas that the caller may read, without their files, by topic name.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] if the metadata has no leader.
+    pub async fn schemas(&self, caller: &Caller) -> Result<Vec<SchemaInfo>, Error> {
+        let image = self.core().newest_image().await?;
+        let visible = image.schemas.iter().filter_map(|(id, schema)| {
+            let topic = image.topic_by_id(*id)?;
+            self.allows(
+                caller,
+                Operation::DescribeConfigs,
+                Resource::Topic(&topic.name),
+            )
+            .then(|| self.schema_summary(caller, topic, schema))
+        });
+        let mut all: Vec<_> = visible.collect();
+        all.sort_by(|left, right| left.topic.cmp(&right.topic));
+        Ok(all)
+    }
+
+    /// Returns a topic's schema.
+    ///
+    /// # Errors
+    /// [`Error::Denied`], or [`Error::NotFound`] for the topic or its schema.
+    pub async fn schema(&self, caller: &Caller, name: &str) -> Result<SchemaInfo, Error> {
+        let topic = self
+            .find_topic(caller, Operation::DescribeConfigs, name)
+            .await?;
+        let image = self.core().newest_image().await?;
+        let schema = image
+            .schemas
+            .get(&topic.id)
+            .ok_or_else(|| no_schema(name))?;
+        Ok(self.schema_info(caller, &topic, schema))
+    }
+
+    /// Adds a version to a topic's schema, changes the schema's effects, or both. The result has no
+    /// files.
+    ///
+    /// # Errors
+    /// [`Error::Denied`], [`Error::NotFound`], [`Error::Conflict`], or [`Error::Invalid`] for a
+    /// broken schema.
+    pub async fn set_schema(&self, caller: &Caller, set: SetSchema) -> Result<SchemaInfo, Error> {
+        let name = &set.topic;
+        let topic = self
+            .find_topic(caller, Operation::AlterConfigs, name)
+            .await?;
+        let image = self.core().newest_image().await?;
+        check_may_have_schema(&image, &topic)?;
+        if set.register && set.source.files.is_empty() {
+            return Err(Error::Invalid("only a file can be registered".to_owned()));
+        }
+        let present = image.schemas.get(&topic.id).map(Arc::as_ref);
+        let new = Box::pin(self.new_version(set.source, present)).await?;
+        let mut plan = Plan::new(present, new)?;
+        plan.set_effects(set.on_invalid, set.frame)?;
+        plan.check_ids(set.register)?;
+        let Plan {
+            mut schema,
+            warnings,
+        } = plan;
+        let has_dead_letters = schema.on_invalid == OnInvalid::DeadLetter;
+        let dead_letters = has_dead_letters
+            .then(|| dead_letter_name(&image, name))
+            .transpose()?;
+        if set.register
+            && let Some(newest) = schema.versions.first_mut()
+        {
+            let subject = format!("{name}-value");
+            let source = source_of(schema.format, newest);
+            let id = Box::pin(self.registry()?.register(&subject, &source)).await;
+            newest.id = Some(id.map_err(|error| source::registry_error(&error))?);
+            newest.subject = Some(subject);
+        }
+        schema.revision = image.version;
+        let schema = Arc::new(schema);
+        let compiled = CompiledSchema::new(schema.clone());
+        self.off_workers(move || compiled.versions())
+            .await?
+            .map_err(Error::Invalid)?;
+        if let Some(name) = dead_letters {
+            self.ensure_dead_letter_topic(&image, name).await?;
+        }
+        self.alter_schema(&topic, present, Some(schema.clone()))
+            .await?;
+        self.audit(caller, "set-schema", Resource::Topic(name));
+        Ok(SchemaInfo {
+            warnings,
+            ..self.schema_summary(caller, &topic, &schema)
+        })
+    }
+
+    /// Removes a topic's schema, and returns it without its files. Records and dead letters stay.
+    ///
+    /// # Errors
+    /// [`Error::Denied`], [`Error::NotFound`] for the topic or its schema, or [`Error::Conflict`].
+    pub async fn remove_schema(&self, caller: &Caller, name: &str) -> Result<SchemaInfo, Error> {
+        let topic = self
+            .find_topic(caller, Operation::AlterConfigs, name)
+            .await?;
+        let image = self.core().newest_image().await?;
+        let present = image
+            .schemas
+            .get(&topic.id)
+            .ok_or_else(|| no_schema(name))?;
+        self.alter_schema(&topic, Some(present), None).await?;
+        self.audit(caller, "remove-schema", Resource::Topic(name));
+        Ok(self.schema_summary(caller, &topic, present))
+    }
+
+    async fn ensure_dead_letter_topic(&self, image: &Image, name: String) -> Result<(), Error> {
+        let new = NewTopic {
+            name,
+            partitions: 1,
+            replicas: Replicas::Default,
+            origin: TopicOrigin::DeadLetters,
+            configs: choices::for_mqtt(&self.core().config.mqtt, image),
+        };
+        self.core().ensure_topic(new).await?;
+        Ok(())
+    }
+
+    async fn alter_schema(
+        &self,
+        topic: &Topic,
+        present: Option<&TopicSchema>,
+        schema: Option<Arc<TopicSchema>>,
+    ) -> Result<(), Error> {
+        let command = Command::AlterSchema(AlterSchema {
+            topic: topic.id,
+            expected: present.map(|present| present.revision),
+            schema,
+        });
+        let proposed = self.core().metadata.propose(command).await;
+        proposed.map_err(|error| match error {
+            ProposeError::Apply(ApplyError::SchemaConflict { reason }) => Error::Conflict(reason),
+            error => TopicError::from(error).into(),
+        })?;
+        tracing::info!(topic = %topic.name, "schema changed");
+        Ok(())
+    }
+}

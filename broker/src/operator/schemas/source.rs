@@ -1,0 +1,93 @@
+//! Turns the files or the subject of a request into a version that is known to compile.
+
+use mainstem_broker_core::query::common::Error;
+use mainstem_http_client::RegistryError;
+use mainstem_metadata::schemas::{SchemaFile, SchemaFormat, SchemaVersion, TopicSchema};
+use mainstem_payload::{Format, Schema, Source, SourceFile};
+
+use super::api::SchemaSource;
+use crate::Operator;
+
+fn invalid(text: &str) -> Error {
+    Error::Invalid(text.to_owned())
+}
+
+pub(super) fn registry_error(error: &RegistryError) -> Error {
+    match error {
+        RegistryError::Http(_) | RegistryError::Status { status: 500.., .. } => {
+            Error::Unavailable(error.to_string())
+        }
+        _ => Error::Invalid(error.to_string()),
+    }
+}
+
+fn source_of_files(files: Vec<SchemaFile>) -> Result<Source, Error> {
+    let format = files.first().and_then(|file| Format::of_file(&file.name));
+    let files = files.into_iter();
+    Ok(Source {
+        format: format
+            .ok_or_else(|| invalid("the file's name must end in .proto, .avsc or .json"))?,
+        files: files
+            .map(|SchemaFile { name, text }| SourceFile { name, text })
+            .collect(),
+        message: None,
+    })
+}
+
+impl Operator {
+    /// Returns the version that `asked` describes, without a number, or `None` if `asked` is empty.
+    pub(super) async fn new_version(
+        &self,
+        asked: SchemaSource,
+        present: Option<&TopicSchema>,
+    ) -> Result<Option<(SchemaFormat, SchemaVersion)>, Error> {
+        if asked == SchemaSource::default() {
+            return Ok(None);
+        }
+        let (id, mut source) = match (&asked.subject, asked.files.is_empty()) {
+            (Some(subject), true) => {
+                let found = self.registry()?.subject(subject, asked.version).await;
+                let found = found.map_err(|error| registry_error(&error))?;
+                (Some(found.id), found.source)
+            }
+            (None, false) if asked.version.is_none() => (None, source_of_files(asked.files)?),
+            _ => return Err(invalid("give either files, or a subject and its version")),
+        };
+        let format = match source.format {
+            Format::Protobuf => SchemaFormat::Protobuf,
+            _ if asked.message.is_some() => return Err(invalid("only Protobuf has messages")),
+            Format::Avro => SchemaFormat::Avro,
+            Format::Json => SchemaFormat::Json,
+        };
+        let present = present.filter(|present| present.format == format);
+        source.message = asked
+            .message
+            .or_else(|| present?.versions.first()?.message.clone());
+        let compile = move || Schema::compile(&source).map(|schema| (schema, source.files));
+        let compiled = self.off_workers(compile).await?;
+        let (schema, files) = compiled.map_err(|error| Error::Invalid(error.to_string()))?;
+        let files = files.into_iter();
+        let version = SchemaVersion {
+            version: 0,
+            id,
+            subject: asked.subject,
+            message: schema
+                .message()
+                .map(str::to_owned)
+                .filter(|_| format == SchemaFormat::Protobuf),
+            files: files
+                .map(|SourceFile { name, text }| SchemaFile { name, text })
+                .collect(),
+        };
+        Ok(Some((format, version)))
+    }
+
+    /// Runs work that grows with a schema or with payloads off the threads that serve clients.
+    pub(super) async fn off_workers<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Error> {
+        let done = self.core().env.blocking("schema", work).await;
+        done.ok_or_else(|| Error::Unavailable("the node is stopping".to_owned()))
+    }
+}

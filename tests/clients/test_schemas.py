@@ -1,0 +1,258 @@
+"""A topic's schema at one node: the commands, checking, and framing with Confluent's serializers."""
+
+import base64
+import json
+import struct
+from contextlib import closing
+
+import pytest
+from confluent_kafka import Producer
+from confluent_kafka.schema_registry import Schema, SchemaRegistryClient
+from confluent_kafka.schema_registry.avro import AvroDeserializer, AvroSerializer
+from confluent_kafka.schema_registry.json_schema import JSONDeserializer, JSONSerializer
+from confluent_kafka.schema_registry.protobuf import ProtobufDeserializer, ProtobufSerializer
+from confluent_kafka.serialization import SerializationContext
+from google.protobuf import descriptor_pb2, message_factory, text_format
+
+from harness import srfake
+from harness.api import Api
+from harness.command_line import CommandLine
+from harness.device import V311
+from harness.packet_client import PacketClient
+from harness.records import Message
+from harness.schemas import BAD, LIMIT_S, READING, dead_letters, frame, reading, set_schema, values
+from harness.wait import until
+
+INVALID = "mainstem_schema_invalid_messages_total"
+# The second message has a longer prefix than the first.
+PROTO = 'syntax = "proto3"; message Other {} message Sample { double celsius = 1; }'
+DESCRIPTOR = text_format.Parse(
+    """name: "sample.proto" syntax: "proto3" message_type {name: "Other"}
+    message_type {name: "Sample" field {name: "celsius" number: 1 label: LABEL_OPTIONAL type: TYPE_DOUBLE}}""",
+    descriptor_pb2.FileDescriptorProto(),
+)
+Sample = message_factory.GetMessages([DESCRIPTOR])["Sample"]
+AVRO = '{"type":"record","name":"Sample","fields":[{"name":"celsius","type":"double"}]}'
+JSON = '{"title":"Sample","type":"object","properties":{"celsius":{"type":"number"}},"required":["celsius"]}'
+# These bytes begin with five zeros, like a prefix.
+DOUBLE = struct.pack("<d", 21.5)
+
+
+@pytest.fixture(scope="module")
+def registry():
+    with srfake.running(PROTO, base64.b64encode(Sample.DESCRIPTOR.file.serialized_pb).decode()) as url:
+        yield url
+
+
+@pytest.fixture(scope="module")
+def broker(make_broker, registry):
+    settings = {"schema.registry.url": registry, "mqtt.emqx.topics": "true", "num.partitions": 1}
+    node = make_broker("schemas", settings, restartable=True)
+    yield node
+    node.stop()
+
+
+@pytest.fixture
+def cli(broker):
+    return CommandLine(broker)
+
+
+def produce(broker, topic, payloads, headers=None, **settings):
+    producer, errors = Producer({**broker.librdkafka(), **settings}), []
+    for payload in payloads:
+        producer.produce(topic, payload, "app", headers=headers, on_delivery=lambda error, _: errors.append(error))
+    producer.flush(LIMIT_S)
+    assert errors == [None] * len(payloads)
+
+
+@pytest.mark.parametrize("kind", ["proto", "avsc", "json"])
+def test_confluents_serializers_and_devices_understand_each_other(broker, registry, cli, devices, tmp_path, kind):
+    client, value, options = SchemaRegistryClient({"url": registry}), {"celsius": 21.5}, []
+    if kind == "proto":
+        text, bare, value, options = PROTO, b"\x09" + DOUBLE, Sample(celsius=21.5), ["--message", "Sample"]
+        serialize, deserialize = ProtobufSerializer(Sample, client), ProtobufDeserializer(Sample, None, client)
+    elif kind == "avsc":
+        text, bare = AVRO, DOUBLE
+        serialize, deserialize = AvroSerializer(client, AVRO), AvroDeserializer(client)
+    else:
+        text, bare = JSON, json.dumps(value).encode()
+        serialize, deserialize = JSONSerializer(JSON, client), JSONDeserializer(None, schema_registry_client=client)
+    file, context = tmp_path / f"sample.{kind}", SerializationContext(kind, "value")
+    file.write_text(text)
+    device = devices().start()
+    device.publish(f"{kind}/before", bare)
+    cli.run("schema", "set", kind, "--file", file, *options, "--register", "--frame")
+    device.publish(f"{kind}/device", bare)
+    device.publish(f"{kind}/device", b"")
+    produce(broker, kind, [serialize(value, context)])
+    before, *framed = values(broker, kind)
+    assert (before, [deserialize(one, context) for one in framed]) == (bare, [value, None, value])
+    device.subscribe(f"$replay/earliest/{kind}/#")
+    device.expect_payloads(bare, bare, b"", bare)
+
+
+def test_only_the_broker_marks_a_record_and_the_mark_outlives_the_schema(broker, cli, devices):
+    framed = frame(broker, "elsewhere") + reading(1)
+    foreign, forged = b"\0\0\0\x30\x39\0" + reading(1), [("mqtt.framed", b"06")]
+    device = devices().start()
+    device.publish("marks/1", framed, user=(("mqtt.framed", "06"),))
+    produce(broker, "marks", [framed], forged)
+    assert frame(broker, "marks") + reading(1) == framed
+    counted = broker.metric("mainstem_schema_unframed_records_total")
+    for codec in ("none", "zstd"):
+        settings = {"compression.type": codec, "enable.idempotence": True}
+        produce(broker, "marks", [framed, foreign] * 20, forged, **settings)
+    assert broker.metric("mainstem_schema_unframed_records_total") == counted + 40
+    cli.run("schema", "remove", "marks")
+    produce(broker, "marks", [framed], forged)
+    broker.restart()
+    reader = devices().start()
+    reader.subscribe("$replay/earliest/marks/#")
+    reader.expect_payloads(framed, framed, *[reading(1), foreign] * 40, framed)
+    assert values(broker, "marks") == [framed, framed, *[framed, foreign] * 40, framed]
+    assert cli.json("schema", "show", "elsewhere")["frame"]
+
+
+def test_a_transaction_with_a_full_batch_is_marked(broker, devices):
+    Api(broker).post("/topics/create", name="full", configs={"max.message.bytes": "2200", "mqtt.retained": "last-value"})
+    prefix = frame(broker, "full")
+    producer = Producer({**broker.librdkafka(), "transactional.id": "full", "batch.size": 2000, "linger.ms": 100})
+    producer.init_transactions(LIMIT_S)
+    for number, end in ((1, producer.commit_transaction), (2, producer.abort_transaction)):
+        producer.begin_transaction()
+        for _ in range(200):
+            producer.produce("full", prefix + reading(number), "key")
+        producer.flush(LIMIT_S)
+        end(LIMIT_S)
+    assert values(broker, "full") == [prefix + reading(1)] * 200
+    until(lambda: Api(broker).items("/mqtt/retained", filter="full/#"), "the last value", LIMIT_S)
+    device = devices().start()
+    device.subscribe("full/#")
+    device.expect_payloads(reading(1))
+
+
+def test_every_way_of_publishing_is_checked_and_every_subscriber_gets_bare_payloads(broker, cli, devices):
+    cli.run("mqtt", "route", "add", "--filter", "site/{device}/#", "--topic", "ways", "--key", "{device}")
+    prefix = frame(broker, "ways")
+    live, member, absent = devices().start(), devices().start(), devices().start(clean=False, expiry=600)
+    live.subscribe("site/#", "ways.invalid/#")
+    member.subscribe("$share/workers/site/#")
+    absent.subscribe("site/#")
+    absent.stop()
+    counted, sender = broker.metric(INVALID, action="dead-letter"), devices("sender").start()
+    for payload in (reading(1), BAD):
+        for qos in (0, 1, 2):
+            assert sender.publish("site/a/live", payload, qos) == 0
+        assert sender.publish("site/a/kept", payload, retain=True) == 0
+        assert sender.publish("$delayed/1/site/a/delayed", payload) == 0
+        for qos in (1, 2):
+            devices(f"dying-{qos}").start(will=Message("site/a/will", payload, qos)).drop()
+        done = cli.run("mqtt", "publish", "site/a/admin", "-q", 1, "--message", payload)
+        assert (b"dead letter" in done.stderr) == (payload == BAD)
+    until(lambda: len(dead_letters(broker, "ways")) == 8, "eight dead letters", LIMIT_S)
+    senders = [("sender", name) for name in ("live", "live", "live", "kept", "delayed")]
+    senders += [("dying-1", "will"), ("dying-2", "will"), ("", "admin")]
+    assert sorted(dead_letters(broker, "ways")) == sorted((client, f"site/a/{name}") for client, name in senders)
+    broker.wait_metric(counted + 8, INVALID, action="dead-letter")
+    for subscriber in (live, member):
+        subscriber.expect_payloads(*[reading(1)] * 8)
+    absent.start(clean=False, expiry=600)
+    until(lambda: len(absent.received) >= 7, "the messages of QoS 1 and 2")
+    assert {message.payload for message in absent.take()} == {reading(1)}
+    assert (values(broker, "ways"), values(broker, "ways.invalid")) == ([prefix + reading(1)] * 8, [BAD] * 8)
+    sender.subscribe("site/a/kept")
+    sender.expect_payloads(reading(1))
+    sender.publish("site/a/kept", b"", retain=True)
+    assert Api(broker).items("/mqtt/retained", filter="site/#") == []
+
+
+@pytest.mark.parametrize("action", ["count", "dead-letter"])
+def test_a_burst_keeps_its_order_around_invalid_messages(broker, action):
+    set_schema(broker, action, on_invalid=action)
+    prefix = frame(broker, action) if action == "dead-letter" else b""
+    counted = broker.metric(INVALID, action=action)
+    payloads = [reading(number) if number % 10 > 1 else BAD for number in range(60)]
+    with closing(PacketClient(broker.mqtt_addresses()[0], "burst")) as client:
+        client.send(b"".join(client.publish_packet(f"{action}/1", one, number=n) for n, one in enumerate(payloads, 1)))
+        client.expect_answers(4, range(1, 61))
+    assert values(broker, action) == [prefix + one for one in payloads if one != BAD or action == "count"]
+    assert broker.metric(INVALID, action=action) == counted + 12
+
+
+def test_reject_answers_with_a_code_and_stores_nothing(broker, cli, devices):
+    set_schema(broker, "strict")
+    assert "MQTT 3" in cli.error("schema", "set", "strict", "--on-invalid", "reject", code=0)
+    device, old = devices().start(), devices(version=V311).start()
+    assert [device.publish(topic, BAD) for topic in ("strict/1", "$delayed/1/strict/1")] == [0x99, 0x99]
+    device.publish("strict/1", BAD, qos=2)
+    old.send(Message("strict/1", BAD, 1))
+    old.wait_closed()
+    assert "schema of strict" in cli.error("mqtt", "publish", "strict/1", "--message", BAD)
+    assert device.publish("strict/1", reading(1), qos=2) == 0
+    assert (values(broker, "strict"), broker.metric(INVALID, action="reject")) == ([reading(1)], 5)
+
+
+def test_a_payload_gets_the_newest_of_eight_versions_that_fits(broker, registry, cli, devices):
+    client, ids = SchemaRegistryClient({"url": registry}), {}
+    cli.run("topic", "create", "aged")
+    for number in range(1, 10):
+        ids[number] = client.register_schema("aged", Schema(json.dumps({"enum": [0, number]}), "JSON"))
+    for number in [*ids, 9]:
+        cli.run("schema", "set", "aged", "--subject", "aged", "--version", number, *["--frame"] * (number == 1))
+    assert [one["version"] for one in cli.json("schema", "show", "aged")["versions"]] == list(range(9, 1, -1))
+    device = devices("old").start()
+    for payload in (b"0", b"1", b"2"):
+        device.publish("aged/1", payload)
+    assert values(broker, "aged") == [struct.pack(">bI", 0, ids[9]) + b"0", struct.pack(">bI", 0, ids[2]) + b"2"]
+    assert dead_letters(broker, "aged") == [("old", "aged/1")]
+
+
+def test_check_names_invalid_records_and_imports_travel_through_the_registry(broker, cli, devices, tmp_path):
+    (tmp_path / "shared" / "units").mkdir(parents=True)
+    (tmp_path / "shared" / "units" / "reading.proto").write_text(READING)
+    file = tmp_path / "outer.proto"
+    file.write_text('syntax = "proto3"; import "units/reading.proto"; message Outer { Reading inner = 1; }')
+    source, valid = ["--file", file, "--include", tmp_path / "shared"], b"\x0a\x02" + reading(1)
+    device = devices("tried").start()
+    device.publish("tried/1", BAD)
+    assert "--include" in cli.error("schema", "check", "tried", "--file", file)
+    example, total = cli.run("schema", "check", "tried", *source, code=3).stdout.decode().splitlines()
+    assert "offset=0 mqtt_topic=tried/1 client_id=tried error=" in example
+    assert total == "checked=1 invalid=1 complete=true"
+    assert "has no schema" in cli.error("schema", "show", "tried")
+    cli.run("schema", "set", "tried", *source, "--register", "--frame")
+    device.publish("tried/1", valid)
+    newest = cli.text("schema", "check", "tried", "--subject", "tried-value", "--limit", 1)
+    assert newest == "checked=1 invalid=0 complete=false\n"
+    assert "units/reading.proto:" in cli.text("schema", "show", "tried")
+
+
+def test_a_bad_change_is_explained_and_changes_nothing(broker, cli, tmp_path):
+    set_schema(broker, "kept")
+    cli.run("topic", "create", "kept.invalid")
+    before = cli.json("schema", "list")
+    (tmp_path / "broken.proto").write_text('syntax = "proto3";\nmessage Reading {\n  Missing field = 1;\n}')
+    (tmp_path / "other.avsc").write_text(AVRO)
+    for options, text in (
+        (["--file", tmp_path / "broken.proto"], "broken.proto:3"),
+        (["--file", tmp_path / "other.avsc"], "another format"),
+        (["--subject", "missing"], "404"),
+        (["--frame"], "needs a registry's id"),
+        (["--frame", "--on-invalid", "count"], "dead-letter or reject"),
+        (["--on-invalid", "dead-letter"], "'kept.invalid'"),
+    ):
+        assert text in cli.error("schema", "set", "kept", *options)
+    assert cli.json("schema", "list") == before
+    cli.run("topic", "delete", "kept.invalid")
+    cli.run("schema", "set", "kept", "--on-invalid", "dead-letter")
+    assert "schema" in cli.error("topic", "delete", "kept.invalid")
+    for topic in ("kept", "kept.invalid"):
+        cli.run("topic", "delete", topic)
+    assert "topic=kept " not in cli.text("schema", "list")
+
+
+def test_a_held_cluster_rejects_schemas(make_broker):
+    node = make_broker("schemas-held", {"mainstem.feature.level.max": 4})
+    with pytest.raises(AssertionError, match="feature level 5"):
+        set_schema(node, "early")
+    node.stop()
