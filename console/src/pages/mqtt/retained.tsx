@@ -37,7 +37,11 @@ function Leaf({ name, retained, selected }: Picking & { name: string; retained: 
       <Code of={name} />
       <span class="last">
         {retained.payload && (
-          <Bytes of={retained.decoded?.json ?? { ...retained.payload, truncated: retained.payload_bytes > VALUE_BYTES_SHOWN }} />
+          <Bytes
+            of={
+              retained.decoded?.json ?? { ...retained.payload, truncated: retained.payload_bytes > VALUE_BYTES_SHOWN }
+            }
+          />
         )}
       </span>
       {retained.withheld && <Badge tone="warn">withheld</Badge>}
@@ -134,7 +138,12 @@ function Detail({ topic }: { topic: string }) {
         <h2 class="view mqtt">As new subscribers get it</h2>
         <MqttFacts of={message} />
       </section>
-      <Payload content={message.payload} decoded={message.decoded} file="retained.bin" whole={() => Promise.resolve(message.payload)} />
+      <Payload
+        content={message.payload}
+        decoded={message.decoded}
+        file="retained.bin"
+        whole={() => Promise.resolve(message.payload)}
+      />
       <div class="part actions">
         <a class="button" href={link("/messages", { filter: topic })}>
           View history
