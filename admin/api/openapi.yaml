@@ -2320,7 +2320,8 @@ components:
       description: '`topic` is the full name. `below` counts the messages of all deeper levels.'
       type: object
       required: [topic, has_children, retained]
-      properties: {topic: {type: string}, has_children: {type: boolean}, decoded: {$ref: '#/components/schemas/Decoded'}, below: {$ref: '#/components/schemas/MessageCount'},
+      properties: {topic: {type: string}, has_children: {type: boolean}, decoded: {$ref: '#/components/schemas/Decoded'},
+        below: {$ref: '#/components/schemas/MessageCount'},
         retained: {oneOf: [{$ref: '#/components/schemas/Retained'}, {type: 'null'}]}}
     RetainedTreePage:
       allOf: [{$ref: '#/components/schemas/Page'}]

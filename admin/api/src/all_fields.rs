@@ -23,7 +23,7 @@ const ARRAY_ITEMS_MAX: usize = 64;
 pub struct FlatRecord {
     #[serde(flatten)]
     pub record: Record,
-    /// The text of each field, by path. `None` if the payload exceeds a limit.
+    /// The text of each field, by path. `None` if the payload exceeds a limit or lacks its schema.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub all_fields: Option<BTreeMap<String, String>>,
 }
@@ -52,6 +52,10 @@ fn fields_of(record: &Record, encoding: Encoding) -> Option<BTreeMap<String, Str
     let mut found = FoundFields::default();
     if let Some(payload) = decoded.or(record.value.as_ref()) {
         if payload.bytes > JSON_BYTES_MAX {
+            return None;
+        }
+        // A value with a schema's prefix has fields, even while the schema is unavailable.
+        if let Some([0, 0, _, _, _, _, ..]) = payload.content.clone().into_bytes().as_deref() {
             return None;
         }
         if (may_be_json || decoded.is_some())

@@ -53,7 +53,7 @@ struct Reading {
     /// It may use and, or, not, parentheses and quoted text. If repeated, all conditions must hold.
     #[arg(long = "where", value_name = "CONDITION")]
     conditions: Vec<String>,
-    /// How payloads are encoded; `auto` uses the topic's schema, or detects the encoding. A pipe gets
+    /// The payloads' encoding; `auto` uses the topic's schema, or detects the encoding. A pipe gets
     /// Protobuf and Avro values as JSON only with this flag [default: auto].
     #[arg(long, value_name = "ENCODING", value_parser = ["auto", "json", "cbor", "msgpack"])]
     decode: Option<String>,
