@@ -1,5 +1,6 @@
 """Sparkplug metrics come out under their right names, or under none, as JSON records and in the tools."""
 
+import csv
 import json
 import random
 import time
@@ -125,7 +126,7 @@ def test_the_tools_search_and_plot_by_name_without_set_up(make_broker):
     publish(plain, "Flow", 10, 30, "Motor/Temp.1", 90, "Flow", 50)
     cli, where = CommandLine(plain), ("--filter", ALL_DATA)
     found = cli.text("topic", "search", *where, "--where", "metrics.Flow>20", "--fields", "metrics.Flow", "--csv")
-    assert sorted(line.rsplit(",")[-1] for line in found.splitlines()[1:]) == ["30", "50"]
+    assert sorted(row["metrics.Flow"] for row in csv.DictReader(found.splitlines())) == ["30", "50"]
     assert "=90" in cli.text("topic", "plot", *where, "--field", "metrics.Motor/Temp.1")
     assert '{"metrics":{"Flow":10}}' in cli.text("topic", "consume", *where, "--decode", "auto")
     assert "Flow" in cli.text("mqtt", "retained", "show", f"{CERTIFICATES}spBv1.0/g/NBIRTH/edge", "--decode", "auto")
@@ -232,8 +233,11 @@ def test_aliases_are_unknown_after_the_disk_share_took_a_birth_from_the_middle(n
 def test_aliases_are_unknown_after_the_gap_of_a_power_cut(make_cluster, end_cluster):
     cluster = make_cluster("sparkplug-power", 1, SETTINGS, disks=True)
     target = cluster.nodes[1]
-    publish(target, "Old", 1, qos=0)
-    expect_names(target, {1: "Old"})
+    publish(target, "Old")
+    with device(target) as client:
+        # Only a QoS 0 message that no acknowledged one follows has its sync deferred.
+        client.publish("spBv1.0/g/NDATA/edge", data(1), qos=0)
+        expect_names(target, {1: "Old"})
     wait_checkpoint(target)
     cluster.cut_power([target])
     assert list(retained(target.start(), "$sparkplug/#").values()) == [birth("Old").decode()]

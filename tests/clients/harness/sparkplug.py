@@ -74,13 +74,13 @@ def stored(node: Broker, topic: str) -> list[Any]:
     return list(page["items"]) if status == 200 else []
 
 
-def readings(node: Broker, **members: object) -> list[Any]:
+def readings(node: Broker, /, **members: object) -> list[Any]:
     """The decoded metrics that have these members."""
     found = (json.loads(record["value"]["text"]) for record in stored(node, METRICS))
     return [reading for reading in found if members.items() <= reading.items()]
 
 
-def expect_names(node: Broker, names: dict[int, str], **members: object) -> None:
+def expect_names(node: Broker, names: dict[int, str], /, **members: object) -> None:
     """Waits for the last value of `names`. Exactly these values must have come out, besides 0 and null."""
     last = list(names)[-1]
     until(lambda: readings(node, value=last, **members), f"{last} is decoded", LIMIT_S, every_s=0.1)

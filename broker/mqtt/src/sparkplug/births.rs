@@ -241,6 +241,18 @@ impl BirthSearch<'_> {
         Some(())
     }
 
+    /// Whether neither a gap nor the disk share has taken a record among `offsets`.
+    fn has_all(&self, offsets: Range<Offset>) -> bool {
+        let image = self.parts.core.image();
+        // The count is only an upper bound for a part of a thinned range.
+        let is_thinned = image.partition(self.id).is_none_or(|record| {
+            let mut ranges = record.thinned.iter().map(|thinned| &thinned.offsets);
+            ranges.any(|range| range.start < offsets.end && offsets.start < range.end)
+        });
+        let count = offsets.end.0 - offsets.start.0;
+        !is_thinned && image.count_offsets(self.id, offsets) == count
+    }
+
     fn birth_of(&self, record: &SparkplugRecord) -> Option<Arc<Birth>> {
         let topic = Topic::parse(&record.topic)?;
         let offset = record.receipt.offset;
@@ -248,16 +260,9 @@ impl BirthSearch<'_> {
         let own = last_at(topic.birth())?;
         let born = own.receipt.offset;
         let is_ended = last_at(topic.node_birth()).is_some_and(|node| node.receipt.offset > born);
-        let is_complete = || {
-            self.parts
-                .core
-                .image()
-                .count_offsets(self.id, Offset(born)..Offset(offset))
-                == offset - born
-        };
         let is_last = !is_ended
             && (own.is_certified
-                || (is_complete()
+                || (self.has_all(Offset(born)..Offset(offset))
                     && !record.may_be_reborn_elsewhere(
                         &topic,
                         own.receipt,
