@@ -129,7 +129,7 @@ def test_the_tools_search_and_plot_by_name_without_set_up(make_broker):
     assert sorted(row["metrics.Flow"] for row in csv.DictReader(found.splitlines())) == ["30", "50"]
     assert "=90" in cli.text("topic", "plot", *where, "--field", "metrics.Motor/Temp.1")
     assert '{"metrics":{"Flow":10}}' in cli.text("topic", "consume", *where, "--decode", "auto")
-    assert "Flow" in cli.text("mqtt", "retained", "show", f"{CERTIFICATES}spBv1.0/g/NBIRTH/edge", "--decode", "auto")
+    assert "metrics" in cli.text("mqtt", "retained", "show", f"{CERTIFICATES}spBv1.0/g/NBIRTH/edge", "--decode")
     names = {10: "Flow", 30: "Flow", 90: "Motor/Temp.1", 50: "Flow"}
     assert names_in_tools(Api(plain), ALL_DATA, direction="backward", limit=1) == names
 

@@ -70,6 +70,15 @@ pub fn to_json(payload: &[u8], birth: Option<&Birth>) -> Result<Value, Error> {
     let expanded = message::expand(payload)?;
     let payload = Payload::parse(&expanded)?;
     let unknown = Birth::default();
+    // A live message that is older than the birth is a repeat from before the birth.
+    let is_repeat = |birth: &Birth| {
+        payload.timestamp.is_some()
+            && payload.timestamp < birth.timestamp
+            && !message::metrics(&expanded)
+                .flatten()
+                .any(|metric| metric.is_historical)
+    };
+    let birth = birth.filter(|birth| !is_repeat(birth));
     let table = &birth.unwrap_or(&unknown).table;
     let mut converter = Converter::lenient();
     let mut json = Map::new();

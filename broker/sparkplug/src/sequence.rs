@@ -13,6 +13,9 @@ pub(crate) struct Sequence {
     pub(crate) last: Option<u8>,
     /// True once the numbers have stood still or gone back, as when each device counts for itself.
     is_erratic: bool,
+    /// The latest timestamp of the edge node's data, also from before its birth. 0 before the first
+    /// data, and `None` if the timestamp is unknown.
+    pub(crate) latest_data_ms: Option<u64>,
 }
 
 impl Sequence {
@@ -22,10 +25,14 @@ impl Sequence {
     }
 
     /// Notes a message's number, and returns whether the numbers have begun anew.
-    pub(crate) fn advance(&mut self, seq: Option<u8>) -> bool {
+    pub(crate) fn advance(&mut self, seq: Option<u8>, sent_ms: Option<u64>) -> bool {
         let Some((last, seq)) = std::mem::replace(&mut self.last, seq).zip(seq) else {
             return false;
         };
+        if seq == 1 && sent_ms.is_some() && sent_ms <= self.latest_data_ms {
+            // A link or a bridge is repeating messages.
+            return false;
+        }
         let is_restart = !self.is_erratic && seq == 1 && FAR_FROM_ZERO.contains(&last);
         self.is_erratic |= !is_restart && seq.wrapping_sub(last).cast_signed() <= 0;
         is_restart

@@ -65,6 +65,8 @@ pub struct Tables {
 struct SenderState {
     birth: Birth,
     born: Receipt,
+    /// The latest timestamp of the data before the birth. `None` if that timestamp is unknown.
+    former_data_ms: Option<u64>,
     is_dead: bool,
     /// True if a later birth may have been missed. The birth then serves only for a death.
     is_outdated: bool,
@@ -96,6 +98,10 @@ fn read(sender: &Arc<str>, payload: &[u8], table: &Table, sent_ms: u64) -> Resul
                 timestamp_ms: metric.timestamp.unwrap_or(sent_ms),
                 quality: metric.quality()?.unwrap_or(GOOD),
             }),
+            Err(Error::TooLarge) => {
+                decoded.skipped.push(Error::TooLarge);
+                break;
+            }
             Err(error) => decoded.skipped.push(error),
         }
     }
@@ -142,32 +148,42 @@ impl Tables {
         is_last_birth: impl FnOnce(Receipt) -> bool,
     ) -> Result<Decoded, Error> {
         let key = sender_key(topic);
+        let node = node_key(topic);
+        let latest_data_ms = self
+            .senders
+            .get(node.as_str())
+            .map_or(Some(0), |node| node.sequence.latest_data_ms);
+        let received_ms = u64::try_from(receipt.timestamp_ms).unwrap_or(0);
         match topic.kind {
             Kind::Command => return Ok(Decoded::default()),
             // Even a birth that cannot be read ends the former aliases.
             Kind::Birth => {
                 for ended in self.with_devices(&key) {
-                    self.remove(&ended);
+                    self.outdate(&ended);
                 }
+            }
+            Kind::Death if Payload::parse(payload).is_err() => {
+                return Ok(self.mark_dead(&key, received_ms));
             }
             Kind::Data | Kind::Death => {}
         }
         let payload = message::expand(payload)?;
         let head = Payload::parse(&payload)?;
-        let received_ms = u64::try_from(receipt.timestamp_ms).unwrap_or(0);
         let sent_ms = head.timestamp.unwrap_or(received_ms);
         let seq = head.seq.and_then(|seq| u8::try_from(seq).ok());
-        let node = node_key(topic);
         let unknown = Table::default();
         if topic.kind == Kind::Birth {
-            self.advance(&node, seq);
+            self.advance(&node, seq, head.timestamp);
             let mut state = SenderState {
                 birth: Birth::parse(&payload)?,
                 born: receipt,
+                former_data_ms: latest_data_ms,
                 ..SenderState::default()
             };
             state.sequence.last = seq;
+            state.sequence.latest_data_ms = latest_data_ms;
             let decoded = read(&key, &payload, &state.birth.table, sent_ms);
+            self.remove(&key);
             self.insert(key.clone(), state);
             self.changed.insert(key);
             return decoded;
@@ -180,7 +196,7 @@ impl Tables {
         }
         match (topic.kind, topic.device) {
             (Kind::Death, Some(_)) => {
-                self.advance(&node, seq);
+                self.advance(&node, seq, head.timestamp);
                 Ok(self.mark_dead(&key, sent_ms))
             }
             (Kind::Death, None) => {
@@ -213,15 +229,24 @@ impl Tables {
             .senders
             .get(node)
             .and_then(|node| node.sequence.is_continued_by(seq));
-        let born_ms = self
+        let is_former = self
             .senders
             .get(key)
-            .and_then(|state| state.birth.timestamp);
-        if is_next == Some(false) && sent_ms.is_some() && sent_ms < born_ms {
+            .zip(sent_ms)
+            .is_some_and(|(state, sent_ms)| {
+                Some(sent_ms) < state.birth.timestamp
+                    && state
+                        .former_data_ms
+                        .is_none_or(|former_ms| sent_ms <= former_ms)
+            });
+        if is_next == Some(false) && is_former {
             // A link or a bridge has repeated a message from before the birth.
             return None;
         }
-        self.advance(node, seq);
+        self.advance(node, seq, sent_ms);
+        if let Some(SenderState { sequence, .. }) = self.senders.get_mut(node) {
+            sequence.latest_data_ms = sequence.latest_data_ms.max(sent_ms);
+        }
         let state = self.senders.get_mut(key)?;
         if std::mem::take(&mut state.is_dead) {
             state.is_outdated |= is_next != Some(true);
@@ -232,7 +257,7 @@ impl Tables {
 
     /// Notes the number of a message from an edge node or its devices. After a death, only the next
     /// number shows that the death was a late will, rather than that a birth is missing.
-    fn advance(&mut self, node: &str, seq: Option<u8>) {
+    fn advance(&mut self, node: &str, seq: Option<u8>, sent_ms: Option<u64>) {
         let Some(state) = self.senders.get_mut(node) else {
             return;
         };
@@ -241,7 +266,7 @@ impl Tables {
         if was_dead {
             self.changed.insert(node.into());
         }
-        if state.sequence.advance(seq) || (was_dead && !is_next) {
+        if state.sequence.advance(seq, sent_ms) || (was_dead && !is_next) {
             for key in self.with_devices(node) {
                 self.outdate(&key);
             }
@@ -375,6 +400,7 @@ impl SenderState {
         put_number(&mut stored, 3, Some(self.born.timestamp_ms.cast_unsigned()));
         put_number(&mut stored, 4, self.is_dead.then_some(1));
         put_number(&mut stored, 5, self.is_outdated.then_some(1));
+        put_number(&mut stored, 7, self.former_data_ms);
         // A living sender's number changes without a new record.
         put_number(
             &mut stored,
@@ -391,6 +417,7 @@ impl SenderState {
                 (1, Wire::Bytes(birth)) => state.birth = Birth::parse(birth)?,
                 (2, Wire::Varint(offset)) => state.born.offset = offset.cast_signed(),
                 (3, Wire::Varint(time)) => state.born.timestamp_ms = time.cast_signed(),
+                (7, Wire::Varint(time)) => state.former_data_ms = Some(time),
                 (4, _) => state.is_dead = true,
                 (5, _) => state.is_outdated = true,
                 (6, Wire::Varint(seq)) => state.sequence.last = u8::try_from(seq).ok(),

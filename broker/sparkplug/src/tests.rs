@@ -164,11 +164,57 @@ fn data_after_a_death_has_names_only_if_it_continues_the_numbers() {
 #[test]
 fn lost_data_keeps_the_names_and_a_lost_birth_ends_them() {
     let tables = &mut born();
-    let repeated = [message([(1, Varint(999))]), aliased(0, 5)];
-    assert_eq!(apply(tables, "NDATA/n", 80, &repeated), "");
     for (seq, expected) in [(40, "a"), (1, ""), (2, "")] {
         assert_eq!(apply(tables, "NDATA/n", seq, &[aliased(0, 5)]), expected);
     }
+}
+
+#[test]
+fn repeated_data_has_names_unless_a_birth_lies_between() {
+    let tables = &mut born();
+    let at = |time, metric| [message([(1, Varint(time))]), metric];
+    for seq in [3, 4, 1, 2, 3, 4, 5] {
+        assert_eq!(
+            apply(tables, "NDATA/n", seq, &at(100 + seq, aliased(0, 5))),
+            "a"
+        );
+    }
+    let birth = at(2000, declared("z", 0, 0));
+    apply(tables, "NBIRTH/n", 0, &birth);
+    let repeat = at(105, aliased(0, 5));
+    assert_eq!(apply(tables, "NDATA/n", 5, &repeat), "");
+    let shown = to_json(
+        &repeat.concat(),
+        Birth::parse(&birth.concat()).ok().as_ref(),
+    );
+    assert_eq!(
+        shown,
+        Ok(json!({"timestamp": 105, "metrics": {"alias 0": 5}}))
+    );
+    assert_eq!(apply(tables, "NDATA/n", 2, &at(106, aliased(0, 5))), "z");
+}
+
+#[test]
+fn an_unreadable_death_also_reaches_the_devices_of_a_former_birth() {
+    let tables = &mut born();
+    apply(tables, "NBIRTH/n", 0, &[declared("z", 0, 0)]);
+    assert_eq!(apply(tables, "NDEATH/n", 0, &[b"offline".to_vec()]), "z b");
+}
+
+#[test]
+fn a_value_that_contradicts_its_type_hides_no_other() {
+    let birth = Birth::parse(&declared("a", 0, 0)).expect("a birth");
+    let retyped = metric([(2, Varint(0)), (4, Varint(4)), (11, Varint(1))]);
+    let data = [
+        retyped,
+        aliased(0, 1 << 32),
+        typed(5, 10, Varint(0xffff_ffc8)),
+    ]
+    .concat();
+    assert_eq!(
+        to_json(&data, Some(&birth)),
+        Ok(json!({"metrics": {"m": 200}, "undecodable": 2}))
+    );
 }
 
 #[test]

@@ -48,13 +48,17 @@ pub(crate) fn type_name(datatype: u64) -> &'static str {
 
 /// Converts an integer. A signed one is sent as its two's complement, in its own or a greater width.
 fn integer(bits: u64, datatype: &str) -> Result<Value, Error> {
+    let fits_32_bits = u32::try_from(bits).is_ok() || i32::try_from(bits.cast_signed()).is_ok();
     Ok(match datatype {
+        "Int64" | "DateTime" => bits.cast_signed().into(),
+        "UInt64" => bits.into(),
+        _ if !fits_32_bits => return Err(Error::Malformed),
         "Int8" => (bits as i8).into(),
         "Int16" => (bits as i16).into(),
         "Int32" => (bits as i32).into(),
-        "Int64" | "DateTime" => bits.cast_signed().into(),
-        "UInt8" | "UInt16" | "UInt32" => (bits as u32).into(),
-        "UInt64" => bits.into(),
+        "UInt8" => (bits as u8).into(),
+        "UInt16" => (bits as u16).into(),
+        "UInt32" => (bits as u32).into(),
         _ => return Err(Error::Malformed),
     })
 }
@@ -102,10 +106,19 @@ impl Converter {
             (None, Some(alias)) if self.is_lenient => format!("alias {alias}"),
             (None, _) => return Err(Error::Undeclared),
         };
-        let datatype = declared
-            .map(|declared| declared.datatype)
-            .filter(|number| *number != 0);
-        let datatype = type_name(datatype.unwrap_or(metric.datatype));
+        let datatype = type_name(
+            match (
+                declared.map_or(0, |declared| declared.datatype),
+                metric.datatype,
+            ) {
+                (declared, 0) => declared,
+                // An alias with another type may come from another birth.
+                (declared @ 1.., own) if own != declared && metric.name.is_empty() => {
+                    return Err(Error::Malformed);
+                }
+                (_, own) => own,
+            },
+        );
         let value = match (metric.value, datatype) {
             (RawValue::Template(template), "Template" | UNKNOWN) => {
                 let members = declared.and_then(|declared| declared.members.as_deref());
@@ -131,10 +144,17 @@ impl Converter {
         json: &mut Map<String, Value>,
     ) -> Result<(), Error> {
         let mut present = Map::new();
+        let mut undecodable = 0_u64;
         let mut earlier = BTreeMap::<String, Vec<Value>>::new();
         for metric in metrics(message) {
             let metric = metric?;
-            let Resolved { name, value, .. } = self.resolve(&metric, table, depth)?;
+            let Resolved { name, value, .. } = match self.resolve(&metric, table, depth) {
+                Err(Error::Malformed | Error::Undeclared) if self.is_lenient => {
+                    undecodable += 1;
+                    continue;
+                }
+                resolved => resolved?,
+            };
             let displaced = if metric.is_historical && depth == 0 {
                 Some(value)
             } else {
@@ -145,6 +165,9 @@ impl Converter {
             }
         }
         json.insert("metrics".to_owned(), present.into());
+        if undecodable > 0 {
+            json.insert("undecodable".to_owned(), undecodable.into());
+        }
         if !earlier.is_empty() {
             json.insert("earlier".to_owned(), Value::from_iter(earlier));
         }
