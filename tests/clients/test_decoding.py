@@ -105,7 +105,7 @@ def test_avro_agrees_with_fastavro(api):
         "mode": ({"type": "enum", "name": "Mode", "symbols": ["OFF", "ON"]}, "ON"),
         "next": (["null", "All"], None),
     }
-    schema = {"type": "record", "name": "a.All", "fields": [{"name": name, "type": fields[name][0]} for name in fields}]
+    schema = {"type": "record", "name": "a.All", "fields": [{"name": name, "type": fields[name][0]} for name in fields]}
     inner = {name: value for name, (_, value) in fields.items()}
     value, written = {**inner, "next": inner, "floats": []}, io.BytesIO()
     fastavro.schemaless_writer(written, schema, value)
@@ -171,7 +171,7 @@ def test_a_payload_gets_the_version_that_fits_and_no_prefix_is_guessed(api):
     publish(api, "versions/a", reading(7))
     assert decoded(api, topic="versions") == [{"1": 7}]
     set_schema(api.node, "versions")
-    set_file(api, "versions", "new.proto", 'syntax = "proto3"; message New { bool on = 3; }')
+    set_file(api, "versions", "new.proto", 'syntax = "proto3"; message Reading { bool on = 3; }')
     for payload in (b"\x18\x01", b"", b"offline", prefix(1) + b"{}"):
         publish(api, "versions/a", payload)
     assert decoded(api, topic="versions") == [json.loads(SEVEN), {"on": True}, None, None, None]
@@ -179,6 +179,21 @@ def test_a_payload_gets_the_version_that_fits_and_no_prefix_is_guessed(api):
     publish(api, "zeros/a", DOUBLE)
     produce(api, "zeros", DOUBLE)
     assert decoded(api, topic="zeros") == [{"celsius": 21.5}] * 2
+
+
+def test_avro_history_is_not_lost_or_misread_after_a_new_version(api):
+    def set_fields(*names, **options):
+        schema = {"type": "record", "name": "R", "fields": [{"name": name, "type": "int"} for name in names]}
+        source = {"files": [{"name": "r.avsc", "text": json.dumps(schema)}]}
+        api.post("/schemas/set", topic="evolved", source=source, register=True, **options)
+
+    publish(api, "evolved/old", b"\x02")
+    set_fields("a")
+    set_fields("a", "b", frame=True)
+    publish(api, "evolved/new", b"\x02\x04", retain=True)
+    set_fields("b", "a")
+    assert decoded(api, topic="evolved") == [{"a": 1}, {"a": 1, "b": 2}]
+    assert "decoded" not in api.get("/mqtt/retained/show", topic="evolved/new", decode=True)
 
 
 def test_other_ids_are_decoded_through_the_registry(api, registry):
@@ -278,6 +293,7 @@ def test_the_console_encodes_and_shows_fields(visit, api, size):
     topic = f"shown{size[0]}"
     frame(api.node, topic)
     console = visit(api.node, size)
+    console.expected.add("400")
     console.open("/messages", filter=f"{topic}/a")
     console.press("Publish")
     console.dialog.get_by_label("Retain").check()

@@ -69,7 +69,7 @@ impl PayloadError {
     }
 
     /// Whether a limit ended the work. Such an error must not count as a failed alternative.
-    pub(crate) fn is_limit(&self) -> bool {
+    pub fn is_limit(&self) -> bool {
         self.0.is_limit
     }
 

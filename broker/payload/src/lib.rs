@@ -50,11 +50,22 @@ impl Schema {
     /// Compiles a schema. References are resolved only among the files of `source`.
     pub fn compile(source: &Source) -> Result<Self, SchemaError> {
         source.validate()?;
-        Ok(Self(match source.format {
+        let schema = Self(match source.format {
             Format::Protobuf => Compiled::Protobuf(protobuf::compile(source)?),
             Format::Avro => Compiled::Avro(avro::compile(source)?),
             Format::Json => Compiled::Json(json_schema::compile(source)?),
-        }))
+        });
+        // A schema that exceeds a limit on the smallest payload would make every message invalid.
+        let smallest: &[u8] = if source.format == Format::Json {
+            b"{}"
+        } else {
+            b""
+        };
+        if schema.check(smallest).is_err_and(|error| error.is_limit()) {
+            let reason = "the schema contains itself, or is nested too deeply";
+            return Err(SchemaError::new(&source.files[0].name, 1, reason));
+        }
+        Ok(schema)
     }
 
     pub fn format(&self) -> Format {

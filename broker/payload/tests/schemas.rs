@@ -123,6 +123,22 @@ fn avro_resolves_references_and_defaults() {
 }
 
 #[test]
+fn an_avro_union_loses_no_precision() {
+    let schema = compile(Format::Avro, &[r#"["float", "double", "long"]"#]);
+    for value in [json!(0.123_456_789_012), json!(i64::MAX)] {
+        assert_eq!(schema.decode(&schema.encode(&value).unwrap()), Ok(value));
+    }
+}
+
+#[test]
+fn common_imports_need_no_reference() {
+    let text = "import 'confluent/meta.proto'; import 'google/type/date.proto';
+        message M { optional google.type.Date on = 1; }";
+    let decoded = compile(Format::Protobuf, &[text]).decode(b"\x0a\x02\x18\x05");
+    assert_eq!(decoded.unwrap()["on"]["day"], 5);
+}
+
+#[test]
 fn json_keywords_accept_and_reject() {
     let cases = r##"[
         [{"type": ["integer", "null"]}, 1.0, 1.5],
@@ -198,8 +214,12 @@ fn binary_payloads_stay_within_the_limits() {
     assert_fails(nulls.check(b"\xfe\xff\xff\xff\xff\x7f\0"), "steps");
     let endless =
         r#"{"type": "record", "name": "R", "fields": [{"name": "r", "type": "R", "default": {}}]}"#;
-    let endless = compile(Format::Avro, &[endless]);
-    assert_fails(endless.check(b""), "deeper");
+    assert_fails(
+        Schema::compile(&source(Format::Avro, &[endless])),
+        "contains itself",
+    );
+    let endless = compile(Format::Avro, &[r#"["R"]"#, endless]);
+    assert_fails(endless.check(b"\0"), "deeper");
     assert_fails(endless.encode(&json!({})), "deeper");
 }
 
@@ -207,8 +227,18 @@ fn binary_payloads_stay_within_the_limits() {
 fn json_checks_stay_within_the_limits() {
     let check = |rules, payload: String| compile(Format::Json, &[rules]).check(payload.as_bytes());
     assert_fails(
-        check(r##"{"not": {"$ref": "#"}}"##, "1".into()),
+        check(
+            r##"{"if": {"const": 1}, "then": {"not": {"$ref": "#"}}}"##,
+            "1".into(),
+        ),
         "inside each other",
+    );
+    assert!(
+        check(
+            r#"{"pattern": "^.{1,1000}$"}"#,
+            format!("{:?}", "a".repeat(1_000))
+        )
+        .is_ok()
     );
     let doubling = r##"{"items": {"allOf": [{"$ref": "#"}, {"$ref": "#"}]}}"##;
     assert_fails(check(doubling, "[".repeat(50) + &"]".repeat(50)), "steps");

@@ -8,7 +8,7 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 use mainstem_broker_core::query::common::Error;
 use mainstem_env::Env;
 use mainstem_http_client::{Registry, RegistryError, RegistryOptions};
-use mainstem_payload::{Schema, Source};
+use mainstem_payload::{Format, Schema, Source};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -50,7 +50,13 @@ async fn fetch(env: &Env, registry: &Registry, id: u32) -> Outcome {
     let source = Box::pin(registry.by_id(id)).await;
     let source_bytes = source.as_ref().map_or(0, Source::bytes);
     let lookup = match source {
-        Ok(source) => {
+        Ok(mut source) => {
+            // JSON is decoded without its rules, whose patterns can be far larger than their source.
+            if source.format == Format::Json {
+                for file in &mut source.files {
+                    file.text = "true".to_owned();
+                }
+            }
             let compile = move || Schema::compile(&source).map(Arc::new);
             let compiled = env.blocking("compile a schema", compile).await;
             compiled.transpose().map_err(|error| error.to_string())

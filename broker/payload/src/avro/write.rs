@@ -1,4 +1,4 @@
-//! Encodes JSON in Avro's binary encoding. A union takes the first branch that fits the value.
+//! Encodes JSON in Avro's binary encoding. A union takes the most exact branch that fits the value.
 
 use serde_json::Value;
 
@@ -118,7 +118,15 @@ impl Writer<'_> {
     ) -> Result<(), PayloadError> {
         let start = self.out.len();
         let mut failure = PayloadError::new("no type of the union fits");
-        for (index, branch) in (0..).zip(branches) {
+        self.budget.spend(branches.len())?;
+        let mut ranked: Vec<_> = (0..).zip(branches).collect();
+        ranked.sort_by_key(|(_, branch)| match self.types.all[**branch] {
+            _ if self.is_default => 0,
+            Type::Double => 1,
+            Type::Float | Type::Bytes | Type::Fixed(_) => 2,
+            _ => 0,
+        });
+        for (index, branch) in ranked {
             self.long(index);
             match self.value(*branch, json, depth) {
                 Ok(()) => return Ok(()),

@@ -108,6 +108,24 @@ fn types(value: &Value) -> Result<Rule, Fault<'_>> {
     Ok(Rule::Type(named.collect()))
 }
 
+/// Returns a bound on the states of a pattern that are active at once. A pattern such as
+/// `^[a-z]{1,1000}$` has many states, but enters its only counted repetition at one position.
+fn active_states(pattern: &str, states: usize) -> usize {
+    let Some((before, after)) = pattern
+        .strip_prefix('^')
+        .and_then(|rest| rest.split_once('{'))
+    else {
+        return states;
+    };
+    let is_one_class = before.starts_with('[') && before.find(']') == Some(before.len() - 1);
+    let has_fixed_start = is_one_class || !before.contains(['(', '|', '*', '+', '?']);
+    let is_repeated = after.contains("}*") || after.contains("}+") || after.contains("}?");
+    if has_fixed_start && !is_repeated && !after.contains(['{', '|']) {
+        return states.min(2 * pattern.len());
+    }
+    states
+}
+
 impl<'a> Compiler<'a> {
     fn node(&mut self, schema: &'a Value) -> NodeId {
         *self.ids.entry(schema).or_insert_with(|| {
@@ -203,6 +221,7 @@ impl<'a> Compiler<'a> {
                 Rule::Contains(self.node(value), least..=most)
             }
             "uniqueItems" if *value == true => Rule::UniqueItems,
+            "uniqueItems" if *value != false => return Err(fault(value, "expected true or false")),
             "propertyNames" => Rule::PropertyNames(self.node(value)),
             "required" => required(value)?,
             "allOf" => Rule::AllOf(self.nodes(value)?),
@@ -260,7 +279,7 @@ impl<'a> Compiler<'a> {
         }
         Ok(Pattern {
             regex,
-            states: bytes / STATE_BYTES,
+            states: active_states(pattern, bytes / STATE_BYTES),
         })
     }
 }

@@ -77,7 +77,7 @@ struct Properties {
 #[derive(Debug)]
 struct Pattern {
     regex: Regex,
-    /// An upper bound on the automaton's states, and so on the steps for each byte of a text.
+    /// An upper bound on the active states, and so on the steps for each byte of a text.
     states: usize,
 }
 

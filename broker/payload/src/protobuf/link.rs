@@ -31,7 +31,8 @@ pub(crate) fn compile(source: &Source) -> Result<Descriptors, SchemaError> {
             if source.files.iter().all(|given| given.name != *path) {
                 let reason = format!("the import `{}` was not found", quote(path));
                 let missing = || SchemaError::new(&file.name, *line, reason);
-                built_in.insert(*path, well_known::text(path).ok_or_else(missing)?);
+                let text = well_known::text(path).or_else(|| well_known::unreferenced(path));
+                built_in.insert(*path, text.ok_or_else(missing)?);
             }
         }
         files.push(parsed);

@@ -36,3 +36,32 @@ pub(super) fn text(path: &str) -> Option<String> {
         "syntax = 'proto3'; package google.protobuf; {declarations}"
     ))
 }
+
+/// Returns the text of a common file for which Confluent's serializers register no reference.
+/// Other registries lack these files, so a schema from a file still has to include them.
+pub(super) fn unreferenced(path: &str) -> Option<String> {
+    let declarations = match path {
+        "confluent/meta.proto" => "",
+        "confluent/type/decimal.proto" => {
+            "message Decimal { bytes value = 1; uint32 precision = 2; int32 scale = 3; }"
+        }
+        "google/type/date.proto" => {
+            "message Date { int32 year = 1; int32 month = 2; int32 day = 3; }"
+        }
+        "google/type/latlng.proto" => {
+            "message LatLng { double latitude = 1; double longitude = 2; }"
+        }
+        "google/type/money.proto" => {
+            "message Money { string currency_code = 1; int64 units = 2; int32 nanos = 3; }"
+        }
+        "google/type/timeofday.proto" => {
+            "message TimeOfDay { int32 hours = 1; int32 minutes = 2; int32 seconds = 3;
+               int32 nanos = 4; }"
+        }
+        _ => return None,
+    };
+    let package = path.rsplit_once('/')?.0.replace('/', ".");
+    Some(format!(
+        "syntax = 'proto3'; package {package}; {declarations}"
+    ))
+}

@@ -1,9 +1,8 @@
 //! Chooses how a payload is decoded. Every tool gets its fields from [`Decoder::decode`].
 //!
-//! Except under a Sparkplug topic, a schema comes first:
-//! the one that a prefix names, or the topic's newest version that fits. Only
-//! then is the encoding detected from the bytes. The module does no I/O, so a scan looks up the ids
-//! that [`Decoder::wanted_id`] names before it decodes a batch.
+//! Except under a Sparkplug topic, a schema comes first: the one that a prefix names, or the
+//! topic's newest version that fits. Only then is the encoding detected from the bytes. The module
+//! does no I/O, so a scan looks up the ids that [`Decoder::wanted_id`] names before each batch.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -14,6 +13,9 @@ use serde_json::Value;
 
 use super::payload;
 use crate::operator::api::Encoding;
+
+/// The largest id that is looked up although the whole value also fits the topic's schema.
+const LIKELY_ID_MAX: u32 = 1 << 20;
 
 /// A record's value, with the facts that decide whether the value has a prefix.
 #[derive(Clone, Copy)]
@@ -141,9 +143,21 @@ impl Decoder {
             self.uses_schemas(stored)
                 && !self.looked_up.contains_key(id)
                 && self.by_id(*id).is_none()
-                && self.fitting_version(stored).is_none()
+                && (*id <= LIKELY_ID_MAX || self.fitting_version(stored).is_none())
                 && stored.framed_json().is_none()
         })
+    }
+
+    /// Whether registered Avro versions read different values from a payload. A retained message
+    /// has lost the prefix that would decide between those versions.
+    pub(super) fn is_ambiguous(&self, bare: &[u8]) -> bool {
+        let registered = self
+            .versions
+            .iter()
+            .filter(|(id, schema)| id.is_some() && schema.format() == Format::Avro);
+        let mut values = registered.filter_map(|(_, schema)| schema.decode(bare).ok());
+        let first = values.next();
+        values.any(|value| Some(value) != first)
     }
 
     /// An empty value clears a retained message, and must not be plotted as a message of zeros.
@@ -165,9 +179,8 @@ impl Decoder {
             return None;
         }
         let mut inexact = None;
-        for (age, (_, schema)) in self.versions.iter().enumerate() {
-            // Bare Avro does not tell its version, and JSON needs none.
-            if let (Format::Avro, 1..) | (Format::Json, _) = (schema.format(), age) {
+        for (_, schema) in &self.versions {
+            if schema.format() == Format::Json {
                 continue;
             }
             match schema.check(stored.value) {
