@@ -75,7 +75,7 @@ def test_confluents_serializers_and_devices_understand_each_other(broker, regist
         text, bare = AVRO, DOUBLE
         serialize, deserialize = AvroSerializer(client, AVRO), AvroDeserializer(client)
     else:
-        text, bare = JSON, json.dumps(value).encode()
+        text, bare = JSON, b'{"celsius":21.5}'
         serialize, deserialize = JSONSerializer(JSON, client), JSONDeserializer(None, schema_registry_client=client)
     file, context = tmp_path / f"sample.{kind}", SerializationContext(kind, "value")
     file.write_text(text)
@@ -114,7 +114,8 @@ def test_only_the_broker_marks_a_record_and_the_mark_outlives_the_schema(broker,
 
 
 def test_a_transaction_with_a_full_batch_is_marked(broker, devices):
-    Api(broker).post("/topics/create", name="full", configs={"max.message.bytes": "2200", "mqtt.retained": "last-value"})
+    configs = {"max.message.bytes": "2200", "mqtt.retained": "last-value"}
+    Api(broker).post("/topics/create", name="full", configs=configs)
     prefix = frame(broker, "full")
     producer = Producer({**broker.librdkafka(), "transactional.id": "full", "batch.size": 2000, "linger.ms": 100})
     producer.init_transactions(LIMIT_S)
@@ -249,6 +250,25 @@ def test_a_bad_change_is_explained_and_changes_nothing(broker, cli, tmp_path):
     for topic in ("kept", "kept.invalid"):
         cli.run("topic", "delete", topic)
     assert "topic=kept " not in cli.text("schema", "list")
+
+
+def test_registering_covers_older_versions_and_no_subject_of_another_topic(broker, cli, devices):
+    api = Api(broker)
+    set_schema(broker, "late")
+    files = [{"name": "new.proto", "text": 'syntax = "proto3"; import "other-value"; message Reading {}'}]
+    files.append({"name": "other-value", "text": 'syntax = "proto3";'})
+    assert api.post_status("/schemas/set", topic="late", source={"files": files}, register=True) == 400
+    source = {"files": [{"name": "new.proto", "text": 'syntax = "proto3"; message Reading { uint64 number = 1; }'}]}
+    versions = api.post("/schemas/set", topic="late", source=source, register=True)["versions"]
+    new, old = (struct.pack(">bIb", 0, version["id"], 0) for version in versions)
+    produce(broker, "late", [new + reading(1)])
+    assert cli.json("schema", "check", "late", "--subject", "late-value")["invalid"] == 0
+    cli.run("schema", "set", "late", "--frame")
+    # The large payload is checked on another thread, and keeps its place.
+    device, large = devices().start(), reading(2, b"x" * 100_000)
+    device.send(Message("late/1", large, 1))
+    device.publish("late/1", reading(3))
+    assert values(broker, "late") == [new + reading(1), old + large, new + reading(3)]
 
 
 def test_a_held_cluster_rejects_schemas(make_broker):

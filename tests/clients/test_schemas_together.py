@@ -128,6 +128,7 @@ def test_gateways_and_a_new_leader_frame_while_the_registry_is_down(make_cluster
         leader.kill()
         dying.drop()
         leader.start()
+        cluster.replicas["plant.invalid"] = 3
         for topic in ("plant", "plant.invalid"):
             cluster.wait_whole(topic)
         until(lambda: Api(gateway).items("/mqtt/retained"), "the will", LIMIT_S)
@@ -174,7 +175,7 @@ def test_the_console_sets_a_schema_and_lists_invalid_messages(visit, broker, dev
     console.press("Set schema")
     console.dialog.get_by_label("Schema file").set_input_files(tmp_path / "outer.proto")
     console.dialog.get_by_label("Imported files").set_input_files(tmp_path / "reading.proto")
-    console.look("schema-set")
+    console.look(f"schema-set-{size[0]}")
     console.submit("Set", {"Invalid messages": "Moved to the dead-letter topic"})
     expect(console.fact("Format")).to_have_text("Protobuf")
     sender.publish(f"{topic}/1", BAD)
@@ -184,7 +185,7 @@ def test_the_console_sets_a_schema_and_lists_invalid_messages(visit, broker, dev
     console.press("Done")
     (example,) = Api(broker).post("/schemas/check", topic=topic, limit=1)["examples"]
     expect(console.row("Invalid messages", "<b>pump</b>")).to_contain_text(example["error"])
-    console.look("schema")
+    console.look(f"schema-{size[0]}")
     console.press("Remove schema")
     console.submit("Remove")
     expect(console.page.get_by_text("No schema")).to_be_visible()

@@ -17,6 +17,11 @@ use parking_lot::Mutex;
 /// The length at which the error of a payload is cut. An error can quote a name from the payload.
 const ERROR_CHARS_MAX: usize = 300;
 
+/// The most bytes that are checked on a client's own task, counted once for each version. JSON Schema
+/// can try many alternatives for each value, whereas the binary formats need one pass.
+const INLINE_JSON_BYTES_MAX: usize = 4 << 10;
+const INLINE_BINARY_BYTES_MAX: usize = 64 << 10;
+
 /// The registry's id and the compiled form of each version of a schema, newest first.
 pub type Versions = Vec<(Option<u32>, Arc<Schema>)>;
 
@@ -119,6 +124,27 @@ impl CompiledSchema {
         Ok(versions
             .map(|version| (version.id, version.schema.clone()))
             .collect())
+    }
+
+    /// Whether checking `payload` may take so long that it would delay other clients.
+    pub(crate) fn is_costly(&self, payload: &[u8]) -> bool {
+        let bytes_max = match self.settings.format {
+            SchemaFormat::Json => INLINE_JSON_BYTES_MAX,
+            SchemaFormat::Protobuf | SchemaFormat::Avro => INLINE_BINARY_BYTES_MAX,
+        };
+        self.versions.get().is_none() || payload.len() * self.settings.applying() > bytes_max
+    }
+
+    /// Returns the length of a value's prefix, if that names the id of a version.
+    pub fn own_prefix_len(&self, value: &[u8]) -> Option<usize> {
+        let id = mainstem_payload::framed_id(value)?;
+        let version = self
+            .compiled()
+            .ok()?
+            .iter()
+            .find(|version| version.id == Some(id))?;
+        let prefix = version.schema.prefix(id);
+        value.starts_with(&prefix).then_some(prefix.len())
     }
 
     /// Returns the index of the newest version that fits `payload`, preferring one that knows all

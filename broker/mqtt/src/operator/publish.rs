@@ -148,7 +148,7 @@ impl MqttAdmin {
         stored.map_err(|_| unknown_outcome(&"timed out"))??;
         Ok(Published {
             payload_bytes: publish.payload.len(),
-            warning: self.0.publisher.explain_invalid(&publish),
+            warning: self.0.publisher.explain_invalid(&publish).await,
             topic: publish.topic,
         })
     }
@@ -176,6 +176,13 @@ impl MqttAdmin {
         let enqueued = loop {
             match parts.publisher.append(sender, publish.clone()).await {
                 Ok(enqueued) => break enqueued,
+                // Only this rejection by the schema follows the check of the caller's rights.
+                Err(error @ PublishError::Rejected(Rejection::PayloadFormat))
+                    if publish.properties.describe(&publish.payload) =>
+                {
+                    let cause = parts.publisher.explain_invalid(publish).await;
+                    return Err(Error::Invalid(cause.unwrap_or_else(|| error.to_string())));
+                }
                 Err(PublishError::Rejected(why)) => return Err(self.rejected(caller, publish, why)),
                 Err(_) if env.now() < retry_until => env.sleep(RETRY_PAUSE).await,
                 Err(error) => {
@@ -194,11 +201,6 @@ impl MqttAdmin {
     fn rejected(&self, caller: &Caller, publish: &Publish, why: Rejection) -> Error {
         let mut text = PublishError::Rejected(why).to_string();
         if let Some(cause) = self.0.delayed.explain(&publish.topic, why) {
-            text = format!("{text}: {cause}");
-        }
-        if why == Rejection::PayloadFormat
-            && let Some(cause) = self.0.publisher.explain_invalid(publish)
-        {
             text = format!("{text}: {cause}");
         }
         match why {

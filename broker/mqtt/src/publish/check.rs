@@ -12,14 +12,19 @@ use mainstem_metadata::schemas::OnInvalid;
 use mainstem_payload::Schema;
 use mainstem_record::TopicId;
 use prometheus::{IntCounterVec, Opts, Registry};
+use tokio::sync::Semaphore;
 
 use super::{Destination, Publisher};
 use crate::schemas::{CompiledSchema, SchemaCache};
+
+/// The number of costly checks that run at once, which also bounds their memory.
+const COSTLY_CHECKS_MAX: usize = 4;
 
 /// The schemas by which this node checks publishes, and the count of invalid ones.
 pub(crate) struct SchemaChecks {
     cache: SchemaCache,
     invalid: IntCounterVec,
+    costly: Arc<Semaphore>,
 }
 
 /// The state of a publish's check against the schema.
@@ -51,6 +56,7 @@ impl SchemaChecks {
         }
         Ok(Self {
             cache: SchemaCache::default(),
+            costly: Arc::new(Semaphore::new(COSTLY_CHECKS_MAX)),
             invalid,
         })
     }
@@ -72,6 +78,12 @@ impl Destination {
     #[inline]
     pub(crate) fn needs_check(&self) -> bool {
         matches!(self.check, Check::Pending(_))
+    }
+
+    /// Whether the check of `payload` has to run off the threads that serve clients.
+    #[inline]
+    pub(crate) fn has_costly_check(&self, payload: &[u8]) -> bool {
+        matches!(&self.check, Check::Pending(schema) if schema.is_costly(payload))
     }
 
     /// Returns the form in which the checked payload is stored.
@@ -119,7 +131,7 @@ impl Publisher {
 
     /// Checks a publish, unless that is done or not needed, and redirects a dead letter. The caller
     /// reports a stored invalid message with [`Self::report_invalid`].
-    pub(crate) fn check_schema(
+    pub(crate) async fn check_schema(
         &self,
         destination: &mut Destination,
         client_id: &str,
@@ -128,7 +140,12 @@ impl Publisher {
         let Check::Pending(schema) = &destination.check else {
             return Ok(());
         };
-        let check = match (schema.fit(&publish.payload), schema.settings.on_invalid) {
+        let fit = if schema.is_costly(&publish.payload) {
+            Box::pin(self.fit_off_workers(schema.clone(), publish)).await?
+        } else {
+            schema.fit(&publish.payload)
+        };
+        let check = match (fit, schema.settings.on_invalid) {
             (Ok(index), _) => Check::Fits(schema.clone(), index),
             (Err(error), OnInvalid::Off | OnInvalid::Count) => Check::Counted(error.into()),
             (Err(error), OnInvalid::Reject) => {
@@ -143,6 +160,22 @@ impl Publisher {
         };
         destination.check = check;
         Ok(())
+    }
+
+    async fn fit_off_workers(
+        &self,
+        schema: Arc<CompiledSchema>,
+        publish: &Publish,
+    ) -> Result<Result<usize, String>, PublishError> {
+        let permit = self.schemas.costly.clone().acquire_owned().await;
+        let payload = publish.payload.clone();
+        // The job owns the permit, because the job continues after the client has disconnected.
+        let job = move || {
+            let _permit = permit;
+            schema.fit(&payload)
+        };
+        let fit = self.core.env.blocking("check payload", job).await;
+        fit.ok_or_else(|| PublishError::Transient("the node is shutting down".to_owned()))
     }
 
     fn dead_letter_destination(&self, of: &Destination) -> Result<Destination, PublishError> {
@@ -167,12 +200,16 @@ impl Publisher {
     }
 
     /// Explains to an operator that a publish does not fit its topic's schema, and where it goes.
-    pub(crate) fn explain_invalid(&self, publish: &Publish) -> Option<String> {
+    pub(crate) async fn explain_invalid(&self, publish: &Publish) -> Option<String> {
         let destination = self.known_destination(&publish.topic)?;
         let Check::Pending(schema) = &destination.check else {
             return None;
         };
-        let error = schema.fit(&publish.payload).err()?;
+        let error = self
+            .fit_off_workers(schema.clone(), publish)
+            .await
+            .ok()?
+            .err()?;
         let topic = destination.kafka_topic();
         let fate = match schema.settings.on_invalid {
             OnInvalid::DeadLetter => "; it is stored as a dead letter, and no subscriber gets it",

@@ -5,8 +5,9 @@ use mainstem_broker_mqtt_base::{Publish, PublishError};
 use mainstem_broker_mqtt_delayed::{Envelope, Submitter};
 use mainstem_broker_security::{MqttRights, PublishKind};
 use mainstem_log::{Ack, Append, Qos2Id};
+use mainstem_metadata::schemas::OnInvalid;
 
-use super::{Destination, PublishAuthor, Publisher};
+use super::{Check, Destination, PublishAuthor, Publisher};
 
 impl<'a> PublishAuthor<'a> {
     pub(super) fn of_delayed(envelope: &'a Envelope) -> Self {
@@ -32,9 +33,16 @@ impl Publisher {
         let (target, _) = delayed.schedule_for(client_id, name)?;
         self.check_topic(target)?;
         let routed = self.router.stamped_route(client_id, target, rights);
-        let (_, _, stamp) = routed.await?;
+        let (topic, _, stamp) = routed.await?;
         let (record, index) = delayed.partition_for(target).await?;
-        Ok(Destination::delayed(record, index, stamp))
+        let mut destination = Destination::delayed(record, index, stamp);
+        // Every message is checked when it is due, but only now can its client get a rejection.
+        if let Check::Pending(schema) = self.check_for(topic.id)
+            && schema.settings.on_invalid == OnInvalid::Reject
+        {
+            destination.check = Check::Pending(schema);
+        }
+        Ok(destination)
     }
 
     /// Encodes a `$delayed` publish as an append to `__mqtt_delayed`. Fails if the message exceeds
@@ -61,14 +69,17 @@ impl Publisher {
         self.delayed.accept(&envelope, due_ms, from)
     }
 
-    /// Rejects a message now if the target topic would reject it as too large or invalid when due.
+    /// Rejects a message now if the target topic would reject it as too large when due.
     fn check_fits(&self, envelope: &Envelope) -> Result<(), PublishError> {
         let publish = &envelope.publish;
         let author = PublishAuthor::of_delayed(envelope);
         let Some(mut destination) = self.known_destination(&publish.topic) else {
             return Ok(());
         };
-        self.check_schema(&mut destination, &envelope.client_id, publish)?;
+        // The size includes the prefix of the newest version.
+        if let Check::Pending(schema) = &destination.check {
+            destination.check = Check::Fits(schema.clone(), 0);
+        }
         let identity = Qos2Id {
             session: [0; 16],
             epoch: 0,

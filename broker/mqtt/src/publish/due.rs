@@ -185,7 +185,9 @@ impl LaneRound<'_> {
             let still = publisher.former_destination(former, topic, None);
             destination = still.unwrap_or(destination);
         }
-        publisher.check_schema(&mut destination, &envelope.client_id, &envelope.publish)?;
+        publisher
+            .check_schema(&mut destination, &envelope.client_id, &envelope.publish)
+            .await?;
         let Some((former, since_ms)) = earlier else {
             return Ok(Some((destination, None)));
         };

@@ -369,7 +369,8 @@ impl Publisher {
                 (None, None, destination.await?)
             }
         };
-        self.check_schema(&mut destination, client_id, &publish)?;
+        self.check_schema(&mut destination, client_id, &publish)
+            .await?;
         publish.retain &= !destination.is_dead_letter();
         self.core.env.clocks_compared().await;
         let mut partition = self.partition(&destination, &publish.topic)?;

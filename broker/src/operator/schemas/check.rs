@@ -27,19 +27,24 @@ fn bytes(excerpt: &Excerpt) -> Vec<u8> {
 }
 
 /// Returns the value of a header as text, if the header has the name `wanted`.
-fn value_if((name, value): &(Excerpt, Option<Excerpt>), wanted: &[u8]) -> Option<String> {
+fn value_if(header: &(Excerpt, Option<Excerpt>), wanted: &[u8]) -> Option<String> {
+    let (name, value) = header;
     let value = value.as_ref().filter(|_| bytes(name) == wanted)?;
     String::from_utf8(bytes(value)).ok()
 }
 
-/// Checks the payload that an MQTT reader would get of a record.
+/// Checks the payload that an MQTT reader would get of a record, if the topic were framed.
 fn check_record(schema: &CompiledSchema, record: Record) -> Option<InvalidRecord> {
     let headers = record.kafka.map(|view| view.headers).unwrap_or_default();
     let mark = headers
         .last()
         .and_then(|header| value_if(header, FrameMark::NAME));
-    let prefix_bytes = mark.and_then(|mark| mark.parse().ok()).unwrap_or(0_usize);
     let value = bytes(&record.value?);
+    let prefix_bytes = match mark {
+        Some(mark) => mark.parse().unwrap_or(0),
+        None if record.source == "mqtt" => 0,
+        None => schema.own_prefix_len(&value).unwrap_or(0),
+    };
     let error = schema
         .fit(value.get(prefix_bytes..).unwrap_or(&value))
         .err()?;

@@ -16,7 +16,7 @@ use mainstem_broker_core::{
     query::common::Error,
     topics::{NewTopic, Replicas, configs::choices},
 };
-use mainstem_broker_mqtt::schemas::{CompiledSchema, source_of};
+use mainstem_broker_mqtt::schemas::CompiledSchema;
 use mainstem_broker_security::{Operation, Resource};
 use mainstem_config::OVERFLOW_TOPIC;
 use mainstem_metadata::{
@@ -148,7 +148,9 @@ impl Operator {
         let new = Box::pin(self.new_version(set.source, present)).await?;
         let mut plan = Plan::new(present, new)?;
         plan.set_effects(set.on_invalid, set.frame)?;
-        plan.check_ids(set.register)?;
+        if !set.register {
+            plan.check_ids()?;
+        }
         let Plan {
             mut schema,
             warnings,
@@ -157,14 +159,8 @@ impl Operator {
         let dead_letters = has_dead_letters
             .then(|| dead_letter_name(&image, name))
             .transpose()?;
-        if set.register
-            && let Some(newest) = schema.versions.first_mut()
-        {
-            let subject = format!("{name}-value");
-            let source = source_of(schema.format, newest);
-            let id = Box::pin(self.registry()?.register(&subject, &source)).await;
-            newest.id = Some(id.map_err(|error| source::registry_error(&error))?);
-            newest.subject = Some(subject);
+        if set.register {
+            Box::pin(self.register(name, &mut schema)).await?;
         }
         schema.revision = image.version;
         let schema = Arc::new(schema);

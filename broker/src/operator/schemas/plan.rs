@@ -105,11 +105,10 @@ impl Plan {
         Ok(())
     }
 
-    /// Rejects framing by a version without an id. With `registers`, the newest is about to get one.
-    pub(super) fn check_ids(&self, registers: bool) -> Result<(), Error> {
-        let applying = self.schema.versions.iter().take(self.schema.applying());
-        let mut known = applying.skip(if registers { 1 } else { 0 });
-        match known.find(|version| self.schema.frame && version.id.is_none()) {
+    /// Rejects framing by a version without an id.
+    pub(super) fn check_ids(&self) -> Result<(), Error> {
+        let mut applying = self.schema.versions.iter().take(self.schema.applying());
+        match applying.find(|version| self.schema.frame && version.id.is_none()) {
             Some(version) => Err(Error::Invalid(format!(
                 "framing needs a registry's id, and version {} has none: register its file, or \
                  take the schema from a subject",

@@ -65,7 +65,7 @@ impl SourceArguments {
         }
         let mut next = 0;
         while let Some(file) = files.get(next) {
-            let importer = file.name.clone();
+            let importer = file.clone();
             for import in imports(file).map_err(CommandError::rejected)? {
                 if files.iter().any(|known| known.name == import) {
                     continue;
@@ -75,8 +75,14 @@ impl SourceArguments {
                     return Err(CommandError::file(root, reason));
                 }
                 let path = self.locate(root, &import).ok_or_else(|| {
+                    let name = &importer.name;
+                    let line = importer
+                        .text
+                        .lines()
+                        .position(|line| line.contains(&import));
+                    let line = line.unwrap_or(0) + 1;
                     CommandError::rejected(format!(
-                        "{importer}: import {import} was not found; name its directory with --include"
+                        "{name}:{line}: {import} was not found; use --include"
                     ))
                 })?;
                 files.push(read(&path, import)?);

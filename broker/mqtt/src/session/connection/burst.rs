@@ -63,6 +63,7 @@ impl Session {
             }
             let Some((_, own)) = &last else { break };
             if follower.payload.len() > BURST_BYTES_MAX
+                || own.has_costly_check(follower.payload)
                 || !follower.properties.describe(follower.payload)
             {
                 break;

@@ -98,6 +98,9 @@ impl Session {
         }
         let known = self.known_destination(&first.topic, PublishKind::new(qos, false));
         let known = known.ok()?.ok()?;
+        if known.has_costly_check(&first.payload) {
+            return None;
+        }
         let published_at_ms = self.published_at_ms.load(Ordering::Relaxed);
         // No wait follows the enqueueing, so a pending future has enqueued nothing.
         let enqueueing = pin!(self.enqueue_publish(first, Some(known), followers));
@@ -152,7 +155,10 @@ impl Session {
         };
         let publisher = &self.connections.publisher;
         if destination.needs_check() {
-            match publisher.check_schema(&mut destination, self.client_id(), publish) {
+            match publisher
+                .check_schema(&mut destination, self.client_id(), publish)
+                .await
+            {
                 Err(PublishError::Rejected(why)) if qos == QoS::ExactlyOnce => {
                     return Box::pin(self.reject_qos2(publish.packet_id, why)).await;
                 }

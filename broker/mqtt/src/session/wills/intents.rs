@@ -101,7 +101,9 @@ impl Wills {
             let former = publisher.former_destination(id, topic, rights.as_ref());
             destination = former.unwrap_or(destination);
         }
-        publisher.check_schema(&mut destination, &due.caller.client_id, publish)?;
+        publisher
+            .check_schema(&mut destination, &due.caller.client_id, publish)
+            .await?;
         let Some(mut attempts) = known else {
             return Ok(Some(destination));
         };
