@@ -35,7 +35,8 @@ def publish(node, topic, *payloads, **options):
 
 def expect_replay(node, topic, *payloads):
     with device(node) as reader:
-        reader.subscribe(f"$replay/earliest/{topic}")
+        # paho holds a QoS 2 message back until PUBREL, so one of QoS 1 would overtake it.
+        reader.subscribe(f"$replay/earliest/{topic}", qos=1)
         reader.expect_payloads(*payloads, limit_s=LIMIT_S)
 
 
