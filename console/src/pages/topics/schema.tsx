@@ -84,17 +84,22 @@ function Versions({ schema }: { schema: SchemaInfo }) {
           ["Message", ({ message }) => <Code of={message} />],
         ]}
       />
-      {schema.versions[0]?.files.map(({ name, text }) => (
-        <div class="part" key={name}>
-          <Code of={name} />
-          <pre class="payload" tabIndex={0}>
-            {escaped(text.replaceAll("\r\n", "\n"), true)}
-          </pre>
-        </div>
-      ))}
     </>
   );
 }
+
+const Files = ({ schema }: { schema: SchemaInfo }) => (
+  <Card title="Newest version">
+    {schema.versions[0]?.files.map(({ name, text }) => (
+      <div class="part" key={name}>
+        <Code of={name} />
+        <pre class="payload" tabIndex={0}>
+          {escaped(text.replaceAll("\r\n", "\n"), true)}
+        </pre>
+      </div>
+    ))}
+  </Card>
+);
 
 export function Schema({ name, isDenied }: { name: string; isDenied: boolean }) {
   const load = async (signal: AbortSignal) => {
@@ -129,6 +134,7 @@ export function Schema({ name, isDenied }: { name: string; isDenied: boolean }) 
         )}
       </Card>
       {schema?.dead_letter_topic && <DeadLetters topic={schema.dead_letter_topic} />}
+      {schema && <Files schema={schema} />}
     </>
   );
 }
