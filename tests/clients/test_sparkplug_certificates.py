@@ -6,10 +6,11 @@ from harness.api import Api
 from harness.device import Device
 from harness.mqtt_link import retained
 from harness.mqtt_operator import Operator
+from harness.operations import call, reassign, reassignments, wait_replicas
 from harness.records import Message
 from harness.ruled import Site
 from harness.secured import ADMIN, basic
-from harness.sparkplug import CERTIFICATES, birth, data, names_in_tools
+from harness.sparkplug import CERTIFICATES, LIMIT_S, birth, data, names_in_tools, stored
 from harness.wait import until
 
 SETTINGS = {"mqtt.max.queued.messages": 10, "mqtt.emqx.topics": "true"}
@@ -25,6 +26,7 @@ def test_present_and_late_hosts_get_every_birth_of_a_burst(broker, devices):
         edge.client.publish(topic, payload)
     live = host.expect(400, 60)
     assert {message.topic: message.payload.decode() for message in live} == births | expected
+    assert [message.topic for message in live if message.topic in expected] == list(expected)
     assert not any(message.retain for message in live)
     late = devices().start()
     late.subscribe("spBv1.0/burst/#", f"{CERTIFICATES}+/burst/#")
@@ -114,3 +116,29 @@ def test_a_certificate_needs_read_on_its_birth_and_no_deny_on_either_topic(secur
         assert "not allowed" in Operator(secured, (outsider, site.passwords[outsider])).error("retained", "show", shown)
         assert "not allowed" in operator.error("retained", "delete", shown)
         secured.cli("mqtt", "retained", "delete", shown)
+
+
+def test_births_are_stored_while_retained_messages_are_unavailable(make_cluster, end_cluster):
+    cluster = make_cluster("sparkplug-unretained", 3)
+    leader, other, keeper = cluster.nodes.values()
+    cluster.create_topic("spBv1.0", 1, replicas=1)
+    reassign(leader, "spBv1.0", [leader.number])
+    wait_replicas(leader, "spBv1.0", [leader.number])
+    store = "__mqtt_retained"
+    moves = [{"partition_index": index, "replicas": [keeper.number]} for index in cluster.topic(store)]
+    call(leader, "AlterPartitionReassignments v1", topics=[{"name": store, "partitions": moves}])
+    wait_replicas(leader, store, [keeper.number])
+    until(lambda: not reassignments(leader), "all partitions have moved", LIMIT_S)
+    edges = {f"spBv1.0/g/NBIRTH/{node.number}": Device(node).start() for node in (leader, other)}
+    # The partition has a mark only in the second round.
+    for payload in ("first", "second"):
+        keeper.stop()
+        for topic, edge in edges.items():
+            assert edge.publish(topic, payload.encode()) == 0
+        keeper.start()
+        expected = {CERTIFICATES + topic: payload for topic in edges}
+        until(lambda wanted=expected: retained(leader, "$sparkplug/#") == wanted, "certificates follow", LIMIT_S)
+    assert len(stored(leader, "spBv1.0")) == 4
+    for edge in edges.values():
+        edge.stop()
+    end_cluster(cluster)

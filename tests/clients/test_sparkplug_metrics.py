@@ -4,9 +4,11 @@ import csv
 import json
 import random
 import time
+import zlib
 from contextlib import ExitStack, closing
 
 import pytest
+from confluent_kafka import Producer
 
 from harness import tier
 from harness.api import Api
@@ -106,6 +108,7 @@ def test_compressed_data_sets_templates_qualities_and_last_values(broker):
         "Tank %231/a%2Bb": (7, "bad"),
         "T": ({"columns": ["n", "s"], "rows": [[-1, "a"]]}, "good"),
         "M": ({"template": "Motor", "metrics": {"rpm": -2}}, "good"),
+        "M/rpm": (-2, "good"),
         "bdSeq": (0, "good"),
     }
 
@@ -119,6 +122,68 @@ def test_a_bad_birth_and_a_forged_certificate_give_no_name(broker, devices):
     expect_names(broker, {2: "Old", 4: "New"}, group="bad")
     assert names_in_tools(Api(broker), "spBv1.0/bad/NDATA/#") == {1: "alias 1", 2: "Old", 3: "alias 1", 4: "New"}
     assert [broker.metric(SKIPPED, reason=reason) for reason in ("bad_payload", "unknown_alias")] == [1, 2]
+
+
+def test_last_values_outlast_a_partial_template_but_not_a_rebirth_without_them(broker):
+    def motor(**values):
+        members = [{"name": name, "type": "Int32", "value": value} for name, value in values.items()]
+        return {"name": "M", "type": "Template", "value": {"templateRef": "Motor", "metrics": members}}
+
+    def last():
+        found = readings(broker, group="parts", type="Int32")
+        return {one["name"]: one["value"] or one["quality"] for one in found}
+
+    with closing(EdgeNode("npm", broker, "parts")) as edge:
+        edge.send("Birth", None, motor(rpm=1, amp=2))
+        edge.send("Data", None, motor(rpm=9))
+        until(lambda: last() == {"M/rpm": 9, "M/amp": 2}, "both members have values", LIMIT_S)
+        edge.send("Birth", None, motor(rpm=3))
+        until(lambda: last() == {"M/rpm": 3, "M/amp": "stale"}, "the omitted member is stale", LIMIT_S)
+
+
+def test_the_tools_use_no_birth_that_has_ended(make_broker):
+    def head(seq, time_ms):
+        return bytes([0x18, seq, 0x08, time_ms])
+
+    def bd_seq(number):
+        return field(2, field(1, b"bdSeq") + bytes([0x58, number]))
+
+    historical = head(7, 11) + field(2, b"\x10\x01\x28\x01\x50\x07")
+    steps = {
+        "produced": [("NDATA", data(1))],
+        "dead": [("NDEATH", bd_seq(0)), ("NDATA", data(2)), ("NDEATH", bd_seq(1)), ("NDATA", data(3))],
+        "restarted": [("NDATA", head(seq, 10 + value) + data(value)) for seq, value in ((9, 4), (1, 5), (2, 6))],
+        "resent": [("NDATA", historical), ("NBIRTH", head(0, 20) + birth("New")), ("NDATA", historical)],
+    }
+    target = make_broker("sparkplug-ended")
+    with device(target) as client:
+        for edge in steps:
+            client.publish(f"spBv1.0/g/NBIRTH/{edge}", head(0, 10) + birth("Old") + bd_seq(1))
+        producer = Producer({"bootstrap.servers": target.bootstrap})
+        producer.produce(SOURCE, birth("New"), "g/NBIRTH/produced")
+        assert producer.flush(LIMIT_S) == 0
+        for edge, messages in steps.items():
+            for kind, payload in messages:
+                client.publish(f"spBv1.0/g/{kind}/{edge}", payload)
+    names = {1: "New", 2: "Old", 3: "alias 1", 4: "Old", 5: "alias 1", 6: "alias 1"}
+    for direction in ("forward", "backward"):
+        assert names_in_tools(Api(target), ALL_DATA, direction=direction, limit=1) == names
+    resent = Api(target).records(filter="spBv1.0/g/NDATA/resent", decode="all")
+    shown = [json.loads(record["decoded"]["json"]["text"])["earlier"] for record in resent]
+    assert shown == [{"Old": [7]}, {"alias 1": [7]}]
+    target.stop()
+
+
+def test_expanded_bytes_end_a_page_and_no_record_is_skipped(broker, devices):
+    client, topic, values = devices().start(), "spBv1.0/packed/NDATA/edge", range(1, 9)
+    publish(broker, "Flow", group="packed")
+    for value in values:
+        body = zlib.compress(data(value) + field(6, bytes(2 << 20)))
+        client.client.publish(topic, field(4, b"SPBV1.0_COMPRESSED") + field(5, body), 1)
+    expect_names(broker, dict.fromkeys(values, "Flow"), group="packed")
+    assert 0 < len(Api(broker).get("/records", filter=topic, decode="all")["items"]) < len(values)
+    for direction in ("forward", "backward"):
+        assert sorted(names_in_tools(Api(broker), topic, direction=direction)) == list(values)
 
 
 def test_the_tools_search_and_plot_by_name_without_set_up(make_broker):

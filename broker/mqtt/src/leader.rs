@@ -142,18 +142,23 @@ impl LeaderAppends {
         chain: Option<&AppendChain>,
         fence: &mut Fence<'_>,
     ) -> Enqueued {
-        let is_retained = match &item.payload {
+        let (is_retained, is_birth) = match &item.payload {
             Payload::Record { attributes, .. } => {
-                is_retained(*attributes) || attributes & BIRTH_BIT != 0
+                (is_retained(*attributes), attributes & BIRTH_BIT != 0)
             }
-            Payload::Burst { .. } | Payload::Records(_) => false,
+            Payload::Burst { .. } | Payload::Records(_) => (false, false),
         };
         let mut pending = None;
         let mut _turn = None;
-        if is_retained {
+        if is_retained || is_birth {
             // The first retained publish to a partition takes long.
             fence.release();
-            match Box::pin(self.retained.begin(partition)).await {
+            let begun = if is_retained {
+                Box::pin(self.retained.begin(partition)).await
+            } else {
+                Ok(Box::pin(self.retained.begin_birth(partition)).await)
+            };
+            match begun {
                 Ok(begun) => {
                     _turn = Some(Box::pin(pending.insert(begun).turn(&item.append())).await);
                 }
@@ -184,7 +189,7 @@ impl LeaderAppends {
         }
         let follow_up = pending.map(store_entry);
         let mut append = item.append();
-        if is_retained {
+        if is_birth {
             birth_mark::remove(&mut append);
         }
         let routed = item.routed.as_ref();

@@ -43,13 +43,19 @@ impl Birth {
     pub fn parse(payload: &[u8]) -> Result<Self, Error> {
         let payload = message::expand(payload)?;
         let mut budget = Budget::new();
-        let table = Table::parse(&payload, 0, &mut budget)?;
+        let table = Table::parse(&payload, 0, 0, &mut budget)?;
         Ok(Self {
             timestamp: Payload::parse(&payload)?.timestamp,
             bd_seq: table.bd_seq_in(&payload)?,
             table,
             memory_bytes: DECODED_BYTES_MAX - budget.0,
         })
+    }
+
+    /// Whether the payload of an edge node's death has the `bdSeq` of another birth.
+    pub fn outlives(&self, death: &[u8]) -> bool {
+        let ended = message::expand(death).and_then(|death| self.table.bd_seq_in(&death));
+        matches!((self.bd_seq, ended), (Some(present), Ok(Some(ended))) if present != ended)
     }
 
     /// The approximate size of the declarations in memory.
@@ -72,7 +78,13 @@ pub(crate) fn put_number(message: &mut Vec<u8>, field: u32, number: Option<u64>)
 }
 
 impl Table {
-    fn parse(message: &[u8], depth: usize, budget: &mut Budget) -> Result<Self, Error> {
+    /// `path_bytes` is the length of the names of the enclosing templates.
+    fn parse(
+        message: &[u8],
+        depth: usize,
+        path_bytes: usize,
+        budget: &mut Budget,
+    ) -> Result<Self, Error> {
         if depth > DEPTH_MAX {
             return Err(Error::TooLarge);
         }
@@ -86,14 +98,18 @@ impl Table {
                 value,
                 ..
             } = metric?;
-            budget.spend(METRIC_BYTES + name.len())?;
+            let path_bytes = path_bytes + name.len();
+            budget.spend(METRIC_BYTES + path_bytes)?;
             if name.is_empty() {
                 continue;
             }
             let members = match value {
-                RawValue::Template(template) => {
-                    Some(Box::new(Self::parse(template, depth + 1, budget)?))
-                }
+                RawValue::Template(template) => Some(Box::new(Self::parse(
+                    template,
+                    depth + 1,
+                    path_bytes,
+                    budget,
+                )?)),
                 _ => None,
             };
             table.by_name.entry(name.into()).or_insert(Declaration {
@@ -128,6 +144,24 @@ impl Table {
             put(&mut message, 2, Wire::Bytes(&metric));
         }
         message
+    }
+
+    /// Returns the type of each metric, and of each plain member of a template as `NAME/MEMBER`.
+    pub(crate) fn types(&self) -> BTreeMap<Arc<str>, u64> {
+        let mut types = BTreeMap::new();
+        self.add_types("", &mut types);
+        types
+    }
+
+    fn add_types(&self, path: &str, types: &mut BTreeMap<Arc<str>, u64>) {
+        for (name, declaration) in &self.by_name {
+            if let Some(members) = &declaration.members {
+                members.add_types(&format!("{path}{name}/"), types);
+            }
+            if path.is_empty() || declaration.members.is_none() {
+                types.insert(format!("{path}{name}").into(), declaration.datatype);
+            }
+        }
     }
 
     /// Returns a metric's own name, or else the name that its alias stands for.

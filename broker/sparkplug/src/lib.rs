@@ -25,6 +25,8 @@ use serde_json::{Map, Value};
 
 pub use self::{
     birth::Birth,
+    message::{expanded_bytes, is_costly},
+    sequence::{Continuity, Discontinuity},
     tables::{Decoded, Reading, Receipt, Tables},
     topic::{Kind, Topic, route_may_split},
 };

@@ -81,6 +81,24 @@ pub(crate) fn text(bytes: &[u8]) -> Result<&str, Error> {
     str::from_utf8(bytes).map_err(|_| Error::Malformed)
 }
 
+/// Whether decoding a payload can take too long for an async worker.
+pub fn is_costly(bytes: &[u8]) -> bool {
+    const CHEAP_BYTES_MAX: usize = 64 << 10;
+    bytes.len() > CHEAP_BYTES_MAX || is_compressed(bytes)
+}
+
+fn is_compressed(bytes: &[u8]) -> bool {
+    Payload::parse(bytes).is_ok_and(|outer| outer.uuid == Some(COMPRESSED))
+}
+
+/// Returns the bytes that decompressing a payload produces, or their limit if that fails.
+pub fn expanded_bytes(bytes: &[u8]) -> usize {
+    if !is_compressed(bytes) {
+        return 0;
+    }
+    expand(bytes).map_or(PAYLOAD_BYTES_MAX, |inner| inner.len())
+}
+
 /// Returns the payload inside a compressed payload, and any other payload unchanged.
 pub(crate) fn expand(bytes: &[u8]) -> Result<Cow<'_, [u8]>, Error> {
     let outer = Payload::parse(bytes)?;

@@ -4,6 +4,11 @@
 //! birth to 255, and then from 0 again. A mere gap in the numbers is taken for lost data, because
 //! the broker asks for no new birth and would stop decoding for good.
 
+use crate::{
+    Kind, Topic,
+    message::{self, Payload},
+};
+
 /// A return to 1 after these numbers is neither a swap of two messages nor a short loss around 0.
 const FAR_FROM_ZERO: std::ops::Range<u8> = 3..250;
 
@@ -36,5 +41,55 @@ impl Sequence {
         let is_restart = !self.is_erratic && seq == 1 && FAR_FROM_ZERO.contains(&last);
         self.is_erratic |= !is_restart && seq.wrapping_sub(last).cast_signed() <= 0;
         is_restart
+    }
+}
+
+/// Follows the numbers of one edge node for a reader that keeps no tables.
+#[derive(Debug, Default)]
+pub struct Continuity {
+    sequence: Sequence,
+    born_ms: Option<u64>,
+    /// The latest timestamp of the data before the last birth.
+    former_data_ms: Option<u64>,
+}
+
+/// The reason why a message does not belong to the last stored birth.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Discontinuity {
+    /// The numbers have begun anew, so the later messages do not belong to that birth either.
+    Restart,
+    /// The message is a repeat from before that birth.
+    Repeat,
+}
+
+impl Continuity {
+    /// Notes the next message of the edge node or its devices.
+    pub fn note(&mut self, topic: &Topic<'_>, payload: &[u8]) -> Option<Discontinuity> {
+        let payload = message::expand(payload).ok()?;
+        let Payload { seq, timestamp, .. } = Payload::parse(&payload).ok()?;
+        let seq = seq.and_then(|seq| u8::try_from(seq).ok());
+        let sequence = &mut self.sequence;
+        let is_former =
+            timestamp.is_some() && timestamp < self.born_ms && timestamp <= self.former_data_ms;
+        match (topic.kind, topic.device) {
+            (Kind::Command, _) | (Kind::Death, None) => return None,
+            (Kind::Birth, device) => {
+                self.born_ms = timestamp;
+                self.former_data_ms = sequence.latest_data_ms;
+                if device.is_none() {
+                    sequence.last = None;
+                    sequence.is_erratic = false;
+                }
+            }
+            (Kind::Data, _) if is_former && sequence.is_continued_by(seq) == Some(false) => {
+                return Some(Discontinuity::Repeat);
+            }
+            _ => {}
+        }
+        let is_restart = sequence.advance(seq, timestamp);
+        if topic.kind == Kind::Data {
+            sequence.latest_data_ms = sequence.latest_data_ms.max(timestamp);
+        }
+        is_restart.then_some(Discontinuity::Restart)
     }
 }

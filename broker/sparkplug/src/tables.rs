@@ -15,7 +15,7 @@ use serde_json::Value;
 use crate::{
     Birth, Error, Kind, Topic,
     birth::{Table, put_number},
-    message::{self, Payload, fields, metrics},
+    message::{self, Metric, Payload, RawValue, fields, metrics},
     sequence::Sequence,
     value::{Converter, type_name},
 };
@@ -86,18 +86,28 @@ fn sender_key(topic: &Topic<'_>) -> Arc<str> {
 fn read(sender: &Arc<str>, payload: &[u8], table: &Table, sent_ms: u64) -> Result<Decoded, Error> {
     let mut decoded = Decoded::default();
     let mut converter = Converter::strict();
+    let mut member_converter = Converter::strict();
     for metric in metrics(payload) {
         let metric = metric?;
         match converter.resolve(&metric, table, 0) {
-            Ok(resolved) => decoded.readings.push(Reading {
-                sender: sender.clone(),
-                name: resolved.name.into(),
-                is_historical: metric.is_historical,
-                datatype: resolved.datatype,
-                value: resolved.value,
-                timestamp_ms: metric.timestamp.unwrap_or(sent_ms),
-                quality: metric.quality()?.unwrap_or(GOOD),
-            }),
+            Ok(resolved) => {
+                let reading = Reading {
+                    sender: sender.clone(),
+                    name: resolved.name.into(),
+                    is_historical: metric.is_historical,
+                    datatype: resolved.datatype,
+                    value: resolved.value,
+                    timestamp_ms: metric.timestamp.unwrap_or(sent_ms),
+                    quality: metric.quality()?.unwrap_or(GOOD),
+                };
+                let mut members = Vec::new();
+                let added =
+                    reading.add_members(&metric, table, &mut member_converter, &mut members);
+                decoded.skipped.extend(added.err());
+                members.retain(|member| !table.by_name.contains_key(&member.name));
+                decoded.readings.push(reading);
+                decoded.readings.append(&mut members);
+            }
             Err(Error::TooLarge) => {
                 decoded.skipped.push(Error::TooLarge);
                 break;
@@ -108,9 +118,57 @@ fn read(sender: &Arc<str>, payload: &[u8], table: &Table, sent_ms: u64) -> Resul
     Ok(decoded)
 }
 
+impl From<Error> for Decoded {
+    fn from(error: Error) -> Self {
+        Self {
+            readings: Vec::new(),
+            skipped: vec![error],
+        }
+    }
+}
+
 // === impl Reading ===
 
 impl Reading {
+    /// Adds a reading `NAME/MEMBER` for each declared plain member, if `metric` is a template. An
+    /// update may carry only some members, so each member needs a key of its own.
+    fn add_members(
+        &self,
+        metric: &Metric<'_>,
+        table: &Table,
+        converter: &mut Converter,
+        readings: &mut Vec<Self>,
+    ) -> Result<(), Error> {
+        let RawValue::Template(template) = metric.value else {
+            return Ok(());
+        };
+        let declared = table
+            .name_of(metric)
+            .and_then(|name| table.by_name.get(name));
+        let Some(table) = declared.and_then(|declared| declared.members.as_deref()) else {
+            return Ok(());
+        };
+        for member in metrics(template) {
+            let member = member?;
+            converter.budget.spend(self.name.len())?;
+            let resolved = converter.resolve(&member, table, 0)?;
+            let reading = Self {
+                sender: self.sender.clone(),
+                name: format!("{}/{}", self.name, resolved.name).into(),
+                is_historical: self.is_historical || member.is_historical,
+                datatype: resolved.datatype,
+                value: resolved.value,
+                timestamp_ms: member.timestamp.unwrap_or(self.timestamp_ms),
+                quality: member.quality()?.unwrap_or(self.quality),
+            };
+            match table.by_name.get(resolved.name.as_str()) {
+                Some(declared) if declared.members.is_none() => readings.push(reading),
+                _ => reading.add_members(&member, table, converter, readings)?,
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the value of the reading's record.
     pub fn to_json(&self) -> String {
         let mut ids = self.sender.split('/');
@@ -182,11 +240,16 @@ impl Tables {
             };
             state.sequence.last = seq;
             state.sequence.latest_data_ms = latest_data_ms;
-            let decoded = read(&key, &payload, &state.birth.table, sent_ms);
+            let mut decoded =
+                read(&key, &payload, &state.birth.table, sent_ms).unwrap_or_else(Decoded::from);
+            let declared = state.birth.table.types();
+            let mut ended = self.mark_dead(&key, sent_ms).readings;
+            ended.retain(|stale| stale.sender != key || !declared.contains_key(&stale.name));
+            decoded.readings.append(&mut ended);
             self.remove(&key);
             self.insert(key.clone(), state);
             self.changed.insert(key);
-            return decoded;
+            return Ok(decoded);
         }
         if self
             .usable(&key)
@@ -201,9 +264,7 @@ impl Tables {
             }
             (Kind::Death, None) => {
                 if let Some(SenderState { birth, .. }) = self.usable(&key)
-                    && let Some((present, ended)) =
-                        birth.bd_seq.zip(birth.table.bd_seq_in(&payload)?)
-                    && present != ended
+                    && birth.outlives(&payload)
                 {
                     return Ok(Decoded::default());
                 }
@@ -281,14 +342,14 @@ impl Tables {
                 continue;
             };
             state.is_dead = true;
-            let declared = state.birth.table.by_name.iter();
+            let declared = state.birth.table.types().into_iter();
             decoded
                 .readings
-                .extend(declared.map(|(name, declaration)| Reading {
+                .extend(declared.map(|(name, datatype)| Reading {
                     sender: sender.clone(),
-                    name: name.clone(),
+                    name,
                     is_historical: false,
-                    datatype: type_name(declaration.datatype),
+                    datatype: type_name(datatype),
                     value: Value::Null,
                     timestamp_ms,
                     quality: STALE,

@@ -195,10 +195,13 @@ fn repeated_data_has_names_unless_a_birth_lies_between() {
 }
 
 #[test]
-fn an_unreadable_death_also_reaches_the_devices_of_a_former_birth() {
+fn a_birth_makes_stale_what_it_omits_and_an_unreadable_death_the_rest() {
     let tables = &mut born();
-    apply(tables, "NBIRTH/n", 0, &[declared("z", 0, 0)]);
-    assert_eq!(apply(tables, "NDEATH/n", 0, &[b"offline".to_vec()]), "z b");
+    assert_eq!(
+        apply(tables, "NBIRTH/n", 0, &[declared("z", 0, 0)]),
+        "z a bdSeq b"
+    );
+    assert_eq!(apply(tables, "NDEATH/n", 0, &[b"offline".to_vec()]), "z");
 }
 
 #[test]

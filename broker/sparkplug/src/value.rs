@@ -29,7 +29,7 @@ const OBJECT_BYTES: usize = 2048;
 
 /// Converts the values of one payload.
 pub(crate) struct Converter {
-    budget: Budget,
+    pub(crate) budget: Budget,
     /// True if a metric without a known name or type is shown as it was sent, instead of failing.
     is_lenient: bool,
 }

@@ -119,7 +119,7 @@ impl Retained {
             .await?;
         Ok(retained.or_else(|| {
             self.certifies(&publish.topic).then(|| Candidate {
-                bytes: publish.topic.len() + publish.payload.len(),
+                bytes: 0,
                 _setting: None,
                 _clearing: None,
                 turn: None,

@@ -115,7 +115,7 @@ impl Retained {
                 {
                     self.sweep.notify_one();
                 } else if is_new_certificate {
-                    self.new_certificates.add(topic);
+                    self.new_certificates.add(topic, entry.place);
                 }
             }
             (Key::Topic(topic), None) => self.index.write().apply_tombstone(topic, record.offset),

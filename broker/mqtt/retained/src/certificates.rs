@@ -17,15 +17,18 @@ use mainstem_record::{Offset, PartitionId, TimestampMs};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::{Retained, RetainedEntry, index::replaces, records::Entry, store::Writes};
+use super::{Place, Retained, RetainedEntry, index::replaces, records::Entry, store::Writes};
 
 /// The certificates for the latest births of one read, by topic.
 pub(super) type Births = BTreeMap<Arc<str>, RetainedEntry>;
 
+/// The partition and the offset of each certificate's birth, by the certificate's topic.
+type BirthOffsets = BTreeMap<Arc<str>, (PartitionId, Offset)>;
+
 /// The topics of the certificates that this node has applied and not yet sent to its subscribers.
 #[derive(Default)]
 pub(super) struct NewCertificates {
-    topics: Mutex<BTreeSet<Arc<str>>>,
+    topics: Mutex<BirthOffsets>,
     added: Notify,
 }
 
@@ -47,8 +50,10 @@ pub(super) fn certificate_of(partition: PartitionId, birth: &Scanned<'_>) -> Ret
 }
 
 impl NewCertificates {
-    pub(super) fn add(&self, topic: &str) {
-        self.topics.lock().insert(topic.into());
+    pub(super) fn add(&self, topic: &str, place: Place) {
+        self.topics
+            .lock()
+            .insert(topic.into(), (place.partition, place.offset));
         self.added.notify_one();
     }
 }
@@ -82,9 +87,30 @@ impl Retained {
     }
 
     /// Waits for new certificates, and returns their topics. Cancelling the call loses none.
-    pub async fn new_certificates(&self) -> BTreeSet<Arc<str>> {
+    pub async fn new_certificates(&self) -> BirthOffsets {
         self.new_certificates.added.notified().await;
         std::mem::take(&mut *self.new_certificates.topics.lock())
+    }
+
+    /// Waits for the new certificates whose births precede one of `taken`, and returns them. They
+    /// can arrive later, through other partitions of `__mqtt_retained`.
+    pub async fn certificates_before(self: &Arc<Self>, taken: &BirthOffsets) -> BirthOffsets {
+        let mut ends = BTreeMap::new();
+        for (partition, offset) in taken.values().copied() {
+            let end = ends.entry(partition).or_insert(offset);
+            *end = offset.max(*end);
+        }
+        let filter = sparkplug::certificate_of("#");
+        let partitions: BTreeSet<_> = ends.keys().copied().collect();
+        if self.join_with(&[&filter], &[], partitions).await {
+            self.catch_up(&[&filter]).await;
+        }
+        let mut topics = self.new_certificates.topics.lock();
+        let (earlier, later) = std::mem::take(&mut *topics)
+            .into_iter()
+            .partition(|(_, (partition, offset))| Some(offset) < ends.get(partition));
+        *topics = later;
+        earlier
     }
 
     /// Waits until the metadata has the Kafka topics of all applied entries.

@@ -226,6 +226,9 @@ impl Retained {
             store.reach(source.store_index).await?;
             *loaded_since = Some(epoch);
         }
+        if source.owes_mark() {
+            Box::pin(self.write_first_mark(source, partition)).await?;
+        }
         let topic = self.core.image().topic_by_id(source.id.topic).cloned();
         let last_values = topic.filter(|topic| self.retains_last_values(topic));
         let unscanned = source.unscanned(&self.core, partition);

@@ -9,7 +9,7 @@
 //! A mark or a [`Progress`] is written only once it is true, so the highest value counts, whichever
 //! node wrote it.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use mainstem_broker_core::{Core, core::leads_since, tier::upload::LocalReader};
 use mainstem_broker_mqtt_base::{
@@ -32,6 +32,8 @@ use super::{
 
 /// The number of records that the mark may lag before it moves. This bounds the scan at a start.
 const MARK_LAG_MAX: i64 = 50_000;
+/// The longest time that a Sparkplug birth waits for the first mark, and then for its certificate.
+const BIRTH_WAIT: Duration = Duration::from_secs(2);
 
 /// The offsets up to which the records of a partition with `mqtt.retained=last-value` have entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -75,6 +77,10 @@ struct SourceState {
     /// The highest durable mark.
     mark: Option<Offset>,
     is_mark_due: bool,
+    /// The offset from which births were appended before the first mark.
+    unmarked_from: Option<Offset>,
+    /// The offset at which the scan stood when a birth last gave up waiting.
+    stalled_at: Option<Offset>,
     /// The number of [`Pending`] publishes.
     pending: usize,
     /// The highest offset that a publish waits for.
@@ -100,6 +106,8 @@ pub struct Pending {
     /// The lock of the record's key. The reference shows a will that the key has a publish in flight.
     key_lock: Option<Arc<RwLock<()>>>,
     is_finished: bool,
+    /// True for a birth without RETAIN, which succeeds even if its entry cannot be stored yet.
+    is_birth: bool,
 }
 
 /// Whether this node has led a partition without a break since an epoch.
@@ -183,7 +191,22 @@ impl Pending {
     /// Waits until the entry of the record committed at `offset` is durable or deferred. Fails if
     /// this node stops leading the partition. `offset` is negative for a repeated QoS 2 publish that
     /// was stored long ago.
-    pub async fn stored_at(mut self, offset: Offset) -> Result<(), PublishError> {
+    pub async fn stored_at(self, offset: Offset) -> Result<(), PublishError> {
+        if !self.is_birth {
+            return self.until_scanned(offset).await;
+        }
+        let core = self.core.clone();
+        let source = self.source.clone();
+        let scanned = Some(source.flagged.borrow().scanned);
+        let is_moving = source.has_mark() && source.state.lock().stalled_at != scanned;
+        let scanning = Box::pin(self.until_scanned(offset));
+        if is_moving && core.env.timeout(BIRTH_WAIT, scanning).await.is_err() {
+            source.state.lock().stalled_at = scanned;
+        }
+        Ok(())
+    }
+
+    async fn until_scanned(mut self, offset: Offset) -> Result<(), PublishError> {
         let core = &self.core;
         let source = &self.source;
         let mut flagged = source.flagged.subscribe();
@@ -237,6 +260,12 @@ impl Source {
 
     pub(super) fn has_mark(&self) -> bool {
         self.state.lock().mark.is_some()
+    }
+
+    /// Whether births were appended that still wait for the first mark.
+    pub(super) fn owes_mark(&self) -> bool {
+        let state = self.state.lock();
+        state.mark.is_none() && state.unmarked_from.is_some()
     }
 
     pub(super) fn progress(&self) -> watch::Receiver<Progress> {
@@ -471,6 +500,26 @@ impl Retained {
         if !source.has_mark() {
             Box::pin(self.write_first_mark(&source, partition)).await?;
         }
+        Ok(self.register(source, partition, false))
+    }
+
+    /// Like [`Retained::begin`], for a Sparkplug birth without RETAIN. If the first mark cannot be
+    /// written now, the derive task writes it later.
+    pub async fn begin_birth(self: &Arc<Self>, partition: &Partition) -> Pending {
+        let source = self.source(partition.id());
+        if !source.has_mark() && !source.owes_mark() {
+            let marking = Box::pin(self.write_first_mark(&source, partition));
+            if self.store.check(source.store_index).is_err()
+                || !matches!(self.core.env.timeout(BIRTH_WAIT, marking).await, Ok(Ok(())))
+            {
+                let end = partition.ends().committed_end;
+                source.state.lock().unmarked_from.get_or_insert(end);
+            }
+        }
+        self.register(source, partition, true)
+    }
+
+    fn register(&self, source: Arc<Source>, partition: &Partition, is_birth: bool) -> Pending {
         {
             let mut state = source.state.lock();
             if state.pending == 0 {
@@ -478,15 +527,16 @@ impl Retained {
             }
             state.pending += 1;
         }
-        Ok(Pending {
+        Pending {
             core: self.core.clone(),
             source,
             key_lock: None,
             is_finished: false,
-        })
+            is_birth,
+        }
     }
 
-    async fn write_first_mark(
+    pub(super) async fn write_first_mark(
         &self,
         source: &Source,
         partition: &Partition,
@@ -499,8 +549,9 @@ impl Retained {
         if source.has_mark() {
             Ok(())
         } else {
-            self.write_mark(source, partition.ends().committed_end)
-                .await
+            let end = partition.ends().committed_end;
+            let at = source.state.lock().unmarked_from.unwrap_or(end);
+            self.write_mark(source, at).await
         }
     }
 

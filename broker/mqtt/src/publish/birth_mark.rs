@@ -17,9 +17,14 @@ fn attributes_of(append: &mut Append) -> Option<&mut u8> {
     }
 }
 
-/// Marks a publish that needs an entry, unless its RETAIN flag already says so.
+/// Whether a publish that needs an entry needs it only as a birth.
+pub(super) fn is_needed(append: &mut Append) -> bool {
+    attributes_of(append).is_some_and(|bits| !is_retained(*bits))
+}
+
+/// Marks a publish that needs an entry although it lacks RETAIN.
 pub(super) fn set(append: &mut Append) {
-    if let Some(attributes) = attributes_of(append).filter(|bits| !is_retained(**bits)) {
+    if let Some(attributes) = attributes_of(append) {
         *attributes |= BIRTH_BIT;
     }
 }

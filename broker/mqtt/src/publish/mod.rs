@@ -634,13 +634,25 @@ impl Publisher {
         session: Option<&dyn SessionClaim>,
     ) -> Result<Enqueued, PublishError> {
         let failed = |error: AppendError| append_error(&error);
-        let room = self.retained.room_for(&candidate).await;
+        let is_birth = birth_mark::is_needed(&mut append);
+        // Retained publishes keep their room for as long as `__mqtt_retained` is unavailable.
+        let room = if is_birth {
+            None
+        } else {
+            Some(self.retained.room_for(&candidate).await)
+        };
         let mut pending = match &access.access {
+            PartitionAccess::Local(partition, _) if is_birth => {
+                Some(self.retained.begin_birth(partition).await)
+            }
+            PartitionAccess::Remote(..) if is_birth => {
+                birth_mark::set(&mut append);
+                None
+            }
             PartitionAccess::Local(partition, _) => Some(self.retained.begin(partition).await?),
             // The leader answers when the entry is durable. The first retained publish to a
             // partition takes long, and other items in the forwarding queue must not wait for that.
             PartitionAccess::Remote(forwarder, _) => {
-                birth_mark::set(&mut append);
                 if let Leader::Here(partition) = self.core.leader(forwarder.id()) {
                     self.retained.begin(&partition).await?.cancel();
                 }

@@ -13,6 +13,7 @@ use std::{
 use mainstem_broker_core::Core;
 use mainstem_broker_mqtt_base::drops::Dropped;
 use mainstem_broker_mqtt_retained::Retained;
+use mainstem_record::{Offset, PartitionId};
 
 use super::{
     inbox::delivery::{Delivery, Origin, Token},
@@ -34,10 +35,10 @@ pub(crate) struct Announcer {
     metrics: Arc<MqttMetrics>,
 }
 
-/// The topics of the certificates that wait for one subscription.
+/// The topics of the certificates that wait for one subscription, in the order of their births.
 struct Unsent {
     session: Arc<SessionEntry>,
-    topics: BTreeSet<Arc<str>>,
+    topics: BTreeSet<(Offset, Arc<str>)>,
 }
 
 /// The waiting certificates by client id and filter.
@@ -78,14 +79,18 @@ impl Announcer {
                     .await
                     .unwrap_or_default()
             };
-            self.assign(topics, &mut backlog);
+            self.assign(&topics, &mut backlog);
             if !backlog.is_empty() {
+                if !topics.is_empty() {
+                    let earlier = Box::pin(self.retained.certificates_before(&topics)).await;
+                    self.assign(&earlier, &mut backlog);
+                }
                 // The first certificate can arrive before the metadata of its birth's Kafka topic.
                 self.retained.learn_kafka_topics().await;
             }
             for ((_, filter), unsent) in &mut backlog {
-                while let Some(topic) = unsent.topics.first()
-                    && self.send(&unsent.session, filter, topic).await
+                while let Some((offset, topic)) = unsent.topics.first()
+                    && self.send(&unsent.session, filter, topic, *offset).await
                 {
                     unsent.topics.pop_first();
                 }
@@ -95,19 +100,19 @@ impl Announcer {
     }
 
     /// Adds each topic to the backlog of the subscriptions that match it.
-    fn assign(&self, topics: BTreeSet<Arc<str>>, backlog: &mut Backlog) {
+    fn assign(&self, topics: &BTreeMap<Arc<str>, (PartitionId, Offset)>, backlog: &mut Backlog) {
         let mut count: usize = backlog.values().map(|unsent| unsent.topics.len()).sum();
         let mut scratch = Scratch::default();
-        for topic in topics {
+        for (topic, (_, offset)) in topics {
             let trie = self.trie.read();
-            trie.for_each_match(&topic, &mut scratch, |subscriber| {
+            trie.for_each_match(topic, &mut scratch, |subscriber| {
                 let session = &subscriber.entry;
                 if count >= UNSENT_MAX {
                     return self.metrics.drops.record(
                         Dropped::Behind,
                         &session.client_id,
                         1,
-                        &topic,
+                        topic,
                     );
                 }
                 count += 1;
@@ -121,13 +126,20 @@ impl Announcer {
                 });
                 // The client may have begun a new session.
                 unsent.session.clone_from(session);
-                unsent.topics.insert(topic.clone());
+                unsent.topics.insert((*offset, topic.clone()));
             });
         }
     }
 
-    /// Queues the present certificate of `topic`. Returns `false` if that must be tried again.
-    async fn send(&self, session: &SessionEntry, filter: &str, topic: &str) -> bool {
+    /// Queues the certificate of the birth at `offset`, unless a later one has replaced it.
+    /// Returns `false` if that must be tried again.
+    async fn send(
+        &self,
+        session: &SessionEntry,
+        filter: &str,
+        topic: &str,
+        offset: Offset,
+    ) -> bool {
         tokio::task::consume_budget().await;
         let Ok(mut page) = self.retained.page(topic, None, 1).await else {
             return false;
@@ -135,7 +147,10 @@ impl Announcer {
         withhold_retained(&self.core, None, &mut page.entries);
         let mut state = session.state.lock();
         let certificate = page.entries.pop().filter(|entry| {
-            state.online && entry.message.is_certificate && self.retained.is_present(entry)
+            state.online
+                && entry.offset == offset
+                && entry.message.is_certificate
+                && self.retained.is_present(entry)
         });
         let Some((certificate, subscription)) = certificate.zip(state.subscriptions.get(filter))
         else {

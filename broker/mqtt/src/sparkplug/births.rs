@@ -1,7 +1,8 @@
 //! Finds the births for the Sparkplug records in one read of an operator.
 //!
-//! A certificate is its sender's newest birth, so it serves all later records. For earlier records,
-//! the log is searched backwards through the index of MQTT topics.
+//! The log is searched backwards for births and deaths, through the index of MQTT topics. A
+//! certificate may be outdated, so it only stands in for records that the log has lost. Sequence
+//! numbers have no index, and are checked only near the read.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,11 +12,11 @@ use std::{
 };
 
 use mainstem_broker_core::Isolation;
-use mainstem_broker_mapping::sparkplug::{BIRTHS, certificate_of};
+use mainstem_broker_mapping::sparkplug::{BIRTHS, MESSAGES, certificate_of};
 use mainstem_broker_mqtt_base::scan::inspect;
 use mainstem_log::{Chunk, LabelFilters, Read};
 use mainstem_record::{Offset, PartitionId};
-use mainstem_sparkplug::{Birth, Kind, Receipt, Topic};
+use mainstem_sparkplug::{Birth, Continuity, Discontinuity, Kind, Receipt, Topic, expanded_bytes};
 
 use super::{SparkplugRecord, holds_sparkplug};
 use crate::{limits::FOLLOW_READ_BYTES, starts::StartFinder};
@@ -27,6 +28,10 @@ const FIRST_STEP: i64 = 4096;
 const STEP_GROWTH: i64 = 8;
 /// The most births that are looked up by name. For more, all births are read.
 const NAMED_BIRTHS_MAX: usize = 256;
+/// The most offsets and bytes in which one search checks sequence numbers, and the offsets per step.
+const SEQUENCE_OFFSETS_MAX: i64 = 65_536;
+const SEQUENCE_BYTES_MAX: usize = 16 << 20;
+const SEQUENCE_STEP: i64 = 1024;
 
 /// The birth of each Sparkplug record in one read.
 #[derive(Debug, Default)]
@@ -47,9 +52,25 @@ struct BirthSearch<'a> {
     id: PartitionId,
     /// The topics of the births that are still sought, each with the first offset that needs one.
     sought: BTreeMap<String, i64>,
-    /// The births by topic and offset. From a topic's first one on, none is missing.
+    /// The births by topic and offset.
     found: BTreeMap<String, BTreeMap<i64, FoundBirth>>,
+    /// True once all births and deaths that matter are known.
+    is_log_searched: bool,
+    /// The offsets from which earlier births give no names, by the topic of those births.
+    ends: BTreeMap<String, BTreeSet<i64>>,
+    /// The offsets of the data that is repeated from before a birth.
+    repeats: BTreeSet<i64>,
     bytes_left: usize,
+}
+
+/// Returns the topic or filter of the deaths that end the births at `birth`.
+fn death_of(birth: &str) -> String {
+    let levels = birth.split('/').enumerate().map(|level| match level {
+        (2, "NBIRTH") => "NDEATH",
+        (2, _) => "DDEATH",
+        (_, other) => other,
+    });
+    Vec::from_iter(levels).join("/")
 }
 
 impl SparkplugBirths {
@@ -57,6 +78,11 @@ impl SparkplugBirths {
     /// empty, and `None` means that the record has no Sparkplug topic.
     pub fn at(&self, offset: Offset) -> Option<&Arc<Birth>> {
         self.by_offset.get(&offset)
+    }
+
+    /// Whether the read has no Sparkplug record.
+    pub fn is_empty(&self) -> bool {
+        self.by_offset.is_empty()
     }
 
     /// Whether the search has failed or has reached a limit, so that stored births may be missing.
@@ -83,6 +109,9 @@ impl SparkplugBirths {
             id,
             sought: BTreeMap::new(),
             found: BTreeMap::new(),
+            is_log_searched: false,
+            ends: BTreeMap::new(),
+            repeats: BTreeSet::new(),
             bytes_left: SEARCH_BYTES_MAX,
         };
         let unknown = Arc::new(Birth::default());
@@ -120,7 +149,13 @@ impl SparkplugBirths {
         let finished = env
             .timeout(deadline.saturating_sub(env.now()), searching)
             .await;
-        births.is_partial |= !matches!(finished, Ok(true)) && !search.sought.is_empty();
+        births.is_partial |=
+            !matches!(finished, Ok(true)) && (!search.sought.is_empty() || !search.is_log_searched);
+        // The check of the numbers covers as much as its limits allow.
+        let checking = Box::pin(search.check_numbers(&records));
+        let _ = env
+            .timeout(deadline.saturating_sub(env.now()), checking)
+            .await;
         for record in &records {
             tokio::task::consume_budget().await;
             if let Some(birth) = search.birth_of(record) {
@@ -161,29 +196,120 @@ impl BirthSearch<'_> {
     async fn in_log(&mut self, mut end: Offset) -> Option<()> {
         let start = self.parts.core.reader(self.id).ok()?.ends().log_start;
         let mut step = FIRST_STEP;
+        let mut deaths = Vec::new();
         while start < end && !self.sought.is_empty() {
             let from = Offset(end.0.saturating_sub(step)).max(start);
-            for birth in self.read(from..end).await?.into_iter().rev() {
-                self.add(birth, false).await?;
+            let births = self.sought.keys();
+            let topics: BTreeSet<_> = births
+                .flat_map(|birth| [birth.clone(), death_of(birth)])
+                .collect();
+            let filters = if self.sought.len() <= NAMED_BIRTHS_MAX {
+                LabelFilters::new(topics.iter().map(String::as_str))
+            } else {
+                LabelFilters::new(
+                    BIRTHS
+                        .map(death_of)
+                        .iter()
+                        .map(String::as_str)
+                        .chain(BIRTHS),
+                )
+            };
+            let records = self
+                .read(from..end, &filters, |topic| topics.contains(topic))
+                .await?;
+            for record in records.into_iter().rev() {
+                if Topic::parse(&record.topic)?.kind == Kind::Death {
+                    deaths.push(record);
+                } else {
+                    self.add(record, false).await?;
+                }
             }
+            self.sought.retain(|topic, first_needed| {
+                let last = self
+                    .found
+                    .get(topic)
+                    .and_then(|births| births.range(..*first_needed).next_back());
+                last.is_none_or(|(born, _)| *born < from.0)
+            });
             end = from;
             step = step.saturating_mul(STEP_GROWTH);
+        }
+        for death in deaths {
+            let topic = Topic::parse(&death.topic)?;
+            let offset = death.receipt.offset;
+            let found = self
+                .last_before(&topic.birth(), offset)
+                .filter(|_| topic.device.is_none());
+            let birth = found.and_then(|found| found.birth.clone());
+            let counts = move |death: &SparkplugRecord| {
+                birth.is_none_or(|birth| !birth.outlives(&death.payload))
+            };
+            if death.decode(&self.parts.core, counts).await? {
+                self.ends.entry(topic.birth()).or_default().insert(offset);
+            }
+        }
+        self.is_log_searched = true;
+        Some(())
+    }
+
+    /// Finds restarts and repeats in the numbers of the edge nodes of `records`.
+    async fn check_numbers(&mut self, records: &[SparkplugRecord]) -> Option<()> {
+        let core = &self.parts.core;
+        let filter_of = |name: &str| {
+            Topic::parse(name).map(|topic| format!("spBv1.0/{}/+/{}/#", topic.group, topic.node))
+        };
+        let nodes: BTreeSet<_> = records
+            .iter()
+            .filter_map(|record| filter_of(&record.topic))
+            .collect();
+        let filters = if nodes.len() <= NAMED_BIRTHS_MAX {
+            LabelFilters::new(nodes.iter().map(String::as_str))
+        } else {
+            LabelFilters::new([MESSAGES])
+        };
+        let is_wanted = |name: &str| filter_of(name).is_some_and(|node| nodes.contains(&node));
+        let end = Offset(records.last()?.receipt.offset).next();
+        let near = (records.first()?.receipt.offset - FIRST_STEP).max(end.0 - SEQUENCE_OFFSETS_MAX);
+        let mut from = Offset(near).max(core.reader(self.id).ok()?.ends().log_start);
+        let mut followed = BTreeMap::<String, Continuity>::new();
+        self.bytes_left = SEQUENCE_BYTES_MAX;
+        while from < end {
+            let next = from.plus(SEQUENCE_STEP).min(end);
+            for record in self.read(from..next, &filters, &is_wanted).await? {
+                let node = Topic::parse(&record.topic)?.node_birth();
+                let mut numbers = followed.remove(&node).unwrap_or_default();
+                let noting = record.decode(core, move |record| {
+                    let sign = numbers.note(&Topic::parse(&record.topic)?, &record.payload);
+                    Some((numbers, sign, expanded_bytes(&record.payload)))
+                });
+                let (numbers, sign, bytes) = noting.await??;
+                if let Some(sign) = sign {
+                    let offsets = match sign {
+                        Discontinuity::Restart => self.ends.entry(node.clone()).or_default(),
+                        Discontinuity::Repeat => &mut self.repeats,
+                    };
+                    offsets.insert(record.receipt.offset);
+                }
+                followed.insert(node, numbers);
+                self.spend(bytes)?;
+            }
+            from = next;
         }
         Some(())
     }
 
-    /// Returns all sought births among `offsets`, in order.
-    async fn read(&mut self, mut offsets: Range<Offset>) -> Option<Vec<SparkplugRecord>> {
+    /// Returns the records among `offsets` whose topics pass `filters` and `is_wanted`, in order.
+    async fn read(
+        &mut self,
+        mut offsets: Range<Offset>,
+        filters: &LabelFilters,
+        is_wanted: impl Fn(&str) -> bool,
+    ) -> Option<Vec<SparkplugRecord>> {
         let parts = self.parts;
         let reader = parts.core.reader(self.id).ok()?;
         let image = parts.core.image();
         let scan = parts.delivery.scan_in(&image, self.id)?;
-        let filters = if self.sought.len() <= NAMED_BIRTHS_MAX {
-            LabelFilters::new(self.sought.keys().map(String::as_str))
-        } else {
-            LabelFilters::new(BIRTHS)
-        };
-        let mut births = Vec::new();
+        let mut records = Vec::new();
         while !offsets.is_empty() {
             let read = Read {
                 from: offsets.start,
@@ -192,7 +318,7 @@ impl BirthSearch<'_> {
                 end: offsets.end,
             };
             let chunk = reader
-                .read_matching(&filters, read, Isolation::ReadCommitted)
+                .read_matching(filters, read, Isolation::ReadCommitted)
                 .await;
             let chunk = chunk.ok().filter(|chunk| chunk.next > offsets.start)?;
             let mut bytes = chunk.bytes;
@@ -205,10 +331,10 @@ impl BirthSearch<'_> {
                     if scanned.offset >= offsets.end || bytes > self.bytes_left {
                         return ControlFlow::Break(());
                     }
-                    if self.sought.contains_key(scanned.topic) {
-                        let birth = SparkplugRecord::of(self.id, scanned);
-                        bytes += size_of_val(&birth) + birth.topic.len() + birth.payload.len();
-                        births.push(birth);
+                    if is_wanted(scanned.topic) {
+                        let record = SparkplugRecord::of(self.id, scanned);
+                        bytes += size_of_val(&record) + record.topic.len() + record.payload.len();
+                        records.push(record);
                     }
                     ControlFlow::Continue(())
                 },
@@ -217,7 +343,7 @@ impl BirthSearch<'_> {
             offsets.start = chunk.next;
             tokio::task::yield_now().await;
         }
-        Some(births)
+        Some(records)
     }
 
     /// Adds a birth. The births of a topic must be added from the newest to the oldest.
@@ -226,18 +352,28 @@ impl BirthSearch<'_> {
         let Some(first_needed) = self.sought.get(&record.topic).copied() else {
             return Some(());
         };
-        tokio::task::yield_now().await;
-        let birth = Birth::parse(&record.payload).ok().map(Arc::new);
+        if self
+            .found
+            .get(&record.topic)
+            .is_some_and(|births| births.contains_key(&receipt.offset))
+        {
+            return Some(());
+        }
+        let parsing = record.decode(&self.parts.core, |record| Birth::parse(&record.payload));
+        let birth = parsing.await?.ok().map(Arc::new);
         self.spend(birth.as_deref().map_or(0, Birth::memory_bytes))?;
-        if receipt.offset < first_needed {
+        if !is_certified && receipt.offset < first_needed {
             self.sought.remove(&record.topic);
         }
         let of_topic = self.found.entry(record.topic).or_default();
-        of_topic.entry(receipt.offset).or_insert(FoundBirth {
-            receipt,
-            birth,
-            is_certified,
-        });
+        of_topic.insert(
+            receipt.offset,
+            FoundBirth {
+                receipt,
+                birth,
+                is_certified,
+            },
+        );
         Some(())
     }
 
@@ -253,14 +389,29 @@ impl BirthSearch<'_> {
         !is_thinned && image.count_offsets(self.id, offsets) == count
     }
 
+    fn last_before(&self, topic: &str, offset: i64) -> Option<&FoundBirth> {
+        Some(self.found.get(topic)?.range(..offset).next_back()?.1)
+    }
+
     fn birth_of(&self, record: &SparkplugRecord) -> Option<Arc<Birth>> {
         let topic = Topic::parse(&record.topic)?;
         let offset = record.receipt.offset;
-        let last_at = |name: String| Some(self.found.get(&name)?.range(..offset).next_back()?.1);
+        let last_at = |name: String| self.last_before(&name, offset);
         let own = last_at(topic.birth())?;
         let born = own.receipt.offset;
         let is_ended = last_at(topic.node_birth()).is_some_and(|node| node.receipt.offset > born);
-        let is_last = !is_ended
+        // A death still has the names of the birth that it ends.
+        let end = offset + i64::from(topic.kind != Kind::Death);
+        let has_end = |name: String| {
+            self.ends
+                .get(&name)
+                .is_some_and(|ends| ends.range(born + 1..end).next().is_some())
+        };
+        let is_last = self.is_log_searched
+            && !is_ended
+            && !has_end(topic.birth())
+            && !has_end(topic.node_birth())
+            && !self.repeats.contains(&offset)
             && (own.is_certified
                 || (self.has_all(Offset(born)..Offset(offset))
                     && !record.may_be_reborn_elsewhere(

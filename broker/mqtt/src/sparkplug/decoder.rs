@@ -258,7 +258,7 @@ impl DecoderTerm<'_> {
                             node_births.insert(birth.topic.clone(), offset);
                         }
                         if node_births.get(&topic.node_birth()) <= Some(&offset) {
-                            self.apply(&birth, Offset::ZERO, tables);
+                            self.apply(&birth, Offset::ZERO, tables).await?;
                             tables.forget_sequence(&topic);
                         }
                     }
@@ -287,17 +287,15 @@ impl DecoderTerm<'_> {
             return Ok(false);
         };
         for (message, complete_from) in &page.messages {
-            for reading in self
+            let decoded = self
                 .apply(message, *complete_from, &mut source.tables)
-                .readings
-            {
+                .await;
+            for reading in decoded.ok_or(ErrorCode::LeaderNotAvailable)?.readings {
                 self.output.push(&reading);
                 if self.output.is_full() {
                     self.flush().await?;
                 }
             }
-            // A small payload can take long to decompress.
-            tokio::task::yield_now().await;
         }
         if page.end.complete_from > cursor.complete_from && self.may_warn() {
             tracing::warn!(
@@ -310,23 +308,33 @@ impl DecoderTerm<'_> {
         Ok(true)
     }
 
-    /// Applies a message to its partition's tables, and reports what is skipped.
-    fn apply(
+    /// Applies a message to its partition's tables, and reports what is skipped. After `None`,
+    /// the tables are lost.
+    async fn apply(
         &mut self,
         message: &SparkplugRecord,
         complete_from: Offset,
         tables: &mut Tables,
-    ) -> Decoded {
+    ) -> Option<Decoded> {
         let Decoder { parts, metrics, .. } = self.decoder;
         let Some(topic) = Topic::parse(&message.topic) else {
-            return Decoded::default();
+            return Some(Decoded::default());
         };
-        let is_last_birth = |born: Receipt| {
-            (complete_from.0..message.receipt.offset).contains(&born.offset)
-                && !message.may_be_reborn_elsewhere(&topic, born, &parts.publisher)
-        };
-        let others_bytes = self.tables_bytes - tables.memory_bytes();
-        let decoded = tables.apply(&topic, &message.payload, message.receipt, is_last_birth);
+        self.tables_bytes -= tables.memory_bytes();
+        let others_bytes = self.tables_bytes;
+        let mut taken = std::mem::take(tables);
+        let shared = parts.clone();
+        let applying = message.decode(&parts.core, move |message| {
+            let topic = Topic::parse(&message.topic)?;
+            let is_last_birth = |born: Receipt| {
+                (complete_from.0..message.receipt.offset).contains(&born.offset)
+                    && !message.may_be_reborn_elsewhere(&topic, born, &shared.publisher)
+            };
+            let decoded = taken.apply(&topic, &message.payload, message.receipt, is_last_birth);
+            Some((taken, decoded.unwrap_or_else(Decoded::from)))
+        });
+        let decoded;
+        (*tables, decoded) = applying.await??;
         let room = TABLES_BYTES_MAX.saturating_sub(others_bytes);
         if tables.memory_bytes() > room {
             metrics
@@ -334,10 +342,6 @@ impl DecoderTerm<'_> {
                 .inc_by(tables.shrink_to(room.saturating_sub(TABLES_SLACK_BYTES)));
         }
         self.tables_bytes = others_bytes + tables.memory_bytes();
-        let decoded = decoded.unwrap_or_else(|error| Decoded {
-            readings: Vec::new(),
-            skipped: vec![error],
-        });
         decoded
             .skipped
             .iter()
@@ -354,7 +358,7 @@ impl DecoderTerm<'_> {
                 tracing::warn!(topic = %message.topic, %error, "skipped Sparkplug metrics");
             }
         }
-        decoded
+        Some(decoded)
     }
 
     fn may_warn(&mut self) -> bool {

@@ -20,6 +20,7 @@ mod source;
 mod state;
 
 use bytes::Bytes;
+use mainstem_broker_core::Core;
 use mainstem_broker_mapping::{
     filter, goes_to_overflow,
     sparkplug::{MESSAGES, birth_of},
@@ -37,6 +38,7 @@ pub(crate) use self::decoder::start_decoder;
 use crate::publish::Publisher;
 
 /// A record that has a Sparkplug topic.
+#[derive(Clone)]
 struct SparkplugRecord {
     topic: String,
     payload: Bytes,
@@ -55,6 +57,22 @@ fn holds_sparkplug(image: &Image, kafka_topic: &str) -> bool {
 }
 
 impl SparkplugRecord {
+    /// Runs `decode`, on a blocking thread if the payload is costly. Returns `None` if that thread fails.
+    async fn decode<T: Send + 'static>(
+        &self,
+        core: &Core,
+        decode: impl FnOnce(&Self) -> T + Send + 'static,
+    ) -> Option<T> {
+        if !mainstem_sparkplug::is_costly(&self.payload) {
+            tokio::task::consume_budget().await;
+            return Some(decode(self));
+        }
+        let record = self.clone();
+        core.env
+            .blocking("decode sparkplug", move || decode(&record))
+            .await
+    }
+
     /// Returns the record without its payload.
     fn at(partition: PartitionId, scanned: &Scanned<'_>) -> Self {
         Self {

@@ -393,6 +393,12 @@ impl Scan {
                 return Ok(None);
             }
         }
+        let (expanded, last) = self.expansion(opened.iter().map_while(Result::ok), is_mqtt, window);
+        let window = match (last, self.direction) {
+            (None, _) => window.clone(),
+            (Some(last), Direction::Forward) => window.start..last.next(),
+            (Some(last), Direction::Backward) => last..window.end,
+        };
         let mut selected = VecDeque::new();
         for (index, record) in opened.iter().enumerate() {
             self.check_time(core, index)?;
@@ -433,6 +439,48 @@ impl Scan {
                 return Ok(None);
             }
         }
-        Ok(Some(opened.body_bytes()))
+        let Some(last) = last else {
+            return Ok(Some(opened.body_bytes() + expanded));
+        };
+        self.position = self.direction.past(last);
+        self.reached_ms = Some(header.max_timestamp.0);
+        self.budget.bytes = if core.env.now() < self.budget.until {
+            self.budget.bytes.saturating_sub(expanded)
+        } else {
+            0
+        };
+        Ok(None)
+    }
+
+    /// Returns the bytes that a batch's compressed Sparkplug payloads expand to. If they exceed one
+    /// permit, the count ends at the returned offset.
+    fn expansion<'a>(
+        &self,
+        records: impl Iterator<Item = RecordView<'a>>,
+        is_mqtt: bool,
+        window: &Range<Offset>,
+    ) -> (usize, Option<Offset>) {
+        let births = &self.viewer.births;
+        if births.is_empty() {
+            return (0, None);
+        }
+        let mut name = String::new();
+        let mut records = Vec::from_iter(records.filter(|record| {
+            window.contains(&record.offset)
+                && births.at(record.offset).is_some()
+                && self.viewer.covers(record, is_mqtt, &mut name)
+        }));
+        if self.direction == Direction::Backward {
+            records.reverse();
+        }
+        let mut bytes = 0;
+        for record in records {
+            let payload = Stored::of(&record, is_mqtt).map(Stored::bare);
+            bytes += payload.map_or(0, mainstem_sparkplug::expanded_bytes);
+            if bytes >= BYTES_PER_PERMIT {
+                return (bytes, Some(record.offset));
+            }
+        }
+        (bytes, None)
     }
 }

@@ -87,6 +87,8 @@ pub(super) struct Index {
     expiring: usize,
     /// The number of messages that are Sparkplug certificates.
     certificates: usize,
+    /// The bytes of the topics of the certificates.
+    certificate_name_bytes: usize,
     deletions: Deletions,
     overtaken: BTreeMap<Arc<str>, Overtaken>,
     /// For each partition, the offset after the latest record that has an entry.
@@ -123,10 +125,11 @@ impl Index {
     }
 
     /// Returns the number and the approximate memory of the messages, excluding those from the
-    /// Kafka topic `exempt`. The number also excludes certificates.
+    /// Kafka topic `exempt` and certificates.
     pub(super) fn usage_without(&self, exempt: Option<TopicId>) -> (usize, usize) {
         let (messages, name_bytes) = exempt.map_or((0, 0), |topic| self.origins.totals(topic));
-        let bytes = name_bytes + messages * SLOT_BYTES;
+        let bytes =
+            name_bytes + self.certificate_name_bytes + (messages + self.certificates) * SLOT_BYTES;
         (
             self.len() - messages - self.certificates,
             self.memory_bytes().saturating_sub(bytes),
@@ -351,7 +354,10 @@ impl Index {
 
     fn insert(&mut self, topic: &str, slot: &IndexSlot) {
         self.stored_bytes += slot.bytes as u64;
-        self.certificates += usize::from(slot.place.is_certificate);
+        if slot.place.is_certificate {
+            self.certificates += 1;
+            self.certificate_name_bytes += topic.len();
+        }
         self.expiring += usize::from(slot.deadline_ms.is_some());
         let mut writer = Writer::default();
         let origin = self.origins.acquire(slot.place.partition, topic) as u64;
@@ -376,7 +382,10 @@ impl Index {
     /// Takes a slot that is replaced or removed out of the counts.
     fn release(&mut self, topic: &str, slot: &IndexSlot) {
         self.stored_bytes -= slot.bytes as u64;
-        self.certificates -= usize::from(slot.place.is_certificate);
+        if slot.place.is_certificate {
+            self.certificates -= 1;
+            self.certificate_name_bytes -= topic.len();
+        }
         self.expiring -= usize::from(slot.deadline_ms.is_some());
         self.origins.release(slot.place.partition, topic);
     }

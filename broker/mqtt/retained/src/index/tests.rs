@@ -264,3 +264,16 @@ fn a_plus_does_not_examine_the_subtrees_of_the_children() {
     let found = applied.one_step("state/+/m/x", 20);
     assert_eq!(found, ["state/a/m/x", "state/b/m/x"]);
 }
+
+#[test]
+fn certificates_take_nothing_from_the_limits_of_other_messages() {
+    let mut applied = Applied::default();
+    let place = Place {
+        is_certificate: true,
+        ..at(1)
+    };
+    applied.write(&"a".repeat(1000), "born", place);
+    let (messages, bytes) = applied.index.usage_without(None);
+    assert_eq!(messages, 0);
+    assert!(bytes + 1000 <= applied.index.memory_bytes());
+}

@@ -106,7 +106,10 @@ pub(super) async fn work(run: &Run, door: &Door) {
     loop {
         let records = read(door, METRICS).await;
         let mut found = BTreeSet::new();
-        for json in records.values() {
+        for json in records
+            .values()
+            .filter(|json| member(json, "quality") != "stale")
+        {
             let value = member(json, "value");
             assert!(
                 value.starts_with(member(json, "name")),
