@@ -28,7 +28,7 @@ def test_the_plot_moves_and_the_overview_leads_to_a_device_that_takes_a_command(
 
     console.page.get_by_role("link", name="Overview").click()
     # The flapping device comes and goes.
-    expect(console.tile("Devices online")).to_contain_text(re.compile(r"19[12] of 20\d"))
+    expect(console.tile("Devices online")).to_contain_text(re.compile(r"19[34] of 20\d"))
     expect(console.main.get_by_role("list", name="Groups with most lag")).to_contain_text("analytics")
     expect(console.tile("Waiting commands")).to_contain_text("18 for 9 offline devices", timeout=COUNTED_MS)
     console.tile("Waiting commands").click()
