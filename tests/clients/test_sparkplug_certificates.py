@@ -11,6 +11,7 @@ from harness.records import Message
 from harness.ruled import Site
 from harness.secured import ADMIN, basic
 from harness.sparkplug import CERTIFICATES, LIMIT_S, birth, data, names_in_tools, stored
+from harness.tier_objects import alter
 from harness.wait import until
 
 SETTINGS = {"mqtt.max.queued.messages": 10, "mqtt.emqx.topics": "true"}
@@ -125,6 +126,7 @@ def test_births_are_stored_while_retained_messages_are_unavailable(make_cluster,
     reassign(leader, "spBv1.0", [leader.number])
     wait_replicas(leader, "spBv1.0", [leader.number])
     store = "__mqtt_retained"
+    alter(leader, store, {"min.insync.replicas": "1"})
     moves = [{"partition_index": index, "replicas": [keeper.number]} for index in cluster.topic(store)]
     call(leader, "AlterPartitionReassignments v1", topics=[{"name": store, "partitions": moves}])
     wait_replicas(leader, store, [keeper.number])
@@ -132,7 +134,7 @@ def test_births_are_stored_while_retained_messages_are_unavailable(make_cluster,
     edges = {f"spBv1.0/g/NBIRTH/{node.number}": Device(node).start() for node in (leader, other)}
     # The partition has a mark only in the second round.
     for payload in ("first", "second"):
-        keeper.stop()
+        keeper.kill()
         for topic, edge in edges.items():
             assert edge.publish(topic, payload.encode()) == 0
         keeper.start()
