@@ -61,7 +61,7 @@ impl SchemaChecks {
         })
     }
 
-    fn report(&self, action: OnInvalid, client_id: &str, topic: &str, error: &str) {
+    pub(super) fn report(&self, action: OnInvalid, client_id: &str, topic: &str, error: &str) {
         let action = action.name();
         self.invalid.with_label_values(&[action]).inc();
         tracing::warn!(%client_id, reason = "schema", topic, action, error, "invalid mqtt payload");

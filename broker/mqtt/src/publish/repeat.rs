@@ -5,6 +5,7 @@ use mainstem_broker_mqtt_base::PublishError;
 use mainstem_broker_mqtt_retained::RetainedEntry;
 use mainstem_broker_mqtt_routes::Stamp;
 use mainstem_log::{Ack, Append};
+use mainstem_metadata::schemas::OnInvalid;
 use mainstem_record::{PartitionId, TimestampMs};
 
 use super::Publisher;
@@ -30,7 +31,11 @@ impl Publisher {
         let stored = match destination.try_payload(&message.payload) {
             Ok(stored) => stored,
             Err(_) if destination.keeps_invalid() => Stored::Bare,
-            Err(_) => return Ok(None),
+            Err(error) => {
+                self.schemas
+                    .report(OnInvalid::Reject, &value.publisher, &value.topic, &error);
+                return Ok(None);
+            }
         };
         let properties = MessageProperties {
             expiry_s,
