@@ -14,6 +14,11 @@ runs:
     - uses: actions/setup-node@v6
       with:
         node-version: 20
+    # The tests' schema registry is a Go program.
+    - uses: actions/setup-go@v6
+      with:
+        go-version-file: tests/clients/registry/go.mod
+        cache: false
     - uses: mamba-org/setup-micromamba@v3
       with:
         micromamba-version: 2.9.0-0
