@@ -55,7 +55,7 @@ pub(crate) enum Command {
     /// Manage Kafka topics; produce, consume, search and plot records.
     #[command(after_help = EXIT_CODES)]
     Topic(Invocation<TopicAction>),
-    /// Give a topic a Protobuf, Avro or JSON schema, to decode, check and frame payloads.
+    /// Give a topic a Protobuf, Avro or JSON schema for its payloads.
     #[command(
         after_help = "Exit codes: 0 done, 1 failed, 2 usage error, 3 `check` finds invalid records."
     )]
