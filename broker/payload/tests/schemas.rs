@@ -251,3 +251,12 @@ fn json_checks_stay_within_the_limits() {
     );
     assert_fails(check("true", "[{},".repeat(100_000)), "expands");
 }
+
+#[test]
+fn a_double_in_json_is_encoded_exactly() {
+    let schema = compile(Format::Avro, &[r#""double""#]);
+    let text = "0.9856906946328695";
+    let value: Value = serde_json::from_str(text).unwrap();
+    let exact: f64 = text.parse().unwrap();
+    assert_eq!(schema.encode(&value).unwrap(), exact.to_le_bytes());
+}
