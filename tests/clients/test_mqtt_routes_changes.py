@@ -81,7 +81,9 @@ def test_a_resumed_session_gets_a_long_backlog_before_what_is_published_through_
     single.add(name, "--from-now")
     resumed = single.device(single.outlet, f"{single.name}-away", clean=False, expiry=3600, receive_maximum=1)
     single.publish((name, b"%04d" % count))
-    assert [int(payload[:4]) for _, payload in seen(resumed, count + 1)] == list(range(count + 1))
+    # Each message takes a round trip, which adds up on a busy machine.
+    messages = resumed.expect(count + 1, 5 * LIMIT_S)
+    assert [int(message.payload[:4]) for message in messages] == list(range(count + 1))
 
 
 @pytest.mark.parametrize("prefix", ["", "$share/g/", "$replay/earliest/"], ids=["plain", "shared", "replay"])

@@ -77,8 +77,6 @@ def head(method, path, headers):
 # === every route ===
 
 
-# Each route costs several password hashes.
-@pytest.mark.timeout(600)
 def test_no_route_serves_a_caller_without_login_or_rights(secured):
     routes = routes_of(secured)
     needs = {route["path"].removeprefix("/api/v1"): route["needs"] for route in routes}
