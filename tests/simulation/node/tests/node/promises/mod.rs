@@ -1,5 +1,5 @@
 //! What each acknowledgement means, under each policy, after each event: a test for every cell of the
-//! table in `docs/internals/details/durability.md`, which the tests read.
+//! table in `docs/internals/promises.md`, which the tests read.
 //!
 //! A run writes a numbered series, lets the event happen, starts the node again and counts how many of
 //! the series are there. What is there must be a prefix of what was sent, whatever was promised.

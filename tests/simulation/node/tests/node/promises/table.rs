@@ -1,9 +1,9 @@
-//! The table of `docs/internals/details/durability.md`.
+//! The table of `docs/internals/promises.md`.
 
 use super::Cell;
 
 /// The page with the table.
-const PAGE: &str = include_str!("../../../../../../docs/internals/details/durability.md");
+const PAGE: &str = include_str!("../../../../../../docs/internals/promises.md");
 
 /// What is acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
