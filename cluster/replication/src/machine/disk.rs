@@ -22,8 +22,9 @@ const ERROR_GAP_SAMPLES: u32 = 4;
 /// The number of operations of one kind that must return between two samples while more are in
 /// flight. Fewer are a reason to time a write.
 const BRISK_OPERATIONS_MIN: u64 = 8;
-/// The number of samples for which a disk then counts as sluggish, which spans a round of probes.
-const SLUGGISH_SAMPLES: u32 = 2;
+/// The number of samples for which a disk then counts as sluggish. They last longer than a round
+/// of probes, because a sample and a round that share a tick run in either order.
+const SLUGGISH_SAMPLES: u32 = 3;
 
 /// One observation of the disk.
 #[derive(Clone, Debug, Default)]
@@ -298,7 +299,7 @@ mod tests {
         assert!((1..100).all(|count| !is_sluggish(count * 50 + 3, count * 50)));
         assert!(!is_sluggish(4954, 4954));
         assert!(is_sluggish(4956, 4955) && is_sluggish(4956, 4956));
-        assert!(!is_sluggish(4956, 4956));
+        assert!(is_sluggish(4956, 4956) && !is_sluggish(4956, 4956));
     }
 
     #[test]
