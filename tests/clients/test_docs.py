@@ -16,9 +16,23 @@ PAGES = sorted(
 MANUAL = [page for page in PAGES if page.parent.name != "decisions"]
 SETTINGS = {"num.partitions": "1"}
 FENCED = re.compile(r"^ *```.*?^ *```", re.S | re.M)
-USER_WORDS_MAX = 55_400
-# The headings that the alert rules of release 0.3.0 link to. Those rules stay installed after an upgrade.
+USER_WORDS_MAX = 56_000
+# The headings that the alert rules of the releases link to. Those rules stay installed after an upgrade.
 RELEASED_ANCHORS = {
+    "monitoring.md": [
+        "consumer-lag",
+        "disk-space",
+        "dropped-messages",
+        "failed-logins",
+        "leaderless-partitions",
+        "no-controller",
+        "node-down",
+        "tier-backlog",
+        "under-replicated-partitions",
+    ],
+    "operations.md": ["corrupt-or-missing-files", "failed-fsync", "full-or-slow-disk"],
+    "security.md": ["tls"],
+    "tiering.md": ["faults", "verify"],
     "reference/alerts.md": [
         "consumer-lag",
         "disk-space",
@@ -34,7 +48,7 @@ RELEASED_ANCHORS = {
         "unclean-recovery",
         "under-replicated-partitions",
     ],
-    "reference/failures.md": ["corrupt-or-missing-files", "disk-faults", "failed-fsync"],
+    "reference/failures.md": ["corrupt-or-missing-files", "disk-faults", "failed-fsync", "wrong-clocks"],
     "reference/tiering.md": ["faults", "verify"],
     "tasks/backups.md": ["scheduled-backups"],
     "tasks/login-service.md": ["when-the-service-fails"],
@@ -76,11 +90,20 @@ def test_the_links_of_released_alerts_resolve(page):
     assert set(RELEASED_ANCHORS[page]) <= anchors(ROOT / "docs" / page)
 
 
+def test_the_pages_that_other_files_name_exist():
+    # Fixtures hold the texts of releases.
+    search = ["git", "grep", "-IohE", r"\bdocs/[A-Za-z0-9/-]+\.md(#[a-z0-9_-]+)?", "--", ":!*.md", ":!tests/fixtures"]
+    for link in set(subprocess.check_output(search, cwd=ROOT, text=True).split()):
+        path, _, anchor = link.partition("#")
+        assert (ROOT / path).exists(), link
+        assert not anchor or anchor in anchors(ROOT / path), link
+
+
 def test_the_user_pages_stay_short():
     pages = [ROOT / "README.md", ROOT / "docs" / "README.md"]
     pages += [page for page in PAGES if page.parent.name in ("start", "concepts", "tasks", "reference")]
     words = sum(len(page.read_text().split()) for page in pages)
-    assert words <= USER_WORDS_MAX, "move corner cases to docs/internals/details"
+    assert words <= USER_WORDS_MAX, "a mechanism belongs in docs/internals, and a corner case in its test"
 
 
 def test_the_readme_tour_runs_as_written(broker):

@@ -1,7 +1,4 @@
-"""Writes a suite's result into a table in the docs, when `scripts/suites` has run it whole.
-
-The table is in docs/internals/details/kafka.md, unless the suite's module names another page as DOCUMENT.
-"""
+"""Writes a suite's result into the table in docs/internals/testing.md, when `scripts/suites` has run it whole."""
 
 import importlib
 import os
@@ -12,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-DOCS = Path(__file__).resolve().parents[3] / "docs" / "internals" / "details"
+DOCUMENT = Path(__file__).resolve().parents[3] / "docs" / "internals" / "testing.md"
 ROWS = re.compile(r"(?<=\| Suite \| Software \| Checks \| Result \|\n\|---\|---\|---\|---\|\n)(\|.*\n)*")
 
 outcomes: Counter[str] = Counter()
@@ -36,8 +33,7 @@ def pytest_sessionfinish(exitstatus: int) -> None:
     name = os.environ.get("BROKER_SUITE")
     if name and exitstatus in (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED):
         module = importlib.import_module(f"suites.test_{name}")
-        document = DOCS / getattr(module, "DOCUMENT", "kafka.md")
-        write_row(document, name, f"| `{name}` | {module.SOFTWARE} | {module.CHECKS} | {result()} |\n")
+        write_row(DOCUMENT, name, f"| `{name}` | {module.SOFTWARE} | {module.CHECKS} | {result()} |\n")
 
 
 def result() -> str:

@@ -23,7 +23,7 @@ from .pipeline import Feed, Output, Record, Writer, assert_same, committed, kill
 SOFTWARE = "Kafka Connect and MirrorMaker 2 4.3.1"
 CHECKS = (
     "Two distributed workers with exactly-once file sources, and file sinks of both group protocols, on three nodes;"
-    " both workers and each node are killed. The [migration](../../start/from-kafka.md) from Apache Kafka,"
+    " both workers and each node are killed. The [migration](../start/from-kafka.md) from Apache Kafka,"
     " with MirrorMaker and"
     " Mainstem killed: records, partitions, configs and group offsets. Topics of devices are mirrored into Apache Kafka"
 )

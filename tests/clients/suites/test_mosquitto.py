@@ -21,7 +21,6 @@ from suites.mosquitto.corpus import Corpus
 
 SOFTWARE = f"Mosquitto {source.VERSION}"
 CHECKS = "Its packet corpus, and its broker tests that need no plugin or option of its own, on one node"
-DOCUMENT = "mosquitto.md"
 
 HERE = Path(__file__).parent
 DIFFERENCES = tomllib.loads((HERE / "mosquitto" / "differences.toml").read_text())

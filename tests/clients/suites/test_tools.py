@@ -14,7 +14,7 @@ from harness.wait import until
 from suites.console import PACKAGE, Console
 
 SOFTWARE = "The command-line tools of Apache Kafka 4.3.1"
-CHECKS = "The output of [each tool](#command-line-tools) on three nodes; leader elections under load"
+CHECKS = "The output of each tool on three nodes; leader elections under load"
 
 LIMIT_S = 90.0
 T0 = 1_700_000_000_000
