@@ -49,7 +49,7 @@ jobs:
       - if: runner.arch != 'X64'
         run: make package-test
         env:
-          PYTEST_ADDOPTS: --deselect test_helm_api_server.py
+          PYTEST_ADDOPTS: --deselect deployment/test_helm_api_server.py
       - uses: actions/upload-artifact@v7
         with:
           name: packages-${{ runner.arch }}

@@ -16,7 +16,7 @@ from harness.process import CLIENTS
 
 LIST = Path(__file__).with_name("smoke.txt")
 TEST_IDS = {line for line in LIST.read_text().splitlines() if line and not line.startswith("#")}
-FILES = {test_id.partition("::")[0] for test_id in TEST_IDS}
+FILES = {Path(test_id.partition("::")[0]).name for test_id in TEST_IDS}
 JAVA_FILES = str(CLIENTS / "java")
 
 
@@ -42,7 +42,7 @@ def reject_other_tools(event: str, arguments: tuple[Any, ...]) -> None:
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Importing every test file would cost each worker several seconds."""
-    if config.option.smoke == "only" and collection_path.name not in FILES:
+    if config.option.smoke == "only" and collection_path.is_file() and collection_path.name not in FILES:
         return True
     return None
 

@@ -1,4 +1,5 @@
-//! The crate through its public API. `tests/clients/test_decoding.py` compares it with other codecs.
+//! The crate through its public API. `tests/clients/interop/test_decoding.py` compares it with
+//! other codecs.
 
 use mainstem_payload::{
     Fit, Format, Schema, Source, SourceFile, decode_by_numbers, framed_id, prefix_len,

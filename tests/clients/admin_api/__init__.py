@@ -1,0 +1,1 @@
+"""The admin API, and the views of records and devices that it serves."""

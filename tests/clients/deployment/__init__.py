@@ -1,0 +1,1 @@
+"""The packages, the image, Helm, systemd and the node as a process."""

@@ -1,0 +1,159 @@
+"""The manual describes today's product: its links resolve, its commands exist, and it cites no commit."""
+
+import re
+import subprocess
+from functools import cache
+
+import pytest
+
+from harness.broker import binary
+from released import FIXTURES, ROOT
+
+PAGES = sorted(
+    {*ROOT.glob("*.md"), *(page for top in ("docs", "bench", "examples") for page in (ROOT / top).rglob("*.md"))}
+    | {FIXTURES / "README.md", ROOT / "tests" / "README.md", ROOT / "scripts" / "README.md"}
+)
+MANUAL = [page for page in PAGES if page.parent.name != "decisions"]
+SETTINGS = {"num.partitions": "1"}
+FENCED = re.compile(r"^ *```.*?^ *```", re.S | re.M)
+USER_WORDS_MAX = 56_000
+# The headings that the alert rules of the releases link to. Those rules stay installed after an upgrade.
+RELEASED_ANCHORS = {
+    "monitoring.md": [
+        "consumer-lag",
+        "disk-space",
+        "dropped-messages",
+        "failed-logins",
+        "leaderless-partitions",
+        "no-controller",
+        "node-down",
+        "tier-backlog",
+        "under-replicated-partitions",
+    ],
+    "operations.md": ["corrupt-or-missing-files", "failed-fsync", "full-or-slow-disk"],
+    "security.md": ["tls"],
+    "tiering.md": ["faults", "verify"],
+    "reference/alerts.md": [
+        "consumer-lag",
+        "disk-space",
+        "dropped-messages",
+        "early-deletion",
+        "failed-logins",
+        "leaderless-partitions",
+        "links",
+        "no-controller",
+        "node-down",
+        "tier-backlog",
+        "torn-transactions",
+        "unclean-recovery",
+        "under-replicated-partitions",
+    ],
+    "reference/failures.md": ["corrupt-or-missing-files", "disk-faults", "failed-fsync", "wrong-clocks"],
+    "reference/tiering.md": ["faults", "verify"],
+    "tasks/backups.md": ["scheduled-backups"],
+    "tasks/login-service.md": ["when-the-service-fails"],
+    "tasks/recovery.md": ["full-or-slow-disk"],
+    "tasks/security.md": ["tls"],
+}
+
+
+def code(page):
+    """The lines of a page's code blocks, without comments, and its inline code."""
+    text = page.read_text()
+    lines = [line.partition("# ")[0] for block in FENCED.findall(text) for line in block.splitlines()]
+    return lines + re.findall(r"`([^`]+)`", FENCED.sub("", text))
+
+
+def anchors(page):
+    headings = re.findall(r"^#+ (.*)", FENCED.sub("", page.read_text()), re.M)
+    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
+def cited(pattern, pages=PAGES):
+    """Each match of `pattern` in the code of the pages, with a page that has it."""
+    found = {match: page.name for page in pages for line in code(page) for match in re.findall(pattern, line)}
+    assert found, f"nothing matches {pattern}"
+    return found.items()
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
+def test_links_resolve(page):
+    for link in re.findall(r"\]\((?!https?:)([^)\s]+)\)", FENCED.sub("", page.read_text())):
+        path, _, anchor = link.partition("#")
+        target = page.parent / path if path else page
+        assert target.exists(), link
+        assert not anchor or anchor in anchors(target), link
+
+
+@pytest.mark.parametrize("page", RELEASED_ANCHORS)
+def test_the_links_of_released_alerts_resolve(page):
+    assert set(RELEASED_ANCHORS[page]) <= anchors(ROOT / "docs" / page)
+
+
+def test_the_pages_that_other_files_name_exist():
+    # Fixtures hold the texts of releases.
+    search = ["git", "grep", "-IohE", r"\bdocs/[A-Za-z0-9/-]+\.md(#[a-z0-9_-]+)?", "--", ":!*.md", ":!tests/fixtures"]
+    for link in set(subprocess.check_output(search, cwd=ROOT, text=True).split()):
+        path, _, anchor = link.partition("#")
+        assert (ROOT / path).exists(), link
+        assert not anchor or anchor in anchors(ROOT / path), link
+
+
+def test_the_user_pages_stay_short():
+    pages = [ROOT / "README.md", ROOT / "docs" / "README.md"]
+    pages += [page for page in PAGES if page.parent.name in ("start", "concepts", "tasks", "reference")]
+    words = sum(len(page.read_text().split()) for page in pages)
+    assert words <= USER_WORDS_MAX, "a mechanism belongs in docs/internals, and a corner case in its test"
+
+
+def test_the_readme_tour_runs_as_written(broker):
+    tour = re.search(r"## Tour.*?```sh\n(.*?)```", (ROOT / "README.md").read_text(), re.S).group(1)
+    tour = tour.replace("127.0.0.1:9092", broker.bootstrap).replace(":9404", f":{broker.ports['admin']}")
+    tour = re.sub(r"^mosquitto_[ps]ub", rf"\g<0> -p {broker.mqtt_port}", tour, flags=re.M)
+    printed = []
+    # The subscriber in the background is test_first_light.py's.
+    for line in re.findall(r"^[a-z].*[^&\n]$", tour, re.M):
+        done = subprocess.run(line, shell=True, capture_output=True, text=True, timeout=60)
+        assert done.returncode == 0, f"{line}: {done.stderr}"
+        printed.append(done.stdout)
+    assert [text for text in printed if text][:3] == ["kitchen/temp 21.5\n", "21.5\n19\n", "sensors/attic/temp 14\n"]
+    assert printed[-3] == "sensors/kitchen/temp 21.5\nsensors/attic/temp 14\n"
+    assert "mainstem_uptime_seconds" in printed[-2] and '"ready": true' in printed[-1]
+
+
+def test_every_decision_is_in_the_index():
+    directory = ROOT / "docs" / "decisions"
+    index = (directory / "README.md").read_text()
+    assert [page.name for page in directory.glob("0*.md") if page.name not in index] == []
+
+
+def test_make_targets_exist():
+    rules = (ROOT / "Makefile").read_text() + (ROOT / "deploy/release.mk").read_text()
+    targets = re.findall(r"^([a-z-]+):", rules, re.M)
+    assert [found for found in cited(r"(?:^|[ (])make (?:-s )?([a-z][a-z-]*)") if found[0] not in targets] == []
+
+
+def test_scripts_exist():
+    assert [found for found in cited(r"\bscripts/[\w.-]+") if not (ROOT / found[0]).exists()] == []
+
+
+@cache
+def help_of(*words):
+    return subprocess.run([binary(), *words, "--help"], capture_output=True, text=True)
+
+
+def test_commands_and_flags_exist():
+    # "mainstem peers, ..." is a constant of the inter-node handshake.
+    for line, page in cited(r"(?:^|[ (])mainstem (?!peers, )([a-z][^|;&>)]*)", MANUAL):
+        words = re.match(r"(mqtt (?=route))?[a-z]+( [a-z]+(?![\w./-]))?", line).group().split()
+        shown = help_of(*words)
+        assert shown.returncode == 0, f"{page}: mainstem {line}"
+        for flag in re.findall(r"--[a-z-]+", line):
+            assert re.search(rf"{flag}(?![a-z-])", shown.stdout), f"{page}: mainstem {line}"
+
+
+def test_the_manual_cites_no_commit_but_releases():
+    releases = {path.name for path in FIXTURES.iterdir()}
+    for page in MANUAL:
+        hashes = re.findall(r"\b(?=\d*[a-f])(?=[a-f]*\d)[0-9a-f]{7}\b", page.read_text())
+        assert set(hashes) <= releases, page.name

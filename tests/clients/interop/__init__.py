@@ -1,0 +1,1 @@
+"""MQTT and Kafka together: the client matrix, the mapping, schemas and Sparkplug."""

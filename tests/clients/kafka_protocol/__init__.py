@@ -1,0 +1,1 @@
+"""Kafka clients: producing, fetching, configs, consumer groups, share groups and transactions."""

@@ -1,0 +1,146 @@
+"""A topic sets only what a user has set. Kafka's tools see the broker's choices as defaults."""
+
+import pytest
+
+from differential.cases.configs import APPEND, DELETE, SET
+from differential.cases.shapes import TOPIC, named, pairs
+from harness import tier
+from harness.api import Api
+from harness.kafka_connection import KafkaConnection, errors
+from harness.mqtt_link import publish_all
+from harness.operations import LIMIT_S, ask
+from harness.wait import until
+from suites.brokers import apache_kafka
+from tiering.test_tier_restore import manifests, restore
+
+OWN, DEFAULT = 1, 5
+WEEK, MONTH = str(7 * 86_400_000), str(30 * 86_400_000)
+CHANGES = [
+    [(SET, "retention.ms", MONTH)],
+    {"segment.ms": "3600000"},
+    [(SET, "min.insync.replicas", "2"), (SET, "retention.ms", WEEK), (SET, "retention.bytes", "-1")],
+    [(APPEND, "cleanup.policy", "compact")],
+    [(DELETE, "min.insync.replicas", None), (DELETE, "retention.bytes", None)],
+    {},
+]
+
+
+def call(node, what, **fields):
+    with KafkaConnection(int(node.bootstrap.split(":")[1])) as connection:
+        return connection.call(what, **fields)
+
+
+def described(node, topic):
+    """The value and the source of each config."""
+    resource = {"resource_type": TOPIC, "resource_name": topic, "configuration_keys": None}
+    (result,) = call(node, "DescribeConfigs v4", resources=[resource])["results"]
+    return {config["name"]: (config["value"], config["config_source"]) for config in result["configs"]}
+
+
+def own(node, topic):
+    return {name: value for name, (value, source) in described(node, topic).items() if source == OWN}
+
+
+def change(node, topic, changes):
+    """A dictionary replaces all configs, and a list changes some."""
+    if isinstance(changes, dict):
+        what, configs = "AlterConfigs v2", pairs(changes)
+    else:
+        what = "IncrementalAlterConfigs v1"
+        configs = [{"config_operation": operation, "name": key, "value": value} for operation, key, value in changes]
+    response = call(node, what, resources=[{"resource_type": TOPIC, "resource_name": topic, "configs": configs}])
+    assert not errors(response), response
+
+
+def create(node, name, replicas, configs):
+    """Returns the configs that the response calls the topic's own."""
+    topic = {"name": name, "num_partitions": 1, "replication_factor": replicas, "configs": pairs(configs)}
+    (created,) = call(node, "CreateTopics v7", topics=[topic], timeout_ms=30_000)["topics"]
+    return {config["name"]: config["value"] for config in created["configs"] if config["config_source"] == OWN}
+
+
+def wait_alike(kafka, node, topic):
+    """Kafka applies a change after its response. Only some defaults have other values here."""
+
+    def view(target):
+        configs = described(target, topic)
+        return own(target, topic), [configs.get(key) for key in ("retention.ms", "retention.bytes", "cleanup.policy")]
+
+    until(lambda: described(node, topic) and view(node) == view(kafka), lambda: f"{view(node)} {view(kafka)}", LIMIT_S)
+
+
+@pytest.mark.timeout(300)
+def test_configs_and_sources_are_kafkas_after_each_way_to_create_and_alter(make_cluster, end_cluster, tmp_path):
+    cluster = make_cluster("sources", 3)
+    node = cluster.nodes[1]
+    with apache_kafka(tmp_path / "kafka") as kafka:
+        for name, replicas, configs in (("usual", -1, {}), ("single", 1, {}), ("set", -1, {"retention.ms": WEEK})):
+            assert create(node, name, replicas, configs) == create(kafka, name, replicas, configs) == configs
+        others = ["auto", "published", "routed", "typed"]
+        call(kafka, "Metadata v12", topics=named(*others), allow_auto_topic_creation=True)
+        call(node, "Metadata v12", topics=named("auto"), allow_auto_topic_creation=True)
+        publish_all(node, "published/1", ["21"])
+        ask(node, "mqtt", "route", "add", "--filter", "site/#", "--topic", "routed")
+        ask(node, "topic", "create", "typed")
+        for topic in ("usual", "single", "set", *others):
+            wait_alike(kafka, node, topic)
+            before = described(node, topic) | {"retention.ms": (WEEK, DEFAULT)}
+            assert before["min.insync.replicas"] == ("1" if topic == "single" else "2", DEFAULT)
+            for changes in CHANGES:
+                change(kafka, topic, changes)
+                change(node, topic, changes)
+                wait_alike(kafka, node, topic)
+            assert described(node, topic) == before
+    end_cluster(cluster)
+
+
+def shown(node, topic):
+    found = Api(node).get("/topics/show", name=topic)
+    return found["configs"], found["disk_share_percent"]
+
+
+def test_an_upgrade_and_a_backup_reclassify_only_the_brokers_values(make_broker, monkeypatch, tmp_path):
+    node, expected = make_broker("sources-old", restartable=True), {"plain": {}, "exempt": {"retention.ms": MONTH}}
+    node.stop()
+    node.data_dir, command = tmp_path / "data", node.command
+    with monkeypatch.context() as patch:
+        patch.setattr(node, "command", lambda: ["env", "MAINSTEM_FEATURE_LEVEL_MAX=4", *command()])
+        node.start()
+    for topic, configs in expected.items():
+        publish_all(node, f"{topic}/1", ["21"])
+        change(node, topic, [(SET, *config) for config in configs.items()])
+    assert own(node, "exempt").keys() == {"retention.ms", "retention.bytes", "mqtt.history.compression"}
+    before = {topic: shown(node, topic) for topic in expected}
+    ask(node, "backup", tmp_path / "4")
+    node.restart()
+    until(lambda: not own(node, "plain"), "feature level 5")
+    ask(node, "backup", tmp_path / "5")
+    restored = [make_broker(f"sources-{level}") for level in "45"]
+    for target, level in zip(restored, "45", strict=True):
+        ask(target, "restore", tmp_path / level)
+    for target in (node, *restored):
+        assert {topic: own(target, topic) for topic in expected} == expected
+        for topic, configs in expected.items():
+            change(target, topic, configs)
+        assert {topic: shown(target, topic) for topic in expected} == before
+        target.stop()
+
+
+def test_both_restores_keep_a_users_value_that_equals_the_brokers(make_broker, make_store, tmp_path):
+    store, mine = make_store("sources-tier"), {"mqtt.history.compression": "gzip", "segment.ms": "987654321"}
+    old = make_broker("sources-tiered", store.settings({"mainstem.tier.new.topics": "true"}))
+    tier.wait_up(old)
+    publish_all(old, "t/1", ["21"])
+    change(old, "t", mine)
+    assert (own(old, "t"), described(old, "t")["remote.storage.enable"]) == (mine, ("true", DEFAULT))
+    until(lambda: manifests(store, "987654321"), "a manifest has the configs", LIMIT_S)
+    ask(old, "backup", tmp_path / "backup")
+    old.stop()
+    from_file, from_store = make_broker("sources-file"), make_broker("sources-store", store.settings())
+    ask(from_file, "restore", tmp_path / "backup", "--without-tier")
+    restore(from_store)
+    for node, is_tiered in ((from_file, "false"), (from_store, "true")):
+        assert own(node, "t") == mine
+        change(node, "t", {})
+        assert described(node, "t")["remote.storage.enable"] == (is_tiered, DEFAULT)
+        node.stop()

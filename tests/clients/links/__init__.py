@@ -1,0 +1,1 @@
+"""Links to other MQTT and Kafka brokers."""

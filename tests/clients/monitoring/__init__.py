@@ -1,0 +1,1 @@
+"""Health, usage, lag, the dashboard and the alerts."""

@@ -1,0 +1,1 @@
+"""MQTT clients: delivery, sessions, retained messages, wills, routes and shared subscriptions."""

@@ -1,0 +1,1 @@
+"""The log on disk: compaction, retention, crashes and disk faults."""

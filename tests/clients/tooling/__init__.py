@@ -1,0 +1,1 @@
+"""The scripts, the checkers of the harness, and the budgets of locks."""

@@ -1,0 +1,1 @@
+"""Upgrades, downgrades, and the data and interfaces of releases."""
