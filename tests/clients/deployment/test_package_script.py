@@ -54,6 +54,7 @@ def test_both_packages_hold_the_same_program_with_its_manual_completions_and_not
         "share/doc/mainstem/docs/console.png",
         "share/doc/mainstem/docs/../deploy/prometheus/prometheus.yaml",
         "share/doc/mainstem/examples/mainstem.toml",
+        "share/doc/mainstem/docs/../config/mainstem.toml",
         "share/mainstem/grafana/mainstem.json",
         "share/mainstem/prometheus/prometheus.yaml",
     ):
