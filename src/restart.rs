@@ -13,10 +13,10 @@ use std::{
 
 use mainstem::Node;
 use mainstem_config::Config;
-use mainstem_env::{Fs, OpenMode};
+use mainstem_env::{Fs, OpenMode, metric};
 use mainstem_log::Log;
 use mainstem_metadata::{Metadata, MetadataError, STORE_DIR};
-use prometheus::{IntGauge, Registry};
+use prometheus::Registry;
 
 /// The interval between health checks of the node, and between disk probes.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -59,12 +59,10 @@ impl Restart {
     pub(crate) fn new(registry: &Registry) -> Result<Self, prometheus::Error> {
         let count = std::env::var(COUNT_VARIABLE).ok();
         let count = count.and_then(|text| text.parse().ok()).unwrap_or(0_u32);
-        let gauge = IntGauge::new(
-            "mainstem_process_disk_restarts",
-            "How often in a row the node has restarted itself after a disk failure.",
+        let gauge = metric!(registry, IntGauge "mainstem_process_disk_restarts",
+            "How often in a row the node has restarted itself after a disk failure."
         )?;
         gauge.set(i64::from(count));
-        registry.register(Box::new(gauge))?;
         let program = std::env::current_exe();
         Ok(Self { program, count })
     }

@@ -13,8 +13,9 @@ use mainstem_broker_core::{
     gauges::{REFRESH_INTERVAL, TOPIC_LABELS_MAX, count},
 };
 use mainstem_broker_groups::{Groups, ShareOffset};
+use mainstem_env::metric;
 use mainstem_record::{Offset, PartitionId};
-use prometheus::{GaugeVec, IntGauge, IntGaugeVec, Opts};
+use prometheus::{GaugeVec, IntGauge, IntGaugeVec};
 
 use crate::topic_traffic::Sampler;
 
@@ -66,12 +67,10 @@ struct GatewayGauges {
 pub(crate) fn start(core: &Arc<Core>, groups: Option<&Groups>) -> Result<(), prometheus::Error> {
     let gauges = Gauges::register(&core.registry)?;
     if let Some(groups) = groups {
-        let by_topic = Opts::new(
-            "mainstem_consumer_group_topic_lag_records",
-            "Consumer lag of a group in one topic (the first 2,000 pairs by name).",
-        );
-        let by_topic = IntGaugeVec::new(by_topic, &["group", "topic"])?;
-        core.registry.register(Box::new(by_topic.clone()))?;
+        let by_topic = metric!(core.registry,
+            IntGaugeVec "mainstem_consumer_group_topic_lag_records" ["group", "topic"],
+            "Consumer lag of a group in one topic (the first 2,000 pairs by name)."
+        )?;
         let total = gauges.group_lag.clone();
         let refresh = refresh_lag(core.clone(), groups.clone(), total, by_topic);
         let stop = core.stop.clone();
@@ -175,15 +174,12 @@ async fn ask_ends(core: &Core, ids: Vec<PartitionId>, ends: &mut BTreeMap<Partit
 
 impl DiskGauges {
     fn register(registry: &prometheus::Registry) -> Result<Self, prometheus::Error> {
-        let gauge = |name, help| register_gauge(registry, name, help);
         Ok(Self {
-            available: gauge(
-                "mainstem_log_disk_available_bytes",
-                "Free space that the node may use on the file system of its data directory.",
+            available: metric!(registry, IntGauge "mainstem_log_disk_available_bytes",
+                "Free space that the node may use on the file system of its data directory."
             )?,
-            size: gauge(
-                "mainstem_log_disk_size_bytes",
-                "Size of the file system of the data directory.",
+            size: metric!(registry, IntGauge "mainstem_log_disk_size_bytes",
+                "Size of the file system of the data directory."
             )?,
         })
     }
@@ -202,19 +198,15 @@ impl DiskGauges {
 
 impl GatewayGauges {
     fn register(registry: &prometheus::Registry) -> Result<Self, prometheus::Error> {
-        let gauge = |name, help| register_gauge(registry, name, help);
         Ok(Self {
-            is_gateway: gauge(
-                "mainstem_node_is_gateway",
-                "1 if this node is a gateway, otherwise 0.",
+            is_gateway: metric!(registry, IntGauge "mainstem_node_is_gateway",
+                "1 if this node is a gateway, otherwise 0."
             )?,
-            registered: gauge(
-                "mainstem_gateways_registered",
-                "Gateways in the cluster's metadata, including fenced and draining ones.",
+            registered: metric!(registry, IntGauge "mainstem_gateways_registered",
+                "Gateways in the cluster's metadata, including fenced and draining ones."
             )?,
-            live: gauge(
-                "mainstem_gateways_live",
-                "Gateways that are neither fenced nor draining.",
+            live: metric!(registry, IntGauge "mainstem_gateways_live",
+                "Gateways that are neither fenced nor draining."
             )?,
         })
     }
@@ -226,86 +218,61 @@ impl GatewayGauges {
     }
 }
 
-fn register_gauge(
-    registry: &prometheus::Registry,
-    name: &str,
-    help: &str,
-) -> Result<IntGauge, prometheus::Error> {
-    let gauge = IntGauge::new(name, help)?;
-    registry.register(Box::new(gauge.clone()))?;
-    Ok(gauge)
-}
-
 // === impl Gauges ===
 
 impl Gauges {
     fn register(registry: &prometheus::Registry) -> Result<Self, prometheus::Error> {
-        let gauge = |name, help| register_gauge(registry, name, help);
-        let vector =
-            |name: &str, help: &str, label: &str| -> Result<IntGaugeVec, prometheus::Error> {
-                let vector = IntGaugeVec::new(Opts::new(name, help), &[label])?;
-                registry.register(Box::new(vector.clone()))?;
-                Ok(vector)
-            };
-        let lag_seconds = Opts::new(
-            "mainstem_replication_lag_seconds",
-            "Longest time since a follower was last caught up, over the active segments that \
-             this node leads.",
-        );
-        let lag_seconds = GaugeVec::new(lag_seconds, &["follower"])?;
-        registry.register(Box::new(lag_seconds.clone()))?;
         Ok(Self {
-            partitions: gauge("mainstem_partitions", "Partitions open on this node.")?,
-            partitions_failed: gauge(
-                "mainstem_partitions_failed",
-                "Partitions that have failed because of corruption or I/O errors.",
+            partitions: metric!(registry, IntGauge "mainstem_partitions",
+                "Partitions open on this node."
             )?,
-            topics: gauge("mainstem_topics", "Topics in the cluster.")?,
-            log_bytes: gauge(
-                "mainstem_log_size_bytes",
-                "Size of all segments on this node, in bytes.",
+            partitions_failed: metric!(registry, IntGauge "mainstem_partitions_failed",
+                "Partitions that have failed because of corruption or I/O errors."
             )?,
-            segments: gauge("mainstem_log_segments", "Segments on this node.")?,
+            topics: metric!(registry, IntGauge "mainstem_topics",
+                "Topics in the cluster."
+            )?,
+            log_bytes: metric!(registry, IntGauge "mainstem_log_size_bytes",
+                "Size of all segments on this node, in bytes."
+            )?,
+            segments: metric!(registry, IntGauge "mainstem_log_segments",
+                "Segments on this node."
+            )?,
             disk: DiskGauges::register(registry)?,
-            topic_bytes: vector(
-                "mainstem_topic_size_bytes",
-                "Size of a topic's segments on this node, in bytes (the first 200 topics by name).",
-                "topic",
+            topic_bytes: metric!(registry, IntGaugeVec "mainstem_topic_size_bytes" ["topic"],
+                "Size of a topic's segments on this node, in bytes (the first 200 topics by name)."
             )?,
-            group_lag: vector(
-                "mainstem_consumer_group_lag_records",
+            group_lag: metric!(registry,
+                IntGaugeVec "mainstem_consumer_group_lag_records" ["group"],
                 "Consumer lag: records after a group's committed offsets, summed over its \
-                 partitions. For a share group, the records that it is not done with.",
-                "group",
+                 partitions. For a share group, the records that it is not done with."
             )?,
-            groups: gauge(
-                "mainstem_consumer_groups",
-                "Consumer groups that this node coordinates.",
+            groups: metric!(registry, IntGauge "mainstem_consumer_groups",
+                "Consumer groups that this node coordinates."
             )?,
-            lag_bytes: vector(
-                "mainstem_replication_lag_bytes",
+            lag_bytes: metric!(registry, IntGaugeVec "mainstem_replication_lag_bytes" ["follower"],
                 "Estimated bytes by which a follower lags, summed over the active segments that \
-                 this node leads.",
-                "follower",
+                 this node leads."
             )?,
-            lag_seconds,
-            metadata_leader: gauge(
-                "mainstem_metadata_has_leader",
-                "1 if this node knows the leader of the metadata quorum, otherwise 0.",
+            lag_seconds: metric!(registry, GaugeVec "mainstem_replication_lag_seconds" ["follower"],
+                "Longest time since a follower was last caught up, over the active segments that \
+                 this node leads."
             )?,
-            metadata_unapplied: gauge(
-                "mainstem_metadata_unapplied_entries",
-                "Committed metadata log entries that this node has not applied yet.",
+            metadata_leader: metric!(registry, IntGauge "mainstem_metadata_has_leader",
+                "1 if this node knows the leader of the metadata quorum, otherwise 0."
             )?,
-            metadata_snapshot_bytes: gauge(
-                "mainstem_metadata_snapshot_bytes",
-                "Size of the last metadata snapshot that this node has stored since it started.",
+            metadata_unapplied: metric!(registry, IntGauge "mainstem_metadata_unapplied_entries",
+                "Committed metadata log entries that this node has not applied yet."
             )?,
-            metadata_term: gauge(
-                "mainstem_metadata_term",
-                "Raft term of the metadata quorum; increases with each election.",
+            metadata_snapshot_bytes: metric!(registry, IntGauge "mainstem_metadata_snapshot_bytes",
+                "Size of the last metadata snapshot that this node has stored since it started."
             )?,
-            metadata_voters: gauge("mainstem_metadata_voters", "Voters in the metadata quorum.")?,
+            metadata_term: metric!(registry, IntGauge "mainstem_metadata_term",
+                "Raft term of the metadata quorum; increases with each election."
+            )?,
+            metadata_voters: metric!(registry, IntGauge "mainstem_metadata_voters",
+                "Voters in the metadata quorum."
+            )?,
             gateways: GatewayGauges::register(registry)?,
         })
     }

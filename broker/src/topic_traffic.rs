@@ -7,9 +7,10 @@ use std::{
 };
 
 use mainstem_broker_core::{Core, gauges::TOPIC_LABELS_MAX, traffic::TopicRates};
+use mainstem_env::metric;
 use mainstem_metadata::Image;
 use mainstem_record::{Offset, PartitionId, TopicId};
-use prometheus::{IntCounterVec, Opts, Registry};
+use prometheus::{IntCounterVec, Registry};
 
 /// The number of gauge refreshes over which a topic's traffic rates are averaged, which is one
 /// minute.
@@ -61,21 +62,16 @@ fn rates(recent: &VecDeque<TrafficDelta>, span: Duration) -> TopicRates {
 
 impl Sampler {
     pub(crate) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
-        let counter = |name: &str, help: &str| -> Result<IntCounterVec, prometheus::Error> {
-            let counter = IntCounterVec::new(Opts::new(name, help), &["topic", "direction"])?;
-            registry.register(Box::new(counter.clone()))?;
-            Ok(counter)
-        };
         Ok(Self {
-            records: counter(
-                "mainstem_topic_records_total",
-                "Records that this node has appended as leader (in) or sent to clients (out), \
-                 for the first 200 topics by name.",
+            records: metric!(registry,
+                IntCounterVec "mainstem_topic_records_total" ["topic", "direction"],
+                "Records that this node has appended as leader (in) or sent to clients (out), for \
+                 the first 200 topics by name."
             )?,
-            bytes: counter(
-                "mainstem_topic_bytes_total",
-                "Bytes that this node has appended as leader (in) or sent to clients (out), \
-                 for the first 200 topics by name.",
+            bytes: metric!(registry,
+                IntCounterVec "mainstem_topic_bytes_total" ["topic", "direction"],
+                "Bytes that this node has appended as leader (in) or sent to clients (out), for \
+                 the first 200 topics by name."
             )?,
             labelled: HashMap::new(),
             marks: HashMap::new(),

@@ -13,6 +13,7 @@ mod budget;
 mod clock;
 mod fs;
 mod memfs;
+mod metric;
 mod net;
 mod random;
 mod scheduler;

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use mainstem_env::Env;
+use mainstem_env::{Env, metric};
 use parking_lot::Mutex;
-use prometheus::{Counter, Gauge, IntGauge, Opts, Registry};
+use prometheus::{Counter, Gauge, IntGauge, Registry};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// The maximum expected size of a file in /proc. A larger file is ignored.
@@ -70,36 +70,28 @@ pub fn files_left(segment_files: usize) -> Option<usize> {
 impl ProcessMetrics {
     /// Registers the metrics. The uptime counts from this call.
     pub fn register(env: &Env, registry: &Registry) -> Result<Self, prometheus::Error> {
-        let build = Opts::new("mainstem_build_info", "Always 1; the label is the release.");
-        let build = IntGauge::with_opts(build.const_label("version", env!("CARGO_PKG_VERSION")))?;
-        build.set(1);
-        registry.register(Box::new(build))?;
-        let cpu = Counter::new(
-            "mainstem_process_cpu_seconds_total",
-            "User and system CPU time of the process, in seconds.",
+        let build = metric!(registry,
+            IntGauge "mainstem_build_info" {"version" = env!("CARGO_PKG_VERSION")},
+            "Always 1; the label is the release."
         )?;
-        let metrics = Self {
+        build.set(1);
+        let cpu = metric!(registry, Counter "mainstem_process_cpu_seconds_total",
+            "User and system CPU time of the process, in seconds."
+        )?;
+        Ok(Self {
             env: env.clone(),
-            cpu: Arc::new(Mutex::new(cpu.clone())),
-            resident: IntGauge::new(
-                "mainstem_process_resident_memory_bytes",
-                "Resident memory of the process.",
+            cpu: Arc::new(Mutex::new(cpu)),
+            resident: metric!(registry, IntGauge "mainstem_process_resident_memory_bytes",
+                "Resident memory of the process."
             )?,
-            open_files: IntGauge::new(
-                "mainstem_process_open_fds",
-                "Open file descriptors of the process.",
+            open_files: metric!(registry, IntGauge "mainstem_process_open_fds",
+                "Open file descriptors of the process."
             )?,
-            uptime: Gauge::new(
-                "mainstem_uptime_seconds",
-                "Seconds since the node was started.",
+            uptime: metric!(registry, Gauge "mainstem_uptime_seconds",
+                "Seconds since the node was started."
             )?,
             started: env.now(),
-        };
-        registry.register(Box::new(cpu))?;
-        registry.register(Box::new(metrics.resident.clone()))?;
-        registry.register(Box::new(metrics.open_files.clone()))?;
-        registry.register(Box::new(metrics.uptime.clone()))?;
-        Ok(metrics)
+        })
     }
 
     /// Refreshes all metrics. A metric that cannot be read keeps the last value.

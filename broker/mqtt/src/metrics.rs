@@ -6,7 +6,8 @@ use mainstem_broker_mqtt_base::{
     PublishError,
     drops::{DropMetrics, Dropped},
 };
-use prometheus::{IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry};
+use mainstem_env::metric;
+use prometheus::{IntCounter, IntCounterVec, IntGauge, Registry};
 
 /// Handles on all metrics of MQTT sessions and delivery.
 pub(crate) struct MqttMetrics {
@@ -48,53 +49,20 @@ pub(crate) struct MqttMetrics {
 
 impl MqttMetrics {
     pub(crate) fn new(registry: &Registry) -> Result<Self, prometheus::Error> {
-        let sessions = IntGaugeVec::new(
-            Opts::new(
-                "mainstem_mqtt_sessions",
-                "MQTT sessions, by state (online or offline).",
-            ),
-            &["state"],
+        let sessions = metric!(registry, IntGaugeVec "mainstem_mqtt_sessions" ["state"],
+            "MQTT sessions, by state (online or offline)."
         )?;
-        registry.register(Box::new(sessions.clone()))?;
-        let counters = |name: &str, help: &str, label: &str| {
-            let counters = IntCounterVec::new(Opts::new(name, help), &[label])?;
-            registry.register(Box::new(counters.clone()))?;
-            Ok::<_, prometheus::Error>(counters)
-        };
-        let gauge = |name: &str, help: &str| {
-            let gauge = IntGauge::new(name, help)?;
-            registry.register(Box::new(gauge.clone()))?;
-            Ok::<_, prometheus::Error>(gauge)
-        };
-        let received = counters(
-            "mainstem_mqtt_messages_received_total",
-            "PUBLISH messages received from MQTT clients, by QoS.",
-            "qos",
+        let received = metric!(registry,
+            IntCounterVec "mainstem_mqtt_messages_received_total" ["qos"],
+            "PUBLISH messages received from MQTT clients, by QoS."
         )?;
-        let sent = counters(
-            "mainstem_mqtt_messages_sent_total",
-            "PUBLISH messages dispatched to MQTT clients, by QoS.",
-            "qos",
+        let sent = metric!(registry, IntCounterVec "mainstem_mqtt_messages_sent_total" ["qos"],
+            "PUBLISH messages dispatched to MQTT clients, by QoS."
         )?;
-        let partial_reads = counters(
-            "mainstem_mqtt_partial_reads_total",
+        let partial_reads = metric!(registry,
+            IntCounterVec "mainstem_mqtt_partial_reads_total" ["result"],
             "Live reads from which a leader omitted records, by result (used, or repeated for a \
-             new subscription).",
-            "result",
-        )?;
-        let counter = |name: &str, help: &str| {
-            let counter = IntCounter::new(name, help)?;
-            registry.register(Box::new(counter.clone()))?;
-            Ok::<_, prometheus::Error>(counter)
-        };
-        let overflow = counter(
-            "mainstem_mqtt_overflow_total",
-            "MQTT messages routed to the overflow topic because their first topic level has no \
-             Kafka topic.",
-        )?;
-        let sessions_expired = counter(
-            "mainstem_mqtt_sessions_expired_total",
-            "Offline MQTT sessions that reached their session expiry interval.",
+             new subscription)."
         )?;
         let by_qos = |counters: &IntCounterVec| {
             ["0", "1", "2"].map(|qos| counters.with_label_values(&[qos]))
@@ -102,57 +70,55 @@ impl MqttMetrics {
         Ok(Self {
             sessions_online: sessions.with_label_values(&["online"]),
             sessions_offline: sessions.with_label_values(&["offline"]),
-            sessions_expired,
-            sessions_loaded: gauge(
-                "mainstem_mqtt_sessions_loaded",
-                "MQTT sessions that are online, or offline and not reduced to their stored records.",
+            sessions_expired: metric!(registry, IntCounter "mainstem_mqtt_sessions_expired_total",
+                "Offline MQTT sessions that reached their session expiry interval."
             )?,
-            offset_vectors: gauge(
-                "mainstem_mqtt_offset_vectors",
-                "Stored offset vectors, which the positions of MQTT sessions share.",
+            sessions_loaded: metric!(registry, IntGauge "mainstem_mqtt_sessions_loaded",
+                "MQTT sessions that are online, or offline and not reduced to their stored \
+                 records."
             )?,
-            subscriptions: gauge(
-                "mainstem_mqtt_subscriptions",
-                "Subscriptions of connected MQTT sessions.",
+            offset_vectors: metric!(registry, IntGauge "mainstem_mqtt_offset_vectors",
+                "Stored offset vectors, which the positions of MQTT sessions share."
             )?,
-            inflight: gauge(
-                "mainstem_mqtt_inflight",
-                "QoS 1 and 2 messages in flight: sent to MQTT clients and not yet acknowledged.",
+            subscriptions: metric!(registry, IntGauge "mainstem_mqtt_subscriptions",
+                "Subscriptions of connected MQTT sessions."
             )?,
-            held_back: gauge(
-                "mainstem_mqtt_held_back_records",
+            inflight: metric!(registry, IntGauge "mainstem_mqtt_inflight",
+                "QoS 1 and 2 messages in flight: sent to MQTT clients and not yet acknowledged."
+            )?,
+            held_back: metric!(registry, IntGauge "mainstem_mqtt_held_back_records",
                 "Records that open transactions hold back from MQTT delivery, in the partitions \
-                 that connected subscribers follow.",
+                 that connected subscribers follow."
             )?,
-            replays: gauge(
-                "mainstem_mqtt_replays",
-                "Replay subscriptions of connected MQTT sessions that have not caught up.",
+            replays: metric!(registry, IntGauge "mainstem_mqtt_replays",
+                "Replay subscriptions of connected MQTT sessions that have not caught up."
             )?,
-            catch_up_scanned: counter(
-                "mainstem_mqtt_catch_up_scanned_records_total",
-                "Records that were read for MQTT sessions, replays and shared subscriptions \
-                 that are behind, and for counts of their backlog.",
+            catch_up_scanned: metric!(registry,
+                IntCounter "mainstem_mqtt_catch_up_scanned_records_total",
+                "Records that were read for MQTT sessions, replays and shared subscriptions that \
+                 are behind, and for counts of their backlog."
             )?,
-            catch_up_delivered: counter(
-                "mainstem_mqtt_catch_up_delivered_records_total",
+            catch_up_delivered: metric!(registry,
+                IntCounter "mainstem_mqtt_catch_up_delivered_records_total",
                 "Records that MQTT sessions, replays and shared subscriptions have read from the \
-                 log and delivered while they were behind.",
+                 log and delivered while they were behind."
             )?,
-            catch_up_waiting: gauge(
-                "mainstem_mqtt_catch_up_waiting",
+            catch_up_waiting: metric!(registry, IntGauge "mainstem_mqtt_catch_up_waiting",
                 "MQTT sessions, replays and shared subscriptions that wait for their turn to read \
-                 the log.",
+                 the log."
             )?,
             partial_reads_used: partial_reads.with_label_values(&["used"]),
             partial_reads_repeated: partial_reads.with_label_values(&["repeated"]),
-            progress_records: counter(
-                "mainstem_mqtt_progress_records_total",
+            progress_records: metric!(registry, IntCounter "mainstem_mqtt_progress_records_total",
                 "Records by which this node has advanced the stored positions of its quiet MQTT \
-                 sessions.",
+                 sessions."
             )?,
             received: by_qos(&received),
             sent: by_qos(&sent),
-            overflow,
+            overflow: metric!(registry, IntCounter "mainstem_mqtt_overflow_total",
+                "MQTT messages routed to the overflow topic because their first topic level has \
+                 no Kafka topic."
+            )?,
             drops: Arc::new(DropMetrics::new(registry)?),
         })
     }

@@ -5,6 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use mainstem_broker_core::gauges::count;
 use mainstem_config::TierUrl;
+use mainstem_env::metric;
 use mainstem_metadata::Image;
 use mainstem_record::BrokerId;
 use prometheus::IntGauge;
@@ -50,21 +51,17 @@ pub(crate) fn scheduler(image: &Image) -> Option<BrokerId> {
 /// is configured.
 pub(crate) fn start(broker: &Broker) -> Result<(), prometheus::Error> {
     let core = &broker.core;
-    let age = IntGauge::new(
-        "mainstem_backup_age_seconds",
-        "Age of the newest complete backup of all topics at mainstem.backup.url; 0 unless this node schedules backups",
+    let age = metric!(core.registry, IntGauge "mainstem_backup_age_seconds",
+        "Age of the newest complete backup of all topics at mainstem.backup.url; 0 unless this \
+         node schedules backups"
     )?;
-    let interval = IntGauge::new(
-        "mainstem_backup_interval_seconds",
-        "mainstem.backup.interval.ms, rounded up; 0 unless this node schedules backups",
+    let interval = metric!(core.registry, IntGauge "mainstem_backup_interval_seconds",
+        "mainstem.backup.interval.ms, rounded up; 0 unless this node schedules backups"
     )?;
-    let failing = IntGauge::new(
-        "mainstem_backup_failing",
-        "1 if the last backup has failed or could not start, as when another machine writes the store; 0 unless this node schedules backups",
+    let failing = metric!(core.registry, IntGauge "mainstem_backup_failing",
+        "1 if the last backup has failed or could not start, as when another machine writes the \
+         store; 0 unless this node schedules backups"
     )?;
-    core.registry.register(Box::new(failing.clone()))?;
-    core.registry.register(Box::new(age.clone()))?;
-    core.registry.register(Box::new(interval.clone()))?;
     if core.config.backup.url == TierUrl::Default || core.config.backup.interval_ms == 0 {
         return Ok(());
     }

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use mainstem_env::{Clock, ClockStep, ClockSteps, Env};
+use mainstem_env::{Clock, ClockStep, ClockSteps, Env, metric};
 use mainstem_metadata::{CLOCK_STEPS_MAX, Command, FeatureLevel, Image, Metadata};
 use mainstem_peers::{Peers, Service};
 use prometheus::{Gauge, IntCounter, Registry};
@@ -90,16 +90,13 @@ impl Timekeeper {
         registry: &Registry,
         confirmation_wait: Duration,
     ) -> Result<Arc<ClusterClock>, prometheus::Error> {
-        let skew_seconds = Gauge::new(
-            "mainstem_clock_skew_seconds",
-            "How far this host's wall clock is ahead of the cluster's time; 0 while it is within 2 seconds.",
+        let skew_seconds = metric!(registry, Gauge "mainstem_clock_skew_seconds",
+            "How far this host's wall clock is ahead of the cluster's time; 0 while it is within \
+             2 seconds."
         )?;
-        let steps_total = IntCounter::new(
-            "mainstem_clock_steps_total",
-            "Steps of the cluster's time, by more than 2 seconds, that this node has taken.",
+        let steps_total = metric!(registry, IntCounter "mainstem_clock_steps_total",
+            "Steps of the cluster's time, by more than 2 seconds, that this node has taken."
         )?;
-        registry.register(Box::new(skew_seconds.clone()))?;
-        registry.register(Box::new(steps_total.clone()))?;
         let mut keeping = TimekeeperTask {
             host: self.host.clone(),
             clock: self.clock.clone(),

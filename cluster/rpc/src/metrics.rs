@@ -1,7 +1,8 @@
 //! The metrics of peer connections. All label values are constants of this crate, so their number
 //! is bounded.
 
-use prometheus::{IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry};
+use mainstem_env::metric;
+use prometheus::{IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Registry};
 
 use crate::{CallError, HandshakeError, Lane, Unreachable};
 
@@ -42,71 +43,47 @@ pub(crate) struct ConnectionMetrics {
 
 impl Metrics {
     pub(crate) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
-        let counters = |name: &str, help: &str, labels: &[&str]| {
-            let counters = IntCounterVec::new(Opts::new(name, help), labels)?;
-            registry.register(Box::new(counters.clone()))?;
-            Ok::<_, prometheus::Error>(counters)
-        };
-        let counter = |name: &str, help: &str| {
-            let counter = IntCounter::new(name, help)?;
-            registry.register(Box::new(counter.clone()))?;
-            Ok::<_, prometheus::Error>(counter)
-        };
-        let live = Opts::new(
-            "mainstem_peers_connections",
-            "Open peer connections, by lane and side (`dialled` is outbound, `accepted` inbound).",
-        );
-        let connections = IntGaugeVec::new(live, &["lane", "side"])?;
-        registry.register(Box::new(connections.clone()))?;
         Ok(Self {
-            connections,
-            closed: counters(
-                "mainstem_peers_connections_closed_total",
-                "Closed peer connections, by reason.",
-                &["reason"],
+            connections: metric!(registry,
+                IntGaugeVec "mainstem_peers_connections" ["lane", "side"],
+                "Open peer connections, by lane and side (`dialled` is outbound, `accepted` \
+                 inbound)."
             )?,
-            received: counters(
-                "mainstem_peers_received_bytes_total",
-                "Bytes received from peers.",
-                &["lane"],
+            closed: metric!(registry,
+                IntCounterVec "mainstem_peers_connections_closed_total" ["reason"],
+                "Closed peer connections, by reason."
             )?,
-            sent: counters(
-                "mainstem_peers_sent_bytes_total",
-                "Bytes sent to peers.",
-                &["lane"],
+            received: metric!(registry,
+                IntCounterVec "mainstem_peers_received_bytes_total" ["lane"],
+                "Bytes received from peers."
             )?,
-            sent_from_files: counters(
-                "mainstem_peers_sent_from_files_bytes_total",
-                "Bytes sent to peers zero-copy from the page cache; a subset of all bytes sent.",
-                &["lane"],
+            sent: metric!(registry, IntCounterVec "mainstem_peers_sent_bytes_total" ["lane"],
+                "Bytes sent to peers."
             )?,
-            calls: counters(
-                "mainstem_peers_calls_total",
-                "Requests sent and streams opened to peers, by outcome.",
-                &["lane", "outcome"],
+            sent_from_files: metric!(registry,
+                IntCounterVec "mainstem_peers_sent_from_files_bytes_total" ["lane"],
+                "Bytes sent to peers zero-copy from the page cache; a subset of all bytes sent."
             )?,
-            served: counters(
-                "mainstem_peers_served_total",
-                "Requests and streams received from peers, by outcome.",
-                &["lane", "outcome"],
+            calls: metric!(registry, IntCounterVec "mainstem_peers_calls_total" ["lane", "outcome"],
+                "Requests sent and streams opened to peers, by outcome."
             )?,
-            handshakes_refused: counters(
-                "mainstem_peers_handshakes_refused_total",
-                "Failed or rejected peer handshakes, by side and reason.",
-                &["side", "reason"],
+            served: metric!(registry,
+                IntCounterVec "mainstem_peers_served_total" ["lane", "outcome"],
+                "Requests and streams received from peers, by outcome."
             )?,
-            dials_failed: counters(
-                "mainstem_peers_dials_failed_total",
-                "Failed attempts to connect to a peer, by reason.",
-                &["reason"],
+            handshakes_refused: metric!(registry,
+                IntCounterVec "mainstem_peers_handshakes_refused_total" ["side", "reason"],
+                "Failed or rejected peer handshakes, by side and reason."
             )?,
-            accepts_failed: counter(
-                "mainstem_peers_accepts_failed_total",
-                "Inbound peer connections that could not be accepted.",
+            dials_failed: metric!(registry,
+                IntCounterVec "mainstem_peers_dials_failed_total" ["reason"],
+                "Failed attempts to connect to a peer, by reason."
             )?,
-            evicted: counter(
-                "mainstem_peers_handshakes_evicted_total",
-                "Pending handshakes evicted to make room for newer ones.",
+            accepts_failed: metric!(registry, IntCounter "mainstem_peers_accepts_failed_total",
+                "Inbound peer connections that could not be accepted."
+            )?,
+            evicted: metric!(registry, IntCounter "mainstem_peers_handshakes_evicted_total",
+                "Pending handshakes evicted to make room for newer ones."
             )?,
         })
     }

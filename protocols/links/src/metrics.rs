@@ -3,8 +3,9 @@
 use std::{collections::BTreeMap, fmt::Display, sync::Arc};
 
 use mainstem_broker_core::gauges::count;
+use mainstem_env::metric;
 use parking_lot::Mutex;
-use prometheus::{IntCounter, IntCounterVec, IntGaugeVec, Opts, Registry};
+use prometheus::{IntCounter, IntCounterVec, IntGaugeVec, Registry};
 
 use crate::api::{State, Status};
 
@@ -78,70 +79,53 @@ impl Skip {
 
 impl Metrics {
     pub(crate) fn new(registry: &Registry) -> prometheus::Result<Self> {
-        let gauge = |name: &str, help: &str| -> prometheus::Result<_> {
-            let gauge = IntGaugeVec::new(Opts::new(name, help), &["link"])?;
-            registry.register(Box::new(gauge.clone()))?;
-            Ok(gauge)
-        };
-        let counter = |name: &str, help: &str, labels: &[&str]| -> prometheus::Result<_> {
-            let counter = IntCounterVec::new(Opts::new(name, help), labels)?;
-            registry.register(Box::new(counter.clone()))?;
-            Ok(counter)
-        };
         Ok(Self {
             gauges: [
-                gauge("mainstem_link_up", "Whether the link is connected.")?,
-                gauge("mainstem_link_paused", "Whether the link is paused.")?,
-                gauge(
-                    "mainstem_link_blocked",
-                    "Whether the link waits for an operator to fix a rejection.",
+                metric!(registry, IntGaugeVec "mainstem_link_up" ["link"],
+                    "Whether the link is connected."
                 )?,
-                gauge(
-                    "mainstem_link_stalled",
-                    "Whether the link has had records for a minute without getting on.",
+                metric!(registry, IntGaugeVec "mainstem_link_paused" ["link"],
+                    "Whether the link is paused."
                 )?,
-                gauge(
-                    "mainstem_link_set_aside_records",
-                    "Records that the link has set aside, because the remote has rejected them or an earlier one.",
+                metric!(registry, IntGaugeVec "mainstem_link_blocked" ["link"],
+                    "Whether the link waits for an operator to fix a rejection."
                 )?,
-                gauge(
-                    "mainstem_link_lag_records",
-                    "Records that the remote has not acknowledged, or that the link has not read.",
+                metric!(registry, IntGaugeVec "mainstem_link_stalled" ["link"],
+                    "Whether the link has had records for a minute without getting on."
                 )?,
-                gauge(
-                    "mainstem_link_lag_seconds",
-                    "The age of the first record that the remote has not acknowledged.",
+                metric!(registry, IntGaugeVec "mainstem_link_set_aside_records" ["link"],
+                    "Records that the link has set aside, because the remote has rejected them or \
+                     an earlier one."
+                )?,
+                metric!(registry, IntGaugeVec "mainstem_link_lag_records" ["link"],
+                    "Records that the remote has not acknowledged, or that the link has not read."
+                )?,
+                metric!(registry, IntGaugeVec "mainstem_link_lag_seconds" ["link"],
+                    "The age of the first record that the remote has not acknowledged."
                 )?,
             ],
-            sent: counter(
-                "mainstem_link_sent_total",
-                "Records that the remote has acknowledged.",
-                &["link"],
+            sent: metric!(registry, IntCounterVec "mainstem_link_sent_total" ["link"],
+                "Records that the remote has acknowledged."
             )?,
-            received: counter(
-                "mainstem_link_received_total",
-                "Records from the remote that are stored here.",
-                &["link"],
+            received: metric!(registry, IntCounterVec "mainstem_link_received_total" ["link"],
+                "Records from the remote that are stored here."
             )?,
-            skipped: counter(
-                "mainstem_link_skipped_total",
-                "Records that the link has not copied.",
-                &["link", "reason"],
+            skipped: metric!(registry,
+                IntCounterVec "mainstem_link_skipped_total" ["link", "reason"],
+                "Records that the link has not copied."
             )?,
-            overtaking: counter(
-                "mainstem_link_overtaking_total",
-                "MQTT messages that were in flight behind a rejected one, and may have arrived before it.",
-                &["link"],
+            overtaking: metric!(registry, IntCounterVec "mainstem_link_overtaking_total" ["link"],
+                "MQTT messages that were in flight behind a rejected one, and may have arrived \
+                 before it."
             )?,
-            lost_sessions: counter(
-                "mainstem_link_lost_sessions_total",
-                "Logins at which an MQTT remote had lost the link's session, and any messages that waited in it.",
-                &["link"],
+            lost_sessions: metric!(registry,
+                IntCounterVec "mainstem_link_lost_sessions_total" ["link"],
+                "Logins at which an MQTT remote had lost the link's session, and any messages \
+                 that waited in it."
             )?,
-            deleted_topics: counter(
-                "mainstem_link_deleted_topics_total",
-                "Topics, here or at the remote, that were deleted while the link read them.",
-                &["link"],
+            deleted_topics: metric!(registry,
+                IntCounterVec "mainstem_link_deleted_topics_total" ["link"],
+                "Topics, here or at the remote, that were deleted while the link read them."
             )?,
         })
     }

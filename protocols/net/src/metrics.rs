@@ -8,8 +8,9 @@ use std::{
     },
 };
 
+use mainstem_env::metric;
 use parking_lot::Mutex;
-use prometheus::{IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry};
+use prometheus::{IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Registry};
 
 use crate::NetError;
 
@@ -58,36 +59,24 @@ impl NetMetrics {
     /// # Errors
     /// The metrics are already registered.
     pub fn register(registry: &Registry) -> Result<Self, NetError> {
-        let counter = |name: &str, help: &str, labels: &[&str]| -> Result<_, NetError> {
-            let counter = IntCounterVec::new(Opts::new(name, help), labels)?;
-            registry.register(Box::new(counter.clone()))?;
-            Ok(counter)
-        };
-        let live = Opts::new("mainstem_connections", "Open connections.");
-        let connections = IntGaugeVec::new(live, &["listener"])?;
-        registry.register(Box::new(connections.clone()))?;
         Ok(Self {
-            connections,
-            accepted: counter(
-                "mainstem_connections_accepted_total",
-                "Connections accepted and served.",
-                &["listener"],
+            connections: metric!(registry, IntGaugeVec "mainstem_connections" ["listener"],
+                "Open connections."
             )?,
-            refused: counter(
-                "mainstem_connections_refused_total",
-                "Connections rejected at a limit, for their PROXY header, in the TLS handshake, or \
-                 because accept failed.",
-                &["listener", "reason"],
+            accepted: metric!(registry,
+                IntCounterVec "mainstem_connections_accepted_total" ["listener"],
+                "Connections accepted and served."
             )?,
-            received: counter(
-                "mainstem_received_bytes_total",
-                "Bytes read from connections.",
-                &["listener"],
+            refused: metric!(registry,
+                IntCounterVec "mainstem_connections_refused_total" ["listener", "reason"],
+                "Connections rejected at a limit, for their PROXY header, in the TLS handshake, \
+                 or because accept failed."
             )?,
-            sent: counter(
-                "mainstem_sent_bytes_total",
-                "Bytes written to connections.",
-                &["listener"],
+            received: metric!(registry, IntCounterVec "mainstem_received_bytes_total" ["listener"],
+                "Bytes read from connections."
+            )?,
+            sent: metric!(registry, IntCounterVec "mainstem_sent_bytes_total" ["listener"],
+                "Bytes written to connections."
             )?,
             last_id: Arc::default(),
             listeners: Arc::default(),

@@ -1,9 +1,8 @@
 //! The metrics of the log. Handles are resolved once, and are updated per batch or round, never per
 //! record.
 
-use prometheus::{
-    Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
-};
+use mainstem_env::metric;
+use prometheus::{Histogram, IntCounter, IntGauge, IntGaugeVec, Registry};
 
 /// The bucket bounds of the sync histograms, in seconds.
 const SECONDS: [f64; 14] = [
@@ -55,134 +54,95 @@ pub(crate) struct LabelMetrics {
 
 impl Metrics {
     pub(crate) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
-        let counter = |name: &str, help: &str| -> Result<IntCounter, prometheus::Error> {
-            let counter = IntCounter::new(name, help)?;
-            registry.register(Box::new(counter.clone()))?;
-            Ok(counter)
-        };
-        let gauge = |name: &str, help: &str| -> Result<IntGauge, prometheus::Error> {
-            let gauge = IntGauge::new(name, help)?;
-            registry.register(Box::new(gauge.clone()))?;
-            Ok(gauge)
-        };
-        let seconds = |name: &str, help: &str| -> Result<Histogram, prometheus::Error> {
-            let options = HistogramOpts::new(name, help).buckets(SECONDS.to_vec());
-            let histogram = Histogram::with_opts(options)?;
-            registry.register(Box::new(histogram.clone()))?;
-            Ok(histogram)
-        };
-        let labelled = |name: &str, help: &str, label: &str| {
-            let counters = IntCounterVec::new(Opts::new(name, help), &[label])?;
-            registry.register(Box::new(counters.clone()))?;
-            Ok::<_, prometheus::Error>(counters)
-        };
-        let reads = labelled(
-            "mainstem_log_read_bytes_total",
-            "Bytes of record batches read, by source (tail cache or file)",
-            "source",
+        let reads = metric!(registry, IntCounterVec "mainstem_log_read_bytes_total" ["source"],
+            "Bytes of record batches read, by source (tail cache or file)"
         )?;
-        let rejected = labelled(
-            "mainstem_log_appends_refused_total",
-            "Appends rejected, by reason",
-            "reason",
+        let rejected = metric!(registry,
+            IntCounterVec "mainstem_log_appends_refused_total" ["reason"],
+            "Appends rejected, by reason"
         )?;
-        let scanned = labelled(
-            "mainstem_log_label_scanned_records_total",
-            "Records decoded for filtered reads, by purpose (in-memory index, dictionary, or read)",
-            "purpose",
+        let scanned = metric!(registry,
+            IntCounterVec "mainstem_log_label_scanned_records_total" ["purpose"],
+            "Records decoded for filtered reads, by purpose (in-memory index, dictionary, or read)"
         )?;
-        let cache_bytes = Opts::new(
-            "mainstem_log_label_cache_bytes",
-            "Memory of filtered reads, by cache (index, directories, blocks, plans or batches)",
-        );
-        let cache_bytes = IntGaugeVec::new(cache_bytes, &["cache"])?;
-        registry.register(Box::new(cache_bytes.clone()))?;
+        let cache_bytes = metric!(registry, IntGaugeVec "mainstem_log_label_cache_bytes" ["cache"],
+            "Memory of filtered reads, by cache (index, directories, blocks, plans or batches)"
+        )?;
         Ok(Self {
             labels: LabelMetrics {
                 indexed_records: scanned.with_label_values(&["index"]),
                 dictionary_records: scanned.with_label_values(&["dictionary"]),
                 unpacked_records: scanned.with_label_values(&["read"]),
-                unindexed_segments: gauge(
-                    "mainstem_log_unindexed_segments",
-                    "Sealed segments on this node's disk that lack a seekable dictionary of MQTT topics",
+                unindexed_segments: metric!(registry, IntGauge "mainstem_log_unindexed_segments",
+                    "Sealed segments on this node's disk that lack a seekable dictionary of MQTT \
+                     topics"
                 )?,
                 cache_bytes,
             },
-            append_bytes: counter(
-                "mainstem_log_append_bytes_total",
-                "Bytes of record batches appended",
+            append_bytes: metric!(registry, IntCounter "mainstem_log_append_bytes_total",
+                "Bytes of record batches appended"
             )?,
-            append_batches: counter(
-                "mainstem_log_append_batches_total",
-                "Record batches appended",
+            append_batches: metric!(registry, IntCounter "mainstem_log_append_batches_total",
+                "Record batches appended"
             )?,
-            syncs: counter("mainstem_log_sync_total", "Direct fsyncs of segment files")?,
-            sync_seconds: seconds(
-                "mainstem_log_sync_seconds",
+            syncs: metric!(registry, IntCounter "mainstem_log_sync_total",
+                "Direct fsyncs of segment files"
+            )?,
+            sync_seconds: metric!(registry, Histogram "mainstem_log_sync_seconds",
                 "Duration of one round of segment fsyncs",
+                buckets = SECONDS
             )?,
-            journal_bytes: counter(
-                "mainstem_log_journal_bytes_total",
-                "Bytes written to the journals",
+            journal_bytes: metric!(registry, IntCounter "mainstem_log_journal_bytes_total",
+                "Bytes written to the journals"
             )?,
-            journal_records: counter(
-                "mainstem_log_journal_records_total",
-                "Journal records written, one per sync round",
+            journal_records: metric!(registry, IntCounter "mainstem_log_journal_records_total",
+                "Journal records written, one per sync round"
             )?,
-            journal_used_bytes: gauge(
-                "mainstem_log_journal_used_bytes",
-                "Journal bytes in use, which cannot be overwritten yet",
+            journal_used_bytes: metric!(registry, IntGauge "mainstem_log_journal_used_bytes",
+                "Journal bytes in use, which cannot be overwritten yet"
             )?,
-            journal_seconds: seconds(
-                "mainstem_log_journal_seconds",
+            journal_seconds: metric!(registry, Histogram "mainstem_log_journal_seconds",
                 "Time to write and fsync one journal record",
+                buckets = SECONDS
             )?,
-            journal_trim_syncs: counter(
-                "mainstem_log_journal_trim_syncs_total",
-                "Segment fsyncs done to free journal space",
+            journal_trim_syncs: metric!(registry,
+                IntCounter "mainstem_log_journal_trim_syncs_total",
+                "Segment fsyncs done to free journal space"
             )?,
-            durable_seconds: seconds(
-                "mainstem_log_append_durable_seconds",
+            durable_seconds: metric!(registry, Histogram "mainstem_log_append_durable_seconds",
                 "Time from dequeuing an append until it is synced to disk",
+                buckets = SECONDS
             )?,
-            cache_bytes: gauge(
-                "mainstem_log_tail_cache_bytes",
-                "Bytes of recent record batches in the tail cache",
+            cache_bytes: metric!(registry, IntGauge "mainstem_log_tail_cache_bytes",
+                "Bytes of recent record batches in the tail cache"
             )?,
             read_bytes_cache: reads.with_label_values(&["cache"]),
             read_bytes_file: reads.with_label_values(&["file"]),
-            shard_failed: gauge(
-                "mainstem_log_shard_failed",
-                "Failed I/O shards, which no longer acknowledge appends",
+            shard_failed: metric!(registry, IntGauge "mainstem_log_shard_failed",
+                "Failed I/O shards, which no longer acknowledge appends"
             )?,
-            out_of_space: gauge(
-                "mainstem_log_out_of_space",
-                "1 while appends are rejected because of low disk space",
+            out_of_space: metric!(registry, IntGauge "mainstem_log_out_of_space",
+                "1 while appends are rejected because of low disk space"
             )?,
             rejected_no_space: rejected.with_label_values(&["no_space"]),
-            damaged_segments: gauge(
-                "mainstem_log_damaged_segments",
-                "Segments known to be missing, unreadable, truncated or corrupt",
+            damaged_segments: metric!(registry, IntGauge "mainstem_log_damaged_segments",
+                "Segments known to be missing, unreadable, truncated or corrupt"
             )?,
-            scrub_bytes: counter(
-                "mainstem_log_scrub_bytes_total",
-                "Bytes of sealed segments that the scrub verified against their digests",
+            scrub_bytes: metric!(registry, IntCounter "mainstem_log_scrub_bytes_total",
+                "Bytes of sealed segments that the scrub verified against their digests"
             )?,
-            scrub_damaged: counter(
-                "mainstem_log_scrub_damaged_chunks_total",
-                "Corrupt chunks that the scrub found in sealed segments",
+            scrub_damaged: metric!(registry, IntCounter "mainstem_log_scrub_damaged_chunks_total",
+                "Corrupt chunks that the scrub found in sealed segments"
             )?,
-            scrub_unreadable: counter(
-                "mainstem_log_scrub_unreadable_chunks_total",
-                "Chunks of sealed segments that the scrub could not read",
+            scrub_unreadable: metric!(registry,
+                IntCounter "mainstem_log_scrub_unreadable_chunks_total",
+                "Chunks of sealed segments that the scrub could not read"
             )?,
-            repaired_blocks: counter(
-                "mainstem_log_mended_blocks_total",
-                "Corrupt blocks of sealed segments repaired from parity",
+            repaired_blocks: metric!(registry, IntCounter "mainstem_log_mended_blocks_total",
+                "Corrupt blocks of sealed segments repaired from parity"
             )?,
-            scrub_passes: counter(
-                "mainstem_log_scrub_passes_total",
-                "Completed scrub passes over all sealed segments",
+            scrub_passes: metric!(registry, IntCounter "mainstem_log_scrub_passes_total",
+                "Completed scrub passes over all sealed segments"
             )?,
         })
     }

@@ -2,10 +2,8 @@
 
 use std::time::Duration;
 
-use prometheus::{
-    HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
-    core::Collector,
-};
+use mainstem_env::metric;
+use prometheus::{HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Registry};
 
 const SECONDS: [f64; 10] = [0.001, 0.005, 0.025, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0, 60.0];
 
@@ -59,83 +57,53 @@ pub struct TierMetrics {
     request_seconds: HistogramVec,
 }
 
-fn registered<M: Collector + Clone + 'static>(
-    registry: &Registry,
-    metric: prometheus::Result<M>,
-) -> prometheus::Result<M> {
-    let metric = metric?;
-    registry.register(Box::new(metric.clone()))?;
-    Ok(metric)
-}
-
 // === impl TierMetrics ===
 
 impl TierMetrics {
     /// Registers the metrics. Every series without a topic label starts at 0.
     pub fn register(registry: &Registry) -> prometheus::Result<Self> {
-        let gauge = |name, help| registered(registry, IntGauge::new(name, help));
-        let counter = |name, help| registered(registry, IntCounter::new(name, help));
-        let by_topic = |name, help| {
-            registered(
-                registry,
-                IntGaugeVec::new(Opts::new(name, help), &["topic"]),
-            )
-        };
-        let requests = Opts::new(
-            "mainstem_tier_requests_total",
-            "Requests to the object store, by operation and result.",
-        );
-        let seconds = HistogramOpts::new(
-            "mainstem_tier_request_seconds",
-            "Duration of requests to the object store.",
-        );
-        let seconds = HistogramVec::new(seconds.buckets(SECONDS.to_vec()), &["op"]);
         let metrics = Self {
-            up: gauge(
-                "mainstem_tier_up",
-                "1 if the object store answers and belongs to this cluster, otherwise 0.",
+            up: metric!(registry, IntGauge "mainstem_tier_up",
+                "1 if the object store answers and belongs to this cluster, otherwise 0."
             )?,
-            ahead: gauge(
-                "mainstem_tier_partitions_ahead",
+            ahead: metric!(registry, IntGauge "mainstem_tier_partitions_ahead",
                 "Partitions that this node leads and for which the object store is ahead of the \
-                 metadata.",
+                 metadata."
             )?,
-            bytes: by_topic(
-                "mainstem_tier_bytes",
+            bytes: metric!(registry, IntGaugeVec "mainstem_tier_bytes" ["topic"],
                 "Bytes of tiered segments, over the partitions that this node leads (the first \
-                 200 tiered topics by name).",
+                 200 tiered topics by name)."
             )?,
-            pending_bytes: by_topic(
-                "mainstem_tier_pending_bytes",
+            pending_bytes: metric!(registry, IntGaugeVec "mainstem_tier_pending_bytes" ["topic"],
                 "Bytes of sealed segments that are not tiered yet, over the partitions that this \
-                 node leads (the first 200 tiered topics by name).",
+                 node leads (the first 200 tiered topics by name)."
             )?,
-            cache_bytes: gauge(
-                "mainstem_tier_cache_bytes",
-                "Size of the read cache of the object store, in bytes.",
+            cache_bytes: metric!(registry, IntGauge "mainstem_tier_cache_bytes",
+                "Size of the read cache of the object store, in bytes."
             )?,
-            damaged: counter(
-                "mainstem_tier_damaged_total",
-                "Times that an object in the store was found corrupt or missing.",
+            damaged: metric!(registry, IntCounter "mainstem_tier_damaged_total",
+                "Times that an object in the store was found corrupt or missing."
             )?,
-            scrub_bytes: counter(
-                "mainstem_tier_scrub_bytes_total",
-                "Bytes of tiered segments that the scrub has checked against their digests.",
+            scrub_bytes: metric!(registry, IntCounter "mainstem_tier_scrub_bytes_total",
+                "Bytes of tiered segments that the scrub has checked against their digests."
             )?,
-            retries: counter(
-                "mainstem_tier_retries_total",
-                "Times that a request to S3 was sent again after a transient failure.",
+            retries: metric!(registry, IntCounter "mainstem_tier_retries_total",
+                "Times that a request to S3 was sent again after a transient failure."
             )?,
-            uploaded_bytes: counter(
-                "mainstem_tier_uploaded_bytes_total",
-                "Bytes written to the object store.",
+            uploaded_bytes: metric!(registry, IntCounter "mainstem_tier_uploaded_bytes_total",
+                "Bytes written to the object store."
             )?,
-            downloaded_bytes: counter(
-                "mainstem_tier_downloaded_bytes_total",
-                "Bytes read from the object store, including the read-back of uploads.",
+            downloaded_bytes: metric!(registry, IntCounter "mainstem_tier_downloaded_bytes_total",
+                "Bytes read from the object store, including the read-back of uploads."
             )?,
-            requests: registered(registry, IntCounterVec::new(requests, &["op", "result"]))?,
-            request_seconds: registered(registry, seconds)?,
+            requests: metric!(registry,
+                IntCounterVec "mainstem_tier_requests_total" ["op", "result"],
+                "Requests to the object store, by operation and result."
+            )?,
+            request_seconds: metric!(registry, HistogramVec "mainstem_tier_request_seconds" ["op"],
+                "Duration of requests to the object store.",
+                buckets = SECONDS
+            )?,
         };
         for op in OPS {
             metrics.request_seconds.with_label_values(&[op]);

@@ -1,6 +1,7 @@
 //! The metrics of the group coordinator. The broker exports the lag gauge separately.
 
-use prometheus::{IntCounter, Opts, Registry};
+use mainstem_env::metric;
+use prometheus::{IntCounter, Registry};
 
 /// The rejection reason for a new group when the node has its maximum number of groups.
 pub(super) const GROUP_LIMIT: &str = "group_limit";
@@ -19,52 +20,30 @@ pub(crate) struct Metrics {
 // === impl Metrics ===
 
 impl Metrics {
-    pub(crate) fn new() -> Self {
-        let counter = |name: &str, help: &str| {
-            IntCounter::new(name, help).expect("the names are constants that Prometheus allows")
-        };
-        let rejected = Opts::new(
-            "mainstem_consumer_groups_rejected_total",
-            "Requests that were rejected instead of creating a consumer group, by reason.",
-        );
-        Self {
-            rejected: IntCounter::with_opts(rejected.const_label("reason", GROUP_LIMIT))
-                .expect("the names are constants that Prometheus allows"),
-            rebalances: counter(
-                "mainstem_consumer_group_rebalances_total",
-                "Consumer group rebalances started.",
-            ),
-            members_expired: counter(
-                "mainstem_consumer_group_members_expired_total",
-                "Group members removed because they timed out.",
-            ),
-            commits: counter(
-                "mainstem_consumer_group_offsets_committed_total",
-                "Offsets committed, one for each partition in a commit.",
-            ),
-            store_failures: counter(
-                "mainstem_consumer_group_store_failures_total",
-                "Failed writes of group metadata and offsets to __consumer_offsets.",
-            ),
-            offsets_expired: counter(
-                "mainstem_consumer_group_offsets_expired_total",
-                "Committed offsets deleted because their retention expired.",
-            ),
-        }
-    }
-
-    pub(crate) fn register(&self, registry: &Registry) -> Result<(), prometheus::Error> {
-        let counters = [
-            &self.rebalances,
-            &self.members_expired,
-            &self.commits,
-            &self.store_failures,
-            &self.offsets_expired,
-            &self.rejected,
-        ];
-        for counter in counters {
-            registry.register(Box::new(counter.clone()))?;
-        }
-        Ok(())
+    pub(crate) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
+        Ok(Self {
+            rejected: metric!(registry,
+                IntCounter "mainstem_consumer_groups_rejected_total" {"reason" = GROUP_LIMIT},
+                "Requests that were rejected instead of creating a consumer group, by reason."
+            )?,
+            rebalances: metric!(registry, IntCounter "mainstem_consumer_group_rebalances_total",
+                "Consumer group rebalances started."
+            )?,
+            members_expired: metric!(registry,
+                IntCounter "mainstem_consumer_group_members_expired_total",
+                "Group members removed because they timed out."
+            )?,
+            commits: metric!(registry, IntCounter "mainstem_consumer_group_offsets_committed_total",
+                "Offsets committed, one for each partition in a commit."
+            )?,
+            store_failures: metric!(registry,
+                IntCounter "mainstem_consumer_group_store_failures_total",
+                "Failed writes of group metadata and offsets to __consumer_offsets."
+            )?,
+            offsets_expired: metric!(registry,
+                IntCounter "mainstem_consumer_group_offsets_expired_total",
+                "Committed offsets deleted because their retention expired."
+            )?,
+        })
     }
 }

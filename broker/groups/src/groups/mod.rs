@@ -107,8 +107,7 @@ impl Groups {
         Box::pin(async move {
             let config = &core.config.group;
             let log = InternalTopic::open(core, OFFSETS_TOPIC, config.offsets_partitions).await?;
-            let metrics = Metrics::new();
-            metrics.register(&core.registry)?;
+            let metrics = Metrics::register(&core.registry)?;
             let groups = Self {
                 authority: Some(core.clone()),
                 ..Self::with_world(Arc::new(log), config.clone(), metrics)

@@ -1,6 +1,7 @@
 //! The metrics of the share partitions that this node leads.
 
-use prometheus::{IntCounter, IntCounterVec, IntGauge, Opts, Registry};
+use mainstem_env::metric;
+use prometheus::{IntCounter, IntGauge, Registry};
 
 #[derive(Clone)]
 pub(super) struct Metrics {
@@ -26,33 +27,24 @@ pub(super) struct Counts {
 
 impl Metrics {
     pub(super) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
-        let ended = Opts::new(
-            "mainstem_share_group_records_total",
-            "Deliveries to share consumers that have ended, by result. A released or expired record \
-             that has reached its delivery limit also counts as exhausted.",
-        );
-        let ended = IntCounterVec::new(ended, &["result"])?;
+        let ended = metric!(registry, IntCounterVec "mainstem_share_group_records_total" ["result"],
+            "Deliveries to share consumers that have ended, by result. A released or expired \
+             record that has reached its delivery limit also counts as exhausted."
+        )?;
         let results = ["accepted", "released", "rejected", "expired", "exhausted"];
-        let metrics = Self {
-            sessions: IntGauge::new(
-                "mainstem_share_group_sessions",
-                "Share sessions that are open at this broker.",
+        Ok(Self {
+            sessions: metric!(registry, IntGauge "mainstem_share_group_sessions",
+                "Share sessions that are open at this broker."
             )?,
-            acquired: IntCounter::new(
-                "mainstem_share_group_acquired_records_total",
-                "Records that share consumers have acquired, including repeated deliveries.",
+            acquired: metric!(registry, IntCounter "mainstem_share_group_acquired_records_total",
+                "Records that share consumers have acquired, including repeated deliveries."
             )?,
-            state_failures: IntCounter::new(
-                "mainstem_share_group_state_failures_total",
-                "Reads and writes of a share group's state that have failed; each is retried.",
+            state_failures: metric!(registry,
+                IntCounter "mainstem_share_group_state_failures_total",
+                "Reads and writes of a share group's state that have failed; each is retried."
             )?,
             ended: results.map(|result| ended.with_label_values(&[result])),
-        };
-        registry.register(Box::new(ended))?;
-        registry.register(Box::new(metrics.sessions.clone()))?;
-        registry.register(Box::new(metrics.acquired.clone()))?;
-        registry.register(Box::new(metrics.state_failures.clone()))?;
-        Ok(metrics)
+        })
     }
 
     pub(super) fn count(&self, counts: Counts) {

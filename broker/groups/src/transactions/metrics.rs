@@ -2,8 +2,9 @@
 
 use std::{collections::VecDeque, sync::Arc};
 
+use mainstem_env::metric;
 use parking_lot::Mutex;
-use prometheus::{IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry};
+use prometheus::{IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Registry};
 
 /// The most torn transactions that a node reports. Each one is a time series.
 const TORN_MAX: usize = 100;
@@ -48,51 +49,40 @@ impl Limit {
 
 impl Metrics {
     pub(super) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
-        let ended = Opts::new(
-            "mainstem_transactions_total",
-            "Transactions ended by this coordinator, by result.",
-        );
-        let ended = IntCounterVec::new(ended, &["result"])?;
-        let rejected = Opts::new(
-            "mainstem_transactions_rejected_total",
-            "Requests that the transaction coordinator rejected at a limit, by reason.",
-        );
-        let torn = Opts::new(
-            "mainstem_transaction_torn_timestamp_seconds",
-            "When this node found a transaction that may be committed without its records in \
-             this partition; the newest 100. The series without labels is 0.",
-        );
+        let ended = metric!(registry, IntCounterVec "mainstem_transactions_total" ["result"],
+            "Transactions ended by this coordinator, by result."
+        )?;
         let metrics = Self {
             committed: ended.with_label_values(&["committed"]),
             aborted: ended.with_label_values(&["aborted"]),
             timed_out: ended.with_label_values(&["timed_out"]),
             fenced: ended.with_label_values(&["fenced"]),
-            open: IntGauge::new(
-                "mainstem_transactions_open",
-                "Transactions of this coordinator that have begun and still lack markers.",
+            open: metric!(registry, IntGauge "mainstem_transactions_open",
+                "Transactions of this coordinator that have begun and still lack markers."
             )?,
-            ids: IntGauge::new(
-                "mainstem_transactional_ids",
-                "Transactional ids that this node coordinates.",
+            ids: metric!(registry, IntGauge "mainstem_transactional_ids",
+                "Transactional ids that this node coordinates."
             )?,
-            marker_retries: IntCounter::new(
-                "mainstem_transaction_marker_retries_total",
-                "Failed writes of a transaction marker to a partition; each is retried.",
+            marker_retries: metric!(registry,
+                IntCounter "mainstem_transaction_marker_retries_total",
+                "Failed writes of a transaction marker to a partition; each is retried."
             )?,
-            rejected: IntCounterVec::new(rejected, &["reason"])?,
-            torn: IntGaugeVec::new(torn, &["transactional_id", "producer_id", "partition"])?,
+            rejected: metric!(registry,
+                IntCounterVec "mainstem_transactions_rejected_total" ["reason"],
+                "Requests that the transaction coordinator rejected at a limit, by reason."
+            )?,
+            torn: metric!(registry,
+                IntGaugeVec "mainstem_transaction_torn_timestamp_seconds"
+                ["transactional_id", "producer_id", "partition"],
+                "When this node found a transaction that may be committed without its records in \
+                 this partition; the newest 100. The series without labels is 0."
+            )?,
             torn_labels: Arc::default(),
         };
         metrics.torn.with_label_values(&["", "", ""]);
-        registry.register(Box::new(metrics.torn.clone()))?;
         for limit in [Limit::Ids, Limit::Open, Limit::Partitions] {
             metrics.rejected.with_label_values(&[limit.reason()]);
         }
-        registry.register(Box::new(ended))?;
-        registry.register(Box::new(metrics.open.clone()))?;
-        registry.register(Box::new(metrics.ids.clone()))?;
-        registry.register(Box::new(metrics.marker_retries.clone()))?;
-        registry.register(Box::new(metrics.rejected.clone()))?;
         Ok(metrics)
     }
 

@@ -1,5 +1,6 @@
 //! The metrics of shared subscriptions.
 
+use mainstem_env::metric;
 use prometheus::{IntCounter, IntGauge, Registry};
 
 /// The metrics of MQTT shared subscriptions. All but `joining` describe the groups that this node
@@ -16,48 +17,33 @@ pub(super) struct ShareMetrics {
 
 impl ShareMetrics {
     pub(super) fn new(registry: &Registry) -> Result<Self, prometheus::Error> {
-        let gauge = |name: &str, help: &str| {
-            let gauge = IntGauge::new(name, help)?;
-            registry.register(Box::new(gauge.clone()))?;
-            Ok::<_, prometheus::Error>(gauge)
-        };
-        let released = IntCounter::new(
-            "mainstem_mqtt_share_released_total",
-            "Messages of shared subscriptions that are assigned again, because their member left, \
-             was lost, had no room or may not read them.",
-        )?;
-        registry.register(Box::new(released.clone()))?;
-        let failovers = IntCounter::new(
-            "mainstem_mqtt_share_failovers_total",
-            "Shared subscriptions with connected members that this node has resumed from a checkpoint. \
-             Each may repeat QoS 1 messages.",
-        )?;
-        registry.register(Box::new(failovers.clone()))?;
         Ok(Self {
-            groups: gauge(
-                "mainstem_mqtt_share_groups",
-                "Shared subscriptions with a connected member that this node coordinates.",
+            groups: metric!(registry, IntGauge "mainstem_mqtt_share_groups",
+                "Shared subscriptions with a connected member that this node coordinates."
             )?,
-            members: gauge(
-                "mainstem_mqtt_share_members",
-                "Connected members, at any node, of the shared subscriptions that this node coordinates.",
+            members: metric!(registry, IntGauge "mainstem_mqtt_share_members",
+                "Connected members, at any node, of the shared subscriptions that this node \
+                 coordinates."
             )?,
-            unacknowledged: gauge(
-                "mainstem_mqtt_share_unacknowledged",
-                "Messages that the shared subscriptions of this node have assigned and that no member has \
-                 acknowledged.",
+            unacknowledged: metric!(registry, IntGauge "mainstem_mqtt_share_unacknowledged",
+                "Messages that the shared subscriptions of this node have assigned and that no \
+                 member has acknowledged."
             )?,
-            lag: gauge(
-                "mainstem_mqtt_share_lag_records",
-                "Records, matching or not, that the shared subscriptions of this node with a connected \
-                 member have yet to read.",
+            lag: metric!(registry, IntGauge "mainstem_mqtt_share_lag_records",
+                "Records, matching or not, that the shared subscriptions of this node with a \
+                 connected member have yet to read."
             )?,
-            released,
-            failovers,
-            joining: gauge(
-                "mainstem_mqtt_share_joining_members",
+            released: metric!(registry, IntCounter "mainstem_mqtt_share_released_total",
+                "Messages of shared subscriptions that are assigned again, because their member \
+                 left, was lost, had no room or may not read them."
+            )?,
+            failovers: metric!(registry, IntCounter "mainstem_mqtt_share_failovers_total",
+                "Shared subscriptions with connected members that this node has resumed from a \
+                 checkpoint. Each may repeat QoS 1 messages."
+            )?,
+            joining: metric!(registry, IntGauge "mainstem_mqtt_share_joining_members",
                 "Shared subscriptions of this node's clients that are waiting for their group's \
-                 coordinator.",
+                 coordinator."
             )?,
         })
     }

@@ -15,9 +15,9 @@ use std::{
 };
 
 use mainstem_broker_core::{BrokerError, Caller, Core, Protocol, core::SecurityError};
-use mainstem_env::{Env, OpenMode};
+use mainstem_env::{Env, OpenMode, metric};
 use parking_lot::Mutex;
-use prometheus::{IntCounter, IntCounterVec, Opts};
+use prometheus::{IntCounter, IntCounterVec};
 use tokio::sync::Notify;
 
 pub use self::{events::rfc3339, recent::Denial};
@@ -63,28 +63,19 @@ impl Audit {
                 source,
             })?;
         }
-        let counter = |name: &str, help: &str, label| {
-            let counter = IntCounterVec::new(Opts::new(name, help), &["protocol", label])?;
-            core.registry.register(Box::new(counter.clone()))?;
-            Ok::<_, prometheus::Error>(counter)
-        };
-        let logins = counter(
-            "mainstem_logins_total",
-            "Logins, by protocol and result (ok, failed). Each admin request is one.",
-            "result",
+        let logins = metric!(core.registry,
+            IntCounterVec "mainstem_logins_total" ["protocol", "result"],
+            "Logins, by protocol and result (ok, failed). Each admin request is one."
         )?;
-        let denied = counter(
-            "mainstem_denied_total",
+        let denied = metric!(core.registry,
+            IntCounterVec "mainstem_denied_total" ["protocol", "operation"],
             "Operations that the ACLs denied. The operation deliver counts MQTT messages that \
-             matched the granted part of a subscription and were then withheld, as by a Deny.",
-            "operation",
+             matched the granted part of a subscription and were then withheld, as by a Deny."
         )?;
-        let narrowed = IntCounter::new(
-            "mainstem_narrowed_subscriptions_total",
+        let narrowed = metric!(core.registry, IntCounter "mainstem_narrowed_subscriptions_total",
             "MQTT subscriptions from which the ACLs withhold topics, counted at SUBSCRIBE, when a \
-             session resumes, and when its ACLs change.",
+             session resumes, and when its ACLs change."
         )?;
-        core.registry.register(Box::new(narrowed.clone()))?;
         for protocol in [Protocol::Kafka, Protocol::Mqtt, Protocol::Admin] {
             for result in ["ok", "failed"] {
                 logins.with_label_values(&[protocol.name(), result]);

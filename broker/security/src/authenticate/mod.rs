@@ -36,8 +36,7 @@ use mainstem_broker_core::{
 };
 use mainstem_broker_mapping::UserId;
 use mainstem_config::SaslMechanism;
-use mainstem_env::BoxFuture;
-use prometheus::IntGauge;
+use mainstem_env::{BoxFuture, metric};
 
 pub use self::{
     external::LoginTest,
@@ -126,11 +125,9 @@ fn claim(caller: &mut Caller, name: &str) {
 }
 
 fn start_queue(core: &Core) -> Result<HashQueue, BrokerError> {
-    let length = IntGauge::new(
-        "mainstem_auth_queue",
-        "Logins that wait for a thread to hash their password.",
+    let length = metric!(core.registry, IntGauge "mainstem_auth_queue",
+        "Logins that wait for a thread to hash their password."
     )?;
-    core.registry.register(Box::new(length.clone()))?;
     let threads = hash_threads(core);
     let queue = HashQueue::start(&core.env, threads, length, &core.stop);
     Ok(queue.map_err(|error| SecurityError::Unusable {

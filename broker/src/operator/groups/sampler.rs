@@ -7,8 +7,9 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, stream};
 use mainstem_broker_mqtt::lag_time::{LagHistory, LagTime, SAMPLE_INTERVAL, set_gauge};
+use mainstem_env::metric;
 use parking_lot::Mutex;
-use prometheus::{IntGaugeVec, Opts};
+use prometheus::IntGaugeVec;
 
 use super::{Snapshot, commits_of};
 use crate::operator::{Operator, rpc::internal_caller};
@@ -44,13 +45,12 @@ impl LagSamples {
 impl Operator {
     /// Registers the gauge, and samples until the node stops or the operator is dropped.
     pub(in crate::operator) fn start_lag_sampler(&self) -> Result<(), prometheus::Error> {
-        let options = Opts::new(
-            "mainstem_consumer_group_lag_seconds",
-            "Age of the oldest record that a consumer group has not committed, or a share group has not finished.",
-        );
-        let gauge = IntGaugeVec::new(options, &["group"])?;
         let core = self.core().clone();
-        core.registry.register(Box::new(gauge.clone()))?;
+        let gauge = metric!(core.registry,
+            IntGaugeVec "mainstem_consumer_group_lag_seconds" ["group"],
+            "Age of the oldest record that a consumer group has not committed, or a share group \
+             has not finished."
+        )?;
         let stop = core.stop.clone();
         let state = Arc::downgrade(&self.0);
         let sampling = async move {

@@ -3,11 +3,10 @@
 
 use std::collections::BTreeMap;
 
+use mainstem_env::metric;
 use mainstem_metadata::Sideline;
 use mainstem_record::BrokerId;
-use prometheus::{
-    Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
-};
+use prometheus::{Histogram, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Registry};
 
 use super::{
     census::{Counts, Events},
@@ -41,87 +40,48 @@ pub(crate) struct Metrics {
 
 impl Metrics {
     pub(crate) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
-        let gauge = |name: &str, help: &str| -> Result<IntGauge, prometheus::Error> {
-            let gauge = IntGauge::new(name, help)?;
-            registry.register(Box::new(gauge.clone()))?;
-            Ok(gauge)
-        };
-        let waiting = IntGaugeVec::new(
-            Opts::new(
-                "mainstem_controller_seals_waiting",
+        Ok(Self {
+            active: metric!(registry, IntGauge "mainstem_controller_active",
+                "1 if this node is the active controller, otherwise 0"
+            )?,
+            fenced: metric!(registry, IntGauge "mainstem_cluster_fenced_brokers",
+                "Fenced brokers: those whose session has ended"
+            )?,
+            leaderless: metric!(registry, IntGauge "mainstem_cluster_leaderless_partitions",
+                "Offline partitions: those without a leader"
+            )?,
+            under_replicated: metric!(registry,
+                IntGauge "mainstem_cluster_under_replicated_partitions",
+                "Under-replicated partitions: those with fewer in-sync replicas than the \
+                 replication factor"
+            )?,
+            under_min_isr: metric!(registry, IntGauge "mainstem_cluster_under_min_isr_partitions",
+                "Partitions with fewer in-sync replicas than min.insync.replicas"
+            )?,
+            waiting: metric!(registry, IntGaugeVec "mainstem_controller_seals_waiting" ["for"],
                 "Unplanned segment seals (leader fail-overs) in flight, by what they are waiting \
-                 for",
-            ),
-            &["for"],
-        )?;
-        let sidelined = IntGaugeVec::new(
-            Opts::new(
-                "mainstem_cluster_sidelined",
-                "1 while a node is sidelined for a `cut` or a `slow_disk`",
-            ),
-            &["node", "reason", "evidence"],
-        )?;
-        registry.register(Box::new(sidelined.clone()))?;
-        let seals = IntCounterVec::new(
-            Opts::new(
-                "mainstem_controller_seals_total",
+                 for"
+            )?,
+            sidelined: metric!(registry,
+                IntGaugeVec "mainstem_cluster_sidelined" ["node", "reason", "evidence"],
+                "1 while a node is sidelined for a `cut` or a `slow_disk`"
+            )?,
+            isr_changes: metric!(registry,
+                IntCounterVec "mainstem_cluster_isr_changes_total" ["change"],
+                "ISR changes: `shrink` or `expand`"
+            )?,
+            seals: metric!(registry, IntCounterVec "mainstem_controller_seals_total" ["cause"],
                 "Completed segment seals, by cause; `planned` seals are started by the partition \
-                 leader",
-            ),
-            &["cause"],
-        )?;
-        let isr_changes = IntCounterVec::new(
-            Opts::new(
-                "mainstem_cluster_isr_changes_total",
-                "ISR changes: `shrink` or `expand`",
-            ),
-            &["change"],
-        )?;
-        let fail_over = Histogram::with_opts(
-            HistogramOpts::new(
-                "mainstem_controller_fail_over_seconds",
+                 leader"
+            )?,
+            lossy: metric!(registry, IntCounter "mainstem_cluster_lossy_seals_total",
+                "Unclean segment seals, which may have lost acknowledged records"
+            )?,
+            fail_over: metric!(registry, Histogram "mainstem_controller_fail_over_seconds",
                 "Leader fail-over time, from the start of an unplanned seal until the next \
                  segment opens",
-            )
-            .buckets(FAIL_OVER_BUCKETS.to_vec()),
-        )?;
-        registry.register(Box::new(waiting.clone()))?;
-        let lossy = IntCounter::new(
-            "mainstem_cluster_lossy_seals_total",
-            "Unclean segment seals, which may have lost acknowledged records",
-        )?;
-        registry.register(Box::new(lossy.clone()))?;
-        registry.register(Box::new(isr_changes.clone()))?;
-        registry.register(Box::new(seals.clone()))?;
-        registry.register(Box::new(fail_over.clone()))?;
-        Ok(Self {
-            active: gauge(
-                "mainstem_controller_active",
-                "1 if this node is the active controller, otherwise 0",
+                buckets = FAIL_OVER_BUCKETS
             )?,
-            fenced: gauge(
-                "mainstem_cluster_fenced_brokers",
-                "Fenced brokers: those whose session has ended",
-            )?,
-            leaderless: gauge(
-                "mainstem_cluster_leaderless_partitions",
-                "Offline partitions: those without a leader",
-            )?,
-            under_replicated: gauge(
-                "mainstem_cluster_under_replicated_partitions",
-                "Under-replicated partitions: those with fewer in-sync replicas than the \
-                 replication factor",
-            )?,
-            under_min_isr: gauge(
-                "mainstem_cluster_under_min_isr_partitions",
-                "Partitions with fewer in-sync replicas than min.insync.replicas",
-            )?,
-            waiting,
-            sidelined,
-            isr_changes,
-            seals,
-            lossy,
-            fail_over,
         })
     }
 

@@ -8,9 +8,10 @@ use std::{
 };
 
 use mainstem_config::Config;
+use mainstem_env::metric;
 use mainstem_log::IoCounts;
 use mainstem_metadata::{Command, DiskFault, DiskState, FeatureLevel};
-use prometheus::{IntGaugeVec, Opts, Registry};
+use prometheus::{IntGaugeVec, Registry};
 use tokio::sync::watch;
 
 use super::Host;
@@ -41,13 +42,10 @@ impl Host {
         config: &Arc<Config>,
         registry: &Registry,
     ) -> Result<watch::Receiver<Disk>, prometheus::Error> {
-        let opts = Opts::new(
-            "mainstem_log_disk_fault",
+        let gauges = metric!(registry, IntGaugeVec "mainstem_log_disk_fault" ["fault"],
             "1 while the disk is `full`, `failed` or `stalled`, so that the broker hands over its \
-             partitions.",
-        );
-        let gauges = IntGaugeVec::new(opts, &["fault"])?;
-        registry.register(Box::new(gauges.clone()))?;
+             partitions."
+        )?;
         show(&gauges, None);
         let (sender, state) = watch::channel(Disk::default());
         if !config.cluster.roles.is_gateway() {

@@ -1,5 +1,6 @@
 //! Metrics of repair.
 
+use mainstem_env::metric;
 use prometheus::{IntCounter, IntGauge, Registry};
 
 /// The metric handles, resolved once.
@@ -21,37 +22,24 @@ pub(super) struct Metrics {
 
 impl Metrics {
     pub(super) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
-        let counter = |name: &str, help: &str| {
-            let counter = IntCounter::new(name, help)?;
-            registry.register(Box::new(counter.clone()))?;
-            Ok::<_, prometheus::Error>(counter)
-        };
-        let missing = IntGauge::new(
-            "mainstem_repair_segments_missing",
-            "Sealed segments assigned to this broker that are missing or incomplete locally",
-        )?;
-        registry.register(Box::new(missing.clone()))?;
         Ok(Self {
-            missing,
-            copied: counter(
-                "mainstem_repair_segments_copied_total",
-                "Sealed segments copied from other brokers, or verified as complete locally",
+            missing: metric!(registry, IntGauge "mainstem_repair_segments_missing",
+                "Sealed segments assigned to this broker that are missing or incomplete locally"
             )?,
-            copied_bytes: counter(
-                "mainstem_repair_copied_bytes_total",
-                "Bytes of sealed segments copied from other brokers",
+            copied: metric!(registry, IntCounter "mainstem_repair_segments_copied_total",
+                "Sealed segments copied from other brokers, or verified as complete locally"
             )?,
-            failed: counter(
-                "mainstem_repair_failures_total",
-                "Failed attempts to copy a sealed segment; each is retried",
+            copied_bytes: metric!(registry, IntCounter "mainstem_repair_copied_bytes_total",
+                "Bytes of sealed segments copied from other brokers"
             )?,
-            tail_bytes: counter(
-                "mainstem_repair_tail_bytes_total",
-                "Bytes of log tails copied from other replicas during unplanned seals",
+            failed: metric!(registry, IntCounter "mainstem_repair_failures_total",
+                "Failed attempts to copy a sealed segment; each is retried"
             )?,
-            remote_reads: counter(
-                "mainstem_repair_remote_reads_total",
-                "Remote reads of segments that are missing locally",
+            tail_bytes: metric!(registry, IntCounter "mainstem_repair_tail_bytes_total",
+                "Bytes of log tails copied from other replicas during unplanned seals"
+            )?,
+            remote_reads: metric!(registry, IntCounter "mainstem_repair_remote_reads_total",
+                "Remote reads of segments that are missing locally"
             )?,
         })
     }

@@ -1,6 +1,7 @@
 //! Metrics of replication streams.
 
-use prometheus::{IntCounter, IntGauge, Opts, Registry};
+use mainstem_env::metric;
+use prometheus::{IntCounter, IntGauge, Registry};
 
 /// The metric handles, resolved once.
 #[derive(Clone)]
@@ -24,45 +25,33 @@ pub(super) struct Metrics {
 
 impl Metrics {
     pub(super) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
-        let gauge = |side: &str| {
-            let opts = Opts::new(
-                "mainstem_replication_streams",
-                "Open replication streams, by this broker's role (leader or follower)",
-            );
-            let gauge = IntGauge::with_opts(opts.const_label("side", side))?;
-            registry.register(Box::new(gauge.clone()))?;
-            Ok::<_, prometheus::Error>(gauge)
-        };
-        let counter = |opts: Opts| {
-            let counter = IntCounter::with_opts(opts)?;
-            registry.register(Box::new(counter.clone()))?;
-            Ok::<_, prometheus::Error>(counter)
+        let streams = |side: &str| {
+            metric!(registry,
+                IntGauge "mainstem_replication_streams" {"side" = side},
+                "Open replication streams, by this broker's role (leader or follower)"
+            )
         };
         let sent = |source: &str| {
-            let opts = Opts::new(
-                "mainstem_replication_sent_bytes_total",
-                "Record batch bytes sent to followers, by source (memory or disk)",
-            );
-            counter(opts.const_label("source", source))
+            metric!(registry,
+                IntCounter "mainstem_replication_sent_bytes_total" {"source" = source},
+                "Record batch bytes sent to followers, by source (memory or disk)"
+            )
         };
         Ok(Self {
-            following: gauge("follower")?,
-            leading: gauge("leader")?,
+            following: streams("follower")?,
+            leading: streams("leader")?,
             sent_tail: sent("memory")?,
             sent_catch_up: sent("disk")?,
-            received: counter(Opts::new(
-                "mainstem_replication_received_bytes_total",
-                "Record batch bytes received from leaders",
-            ))?,
-            rejected: counter(Opts::new(
-                "mainstem_replication_refused_total",
-                "Follower requests for a segment that this broker rejected",
-            ))?,
-            resumed: counter(Opts::new(
-                "mainstem_replication_resumed_total",
+            received: metric!(registry, IntCounter "mainstem_replication_received_bytes_total",
+                "Record batch bytes received from leaders"
+            )?,
+            rejected: metric!(registry, IntCounter "mainstem_replication_refused_total",
+                "Follower requests for a segment that this broker rejected"
+            )?,
+            resumed: metric!(registry, IntCounter "mainstem_replication_resumed_total",
                 "Times a follower restarted replication of a segment because batches did not \
-                 start at its log end offset",
-            ))?,
+                 start at its log end offset"
+            )?,
         })
     }
 }

@@ -3,9 +3,8 @@
 use std::time::Duration;
 
 use mainstem_broker_kafka::ErrorCode;
-use prometheus::{
-    Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, Opts, Registry,
-};
+use mainstem_env::metric;
+use prometheus::{Histogram, IntCounter, IntCounterVec, IntGauge, Registry};
 
 use crate::api::APIS;
 
@@ -98,36 +97,14 @@ impl Closed {
 impl Metrics {
     /// Registers all metrics of the protocol.
     pub(crate) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
-        let requests = labelled(
-            registry,
-            "mainstem_kafka_requests_total",
-            "Kafka requests, by API.",
-            &["api"],
+        let requests = metric!(registry, IntCounterVec "mainstem_kafka_requests_total" ["api"],
+            "Kafka requests, by API."
         )?;
-        let seconds = HistogramVec::new(
-            HistogramOpts::new(
-                "mainstem_kafka_request_seconds",
-                "Latency from reading a Kafka request until its response is ready, in seconds, \
-                 by API. Includes the wait of long polls.",
-            )
-            .buckets(LATENCY_BUCKETS_S.to_vec()),
-            &["api"],
+        let seconds = metric!(registry, HistogramVec "mainstem_kafka_request_seconds" ["api"],
+            "Latency from reading a Kafka request until its response is ready, in seconds, by \
+             API. Includes the wait of long polls.",
+            buckets = LATENCY_BUCKETS_S
         )?;
-        registry.register(Box::new(seconds.clone()))?;
-        let produce_durable = Histogram::with_opts(
-            HistogramOpts::new(
-                "mainstem_produce_durable_seconds",
-                "Latency from reading a produce request with acks=all until its batches are as \
-                 durable as their topics require, in seconds.",
-            )
-            .buckets(LATENCY_BUCKETS_S.to_vec()),
-        )?;
-        registry.register(Box::new(produce_durable.clone()))?;
-        let fetch_wakeups = IntCounter::new(
-            "mainstem_kafka_fetch_wakeups_total",
-            "Wake-ups of parked fetches by their partitions.",
-        )?;
-        registry.register(Box::new(fetch_wakeups.clone()))?;
         Ok(Self {
             requests: APIS
                 .iter()
@@ -137,50 +114,44 @@ impl Metrics {
                 .iter()
                 .map(|api| seconds.with_label_values(&[api.name]))
                 .collect(),
-            errors: labelled(
-                registry,
-                "mainstem_kafka_request_errors_total",
-                "Error codes in responses to Kafka requests, by API and code.",
-                &["api", "code"],
+            errors: metric!(registry,
+                IntCounterVec "mainstem_kafka_request_errors_total" ["api", "code"],
+                "Error codes in responses to Kafka requests, by API and code."
             )?,
-            closed: labelled(
-                registry,
-                "mainstem_kafka_closed_total",
-                "Kafka connections closed by the broker, by reason.",
-                &["reason"],
+            closed: metric!(registry, IntCounterVec "mainstem_kafka_closed_total" ["reason"],
+                "Kafka connections closed by the broker, by reason."
             )?,
-            produced_bytes: flow(
-                registry,
-                "mainstem_produced_bytes_total",
-                "Bytes of record batches acknowledged to producers, by protocol.",
+            // MQTT has these four counters too, and the registry requires the same help for both.
+            produced_bytes: metric!(registry,
+                IntCounter "mainstem_produced_bytes_total" {"protocol" = "kafka"},
+                "Bytes of record batches acknowledged to producers, by protocol."
             )?,
-            produced_records: flow(
-                registry,
-                "mainstem_produced_records_total",
-                "Records acknowledged to producers, by protocol.",
+            produced_records: metric!(registry,
+                IntCounter "mainstem_produced_records_total" {"protocol" = "kafka"},
+                "Records acknowledged to producers, by protocol."
             )?,
-            fetched_bytes: flow(
-                registry,
-                "mainstem_fetched_bytes_total",
-                "Bytes of record batches sent to consumers, by protocol.",
+            fetched_bytes: metric!(registry,
+                IntCounter "mainstem_fetched_bytes_total" {"protocol" = "kafka"},
+                "Bytes of record batches sent to consumers, by protocol."
             )?,
-            fetched_records: flow(
-                registry,
-                "mainstem_fetched_records_total",
-                "Records sent to consumers, by protocol.",
+            fetched_records: metric!(registry,
+                IntCounter "mainstem_fetched_records_total" {"protocol" = "kafka"},
+                "Records sent to consumers, by protocol."
             )?,
-            produce_durable,
-            fetch_sessions: gauge(
-                registry,
-                "mainstem_kafka_fetch_sessions",
-                "Cached incremental fetch sessions.",
+            produce_durable: metric!(registry, Histogram "mainstem_produce_durable_seconds",
+                "Latency from reading a produce request with acks=all until its batches are as \
+                 durable as their topics require, in seconds.",
+                buckets = LATENCY_BUCKETS_S
             )?,
-            parked_fetches: gauge(
-                registry,
-                "mainstem_kafka_parked_fetches",
-                "Fetch requests that wait for records.",
+            fetch_sessions: metric!(registry, IntGauge "mainstem_kafka_fetch_sessions",
+                "Cached incremental fetch sessions."
             )?,
-            fetch_wakeups,
+            parked_fetches: metric!(registry, IntGauge "mainstem_kafka_parked_fetches",
+                "Fetch requests that wait for records."
+            )?,
+            fetch_wakeups: metric!(registry, IntCounter "mainstem_kafka_fetch_wakeups_total",
+                "Wake-ups of parked fetches by their partitions."
+            )?,
         })
     }
 
@@ -213,30 +184,6 @@ impl Metrics {
     pub(crate) fn closed(&self, reason: Closed) {
         self.closed.with_label_values(&[reason.label()]).inc();
     }
-}
-
-fn labelled(
-    registry: &Registry,
-    name: &str,
-    help: &str,
-    labels: &[&str],
-) -> Result<IntCounterVec, prometheus::Error> {
-    let counters = IntCounterVec::new(Opts::new(name, help), labels)?;
-    registry.register(Box::new(counters.clone()))?;
-    Ok(counters)
-}
-
-fn gauge(registry: &Registry, name: &str, help: &str) -> Result<IntGauge, prometheus::Error> {
-    let gauge = IntGauge::new(name, help)?;
-    registry.register(Box::new(gauge.clone()))?;
-    Ok(gauge)
-}
-
-/// Registers a counter that MQTT has too. Each protocol has its own constant label.
-fn flow(registry: &Registry, name: &str, help: &str) -> Result<IntCounter, prometheus::Error> {
-    let counter = IntCounter::with_opts(Opts::new(name, help).const_label("protocol", "kafka"))?;
-    registry.register(Box::new(counter.clone()))?;
-    Ok(counter)
 }
 
 #[cfg(test)]

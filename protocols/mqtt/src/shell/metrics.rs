@@ -3,10 +3,8 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use mainstem_broker::{QoS, Rejection};
-use prometheus::{
-    Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts,
-    Registry,
-};
+use mainstem_env::metric;
+use prometheus::{Histogram, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Registry};
 
 use crate::codec::{Version, packet::PacketType};
 
@@ -73,89 +71,63 @@ pub(crate) struct LiveConnection(IntGauge);
 
 impl Metrics {
     pub(crate) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
-        let connections = IntGaugeVec::new(
-            Opts::new("mainstem_mqtt_connections", "Connected MQTT clients."),
-            &["version"],
+        let received = metric!(registry,
+            IntCounterVec "mainstem_mqtt_packets_received_total" ["type"],
+            "Packets received from MQTT clients."
         )?;
-        let received = by_type(
-            registry,
-            "mainstem_mqtt_packets_received_total",
-            "Packets received from MQTT clients.",
+        let sent = metric!(registry, IntCounterVec "mainstem_mqtt_packets_sent_total" ["type"],
+            "Packets queued for sending to MQTT clients."
         )?;
-        let sent = by_type(
-            registry,
-            "mainstem_mqtt_packets_sent_total",
-            "Packets queued for sending to MQTT clients.",
-        )?;
-        let disconnects = IntCounterVec::new(
-            Opts::new(
-                "mainstem_mqtt_disconnects_total",
-                "MQTT connections closed or rejected, by reason.",
-            ),
-            &["reason"],
+        let disconnects = metric!(registry,
+            IntCounterVec "mainstem_mqtt_disconnects_total" ["reason"],
+            "MQTT connections closed or rejected, by reason."
         )?;
         // An alert would miss the first increase of a series that does not begin at 0.
         for reason in ["connection_lost", "keep_alive", "taken_over"] {
             disconnects.with_label_values(&[reason]);
         }
-        let publish_seconds = HistogramVec::new(
-            HistogramOpts::new(
-                "mainstem_mqtt_publish_seconds",
-                "Latency from decoding a PUBLISH until it can be acknowledged, in seconds.",
-            )
-            .buckets(PUBLISH_SECONDS.to_vec()),
-            &["qos"],
+        let publish_seconds = metric!(registry,
+            HistogramVec "mainstem_mqtt_publish_seconds" ["qos"],
+            "Latency from decoding a PUBLISH until it can be acknowledged, in seconds.",
+            buckets = PUBLISH_SECONDS
         )?;
-        let unsent = IntCounterVec::new(
-            Opts::new(
-                "mainstem_mqtt_unsent_total",
-                "Messages dispatched to an MQTT connection but not sent to the client, by reason.",
-            ),
-            &["reason"],
-        )?;
-        let rejected = IntCounterVec::new(
-            Opts::new(
-                "mainstem_mqtt_rejected_total",
-                "MQTT publishes and subscriptions rejected, by packet type and reason.",
-            ),
-            &["type", "reason"],
+        let rejected = metric!(registry,
+            IntCounterVec "mainstem_mqtt_rejected_total" ["type", "reason"],
+            "MQTT publishes and subscriptions rejected, by packet type and reason."
         )?;
         for rejection in Rejection::ALL {
             rejected.with_label_values(&["publish", rejection.label()]);
         }
-        registry.register(Box::new(rejected.clone()))?;
-        registry.register(Box::new(connections.clone()))?;
-        registry.register(Box::new(disconnects.clone()))?;
-        registry.register(Box::new(publish_seconds.clone()))?;
-        registry.register(Box::new(unsent.clone()))?;
         Ok(Self {
-            connections,
-            received,
-            sent,
+            connections: metric!(registry, IntGaugeVec "mainstem_mqtt_connections" ["version"],
+                "Connected MQTT clients."
+            )?,
+            received: TYPES.map(|kind| received.with_label_values(&[kind])),
+            sent: TYPES.map(|kind| sent.with_label_values(&[kind])),
             disconnects,
             publish_seconds: ["0", "1", "2"].map(|qos| publish_seconds.with_label_values(&[qos])),
-            unsent,
+            unsent: metric!(registry, IntCounterVec "mainstem_mqtt_unsent_total" ["reason"],
+                "Messages dispatched to an MQTT connection but not sent to the client, by reason."
+            )?,
             unsent_total: AtomicU64::new(0),
             rejected,
-            produced_bytes: flow(
-                registry,
-                "mainstem_produced_bytes_total",
-                "Bytes of record batches acknowledged to producers, by protocol.",
+            // Kafka has these four counters too, and the registry requires the same help for both.
+            // For MQTT, a batch in that help means one message, and its bytes are the payload.
+            produced_bytes: metric!(registry,
+                IntCounter "mainstem_produced_bytes_total" {"protocol" = "mqtt"},
+                "Bytes of record batches acknowledged to producers, by protocol."
             )?,
-            produced_records: flow(
-                registry,
-                "mainstem_produced_records_total",
-                "Records acknowledged to producers, by protocol.",
+            produced_records: metric!(registry,
+                IntCounter "mainstem_produced_records_total" {"protocol" = "mqtt"},
+                "Records acknowledged to producers, by protocol."
             )?,
-            fetched_bytes: flow(
-                registry,
-                "mainstem_fetched_bytes_total",
-                "Bytes of record batches sent to consumers, by protocol.",
+            fetched_bytes: metric!(registry,
+                IntCounter "mainstem_fetched_bytes_total" {"protocol" = "mqtt"},
+                "Bytes of record batches sent to consumers, by protocol."
             )?,
-            fetched_records: flow(
-                registry,
-                "mainstem_fetched_records_total",
-                "Records sent to consumers, by protocol.",
+            fetched_records: metric!(registry,
+                IntCounter "mainstem_fetched_records_total" {"protocol" = "mqtt"},
+                "Records sent to consumers, by protocol."
             )?,
         })
     }
@@ -241,25 +213,6 @@ impl Metrics {
     }
 }
 
-fn by_type(
-    registry: &Registry,
-    name: &str,
-    help: &str,
-) -> Result<[IntCounter; 16], prometheus::Error> {
-    let counters = IntCounterVec::new(Opts::new(name, help), &["type"])?;
-    registry.register(Box::new(counters.clone()))?;
-    Ok(TYPES.map(|kind| counters.with_label_values(&[kind])))
-}
-
-/// Registers a counter that Kafka has too, with a constant `protocol` label. The registry accepts
-/// both counters only if their help is the same. For MQTT, a batch in that help means one message,
-/// and its bytes are the payload.
-fn flow(registry: &Registry, name: &str, help: &str) -> Result<IntCounter, prometheus::Error> {
-    let counter = IntCounter::with_opts(Opts::new(name, help).const_label("protocol", "mqtt"))?;
-    registry.register(Box::new(counter.clone()))?;
-    Ok(counter)
-}
-
 // === impl LiveConnection ===
 
 impl Drop for LiveConnection {
@@ -270,6 +223,8 @@ impl Drop for LiveConnection {
 
 #[cfg(test)]
 mod tests {
+    use prometheus::Opts;
+
     use super::*;
 
     /// The help texts of the Kafka protocol, which registers the same names.

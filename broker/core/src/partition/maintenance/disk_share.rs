@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use mainstem_env::metric;
 use mainstem_log::Partition;
 use mainstem_metadata::{Topic, TopicOrigin};
 use mainstem_record::{PartitionId, SegmentId, TopicId};
@@ -143,12 +144,11 @@ pub(super) fn is_tiered_member(maintenance: &Maintenance, partition: &Partition)
 
 impl DiskShare {
     pub(crate) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
-        let deleted_bytes = IntCounter::new(
-            "mainstem_log_disk_share_deleted_bytes_total",
+        let deleted_bytes = metric!(registry,
+            IntCounter "mainstem_log_disk_share_deleted_bytes_total",
             "Bytes deleted before their topic's retention, to keep the topics that MQTT created \
-             within their share of the disk.",
+             within their share of the disk."
         )?;
-        registry.register(Box::new(deleted_bytes.clone()))?;
         Ok(Self {
             deleted_bytes,
             trims: Mutex::default(),

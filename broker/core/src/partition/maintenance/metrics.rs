@@ -1,5 +1,6 @@
 //! The metrics of compaction and repacking.
 
+use mainstem_env::metric;
 use prometheus::{Counter, Gauge, IntCounter, IntGauge, Registry};
 
 #[derive(Debug, Clone)]
@@ -24,57 +25,37 @@ pub(super) struct RepackMetrics {
     pub(super) bytes_out: IntCounter,
 }
 
-fn counter(registry: &Registry, name: &str, help: &str) -> Result<IntCounter, prometheus::Error> {
-    let counter = IntCounter::new(name, help)?;
-    registry.register(Box::new(counter.clone()))?;
-    Ok(counter)
-}
-
 // === impl CleanerMetrics ===
 
 impl CleanerMetrics {
     pub(super) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
-        let counter = |name, help| counter(registry, name, help);
-        let seconds = Counter::new(
-            "mainstem_compaction_seconds_total",
-            "Time spent on compaction, including throttling, in seconds.",
-        )?;
-        registry.register(Box::new(seconds.clone()))?;
-        let dirty_ratio_max = Gauge::new(
-            "mainstem_compaction_dirty_ratio_max",
-            "Highest dirty ratio (share of bytes not yet compacted) of any compacted partition.",
-        )?;
-        registry.register(Box::new(dirty_ratio_max.clone()))?;
-        let uncleanable = IntGauge::new(
-            "mainstem_compaction_uncleanable_partitions",
-            "Partitions excluded from compaction because of corruption.",
-        )?;
-        registry.register(Box::new(uncleanable.clone()))?;
         Ok(Self {
-            runs: counter(
-                "mainstem_compaction_runs_total",
-                "Partition compactions completed.",
+            runs: metric!(registry, IntCounter "mainstem_compaction_runs_total",
+                "Partition compactions completed."
             )?,
-            failures: counter(
-                "mainstem_compaction_failures_total",
-                "Partition compactions that failed.",
+            failures: metric!(registry, IntCounter "mainstem_compaction_failures_total",
+                "Partition compactions that failed."
             )?,
-            given_up: counter(
-                "mainstem_compaction_given_up_total",
-                "Compactions aborted because too few replicas had the new segment or the \
-                 segments changed concurrently.",
+            given_up: metric!(registry, IntCounter "mainstem_compaction_given_up_total",
+                "Compactions aborted because too few replicas had the new segment or the segments \
+                 changed concurrently."
             )?,
-            seconds,
-            bytes_in: counter(
-                "mainstem_compaction_bytes_in_total",
-                "Bytes of the segments that compaction replaced.",
+            seconds: metric!(registry, Counter "mainstem_compaction_seconds_total",
+                "Time spent on compaction, including throttling, in seconds."
             )?,
-            bytes_out: counter(
-                "mainstem_compaction_bytes_out_total",
-                "Bytes of the segments that compaction produced.",
+            bytes_in: metric!(registry, IntCounter "mainstem_compaction_bytes_in_total",
+                "Bytes of the segments that compaction replaced."
             )?,
-            dirty_ratio_max,
-            uncleanable,
+            bytes_out: metric!(registry, IntCounter "mainstem_compaction_bytes_out_total",
+                "Bytes of the segments that compaction produced."
+            )?,
+            dirty_ratio_max: metric!(registry, Gauge "mainstem_compaction_dirty_ratio_max",
+                "Highest dirty ratio (share of bytes not yet compacted) of any compacted \
+                 partition."
+            )?,
+            uncleanable: metric!(registry, IntGauge "mainstem_compaction_uncleanable_partitions",
+                "Partitions excluded from compaction because of corruption."
+            )?,
         })
     }
 }
@@ -83,33 +64,24 @@ impl CleanerMetrics {
 
 impl RepackMetrics {
     pub(super) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
-        let counter = |name, help| counter(registry, name, help);
-        let seconds = Counter::new(
-            "mainstem_compaction_repack_seconds_total",
-            "Time spent on repacking MQTT batches, including throttling, in seconds.",
-        )?;
-        registry.register(Box::new(seconds.clone()))?;
         Ok(Self {
-            segments: counter(
-                "mainstem_compaction_repack_segments_total",
-                "Segments whose MQTT batches were repacked.",
+            segments: metric!(registry, IntCounter "mainstem_compaction_repack_segments_total",
+                "Segments whose MQTT batches were repacked."
             )?,
-            skipped: counter(
-                "mainstem_compaction_repack_skipped_total",
-                "Segments left as they are, because repacking would save too little.",
+            skipped: metric!(registry, IntCounter "mainstem_compaction_repack_skipped_total",
+                "Segments left as they are, because repacking would save too little."
             )?,
-            failures: counter(
-                "mainstem_compaction_repack_failures_total",
-                "Repacks that failed or could not be committed.",
+            failures: metric!(registry, IntCounter "mainstem_compaction_repack_failures_total",
+                "Repacks that failed or could not be committed."
             )?,
-            seconds,
-            bytes_in: counter(
-                "mainstem_compaction_repack_bytes_in_total",
-                "Bytes of the segments that repacking replaced.",
+            seconds: metric!(registry, Counter "mainstem_compaction_repack_seconds_total",
+                "Time spent on repacking MQTT batches, including throttling, in seconds."
             )?,
-            bytes_out: counter(
-                "mainstem_compaction_repack_bytes_out_total",
-                "Bytes of the segments that repacking produced.",
+            bytes_in: metric!(registry, IntCounter "mainstem_compaction_repack_bytes_in_total",
+                "Bytes of the segments that repacking replaced."
+            )?,
+            bytes_out: metric!(registry, IntCounter "mainstem_compaction_repack_bytes_out_total",
+                "Bytes of the segments that repacking produced."
             )?,
         })
     }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use mainstem_config::BATCH_BYTES_MAX;
+use mainstem_env::metric;
 use mainstem_metadata::schemas::{SchemaFormat, TopicSchema};
 use mainstem_record::{
     BATCH_HEADER_BYTES, BatchBuilder, BatchError, BatchOptions, FrameMark, TopicId, records,
@@ -23,13 +24,10 @@ pub struct Framing {
 }
 
 pub(super) fn register_unframed(registry: &Registry) -> Result<IntCounter, prometheus::Error> {
-    let unframed = IntCounter::new(
-        "mainstem_schema_unframed_records_total",
+    metric!(registry, IntCounter "mainstem_schema_unframed_records_total",
         "Records of producers in a framed topic that name none of its schema ids, and reach MQTT \
-         unchanged.",
-    )?;
-    registry.register(Box::new(unframed.clone()))?;
-    Ok(unframed)
+         unchanged."
+    )
 }
 
 /// Returns the mark of a value that begins with the prefix of one of the schema's versions.

@@ -2,10 +2,11 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use mainstem_env::metric;
 use mainstem_metadata::{Command, CommitTier, ManifestRef, ProposeError, TierChange};
 use mainstem_record::{LeaderEpoch, Offset};
 use mainstem_tier::{Entry, Key};
-use prometheus::{IntCounter, IntCounterVec, Opts, Registry};
+use prometheus::{IntCounter, Registry};
 
 use super::{Catalog, DutyError, NextRun, PartitionView, UploadWorker};
 use crate::tier::describe::{describe, origin};
@@ -46,12 +47,9 @@ pub(super) struct CommitMetrics {
 
 impl CommitMetrics {
     pub(super) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
-        let options = Opts::new(
-            "mainstem_tier_commits_total",
-            "Manifests that this node proposed to the metadata, by result.",
-        );
-        let commits = IntCounterVec::new(options, &["result"])?;
-        registry.register(Box::new(commits.clone()))?;
+        let commits = metric!(registry, IntCounterVec "mainstem_tier_commits_total" ["result"],
+            "Manifests that this node proposed to the metadata, by result."
+        )?;
         Ok(Self {
             committed: commits.with_label_values(&["committed"]),
             rejected: commits.with_label_values(&["rejected"]),

@@ -197,7 +197,8 @@ impl TestWorld {
     }
 
     pub(super) fn start(self: &Arc<Self>, config: GroupConfig) -> Groups {
-        let groups = Groups::with_world(self.clone(), config, Metrics::new());
+        let metrics = Metrics::register(&prometheus::Registry::new()).expect("metrics");
+        let groups = Groups::with_world(self.clone(), config, metrics);
         groups.coordinator.starts.get_or_init(|| self.clone());
         for (index, epoch) in self.led() {
             let term = groups.coordinator.runtime.terms.begin(index, epoch);

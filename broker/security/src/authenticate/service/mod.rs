@@ -14,9 +14,9 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use mainstem_broker_core::{BrokerError, Caller, Core, Protocol};
-use mainstem_env::BoxFuture;
+use mainstem_env::{BoxFuture, metric};
 use parking_lot::Mutex;
-use prometheus::{Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGauge, Opts};
+use prometheus::{Histogram, IntCounter, IntCounterVec, IntGauge};
 use ring::hmac;
 use serde::Serialize;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -152,34 +152,26 @@ impl Attempt<'_> {
 
 impl Metrics {
     fn register(core: &Core) -> Result<Self, BrokerError> {
-        let requests = Opts::new(
-            "mainstem_auth_http_requests_total",
-            "Calls of the login service, by result: allow, deny, error or timeout.",
-        );
-        let duration = HistogramOpts::new(
-            "mainstem_auth_http_request_duration_seconds",
-            "How long calls of the login service took, without their wait in the queue.",
-        );
         let metrics = Self {
-            requests: IntCounterVec::new(requests, &["result"])?,
-            duration: Histogram::with_opts(duration.buckets(DURATION_BUCKETS_S.into()))?,
-            cache_hits: IntCounter::new(
-                "mainstem_auth_http_cache_hits_total",
-                "Logins that a cached answer of the login service decided.",
+            requests: metric!(core.registry,
+                IntCounterVec "mainstem_auth_http_requests_total" ["result"],
+                "Calls of the login service, by result: allow, deny, error or timeout."
             )?,
-            waiting: IntGauge::new(
-                "mainstem_auth_http_queue",
-                "Logins that wait for their turn to call the login service.",
+            duration: metric!(core.registry,
+                Histogram "mainstem_auth_http_request_duration_seconds",
+                "How long calls of the login service took, without their wait in the queue.",
+                buckets = DURATION_BUCKETS_S
+            )?,
+            cache_hits: metric!(core.registry, IntCounter "mainstem_auth_http_cache_hits_total",
+                "Logins that a cached answer of the login service decided."
+            )?,
+            waiting: metric!(core.registry, IntGauge "mainstem_auth_http_queue",
+                "Logins that wait for their turn to call the login service."
             )?,
         };
         for result in ["allow", "deny", "error", "timeout"] {
             metrics.requests.with_label_values(&[result]);
         }
-        let registry = &core.registry;
-        registry.register(Box::new(metrics.requests.clone()))?;
-        registry.register(Box::new(metrics.duration.clone()))?;
-        registry.register(Box::new(metrics.cache_hits.clone()))?;
-        registry.register(Box::new(metrics.waiting.clone()))?;
         Ok(metrics)
     }
 }
