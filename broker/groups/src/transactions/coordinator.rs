@@ -70,7 +70,7 @@ impl Coordinator {
             core: log.core.clone(),
             runtime: Runtime::new(STATE_TOPIC, log.clone()),
             log,
-            table: TransactionTable::new(metrics.clone()),
+            table: TransactionTable::new(&metrics),
             timers: Timers::default(),
             markers,
             metrics,
@@ -177,7 +177,7 @@ impl Coordinator {
     ) -> Result<Arc<Entry>, ErrorCode> {
         match (self.table.get(term, id)?, request) {
             (Some(entry), _) => Ok(entry),
-            (None, Request::Init { .. }) if self.metrics.ids.get() >= IDS_MAX => {
+            (None, Request::Init { .. }) if self.table.ids.get() >= IDS_MAX => {
                 self.report(id, Limit::Ids);
                 Err(ErrorCode::CoordinatorNotAvailable)
             }
@@ -248,7 +248,7 @@ impl Coordinator {
         };
         let is_cut = self.check_gaps(entry, state.as_deref(), &mut next)?;
         let was_ongoing = state.is_some_and(|state| state.status == Status::Ongoing);
-        if next.status == Status::Ongoing && !was_ongoing && self.metrics.open.get() >= OPEN_MAX {
+        if next.status == Status::Ongoing && !was_ongoing && self.table.open.get() >= OPEN_MAX {
             self.report(&entry.id, Limit::Open);
             return Err(ErrorCode::ConcurrentTransactions);
         }

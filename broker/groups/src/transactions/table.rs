@@ -1,10 +1,17 @@
 //! The transactional ids of this node, in memory.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicI64, Ordering},
+    },
+    time::Duration,
+};
 
 use dashmap::DashMap;
 use mainstem_broker_core::{ErrorCode, coordinator::Term};
 use parking_lot::{Mutex, MutexGuard};
+use prometheus::IntGauge;
 
 use super::{machine::TransactionState, metrics::Metrics};
 
@@ -33,10 +40,37 @@ pub(super) struct Slot {
     pub(super) is_watched: bool,
 }
 
-/// The entries of all ids. The table also maintains the gauges of ids and open transactions.
+/// The entries of all ids, and the counts to which the coordinator's limits apply.
 pub(super) struct TransactionTable {
     entries: DashMap<Arc<str>, Arc<Entry>>,
-    metrics: Metrics,
+    /// The number of ids that have a state.
+    pub(super) ids: Count,
+    /// The number of open transactions.
+    pub(super) open: Count,
+}
+
+/// A count that a limit is checked against. The gauge only reports the count.
+pub(super) struct Count {
+    value: AtomicI64,
+    gauge: IntGauge,
+}
+
+// === impl Count ===
+
+impl Count {
+    fn new(gauge: IntGauge) -> Self {
+        let value = AtomicI64::new(0);
+        Self { value, gauge }
+    }
+
+    pub(super) fn get(&self) -> i64 {
+        self.value.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn add(&self, change: i64) {
+        self.value.fetch_add(change, Ordering::Relaxed);
+        self.gauge.add(change);
+    }
 }
 
 // === impl Entry ===
@@ -58,9 +92,12 @@ impl Entry {
 // === impl TransactionTable ===
 
 impl TransactionTable {
-    pub(super) fn new(metrics: Metrics) -> Self {
-        let entries = DashMap::new();
-        Self { entries, metrics }
+    pub(super) fn new(metrics: &Metrics) -> Self {
+        Self {
+            entries: DashMap::new(),
+            ids: Count::new(metrics.ids.clone()),
+            open: Count::new(metrics.open.clone()),
+        }
     }
 
     /// The entry of `id` in this term.
@@ -126,8 +163,8 @@ impl TransactionTable {
         let new = state.as_deref();
         let ids = i64::from(new.is_some()) - i64::from(old.is_some());
         let open = i64::from(is_open(new)) - i64::from(is_open(old));
-        self.metrics.ids.add(ids);
-        self.metrics.open.add(open);
+        self.ids.add(ids);
+        self.open.add(open);
         slot.state = state;
     }
 

@@ -44,7 +44,7 @@ fn rejected(transactions: &Transactions, limit: Limit) -> u64 {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn at_the_limit_on_ids_only_known_ones_are_served() {
     let (_core, transactions, _) = coordinator().await;
-    let ids = &transactions.shared.metrics.ids;
+    let ids = &transactions.shared.coordinator().expect("found").table.ids;
     ids.add(IDS_MAX - 1);
     init(&transactions, "last").await.expect("room for one");
     let beyond = init(&transactions, "beyond").await;
@@ -52,7 +52,8 @@ async fn at_the_limit_on_ids_only_known_ones_are_served() {
     assert_eq!(rejected(&transactions, Limit::Ids), 1);
     init(&transactions, "last").await.expect("a known id");
     assert_eq!(ids.get(), IDS_MAX);
-    ids.dec();
+    assert_eq!(transactions.shared.metrics.ids.get(), IDS_MAX);
+    ids.add(-1);
     init(&transactions, "beyond").await.expect("room again");
 }
 
@@ -62,7 +63,7 @@ async fn at_the_limit_on_open_transactions_none_begins_until_one_ends() {
     let last = init(&transactions, "last").await.expect("an id");
     let beyond = init(&transactions, "beyond").await.expect("an id");
     let add = |id, producer, partition| transactions.add_partitions(id, producer, vec![partition]);
-    let open = &transactions.shared.metrics.open;
+    let open = &transactions.shared.coordinator().expect("found").table.open;
     open.add(OPEN_MAX - 1);
     assert_eq!(add("last", last, partition).await, Ok(()));
     let added = add("beyond", beyond, partition).await;
