@@ -5,7 +5,7 @@
 //! buffered bytes are bounded by the window plus one message. Credit is returned a quarter of a
 //! window at a time.
 
-use std::{collections::VecDeque, pin::pin, sync::Arc};
+use std::{collections::VecDeque, pin::pin, sync::Arc, task::Poll};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -196,7 +196,7 @@ impl StreamReceiver {
     /// Waits for the next message. Returns `None` at the end of the stream. Cancel safe.
     pub async fn recv(&mut self) -> Option<Bytes> {
         loop {
-            if let Some(next) = self.shared.take() {
+            if let Poll::Ready(next) = self.shared.take() {
                 return next;
             }
             self.shared.readable.notified().await;
@@ -261,12 +261,14 @@ impl StreamShared {
         }
     }
 
-    /// Takes the next message. Returns `Some(None)` after the last message, and `None` if no
-    /// message has arrived yet.
-    fn take(&self) -> Option<Option<Bytes>> {
+    /// Takes the next message, which is `None` at the end of the stream. Registers no waker.
+    fn take(&self) -> Poll<Option<Bytes>> {
         let mut state = self.state.lock();
         let Some(message) = state.inbox.pop_front() else {
-            return state.in_end.as_ref().map(|_| None);
+            return match state.in_end {
+                Some(_) => Poll::Ready(None),
+                None => Poll::Pending,
+            };
         };
         state.taken += cost(message.len()) as u32;
         if state.taken >= CREDIT_BYTES && state.in_end.is_none() {
@@ -275,7 +277,7 @@ impl StreamShared {
             let payload = Bytes::copy_from_slice(&taken.to_le_bytes());
             self.send_control(Kind::Credit, payload);
         }
-        Some(Some(message))
+        Poll::Ready(Some(message))
     }
 
     fn end(&self) {

@@ -24,16 +24,34 @@ pub struct Commits {
     prepared: BTreeMap<String, TransactionState>,
     /// The ids in `prepared` that the window waits for.
     awaited: BTreeSet<String>,
-    /// The completed commits. `None` outside a window, and once the state of a commit has lacked a
-    /// partition.
-    spans: Option<Vec<(String, CommitSpans)>>,
+    window: Window,
+}
+
+/// The collection of the commits that have completed since [`Commits::begin`].
+#[derive(Default)]
+enum Window {
+    /// No commits are being collected.
+    #[default]
+    Closed,
+    /// The window holds every completed commit, with its transactional id.
+    Known(Vec<(String, CommitSpans)>),
+    /// A record was unreadable, or the state of a commit lacked a partition.
+    Unknown,
+}
+
+impl Window {
+    fn mark_unknown(&mut self) {
+        if matches!(self, Self::Known(_)) {
+            *self = Self::Unknown;
+        }
+    }
 }
 
 impl Commits {
     /// Applies the next record of any partition of the topic.
     pub fn apply(&mut self, key: &[u8], value: Option<&[u8]>) {
         let Ok((id, state)) = store::decode(key, value) else {
-            self.spans = None;
+            self.window.mark_unknown();
             return;
         };
         let before = self.prepared.remove(&id);
@@ -54,17 +72,17 @@ impl Commits {
         }
         let found = before.zip(next);
         match (
-            &mut self.spans,
+            &mut self.window,
             found.and_then(|(one, next)| spans(&one, &next)),
         ) {
-            (Some(all), Some(found)) => all.push((id, found)),
-            (all, _) => *all = None,
+            (Window::Known(all), Some(found)) => all.push((id, found)),
+            (window, _) => window.mark_unknown(),
         }
     }
 
     /// Opens a window.
     pub fn begin(&mut self) {
-        self.spans = Some(Vec::new());
+        self.window = Window::Known(Vec::new());
     }
 
     /// Keeps the window open until the commits that are decided by now have completed.
@@ -80,7 +98,10 @@ impl Commits {
     /// Closes the window, and returns the commits with their transactional ids, in order for each
     /// id. Returns `None` if the offsets of any commit are unknown.
     pub fn finish(&mut self) -> Option<Vec<(String, CommitSpans)>> {
-        self.spans.take()
+        match std::mem::take(&mut self.window) {
+            Window::Known(all) => Some(all),
+            Window::Closed | Window::Unknown => None,
+        }
     }
 }
 

@@ -3,7 +3,9 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use openraft::{ServerState, error::Fatal, raft::VoteRequest, storage::RaftLogStorage};
+use openraft::{
+    ServerState, StorageError, error::Fatal, raft::VoteRequest, storage::RaftLogStorage,
+};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
@@ -175,7 +177,7 @@ impl RaftLog {
         // This node may have voted for another one while it was reading the log.
         let stands =
             |last: &_| self.would_win(voters) && doubt.backs(*last, voters, self.env.now());
-        let Some(last) = last.filter(stands) else {
+        let Some(last) = last.ok().filter(stands) else {
             return false;
         };
         let Some(leap) = doubt.leap(voters, self.env.random_u64()) else {
@@ -195,7 +197,7 @@ impl RaftLog {
 
     /// Sends a pre-vote to all voters, and waits for a majority or for [`ROUND_MAX`].
     async fn ask_voters(&self, voters: &[BTreeSet<NodeId>]) {
-        let Some(last) = self.last_log_id().await else {
+        let Ok(last) = self.last_log_id().await else {
             return;
         };
         let asked = self.env.now();
@@ -222,10 +224,10 @@ impl RaftLog {
         let _ = self.env.timeout(ROUND_MAX, majority).await;
     }
 
-    /// The end of the log; the outer `None` if the store has failed.
-    async fn last_log_id(&self) -> Option<Option<LogId>> {
-        let state = self.log.clone().get_log_state().await.ok()?;
-        Some(state.last_log_id)
+    /// Returns the id of the last entry, or `None` if the log is empty.
+    async fn last_log_id(&self) -> Result<Option<LogId>, StorageError<NodeId>> {
+        let state = self.log.clone().get_log_state().await?;
+        Ok(state.last_log_id)
     }
 
     /// Returns whether this node grants a pre-vote to a log that ends at `last`. A grant postpones
@@ -241,7 +243,7 @@ impl RaftLog {
             return false;
         }
         let ours = self.last_log_id().await;
-        let grants = ours.is_some_and(|ours| would_vote(last, ours));
+        let grants = ours.is_ok_and(|ours| would_vote(last, ours));
         if grants {
             // Two simultaneous candidates would split the votes.
             let random = self.env.random_u64();
