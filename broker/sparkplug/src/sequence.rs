@@ -1,8 +1,12 @@
 //! Finds the signs of a lost birth in an edge node's sequence numbers.
 //!
-//! A birth has QoS 0, so it may never reach the log. An edge node numbers its messages from 0 at its
-//! birth to 255, and then from 0 again. A mere gap in the numbers is taken for lost data, because
-//! the broker asks for no new birth and would stop decoding for good.
+//! An edge node announces the aliases of its metrics in a birth message. That message has QoS 0, so
+//! it may never reach the log, and later data would then be decoded with outdated aliases.
+//!
+//! The edge node gives its birth the number 0, and counts its later messages up to 255, after which
+//! the numbers wrap to 0. An early return to 1 therefore shows that a birth was lost. Any other gap
+//! is treated as lost data, and the aliases stay in use. The broker never requests a new birth, so
+//! dropping the aliases at every gap would stop the decoding until the edge node sends one itself.
 
 use crate::{
     Kind, Topic,

@@ -31,7 +31,7 @@ pub enum Store {
     Users,
     /// Committed offsets of groups, and the ids of Kafka's share groups.
     Offsets,
-    /// MQTT sessions and share groups.
+    /// MQTT sessions and shared subscriptions.
     Sessions,
     /// Retained messages.
     Retained,

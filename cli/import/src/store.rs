@@ -2,8 +2,8 @@
 //!
 //! Messages are stored before sessions, so that no subscription matches an imported message. The
 //! sessions are then written in bulk, each once and together with its queue. Only a session that
-//! joins a share group or has an unreleased publish gets a connection. The QoS 2 publishes that
-//! Mosquitto had not yet released come last, and reach every subscriber.
+//! joins a shared subscription or has an unreleased publish gets a connection. The QoS 2 publishes
+//! that Mosquitto had not yet released come last, and reach every subscriber.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -93,7 +93,7 @@ impl Service {
     pub const USERS: Self = Self(DATA_FIRST + 7);
     /// Verification of transactional writes, and transaction markers.
     pub const TRANSACTIONS: Self = Self(DATA_FIRST + 8);
-    /// Streams between the members of MQTT share groups and their coordinators.
+    /// Streams between the members of MQTT's shared subscriptions and their coordinators.
     pub const MQTT_SHARES: Self = Self(DATA_FIRST + 9);
     /// Requests of operators about MQTT clients, sent to every broker.
     pub const MQTT_ADMIN: Self = Self(DATA_FIRST + 10);

@@ -1,5 +1,6 @@
-//! Tracks which records a share group has delivered, and to which member. The ledger follows the
-//! share partitions of Kafka's KIP-932, and has no I/O, no clock and no protocol.
+//! Tracks which records a share group or a shared subscription has delivered, and to which member.
+//! The ledger follows the share partitions of Kafka's KIP-932, and has no I/O,
+//! no clock and no protocol.
 //!
 //! ```text
 //!              acquire                acknowledge
@@ -44,7 +45,7 @@ pub use self::{
 /// The internal topic with the state of Kafka's share groups.
 pub const STATE_TOPIC: &str = crate::internal_topics::SHARE_GROUP_STATE;
 
-/// A member of a share group. An id is never reused.
+/// A member of a share group or of a shared subscription. An id is never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct MemberId(pub u64);
 

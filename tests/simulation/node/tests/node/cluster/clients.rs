@@ -24,7 +24,7 @@ const SAFE: (&str, &str) = ("min.insync.replicas", "2");
 /// Retained messages. They are replaced one after another, so that each has to outlive some faults.
 const LAMPS: [&str; 8] = ["a", "b", "c", "d", "e", "f", "g", "h"];
 
-/// The start of the filter of the share group.
+/// The start of the filter of the shared subscription.
 const SHARED_GAUGES: &str = "$share/workers/gauges";
 
 /// All of them.
@@ -33,7 +33,7 @@ pub(super) struct Clients {
     at_least_once: Publisher,
     exactly_once: Publisher,
     subscriber: Subscriber,
-    /// The members of a share group.
+    /// The members of a shared subscription.
     workers: [Subscriber; 2],
     consumer: Consumer,
     retained: Vec<Retained>,
@@ -160,7 +160,7 @@ impl Clients {
         self.subscriber.check("gauges", gauges.sent());
         self.subscriber.check("meters", meters.sent());
         assert!(delivered.is_ok(), "all has come, and the subscriber waits");
-        check_share_group(&mut self.workers, door, gauges.sent()).await;
+        check_shared_subscription(&mut self.workers, door, gauges.sent()).await;
         for retained in &self.retained {
             // What nobody waits for any more may still come.
             let settles = async {
@@ -178,7 +178,11 @@ impl Clients {
 }
 
 /// Each message has reached a member, or reaches the one that still connects.
-async fn check_share_group([gone, last]: &mut [Subscriber; 2], door: &Door, sent: &[String]) {
+async fn check_shared_subscription(
+    [gone, last]: &mut [Subscriber; 2],
+    door: &Door,
+    sent: &[String],
+) {
     let lacks =
         |worker: &Subscriber, value: &String| !worker.has("gauges", std::slice::from_ref(value));
     let mut left = sent.to_vec();
@@ -186,7 +190,10 @@ async fn check_share_group([gone, last]: &mut [Subscriber; 2], door: &Door, sent
     let living = last.live(door, |last| last.has("gauges", &left));
     let _ = door.clients.timeout(FINISHES, living).await;
     left.retain(|value| lacks(last, value));
-    assert!(left.is_empty(), "no member of the share group got {left:?}");
+    assert!(
+        left.is_empty(),
+        "no member of the shared subscription got {left:?}"
+    );
 }
 
 /// All records of a topic, by its leader.
