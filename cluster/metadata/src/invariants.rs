@@ -33,8 +33,8 @@ pub fn check_chain<'a>(
     Ok(())
 }
 
-/// Checks I-SEAL-10 and R7 on one segment at two moments: the state transition is legal, and the
-/// version has grown if the ISR, ELR, leader, state or `min_insync` has changed.
+/// Checks one segment at two moments: the state transition is legal (I-SEAL-10), and the version
+/// has grown if the ISR, ELR, leader, state or `min_insync` has changed.
 ///
 /// # Errors
 /// Returns a message with both records.

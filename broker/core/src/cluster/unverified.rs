@@ -8,7 +8,8 @@ use std::collections::BTreeSet;
 use mainstem_metadata::{Image, SegmentRecord, SegmentState};
 use mainstem_record::BrokerId;
 
-/// Returns the offline brokers that the seal of `segment` waits for under R47.
+/// Returns the offline brokers that the seal of `segment` waits for because no verified replica has
+/// certified the end (R47).
 fn awaited_by(image: &Image, segment: &SegmentRecord) -> Vec<BrokerId> {
     if segment.state != SegmentState::Sealing {
         return Vec::new();

@@ -57,7 +57,7 @@ pub(super) fn register(image: &mut Image, command: &Command) -> Result<Applied, 
             incarnation: before.incarnation,
         });
     }
-    if current != *expected && Rule::R1.holds() {
+    if current != *expected && Rule::REGISTER_ONCE_PER_START.holds() {
         return Err(ApplyError::StaleIncarnation { current });
     }
     if before.is_some_and(|broker| broker.removed && broker.directory_id == *directory_id) {
@@ -113,7 +113,7 @@ pub(super) fn register(image: &mut Image, command: &Command) -> Result<Applied, 
     let may_be_short = directory_life.is_some() && image.feature_level >= FeatureLevel::V3;
     for_each_segment(image, |segment| {
         let mut after = names(segment, *id).then(|| restarted(segment, now, proof))??;
-        // R46: the broker is unverified only if it is still in the ISR or the ELR.
+        // The broker is unverified only if it is still in the ISR or the ELR (R46).
         if may_be_short && after.is_eligible(*id) {
             unverify(&mut after, *id);
         } else if segment.is_eligible(*id) && !after.is_eligible(*id) {
@@ -159,7 +159,7 @@ fn is_repeated(before: &Broker, command: &Command) -> bool {
         && before.request == *request
         && before.directory_id == *directory_id
         && !before.lost
-        && Rule::R1.holds()
+        && Rule::REGISTER_ONCE_PER_START.holds()
 }
 
 impl RestartProof {
@@ -181,7 +181,9 @@ impl RestartProof {
         }
         // Builds before format 3 stored no proofs, and assumed that all data was kept.
         let proves = |claimed: Option<Incarnation>| {
-            before.request.is_nil() || claimed == Some(before.incarnation) || !Rule::R2.holds()
+            before.request.is_nil()
+                || claimed == Some(before.incarnation)
+                || !Rule::INTACT_NEEDS_PROOF.holds()
         };
         let intact = proves(intact);
         Self {
@@ -224,9 +226,9 @@ fn restarted(segment: &SegmentRecord, now: Member, proof: RestartProof) -> Optio
         .position(|copy| copy.broker == now.broker)?;
     let mut after = segment.clone();
     let copy = after.complete.get_mut(index)?;
-    let is_kept = (proof.covers(segment.flush) && Rule::R3.holds())
+    let is_kept = (proof.covers(segment.flush) && Rule::INTACT_KEEPS_ENTRIES.holds())
         || (proof.synced && copy.durable)
-        || !Rule::R4Complete.holds();
+        || !Rule::UNCLEAN_LOSES_COPIES.holds();
     if is_kept {
         copy.incarnation = now.incarnation;
     } else {
@@ -242,11 +244,12 @@ fn restarted_open(
 ) -> Option<SegmentRecord> {
     let mut after = segment.clone();
     let covered = proof.covers(segment.flush);
-    let keeps = |rule: Rule| (covered && Rule::R3.holds()) || (!covered && !rule.holds());
-    let was_isr = moved(&mut after.isr, now, keeps(Rule::R4Isr));
-    let was_elr = moved(&mut after.elr, now, keeps(Rule::R4Elr));
-    let has_left =
-        (was_isr.is_some() && !keeps(Rule::R4Isr)) || (was_elr.is_some() && !keeps(Rule::R4Elr));
+    let keeps =
+        |rule: Rule| (covered && Rule::INTACT_KEEPS_ENTRIES.holds()) || (!covered && !rule.holds());
+    let was_isr = moved(&mut after.isr, now, keeps(Rule::UNCLEAN_LEAVES_ISR));
+    let was_elr = moved(&mut after.elr, now, keeps(Rule::UNCLEAN_LEAVES_ELR));
+    let has_left = (was_isr.is_some() && !keeps(Rule::UNCLEAN_LEAVES_ISR))
+        || (was_elr.is_some() && !keeps(Rule::UNCLEAN_LEAVES_ELR));
     // The lost set records the incarnation whose data is gone. A later recovery asks the broker's
     // current incarnation.
     if let Some(gone) = was_isr.or(was_elr).filter(|_| has_left)
@@ -256,7 +259,7 @@ fn restarted_open(
         after.lost.push(gone);
     }
     if segment.leader == now.broker && segment.state == SegmentState::Active {
-        if Rule::R5.holds() {
+        if Rule::LEADER_RESTART_SEALS.holds() {
             after.state = SegmentState::Sealing;
         } else {
             after.leader_incarnation = now.incarnation;
@@ -403,7 +406,7 @@ pub(super) fn declare_lost(
     if broker.roles.gateway {
         return Err(ApplyError::RoleConflict { node: broker.id });
     }
-    if !broker.fenced && Rule::R38.holds() {
+    if !broker.fenced && Rule::LOST_ONLY_IF_FENCED.holds() {
         return Err(ApplyError::Alive { broker: broker.id });
     }
     let incarnation = Incarnation(member.incarnation.0.saturating_add(1));
@@ -422,7 +425,7 @@ pub(super) fn declare_lost(
         if after.state != SegmentState::Sealing {
             after.unverified.retain(|other| *other != broker);
         } else if remembers && segment.is_eligible(broker) {
-            // R46: the seal continues without an answer from this broker.
+            // The seal continues without an answer from this broker (R46).
             unverify(&mut after, broker);
         }
         Some(after)

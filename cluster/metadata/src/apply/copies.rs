@@ -17,7 +17,7 @@ use crate::{
 /// Applies one entry of [`Command::AddComplete`](crate::Command::AddComplete).
 pub(super) fn add(image: &mut Image, copy: &SegmentCopy) -> Result<(), ApplyError> {
     let segment = check(image, copy)?;
-    let member = current_incarnation(image, copy.member, Rule::R34)?;
+    let member = current_incarnation(image, copy.member, Rule::STALE_ADDS_NO_COPY)?;
     if find(segment, member).is_some() {
         return Ok(());
     }
@@ -81,7 +81,7 @@ fn mark(
     change: fn(&mut Complete),
 ) -> Result<(), ApplyError> {
     let segment = check(image, copy)?;
-    let member = current_incarnation(image, copy.member, Rule::R34)?;
+    let member = current_incarnation(image, copy.member, Rule::STALE_ADDS_NO_COPY)?;
     let index = find(segment, member).ok_or(ApplyError::NotComplete { member })?;
     let segment = sealed_mut(image, copy.partition, copy.segment)?;
     if let Some(copy) = segment.complete.get_mut(index) {
@@ -103,7 +103,7 @@ pub(super) fn remove(image: &mut Image, copy: &RemoveCopy) -> Result<(), ApplyEr
     let have = segment.complete.len().saturating_sub(1);
     let need = segment.min_insync_count();
     let is_needed = !copy.corrupt && !partition.is_tiered(segment);
-    if is_needed && have < need && Rule::R35.holds() {
+    if is_needed && have < need && Rule::KEEP_ENOUGH_COPIES.holds() {
         return Err(ApplyError::TooFewMembers { have, need });
     }
     let segment = sealed_mut(image, copy.partition, copy.segment)?;

@@ -16,7 +16,7 @@ use crate::{
 pub(super) fn alter(image: &mut Image, change: &AlterIsr) -> Result<u32, ApplyError> {
     let partition = find_partition(image, change.partition)?;
     let segment = open_segment(partition, change.segment)?;
-    check_version(segment, change.version, Rule::R15Version)?;
+    check_version(segment, change.version, Rule::ISR_CHANGE_AT_VERSION)?;
     check_state(segment, SegmentState::Active)?;
     check_distinct(&change.isr)?;
     let mut isr = Vec::with_capacity(change.isr.len());
@@ -26,14 +26,18 @@ pub(super) fn alter(image: &mut Image, change: &AlterIsr) -> Result<u32, ApplyEr
                 broker: member.broker,
             });
         }
-        isr.push(current_incarnation(image, *member, Rule::R15Incarnation)?);
+        isr.push(current_incarnation(
+            image,
+            *member,
+            Rule::ISR_MEMBERS_CURRENT,
+        )?);
     }
     let leader = segment.leader_member();
     if !isr.contains(&leader) {
         return Err(ApplyError::LeaderNotInSync { leader });
     }
     let segment = open_mut(image, change.partition)?;
-    // R46: the leader has verified that each added member has reached the high watermark. A
+    // The leader has verified that each added member has reached the high watermark (R46). A
     // proposal of an unchanged ISR verifies all members.
     let joins = |member: &&Member| !segment.isr.contains(member);
     let is_same = isr.len() == segment.isr.len() && !isr.iter().any(|member| joins(&member));
@@ -50,14 +54,14 @@ pub(super) fn alter(image: &mut Image, change: &AlterIsr) -> Result<u32, ApplyEr
 pub(super) fn evict(image: &mut Image, eviction: &EvictReplica) -> Result<u32, ApplyError> {
     let partition = find_partition(image, eviction.partition)?;
     let segment = open_segment(partition, eviction.segment)?;
-    check_version(segment, eviction.version, Rule::R15Version)?;
+    check_version(segment, eviction.version, Rule::ISR_CHANGE_AT_VERSION)?;
     check_state(segment, SegmentState::Active)?;
     let member = eviction.member;
     if !segment.isr.contains(&member) {
         return Err(ApplyError::NotInSync { member });
     }
     let leader = segment.leader_member();
-    if leader == member && Rule::R20.holds() {
+    if leader == member && Rule::NEVER_EVICT_LEADER.holds() {
         return Err(ApplyError::LeaderNotInSync { leader });
     }
     let left = without(&segment.isr, member.broker).unwrap_or_default();
@@ -70,7 +74,7 @@ pub(super) fn evict(image: &mut Image, eviction: &EvictReplica) -> Result<u32, A
 pub(super) fn begin_seal(image: &mut Image, seal: &BeginSeal) -> Result<u32, ApplyError> {
     let partition = find_partition(image, seal.partition)?;
     let segment = open_segment(partition, seal.segment)?;
-    check_version(segment, seal.version, Rule::R21)?;
+    check_version(segment, seal.version, Rule::BEGIN_SEAL_AT_VERSION)?;
     check_state(segment, SegmentState::Active)?;
     let segment = open_mut(image, seal.partition)?;
     *segment = sealing(segment);
@@ -87,7 +91,7 @@ pub(super) fn sealing(segment: &SegmentRecord) -> SegmentRecord {
 
 /// Increments the segment's version (R7).
 pub(super) fn bump(segment: &mut SegmentRecord) {
-    if Rule::R7.holds() {
+    if Rule::CHANGE_RAISES_VERSION.holds() {
         segment.version = segment.version.saturating_add(1);
     }
 }
@@ -95,12 +99,12 @@ pub(super) fn bump(segment: &mut SegmentRecord) {
 /// Replaces the ISR of an active segment, and updates the ELR to match (R19).
 pub(super) fn set(segment: &mut SegmentRecord, isr: Vec<Member>) {
     if isr.len() < segment.min_insync_count() {
-        if Rule::R19Join.holds() {
+        if Rule::SMALL_ISR_FILLS_ELR.holds() {
             let leavers = segment.isr.iter().filter(|member| !isr.contains(member));
             segment.elr.extend(leavers);
         }
     } else {
-        if Rule::R19Empty.holds() {
+        if Rule::LARGE_ISR_EMPTIES_ELR.holds() {
             segment.elr.clear();
         }
         segment.lost.clear();
@@ -135,7 +139,7 @@ pub(super) fn set_min_insync(segment: &mut SegmentRecord, min_insync: i16) {
     let is_lower = min_insync < segment.min_insync;
     segment.min_insync = min_insync;
     if segment.state == SegmentState::Active && is_lower {
-        if Rule::R13Lower.holds() {
+        if Rule::LOWER_MIN_EMPTIES_ELR.holds() {
             segment.elr.clear();
             forget_ineligible(segment);
         }

@@ -66,7 +66,7 @@ pub(super) fn topic(image: &mut Image, topic: &RestoredTopic) -> Result<Applied,
         next.tier.first_producer_id = next.tier.first_producer_id.max(topic.first_producer_id);
     }
     if image.feature_level >= FeatureLevel::V3 {
-        // R45: the old cluster may have had partitions that are not restored.
+        // The old cluster may have had partitions that are not restored (R45).
         let base = topic
             .partitions
             .iter()

@@ -36,18 +36,18 @@ struct SealedEnd {
 pub(super) fn seal_and_open(image: &mut Image, seal: &SealAndOpen) -> Result<Opened, ApplyError> {
     let partition = find_partition(image, seal.partition)?;
     let segment = open_segment(partition, seal.segment)?;
-    check_version(segment, seal.version, Rule::R29)?;
-    if Rule::R29.holds() {
+    check_version(segment, seal.version, Rule::ROLL_AT_VERSION)?;
+    if Rule::ROLL_AT_VERSION.holds() {
         check_state(segment, SegmentState::Active)?;
     }
     let have = segment.isr.len();
     let need = segment.min_insync_count();
-    if have < need && Rule::R28Min.holds() {
+    if have < need && Rule::ROLL_NEEDS_MIN_INSYNC.holds() {
         return Err(ApplyError::TooFewMembers { have, need });
     }
     let mut complete = Vec::with_capacity(have);
     for member in &segment.isr {
-        complete.push(current_incarnation(image, *member, Rule::R29)?);
+        complete.push(current_incarnation(image, *member, Rule::ROLL_AT_VERSION)?);
     }
     let ending = SealedEnd {
         end: seal.end,
@@ -66,7 +66,7 @@ pub(super) fn commit(image: &mut Image, commit: &CommitSeal) -> Result<Opened, A
     let partition = find_partition(image, commit.partition)?;
     let segment = check_sealing(partition, commit)?;
     let complete = check_complete(image, segment, commit)?;
-    if !is_certified(image, segment, commit) && Rule::R26c.holds() {
+    if !is_certified(image, segment, commit) && Rule::END_IS_CERTIFIED.holds() {
         return Err(ApplyError::NotCertified);
     }
     let next = next_segment(image, commit.partition, segment, &commit.next)?;
@@ -91,10 +91,10 @@ fn is_certified(image: &Image, segment: &SegmentRecord, commit: &CommitSeal) -> 
 pub(super) fn recover(image: &mut Image, recovery: &CommitSeal) -> Result<Opened, ApplyError> {
     let partition = find_partition(image, recovery.partition)?;
     let segment = check_sealing(partition, recovery)?;
-    // R47: an unverified replica's certificate stops the high watermark, but may be below the high
-    // watermark.
+    // An unverified replica's certificate stops the high watermark, but may be below the high
+    // watermark (R47).
     let is_unverified = !segment.unverified.is_empty() && is_certified(image, segment, recovery);
-    if Rule::R36.holds() && !is_unverified {
+    if Rule::RECOVERY_AWAITS_LOST.holds() && !is_unverified {
         check_nobody_decides(image, segment, recovery)?;
     }
     let complete = check_complete(image, segment, recovery)?;
@@ -103,9 +103,9 @@ pub(super) fn recover(image: &mut Image, recovery: &CommitSeal) -> Result<Opened
         return Err(ApplyError::InvalidRange);
     }
     let mut next = next_segment(image, recovery.partition, segment, &recovery.next)?;
-    if Rule::R37.holds() {
-        // R45: the base jumps over the offset floor in whole steps, which lets replicas recognise
-        // the gap.
+    if Rule::RECOVERY_SKIPS_OFFSETS.holds() {
+        // The base jumps over the offset floor in whole steps, which lets replicas recognise the
+        // gap (R45).
         let below_floor = image
             .offset_floor
             .map_or(0, |floor| floor.0 - segment.base.0);
@@ -113,7 +113,7 @@ pub(super) fn recover(image: &mut Image, recovery: &CommitSeal) -> Result<Opened
         next.base = segment.base.plus(steps.saturating_mul(UNCLEAN_GAP));
     }
     if image.feature_level >= FeatureLevel::V3 {
-        // R45: the epoch must not be below an epoch that a lost majority may have used.
+        // The epoch must not be below an epoch that a lost majority may have used (R45).
         next.epoch = next.epoch.max(image.epoch_floors.shared());
     }
     end(
@@ -128,7 +128,7 @@ pub(super) fn recover(image: &mut Image, recovery: &CommitSeal) -> Result<Opened
 pub(super) fn single(image: &mut Image, seal: &SealAndOpenSingle) -> Result<Opened, ApplyError> {
     let partition = find_partition(image, seal.partition)?;
     let segment = open_segment(partition, seal.segment)?;
-    check_version(segment, seal.version, Rule::R29)?;
+    check_version(segment, seal.version, Rule::ROLL_AT_VERSION)?;
     if !segment.replicas.contains(&seal.leader) {
         return Err(ApplyError::NotReplica {
             broker: seal.leader,
@@ -154,18 +154,19 @@ pub(super) fn single(image: &mut Image, seal: &SealAndOpenSingle) -> Result<Open
     end(image, seal.partition, ending, next)
 }
 
-/// Checks R26 (a), and that the answers and complete copies are distinct and within the limit.
+/// Checks that the segment is `Sealing` at the command's version (R26a), and that the answers and
+/// complete copies are distinct and within the limit.
 fn check_sealing<'a>(
     partition: &'a PartitionRecord,
     commit: &CommitSeal,
 ) -> Result<&'a SegmentRecord, ApplyError> {
     let segment = match partition.active() {
         // Without the rule, the command applies to the open segment even if it names a sealed one.
-        Some(open) if !Rule::R26a.holds() => open,
+        Some(open) if !Rule::COMMIT_SEAL_AT_VERSION.holds() => open,
         _ => open_segment(partition, commit.segment)?,
     };
-    check_version(segment, commit.version, Rule::R26a)?;
-    if Rule::R26a.holds() {
+    check_version(segment, commit.version, Rule::COMMIT_SEAL_AT_VERSION)?;
+    if Rule::COMMIT_SEAL_AT_VERSION.holds() {
         check_state(segment, SegmentState::Sealing)?;
     }
     let answered: Vec<Member> = commit.answers.iter().map(|answer| answer.member).collect();
@@ -177,7 +178,8 @@ fn check_sealing<'a>(
     Ok(segment)
 }
 
-/// Checks R26 (b) and (d), and returns the members that hold the whole segment.
+/// Returns the members that hold the whole segment. Each must have answered in its current
+/// incarnation (R26b), and there must be enough of them (R26d).
 fn check_complete(
     image: &Image,
     segment: &SegmentRecord,
@@ -187,21 +189,25 @@ fn check_complete(
     for member in &commit.complete {
         let has_answered =
             find_answer(commit, *member).is_some_and(|answer| answer.leo >= commit.end);
-        if !has_answered && Rule::R26b.holds() {
+        if !has_answered && Rule::ANSWERS_ARE_CURRENT.holds() {
             return Err(ApplyError::NotAnswered { member: *member });
         }
-        complete.push(current_incarnation(image, *member, Rule::R26b)?);
+        complete.push(current_incarnation(
+            image,
+            *member,
+            Rule::ANSWERS_ARE_CURRENT,
+        )?);
     }
     let have = complete.len();
     let need = segment.min_insync_count();
-    if have < need && Rule::R26d.holds() {
+    if have < need && Rule::SEAL_NEEDS_MIN_COPIES.holds() {
         return Err(ApplyError::TooFewMembers { have, need });
     }
     Ok(complete)
 }
 
-/// Checks R36: every replica that could certify the segment's end has restarted without its data or
-/// was declared lost.
+/// Checks that every replica that could certify the segment's end has restarted without its data or
+/// was declared lost (R36).
 fn check_nobody_decides(
     image: &Image,
     segment: &SegmentRecord,
@@ -229,7 +235,7 @@ fn check_nobody_decides(
 }
 
 fn find_answer(commit: &CommitSeal, member: Member) -> Option<&Answer> {
-    let of_any_incarnation = !Rule::R26b.holds();
+    let of_any_incarnation = !Rule::ANSWERS_ARE_CURRENT.holds();
     let mut answers = commit.answers.iter();
     answers.find(|answer| {
         answer.member == member || (of_any_incarnation && answer.member.broker == member.broker)
@@ -257,7 +263,8 @@ fn ending(commit: &CommitSeal, complete: &[Member], lossy: bool) -> SealedEnd {
     }
 }
 
-/// Checks R26 (e), and builds the segment that follows `open`. The caller sets the base offset.
+/// Builds the segment that follows `open`, whose ISR must be large enough and whose replicas must
+/// not be declared lost (R26e). The caller sets the base offset.
 fn next_segment(
     image: &Image,
     id: PartitionId,
@@ -280,7 +287,7 @@ fn next_segment(
             });
         }
         match check_incarnation(image, *member) {
-            Err(ApplyError::DeclaredLost { .. }) if !Rule::R26eLost.holds() => {}
+            Err(ApplyError::DeclaredLost { .. }) if !Rule::NEXT_ISR_NOT_LOST.holds() => {}
             checked => checked.map(|_| ())?,
         }
     }
@@ -303,7 +310,7 @@ fn next_segment(
     };
     let have = next.isr.len();
     let need = record.min_insync_count();
-    if have < need && Rule::R26eMin.holds() {
+    if have < need && Rule::NEXT_ISR_LARGE_ENOUGH.holds() {
         return Err(ApplyError::TooFewMembers { have, need });
     }
     Ok(record)
@@ -347,7 +354,7 @@ pub(super) fn check_replicas(image: &Image, replicas: &[BrokerId]) -> Result<(),
     for broker in replicas {
         let known = image.brokers.get(broker).filter(|node| !node.roles.gateway);
         let known = known.ok_or(ApplyError::UnknownBroker { broker: *broker })?;
-        if known.lost && Rule::R26eLost.holds() {
+        if known.lost && Rule::NEXT_ISR_NOT_LOST.holds() {
             return Err(ApplyError::DeclaredLost { broker: *broker });
         }
     }

@@ -133,8 +133,8 @@ pub(super) fn replace(
     Ok(Applied::SegmentsReplaced)
 }
 
-/// Checks R42: in a tiered topic, only segments that are not yet in the store may be replaced, and
-/// not by compaction.
+/// Checks that a tiered topic replaces only segments that are not yet in the store, and not by
+/// compaction (R42).
 fn check_tiering(
     image: &Image,
     id: PartitionId,
@@ -172,7 +172,7 @@ fn merged_copies<'a>(
     }
     let have = members.len();
     let need = last.min_insync_count();
-    if have < need && Rule::R35.holds() {
+    if have < need && Rule::KEEP_ENOUGH_COPIES.holds() {
         return Err(ApplyError::TooFewMembers { have, need });
     }
     let is_missing = |segment: &SegmentRecord, member: &Member| {

@@ -133,7 +133,7 @@ pub(super) fn create_partitions(
     let (leader, first_epoch) = first
         .and_then(|first| Some((first.segments.last()?.leader, first.first_epoch)))
         .ok_or(ApplyError::UnknownPartition)?;
-    // R45: a lost majority, or the source of a restore, may have had these partitions.
+    // A lost majority, or the source of a restore, may have had these partitions (R45).
     let first_epoch = if image.feature_level >= FeatureLevel::V3 {
         first_epoch.max(image.epoch_floors.shared())
     } else {
@@ -390,7 +390,8 @@ fn first_chain(
         leader,
         flush: new.flush,
     };
-    // R45: a lost majority may have had this partition. No client keeps offsets of internal topics.
+    // A lost majority may have had this partition (R45). No client keeps offsets of internal
+    // topics.
     let floor = image.offset_floor.filter(|_| !topic.internal);
     let mut segment = SegmentRecord {
         base: floor.unwrap_or(Offset::ZERO),

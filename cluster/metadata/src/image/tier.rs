@@ -185,7 +185,7 @@ impl PartitionRecord {
             .segments
             .iter()
             .take_while(|segment| segment.end.is_some());
-        sealed.take_while(|segment| self.is_tiered(segment) || !Rule::R40.holds())
+        sealed.take_while(|segment| self.is_tiered(segment) || !Rule::DROP_ONLY_IF_TIERED.holds())
     }
 
     /// Returns the newest holes between the log start and the chain, oldest first. Only the

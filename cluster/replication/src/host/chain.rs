@@ -182,7 +182,7 @@ impl Host {
             (state.frozen, state.seal_timed_out, state.frozen_for_digest) = (None, None, None);
         }
         if held && sealed.is_some_and(|sealed| sealed.id == last.id) {
-            // R32: the segment was synced when it was frozen. The copy is reported to the metadata
+            // The segment was synced when it was frozen (R32). The copy is reported to the metadata
             // once the chain is reconciled.
             hosted.state.lock().synced.insert(last.id);
         }
@@ -231,8 +231,8 @@ impl Host {
             // Fencing fails the waiting appends with an unknown outcome.
             self.set_role(hosted, Role::Fenced).await?;
         }
-        // R33: an append that was in flight may have made the log longer than the state machine
-        // knows, so only the frozen log shows whether truncation is needed.
+        // An append that was in flight may have made the log longer than the state machine knows,
+        // so only the frozen log shows whether truncation is needed (R33).
         let mut info = log.seal_begin().await?;
         if info.end > ended.end {
             self.set_role(hosted, Role::Fenced).await?;
@@ -418,7 +418,7 @@ fn end_without_record(hosted: &Hosted, last: &SegmentInfo, next: &SegmentRecord)
         // No other broker has more of the segment, whatever the next segment's base is.
         return hosted.log().ends().log_end.min(next.base);
     }
-    // R37: the segment was empty, and a hole follows.
+    // The segment was empty, and a hole follows (R37).
     if next.base.follows_gap_from(last.base) {
         return last.base;
     }

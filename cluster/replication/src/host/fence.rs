@@ -32,7 +32,7 @@ impl Host {
         image: u64,
         orders: &[FenceOrder],
     ) -> Vec<Result<FenceAnswer, Unfenced>> {
-        // R22: the broker must load the `Sealing` image first.
+        // The broker must load the `Sealing` image first (R22).
         self.await_image(image).await;
         let fences = orders.iter().map(|order| {
             let host = self.clone();
@@ -74,8 +74,8 @@ impl Host {
             return Err(Unfenced::NotYet);
         }
         if !open.replicas.contains(&self.me().broker) {
-            // R23: the controller has recruited this broker, which starts empty and copies the
-            // whole segment.
+            // The controller has recruited this broker, which starts empty and copies the whole
+            // segment (R23).
             self.inner.recruited.lock().insert(id, segment);
         }
         if !self.is_reconciled() && self.hosted(id).is_none() {

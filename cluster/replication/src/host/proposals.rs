@@ -169,7 +169,7 @@ impl Host {
                     }
                 }
                 Ok(other) => panic!("unexpected metadata response to AlterIsr: {other:?}"),
-                // R17: without a response, the state machine proposes the change again.
+                // Without a response, the state machine proposes the change again (R17).
                 Err(error) => tracing::debug!(%error, "ISR change request failed; retrying"),
             }
         }

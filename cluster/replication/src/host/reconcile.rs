@@ -161,8 +161,8 @@ impl Host {
     async fn follow_image(&self, id: PartitionId) -> Result<(), NotReconciled> {
         let image = self.image();
         if !is_current(&image, self.me()) {
-            // R6: the image names a later incarnation of this broker, so this process must not lead
-            // anything.
+            // The image names a later incarnation of this broker, so this process must not lead
+            // anything (R6).
             if let Some(hosted) = self.hosted(id) {
                 let _change_guard = hosted.change_lock.lock().await;
                 hosted.set_led(None);

@@ -332,8 +332,8 @@ impl Host {
                     }
                 }
                 Ok(other) => panic!("unexpected metadata response to SealAndOpen: {other:?}"),
-                // R30: the outcome is unknown, so the state machine stays frozen and repeats the
-                // proposal.
+                // The outcome is unknown, so the state machine stays frozen and repeats the
+                // proposal (R30).
                 Err(error) => self.seals_unanswered(&seals, &error),
             }
         }
@@ -348,8 +348,8 @@ impl Host {
             version,
             end,
         } = proposal;
-        // R28: the sealed end must be the frozen end. A proposal may still be queued after its seal
-        // was abandoned and the next seal has begun.
+        // The sealed end must be the frozen end (R28). A proposal may still be queued after its
+        // seal was abandoned and the next seal has begun.
         if (planned.info.segment, planned.info.end) != (segment, end) {
             return None;
         }
@@ -438,8 +438,8 @@ fn first_isr(open: &SegmentRecord, replicas: &[Member]) -> Vec<Member> {
     }
 }
 
-/// Checks the conditions of R28 before the log is frozen, so that a roll that the state machine
-/// would reject does not block appends.
+/// Checks that the leader may begin a planned seal (R28) before the log is frozen, so that a roll
+/// that the state machine would reject does not block appends.
 fn may_freeze(hosted: &Hosted) -> Result<(), RollError> {
     let state = hosted.state.lock();
     let leader = state.replica.as_ref().and_then(|replica| replica.leader());

@@ -44,7 +44,7 @@ impl Ends {
     /// Returns the log end offset that counts (R11): the written end, or the synced end with
     /// `flush=always`.
     pub fn leo(self, flush_always: bool) -> Offset {
-        if flush_always && Rule::R11.holds() {
+        if flush_always && Rule::ACK_AFTER_SYNC.holds() {
             self.synced_end
         } else {
             self.log_end

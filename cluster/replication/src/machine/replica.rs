@@ -7,8 +7,8 @@
 //!     └─────────────> leading ──────────────────>  │ CopyTail (R24)                (R33)
 //! ```
 //!
-//! A fence is never lifted within one incarnation, and is kept only in memory, because R10 and R26
-//! (b) void the reports of an earlier incarnation.
+//! A fence is never lifted within one incarnation, and is kept only in memory, because the acks and
+//! answers of an earlier incarnation do not count (R10, R26b).
 
 use std::time::Duration;
 
@@ -85,7 +85,7 @@ impl Replica {
         ends: Ends,
         timers: Timers,
     ) -> Option<Self> {
-        if !is_current(image, me) && Rule::R6.holds() {
+        if !is_current(image, me) && Rule::ACT_ON_CURRENT_IMAGE.holds() {
             return None;
         }
         Some(Self {
@@ -139,9 +139,9 @@ impl Replica {
         partition: PartitionId,
         now: Duration,
     ) -> Vec<LeaderEffect> {
-        if !is_current(image, self.me) && Rule::R6.holds() {
-            // R6: an older image does not apply to this incarnation, and an image with a later
-            // incarnation ends this one.
+        if !is_current(image, self.me) && Rule::ACT_ON_CURRENT_IMAGE.holds() {
+            // An older image does not apply to this incarnation, and an image with a later
+            // incarnation ends this one (R6).
             return Vec::new();
         }
         let Some(segment) = Segment::of(image, partition, self.image.id) else {
@@ -162,8 +162,8 @@ impl Replica {
         if self.is_fenced() {
             return Vec::new();
         }
-        // R8: the broker leads only if the record names its current incarnation as the leader of
-        // the `Active` segment.
+        // The broker leads only if the record names its current incarnation as the leader of the
+        // `Active` segment (R8).
         self.leader = Leader::new(self.me, self.image.clone(), self.ends, self.timers, now);
         Vec::new()
     }
@@ -176,7 +176,7 @@ impl Replica {
     /// Returns the offset that the replica may acknowledge (R11), or `None` if the replica leads or
     /// is fenced (R22).
     pub fn ack(&self) -> Option<Offset> {
-        let silent = self.is_fenced() && Rule::R22Isr.holds();
+        let silent = self.is_fenced() && Rule::FENCE_STOPS_ISR.holds();
         let leads = self.image.leader == self.me;
         (!silent && !leads).then(|| self.ends.leo(self.image.flush_always))
     }
@@ -189,7 +189,7 @@ impl Replica {
         if self.image.leader == self.me {
             return Err(AppendRejection::Leads);
         }
-        let is_stopped = self.fence.is_some() && Rule::R22Isr.holds();
+        let is_stopped = self.fence.is_some() && Rule::FENCE_STOPS_ISR.holds();
         if is_stopped || self.sealed.is_some() {
             return Err(AppendRejection::Fenced);
         }
@@ -249,7 +249,7 @@ impl Replica {
     /// no longer leads, appends or acknowledges in the segment. [`Self::answer`] returns the answer
     /// to the fence.
     pub fn fence(&mut self, image: &Image, partition: PartitionId) -> Vec<LeaderEffect> {
-        if !is_current(image, self.me) && Rule::R6.holds() {
+        if !is_current(image, self.me) && Rule::ACT_ON_CURRENT_IMAGE.holds() {
             return Vec::new();
         }
         let sealing = Segment::open(image, partition);
@@ -263,11 +263,11 @@ impl Replica {
         };
         self.image = sealing;
         let is_eligible_only = !self.image.isr.contains(&self.me);
-        if is_eligible_only && !Rule::R22Elr.holds() {
+        if is_eligible_only && !Rule::FENCE_STOPS_ELR.holds() {
             return Vec::new();
         }
         self.fence.get_or_insert((self.image.version, None));
-        if !Rule::R22Isr.holds() {
+        if !Rule::FENCE_STOPS_ISR.holds() {
             return Vec::new();
         }
         self.leader.as_mut().map(Leader::stop).unwrap_or_default()
@@ -278,7 +278,7 @@ impl Replica {
     /// asks again.
     pub fn answer(&mut self) -> Option<FenceAnswer> {
         let leo = self.ends.leo(self.image.flush_always);
-        if self.image.state == SegmentState::Sealing && !Rule::R22Elr.holds() {
+        if self.image.state == SegmentState::Sealing && !Rule::FENCE_STOPS_ELR.holds() {
             return Some(FenceAnswer {
                 segment: self.image.id,
                 member: self.me,
@@ -292,7 +292,7 @@ impl Replica {
         if !synced && certificate.is_none() {
             return None;
         }
-        // R24: the certificate never changes.
+        // The certificate never changes (R24).
         let certificate = *certificate.get_or_insert(leo);
         Some(FenceAnswer {
             segment: self.image.id,
@@ -321,7 +321,7 @@ impl Replica {
         let what = match self.ends.log_end.cmp(&end) {
             std::cmp::Ordering::Less => AtSeal::Short(self.ends.log_end),
             std::cmp::Ordering::Equal => AtSeal::Exact,
-            std::cmp::Ordering::Greater if !Rule::R33.holds() => AtSeal::Exact,
+            std::cmp::Ordering::Greater if !Rule::TRUNCATE_TO_SEALED_END.holds() => AtSeal::Exact,
             std::cmp::Ordering::Greater => AtSeal::Cut(end),
         };
         (what, effects)

@@ -89,7 +89,7 @@ impl PartitionView<'_> {
 
     /// Returns the repair actions for the partition.
     pub(super) fn steps(&self) -> Vec<RepairStep> {
-        // R6: a stale incarnation reports nothing.
+        // A stale incarnation reports nothing (R6).
         if !self.image.is_current(self.me) {
             return Vec::new();
         }
@@ -179,11 +179,11 @@ impl PartitionView<'_> {
                 Some(RepairStep::Release(segment.id))
             }
             (true, _) if damage.is_none() => None,
-            // R35: the other copies may be corrupt too, or unreachable.
+            // The other copies may be corrupt too, or unreachable (R35).
             (true, _) if has_sound_parts => Some(copy()),
             (_, true) => Some(RepairStep::RemoveComplete(removal)),
             (true, false) => Some(RepairStep::Discard(removal)),
-            // R40: the store has the segment.
+            // The store has the segment (R40).
             (false, false) if is_tiered => None,
             // The first copy is still to come from the backup. A failed search would report the
             // segment as lost.

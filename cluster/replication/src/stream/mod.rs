@@ -11,12 +11,12 @@
 //! Both are woken when their logs move ([`Moved`]), and when an image changes a local partition.
 //!
 //! # Rules
-//! - R9: batches are appended only at the log end, in the followed segment and under the followed
-//!   epoch. The log makes these checks itself, in order with changes of its role. After a mismatch,
+//! - Batches are appended only at the log end, in the followed segment and under the followed epoch
+//!   (R9). The log makes these checks itself, in order with changes of its role. After a mismatch,
 //!   the segment is followed again from the log end, once no append is in flight.
-//! - R10: an ack is sent and counted for the incarnation that opened the stream.
-//! - R11: the acked offset is read from [`Replicas::written`] after the log has reported a move. So
-//!   the records are written, or synced with `flush=always`, and a fenced replica acks nothing.
+//! - An ack is sent and counted for the incarnation that opened the stream (R10).
+//! - The acked offset is read from [`Replicas::written`] after the log has reported a move (R11).
+//!   So the records are written, or synced with `flush=always`, and a fenced replica acks nothing.
 //! - A leader sends Append frames within the follower's credit. The follower returns the credit of
 //!   the frames that its log has written.
 //! - The tail is sent from memory. A follower that is behind the tail is served from disk, with one

@@ -1,4 +1,4 @@
-//! Drains, removals, assignments and surplus copies: R34, R44.
+//! Drains, removals, assignments and surplus copies (R34, R44).
 
 use super::{
     cluster::{Cluster, ID, Restart, id},

@@ -1,4 +1,4 @@
-//! Registrations, sessions and losses of brokers: R1 to R5, R19, R20, R38.
+//! Registrations, sessions and losses of brokers (R1 to R5, R19, R20, R38).
 
 use super::{
     cluster::{Cluster, ID, Restart, brokers, id},
@@ -31,9 +31,9 @@ fn repeated_registration_is_answered_again_and_changes_nothing() {
     assert_eq!(late, Err(ApplyError::StaleIncarnation { current }));
 }
 
-/// F26 at the level of metadata: without compare-and-set a late registration takes good copies away.
+/// Without compare-and-set, a late registration takes good copies away (F26).
 #[test]
-fn late_registration_without_r1_drops_good_copies() {
+fn late_registration_without_compare_and_set_drops_good_copies() {
     for is_kept in [true, false] {
         let mut cluster = sealed_cluster(SegmentFlush::Interval);
         let late = cluster.registration(2, Restart::SameDirectory);
@@ -44,7 +44,11 @@ fn late_registration_without_r1_drops_good_copies() {
             .log
             .apply(&Command::AddComplete { copies })
             .expect("applied");
-        let _off = without(if is_kept { &[] } else { &[Rule::R1] });
+        let _off = without(if is_kept {
+            &[]
+        } else {
+            &[Rule::REGISTER_ONCE_PER_START]
+        });
         // Answered again, or done again.
         cluster.log.apply(&late).expect("answered");
         assert_eq!(cluster.complete().contains(&2), is_kept);
@@ -102,10 +106,10 @@ fn what_is_synced_before_it_is_acknowledged_needs_only_the_same_directory() {
         cluster.sets().0
     };
     assert_eq!(left(Restart::SameDirectory), [1, 2, 3]);
-    // F46: a directory that is restored from an older copy does not know the last life.
+    // A directory that is restored from an older copy does not know the last life (F46).
     assert_eq!(left(Restart::RestoredDirectory), [1, 3]);
     assert_eq!(left(Restart::OtherDirectory), [1, 3]);
-    let _off = without(&[Rule::R2]);
+    let _off = without(&[Rule::INTACT_NEEDS_PROOF]);
     assert_eq!(left(Restart::RestoredDirectory), [1, 2, 3]);
 }
 
@@ -127,12 +131,12 @@ fn copies_outlive_an_unclean_restart_only_if_synced_in_the_same_directory() {
         left(SegmentFlush::Always, Restart::SameDirectory),
         [1, 2, 3]
     );
-    let _off = without(&[Rule::R4Complete]);
+    let _off = without(&[Rule::UNCLEAN_LOSES_COPIES]);
     assert_eq!(interval(Restart::OtherDirectory), [1, 2, 3]);
 }
 
 #[test]
-fn switches_of_r3_and_r4_matter() {
+fn switches_of_intact_and_unclean_restarts_matter() {
     let left = |rule, how| {
         let mut cluster = Cluster::two_of_three();
         let one = cluster.members([1, 2]);
@@ -145,10 +149,22 @@ fn switches_of_r3_and_r4_matter() {
         let (isr, elr, _) = cluster.sets();
         (isr, elr)
     };
-    assert_eq!(left(Rule::R38, Restart::Intact), (vec![1], vec![2]));
-    assert_eq!(left(Rule::R3, Restart::Intact), (vec![], vec![]));
-    assert_eq!(left(Rule::R4Isr, Restart::SameDirectory), (vec![1], vec![]));
-    assert_eq!(left(Rule::R4Elr, Restart::SameDirectory), (vec![], vec![2]));
+    assert_eq!(
+        left(Rule::LOST_ONLY_IF_FENCED, Restart::Intact),
+        (vec![1], vec![2])
+    );
+    assert_eq!(
+        left(Rule::INTACT_KEEPS_ENTRIES, Restart::Intact),
+        (vec![], vec![])
+    );
+    assert_eq!(
+        left(Rule::UNCLEAN_LEAVES_ISR, Restart::SameDirectory),
+        (vec![1], vec![])
+    );
+    assert_eq!(
+        left(Rule::UNCLEAN_LEAVES_ELR, Restart::SameDirectory),
+        (vec![], vec![2])
+    );
 }
 
 #[test]
@@ -158,7 +174,7 @@ fn what_a_restarted_leader_led_is_sealed_also_when_intact() {
         cluster.restart(1, how).expect("registered");
         assert_eq!(cluster.open().state, SegmentState::Sealing);
         let mut cluster = Cluster::two_of_three();
-        let _off = without(&[Rule::R5]);
+        let _off = without(&[Rule::LEADER_RESTART_SEALS]);
         cluster.restart(1, how).expect("registered");
         assert_eq!(cluster.open().state, SegmentState::Active);
         assert_eq!(cluster.open().leader_member(), cluster.now(1));
@@ -235,7 +251,7 @@ fn only_a_broker_that_is_away_is_declared_lost_and_nothing_of_it_stays() {
     assert!(matches!(gone, Ok(Applied::DeclaredLost { .. })));
     let broker = cluster.log.image.brokers.get(&id(2)).expect("remembered");
     assert!(broker.lost && broker.listeners.is_empty());
-    let _off = without(&[Rule::R38]);
+    let _off = without(&[Rule::LOST_ONLY_IF_FENCED]);
     assert!(cluster.declare_lost(3).is_ok());
 }
 

@@ -1,4 +1,4 @@
-//! In-sync sets, seals and copies: R7, R13, R15, R18 to R21, R26 to R29, R31 to R37.
+//! In-sync sets, seals and copies (R7, R13, R15, R18 to R21, R26 to R29, R31 to R37).
 
 use super::{
     cluster::{Cluster, ID, Restart, brokers, id},
@@ -15,18 +15,21 @@ fn in_sync_set_is_changed_at_its_version_by_current_replicas_with_the_leader() {
     let version = cluster.open().version;
     let old = cluster.members([1, 2]);
     assert_eq!(cluster.alter(old.clone()), Ok(version + 1));
-    // F12: a late copy.
+    // A late duplicate of the change is rejected (F12).
     let stale = cluster.alter_at(version, old.clone());
     let current = version + 1;
     assert_eq!(stale, Err(ApplyError::StaleVersion { current }));
-    assert!(!ApplyError::StaleVersion { current }.is_final(), "F32");
+    assert!(
+        !ApplyError::StaleVersion { current }.is_final(),
+        "a stale version is transient"
+    );
     {
-        let _off = without(&[Rule::R15Version]);
+        let _off = without(&[Rule::ISR_CHANGE_AT_VERSION]);
         assert_eq!(cluster.alter_at(version, old), Ok(version + 2));
     }
     let mut refused = |isr: Vec<Member>| {
         let error = cluster.alter(isr).expect_err("refused");
-        assert!(error.is_final(), "R18: {error}");
+        assert!(error.is_final(), "the rejection is permanent: {error}");
         error
     };
     let member = |broker, incarnation| Member::new(id(broker), Incarnation(incarnation));
@@ -40,13 +43,13 @@ fn in_sync_set_is_changed_at_its_version_by_current_replicas_with_the_leader() {
     let stale = refused(vec![leader, member(3, 9)]);
     let current = Some(Incarnation(1));
     assert_eq!(stale, ApplyError::StaleIncarnation { current });
-    // F14: without the rule a life that is over is taken for the present one.
+    // Without the rule a life that is over is taken for the present one (F14).
     let old = cluster.now(3);
     cluster
         .restart(3, Restart::SameDirectory)
         .expect("registered");
     assert!(cluster.alter(vec![leader, old]).is_err());
-    let _off = without(&[Rule::R15Incarnation]);
+    let _off = without(&[Rule::ISR_MEMBERS_CURRENT]);
     assert!(cluster.alter(vec![leader, old]).is_ok());
     assert_eq!(cluster.sets().0, [1, 3]);
 }
@@ -63,8 +66,14 @@ fn leavers_of_a_set_that_is_too_small_are_eligible_until_it_is_large_enough() {
         })
     };
     assert_eq!(change(&[]), [vec![], vec![2], vec![]]);
-    assert_eq!(change(&[Rule::R19Join]), [const { Vec::<i32>::new() }; 3]);
-    assert_eq!(change(&[Rule::R19Empty]), [vec![], vec![2], vec![2]]);
+    assert_eq!(
+        change(&[Rule::SMALL_ISR_FILLS_ELR]),
+        [const { Vec::<i32>::new() }; 3]
+    );
+    assert_eq!(
+        change(&[Rule::LARGE_ISR_EMPTIES_ELR]),
+        [vec![], vec![2], vec![2]]
+    );
 }
 
 #[test]
@@ -97,9 +106,9 @@ fn min_insync_of_an_open_segment_follows_its_config_and_empties_the_elr_when_low
     assert_eq!(cluster.open().version, version);
     let before = cluster.log.image.clone();
     {
-        let _off = without(&[Rule::R13Lower]);
+        let _off = without(&[Rule::LOWER_MIN_EMPTIES_ELR]);
         cluster.set_min_insync(1);
-        assert_eq!(cluster.sets().1, [2], "F44");
+        assert_eq!(cluster.sets().1, [2], "the ELR is not emptied");
         cluster.log.image = before;
     }
     cluster.set_min_insync(1);
@@ -193,7 +202,7 @@ fn every_condition_of_a_commit_is_asked_for() {
         cluster.begin_seal();
         cluster
     };
-    // (a) F11: the first commit wins.
+    // The first commit wins (F11).
     let mut cluster = begin();
     let first = cluster.commit(98, [(2, 98, 98), (3, 95, 98)]);
     let mut second = cluster.commit(95, [(2, 98, 98), (3, 95, 95)]);
@@ -210,9 +219,14 @@ fn every_condition_of_a_commit_is_asked_for() {
     cluster.begin_seal();
     let late = cluster.apply_commit(commit.clone());
     assert!(matches!(late, Err(ApplyError::StaleVersion { .. })));
-    assert!(passes_without(&mut cluster, Rule::R26a, &commit));
+    assert!(passes_without(
+        &mut cluster,
+        Rule::COMMIT_SEAL_AT_VERSION,
+        &commit
+    ));
 
-    // (b) F07: an answer of a life that is over; a log that is too short; no answer at all.
+    // A replica is not complete with an earlier incarnation's answer, a short log or no answer
+    // (F07).
     let mut cluster = begin();
     let commit = cluster.commit(98, [(1, 98, 98), (2, 98, 98), (3, 95, 95)]);
     let mut short = commit.clone();
@@ -229,9 +243,13 @@ fn every_condition_of_a_commit_is_asked_for() {
         cluster.apply_commit(commit.clone()),
         Err(ApplyError::StaleIncarnation { .. })
     ));
-    assert!(passes_without(&mut cluster, Rule::R26b, &commit));
+    assert!(passes_without(
+        &mut cluster,
+        Rule::ANSWERS_ARE_CURRENT,
+        &commit
+    ));
 
-    // (c) F08 and F09: only members of ISR and ELR certify, and only at or above their ends.
+    // Only members of ISR and ELR certify, and only at or above their ends (F08 and F09).
     let mut cluster = Cluster::two_of_three();
     let isr = cluster.members([1, 2]);
     cluster.alter(isr).expect("applied");
@@ -239,17 +257,21 @@ fn every_condition_of_a_commit_is_asked_for() {
     let low = cluster.commit(95, [(2, 98, 98), (3, 95, 95)]);
     let refused = cluster.apply_commit(low.clone());
     assert_eq!(refused, Err(ApplyError::NotCertified));
-    assert!(passes_without(&mut cluster, Rule::R26c, &low));
+    assert!(passes_without(&mut cluster, Rule::END_IS_CERTIFIED, &low));
     let outside = cluster.commit(95, [(3, 95, 95), (4, 0, 95)]);
     let refused = cluster.apply_commit(outside);
     assert_eq!(refused, Err(ApplyError::NotCertified));
 
-    // (d) F36.
+    // A seal needs enough complete replicas (F36).
     let mut cluster = begin();
     let alone = cluster.commit(98, [(2, 98, 98), (3, 95, 95)]);
     let refused = cluster.apply_commit(alone.clone());
     assert_eq!(refused, Err(ApplyError::TooFewMembers { have: 1, need: 2 }));
-    assert!(passes_without(&mut cluster, Rule::R26d, &alone));
+    assert!(passes_without(
+        &mut cluster,
+        Rule::SEAL_NEEDS_MIN_COPIES,
+        &alone
+    ));
 }
 
 /// Whether the commit is applied without that rule; leaves everything as it was.
@@ -266,26 +288,30 @@ fn next_segment_has_enough_members_and_a_live_leader_and_nobody_who_is_lost() {
     let mut cluster = Cluster::two_of_three();
     cluster.fence(1);
     let good = cluster.commit(98, [(2, 98, 98), (3, 98, 98)]);
-    // F10: the one live broker as the next ISR; fewer replicas do not make fewer enough.
+    // The one live broker is too few for the next ISR, even with fewer replicas (F10).
     let mut alone = good.clone();
     alone.next = cluster.next([2]);
     let refused = cluster.apply_commit(alone.clone());
     assert_eq!(refused, Err(ApplyError::TooFewMembers { have: 1, need: 2 }));
-    assert!(passes_without(&mut cluster, Rule::R26eMin, &alone));
+    assert!(passes_without(
+        &mut cluster,
+        Rule::NEXT_ISR_LARGE_ENOUGH,
+        &alone
+    ));
 
     let mut fenced = good.clone();
     fenced.next = cluster.next([1, 2, 3]);
     let refused = cluster.apply_commit(fenced.clone());
     assert_eq!(refused, Err(ApplyError::Fenced { broker: id(1) }));
     fenced.next.leader = cluster.now(2);
-    // F45: declared lost, and not registered since.
+    // A broker that was declared lost stays out of the next ISR until it registers again (F45).
     cluster.declare_lost(1).expect("declared");
     let mut lost = good;
     lost.version = cluster.open().version;
     lost.next = cluster.next([2, 1]);
     let refused = cluster.apply_commit(lost.clone());
     assert_eq!(refused, Err(ApplyError::DeclaredLost { broker: id(1) }));
-    assert!(passes_without(&mut cluster, Rule::R26eLost, &lost));
+    assert!(passes_without(&mut cluster, Rule::NEXT_ISR_NOT_LOST, &lost));
 
     let mut outside = lost.clone();
     outside.next = cluster.next([2, 3]);
@@ -313,9 +339,9 @@ fn planned_seal_is_the_leaders_at_its_version_and_the_in_sync_set_is_complete() 
     let refused = cluster.apply_planned(stale.clone());
     assert!(matches!(refused, Err(ApplyError::StaleVersion { .. })));
     {
-        // F13.
+        // Without the rule, a late roll is applied (F13).
         let before = cluster.log.image.clone();
-        let _off = without(&[Rule::R29]);
+        let _off = without(&[Rule::ROLL_AT_VERSION]);
         assert!(cluster.apply_planned(stale).is_ok());
         cluster.log.image = before;
     }
@@ -323,17 +349,17 @@ fn planned_seal_is_the_leaders_at_its_version_and_the_in_sync_set_is_complete() 
     seal.next = cluster.next([4, 2]);
     cluster.apply_planned(seal).expect("sealed");
     assert_eq!(cluster.complete(), [1, 3]);
-    // R31: the next one may be on other brokers.
+    // The next one may be on other brokers (R31).
     assert_eq!(cluster.sets().0, [4, 2]);
 
-    // F39: an ISR that is too small.
+    // A roll is rejected if the ISR is too small (F39).
     let mut cluster = Cluster::two_of_three();
     let one = cluster.members([1]);
     cluster.alter(one).expect("applied");
     let seal = cluster.planned(10);
     let refused = cluster.apply_planned(seal.clone());
     assert_eq!(refused, Err(ApplyError::TooFewMembers { have: 1, need: 2 }));
-    let _off = without(&[Rule::R28Min]);
+    let _off = without(&[Rule::ROLL_NEEDS_MIN_INSYNC]);
     assert!(cluster.apply_planned(seal).is_ok());
 }
 
@@ -365,9 +391,9 @@ fn unclean_recovery_waits_for_all_who_may_know_and_leaves_a_gap() {
 
     let good = cluster.commit(50, [(1, 40, 40), (2, 50, 50)]);
     {
-        // F40.
+        // Without the rule, the next segment reuses offsets (F40).
         let before = cluster.log.image.clone();
-        let _off = without(&[Rule::R37]);
+        let _off = without(&[Rule::RECOVERY_SKIPS_OFFSETS]);
         let opened = cluster.recover(good.clone()).expect("recovered");
         assert_eq!(opened.base, Offset(50));
         cluster.log.image = before;
@@ -475,7 +501,7 @@ fn copies_are_added_by_the_life_that_verified_them_and_leave_while_enough_remain
         add(&mut cluster, open),
         Err(ApplyError::NotSealed { .. })
     ));
-    // F35: it loses the copy before its word arrives.
+    // The broker loses the copy before its report arrives (F35).
     cluster
         .restart(3, Restart::SameDirectory)
         .expect("registered");
@@ -483,7 +509,7 @@ fn copies_are_added_by_the_life_that_verified_them_and_leave_while_enough_remain
     assert!(matches!(late, Err(ApplyError::StaleIncarnation { .. })));
     {
         let before = cluster.log.image.clone();
-        let _off = without(&[Rule::R34]);
+        let _off = without(&[Rule::STALE_ADDS_NO_COPY]);
         assert_eq!(add(&mut cluster, stale), Ok(()));
         cluster.log.image = before;
     }
@@ -505,7 +531,7 @@ fn copies_are_added_by_the_life_that_verified_them_and_leave_while_enough_remain
     assert_eq!(remove(&mut cluster, 2, false), Ok(()));
     assert_eq!(remove(&mut cluster, 1, true), Ok(()));
     assert_eq!(cluster.complete(), [4]);
-    let _off = without(&[Rule::R35]);
+    let _off = without(&[Rule::KEEP_ENOUGH_COPIES]);
     assert_eq!(remove(&mut cluster, 4, false), Ok(()));
 }
 

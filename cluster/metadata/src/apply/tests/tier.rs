@@ -125,7 +125,8 @@ impl Cluster {
         self.log.apply(&command).expect("set");
     }
 
-    /// Removes every complete copy of a segment, as far as R35 allows; returns how many are left.
+    /// Removes every complete copy of a segment, except those that must remain (R35); returns how
+    /// many are left.
     fn remove_copies(&mut self, place: usize) -> usize {
         let segment = self.record().segments[place].clone();
         let copies = segment.complete.iter().map(|copy| RemoveCopy {
@@ -243,7 +244,7 @@ fn only_tiered_segments_are_dropped_and_the_log_start_stays() {
     cluster.set_log_start(5);
     assert_eq!(cluster.offsets(), [5, 20, 20]);
 
-    let _off = without(&[Rule::R40]);
+    let _off = without(&[Rule::DROP_ONLY_IF_TIERED]);
     assert_eq!(cluster.drop_local(1), DONE);
     assert!(check_tier(cluster.record()).is_err());
 }
@@ -294,7 +295,7 @@ fn the_tier_end_goes_back_only_over_segments_that_brokers_have() {
     let mut cluster = Cluster::tiered(5);
     cluster.upload(4);
     assert_eq!(cluster.drop_local(1), DONE);
-    // R35 binds only what is not tiered.
+    // Only a segment that is not tiered must keep enough copies (R35).
     assert_eq!((cluster.remove_copies(1), cluster.remove_copies(3)), (0, 1));
     let not_local = |offset| ApplyError::NotLocal {
         offset: Offset(offset),

@@ -319,7 +319,7 @@ fn tiered_walks_keep_the_invariants_unless_segments_are_dropped_early() {
         dropped > 50 && holes > 5,
         "{dropped} dropped, {holes} holes"
     );
-    let _off = without(&[Rule::R40]);
+    let _off = without(&[Rule::DROP_ONLY_IF_TIERED]);
     assert!((0..WALKS).any(|seed| Walk::new(seed).run_tiered().is_err()));
 }
 
@@ -343,14 +343,14 @@ fn walks_keep_the_invariants() {
 #[test]
 fn walks_find_what_each_rule_keeps() {
     for rule in [
-        Rule::R3,
-        Rule::R7,
-        Rule::R19Join,
-        Rule::R26d,
-        Rule::R26eMin,
-        Rule::R28Min,
-        Rule::R35,
-        Rule::R37,
+        Rule::INTACT_KEEPS_ENTRIES,
+        Rule::CHANGE_RAISES_VERSION,
+        Rule::SMALL_ISR_FILLS_ELR,
+        Rule::SEAL_NEEDS_MIN_COPIES,
+        Rule::NEXT_ISR_LARGE_ENOUGH,
+        Rule::ROLL_NEEDS_MIN_INSYNC,
+        Rule::KEEP_ENOUGH_COPIES,
+        Rule::RECOVERY_SKIPS_OFFSETS,
     ] {
         let _off = without(&[rule]);
         let found = (0..WALKS).any(|seed| Walk::new(seed).run().is_err());

@@ -55,7 +55,7 @@ impl Leader {
         if self.pending.is_some() {
             return Err(FreezeRejection::ProposalPending);
         }
-        if !self.has_min_insync() && Rule::R28Min.holds() {
+        if !self.has_min_insync() && Rule::ROLL_NEEDS_MIN_INSYNC.holds() {
             return Err(FreezeRejection::TooFewInSync);
         }
         self.freeze = Some(Freeze {
@@ -85,9 +85,10 @@ impl Leader {
             version: self.image.version,
             end,
         };
-        let below_min = !Rule::R28Min.holds() && self.image.isr.len() < self.min_insync();
+        let below_min =
+            !Rule::ROLL_NEEDS_MIN_INSYNC.holds() && self.image.isr.len() < self.min_insync();
         let freeze = self.freeze.as_mut()?;
-        if freeze.sent.is_some() || !(exposed || !Rule::R28Watermark.holds() || below_min) {
+        if freeze.sent.is_some() || !(exposed || !Rule::ROLL_AWAITS_HW.holds() || below_min) {
             return None;
         }
         freeze.sent = Some((proposal, now));
@@ -110,7 +111,7 @@ impl Leader {
         };
         let mut effects = Vec::new();
         if now >= sent.saturating_add(timers.retry) {
-            if !Rule::R30.holds() {
+            if !Rule::FROZEN_WHILE_UNKNOWN.holds() {
                 self.freeze = None;
                 return effects;
             }

@@ -84,10 +84,10 @@ impl Leader {
     /// watermark (R16). From this moment on, the member holds back the high watermark (R12).
     pub fn expand(&mut self, member: Member, now: Duration) -> Option<LeaderEffect> {
         let known = self.followers.get(&member.broker)?;
-        if known.incarnation != member.incarnation && Rule::R10.holds() {
+        if known.incarnation != member.incarnation && Rule::ACKS_PER_INCARNATION.holds() {
             return None;
         }
-        if known.leo < self.hw && Rule::R16.holds() {
+        if known.leo < self.hw && Rule::JOIN_ISR_AT_HW.holds() {
             return None;
         }
         if self.image.isr.contains(&member) || !self.image.replicas.contains(&member.broker) {
@@ -102,8 +102,8 @@ impl Leader {
     }
 
     fn propose(&mut self, isr: BTreeSet<Member>, now: Duration) -> Option<LeaderEffect> {
-        // R15: only one proposal may be in flight. R28: none may accompany a seal, which uses the
-        // same version.
+        // Only one proposal may be in flight (R15). None may accompany a seal, which uses the same
+        // version (R28).
         if self.stopped || self.pending.is_some() || self.is_sealing() {
             return None;
         }
@@ -130,13 +130,13 @@ impl Leader {
     ) -> Vec<LeaderEffect> {
         let is_pending = self.pending() == Some(proposal);
         let ends = match outcome {
-            // R18, R17 (b): a permanent rejection ends the proposal only while the version is still
-            // the proposal's own.
+            // A permanent rejection ends the proposal only while the version is still the
+            // proposal's own (R18, R17b).
             AlterIsrOutcome::RejectedPermanently => {
-                self.image.version == proposal.version && Rule::R18.holds()
+                self.image.version == proposal.version && Rule::REJECTION_ENDS_PROPOSAL.holds()
             }
-            AlterIsrOutcome::VersionMoved => !Rule::R17Passing.holds(),
-            // R17 (a): only a newer image ends the proposal.
+            AlterIsrOutcome::VersionMoved => !Rule::TRANSIENT_STAYS_PENDING.holds(),
+            // Only a newer image ends the proposal (R17a).
             AlterIsrOutcome::Applied | AlterIsrOutcome::NotNow => false,
         };
         if !is_pending || !ends {
@@ -167,7 +167,7 @@ impl Leader {
         if now < pending.sent.saturating_add(retry) {
             return None;
         }
-        if !Rule::R17Pending.holds() {
+        if !Rule::UNANSWERED_STAYS_PENDING.holds() {
             self.pending = None;
             return None;
         }
@@ -221,10 +221,10 @@ impl Leader {
         self.propose(self.image.isr.clone(), now)
     }
 
-    /// Returns whether a follower should be added: it satisfies R16, and would not be removed again
-    /// at once.
+    /// Returns whether a follower should be added: it has reached the high watermark (R16), and
+    /// would not be removed again at once.
     fn has_caught_up(&self, member: Member, progress: &Progress, now: Duration) -> bool {
-        let has_all = progress.leo >= self.hw || !Rule::R16.holds();
+        let has_all = progress.leo >= self.hw || !Rule::JOIN_ISR_AT_HW.holds();
         let moves = now < progress.moved.saturating_add(self.timers.stall_max);
         let is_member = self.image.isr.contains(&member);
         !is_member && has_all && (moves || progress.leo >= self.ends.log_end)

@@ -104,7 +104,7 @@ pub struct Leader {
     pending: Option<PendingIsrChange>,
     freeze: Option<Freeze>,
     stopped: bool,
-    /// The initial min_insync, which is used only while R13 is switched off.
+    /// The initial min_insync, which is used only while `MIN_INSYNC_FROM_IMAGE` is switched off.
     first_min_insync: usize,
     began: Duration,
 }
@@ -134,8 +134,8 @@ impl Leader {
         Some(Self {
             me,
             timers,
-            // R14: all earlier records are sealed and readable, so the high watermark is never
-            // stale after a failover.
+            // All earlier records are sealed and readable, so the high watermark is never stale
+            // after a failover (R14).
             hw: image.base,
             first_min_insync: image.min_insync,
             image,
@@ -237,8 +237,8 @@ impl Leader {
         self.ack(follower, leo, now)
     }
 
-    /// Handles a cumulative Ack from `follower`. The follower reports only the records that count
-    /// under R11.
+    /// Handles a cumulative Ack from `follower`. The follower reports only the records that it has
+    /// written, or synced with `flush=always` (R11).
     ///
     /// # Errors
     /// Fails if the acknowledgement does not count.
@@ -292,7 +292,7 @@ impl Leader {
         }
         if progress.incarnation < follower.incarnation {
             let shorter = self.image.flush_always && leo < progress.leo;
-            let leo = if !Rule::R10.holds() {
+            let leo = if !Rule::ACKS_PER_INCARNATION.holds() {
                 leo.max(progress.leo)
             } else {
                 leo
@@ -331,8 +331,8 @@ impl Leader {
         }
         self.image = image.clone();
         self.pending = None;
-        // R30: this broker still leads at a newer version, so a pending SealAndOpen can no longer
-        // be applied.
+        // This broker still leads at a newer version, so a pending SealAndOpen can no longer be
+        // applied (R30).
         let thawed = self.freeze.take().map(|_| LeaderEffect::Thawed);
         thawed.into_iter().chain(self.advance(now)).collect()
     }
@@ -393,8 +393,8 @@ impl Leader {
     fn counted(&self) -> BTreeSet<Member> {
         let mut members = self.image.isr.clone();
         match &self.pending {
-            Some(_) if !Rule::R12Proposed.holds() => {}
-            Some(pending) if !Rule::R12Confirmed.holds() => {
+            Some(_) if !Rule::HW_NEEDS_PROPOSED.holds() => {}
+            Some(pending) if !Rule::HW_NEEDS_CONFIRMED.holds() => {
                 members = pending.proposal.isr.clone();
             }
             Some(pending) => members.extend(pending.proposal.isr.iter().copied()),
@@ -407,10 +407,10 @@ impl Leader {
     /// Returns whether the high watermark may advance, which requires min_insync members in the
     /// confirmed ISR (R12).
     fn counts_enough(&self) -> bool {
-        if !Rule::R12Min.holds() {
+        if !Rule::HW_NEEDS_MIN_INSYNC.holds() {
             return true;
         }
-        if !Rule::R12Size.holds() {
+        if !Rule::ONLY_CONFIRMED_COUNT.holds() {
             return self.counted().len() >= self.min_insync();
         }
         self.has_min_insync()
@@ -418,7 +418,7 @@ impl Leader {
 
     /// Returns the min_insync in the segment's record (R13).
     fn min_insync(&self) -> usize {
-        if !Rule::R13Image.holds() {
+        if !Rule::MIN_INSYNC_FROM_IMAGE.holds() {
             self.first_min_insync
         } else {
             self.image.min_insync
@@ -432,7 +432,10 @@ impl Leader {
             return self.leo();
         }
         match self.followers.get(&member.broker) {
-            Some(progress) if progress.incarnation == member.incarnation || !Rule::R10.holds() => {
+            Some(progress)
+                if progress.incarnation == member.incarnation
+                    || !Rule::ACKS_PER_INCARNATION.holds() =>
+            {
                 progress.leo
             }
             _ => self.image.base,

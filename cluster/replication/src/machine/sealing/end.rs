@@ -35,7 +35,8 @@ impl Sealing {
             complete,
             next: self.place_next(view).ok_or(Wait::Placement)?,
         };
-        // I-SEAL-4. The metadata checks R26 (b) and (d) again when the command is applied.
+        // When the command is applied, the metadata checks again that enough current incarnations
+        // hold the whole segment (R26b, R26d).
         assert!(
             end >= self.segment.base,
             "I-SEAL-4: end offset is below base offset"
@@ -43,8 +44,9 @@ impl Sealing {
         Ok((decision, lossy))
     }
 
-    /// Returns the largest leo that at least min_insync brokers hold after copying (R25). Any end
-    /// that R26 allows is safe, and a higher end keeps more unacknowledged records.
+    /// Returns the largest leo that at least min_insync brokers hold after copying (R25). Any
+    /// certified end that enough brokers hold is safe (R26), and a higher end keeps more
+    /// unacknowledged records.
     fn end(&self, view: View<'_>, now: Duration) -> Result<Offset, Wait> {
         let live = self.leos(|answer| view.live.contains(&answer.member));
         let longest = live.first().copied();
@@ -85,12 +87,12 @@ impl Sealing {
     /// member is enough: the member acknowledged nothing above its certificate, and the high
     /// watermark needs every member, so nothing above the certificate is committed.
     fn is_certified(&self, end: Offset) -> bool {
-        if !Rule::R26c.holds() {
+        if !Rule::END_IS_CERTIFIED.holds() {
             return true;
         }
         let eligible = self.segment.eligible();
         let is_eligible = |member: Member| {
-            let of_any_incarnation = !Rule::R26b.holds();
+            let of_any_incarnation = !Rule::ANSWERS_ARE_CURRENT.holds();
             let mut eligible = eligible.iter();
             eligible.any(|other| {
                 *other == member || (of_any_incarnation && other.broker == member.broker)
@@ -165,7 +167,9 @@ impl Sealing {
     /// it.
     fn recovered_end(&self) -> Result<Offset, Wait> {
         let mut lost = self.segment.lost.iter();
-        if Rule::R36.holds() && lost.any(|broker| !self.answers.contains_key(broker)) {
+        if Rule::RECOVERY_AWAITS_LOST.holds()
+            && lost.any(|broker| !self.answers.contains_key(broker))
+        {
             return Err(Wait::Lost);
         }
         let leos = self.leos(|_| true);
@@ -192,7 +196,7 @@ impl Sealing {
 
     /// Returns the number of brokers that must hold the whole segment (R26 (d)).
     fn holders_needed(&self) -> usize {
-        if Rule::R26d.holds() {
+        if Rule::SEAL_NEEDS_MIN_COPIES.holds() {
             self.segment.min_insync.max(1)
         } else {
             1
@@ -202,7 +206,7 @@ impl Sealing {
 
 /// Returns the member to list as complete, which is the incarnation that answered (R26 (b)).
 fn current_incarnation(image: &Image, member: Member) -> Option<Member> {
-    if Rule::R26b.holds() {
+    if Rule::ANSWERS_ARE_CURRENT.holds() {
         Some(member)
     } else {
         image.member(member.broker)

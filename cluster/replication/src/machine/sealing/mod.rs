@@ -1,4 +1,5 @@
-//! The controller's driver of one unplanned seal: R21 to R27, and unclean recovery (R36 to R38, R47).
+//! The controller's driver of one unplanned seal (R21 to R27), or of an unclean recovery (R36 to
+//! R38, R47).
 //!
 //! ```text
 //!   Sealing, in an image
@@ -183,7 +184,7 @@ impl Sealing {
                     // for the retry interval.
                     return;
                 }
-                // R24: the leo grows by copying, and the certificate stays as it was at the fence.
+                // The leo grows by copying, and the certificate stays as it was at the fence (R24).
                 kept.leo = answer.leo;
             }
             Some(kept) if kept.member.incarnation > answer.member.incarnation => return,
@@ -199,7 +200,7 @@ impl Sealing {
         if !self.image(view.image) {
             return Vec::new();
         }
-        if Rule::R26b.holds() {
+        if Rule::ANSWERS_ARE_CURRENT.holds() {
             // The answer of a broker that has registered again is void.
             self.answers
                 .retain(|_, answer| view.image.is_current(answer.member));
@@ -230,11 +231,11 @@ impl Sealing {
     /// former leader, and any recruits.
     fn asked_brokers(&mut self, view: View<'_>) -> BTreeSet<Member> {
         let mut brokers = self.segment.replicas.clone();
-        if !Rule::R23Outside.holds() {
+        if !Rule::OUTSIDERS_MAY_ANSWER.holds() {
             let eligible = self.segment.eligible();
             brokers.retain(|broker| eligible.iter().any(|member| member.broker == *broker));
         }
-        if Rule::R23Leader.holds() {
+        if Rule::OLD_LEADER_MAY_ANSWER.holds() {
             brokers.insert(self.segment.leader.broker);
         } else {
             brokers.remove(&self.segment.leader.broker);
@@ -252,7 +253,7 @@ impl Sealing {
             .count();
         // Recruits copy the whole segment, so they are used only if too few replicas are alive and
         // have no fault.
-        if sound < self.segment.min_insync && Rule::R23Outside.holds() {
+        if sound < self.segment.min_insync && Rule::OUTSIDERS_MAY_ANSWER.holds() {
             let mut spare: Vec<BrokerId> =
                 view.healthy.keys().map(|member| member.broker).collect();
             spare.retain(|broker| !self.segment.replicas.contains(broker));
@@ -343,7 +344,7 @@ impl Sealing {
     /// Places the next segment on the currently healthy brokers (R26 e).
     fn place_next(&self, view: View<'_>) -> Option<Placed> {
         let answered: BTreeSet<BrokerId> = self.answers.keys().copied().collect();
-        let min_insync = if Rule::R26eMin.holds() {
+        let min_insync = if Rule::NEXT_ISR_LARGE_ENOUGH.holds() {
             self.segment.min_insync
         } else {
             1

@@ -296,7 +296,7 @@ impl<'a, R: Replicas> FollowerStream<'a, R> {
             let Some(followed) = self.followed.get_mut(id) else {
                 continue;
             };
-            // R22: a fenced replica acknowledges nothing.
+            // A fenced replica acknowledges nothing (R22).
             let Some(leo) = replicas.written(*id, followed.segment) else {
                 continue;
             };

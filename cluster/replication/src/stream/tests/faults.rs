@@ -140,7 +140,7 @@ impl Cluster {
         self.followers.insert(at, node);
     }
 
-    /// R12: what is exposed is held by every member of the ISR.
+    /// What is exposed is held by every member of the ISR (R12).
     fn check(&self) {
         for index in 0..PARTITIONS {
             let exposed = self.leader.part(index).ends().committed_end;
@@ -151,7 +151,10 @@ impl Cluster {
                     _ => ends.log_end,
                 };
                 assert!(leo >= exposed, "exposed {exposed}, held {leo}");
-                assert!(ends.committed_end <= exposed, "R14");
+                assert!(
+                    ends.committed_end <= exposed,
+                    "a follower reads only committed records"
+                );
             }
         }
     }

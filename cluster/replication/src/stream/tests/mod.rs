@@ -278,8 +278,12 @@ fn nothing_is_acked_in_a_fenced_log() {
         for _ in 0..2 {
             produce(&log, 100, Ack::Written).await.await.unwrap();
             leader.process.env.sleep(Duration::from_secs(5)).await;
-            assert_eq!(copy.ends().log_end, certificate, "R22");
-            assert_eq!(log.ends().committed_end, certificate, "R22");
+            assert_eq!(copy.ends().log_end, certificate, "a fence stops the log");
+            assert_eq!(
+                log.ends().committed_end,
+                certificate,
+                "a fence stops the log"
+            );
             follower.double.unset(0);
         }
     });
@@ -304,7 +308,11 @@ fn with_flush_always_what_is_not_synced_is_not_acked() {
         until(&world, || copy.ends().log_end == Offset(1)).await;
         leader.process.env.sleep(Duration::from_secs(1)).await;
         assert_eq!(copy.ends().synced_end, Offset(0), "held back");
-        assert_eq!(log.ends().committed_end, Offset(0), "R11");
+        assert_eq!(
+            log.ends().committed_end,
+            Offset(0),
+            "unsynced records do not count"
+        );
         follower.held.let_go();
         ticket.await.unwrap();
         assert_eq!(copy.ends().synced_end, Offset(1));

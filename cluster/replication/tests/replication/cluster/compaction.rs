@@ -649,7 +649,7 @@ impl Walk {
         match self.away.take() {
             Some(Outage::Dead(node, kept)) => {
                 self.cluster.restart(node, kept).await;
-                // R47: until then a failover may wait for the node that is away next.
+                // Until then a failover may wait for the node that is away next (R47).
                 let is_verified = || {
                     let image = self.cluster.nodes[&node].metadata.image();
                     let open = image.partition(id()).and_then(|record| record.active());

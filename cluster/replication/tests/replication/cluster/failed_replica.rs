@@ -1,5 +1,5 @@
-//! R50: a replica whose partition has failed gives way to the others, and returns without a restart.
-//! It gives up its file only if another replica has every acknowledged record.
+//! A replica whose partition has failed gives way to the others, and returns without a restart
+//! (R50). It gives up its file only if another replica has every acknowledged record.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -13,7 +13,8 @@ use super::node::{Cluster, content, partition};
 const RECORDS: i64 = 20;
 /// The checkpoint has recorded a sync by then.
 const CHECKPOINT: Duration = Duration::from_secs(3);
-/// A replica has had many chances to act by then, and the wait of R47 is not over.
+/// A replica has had many chances to act by then, and the seal's wait for a verified replica (R47)
+/// is not over.
 const LONG: Duration = Duration::from_secs(15);
 /// Balancing has given a partition to its preferred leader by then, if that is in sync.
 const BALANCED: Duration = Duration::from_secs(40);
@@ -327,7 +328,7 @@ fn only_replica_in_sync_keeps_its_damaged_file() {
     });
 }
 
-/// R47: the other replica cannot know that it is short.
+/// The other replica cannot know that it is short (R47).
 #[test]
 fn damaged_replica_keeps_its_file_if_the_other_one_returns_on_a_snapshot() {
     run(43, move |world| async move {

@@ -90,7 +90,8 @@ pub(crate) struct Seen {
     pub(crate) end: String,
 }
 
-/// One walk, and what it has seen. Every other one has R46 and R47, with a timeout that it can reach.
+/// One walk, and what it has seen. Every other one has seals that distrust unverified replicas
+/// (R46, R47), with a timeout that it can reach.
 pub(crate) fn walk(seed: u64) -> Seen {
     let mut walk = Walk::new(seed, None);
     if seed % 2 == 1 {

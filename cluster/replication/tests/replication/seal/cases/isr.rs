@@ -1,4 +1,4 @@
-//! ISR changes and the high watermark: F12, F14 to F22, F31 to F33, F43, F44.
+//! ISR changes and the high watermark (F12, F14 to F22, F31 to F33, F43, F44).
 
 use mainstem_metadata::Rule;
 
@@ -7,27 +7,104 @@ use crate::seal::world::{World, broker::Stop, message::Kind};
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new("F12", &[Rule::R15Version], &[1, 5], f12),
-        Case::new("F14", &[Rule::R15Incarnation], &[1, 5, 9], f14),
-        Case::new("F15", &[Rule::R16], &[1, 5], f15),
-        Case::new("F16", &[Rule::R12Proposed], &[1, 5], f16),
-        Case::new("F17", &[Rule::R12Confirmed], &[1, 5], f17),
-        Case::new("F18", &[Rule::R12Size], &[1, 5], f18),
-        Case::new("F19", &[Rule::R12Min], &[1, 5], f19),
+        Case::new(
+            "F12",
+            &[Rule::ISR_CHANGE_AT_VERSION],
+            &[1, 5],
+            late_isr_change,
+        ),
+        Case::new(
+            "F14",
+            &[Rule::ISR_MEMBERS_CURRENT],
+            &[1, 5, 9],
+            old_incarnation_joins,
+        ),
+        Case::new(
+            "F15",
+            &[Rule::JOIN_ISR_AT_HW],
+            &[1, 5],
+            short_follower_joins,
+        ),
+        Case::new(
+            "F16",
+            &[Rule::HW_NEEDS_PROPOSED],
+            &[1, 5],
+            hw_during_expansion,
+        ),
+        Case::new(
+            "F17",
+            &[Rule::HW_NEEDS_CONFIRMED],
+            &[1, 5],
+            hw_during_shrink,
+        ),
+        Case::new(
+            "F18",
+            &[Rule::ONLY_CONFIRMED_COUNT],
+            &[1, 5],
+            proposed_member_counts,
+        ),
+        Case::new(
+            "F19",
+            &[Rule::HW_NEEDS_MIN_INSYNC],
+            &[1, 5],
+            hw_below_min_insync,
+        ),
         // In a walk F21, which needs less, is found first.
-        Case::new("F20", &[Rule::R12Min, Rule::R19Join], &[1, 9], f20).walk_breaks(&[1]),
-        Case::new("F21", &[Rule::R19Join], &[9], f21),
-        Case::new("F22", &[Rule::R19Empty], &[1, 5], f22),
-        Case::new("F31", &[Rule::R17Pending], &[1, 5], f31),
-        Case::new("F32", &[Rule::R17Passing], &[1, 5], f32),
-        Case::new("F33", &[Rule::R18], &[11], f33),
-        Case::new("F43", &[Rule::R13Image], &[1, 5], f43).min(1),
-        Case::new("F44", &[Rule::R13Lower], &[1, 5], f44),
+        Case::new(
+            "F20",
+            &[Rule::HW_NEEDS_MIN_INSYNC, Rule::SMALL_ISR_FILLS_ELR],
+            &[1, 9],
+            lone_leader_loses_tail,
+        )
+        .walk_breaks(&[1]),
+        Case::new(
+            "F21",
+            &[Rule::SMALL_ISR_FILLS_ELR],
+            &[9],
+            nobody_is_eligible,
+        ),
+        Case::new(
+            "F22",
+            &[Rule::LARGE_ISR_EMPTIES_ELR],
+            &[1, 5],
+            stale_elr_certifies,
+        ),
+        Case::new(
+            "F31",
+            &[Rule::UNANSWERED_STAYS_PENDING],
+            &[1, 5],
+            expansion_times_out,
+        ),
+        Case::new(
+            "F32",
+            &[Rule::TRANSIENT_STAYS_PENDING],
+            &[1, 5],
+            retry_is_rejected,
+        ),
+        Case::new(
+            "F33",
+            &[Rule::REJECTION_ENDS_PROPOSAL],
+            &[11],
+            expansion_stays_rejected,
+        ),
+        Case::new(
+            "F43",
+            &[Rule::MIN_INSYNC_FROM_IMAGE],
+            &[1, 5],
+            min_insync_is_raised,
+        )
+        .min(1),
+        Case::new(
+            "F44",
+            &[Rule::LOWER_MIN_EMPTIES_ELR],
+            &[1, 5],
+            min_insync_is_lowered,
+        ),
     ]
 }
 
 /// Shrink, then expand; a late duplicate of an AlterIsr is applied after hw moved.
-fn f12(world: &mut World) {
+fn late_isr_change(world: &mut World) {
     exposed_one(world);
     world.without(L, A);
     world.expands(L, world.member(A));
@@ -41,7 +118,7 @@ fn f12(world: &mut World) {
 }
 
 /// Expand names A's old incarnation; A lost its tail; applied.
-fn f14(world: &mut World) {
+fn old_incarnation_joins(world: &mut World) {
     exposed_one(world);
     world.without(L, A);
     world.append(L);
@@ -55,7 +132,7 @@ fn f14(world: &mut World) {
 }
 
 /// Expand of a follower below hw.
-fn f15(world: &mut World) {
+fn short_follower_joins(world: &mut World) {
     exposed_one(world);
     world.without(L, A);
     world.append(L);
@@ -65,7 +142,7 @@ fn f15(world: &mut World) {
 }
 
 /// Expand of B pending; hw advances without B; expand applied; B certifies.
-fn f16(world: &mut World) {
+fn hw_during_expansion(world: &mut World) {
     exposed_one(world);
     world.without(L, B);
     world.expands(L, world.member(B));
@@ -75,7 +152,7 @@ fn f16(world: &mut World) {
 }
 
 /// Shrink to L pending; hw advances on L alone; seal instead.
-fn f17(world: &mut World) {
+fn hw_during_shrink(world: &mut World) {
     exposed_one(world);
     world.without(L, B);
     world.shrinks(L, A);
@@ -84,7 +161,7 @@ fn f17(world: &mut World) {
 }
 
 /// ISR {L}, expand of A pending; counted as two; hw advances; B in ELR certifies.
-fn f18(world: &mut World) {
+fn proposed_member_counts(world: &mut World) {
     exposed_one(world);
     world.without(L, A);
     world.without(L, B);
@@ -96,7 +173,7 @@ fn f18(world: &mut World) {
 }
 
 /// ISR {L} below min; hw advances; the others are in ELR.
-fn f19(world: &mut World) {
+fn hw_below_min_insync(world: &mut World) {
     exposed_one(world);
     world.without(L, A);
     world.without(L, B);
@@ -105,13 +182,13 @@ fn f19(world: &mut World) {
 }
 
 /// The same without ELR, and L loses its tail.
-fn f20(world: &mut World) {
-    f19(world);
+fn lone_leader_loses_tail(world: &mut World) {
+    hw_below_min_insync(world);
     world.restarts(L, Stop::Power { kept: 0 });
 }
 
 /// ISR shrinks to L, which crashes uncleanly; A and B hold everything but nobody is eligible.
-fn f21(world: &mut World) {
+fn nobody_is_eligible(world: &mut World) {
     exposed_one(world);
     world.without(L, A);
     world.without(L, B);
@@ -119,7 +196,7 @@ fn f21(world: &mut World) {
 }
 
 /// B in ELR; ISR back at {L,A}; hw advances; B certifies.
-fn f22(world: &mut World) {
+fn stale_elr_certifies(world: &mut World) {
     exposed_one(world);
     world.without(L, A);
     world.without(L, B);
@@ -130,7 +207,7 @@ fn f22(world: &mut World) {
 }
 
 /// Expand of B times out, L forgets it, hw advances, the expand is applied.
-fn f31(world: &mut World) {
+fn expansion_times_out(world: &mut World) {
     exposed_one(world);
     world.without(L, B);
     world.expands(L, world.member(B));
@@ -145,7 +222,7 @@ fn f31(world: &mut World) {
 }
 
 /// The retry is refused because the first copy was applied; L takes that as final.
-fn f32(world: &mut World) {
+fn retry_is_rejected(world: &mut World) {
     exposed_one(world);
     world.without(L, B);
     world.expands(L, world.member(B));
@@ -159,7 +236,7 @@ fn f32(world: &mut World) {
 }
 
 /// Expand of a stale incarnation is refused for ever, L keeps it pending.
-fn f33(world: &mut World) {
+fn expansion_stays_rejected(world: &mut World) {
     exposed_one(world);
     world.without(L, A);
     let old = world.member(A);
@@ -171,7 +248,7 @@ fn f33(world: &mut World) {
 
 /// min raised 1 -> 2 in the controller; L still counts by 1; the leaver is put in ELR; L commits
 /// alone.
-fn f43(world: &mut World) {
+fn min_insync_is_raised(world: &mut World) {
     exposed_one(world);
     world.without(L, B);
     world.alters_min(2);
@@ -182,7 +259,7 @@ fn f43(world: &mut World) {
 }
 
 /// min lowered 2 -> 1 with A in ELR; L commits alone; A certifies.
-fn f44(world: &mut World) {
+fn min_insync_is_lowered(world: &mut World) {
     exposed_one(world);
     world.without(L, B);
     world.without(L, A);

@@ -1,4 +1,4 @@
-//! Identity and restart: F23 to F30, F34, F42, F46.
+//! Identity and restart (F23 to F30, F34, F42, F46).
 
 use mainstem_metadata::Rule;
 
@@ -7,24 +7,79 @@ use crate::seal::world::{World, broker::Stop, message::Kind};
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new("F23", &[Rule::R4Elr], &[1, 5], f23),
-        Case::new("F24", &[Rule::R4Isr], &[1, 5], f24),
-        Case::new("F25", &[Rule::R1], &[1, 5], f25).keeps_incarnation(),
-        Case::new("F26", &[Rule::R1], &[9], f26).min(1),
-        Case::new("F27", &[Rule::R3], &[9], f27),
-        Case::new("F28", &[Rule::R10], &[1, 5], f28),
-        Case::new("F29", &[Rule::R5], &[6, 7], f29).walk_breaks(&[6]),
-        Case::new("F30", &[Rule::R5], &[2, 6, 7], f30).walk_breaks(&[2, 7]),
-        Case::new("F34", &[Rule::R4Complete], &[3], f34),
-        Case::new("F42", &[Rule::R11], &[5], f42).always(),
-        Case::new("F46", &[Rule::R2], &[1, 5], f46).always(),
+        Case::new(
+            "F23",
+            &[Rule::UNCLEAN_LEAVES_ELR],
+            &[1, 5],
+            short_elr_certifies,
+        ),
+        Case::new(
+            "F24",
+            &[Rule::UNCLEAN_LEAVES_ISR],
+            &[1, 5],
+            short_isr_certifies,
+        ),
+        Case::new(
+            "F25",
+            &[Rule::REGISTER_ONCE_PER_START],
+            &[1, 5],
+            incarnation_is_reused,
+        )
+        .keeps_incarnation(),
+        Case::new(
+            "F26",
+            &[Rule::REGISTER_ONCE_PER_START],
+            &[9],
+            late_registration,
+        )
+        .min(1),
+        Case::new(
+            "F27",
+            &[Rule::INTACT_KEEPS_ENTRIES],
+            &[9],
+            whole_isr_restarts,
+        ),
+        Case::new(
+            "F28",
+            &[Rule::ACKS_PER_INCARNATION],
+            &[1, 5],
+            old_ack_counts,
+        ),
+        Case::new(
+            "F29",
+            &[Rule::LEADER_RESTART_SEALS],
+            &[6, 7],
+            restarted_leader_leads,
+        )
+        .walk_breaks(&[6]),
+        Case::new(
+            "F30",
+            &[Rule::LEADER_RESTART_SEALS],
+            &[2, 6, 7],
+            leader_reuses_offsets,
+        )
+        .walk_breaks(&[2, 7]),
+        Case::new(
+            "F34",
+            &[Rule::UNCLEAN_LOSES_COPIES],
+            &[3],
+            complete_replica_crashes,
+        ),
+        Case::new("F42", &[Rule::ACK_AFTER_SYNC], &[5], ack_before_sync).always(),
+        Case::new(
+            "F46",
+            &[Rule::INTACT_NEEDS_PROOF],
+            &[1, 5],
+            directory_is_rolled_back,
+        )
+        .always(),
     ]
 }
 
 const POWER: Stop = Stop::Power { kept: 0 };
 
 /// An ELR member loses its tail, returns, and certifies.
-fn f23(world: &mut World) {
+fn short_elr_certifies(world: &mut World) {
     exposed_one(world);
     world.without(L, A);
     world.without(L, B);
@@ -32,19 +87,19 @@ fn f23(world: &mut World) {
 }
 
 /// An ISR member loses its tail, returns, and certifies.
-fn f24(world: &mut World) {
+fn short_isr_certifies(world: &mut World) {
     exposed_one(world);
     world.restarts(A, POWER);
 }
 
 /// A crashes uncleanly and returns under its old incarnation.
-fn f25(world: &mut World) {
+fn incarnation_is_reused(world: &mut World) {
     exposed_one(world);
     world.restarts(A, POWER);
 }
 
 /// min 1: an old Register(unclean) is delivered again after A became the only complete replica.
-fn f26(world: &mut World) {
+fn late_registration(world: &mut World) {
     world.stop(A, POWER);
     world.start(A, 0);
     let register = world.held(Kind::Register);
@@ -62,7 +117,7 @@ fn f26(world: &mut World) {
 }
 
 /// L and A stop cleanly and return; the ISR is empty.
-fn f27(world: &mut World) {
+fn whole_isr_restarts(world: &mut World) {
     exposed_one(world);
     world.without(L, B);
     world.stop(L, Stop::Clean);
@@ -72,7 +127,7 @@ fn f27(world: &mut World) {
 }
 
 /// A acked r, lost it, returned; expand of the new incarnation counts the old ack.
-fn f28(world: &mut World) {
+fn old_ack_counts(world: &mut World) {
     exposed_one(world);
     world.restarts(A, POWER);
     world.catch_up(L, 0);
@@ -95,13 +150,13 @@ fn f28(world: &mut World) {
 }
 
 /// L restarts cleanly and leads on with hw = base.
-fn f29(world: &mut World) {
+fn restarted_leader_leads(world: &mut World) {
     exposed_one(world);
     world.restarts(L, Stop::Clean);
 }
 
 /// L loses its tail, leads on, reuses offsets that A has.
-fn f30(world: &mut World) {
+fn leader_reuses_offsets(world: &mut World) {
     exposed_one(world);
     world.restarts(L, POWER);
     world.append(L);
@@ -109,7 +164,7 @@ fn f30(world: &mut World) {
 }
 
 /// A complete, crashes uncleanly, stays listed.
-fn f34(world: &mut World) {
+fn complete_replica_crashes(world: &mut World) {
     exposed_one(world);
     world.freezes(L);
     world.arrives(Kind::SealAndOpen);
@@ -118,14 +173,14 @@ fn f34(world: &mut World) {
 }
 
 /// flush=always, acks before sync, power cut.
-fn f42(world: &mut World) {
+fn ack_before_sync(world: &mut World) {
     world.append(L);
     world.pulls(A);
     world.pulls(B);
     let segment = world.open().id;
     for id in [A, L] {
         // Whoever syncs before it acks does so here.
-        if Rule::R11.holds() {
+        if Rule::ACK_AFTER_SYNC.holds() {
             world.sync(id, segment);
             world.sync(B, segment);
         }
@@ -135,7 +190,7 @@ fn f42(world: &mut World) {
 }
 
 /// flush=always: A's directory is restored from last night's copy; A returns as intact and certifies.
-fn f46(world: &mut World) {
+fn directory_is_rolled_back(world: &mut World) {
     world.back_up(A);
     world.restarts(A, Stop::Kill);
     world.catch_up(L, 0);

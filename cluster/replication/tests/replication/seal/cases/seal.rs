@@ -1,4 +1,4 @@
-//! Unplanned and planned seals, and what is sealed: F01 to F11, F13, F35 to F41, F45.
+//! Unplanned and planned seals, and what is sealed (F01 to F11, F13, F35 to F41, F45).
 
 use mainstem_metadata::{Command, Rule};
 
@@ -7,26 +7,102 @@ use crate::seal::world::{World, broker::Stop, message::Kind};
 
 pub(super) fn cases() -> Vec<Case> {
     vec![
-        Case::new("F01", &[Rule::R22Isr], &[1], f01),
-        Case::new("F02", &[Rule::R22Elr], &[1], f02),
-        Case::new("F03", &[Rule::R23Leader], &[11], f03),
-        Case::new("F04", &[Rule::R23Outside], &[11], f04),
-        Case::new("F05", &[Rule::R10, Rule::R26b], &[1], f05),
-        Case::new("F06", &[Rule::R6, Rule::R10], &[1], f06),
-        Case::new("F07", &[Rule::R26b], &[3], f07),
-        Case::new("F08", &[Rule::R26c], &[1], f08),
-        Case::new("F09", &[Rule::R26c], &[1], f09),
-        Case::new("F10", &[Rule::R26eMin], &[9], f10),
-        Case::new("F11", &[Rule::R26a], &[1, 3], f11),
-        Case::new("F13", &[Rule::R29], &[1], f13),
-        Case::new("F35", &[Rule::R34], &[3], f35),
-        Case::new("F36", &[Rule::R26d], &[9], f36),
-        Case::new("F37", &[Rule::R30], &[1], f37),
-        Case::new("F38", &[Rule::R28Watermark], &[3], f38),
-        Case::new("F39", &[Rule::R28Min], &[9], f39),
-        Case::new("F40", &[Rule::R37], &[2, 4], f40).min(1),
-        Case::new("F41", &[Rule::R33], &[11], f41),
-        Case::new("F45", &[Rule::R26eLost], &[9, 11], f45),
+        Case::new(
+            "F01",
+            &[Rule::FENCE_STOPS_ISR],
+            &[1],
+            fenced_isr_member_acks,
+        ),
+        Case::new(
+            "F02",
+            &[Rule::FENCE_STOPS_ELR],
+            &[1],
+            fenced_elr_member_acks,
+        ),
+        Case::new(
+            "F03",
+            &[Rule::OLD_LEADER_MAY_ANSWER],
+            &[11],
+            old_leader_is_needed,
+        ),
+        Case::new(
+            "F04",
+            &[Rule::OUTSIDERS_MAY_ANSWER],
+            &[11],
+            outsider_is_needed,
+        ),
+        Case::new(
+            "F05",
+            &[Rule::ACKS_PER_INCARNATION, Rule::ANSWERS_ARE_CURRENT],
+            &[1],
+            restart_forgets_fence,
+        ),
+        Case::new(
+            "F06",
+            &[Rule::ACT_ON_CURRENT_IMAGE, Rule::ACKS_PER_INCARNATION],
+            &[1],
+            restart_on_stale_image,
+        ),
+        Case::new(
+            "F07",
+            &[Rule::ANSWERS_ARE_CURRENT],
+            &[3],
+            crash_after_answer,
+        ),
+        Case::new("F08", &[Rule::END_IS_CERTIFIED], &[1], outsider_certifies),
+        Case::new(
+            "F09",
+            &[Rule::END_IS_CERTIFIED],
+            &[1],
+            end_below_certificates,
+        ),
+        Case::new("F10", &[Rule::NEXT_ISR_LARGE_ENOUGH], &[9], next_isr_of_one),
+        Case::new(
+            "F11",
+            &[Rule::COMMIT_SEAL_AT_VERSION],
+            &[1, 3],
+            two_controllers_commit,
+        ),
+        Case::new("F13", &[Rule::ROLL_AT_VERSION], &[1], late_roll),
+        Case::new(
+            "F35",
+            &[Rule::STALE_ADDS_NO_COPY],
+            &[3],
+            late_report_of_copy,
+        ),
+        Case::new(
+            "F36",
+            &[Rule::SEAL_NEEDS_MIN_COPIES],
+            &[9],
+            seal_with_one_copy,
+        ),
+        Case::new("F37", &[Rule::FROZEN_WHILE_UNKNOWN], &[1], roll_times_out),
+        Case::new("F38", &[Rule::ROLL_AWAITS_HW], &[3], roll_before_hw),
+        Case::new(
+            "F39",
+            &[Rule::ROLL_NEEDS_MIN_INSYNC],
+            &[9],
+            roll_with_isr_of_one,
+        ),
+        Case::new(
+            "F40",
+            &[Rule::RECOVERY_SKIPS_OFFSETS],
+            &[2, 4],
+            recovery_reuses_offsets,
+        )
+        .min(1),
+        Case::new(
+            "F41",
+            &[Rule::TRUNCATE_TO_SEALED_END],
+            &[11],
+            records_beyond_end,
+        ),
+        Case::new(
+            "F45",
+            &[Rule::NEXT_ISR_NOT_LOST],
+            &[9, 11],
+            lost_broker_in_next_isr,
+        ),
     ]
 }
 
@@ -39,7 +115,7 @@ pub(super) fn exposed_one(world: &mut World) {
 
 /// A has r; seal begins; L and B answer without r; B goes on, takes r and acks; L's hw passes r; the
 /// seal ends below r.
-fn f01(world: &mut World) {
+fn fenced_isr_member_acks(world: &mut World) {
     exposed_one(world);
     world.seal_begins();
     let answers = [world.answers(L), world.answers(B)];
@@ -52,7 +128,7 @@ fn f01(world: &mut World) {
 }
 
 /// The same with A and B in ELR, asked but not fenced: L has not learned that its shrink is applied.
-fn f02(world: &mut World) {
+fn fenced_elr_member_acks(world: &mut World) {
     exposed_one(world);
     world.without(L, B);
     world.shrinks(L, A);
@@ -66,7 +142,7 @@ fn f02(world: &mut World) {
 }
 
 /// L restarts cleanly, is needed as second holder, and may not answer.
-fn f03(world: &mut World) {
+fn old_leader_is_needed(world: &mut World) {
     exposed_one(world);
     world.stop(B, Stop::Clean);
     world.gone.insert(B);
@@ -74,7 +150,7 @@ fn f03(world: &mut World) {
 }
 
 /// ISR {L,A}; L dies; B, outside ISR, may not be copied to.
-fn f04(world: &mut World) {
+fn outsider_is_needed(world: &mut World) {
     exposed_one(world);
     world.without(L, B);
     world.append(L);
@@ -85,7 +161,7 @@ fn f04(world: &mut World) {
 
 /// B answers, restarts cleanly without its fence, acks again; L counts it; CommitSeal uses the old
 /// answer.
-fn f05(world: &mut World) {
+fn restart_forgets_fence(world: &mut World) {
     exposed_one(world);
     world.without(L, A);
     world.seal_begins();
@@ -100,7 +176,7 @@ fn f05(world: &mut World) {
 
 /// B answers, restarts on a stale image after CommitSeal, acks in the old segment; L exposes beyond
 /// the end.
-fn f06(world: &mut World) {
+fn restart_on_stale_image(world: &mut World) {
     exposed_one(world);
     world.without(L, A);
     let before = world.images.len();
@@ -117,7 +193,7 @@ fn f06(world: &mut World) {
 }
 
 /// L answers, loses its tail in a crash, returns; the seal lists it on the old answer.
-fn f07(world: &mut World) {
+fn crash_after_answer(world: &mut World) {
     exposed_one(world);
     world.seal_begins();
     let answers = [world.answers(L), world.answers(A)];
@@ -127,7 +203,7 @@ fn f07(world: &mut World) {
 }
 
 /// ISR {L,A} exposed r; L and B answer; the end is taken from B, which is outside ISR and ELR.
-fn f08(world: &mut World) {
+fn outsider_certifies(world: &mut World) {
     exposed_one(world);
     world.without(L, B);
     world.append(L);
@@ -139,7 +215,7 @@ fn f08(world: &mut World) {
 }
 
 /// The end is chosen below every certificate.
-fn f09(world: &mut World) {
+fn end_below_certificates(world: &mut World) {
     exposed_one(world);
     world.seal_begins();
     let answers = [world.answers(L), world.answers(A)];
@@ -148,7 +224,7 @@ fn f09(world: &mut World) {
 }
 
 /// Two of three die during the seal; the next segment opens with the one live broker as its ISR.
-fn f10(world: &mut World) {
+fn next_isr_of_one(world: &mut World) {
     exposed_one(world);
     world.seal_begins();
     let answers = [world.answers(B), world.answers(A)];
@@ -160,7 +236,7 @@ fn f10(world: &mut World) {
 }
 
 /// Two controllers commit different ends.
-fn f11(world: &mut World) {
+fn two_controllers_commit(world: &mut World) {
     exposed_one(world);
     world.append(L);
     world.takes(A, world.open().id);
@@ -174,7 +250,7 @@ fn f11(world: &mut World) {
 }
 
 /// SealAndOpen delayed; version moved; L thawed and exposed more; it is applied.
-fn f13(world: &mut World) {
+fn late_roll(world: &mut World) {
     exposed_one(world);
     world.freezes(L);
     let seal = world.held(Kind::SealAndOpen);
@@ -187,7 +263,7 @@ fn f13(world: &mut World) {
 }
 
 /// A copies a sealed segment, loses it, its AddComplete arrives late.
-fn f35(world: &mut World) {
+fn late_report_of_copy(world: &mut World) {
     exposed_one(world);
     world.without(L, A);
     world.freezes(L);
@@ -201,7 +277,7 @@ fn f35(world: &mut World) {
 }
 
 /// L answers, dies uncleanly; the seal lists only L.
-fn f36(world: &mut World) {
+fn seal_with_one_copy(world: &mut World) {
     exposed_one(world);
     world.seal_begins();
     let answers = [world.answers(L)];
@@ -213,7 +289,7 @@ fn f36(world: &mut World) {
 }
 
 /// SealAndOpen times out; L thaws, exposes more; it is applied.
-fn f37(world: &mut World) {
+fn roll_times_out(world: &mut World) {
     exposed_one(world);
     world.freezes(L);
     let seal = world.held(Kind::SealAndOpen);
@@ -226,7 +302,7 @@ fn f37(world: &mut World) {
 }
 
 /// SealAndOpen before hw = E.
-fn f38(world: &mut World) {
+fn roll_before_hw(world: &mut World) {
     exposed_one(world);
     world.append(L);
     world.pulls(A);
@@ -235,7 +311,7 @@ fn f38(world: &mut World) {
 }
 
 /// SealAndOpen with ISR {L}; L loses its tail; A and B had everything.
-fn f39(world: &mut World) {
+fn roll_with_isr_of_one(world: &mut World) {
     exposed_one(world);
     world.without(L, A);
     world.without(L, B);
@@ -245,7 +321,7 @@ fn f39(world: &mut World) {
 }
 
 /// min 1: lossy seal, next base = E, L appends at an offset already read.
-fn f40(world: &mut World) {
+fn recovery_reuses_offsets(world: &mut World) {
     world.append(L);
     world.without(L, A);
     world.without(L, B);
@@ -254,7 +330,7 @@ fn f40(world: &mut World) {
 }
 
 /// A holds records beyond E and never cuts.
-fn f41(world: &mut World) {
+fn records_beyond_end(world: &mut World) {
     exposed_one(world);
     world.append(L);
     world.takes(A, world.open().id);
@@ -265,7 +341,7 @@ fn f41(world: &mut World) {
 }
 
 /// L is declared lost while alive; CommitSeal puts it in the next ISR before it has registered.
-fn f45(world: &mut World) {
+fn lost_broker_in_next_isr(world: &mut World) {
     exposed_one(world);
     let member = world.member(L);
     for command in [

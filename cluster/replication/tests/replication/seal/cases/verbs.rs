@@ -135,7 +135,7 @@ impl World {
         });
     }
 
-    /// R21, at once.
+    /// Moves the segment to `Sealing` at once (R21).
     pub(crate) fn seal_begins(&mut self) {
         self.begin_seal(self.open().id);
         self.arrives(Kind::OtherCommand);

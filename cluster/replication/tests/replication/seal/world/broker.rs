@@ -82,7 +82,7 @@ impl Broker {
         self.process.as_mut()?.replicas.get_mut(&segment)
     }
 
-    /// R33: what the machine says of a log when its seal is learned.
+    /// What the machine says of a log when its seal is learned (R33).
     pub(crate) fn at_seal(&mut self, segment: SegmentId, what: AtSeal) {
         let Some(log) = self.disk.logs.get_mut(&segment) else {
             return;

@@ -11,7 +11,7 @@ use super::{
     log::{Rec, digest},
 };
 
-/// R37: how far above the base the segment after a lossy one begins.
+/// How far above the base the segment after a lossy one begins (R37).
 const LOSSY_GAP: i64 = 1 << 32;
 
 /// A broker that lost what it had of a segment, and how far it had reached.

@@ -33,7 +33,7 @@ impl World {
     pub(crate) fn healthy(image: &Image, lives: impl Fn(Member) -> bool) -> Healthy {
         let brokers = image.brokers.values();
         let healthy = brokers.filter(|broker| {
-            let is_lost = broker.lost && !Rule::R26eLost.holds();
+            let is_lost = broker.lost && !Rule::NEXT_ISR_NOT_LOST.holds();
             is_lost || !(broker.fenced || broker.draining || broker.lost)
         });
         let members = healthy.map(|broker| Member::new(broker.id, broker.incarnation));
@@ -76,7 +76,7 @@ impl World {
             .collect();
         // Without (e), also who was declared lost and nobody has heard since.
         let healthy = Self::healthy(&image, |member| {
-            live.contains(&member) || !Rule::R26eLost.holds()
+            live.contains(&member) || !Rule::NEXT_ISR_NOT_LOST.holds()
         });
         if controller
             .sealing

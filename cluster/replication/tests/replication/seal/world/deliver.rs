@@ -262,7 +262,7 @@ impl World {
             return;
         };
         // It takes the Sealing image first (R22): who does not stop does not.
-        let takes = Rule::R22Isr.holds();
+        let takes = Rule::FENCE_STOPS_ISR.holds();
         let process = self.brokers.get_mut(&id).and_then(|it| it.process.as_mut());
         if let Some(process) =
             process.filter(|process| takes && process.image.version < image.version)
@@ -270,7 +270,7 @@ impl World {
             process.image = Arc::clone(image);
             self.refresh(id);
         }
-        if !is_current(image, to) && Rule::R6.holds() {
+        if !is_current(image, to) && Rule::ACT_ON_CURRENT_IMAGE.holds() {
             return;
         }
         // A recruit (R23).
@@ -332,8 +332,9 @@ impl World {
             return;
         };
         let (epoch, always) = (replica.segment().epoch, replica.segment().flush_always);
-        // R24: only who has answered; R33: sealed, only once it is cut.
-        if !replica.is_fenced() && Rule::R22Isr.holds() && Rule::R22Elr.holds() {
+        // A replica serves its tail only after it has answered the fence (R24), and a sealed
+        // segment only after the truncation (R33).
+        if !replica.is_fenced() && Rule::FENCE_STOPS_ISR.holds() && Rule::FENCE_STOPS_ELR.holds() {
             return;
         }
         if always {

@@ -169,7 +169,7 @@ impl World {
         }
     }
 
-    /// R21, at whatever version the segment has now.
+    /// Proposes `Sealing` at whatever version the segment has now (R21).
     pub(crate) fn begin_seal(&mut self, segment: SegmentId) {
         let version = self
             .chain()
@@ -188,7 +188,7 @@ impl World {
         }
     }
 
-    /// R30: the same command as before, if there was one.
+    /// Proposes the same command as before, if there was one (R30).
     fn seal_and_open(&mut self, id: BrokerId, me: Member, seal: SealProposal) {
         let key = (seal.segment, seal.version);
         let known = self.brokers[&id]

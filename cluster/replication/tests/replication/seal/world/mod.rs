@@ -46,7 +46,7 @@ pub(crate) struct Options {
     pub(crate) replicas: i16,
     pub(crate) min_insync: i16,
     pub(crate) flush: SegmentFlush,
-    /// Without R1, a broker that starts goes on under the life that it had.
+    /// Without `REGISTER_ONCE_PER_START`, a broker that starts goes on under the life that it had.
     pub(crate) keeps_incarnation: bool,
 }
 
@@ -226,7 +226,8 @@ impl World {
         let request = self.draw();
         let seen = self.images.len().saturating_sub(1 + behind);
         let image = Arc::clone(&self.images[seen]);
-        let keeps_incarnation = self.options.keeps_incarnation && !Rule::R1.holds();
+        let keeps_incarnation =
+            self.options.keeps_incarnation && !Rule::REGISTER_ONCE_PER_START.holds();
         let broker = self.brokers.get_mut(&id).expect("a broker");
         if broker.process.is_some() {
             return;
@@ -255,7 +256,7 @@ impl World {
         }
     }
 
-    /// R1: asks which life is expected, and registers the next.
+    /// Asks which life is expected, and registers the next (R1).
     pub(crate) fn register(&mut self, id: BrokerId) {
         let head = self.head();
         let Some(process) = self.brokers[&id].process.as_ref() else {
@@ -298,7 +299,7 @@ impl World {
             return;
         }
         process.member = Some(member);
-        // R2: before anything is acked.
+        // The proof of an intact restart is removed before anything is acked (R2).
         broker.disk.marker = None;
         broker.disk.registered = Some(incarnation);
         self.refresh(id);

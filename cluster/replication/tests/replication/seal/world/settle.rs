@@ -77,7 +77,7 @@ impl World {
         }
     }
 
-    /// R32 to R34: a sealed segment is made whole, checked, and told of.
+    /// A sealed segment is made whole, checked, and told of (R32 to R34).
     fn repair(&mut self, me: Member, record: &SegmentRecord, image: &Image) {
         let id = me.broker;
         let complete = record
@@ -115,7 +115,7 @@ impl World {
         if complete.is_none() {
             self.propose(Command::AddComplete { copies });
         } else {
-            // R32: synced first.
+            // A copy is synced before it is reported as durable (R32).
             self.sync(id, record.id);
             self.propose(Command::MarkDurable { copies });
         }

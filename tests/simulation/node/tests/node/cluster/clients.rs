@@ -37,7 +37,8 @@ pub(super) struct Clients {
     workers: [Subscriber; 2],
     consumer: Consumer,
     retained: Vec<Retained>,
-    /// R47: a partition continues behind a gap if one replica is removed and the others have crashed.
+    /// A partition continues behind a gap if one replica is removed and the others have crashed
+    /// (R47).
     pub(super) may_meet_gaps: bool,
 }
 

@@ -27,8 +27,8 @@ pub(super) fn segment_files(disk: &SimFs) -> Vec<String> {
     ids.map(str::to_owned).collect()
 }
 
-/// R34 and R44: a running node has the file of every segment that it is a complete replica of. Files that a
-/// rollback has taken are checked only at the end, with all copies.
+/// A running node has the file of every segment that it is a complete replica of (R34 and R44).
+/// Files that a rollback has taken are checked only at the end, with all copies.
 pub(super) fn check_complete_replicas(nodes: &Nodes, rollback: Option<&Rollback>) {
     let living = nodes.living();
     let Some(image) = newest_image(&living) else {

@@ -150,7 +150,7 @@ impl Watch {
         }
         let members = image.current(&open.isr).chain(image.current(&open.elr));
         for Member { broker, .. } in members {
-            // R46: such a member may be short, and ends no segment alone.
+            // Such a member may be short, and ends no segment alone (R46).
             if self.rolled_back == Some(broker) && open.unverified.contains(&broker) {
                 continue;
             }

@@ -236,7 +236,7 @@ fn tiered_clusters_repeat_their_history() {
 fn planted_drop_before_commit_is_caught() {
     use mainstem_metadata::rules::{Rule, without};
 
-    let _off = without(&[Rule::R40]);
+    let _off = without(&[Rule::DROP_ONLY_IF_TIERED]);
     let failure = std::panic::catch_unwind(|| run(0, FAULTS, false)).expect_err("it is caught");
     let message = failure.downcast_ref::<String>().expect("a message");
     assert!(message.contains(audit::LOST), "{message}");
