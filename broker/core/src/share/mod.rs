@@ -1,6 +1,6 @@
 //! Tracks which records a share group or a shared subscription has delivered, and to which member.
-//! The ledger follows the share partitions of Kafka's KIP-932, and has no I/O,
-//! no clock and no protocol.
+//! The ledger follows the share partitions of Kafka's KIP-932, and has no I/O, no clock and no
+//! protocol.
 //!
 //! ```text
 //!              acquire                acknowledge

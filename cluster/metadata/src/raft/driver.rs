@@ -3,14 +3,12 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use openraft::{
-    ServerState, StorageError, error::Fatal, raft::VoteRequest, storage::RaftLogStorage,
-};
+use openraft::{ServerState, error::Fatal, raft::VoteRequest, storage::RaftLogStorage};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 use super::{
-    LogId, Metrics, NodeId, RaftLog, Vote,
+    LogId, Metrics, NodeId, RaftLog, StorageResult, Vote,
     election::{PRE_VOTE_TTL, would_vote},
     heartbeat::{HeartbeatSchedule, YIELD_FOR},
     network::broker,
@@ -225,7 +223,7 @@ impl RaftLog {
     }
 
     /// Returns the id of the last entry, or `None` if the log is empty.
-    async fn last_log_id(&self) -> Result<Option<LogId>, StorageError<NodeId>> {
+    async fn last_log_id(&self) -> StorageResult<Option<LogId>> {
         let state = self.log.clone().get_log_state().await?;
         Ok(state.last_log_id)
     }

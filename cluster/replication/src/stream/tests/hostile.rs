@@ -317,7 +317,7 @@ fn an_older_life_is_refused_once_a_later_one_has_followed() {
         let mut older = raw.open(&hello(member(3, 1), member(1, 1), 1000)).await;
         older.send(follow(&open, 0).encode()).await.unwrap();
         let LeaderSays::Rejected(refused) = says(&mut older).await else {
-            panic!("a stream belongs to one incarnation")
+            panic!("the older incarnation was not rejected")
         };
         assert!(matches!(
             refused[0].why,
