@@ -103,7 +103,8 @@ pub(super) fn cases() -> Vec<Case> {
     ]
 }
 
-/// Shrink, then expand; a late duplicate of an AlterIsr is applied after hw moved.
+/// The ISR shrinks, then expands. A late duplicate of an AlterIsr is applied after the hw has moved
+/// (F12).
 fn late_isr_change(world: &mut World) {
     exposed_one(world);
     world.without(L, A);
@@ -117,7 +118,7 @@ fn late_isr_change(world: &mut World) {
     world.late(&expand);
 }
 
-/// Expand names A's old incarnation; A lost its tail; applied.
+/// An expansion names A's old incarnation, and is applied after A has lost its tail (F14).
 fn old_incarnation_joins(world: &mut World) {
     exposed_one(world);
     world.without(L, A);
@@ -131,7 +132,7 @@ fn old_incarnation_joins(world: &mut World) {
     world.catch_up(L, 0);
 }
 
-/// Expand of a follower below hw.
+/// A follower below the hw is added to the ISR (F15).
 fn short_follower_joins(world: &mut World) {
     exposed_one(world);
     world.without(L, A);
@@ -141,7 +142,8 @@ fn short_follower_joins(world: &mut World) {
     world.altered(L);
 }
 
-/// Expand of B pending; hw advances without B; expand applied; B certifies.
+/// An expansion by B is pending, and the hw advances without B. The expansion is applied, and B
+/// certifies (F16).
 fn hw_during_expansion(world: &mut World) {
     exposed_one(world);
     world.without(L, B);
@@ -151,7 +153,8 @@ fn hw_during_expansion(world: &mut World) {
     world.altered(L);
 }
 
-/// Shrink to L pending; hw advances on L alone; seal instead.
+/// A shrink to {L} is pending, and the hw advances on L alone. A seal is applied instead of the
+/// shrink (F17).
 fn hw_during_shrink(world: &mut World) {
     exposed_one(world);
     world.without(L, B);
@@ -160,7 +163,8 @@ fn hw_during_shrink(world: &mut World) {
     world.check();
 }
 
-/// ISR {L}, expand of A pending; counted as two; hw advances; B in ELR certifies.
+/// The ISR is {L}, and a pending expansion by A counts as a second member. The hw advances, and B,
+/// in the ELR, certifies (F18).
 fn proposed_member_counts(world: &mut World) {
     exposed_one(world);
     world.without(L, A);
@@ -172,7 +176,7 @@ fn proposed_member_counts(world: &mut World) {
     world.pulls(A);
 }
 
-/// ISR {L} below min; hw advances; the others are in ELR.
+/// The ISR is {L}, below min_insync, and the hw advances while the others are in the ELR (F19).
 fn hw_below_min_insync(world: &mut World) {
     exposed_one(world);
     world.without(L, A);
@@ -181,13 +185,14 @@ fn hw_below_min_insync(world: &mut World) {
     world.check();
 }
 
-/// The same without ELR, and L loses its tail.
+/// The same without an ELR, and L loses its tail (F20).
 fn lone_leader_loses_tail(world: &mut World) {
     hw_below_min_insync(world);
     world.restarts(L, Stop::Power { kept: 0 });
 }
 
-/// ISR shrinks to L, which crashes uncleanly; A and B hold everything but nobody is eligible.
+/// The ISR shrinks to {L}, which crashes uncleanly. A and B hold everything, but neither is
+/// eligible (F21).
 fn nobody_is_eligible(world: &mut World) {
     exposed_one(world);
     world.without(L, A);
@@ -195,7 +200,7 @@ fn nobody_is_eligible(world: &mut World) {
     world.restarts(L, Stop::Power { kept: 0 });
 }
 
-/// B in ELR; ISR back at {L,A}; hw advances; B certifies.
+/// B stays in the ELR after the ISR is back at {L, A}. The hw advances, and B certifies (F22).
 fn stale_elr_certifies(world: &mut World) {
     exposed_one(world);
     world.without(L, A);
@@ -206,7 +211,8 @@ fn stale_elr_certifies(world: &mut World) {
     world.pulls(A);
 }
 
-/// Expand of B times out, L forgets it, hw advances, the expand is applied.
+/// An expansion by B times out and L forgets it. The hw advances, and the expansion is applied
+/// (F31).
 fn expansion_times_out(world: &mut World) {
     exposed_one(world);
     world.without(L, B);
@@ -221,7 +227,8 @@ fn expansion_times_out(world: &mut World) {
     world.late(&expand);
 }
 
-/// The retry is refused because the first copy was applied; L takes that as final.
+/// A retry is rejected because the first copy was applied, and L treats the rejection as permanent
+/// (F32).
 fn retry_is_rejected(world: &mut World) {
     exposed_one(world);
     world.without(L, B);
@@ -235,7 +242,7 @@ fn retry_is_rejected(world: &mut World) {
     world.pulls(A);
 }
 
-/// Expand of a stale incarnation is refused for ever, L keeps it pending.
+/// An expansion by a stale incarnation is rejected forever, and L keeps it pending (F33).
 fn expansion_stays_rejected(world: &mut World) {
     exposed_one(world);
     world.without(L, A);
@@ -246,8 +253,8 @@ fn expansion_stays_rejected(world: &mut World) {
     world.arrives(Kind::Outcome);
 }
 
-/// min raised 1 -> 2 in the controller; L still counts by 1; the leaver is put in ELR; L commits
-/// alone.
+/// min_insync is raised from 1 to 2, but L still counts by 1. A follower leaves for the ELR, and L
+/// commits alone (F43).
 fn min_insync_is_raised(world: &mut World) {
     exposed_one(world);
     world.without(L, B);
@@ -258,7 +265,7 @@ fn min_insync_is_raised(world: &mut World) {
     world.check();
 }
 
-/// min lowered 2 -> 1 with A in ELR; L commits alone; A certifies.
+/// min_insync is lowered from 2 to 1 with A in the ELR. L commits alone, and A certifies (F44).
 fn min_insync_is_lowered(world: &mut World) {
     exposed_one(world);
     world.without(L, B);

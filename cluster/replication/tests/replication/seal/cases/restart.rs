@@ -78,7 +78,7 @@ pub(super) fn cases() -> Vec<Case> {
 
 const POWER: Stop = Stop::Power { kept: 0 };
 
-/// An ELR member loses its tail, returns, and certifies.
+/// An ELR member loses its tail, returns and certifies (F23).
 fn short_elr_certifies(world: &mut World) {
     exposed_one(world);
     world.without(L, A);
@@ -86,19 +86,20 @@ fn short_elr_certifies(world: &mut World) {
     world.restarts(B, POWER);
 }
 
-/// An ISR member loses its tail, returns, and certifies.
+/// An ISR member loses its tail, returns and certifies (F24).
 fn short_isr_certifies(world: &mut World) {
     exposed_one(world);
     world.restarts(A, POWER);
 }
 
-/// A crashes uncleanly and returns under its old incarnation.
+/// A crashes uncleanly and returns under its old incarnation (F25).
 fn incarnation_is_reused(world: &mut World) {
     exposed_one(world);
     world.restarts(A, POWER);
 }
 
-/// min 1: an old Register(unclean) is delivered again after A became the only complete replica.
+/// min_insync 1: an old unclean registration is delivered again after A has become the only
+/// complete replica (F26).
 fn late_registration(world: &mut World) {
     world.stop(A, POWER);
     world.start(A, 0);
@@ -116,7 +117,7 @@ fn late_registration(world: &mut World) {
     world.late(&register);
 }
 
-/// L and A stop cleanly and return; the ISR is empty.
+/// L and A shut down cleanly and return to an empty ISR (F27).
 fn whole_isr_restarts(world: &mut World) {
     exposed_one(world);
     world.without(L, B);
@@ -126,7 +127,8 @@ fn whole_isr_restarts(world: &mut World) {
     world.returns(A, 0);
 }
 
-/// A acked r, lost it, returned; expand of the new incarnation counts the old ack.
+/// A acknowledges r, loses it and returns. The old acknowledgement counts for the new incarnation
+/// (F28).
 fn old_ack_counts(world: &mut World) {
     exposed_one(world);
     world.restarts(A, POWER);
@@ -149,13 +151,13 @@ fn old_ack_counts(world: &mut World) {
     world.altered(L);
 }
 
-/// L restarts cleanly and leads on with hw = base.
+/// L restarts cleanly and keeps leading, with the hw back at the base (F29).
 fn restarted_leader_leads(world: &mut World) {
     exposed_one(world);
     world.restarts(L, Stop::Clean);
 }
 
-/// L loses its tail, leads on, reuses offsets that A has.
+/// L loses its tail, keeps leading, and reuses offsets that A holds (F30).
 fn leader_reuses_offsets(world: &mut World) {
     exposed_one(world);
     world.restarts(L, POWER);
@@ -163,7 +165,7 @@ fn leader_reuses_offsets(world: &mut World) {
     world.check();
 }
 
-/// A complete, crashes uncleanly, stays listed.
+/// A complete replica crashes uncleanly and stays listed (F34).
 fn complete_replica_crashes(world: &mut World) {
     exposed_one(world);
     world.freezes(L);
@@ -172,7 +174,7 @@ fn complete_replica_crashes(world: &mut World) {
     world.restarts(A, POWER);
 }
 
-/// flush=always, acks before sync, power cut.
+/// `flush=always`: a replica acknowledges before it syncs, and loses power (F42).
 fn ack_before_sync(world: &mut World) {
     world.append(L);
     world.pulls(A);
@@ -189,7 +191,8 @@ fn ack_before_sync(world: &mut World) {
     world.restarts(A, POWER);
 }
 
-/// flush=always: A's directory is restored from last night's copy; A returns as intact and certifies.
+/// `flush=always`: A's directory is restored from an older copy. A returns as intact and certifies
+/// (F46).
 fn directory_is_rolled_back(world: &mut World) {
     world.back_up(A);
     world.restarts(A, Stop::Kill);

@@ -113,8 +113,8 @@ pub(super) fn exposed_one(world: &mut World) {
     world.pulls(B);
 }
 
-/// A has r; seal begins; L and B answer without r; B goes on, takes r and acks; L's hw passes r; the
-/// seal ends below r.
+/// A has r. L and B respond to the fence without r. B goes on, appends r and acknowledges it. L's
+/// hw passes r, and the seal ends below r (F01).
 fn fenced_isr_member_acks(world: &mut World) {
     exposed_one(world);
     world.seal_begins();
@@ -127,7 +127,8 @@ fn fenced_isr_member_acks(world: &mut World) {
     world.commits(world.named(), (&answers, 1), &complete, &next);
 }
 
-/// The same with A and B in ELR, asked but not fenced: L has not learned that its shrink is applied.
+/// The same with A and B in the ELR, asked but not fenced, while L has not yet learned that its
+/// shrink was applied (F02).
 fn fenced_elr_member_acks(world: &mut World) {
     exposed_one(world);
     world.without(L, B);
@@ -141,7 +142,7 @@ fn fenced_elr_member_acks(world: &mut World) {
     world.commits(world.named(), (&answers, 1), &complete, &complete);
 }
 
-/// L restarts cleanly, is needed as second holder, and may not answer.
+/// L restarts cleanly and is needed as the second copy, but may not respond (F03).
 fn old_leader_is_needed(world: &mut World) {
     exposed_one(world);
     world.stop(B, Stop::Clean);
@@ -149,7 +150,7 @@ fn old_leader_is_needed(world: &mut World) {
     world.restarts(L, Stop::Clean);
 }
 
-/// ISR {L,A}; L dies; B, outside ISR, may not be copied to.
+/// The ISR is {L, A} and L dies. B, outside the ISR, may not copy the tail (F04).
 fn outsider_is_needed(world: &mut World) {
     exposed_one(world);
     world.without(L, B);
@@ -159,8 +160,8 @@ fn outsider_is_needed(world: &mut World) {
     world.gone.insert(L);
 }
 
-/// B answers, restarts cleanly without its fence, acks again; L counts it; CommitSeal uses the old
-/// answer.
+/// B responds, restarts cleanly without its fence, and acknowledges again. L counts that, and
+/// CommitSeal uses the old response (F05).
 fn restart_forgets_fence(world: &mut World) {
     exposed_one(world);
     world.without(L, A);
@@ -174,8 +175,8 @@ fn restart_forgets_fence(world: &mut World) {
     world.commits(world.named(), (&answers, 1), &complete, &next);
 }
 
-/// B answers, restarts on a stale image after CommitSeal, acks in the old segment; L exposes beyond
-/// the end.
+/// B responds, restarts on a stale image after CommitSeal, and acknowledges in the old segment. L
+/// commits beyond E (F06).
 fn restart_on_stale_image(world: &mut World) {
     exposed_one(world);
     world.without(L, A);
@@ -192,7 +193,8 @@ fn restart_on_stale_image(world: &mut World) {
     world.pulls_in(B, old);
 }
 
-/// L answers, loses its tail in a crash, returns; the seal lists it on the old answer.
+/// L responds, loses its tail in a crash, and returns. The seal lists it as complete from the old
+/// response (F07).
 fn crash_after_answer(world: &mut World) {
     exposed_one(world);
     world.seal_begins();
@@ -202,7 +204,8 @@ fn crash_after_answer(world: &mut World) {
     world.commits(world.named(), (&answers, 1), &complete, &complete);
 }
 
-/// ISR {L,A} exposed r; L and B answer; the end is taken from B, which is outside ISR and ELR.
+/// The ISR {L, A} has committed r. E is taken from B, which is in neither the ISR nor the ELR
+/// (F08).
 fn outsider_certifies(world: &mut World) {
     exposed_one(world);
     world.without(L, B);
@@ -214,7 +217,7 @@ fn outsider_certifies(world: &mut World) {
     world.commits(world.named(), (&answers, 1), &complete, &complete);
 }
 
-/// The end is chosen below every certificate.
+/// E is chosen below every certificate (F09).
 fn end_below_certificates(world: &mut World) {
     exposed_one(world);
     world.seal_begins();
@@ -223,7 +226,7 @@ fn end_below_certificates(world: &mut World) {
     world.commits(world.named(), (&answers, 0), &complete, &complete);
 }
 
-/// Two of three die during the seal; the next segment opens with the one live broker as its ISR.
+/// Two of three brokers die during the seal. The next segment opens with an ISR of one (F10).
 fn next_isr_of_one(world: &mut World) {
     exposed_one(world);
     world.seal_begins();
@@ -235,7 +238,7 @@ fn next_isr_of_one(world: &mut World) {
     world.commits(world.named(), (&answers, 1), &complete, &next);
 }
 
-/// Two controllers commit different ends.
+/// Two controllers commit different ends (F11).
 fn two_controllers_commit(world: &mut World) {
     exposed_one(world);
     world.append(L);
@@ -249,7 +252,8 @@ fn two_controllers_commit(world: &mut World) {
     world.commits(named, (&[l, a, b], 2), &ends_at_two, &ends_at_two);
 }
 
-/// SealAndOpen delayed; version moved; L thawed and exposed more; it is applied.
+/// SealAndOpen is delayed. The version moves, L resumes and commits more, and then the command is
+/// applied (F13).
 fn late_roll(world: &mut World) {
     exposed_one(world);
     world.freezes(L);
@@ -262,7 +266,7 @@ fn late_roll(world: &mut World) {
     world.late(&seal);
 }
 
-/// A copies a sealed segment, loses it, its AddComplete arrives late.
+/// A copies a sealed segment and loses it. Its AddComplete arrives late (F35).
 fn late_report_of_copy(world: &mut World) {
     exposed_one(world);
     world.without(L, A);
@@ -276,7 +280,7 @@ fn late_report_of_copy(world: &mut World) {
     world.late(&add);
 }
 
-/// L answers, dies uncleanly; the seal lists only L.
+/// L responds and dies uncleanly. The seal lists only L (F36).
 fn seal_with_one_copy(world: &mut World) {
     exposed_one(world);
     world.seal_begins();
@@ -288,7 +292,7 @@ fn seal_with_one_copy(world: &mut World) {
     world.returns(L, 0);
 }
 
-/// SealAndOpen times out; L thaws, exposes more; it is applied.
+/// SealAndOpen times out. L resumes and commits more, and then the command is applied (F37).
 fn roll_times_out(world: &mut World) {
     exposed_one(world);
     world.freezes(L);
@@ -301,7 +305,7 @@ fn roll_times_out(world: &mut World) {
     world.late(&seal);
 }
 
-/// SealAndOpen before hw = E.
+/// SealAndOpen is proposed before the hw has reached E (F38).
 fn roll_before_hw(world: &mut World) {
     exposed_one(world);
     world.append(L);
@@ -310,7 +314,7 @@ fn roll_before_hw(world: &mut World) {
     world.arrives(Kind::SealAndOpen);
 }
 
-/// SealAndOpen with ISR {L}; L loses its tail; A and B had everything.
+/// SealAndOpen with the ISR {L}. L loses its tail, although A and B had everything (F39).
 fn roll_with_isr_of_one(world: &mut World) {
     exposed_one(world);
     world.without(L, A);
@@ -320,7 +324,8 @@ fn roll_with_isr_of_one(world: &mut World) {
     world.restarts(L, Stop::Power { kept: 0 });
 }
 
-/// min 1: lossy seal, next base = E, L appends at an offset already read.
+/// min_insync 1: after a lossy seal the next base is E, and L appends at an offset that was already
+/// read (F40).
 fn recovery_reuses_offsets(world: &mut World) {
     world.append(L);
     world.without(L, A);
@@ -329,7 +334,7 @@ fn recovery_reuses_offsets(world: &mut World) {
     world.restarts(L, Stop::Power { kept: 0 });
 }
 
-/// A holds records beyond E and never cuts.
+/// A holds records beyond E and never truncates them (F41).
 fn records_beyond_end(world: &mut World) {
     exposed_one(world);
     world.append(L);
@@ -340,7 +345,8 @@ fn records_beyond_end(world: &mut World) {
     world.commits(world.named(), (&answers, 1), &complete, &complete);
 }
 
-/// L is declared lost while alive; CommitSeal puts it in the next ISR before it has registered.
+/// L is declared lost while alive. CommitSeal puts it in the next ISR before it has registered
+/// again (F45).
 fn lost_broker_in_next_isr(world: &mut World) {
     exposed_one(world);
     let member = world.member(L);
