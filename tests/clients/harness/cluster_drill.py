@@ -79,7 +79,11 @@ class ClusterDrill:
         self.group = GroupReader(cluster, GROUP, [EVENTS, SHARED])
         for load in self.mqtt:
             load.start()
-        self.wait_flowing(0)
+        try:
+            self.wait_flowing(0)
+        except BaseException:
+            self.close()
+            raise
 
     def make_publishers(self):
         versions = {"mqtt5": paho.MQTTv5, "mqtt311": paho.MQTTv311}
