@@ -178,7 +178,7 @@ impl TopicChanges {
         }
         if closed {
             for entry in &self.sessions.online {
-                if let Some(inbox) = entry.state.lock().inbox.used() {
+                if let Some(inbox) = entry.state.lock().inbox_mut().used() {
                     inbox.close_topics(image, |topic| is_open(&topic));
                 }
             }

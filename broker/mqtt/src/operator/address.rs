@@ -77,7 +77,7 @@ impl AddressPattern {
         };
         for entries in sessions.entries.runs() {
             for entry in entries {
-                let address = entry.state.lock().caller.address;
+                let address = entry.state.lock().caller().address;
                 if self.matches(address) {
                     add(&entry.client_id);
                 }

@@ -70,7 +70,7 @@ struct BacklogCount<'a> {
 /// Returns the filters of a session's plain subscriptions of QoS 1 and 2.
 fn reliable_filters(entry: &SessionEntry) -> Vec<Arc<str>> {
     let state = entry.state.lock();
-    let subscriptions = state.subscriptions.values();
+    let subscriptions = state.subscriptions().values();
     let reliable = subscriptions.filter(|one| one.is_plain() && one.options.qos != QoS::AtMostOnce);
     reliable.map(|one| one.filter.clone()).collect()
 }
@@ -112,10 +112,10 @@ impl<'a> BacklogCounter<'a> {
     pub(super) async fn waiting(&mut self, entry: &SessionEntry) -> MessageCount {
         let backlog = self.backlog(entry).await;
         let state = entry.state.lock();
-        let unacknowledged = if state.online {
+        let unacknowledged = if state.is_online() {
             0
         } else {
-            state.inbox.inflight_count()
+            state.inbox().inflight_count()
         };
         MessageCount {
             messages: backlog.messages + unacknowledged as u64,
@@ -222,7 +222,7 @@ impl BacklogCount<'_> {
             Reading::Gap(..) | Reading::Gone | Reading::Retry => return None,
         };
         if let (None, Some(rules)) = (&self.rights, &self.admin.rules) {
-            let caller = entry.state.lock().caller.clone();
+            let caller = entry.state.lock().caller().clone();
             self.rights = Some(rules.compile(&caller));
         }
         let image = deliverer.core.image();
@@ -297,8 +297,8 @@ impl SessionAdmin {
     pub(crate) fn positions(&self, entry: &SessionEntry) -> Vec<(PartitionId, Offset)> {
         let (own, stored) = {
             let state = entry.state.lock();
-            let own = state.subscriptions.values().filter(|one| one.is_plain());
-            (own.cloned().collect::<Vec<_>>(), state.inbox.positions())
+            let own = state.subscriptions().values().filter(|one| one.is_plain());
+            (own.cloned().collect::<Vec<_>>(), state.inbox().positions())
         };
         let deliverer = &self.delivery;
         let image = self.core.image();

@@ -74,7 +74,7 @@ impl<'a> BacklogScan<'a> {
 
     async fn longest_online(&mut self) -> i64 {
         for entry in self.admin.sessions.all_online() {
-            let is_online = entry.state.lock().online;
+            let is_online = entry.state.lock().is_online();
             if is_online {
                 self.measure(&entry).await;
             }

@@ -47,7 +47,7 @@ fn tenths_per_second(amount: u64, messages: u64, elapsed: Duration) -> Option<u6
 
 impl CounterSample {
     fn of(entry: Arc<SessionEntry>) -> Option<Self> {
-        let counters = entry.state.lock().link.as_ref()?.counters.clone();
+        let counters = entry.state.lock().details()?.counters.clone();
         Some(Self {
             before: counters.read(),
             entry,
@@ -63,7 +63,7 @@ impl CounterSample {
         DeviceRate {
             client_id: self.entry.client_id.to_string(),
             node,
-            address: self.entry.state.lock().caller.address,
+            address: self.entry.state.lock().caller().address,
             messages_in_per_second: per_second(published, published),
             bytes_in_per_second: per_second(after.bytes_in - self.before.bytes_in, published),
             messages_out_per_second: per_second(delivered, delivered),

@@ -75,7 +75,7 @@ impl<'a> OfflineSessions<'a> {
         });
         let is_offline = |entry: &Arc<SessionEntry>| {
             let state = entry.state.lock();
-            !state.online && !state.is_over()
+            !state.is_online() && !state.is_over()
         };
         Some(entries.filter(is_offline).collect())
     }

@@ -83,36 +83,36 @@ impl View {
         let client_id = &self.entry.client_id;
         let node = self.node;
         let state = self.entry.state.lock();
-        let user = state.user.as_ref();
+        let user = state.user();
         let user = user.map(|user| user.principal.name().to_owned());
-        let in_flight = state.inbox.inflight_count();
-        let offline_since_ms = (!state.online).then_some(state.offline_since_ms);
-        let expiry_ms = (state.expiry_s != u32::MAX).then(|| i64::from(state.expiry_s) * 1000);
-        let client = state.link.as_ref().map(|link| api::Client {
+        let in_flight = state.inbox().inflight_count();
+        let offline_since_ms = state.offline_since_ms();
+        let expiry_ms = (state.expiry_s() != u32::MAX).then(|| i64::from(state.expiry_s()) * 1000);
+        let client = state.details().map(|details| api::Client {
             client_id: client_id.to_string(),
             node,
-            address: state.caller.address,
+            address: state.caller().address,
             user: user.clone(),
-            protocol: link.info.protocol.to_owned(),
-            transport: link.info.transport.to_owned(),
-            keep_alive_seconds: link.info.keep_alive_s,
-            connected_at_ms: link.connected_at_ms,
+            protocol: details.info.protocol.to_owned(),
+            transport: details.info.transport.to_owned(),
+            keep_alive_seconds: details.info.keep_alive_s,
+            connected_at_ms: details.connected_at_ms,
             in_flight,
-            queued: state.inbox.queued(),
+            queued: state.inbox().queued(),
         });
         api::Session {
             client_id: client_id.to_string(),
             node,
             user,
-            online: state.online,
-            expiry_seconds: state.expiry_s,
+            online: state.is_online(),
+            expiry_seconds: state.expiry_s(),
             offline_since_ms,
             expires_at_ms: offline_since_ms
                 .and_then(|since| Some(self.time.due_ms(since, since + expiry_ms?))),
-            subscriptions: state.subscriptions.len(),
+            subscriptions: state.subscriptions().len(),
             in_flight,
-            awaiting_release: state.inbound.len(),
-            will: state.will.as_ref().map(|will| api::Will {
+            awaiting_release: state.inbound().len(),
+            will: state.will().map(|will| api::Will {
                 topic: will.topic.clone(),
                 qos: will.qos as u8,
                 retain: will.retain,
@@ -126,7 +126,7 @@ impl View {
     /// Returns the traffic counters of the session's connection.
     pub(crate) fn counters(&self) -> Option<api::Counters> {
         let state = self.entry.state.lock();
-        state.link.as_ref().map(|link| link.counters.read())
+        state.details().map(|details| details.counters.read())
     }
 
     /// Returns the first `count` subscriptions whose filters come after `after`, in order. Each
@@ -138,14 +138,14 @@ impl View {
     ) -> Vec<(api::Subscription, Arc<str>)> {
         let state = self.entry.state.lock();
         let range = (Bound::Excluded(after), Bound::Unbounded);
-        let found = state.subscriptions.range::<str, _>(range).take(count);
+        let found = state.subscriptions().range::<str, _>(range).take(count);
         let described = found.map(|(full, subscription)| {
             let options = &subscription.options;
             let described = api::Subscription {
                 client_id: self.entry.client_id.to_string(),
                 filter: full.to_string(),
                 node: self.node,
-                online: state.online,
+                online: state.is_online(),
                 qos: options.qos as u8,
                 no_local: options.no_local,
                 retain_as_published: options.retain_as_published,
@@ -203,16 +203,11 @@ impl SessionAdmin {
         let Some(entry) = self.sessions.entries.get(client_id) else {
             return false;
         };
-        let epoch = {
-            let mut state = entry.state.lock();
-            let Some(link) = &mut state.link else {
-                return false;
-            };
-            link.is_kicked = true;
-            state.epoch
+        let Some(epoch) = entry.state.lock().kick() else {
+            return false;
         };
         entry.handover.notify_waiters();
-        let is_closed = |state: &SessionState| state.epoch != epoch || !state.online;
+        let is_closed = |state: &SessionState| !state.is_connected(epoch);
         let closed = self.core.env.timeout(KICK_WAIT, entry.until(is_closed));
         if closed.await.is_err() {
             let _control = entry.control.lock().await;
@@ -243,7 +238,7 @@ impl SessionAdmin {
             let control = entry.control.lock().await;
             // An entry that is gone may have been parked, so try again.
             match &*entry.state.lock() {
-                state if state.gone => {}
+                state if state.is_gone() => {}
                 state if state.is_over() => return Ok(was_connected),
                 _ => break control,
             }
@@ -255,8 +250,8 @@ impl SessionAdmin {
         self.events.report_end(&entry).await;
         let epoch = {
             let mut state = entry.state.lock();
-            state.expiry_s = 0;
-            state.epoch
+            state.expire();
+            state.epoch()
         };
         // The tombstones wait for the will, so a record says first that the session is over.
         let over = |state: &mut SessionState| {

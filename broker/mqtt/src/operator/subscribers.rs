@@ -47,7 +47,7 @@ pub(super) async fn first(
         for entry in entries {
             let state = entry.state.lock();
             if state
-                .subscriptions
+                .subscriptions()
                 .values()
                 .any(|one| topic::matches(&one.filter, name))
             {

@@ -147,12 +147,12 @@ impl Announcer {
         withhold_retained(&self.core, None, &mut page.entries);
         let mut state = session.state.lock();
         let certificate = page.entries.pop().filter(|entry| {
-            state.online
+            state.is_online()
                 && entry.offset == offset
                 && entry.message.is_certificate
                 && self.retained.is_present(entry)
         });
-        let Some((certificate, subscription)) = certificate.zip(state.subscriptions.get(filter))
+        let Some((certificate, subscription)) = certificate.zip(state.subscriptions().get(filter))
         else {
             return true;
         };
@@ -162,7 +162,7 @@ impl Announcer {
             offset: certificate.offset,
         };
         let delivery = Delivery::new(certificate.message, &subscription.options, token);
-        let is_queued = state.inbox.push(delivery).is_ok();
+        let is_queued = state.inbox_mut().push(delivery).is_ok();
         drop(state);
         if is_queued {
             session.notify.notify_one();

@@ -36,7 +36,7 @@ pub(crate) struct Claims {
 
 impl SessionState {
     fn claim_and_user(&self) -> (Option<Claim>, Option<Arc<User>>) {
-        (self.claim, self.claimed_for.clone())
+        (self.claim(), self.claimed_for().cloned())
     }
 }
 
@@ -88,7 +88,7 @@ impl Claims {
         self: &Arc<Self>,
         entry: &Arc<SessionEntry>,
     ) -> Result<(), PublishError> {
-        if entry.state.lock().claim.is_none() {
+        if entry.state.lock().claim().is_none() {
             return Ok(());
         }
         let order = entry.writes.lock().await;
@@ -126,14 +126,14 @@ impl Claims {
             }
             claimed.map_err(|error| append_error(&error))?;
         }
-        entry.state.lock().claimed_for = user.cloned();
+        entry.state.lock().note_claimed_for(user.cloned());
         Ok(())
     }
 
     /// Writes an ownership claim for a session that is in memory without one. No claim is needed if
     /// only this node has the session's partition of `__mqtt_sessions`.
     pub(crate) async fn register(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
-        let is_claimed = entry.state.lock().claim.is_some();
+        let is_claimed = entry.state.lock().claim().is_some();
         if !is_claimed
             && !self
                 .sessions
@@ -150,8 +150,8 @@ impl Claims {
         // No record may be enqueued between appending the claim and noting the claim in the state.
         let _order = entry.writes.lock().await;
         let user = match &*entry.state.lock() {
-            state if state.gone || state.claim.is_some() => return true,
-            state => state.claimed_for.clone(),
+            state if state.is_gone() || state.claim().is_some() => return true,
+            state => state.claimed_for().cloned(),
         };
         let claim = Claim {
             term: 1,
@@ -161,16 +161,11 @@ impl Claims {
             let named = user.as_deref();
             let appended = self.append_claim(&entry.client_id, claim, named, GuardKind::New);
             let ticket = appended.await?;
-            {
-                let mut state = entry.state.lock();
-                state.claim = Some(claim);
-                state.is_claim_in_flight = true;
-                state.durable = true;
-            }
+            entry.state.lock().note_claim_enqueued(claim);
             ticket.await
         };
         match claimed.await {
-            Ok(_) => entry.state.lock().is_claim_in_flight = false,
+            Ok(_) => entry.state.lock().note_claimed(claim, user),
             Err(AppendError::InvalidProducerEpoch) => self.lose(entry),
             Err(error) => {
                 tracing::warn!(%error, "failed to claim session ownership");
@@ -191,7 +186,7 @@ impl Claims {
         };
         let is_newer = {
             let state = entry.state.lock();
-            state.claim.is_none_or(|mine| claim.term > mine.term)
+            state.claim().is_none_or(|mine| claim.term > mine.term)
         };
         if is_newer {
             self.lose(&entry);
@@ -206,7 +201,7 @@ impl Claims {
             return;
         }
         let entry = self.sessions.entries.get(client);
-        if let Some(entry) = entry.filter(|entry| entry.state.lock().claim == Some(claim)) {
+        if let Some(entry) = entry.filter(|entry| entry.state.lock().claim() == Some(claim)) {
             self.lose(&entry);
         }
     }
@@ -216,21 +211,11 @@ impl Claims {
     fn lose(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
         {
             let mut state = entry.state.lock();
-            if state.gone {
-                return;
-            }
-            state.gone = true;
-            if let Some(claim) = state.claim
-                && (state.online || state.pending().is_some())
-            {
+            let Some(loss) = state.lose() else { return };
+            if let Some(claim) = loss.claim_to_fence {
                 self.sessions.remember_lost(&entry.client_id, claim.term);
             }
-            // The new epoch rejects the connection's further calls, and shows the connection that
-            // it was taken over.
-            state.raise_epoch();
-            state.will = None;
-            state.order.appends = None;
-            self.sessions.timers.cancel(&mut state.timers);
+            self.sessions.timers.cancel(loss.timers_to_cancel);
         }
         self.sessions.entries.remove(entry);
         entry.notify.notify_one();
@@ -239,7 +224,7 @@ impl Claims {
         let entry = entry.clone();
         self.core.spawn("mqtt session lost", async move {
             let _control = entry.control.lock().await;
-            if entry.state.lock().online {
+            if entry.state.lock().is_online() {
                 claims.subscriptions.detach(&entry);
             }
             entry.notify.notify_one();

@@ -39,35 +39,6 @@ pub(crate) struct ConnectionEvents {
     pub(crate) writer: Arc<SessionWriter>,
 }
 
-// === impl SessionState ===
-
-impl SessionState {
-    /// Notes why the current connection ends, if the connection is reported to presence and has no
-    /// end reason yet.
-    #[inline]
-    pub(crate) fn note_end(&mut self, reason: &str, now_ms: impl FnOnce() -> i64) {
-        if let Some(event) = &mut self.presence {
-            event.record.end(reason, now_ms());
-        }
-    }
-
-    /// Whether a presence event that may not be stored yet must still be appended, rather than
-    /// being superseded by the session's end or a later connection.
-    fn must_report(&self, event: &Event) -> bool {
-        if event.has_ended() {
-            // The tombstone of the session's claim also ends the connection, and the claim may be
-            // given out again.
-            !self.gone || self.claim.is_none() || self.is_persistent()
-        } else {
-            !self.gone
-                && self
-                    .presence
-                    .as_ref()
-                    .is_some_and(|open| open.id == event.id)
-        }
-    }
-}
-
 // === impl ConnectionEvents ===
 
 impl ConnectionEvents {
@@ -90,16 +61,13 @@ impl ConnectionEvents {
         entry: &SessionEntry,
         state: &mut SessionState,
     ) -> Option<Box<Event>> {
-        if state.presence.is_none() {
-            state.presence = self.beginning(entry, state).map(Box::new);
-        }
-        state.presence.clone().filter(|event| !event.has_ended())
+        state.open_presence(|state| self.beginning(entry, state))
     }
 
     fn beginning(&self, entry: &SessionEntry, state: &SessionState) -> Option<Event> {
-        let link = state.link.as_ref()?;
-        let arrival = link.arrival?;
-        let principal = &state.caller.principal;
+        let details = state.details()?;
+        let arrival = details.arrival?;
+        let principal = &state.caller().principal;
         let owner = self.core.me();
         let number = self.sessions.next_number();
         let protocol_name = match arrival.protocol_level {
@@ -110,18 +78,18 @@ impl ConnectionEvents {
             event: PresenceEvent::Connected,
             node: owner.broker.0,
             seq: 0,
-            ts: link.connected_at_ms,
+            ts: details.connected_at_ms,
             clientid: entry.client_id.to_string(),
             username: (!principal.is_anonymous()).then(|| principal.name().to_owned()),
-            ipaddress: state.caller.address.ip().to_canonical(),
+            ipaddress: state.caller().address.ip().to_canonical(),
             proto_ver: arrival.protocol_level,
-            sockport: link.listener_port,
+            sockport: details.listener_port,
             protocol: Some("mqtt".to_owned()),
             proto_name: Some(protocol_name.to_owned()),
-            connected_at: link.connected_at_ms,
-            keepalive: Some(link.info.keep_alive_s),
+            connected_at: details.connected_at_ms,
+            keepalive: Some(details.info.keep_alive_s),
             clean_start: Some(arrival.clean_start),
-            expiry_interval: Some(state.expiry_s),
+            expiry_interval: Some(state.expiry_s()),
             session_present: Some(arrival.session_present),
             disconnected_at: None,
             reason: None,
@@ -133,7 +101,7 @@ impl ConnectionEvents {
     /// Enqueues the `disconnected` presence event of the session's ended connection, if the
     /// connection was reported. The caller holds the `control` lock.
     pub(crate) async fn report_end(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
-        let Some(event) = entry.state.lock().presence.take() else {
+        let Some(event) = entry.state.lock().take_presence() else {
             return;
         };
         if let Some(first) = Box::pin(self.append_event(entry, &event)).await {
@@ -149,7 +117,7 @@ impl ConnectionEvents {
         let _order = entry.writes.lock().await;
         let claim = {
             let state = entry.state.lock();
-            state.must_report(event).then_some(state.claim)?
+            state.must_report(event).then_some(state.claim())?
         };
         let guard = Guard {
             client: entry.client_id.clone(),
@@ -198,7 +166,7 @@ impl ConnectionEvents {
                 return true;
             };
             let is_fenced = error == AppendError::InvalidProducerEpoch;
-            if (is_fenced && entry.state.lock().claim == claim) || self.has_later(event) {
+            if (is_fenced && entry.state.lock().claim() == claim) || self.has_later(event) {
                 return false;
             }
             tracing::warn!(client_id = %entry.client_id, %error, "failed to store a presence event; retrying");
@@ -210,8 +178,7 @@ impl ConnectionEvents {
     /// one in `event`.
     fn has_later(&self, event: &Event) -> bool {
         let entry = self.sessions.entries.get(&event.record.clientid);
-        let present =
-            entry.and_then(|entry| entry.state.lock().presence.as_ref().map(|open| open.id));
+        let present = entry.and_then(|entry| entry.state.lock().presence_id());
         present.is_some_and(|id| id.number > event.id.number)
     }
 }

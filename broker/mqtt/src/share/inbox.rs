@@ -48,7 +48,7 @@ impl MemberSession for SessionEntry {
         let mut session = self.state.lock();
         let mut state = member.state.lock();
         let options = state.options;
-        let is_member = session.online && !state.has_left;
+        let is_member = session.is_online() && !state.has_left;
         let is_next =
             |route: &&mut MemberRoute| route.id == id && route.received.messages == sequence;
         let Some(route) = state.route.as_mut().filter(is_next) else {
@@ -75,7 +75,7 @@ impl MemberSession for SessionEntry {
             wakes |= offer != Offer::NotMember;
             if offer == Offer::Denied {
                 route.link.settle(id, Outcome::Declined, place);
-            } else if offer == Offer::NotMember || session.inbox.push(delivery).is_err() {
+            } else if offer == Offer::NotMember || session.inbox_mut().push(delivery).is_err() {
                 let received = route.received;
                 route.send(Request::Rewind { received });
                 break;
@@ -86,7 +86,7 @@ impl MemberSession for SessionEntry {
         }
         route.credit = 0;
         if is_member && !std::mem::replace(&mut route.is_uncredited, true) {
-            session.inbox.uncredited.push(Arc::downgrade(member));
+            session.inbox_mut().uncredited.push(Arc::downgrade(member));
         }
         drop((state, session));
         if wakes {
@@ -97,7 +97,7 @@ impl MemberSession for SessionEntry {
     fn close_route(&self, member: &Member, id: JoinId) -> bool {
         let mut session = self.state.lock();
         member.drop_route(id, || {
-            session.inbox.discard_shared(member);
+            session.inbox_mut().discard_shared(member);
             self.notify.notify_one();
         })
     }

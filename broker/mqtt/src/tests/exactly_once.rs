@@ -133,7 +133,7 @@ async fn store_will(node: &Node) -> Session {
     let device = node.connect_with("d", 1000, with_will).await.session;
     let due = {
         let mut state = device.entry.state.lock();
-        let will = state.will.take().expect("a will");
+        let will = state.take_will().expect("a will");
         state.make_due(will)
     };
     let connections = &node.mqtt().connections;
@@ -283,9 +283,9 @@ async fn shared_qos_2_that_was_stored_and_not_taken_goes_only_to_another_member(
     let (member, delivery) = member_with_a_message(&node).await;
     let epoch = {
         let mut state = member.entry.state.lock();
-        state.inbox.sent(1, &delivery);
-        state.inbox.begin_takes([1].into_iter(), || 7);
-        state.epoch
+        state.inbox_mut().sent(1, &delivery);
+        state.inbox_mut().begin_takes([1].into_iter(), || 7);
+        state.epoch()
     };
     let written = node
         .mqtt()

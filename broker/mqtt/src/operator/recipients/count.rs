@@ -163,10 +163,10 @@ impl RecipientCount<'_> {
 
     fn add(&mut self, entry: &SessionEntry) {
         let state = entry.state.lock();
-        if state.is_over() || state.is_released {
+        if state.is_over() || state.is_released() {
             return;
         }
-        let all = state.subscriptions.values();
+        let all = state.subscriptions().values();
         let matching: Vec<_> = all
             .filter(|one| self.examine(&one.filter))
             .cloned()
@@ -174,8 +174,8 @@ impl RecipientCount<'_> {
         if matching.is_empty() || !self.counted.insert(entry.client_id.clone()) {
             return;
         }
-        let is_online = state.online;
-        let caller = state.caller.clone();
+        let is_online = state.is_online();
+        let caller = state.caller().clone();
         drop(state);
         let rights = self.rules.map(|rules| rules.compile(&caller));
         let mut has_own_copy = false;

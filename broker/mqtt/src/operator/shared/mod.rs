@@ -59,7 +59,7 @@ fn unmeasured(filter: String) -> SharedSubscription {
 pub(super) fn of_session(entry: &SessionEntry) -> Vec<SharedSubscription> {
     let state = entry.state.lock();
     let shared = state
-        .subscriptions
+        .subscriptions()
         .values()
         .filter(|one| one.group.is_some());
     let listed = shared.take(MEASURED_MAX + 1);

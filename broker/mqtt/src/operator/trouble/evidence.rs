@@ -1,6 +1,6 @@
 //! Collects what one node knows about a device, and combines the knowledge of several nodes.
 
-use std::{cmp::Reverse, sync::Arc};
+use std::cmp::Reverse;
 
 use serde::{Deserialize, Serialize};
 
@@ -43,8 +43,8 @@ pub(super) async fn subscriptions(
     admin: &SessionAdmin,
     entry: &SessionEntry,
 ) -> Vec<GrantedSubscription> {
-    let caller = entry.state.lock().caller.clone();
-    let all: Vec<Arc<_>> = entry.state.lock().subscriptions.values().cloned().collect();
+    let caller = entry.state.lock().caller().clone();
+    let all = entry.subscriptions();
     let rights = admin.rules.as_ref().map(|rules| rules.compile(&caller));
     let mut described = Vec::new();
     for (at, subscription) in all.iter().enumerate() {
@@ -113,8 +113,8 @@ impl Evidence {
         self.has_session = true;
         {
             let state = entry.state.lock();
-            self.connected_at_ms = state.link.as_ref().map(|link| link.connected_at_ms);
-            self.offline_since_ms = (!state.online).then_some(state.offline_since_ms);
+            self.connected_at_ms = state.details().map(|details| details.connected_at_ms);
+            self.offline_since_ms = state.offline_since_ms();
         }
         let withholding = incidents.withholding(&entry.client_id);
         let listed = if is_diagnosis || withholding.is_some() {
@@ -132,7 +132,7 @@ impl Evidence {
                     !entry
                         .state
                         .lock()
-                        .subscriptions
+                        .subscriptions()
                         .contains_key(&*rejected.filter)
                 });
             let first = listed.first().filter(|first| first.grant != Grant::Allowed);

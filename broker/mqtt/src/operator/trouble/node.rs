@@ -104,7 +104,7 @@ pub(crate) async fn trace_withheld(admin: &SessionAdmin, client_id: &str) {
     if let Some(rules) = &admin.rules
         && let Some(view) = admin.view(client_id, Scope::Unparked)
     {
-        let caller = view.entry.state.lock().caller.clone();
+        let caller = view.entry.state.lock().caller().clone();
         for subscription in evidence::subscriptions(admin, &view.entry).await {
             if subscription.grant != Grant::Allowed {
                 rules.trace_subscription(&caller, &subscription);

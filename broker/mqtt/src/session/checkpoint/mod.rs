@@ -125,7 +125,7 @@ pub(crate) async fn run(writer: Arc<SessionWriter>, delivery: Arc<Deliverer>) {
         loop {
             core.env.sleep_until_tick(interval).await;
             Box::pin(checkpoints.round()).await;
-            checkpoints.sessions.update_gauges();
+            checkpoints.sessions.recount();
             checkpoints.delivery.kept_tails.expire(core.env.now());
         }
     };
@@ -136,9 +136,9 @@ pub(crate) async fn run(writer: Arc<SessionWriter>, delivery: Arc<Deliverer>) {
 /// stops.
 pub(crate) async fn write_all(writer: &SessionWriter) {
     for entry in writer.sessions.all_online() {
-        let epoch = entry.state.lock().epoch;
+        let epoch = entry.state.lock().epoch();
         let outbound = |state: &mut SessionState| {
-            let is_needed = state.online && state.is_persistent();
+            let is_needed = state.is_online() && state.is_persistent();
             Vec::from_iter(is_needed.then(|| encode::outbound(&entry.client_id, state)))
         };
         if let Err(error @ PublishError::Transient(_)) = writer.write(&entry, epoch, outbound).await
@@ -155,16 +155,17 @@ impl SessionSummary {
     /// session is online, persistent and subscribed, because only such a session has positions that
     /// a progress record can advance.
     fn of(state: &SessionState, generation: u64) -> Option<Self> {
-        let is_following = state.online && state.is_persistent() && !state.subscriptions.is_empty();
+        let is_following =
+            state.is_online() && state.is_persistent() && !state.subscriptions().is_empty();
         is_following.then(|| Self {
             reference: ProgressReference {
                 generation,
-                excepted: state.inbox.off_tail(),
+                excepted: state.inbox().off_tail(),
             },
-            epoch: state.epoch,
-            subscriptions_version: state.subscriptions_version,
-            followed: state.inbox.follower().followed_count(),
-            flights: state.inbox.flights,
+            epoch: state.epoch(),
+            subscriptions_version: state.subscriptions_version(),
+            followed: state.inbox().follower().followed_count(),
+            flights: state.inbox().flights,
         })
     }
 }
@@ -250,12 +251,12 @@ impl Checkpoints {
     fn forget_departed(&mut self) {
         self.referrers.retain(|_, referrer| {
             let state = referrer.entry.state.lock();
-            let is_stored = !state.online && state.is_offline_stored;
+            let is_stored = state.is_offline_stored();
             // Even a session that was deleted here may live on at a node that has claimed it meanwhile.
-            if state.gone && !is_stored {
+            if state.is_gone() && !is_stored {
                 self.generations[place(referrer.index)] = self.core.env.random_u64();
             }
-            !state.gone && !is_stored
+            !state.is_gone() && !is_stored
         });
     }
 
@@ -331,14 +332,14 @@ impl Checkpoints {
         let generation = self.generations[place(index)];
         let (epoch, is_online) = {
             let state = entry.state.lock();
-            (state.epoch, state.online)
+            (state.epoch(), state.is_online())
         };
         // A session without a connection may be in the middle of a clean start, which deletes the
         // session's records.
         let control = (!is_online).then(|| entry.control.try_lock());
         let mut summary = None;
         let outbound = |state: &mut SessionState| {
-            if !state.online && !matches!(control, Some(Ok(_))) {
+            if !state.is_online() && !matches!(control, Some(Ok(_))) {
                 return Vec::new();
             }
             let mut record = state.outbound_record();

@@ -29,7 +29,7 @@ impl Rig {
         put(&sender, "cmd/other", "first", QoS::AtLeastOnce).await;
         let device = node.connect("device", 1000).await.session;
         subscribe(&device, "cmd/device", QoS::AtLeastOnce).await;
-        while !device.entry.state.lock().inbox.is_caught_up() {
+        while !device.entry.state.lock().inbox().is_caught_up() {
             assert!(device.next(1).now_or_never().is_none());
             tokio::task::yield_now().await;
         }
@@ -73,7 +73,7 @@ impl Rig {
         let sessions = &self.checkpoints.sessions;
         sessions.owners.apply_all_committed().await.unwrap();
         let state = sessions.rebuild("device", sessions.owners.session("device").unwrap());
-        state.inbox.positions()[0].1
+        state.inbox().positions()[0].1
     }
 
     /// What the device gets after a crash of the node: first what it is sent again.
@@ -151,7 +151,7 @@ async fn a_session_that_another_node_has_claimed_is_not_moved() {
     connections
         .claims
         .learned_claim("device", Claim { term: 1, owner });
-    while entry.state.lock().online {
+    while entry.state.lock().is_online() {
         tokio::task::yield_now().await;
     }
     put(&rig.sender, "cmd/device", "own", QoS::AtLeastOnce).await;
@@ -170,7 +170,7 @@ async fn the_record_of_a_session_that_was_deleted_here_is_not_moved() {
     };
     let entry = rig.device().entry.clone();
     rig.device.take().unwrap().disconnect(for_good).await;
-    while !entry.state.lock().gone {
+    while !entry.state.lock().is_gone() {
         tokio::task::yield_now().await;
     }
     rig.checkpoints

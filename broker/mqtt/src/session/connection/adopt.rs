@@ -66,7 +66,7 @@ impl Session {
         for queued in queue {
             let mut state = self.entry.state.lock();
             state
-                .inbox
+                .inbox_mut()
                 .restore_flight(queued.packet_id, queued.flight());
         }
         self.connections.metrics.inflight.add(queue.len() as i64);

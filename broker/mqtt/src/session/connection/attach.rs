@@ -5,7 +5,6 @@ use std::sync::Arc;
 use mainstem_broker_core::Caller;
 use mainstem_broker_mapping::{User, UserId};
 use mainstem_broker_mqtt_base::PublishError;
-use mainstem_log::Qos2Id;
 
 use super::{Connections, events::Resume, handle::Session};
 use crate::{
@@ -13,9 +12,8 @@ use crate::{
     links::LINK_CLIENT_PREFIX,
     rules::Standing,
     session::{
-        inbox::LazyInbox,
         retained::join::Interrupted,
-        state::{SessionEntry, SessionState, connection::Handover, encode},
+        state::{SessionEntry, SessionState, encode, machine::Connect},
         subscriptions::grants::PresentEnds,
     },
     types::{ConnectError, ConnectRequest, Disconnect},
@@ -75,12 +73,12 @@ impl Connections {
             let (standing, is_claimed_for_user) = {
                 let state = entry.state.lock();
                 // The session may have ended while this task waited for `control`.
-                if state.gone {
+                if state.is_gone() {
                     continue;
                 }
                 (
                     self.sessions.standing(&state, user.as_deref()),
-                    state.claimed_for == user,
+                    state.claimed_for() == user.as_ref(),
                 )
             };
             if standing == Standing::Foreign {
@@ -95,8 +93,8 @@ impl Connections {
             }
             request.clean_start |= standing == Standing::Over;
             let connected = self.connect_entry(&entry, &caller, user, &request).await;
-            if connected.is_err() {
-                self.discard_unused(&entry);
+            if connected.is_err() && entry.state.lock().discard_unused() {
+                self.sessions.entries.remove(&entry);
             }
             drop(control);
             return connected;
@@ -123,17 +121,6 @@ impl Connections {
         }
     }
 
-    /// Removes the empty session that a failed CONNECT would leave behind.
-    fn discard_unused(&self, entry: &Arc<SessionEntry>) {
-        let mut state = entry.state.lock();
-        if state.online || state.is_persistent() || state.is_stored() {
-            return;
-        }
-        state.gone = true;
-        drop(state);
-        self.sessions.entries.remove(entry);
-    }
-
     async fn connect_entry(
         self: &Arc<Self>,
         entry: &Arc<SessionEntry>,
@@ -144,45 +131,32 @@ impl Connections {
         let expiry_s = request
             .session_expiry_s
             .min(self.core.config.mqtt.session_expiry_s_max);
-        if request.will.is_some() && entry.state.lock().order.due_wills.len() >= DUE_WILLS_MAX {
+        if request.will.is_some() && entry.state.lock().due_wills().len() >= DUE_WILLS_MAX {
             return Err(ConnectError::Unavailable);
         }
-        let session_present = self.lifecycle.take_over(entry, request.clean_start).await;
-        let session_present = session_present.ok_or(ConnectError::Unavailable)?;
+        let session_present = self.lifecycle.take_over(entry, request.clean_start).await?;
         if !session_present && !self.start_anew(entry, expiry_s > 0).await {
             self.lifecycle.end_session(entry).await;
             return Err(ConnectError::Unavailable);
         }
         let epoch = {
             let mut state = entry.state.lock();
-            self.sessions.timers.cancel(&mut state.timers);
-            state.raise_epoch();
-            state.connection_epoch = state.epoch;
-            if !session_present && expiry_s == 0 {
-                state.id = Qos2Id::transient_session(state.id);
-            }
-            state.publishes = 0;
-            state.expiry_s = expiry_s;
-            state.was_persistent |= expiry_s > 0;
-            state.caller = caller.clone();
-            state.user = user;
+            let timers = state.connect(Connect {
+                caller: caller.clone(),
+                user,
+                expiry_s,
+                will: request.will.clone().map(Box::new),
+                will_origin: (request.will.as_ref()).and_then(|_| self.wills.losses.origin()),
+                session_present,
+                hands_over: request.hands_over,
+            });
+            self.sessions.timers.cancel(timers);
             self.subscriptions.grant_stored(&mut state);
-            state.will = request.will.clone().map(Box::new);
-            state.will_origin = (request.will.as_ref()).and_then(|_| self.wills.losses.origin());
-            state.is_released = false;
-            state.handover = if request.hands_over {
-                Handover::NotAsked
-            } else {
-                Handover::Ready
-            };
-            state.is_offline_stored = false;
-            state.online = true;
-            state.is_resuming = true;
-            state.epoch
+            state.epoch()
         };
         self.sessions.online.insert(entry.number, entry.clone());
         let outbound = match self.record_owner(entry, epoch, expiry_s).await {
-            Ok(()) => self.resume(entry).await.ok_or(ConnectError::Unavailable),
+            Ok(()) => self.resume(entry).await,
             Err(error) => Err(error),
         };
         let outbound = match outbound {
@@ -197,19 +171,20 @@ impl Connections {
                 return Err(error);
             }
         };
-        let mut inbound_qos2: Vec<u16> = entry.state.lock().inbound.keys().copied().collect();
+        let mut inbound_qos2: Vec<u16> = entry.state.lock().inbound().keys().copied().collect();
         inbound_qos2.sort_unstable();
-        entry.state.lock().inbox.set_window(request.receive_maximum);
+        let window = request.receive_maximum;
+        entry.state.lock().inbox_mut().set_window(window);
         if session_present {
             Box::pin(self.subscriptions.prepare_wide(entry)).await;
         }
         let interrupted = Interrupted::take(&mut entry.state.lock());
         self.subscriptions.resume_subscriptions(entry);
-        entry.state.lock().is_resuming = false;
+        entry.state.lock().note_resumed();
         if let Some(interrupted) = interrupted {
             interrupted.restart(&self.joins, entry);
         }
-        let deferred = entry.state.lock().inbox.deferred();
+        let deferred = entry.state.lock().inbox().deferred();
         if !deferred.is_empty() {
             Box::pin(self.subscriptions.follow_deferred(entry, deferred)).await;
         }
@@ -242,17 +217,10 @@ impl Connections {
     async fn start_anew(&self, entry: &SessionEntry, is_persistent: bool) -> bool {
         let (keys, claim, must_wait) = {
             let mut state = entry.state.lock();
-            let keys = if state.durable {
-                encode::all_keys(&entry.client_id, &state)
-            } else {
-                Vec::new()
-            };
-            if state.was_persistent {
-                state.undeleted.clone_from(&keys);
-            }
-            self.reset(&mut state);
-            let must_wait = is_persistent && !state.undeleted.is_empty();
-            (keys, state.claim, must_wait)
+            let id = self.core.env.random_uuid();
+            let keys = state.reset(&entry.client_id, id, self.sessions.queue_limits());
+            let must_wait = is_persistent && state.has_undeleted();
+            (keys, state.claim(), must_wait)
         };
         let tombstones = self.writer.delete_records(entry, keys, claim, false).await;
         if !must_wait {
@@ -263,18 +231,9 @@ impl Connections {
         };
         let is_deleted = tombstones.await.is_ok();
         if is_deleted {
-            entry.state.lock().undeleted = Vec::new();
+            entry.state.lock().note_deleted();
         }
         is_deleted
-    }
-
-    fn reset(&self, state: &mut SessionState) {
-        state.id = self.core.env.random_uuid();
-        (state.expiry_s, state.was_persistent) = (0, false);
-        state.subscriptions.clear();
-        state.subscriptions_version += 1;
-        state.inbound.clear();
-        state.inbox = LazyInbox::new(self.sessions.queue_limits());
     }
 
     /// Stores the session's record with the epoch of the new connection. For a persistent session,
@@ -289,11 +248,12 @@ impl Connections {
         let build = move |state: &mut SessionState| {
             // For a clean session only the will must outlive a crash, and the CONNACK does not wait
             // for that write.
-            let needed = state.is_persistent() || state.will.is_some() || state.durable;
+            let needed = state.is_persistent() || state.will().is_some() || state.has_records();
             let mut records = Vec::from_iter(needed.then(|| encode::session(&client, state)));
             // A replay repeats QoS 0 after a crash. Messages that were lost with the last
             // connection must not come then, behind those that this connection has got.
-            if needed && state.subscriptions.values().any(|one| one.replay.is_some()) {
+            let mut subscriptions = state.subscriptions().values();
+            if needed && subscriptions.any(|one| one.replay.is_some()) {
                 records.push(encode::outbound(&client, state));
             }
             records

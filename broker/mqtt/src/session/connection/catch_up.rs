@@ -104,7 +104,7 @@ impl CatchUp<'_> {
                     .turn(turn, &request, filters, is_replay)
                     .await,
             );
-            if !self.is_connected(&self.entry.state.lock()) {
+            if !self.entry.state.lock().is_connected(self.epoch) {
                 return;
             }
             // Reads that had earlier turns may have built the index.
@@ -238,17 +238,13 @@ impl CatchUp<'_> {
         Some(ReadOutcome::Reloaded(reloaded))
     }
 
-    fn is_connected(&self, state: &SessionState) -> bool {
-        state.epoch == self.epoch && state.online
-    }
-
     /// Passes the result of a log read to the session's inbox, and counts the dropped records.
     /// Returns the next read if this one has only advanced the session's position without finding a
     /// message.
     fn finish(&self, job: ReadJob, found: ReadOutcome) -> Option<ReadJob> {
         let core = &self.deliverer.core;
         let mut state = self.entry.state.lock();
-        if !self.is_connected(&state) {
+        if !state.is_connected(self.epoch) {
             return None;
         }
         let mut drops = Vec::new();
@@ -260,7 +256,7 @@ impl CatchUp<'_> {
             (ReadOutcome::Matched(..), _) if !job.matcher.is_current(&state) => {}
             // A loss is not reported here, because the follower reports it on reaching the range.
             (ReadOutcome::Matched(read, _), ReadPurpose::Count(_)) => {
-                state.inbox.push_counted(&read, &core.env.timeline());
+                state.inbox_mut().push_counted(&read, &core.env.timeline());
             }
             (ReadOutcome::Matched(read, lost), _) => {
                 may_continue = read.deliveries.is_empty() && lost.is_none();
@@ -270,10 +266,10 @@ impl CatchUp<'_> {
         }
         if may_continue {
             return state
-                .inbox
+                .inbox_mut()
                 .continue_read(job, &core.image(), core.env.now());
         }
-        state.inbox.end_read(job, retry_at);
+        state.inbox_mut().end_read(job, retry_at);
         drop(state);
         for DroppedRecords { why, count, id } in drops {
             let client_id = &self.entry.client_id;
@@ -296,7 +292,7 @@ impl CatchUp<'_> {
         let from = read.range.start;
         let image = core.image();
         let time = core.env.timeline();
-        let Some(counts) = state.inbox.push_read(&image, job.stream, read, &time) else {
+        let Some(counts) = state.inbox_mut().push_read(&image, job.stream, read, &time) else {
             return Vec::new();
         };
         let delivered = &self.deliverer.metrics.catch_up_delivered;
@@ -326,7 +322,7 @@ fn restore(
     let mut drops: Vec<DroppedRecords> = Vec::new();
     for (record, message) in messages {
         let lost = message.as_ref().err().copied();
-        if !state.inbox.reload(job.stream, record, message.ok()) {
+        if !state.inbox_mut().reload(job.stream, record, message.ok()) {
             break;
         }
         let (Some(why), id) = (lost.map(Dropped::Lost), record.0) else {

@@ -86,12 +86,14 @@ impl Session {
     ) -> Self {
         let (earlier, user, has_login_rights) = {
             let mut state = entry.state.lock();
-            state.inbox.set_budget(connections.sessions.stalled.clone());
             state
-                .inbox
+                .inbox_mut()
+                .set_budget(connections.sessions.stalled.clone());
+            state
+                .inbox_mut()
                 .limit_backlog(BacklogLimits::of(&connections.core.config.mqtt));
-            let has_login_rights = state.caller.login_rights.is_some();
-            (state.pending(), state.user.clone(), has_login_rights)
+            let has_login_rights = state.caller().login_rights.is_some();
+            (state.pending(), state.user().cloned(), has_login_rights)
         };
         Self {
             user,
@@ -122,17 +124,13 @@ impl Session {
     pub(crate) fn appends(&self) -> &Arc<Appends> {
         self.appends.get_or_init(|| {
             let appends = Arc::<Appends>::default();
-            let mut state = self.entry.state.lock();
-            // After a takeover, the session's state describes the next connection.
-            if state.epoch == self.epoch {
-                state.order.appends = Some(appends.clone());
-            }
+            self.entry.state.lock().track_appends(self.epoch, &appends);
             appends
         })
     }
 
     pub(crate) fn check_owner(&self) -> Result<(), PublishError> {
-        if self.entry.state.lock().epoch == self.epoch {
+        if self.entry.state.lock().epoch() == self.epoch {
             Ok(())
         } else {
             Err(PublishError::Fenced)
@@ -145,12 +143,12 @@ impl Session {
     ) -> Result<(Caller, Option<Arc<MqttRights>>), PublishError> {
         let mut state = self.entry.state.lock();
         // After a takeover, the caller and the rights may be another user's.
-        if state.epoch != self.epoch {
+        if state.epoch() != self.epoch {
             return Err(PublishError::Fenced);
         }
         let rules = self.connections.rules.as_ref();
-        let rights = rules.map(|rules| rules.of_session(&mut state).rights().clone());
-        Ok((state.caller.clone(), rights))
+        let rights = rules.map(|rules| state.rights(rules).rights().clone());
+        Ok((state.caller().clone(), rights))
     }
 
     /// Handles a PUBLISH. The await applies backpressure and fixes the publish's position in the
@@ -251,8 +249,8 @@ impl Session {
     /// later.
     pub fn stalled(&self) {
         let mut state = self.entry.state.lock();
-        if state.epoch == self.epoch && state.online {
-            state.inbox.stall();
+        if state.is_connected(self.epoch) {
+            state.inbox_mut().stall();
         }
     }
 
@@ -275,7 +273,7 @@ impl Session {
             let takes = if has_pinned && core.image().feature_level >= FeatureLevel::V3 {
                 let packet_ids = sent.iter().map(|(packet_id, _)| *packet_id);
                 state
-                    .inbox
+                    .inbox_mut()
                     .begin_takes(packet_ids, || core.env.random_u64())
             } else {
                 Vec::new()
@@ -299,11 +297,11 @@ impl Session {
         if has_pinned {
             let mut state = self.entry.state.lock();
             // The connection was detached during the write, and other members get the messages.
-            if state.epoch != self.epoch || !state.online {
+            if !state.is_connected(self.epoch) {
                 return Err(PublishError::Fenced);
             }
             for (packet_id, _) in sent.iter().filter(|(_, delivery)| is_pinned(delivery)) {
-                state.inbox.take_from_group(*packet_id);
+                state.inbox_mut().take_from_group(*packet_id);
             }
         }
         Ok(Vec::new())
@@ -341,12 +339,12 @@ impl Session {
         let mut state = self.entry.state.lock();
         // A takeover detaches before raising the epoch, and the cursors then include these
         // messages.
-        if state.epoch != self.epoch || !state.online {
+        if !state.is_connected(self.epoch) {
             return Err(PublishError::Fenced);
         }
-        state.inbox.reserve_flights(count);
+        state.inbox_mut().reserve_flights(count);
         for (packet_id, delivery) in sent {
-            state.inbox.sent(packet_id, delivery);
+            state.inbox_mut().sent(packet_id, delivery);
         }
         self.connections.metrics.inflight.add(count as i64);
         Ok(state)
@@ -360,11 +358,11 @@ impl Session {
     pub async fn received(&self, packet_ids: Vec<u16>) -> Result<(), PublishError> {
         let is_persistent = {
             let mut state = self.entry.state.lock();
-            if state.epoch != self.epoch {
+            if state.epoch() != self.epoch {
                 return Err(PublishError::Fenced);
             }
             for packet_id in packet_ids {
-                state.inbox.received(packet_id);
+                state.inbox_mut().received(packet_id);
             }
             state.is_persistent()
         };
@@ -392,18 +390,18 @@ impl Session {
     /// [`PublishError::Fenced`].
     pub fn complete(&self, packet_ids: &[u16]) -> Result<(), PublishError> {
         let mut state = self.entry.state.lock();
-        if state.epoch != self.epoch {
+        if state.epoch() != self.epoch {
             return Err(PublishError::Fenced);
         }
         let known = packet_ids
             .iter()
-            .filter(|packet_id| state.inbox.completed(**packet_id));
+            .filter(|packet_id| state.inbox_mut().completed(**packet_id));
         let known = known.count();
         if known > 0 {
-            state.inbox.shrink_flights();
+            state.inbox_mut().shrink_flights();
         }
         // The window may have been held below the size that the connection asked for.
-        if known > 0 && state.inbox.acknowledge() {
+        if known > 0 && state.inbox_mut().acknowledge() {
             self.entry.notify.notify_one();
         }
         drop(state);

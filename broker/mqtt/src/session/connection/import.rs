@@ -70,8 +70,7 @@ impl Connections {
         {
             return Err(ConnectError::ClientIdentifier);
         }
-        let offline = usize::try_from(self.metrics.sessions_offline.get()).unwrap_or(0);
-        if offline >= SESSIONS_MAX {
+        if sessions.counted_offline() >= SESSIONS_MAX {
             return Err(ConnectError::TooManySessions);
         }
         let user = match &self.rules {
@@ -82,15 +81,10 @@ impl Connections {
         let limits = sessions.queue_limits();
         let mut state = SessionState::new(env.random_uuid(), caller.clone(), user, limits);
         let expiry_s_max = self.core.config.mqtt.session_expiry_s_max;
-        state.expiry_s = imported.expiry_s.min(expiry_s_max);
-        state.was_persistent = true;
-        // A CONNECT resumes only a session that has had a connection, and so has an epoch above 0.
-        state.raise_epoch();
-        state.connection_epoch = state.epoch;
-        state.offline_since_ms = env.wall_ms();
+        state.import(imported.expiry_s.min(expiry_s_max), env.wall_ms());
         for queued in imported.queue {
             state
-                .inbox
+                .inbox_mut()
                 .restore_flight(queued.packet_id, queued.flight());
         }
         let entry = Arc::new(SessionEntry::new(0, client.clone(), state));

@@ -24,7 +24,7 @@ use mainstem_broker_mqtt_retained::Candidate;
 use mainstem_broker_security::PublishKind;
 use mainstem_log::{Ack, Append, AppendError, Qos2Id};
 use mainstem_metadata::FeatureLevel;
-use mainstem_record::{Offset, PartitionId};
+use mainstem_record::PartitionId;
 use tokio::sync::{mpsc, oneshot};
 
 use super::handle::Session;
@@ -35,7 +35,7 @@ use crate::{
         records::{Intent, Key},
         state::{
             SessionState,
-            intents::{Inbound, Mark},
+            machine::{Qos2Action, Qos2Attempt},
             order,
             ticket::{InboundRef, PublishTicket, Ticket},
         },
@@ -55,26 +55,6 @@ pub(crate) struct QueuedQos2 {
     /// enqueued on the partition.
     _order: order::AppendTurn,
     reply: oneshot::Sender<Result<Enqueued, PublishError>>,
-}
-
-/// The decision whether a client's QoS 2 publish must be appended, or is a stored repeat that is
-/// only acknowledged.
-enum Qos2Action {
-    /// The QoS 2 publish is a resend whose record is already stored, so it is only acknowledged.
-    Stored,
-    /// The QoS 2 publish is new or not known to be stored, so its record must be appended.
-    Append(Qos2Attempt),
-}
-
-/// One attempt to append a QoS 2 publish.
-#[derive(Clone, Copy)]
-struct Qos2Attempt {
-    sequence: u64,
-    /// True if the QoS 2 publish's intent, which is the packet id and sequence, must be stored in
-    /// the session before the record is appended.
-    needs_intent: bool,
-    /// True if the QoS 2 publish arrives for the first time, and false for a resend.
-    is_first: bool,
 }
 
 // === impl Session ===
@@ -208,7 +188,8 @@ impl Session {
         let (mut append, candidate) = prepared.inspect_err(|_| {
             // The publish is rejected permanently, so it must not keep its packet id.
             if let Some(turn) = begun.filter(|turn| turn.is_first) {
-                self.forget(publish.packet_id, turn.sequence);
+                let mut state = self.entry.state.lock();
+                state.reject_publish(publish.packet_id, turn.sequence);
             }
         })?;
         self.mark_unhurried(&mut append);
@@ -273,8 +254,8 @@ impl Session {
         };
         let (caller, known) = {
             let state = self.entry.state.lock();
-            let known = state.inbound.get(&publish.packet_id).copied();
-            (state.caller.clone(), known)
+            let known = state.inbound().get(&publish.packet_id).copied();
+            (state.caller().clone(), known)
         };
         match known.filter(|_| publish.qos == QoS::ExactlyOnce) {
             Some(known) if known.is_stored => return Ok(self.nothing_appended(publish.qos)),
@@ -292,7 +273,7 @@ impl Session {
         packet_id: u16,
         why: Rejection,
     ) -> Result<PublishTicket, PublishError> {
-        let known = self.entry.state.lock().inbound.get(&packet_id).copied();
+        let known = self.entry.state.lock().inbound().get(&packet_id).copied();
         match known {
             Some(known) if known.is_stored => return Ok(self.nothing_appended(QoS::ExactlyOnce)),
             Some(_) => _ = self.release_inner(packet_id).await?,
@@ -382,7 +363,7 @@ impl Session {
 
     fn identity(&self, sequence: u64) -> Qos2Id {
         Qos2Id {
-            session: self.entry.state.lock().id,
+            session: self.entry.state.lock().id(),
             epoch: self.epoch,
             sequence,
         }
@@ -400,7 +381,7 @@ impl Session {
             .entry
             .state
             .lock()
-            .inbound
+            .inbound()
             .get(&publish.packet_id)
             .copied();
         let former = known
@@ -420,7 +401,7 @@ impl Session {
     /// Before a resent QoS 2 publish goes to another partition than the first attempt did, waits
     /// for the former partition to commit its pending appends.
     async fn await_former(&self, packet_id: u16, present: PartitionId) -> Result<(), PublishError> {
-        let known = self.entry.state.lock().inbound.get(&packet_id).copied();
+        let known = self.entry.state.lock().inbound().get(&packet_id).copied();
         match known.and_then(|known| known.partition) {
             Some(former) if former != present => {
                 self.connections.router.until_committed(former).await
@@ -440,60 +421,8 @@ impl Session {
         let limit = config.awaiting_rel_max.max(config.receive_maximum);
         let limit = usize::from(limit.min(self.connections.sessions.unreleased_max()));
         let mut state = self.entry.state.lock();
-        if state.epoch != self.epoch {
-            return Err(PublishError::Fenced);
-        }
-        let is_persistent = state.is_persistent();
-        if let Some(known) = state.inbound.get_mut(&packet_id) {
-            // If the former partition no longer takes the publish, the intent has to name the new
-            // partition.
-            let former = known.partition.replace(partition);
-            if former.is_some_and(|former| former != partition) {
-                (known.is_intended, known.searched_to) = (false, Offset::ZERO);
-            }
-            return Ok(if known.is_stored {
-                Qos2Action::Stored
-            } else {
-                Qos2Action::Append(Qos2Attempt {
-                    sequence: known.sequence,
-                    needs_intent: is_persistent && !known.is_intended,
-                    is_first: false,
-                })
-            });
-        }
-        if state.inbound.len() >= limit {
-            return Err(Rejection::Quota.into());
-        }
-        // This sequence was never used before, because the owner epoch is durable and rose at this
-        // CONNECT.
-        let sequence = u64::from(self.epoch) << 32 | u64::from(state.publishes);
-        state.publishes = state.publishes.checked_add(1).ok_or(Rejection::Quota)?;
-        let fresh = Inbound {
-            sequence,
-            partition: Some(partition),
-            since_ms: Some(self.connections.core.env.wall_ms()),
-            searched_to: Offset::ZERO,
-            is_intended: false,
-            is_stored: false,
-            mark: Mark::Unwritten,
-        };
-        state.inbound.insert(packet_id, fresh);
-        Ok(Qos2Action::Append(Qos2Attempt {
-            sequence,
-            needs_intent: is_persistent,
-            is_first: true,
-        }))
-    }
-
-    fn forget(&self, packet_id: u16, sequence: u64) {
-        let mut state = self.entry.state.lock();
-        if state
-            .inbound
-            .get(&packet_id)
-            .is_some_and(|known| known.sequence == sequence)
-        {
-            state.inbound.remove(&packet_id);
-        }
+        let now_ms = || self.connections.core.env.wall_ms();
+        state.begin_publish(self.epoch, packet_id, partition, limit, now_ms)
     }
 
     async fn append_once(
@@ -546,7 +475,7 @@ impl Session {
         let names_partition = self.connections.core.image().feature_level >= FeatureLevel::V3;
         let build = |state: &mut SessionState| {
             let known = state
-                .inbound
+                .inbound()
                 .get(&stored.packet_id)
                 .filter(|_| names_partition);
             let intent = Intent {
@@ -556,7 +485,7 @@ impl Session {
                 since_ms: known.and_then(|known| known.since_ms),
             };
             let mut records = Vec::new();
-            if has_marks && state.inbound.len() > QOS2_UNANSWERED_MAX {
+            if has_marks && state.inbound().len() > QOS2_UNANSWERED_MAX {
                 records = self.entry.marks(state);
             }
             records.push(self.entry.intent(stored.packet_id, intent));
@@ -589,9 +518,7 @@ impl Session {
         self.connections
             .writer
             .write_durable(&self.entry, self.epoch, move |state| {
-                if let Some(known) = state.inbound.get_mut(&packet_id) {
-                    known.mark = Mark::Released;
-                }
+                state.begin_pubrel(packet_id);
                 if !state.is_persistent() {
                     return Vec::new();
                 }
@@ -599,7 +526,7 @@ impl Session {
                 vec![KeyValue { key, value: None }]
             })
             .await?;
-        Ok(self.entry.state.lock().inbound.remove(&packet_id).is_some())
+        Ok(self.entry.state.lock().end_pubrel(packet_id))
     }
 }
 
@@ -649,6 +576,7 @@ async fn durable_intent(
     let Some(ticket) = intent else { return Ok(()) };
     let written = ticket.await.inspect_err(|_| stored.entry.forget_marks());
     written.map_err(|error| append_error(&error))?;
-    stored.update(|known| known.is_intended = true);
+    let mut state = stored.entry.state.lock();
+    state.note_intent_stored(stored.packet_id, stored.sequence);
     Ok(())
 }

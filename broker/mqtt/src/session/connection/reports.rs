@@ -27,7 +27,7 @@ impl Session {
     /// Records the protocol, transport and keep alive of this connection, which makes the client
     /// appear in operators' listings.
     pub fn set_connection_info(&self, info: ConnectionInfo) {
-        let link = Box::new(OnlineConnection {
+        let details = Box::new(OnlineConnection {
             info,
             connected_at_ms: self.connections.core.env.wall_ms(),
             arrival: None,
@@ -35,10 +35,7 @@ impl Session {
             is_kicked: false,
             counters: self.counters.clone(),
         });
-        let mut state = self.entry.state.lock();
-        if state.epoch == self.epoch && state.online {
-            state.link = Some(link);
-        }
+        self.entry.state.lock().note_details(self.epoch, details);
     }
 
     /// Reports this connection to presence, now or when presence is switched on. Call this after
@@ -65,11 +62,8 @@ impl Session {
         let entry = &self.entry;
         let event = {
             let mut state = entry.state.lock();
-            let is_own = state.epoch == self.epoch;
-            if let Some(link) = state.link.as_mut().filter(|_| is_own) {
-                link.arrival = Some(arrival);
-                link.listener_port = listener_port;
-            }
+            let is_own = state.epoch() == self.epoch;
+            state.note_arrival(self.epoch, arrival, listener_port);
             if !connections.presence.is_on() {
                 return Ok(());
             }
@@ -86,11 +80,10 @@ impl Session {
                 Ok(_) => true,
                 // A lone node has stored nothing, so no end has to wait in memory until there is space.
                 Err(AppendError::NoSpace) if claim.is_none() => {
-                    entry
-                        .state
-                        .lock()
-                        .presence
-                        .take_if(|open| open.id == event.id);
+                    let mut state = entry.state.lock();
+                    if state.presence_id() == Some(event.id) {
+                        state.take_presence();
+                    }
                     false
                 }
                 Err(_) => connections.events.store_event(entry, &event, None).await,
@@ -111,7 +104,7 @@ impl Session {
     /// Records why this connection ends. `reason` is the label of
     /// `mainstem_mqtt_disconnects_total`.
     pub fn note_end(&self, reason: &'static str) {
-        let host = self.entry.state.lock().caller.address.ip();
+        let host = self.entry.state.lock().caller().address.ip();
         self.note_end_from(host, reason);
     }
 
@@ -126,11 +119,10 @@ impl Session {
         let mut has_assigned_id = false;
         {
             let mut state = self.entry.state.lock();
-            if state.epoch == self.epoch {
+            if state.epoch() == self.epoch {
                 has_assigned_id = state
-                    .link
-                    .as_ref()
-                    .is_some_and(|link| link.arrival.is_none());
+                    .details()
+                    .is_some_and(|details| details.arrival.is_none());
                 state.note_end(reason, || departure.at_ms);
             }
         }
@@ -169,13 +161,13 @@ impl Session {
     /// a new client id, and the will does not replace the values that were retained meanwhile.
     pub fn note_loss(&self, is_sent_away: bool) {
         let mut state = self.entry.state.lock();
-        if state.epoch == self.epoch
-            && state.will.is_some()
-            && let Some(link) = &state.link
+        if state.epoch() == self.epoch
+            && state.will().is_some()
+            && let Some(details) = state.details()
             && let losses = &self.connections.wills.losses
-            && let Some(lost_at) = losses.own_loss(link.connected_at_ms, is_sent_away)
+            && let Some(lost_at) = losses.own_loss(details.connected_at_ms, is_sent_away)
         {
-            state.will_origin = Some(WillOrigin::LostAt(lost_at));
+            state.note_will_origin(WillOrigin::LostAt(lost_at));
         }
     }
 }

@@ -21,19 +21,23 @@ use crate::{
         },
         state::SessionEntry,
     },
+    types::ConnectError,
 };
 
 // === impl Connections ===
 
 impl Connections {
-    /// Returns the packets that a connection must resend, in the original order. Returns `None` if
+    /// Returns the packets that a connection must resend, in the original order. Fails if
     /// the messages cannot be read now.
-    pub(crate) async fn resume(self: &Arc<Self>, entry: &SessionEntry) -> Option<Vec<Resume>> {
+    pub(crate) async fn resume(
+        self: &Arc<Self>,
+        entry: &SessionEntry,
+    ) -> Result<Vec<Resume>, ConnectError> {
         self.resolve_takes(entry).await?;
         let flights: Vec<(u16, InflightMessage)> = {
             let state = entry.state.lock();
             state
-                .inbox
+                .inbox()
                 .inflight()
                 .into_iter()
                 .map(|(id, flight)| (id, flight.clone()))
@@ -48,7 +52,7 @@ impl Connections {
                 });
                 continue;
             }
-            let message = self.message_of(entry, &flight).await.ok()?;
+            let message = self.message_of(entry, &flight).await?;
             if message.is_none() {
                 let why = Dropped::Lost(Lost::Retention);
                 self.delivery
@@ -63,17 +67,17 @@ impl Connections {
                     // The message is gone or denied, but the client may have received it and wait
                     // under this packet id. PUBREL frees the id at the client either way. Reusing
                     // the id without a PUBREL would lose the next message.
-                    entry.state.lock().inbox.received(packet_id);
+                    entry.state.lock().inbox_mut().received(packet_id);
                     OutboundPhase::Released
                 }
                 None => {
-                    entry.state.lock().inbox.drop_flight(packet_id);
+                    entry.state.lock().inbox_mut().drop_flight(packet_id);
                     continue;
                 }
             };
             resumed.push(Resume { packet_id, phase });
         }
-        Some(resumed)
+        Ok(resumed)
     }
 
     /// Whether the ACLs still allow resending a message that was in flight when the last connection
@@ -86,7 +90,7 @@ impl Connections {
         // A message in flight does not remember its share group, so any matching and granted group
         // will do.
         let is_member = !is_shared || {
-            let mut matching = state.subscriptions.values().filter(|sub| {
+            let mut matching = state.subscriptions().values().filter(|sub| {
                 sub.group.is_some() && topic::matches(&sub.filter, &delivery.message.topic)
             });
             let first = matching.next();
@@ -97,11 +101,12 @@ impl Connections {
         is_allowed
     }
 
+    /// Reads a message in flight again. Returns `None` if the message no longer exists.
     async fn message_of(
         &self,
         entry: &SessionEntry,
         flight: &InflightMessage,
-    ) -> Result<Option<Arc<Message>>, ()> {
+    ) -> Result<Option<Arc<Message>>, ConnectError> {
         let client_id = &*entry.client_id;
         match &flight.source {
             // If the retained message was replaced since, the replacement has arrived as an
@@ -110,14 +115,16 @@ impl Connections {
                 let message = self
                     .retained
                     .message(topic, flight.partition, flight.offset);
-                Box::pin(message).await.map_err(drop)
+                let message = Box::pin(message).await;
+                message.map_err(|_| ConnectError::Unavailable)
             }
             InflightSource::OwnFollower | InflightSource::Shared(_) => {
                 let delivery = &self.delivery;
                 let id = flight.partition;
                 let offsets = [flight.offset];
                 let found = delivery.read_messages(client_id, id, &offsets).await;
-                let message = found.ok_or(())?.pop().and_then(Result::ok);
+                let mut found = found.ok_or(ConnectError::Unavailable)?;
+                let message = found.pop().and_then(Result::ok);
                 Ok(message.map(|message| as_subscribed(delivery, entry, id, message)))
             }
         }
@@ -145,7 +152,7 @@ pub(crate) fn as_subscribed(
     let state = entry.state.lock();
     let is_subscribed = |name: &str| {
         let mut filters = state
-            .subscriptions
+            .subscriptions()
             .values()
             .flat_map(|subscription| subscription.filters());
         filters.any(|filter| topic::matches(filter, name))

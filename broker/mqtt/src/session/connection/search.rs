@@ -9,7 +9,7 @@
 use std::ops::Range;
 
 use mainstem_broker_mqtt_base::PublishError;
-use mainstem_log::{Doubt, Qos2Id};
+use mainstem_log::Doubt;
 use mainstem_metadata::FeatureLevel;
 use mainstem_record::{Offset, PartitionId, TimestampMs};
 
@@ -21,14 +21,14 @@ impl Session {
     /// stored.
     pub(crate) fn is_in_doubt(&self, packet_id: u16) -> bool {
         let state = self.entry.state.lock();
-        let known = state.inbound.get(&packet_id);
+        let known = state.inbound().get(&packet_id);
         known.is_some_and(|known| !known.is_stored)
     }
 
     /// Returns the part of the log in which an earlier attempt of the QoS 2 publish `packet_id` may
     /// be stored, so that the leader can detect a duplicate. Returns `None` below feature level 3.
     pub(crate) fn doubt(&self, packet_id: u16) -> Option<Doubt> {
-        let known = self.entry.state.lock().inbound.get(&packet_id).copied()?;
+        let known = self.entry.state.lock().inbound().get(&packet_id).copied()?;
         let doubt = Doubt {
             since: TimestampMs(known.since_ms?),
             searched_to: known.searched_to,
@@ -45,7 +45,7 @@ impl Session {
         packet_id: u16,
         present: PartitionId,
     ) -> Result<(), PublishError> {
-        let known = self.entry.state.lock().inbound.get(&packet_id).copied();
+        let known = self.entry.state.lock().inbound().get(&packet_id).copied();
         let Some((id, since_ms, searched_to)) = known
             .and_then(|inbound| Some((inbound.partition?, inbound.since_ms?, inbound.searched_to)))
         else {
@@ -66,13 +66,14 @@ impl Session {
             self.written_since(id, since_ms).await
         };
         let evicted = evicted.ok_or_else(unavailable)?;
-        self.note_stored(id, since_ms, &[], evicted.start);
+        let state = &self.entry.state;
+        state.lock().note_searched(id, since_ms, &[], evicted.start);
         let mut from = evicted.start.max(searched_to);
         while from < evicted.end && self.is_in_doubt(packet_id) {
             self.check_owner()?;
             let reading = self.connections.delivery.read_qos2(id, from).await;
             let (found, next) = reading.ok_or_else(unavailable)?;
-            self.note_stored(id, since_ms, &found, next);
+            state.lock().note_searched(id, since_ms, &found, next);
             from = next;
         }
         Ok(())
@@ -100,20 +101,6 @@ impl Session {
                 return evicted;
             }
             core.env.sleep(SEARCH_PAUSE).await;
-        }
-    }
-
-    /// Marks the session's unreleased QoS 2 publishes that a log search has `found` as stored, and
-    /// notes that the search from `since_ms` on has reached the offset `next`.
-    fn note_stored(&self, id: PartitionId, since_ms: i64, found: &[Qos2Id], next: Offset) {
-        let mut state = self.entry.state.lock();
-        let own = found.iter().filter(|identity| identity.session == state.id);
-        let own: Vec<u64> = own.map(|identity| identity.sequence).collect();
-        for known in state.inbound.values_mut() {
-            known.is_stored |= own.contains(&known.sequence);
-            if known.partition == Some(id) && known.since_ms >= Some(since_ms) {
-                known.searched_to = known.searched_to.max(next);
-            }
         }
     }
 }

@@ -51,7 +51,7 @@ struct WaitingGuard<'a>(&'a SessionEntry);
 
 impl Drop for WaitingGuard<'_> {
     fn drop(&mut self) {
-        if let Some(inbox) = self.0.state.lock().inbox.used() {
+        if let Some(inbox) = self.0.state.lock().inbox_mut().used() {
             inbox.set_waiting(false);
         }
     }
@@ -70,8 +70,8 @@ impl Session {
         {
             let mut state = self.entry.state.lock();
             // After a takeover, the messages that were handed out belong to the next connection.
-            if state.epoch == self.epoch
-                && let Some(inbox) = state.inbox.used()
+            if state.epoch() == self.epoch
+                && let Some(inbox) = state.inbox_mut().used()
             {
                 inbox.forget_handed();
             }
@@ -149,26 +149,25 @@ impl Session {
         let env = &self.connections.core.env;
         let mut guard = self.entry.state.lock();
         let state = &mut *guard;
-        if state.epoch != self.epoch || !state.online {
+        if !state.is_connected(self.epoch) {
             return Step::Event(SessionEvent::TakenOver);
         }
         if self.connections.sessions.is_closing() {
             return Step::Event(SessionEvent::Shutdown);
         }
-        if state.inbox.used().is_none() {
+        if state.inbox_mut().used().is_none() {
             return Step::Wait(None);
         }
-        let window = state.inbox.ask(window);
-        let skipped = state
-            .inbox
-            .trim_backlog(state.subscriptions_version, || env.timeline());
+        let window = state.inbox_mut().ask(window);
+        let version = state.subscriptions_version();
+        let skipped = state.inbox_mut().trim_backlog(version, || env.timeline());
         if skipped > 0 {
             return Step::Skipped(skipped);
         }
-        if let Some(next) = state.inbox.read_for_backlog(|| env.now()) {
+        if let Some(next) = state.inbox_mut().read_for_backlog(|| env.now()) {
             return next.map_or_else(Step::Wait, |job| read_step(state, job));
         }
-        if !state.is_persistent() && state.inbox.is_too_slow() {
+        if !state.is_persistent() && state.inbox().is_too_slow() {
             self.connections.metrics.drops.slow_consumers.inc();
             return Step::Event(SessionEvent::SlowConsumer);
         }
@@ -176,19 +175,19 @@ impl Session {
             Step::Wait(until) => until,
             step => return step,
         };
-        if !state.inbox.has_deliverable(window) {
+        if !state.inbox().has_deliverable(window) {
             if state.may_drop_starts() && self.entry.control.try_lock().is_ok() {
                 return Step::DropStarts;
             }
-            if !state.inbox.is_reading() {
-                state.inbox.pause_backlog(false);
+            if !state.inbox().is_reading() {
+                state.inbox_mut().pause_backlog(false);
             }
-            state.inbox.set_waiting(true);
+            state.inbox_mut().set_waiting(true);
             return Step::Wait(until);
         }
-        let (mut deliveries, expired) = state.inbox.take(window, bytes_max, &env.timeline());
+        let (mut deliveries, expired) = state.inbox_mut().take(window, bytes_max, &env.timeline());
         let taken = deliveries.len();
-        let has_replays = state.inbox.replay_filters().len() > 0;
+        let has_replays = state.inbox().replay_filters().len() > 0;
         let rules = self.connections.rules.as_ref();
         let returned = rules.map(|rules| rules.withhold(state, &mut deliveries));
         drop(guard);
@@ -217,7 +216,7 @@ impl Session {
     /// messages, or else [`Step::Wait`]. Filling comes before handing out, because a queue that
     /// never runs empty would otherwise never catch up.
     fn filling_step(&self, state: &mut SessionState, window: usize) -> Step {
-        let inbox = &mut *state.inbox;
+        let inbox = &mut **state.inbox_mut();
         if settle_retained(inbox) {
             return Step::RetainedSent;
         }

@@ -8,7 +8,7 @@ use mainstem_broker_mqtt_base::PublishError;
 use mainstem_record::PartitionId;
 
 use super::handle::Session;
-use crate::session::state::{SessionState, connection::Handover, order::Pending};
+use crate::session::state::{SessionState, order::Pending};
 
 // === impl Session ===
 
@@ -17,9 +17,7 @@ impl Session {
     /// kicked](Session::is_kicked). The connection should then process the packets that it has
     /// received, and call [`Session::hand_over`] unless a packet ends the connection.
     pub async fn superseded(&self) {
-        let is_asked = |state: &SessionState| {
-            state.epoch != self.epoch || state.handover == Handover::Asked || state.is_kicked()
-        };
+        let is_asked = |state: &SessionState| state.is_superseded(self.epoch);
         self.entry.until(is_asked).await;
     }
 
@@ -27,8 +25,8 @@ impl Session {
     /// connection may take over the session.
     pub fn hand_over(&self) {
         let mut state = self.entry.state.lock();
-        if state.epoch == self.epoch {
-            state.handover = Handover::Ready;
+        if state.epoch() == self.epoch {
+            state.hand_over(self.epoch);
             self.entry.handover.notify_waiters();
         }
     }
@@ -36,7 +34,7 @@ impl Session {
     /// Whether an operator is ending this connection (v5 0x98). Ask after [`Session::superseded`].
     pub fn is_kicked(&self) -> bool {
         let state = self.entry.state.lock();
-        state.epoch == self.epoch && state.is_kicked()
+        state.epoch() == self.epoch && state.is_kicked()
     }
 
     /// Whether a publish may have to wait in [`Session::follow`] or [`Session::confirm_after_stall`].
@@ -58,7 +56,7 @@ impl Session {
         if !left.is_zero() && core.env.timeout(left, earlier.wait()).await.is_ok() {
             return;
         }
-        let due_wills = self.entry.state.lock().order.due_wills.clone();
+        let due_wills = self.entry.state.lock().due_wills().to_vec();
         let is_behind_a_will = due_wills.iter().any(|due| {
             let publisher = &self.connections.publisher;
             due.will.topic == topic

@@ -8,6 +8,7 @@ use super::Connections;
 use crate::{
     session::{records::Take, state::SessionEntry},
     share::member::Member,
+    types::ConnectError,
 };
 
 // === impl Connections ===
@@ -32,10 +33,10 @@ impl Connections {
             }
             let records = match &mut *entry.state.lock() {
                 // The connection was detached during the write, and other members get the messages.
-                state if state.epoch != epoch || !state.online => {
+                state if !state.is_connected(epoch) => {
                     return Err(PublishError::Fenced);
                 }
-                state => state.inbox.commit_to(&take),
+                state => state.inbox_mut().commit_to(&take),
             };
             let members = &self.members;
             let taking = members.take(&take, &entry.client_id, &member, records);
@@ -44,13 +45,13 @@ impl Connections {
             let is_taken = taking.await.ok_or_else(unavailable)?;
             let mut state = entry.state.lock();
             // The next connection asks for the outcome itself.
-            if state.epoch != epoch || !state.online {
+            if !state.is_connected(epoch) {
                 return Err(PublishError::Fenced);
             }
-            let packet_ids = state.inbox.end_take(&take);
+            let packet_ids = state.inbox_mut().end_take(&take);
             if !is_taken {
                 for packet_id in &packet_ids {
-                    state.inbox.drop_flight(*packet_id);
+                    state.inbox_mut().drop_flight(*packet_id);
                 }
                 self.metrics.inflight.sub(packet_ids.len() as i64);
                 withdrawn.extend(packet_ids);
@@ -61,22 +62,26 @@ impl Connections {
     }
 
     /// Asks the share groups whether the QoS 2 messages that an earlier connection had requested
-    /// were given to this session, and settles those messages in flight. Returns `None` if a group
+    /// were given to this session, and settles those messages in flight. Fails if a group
     /// has no coordinator.
-    pub(crate) async fn resolve_takes(self: &Arc<Self>, entry: &SessionEntry) -> Option<()> {
+    pub(crate) async fn resolve_takes(
+        self: &Arc<Self>,
+        entry: &SessionEntry,
+    ) -> Result<(), ConnectError> {
         loop {
             let Some(take) = entry
                 .state
                 .lock()
-                .inbox
+                .inbox_mut()
                 .used()
                 .and_then(|inbox| inbox.open_take())
             else {
-                return Some(());
+                return Ok(());
             };
             let resolving = self.members.resolve(&take, &entry.client_id);
-            let is_taken = Box::pin(resolving).await?;
-            let inbox = &mut entry.state.lock().inbox;
+            let is_taken = Box::pin(resolving).await.ok_or(ConnectError::Unavailable)?;
+            let mut state = entry.state.lock();
+            let inbox = state.inbox_mut();
             for packet_id in inbox.end_take(&take) {
                 if !is_taken {
                     // A group that was removed rejects every take. PUBREL frees the packet id at

@@ -5,7 +5,10 @@
 //! positions of the session's other subscriptions. No message of a replay is shed, and QoS 0 keeps
 //! its position in the order.
 
-use std::sync::Arc;
+use std::sync::{
+    Arc,
+    atomic::{AtomicI64, Ordering},
+};
 
 use mainstem_broker_mapping::replay::ReplayStart;
 use mainstem_record::{Offset, PartitionId};
@@ -31,23 +34,28 @@ pub(super) struct Replay {
 /// Limits how many `$replay` subscriptions of a node read history at once.
 #[derive(Debug)]
 pub(crate) struct ReplayGate {
-    behind: IntGauge,
+    behind: Arc<AtomicI64>,
     behind_max: i64,
+    gauge: IntGauge,
     /// Held while the count of replays that read history is compared with the limit and raised.
     admitting: Mutex<()>,
 }
 
 /// A guard that counts a `$replay` subscription as still reading history, until dropped.
 #[derive(Debug)]
-pub(crate) struct ReplaySlot(IntGauge);
+pub(crate) struct ReplaySlot {
+    behind: Arc<AtomicI64>,
+    gauge: IntGauge,
+}
 
 // === impl ReplayGate ===
 
 impl ReplayGate {
-    pub(crate) fn new(behind: IntGauge, behind_max: i64) -> Self {
+    pub(crate) fn new(gauge: IntGauge, behind_max: i64) -> Self {
         Self {
-            behind,
+            behind: Arc::default(),
             behind_max,
+            gauge,
             admitting: Mutex::default(),
         }
     }
@@ -56,20 +64,25 @@ impl ReplayGate {
     /// its limit of such replays.
     pub(crate) fn admit(&self) -> Option<ReplaySlot> {
         let _admitting = self.admitting.lock();
-        (self.behind.get() < self.behind_max).then(|| self.slot())
+        (self.behind.load(Ordering::Relaxed) < self.behind_max).then(|| self.slot())
     }
 
     /// Counts an already accepted `$replay` subscription as reading history, even beyond the node's
     /// limit.
     pub(super) fn slot(&self) -> ReplaySlot {
-        self.behind.inc();
-        ReplaySlot(self.behind.clone())
+        self.behind.fetch_add(1, Ordering::Relaxed);
+        self.gauge.inc();
+        ReplaySlot {
+            behind: self.behind.clone(),
+            gauge: self.gauge.clone(),
+        }
     }
 }
 
 impl Drop for ReplaySlot {
     fn drop(&mut self) {
-        self.0.dec();
+        self.behind.fetch_sub(1, Ordering::Relaxed);
+        self.gauge.dec();
     }
 }
 

@@ -248,7 +248,7 @@ impl Keeper {
         let _control = entry.control.lock().await;
         let epoch = match &mut *entry.state.lock() {
             // A will that is being published must stay in the record until it is stored.
-            state if state.is_persistent() => state.pending().is_none().then_some(state.epoch),
+            state if state.is_persistent() => state.pending().is_none().then_some(state.epoch()),
             _ => None,
         };
         if let Some(epoch) = epoch

@@ -47,7 +47,7 @@ impl Keeper {
             if !self.sessions.revoke(&mut state) {
                 return;
             }
-            (state.epoch, state.is_persistent())
+            (state.epoch(), state.is_persistent())
         };
         if !goes_on {
             return self.lifecycle.end_session(entry).await;

@@ -41,8 +41,7 @@ impl SessionLifecycle {
             if self.is_foreign(client, user.map(Arc::as_ref)).await? {
                 return Err(self.sessions.reject_foreign(caller));
             }
-            let offline = usize::try_from(self.metrics.sessions_offline.get()).unwrap_or(0);
-            if self.sessions.entries.len() + offline >= SESSIONS_MAX
+            if self.sessions.entries.len() + self.sessions.counted_offline() >= SESSIONS_MAX
                 && !self.sessions.owners.has(client)
             {
                 return Err(ConnectError::TooManySessions);
@@ -143,11 +142,9 @@ impl SessionLifecycle {
                 let id = self.core.env.random_uuid();
                 let mut state =
                     SessionState::new(id, caller.clone(), user, self.sessions.queue_limits());
-                state.claim = claim;
-                state.undeleted = self.sessions.owners.undeleted(client);
-                state.durable = may_have_records || !state.undeleted.is_empty();
-                if claim.is_some() {
-                    state.claimed_for = session.claimed_for;
+                state.inherit(self.sessions.owners.undeleted(client), may_have_records);
+                if let Some(claim) = claim {
+                    state.note_claimed(claim, session.claimed_for);
                 }
                 let entry = Arc::new(SessionEntry::new(
                     self.sessions.next_number(),
@@ -186,16 +183,13 @@ impl SessionLifecycle {
         }
         let mut state = self.sessions.rebuild(client, session);
         self.sessions.revoke(&mut state);
-        let epoch = state.epoch;
-        let expiry_s = state.expiry_s;
-        let delay_s = state.will.as_ref().map(|will| will.delay_s);
-        let elapsed_ms = self
-            .core
-            .env
-            .deletion_timeline()
-            .age_ms(state.offline_since_ms);
+        let epoch = state.epoch();
+        let expiry_s = state.expiry_s();
+        let delay_s = state.will().map(|will| will.delay_s);
+        let age_ms = |since_ms| self.core.env.deletion_timeline().age_ms(since_ms);
+        let elapsed_ms = state.offline_since_ms().map_or(0, age_ms);
         let elapsed_s = u32::try_from(elapsed_ms.max(0) / 1000).unwrap_or(u32::MAX);
-        let due_wills = state.order.due_wills.clone();
+        let due_wills = state.due_wills().to_vec();
         let entry = Arc::new(SessionEntry::new(
             self.sessions.next_number(),
             client.clone(),

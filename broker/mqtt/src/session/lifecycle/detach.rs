@@ -9,8 +9,7 @@ use mainstem_env::BoxFuture;
 use super::SessionLifecycle;
 use crate::{
     session::{
-        records::Key,
-        state::{SessionEntry, encode},
+        state::SessionEntry,
         store::{
             Sessions,
             timers::{Timer, TimerKind},
@@ -30,13 +29,9 @@ impl SessionLifecycle {
     ) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let _control = entry.control.lock().await;
-            {
-                let state = entry.state.lock();
-                if state.epoch != epoch || !state.online {
-                    return;
-                }
+            if entry.state.lock().is_connected(epoch) {
+                self.go_offline(entry, &end).await;
             }
-            self.go_offline(entry, &end).await;
         })
     }
 
@@ -54,17 +49,12 @@ impl SessionLifecycle {
         self.events.report_end(entry).await;
         let (epoch, expiry_s, delay_s) = {
             let mut state = entry.state.lock();
-            if let Some(expiry_s) = end.session_expiry_s.filter(|_| state.is_persistent()) {
-                state.expiry_s = expiry_s.min(self.core.config.mqtt.session_expiry_s_max);
-            }
-            if !end.publish_will {
-                state.will = None;
-            }
+            state.disconnect(end, self.core.config.mqtt.session_expiry_s_max);
             self.sessions.revoke(&mut state);
             (
-                state.epoch,
-                state.expiry_s,
-                state.will.as_ref().map(|will| will.delay_s),
+                state.epoch(),
+                state.expiry_s(),
+                state.will().map(|will| will.delay_s),
             )
         };
         if expiry_s == 0 {
@@ -114,7 +104,7 @@ impl SessionLifecycle {
                     .start(after, entry.clone(), epoch, TimerKind::Expiry),
             );
         }
-        entry.state.lock().timers.extend(keys);
+        entry.state.lock().note_timers(keys);
     }
 
     /// Publishes the will of an offline session or ends the session, when the will delay or expiry
@@ -128,7 +118,7 @@ impl SessionLifecycle {
         let _control = entry.control.lock().await;
         {
             let state = entry.state.lock();
-            if state.epoch != epoch || state.online || state.gone {
+            if state.epoch() != epoch || !state.is_kept_offline() {
                 return;
             }
         }
@@ -144,7 +134,7 @@ impl SessionLifecycle {
     /// Publishes the will of an offline session. The session's record drops the will only
     /// afterwards, so a crash in between may repeat the will but never loses it.
     fn publish_pending_will(self: &Arc<Self>, entry: &Arc<SessionEntry>, epoch: u32) {
-        let Some(will) = entry.state.lock().will.take() else {
+        let Some(will) = entry.state.lock().take_will() else {
             return;
         };
         let Some(pending) = self.wills.wind_up(entry, Some(will)) else {
@@ -167,19 +157,17 @@ impl SessionLifecycle {
     pub(crate) async fn end_session(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
         let (epoch, will, is_claimed) = {
             let mut state = entry.state.lock();
-            if state.gone {
-                return;
-            }
-            state.expiry_s = 0;
-            self.sessions.timers.cancel(&mut state.timers);
-            (state.epoch, state.will.take(), state.claim.is_some())
+            let Some(ending) = state.end() else { return };
+            self.sessions.timers.cancel(ending.timers_to_cancel);
+            let is_claimed = state.claim().is_some();
+            (state.epoch(), ending.will_to_publish, is_claimed)
         };
         let pending = self.wills.wind_up(entry, will);
         if pending.is_none() && !is_claimed {
             return self.remove_session(entry, epoch).await;
         }
         let entry = entry.clone();
-        let is_only_claim = pending.is_none() && !entry.state.lock().durable;
+        let is_only_claim = pending.is_none() && !entry.state.lock().has_records();
         if is_only_claim && !self.sessions.is_closing() {
             return self.remove_in_next_round(entry, epoch);
         }
@@ -201,29 +189,16 @@ impl SessionLifecycle {
         let _order = entry.writes.lock().await;
         let (keys, claim) = {
             let mut state = entry.state.lock();
-            if state.gone || state.epoch != epoch || state.will.is_some() {
-                return;
-            }
-            state.gone = true;
-            let claim = state.claim;
-            let keys = state.is_stored().then(|| {
-                let client = &entry.client_id;
-                let mut keys = if state.durable {
-                    encode::all_keys(client, &state)
-                } else {
-                    Vec::new()
-                };
-                keys.extend(claim.map(|_| Key::Claim { client }.encode()));
-                keys
-            });
-            state.subscriptions.clear();
-            (keys, claim)
+            (state.remove(&entry.client_id, epoch), state.claim())
         };
+        let Some(keys) = keys else { return };
         let _unlist = Unlist {
             sessions: &self.sessions,
             entry,
         };
-        let Some(keys) = keys else { return };
+        if keys.is_empty() {
+            return;
+        }
         let part = self.sessions.owners.part_of(&entry.client_id);
         if claim.is_none() {
             let ended = &mut part.known.lock().ended;
@@ -329,7 +304,7 @@ mod tests {
                 let _entered = runtime.enter();
                 connections.subscriptions.detach(entry);
             });
-            while entry.state.lock().online {
+            while entry.state.lock().is_online() {
                 assert!(env.now() < deadline, "it leaves the trie first");
                 std::thread::yield_now();
             }

@@ -82,7 +82,7 @@ impl SessionLifecycle {
     pub(crate) async fn request_release(&self, client: &str, user: Option<&User>) -> Option<Claim> {
         let here = self.sessions.entries.get(client);
         let may_be_elsewhere = match here {
-            Some(entry) => entry.state.lock().is_released,
+            Some(entry) => entry.state.lock().is_released(),
             // A claim that is not applied here yet shows up when this node's claim is rejected.
             None => self.sessions.owners.claim(client).is_some(),
         };
@@ -154,7 +154,7 @@ impl SessionLifecycle {
         let control = entry.control.lock().await;
         {
             let state = entry.state.lock();
-            if state.gone || self.sessions.standing(&state, claimant) == Standing::Foreign {
+            if state.is_gone() || self.sessions.standing(&state, claimant) == Standing::Foreign {
                 return;
             }
         }
@@ -163,10 +163,7 @@ impl SessionLifecycle {
         }
         let (epoch, will) = {
             let mut state = entry.state.lock();
-            state.is_released = true;
-            // A will with a delay stays, because the new connection decides whether that will is
-            // published.
-            (state.epoch, state.will.take_if(|will| will.delay_s == 0))
+            (state.epoch(), state.release())
         };
         let pending = self.wills.wind_up(&entry, will);
         drop(control);

@@ -11,9 +11,7 @@ use mainstem_broker_mqtt_base::drops::Dropped;
 
 use super::SessionLifecycle;
 use crate::{
-    limits::TAKEOVER_WAIT,
-    rules::Standing,
-    session::state::{SessionEntry, connection::Handover},
+    limits::TAKEOVER_WAIT, rules::Standing, session::state::SessionEntry, types::ConnectError,
 };
 
 // === impl SessionLifecycle ===
@@ -25,19 +23,16 @@ impl SessionLifecycle {
     pub(crate) async fn drain_connection(&self, entry: &SessionEntry, claimant: Option<&User>) {
         let epoch = {
             let mut state = entry.state.lock();
-            if !state.online
-                || state.handover == Handover::Ready
+            if !state.needs_handover()
                 || self.sessions.standing(&state, claimant) == Standing::Foreign
             {
                 return;
             }
-            state.handover = Handover::Asked;
-            state.epoch
+            state.ask_for_handover();
+            state.epoch()
         };
         entry.handover.notify_waiters();
-        let drained = entry.until(|state| {
-            state.epoch != epoch || !state.online || state.handover == Handover::Ready
-        });
+        let drained = entry.until(|state| state.epoch() != epoch || !state.needs_handover());
         // Packets that the connection has not processed by the timeout were not acknowledged.
         if let Err(late) = self.core.env.timeout(TAKEOVER_WAIT, drained).await {
             self.metrics
@@ -52,7 +47,7 @@ impl SessionLifecycle {
     pub(crate) fn fence(self: &Arc<Self>, entry: &Arc<SessionEntry>) -> bool {
         {
             let mut state = entry.state.lock();
-            if !state.online {
+            if !state.is_online() {
                 return false;
             }
             let reason = if state.is_kicked() {
@@ -63,39 +58,32 @@ impl SessionLifecycle {
             state.note_end(reason, || self.core.env.wall_ms());
         }
         self.subscriptions.detach(entry);
-        entry.state.lock().raise_epoch();
+        entry.state.lock().fence();
         entry.notify.notify_one();
         entry.handover.notify_waiters();
         true
     }
 
     /// Ends the session's current connection, if there is one, and publishes a due will. Returns
-    /// whether the session is resumed, or `None` if the session's record must not be replaced. The
+    /// whether the session is resumed, or fails if the session's record must not be replaced. The
     /// caller holds `control`.
     pub(crate) async fn take_over(
         self: &Arc<Self>,
         entry: &Arc<SessionEntry>,
         is_clean: bool,
-    ) -> Option<bool> {
+    ) -> Result<bool, ConnectError> {
         if self.fence(entry) {
             self.events.report_end(entry).await;
         }
-        let (goes_on, will) = {
-            let mut state = entry.state.lock();
-            let goes_on = !is_clean && state.is_persistent() && state.epoch > 0;
-            // A will with a delay is not published if the session goes on in time
-            // (MQTT 5.0 section 3.1.3.2.2).
-            let will = state.will.take();
-            (goes_on, will.filter(|will| !goes_on || will.delay_s == 0))
-        };
-        if let Some(pending) = self.wills.wind_up(entry, will) {
+        let takeover = entry.state.lock().take_over(is_clean);
+        if let Some(pending) = self.wills.wind_up(entry, takeover.will_to_publish) {
             // A partition that is down must not keep the client out, so the client's publishes wait
             // instead.
             let waited = self.core.env.timeout(TAKEOVER_WAIT, pending.wait()).await;
             if waited.is_err() && !Box::pin(self.wills.record_due_wills(entry)).await {
-                return None;
+                return Err(ConnectError::Unavailable);
             }
         }
-        Some(goes_on)
+        Ok(takeover.session_present)
     }
 }

@@ -75,8 +75,8 @@ impl<'a> Subscribing<'a> {
     pub(crate) fn begin(entry: &'a Arc<SessionEntry>, may_store: bool) -> Self {
         let mut state = entry.state.lock();
         let is_stored = may_store && state.is_persistent();
-        settle_retained(&mut state.inbox);
-        let pending = state.inbox.retained.get_or_insert_default();
+        settle_retained(state.inbox_mut());
+        let pending = state.inbox_mut().retained.get_or_insert_default();
         pending.is_subscribing = true;
         Self {
             entry,
@@ -114,7 +114,8 @@ impl<'a> Subscribing<'a> {
         if self.wanted.is_empty() {
             return;
         }
-        let inbox = &mut *self.entry.state.lock().inbox;
+        let mut state = self.entry.state.lock();
+        let inbox = state.inbox_mut();
         inbox.follower_mut().fall_behind_everywhere();
         let pending = inbox.retained.get_or_insert_default();
         pending.drop_unneeded_notes();
@@ -152,12 +153,12 @@ impl<'a> Subscribing<'a> {
         let mut state = self.entry.state.lock();
         let timeouts = (!is_joined).then(|| {
             let cut = joins.retained.cut();
-            [None, Some(state.inbox.live_starts())].map(|live_starts| {
+            [None, Some(state.inbox().live_starts())].map(|live_starts| {
                 let cut = cut.clone();
                 Arc::new(JoinTimeout { cut, live_starts })
             })
         });
-        let pending = state.inbox.retained.get_or_insert_default();
+        let pending = state.inbox_mut().retained.get_or_insert_default();
         for ((subscription, is_new), is_empty) in self.wanted.iter().zip(are_empty) {
             let phase = pending.take_at(subscription, Stage::Joining);
             let Some(mut phase) = phase.filter(|_| !is_empty) else {
@@ -185,7 +186,7 @@ impl<'a> Subscribing<'a> {
 
 impl Drop for Subscribing<'_> {
     fn drop(&mut self) {
-        if let Some(pending) = &mut self.entry.state.lock().inbox.retained {
+        if let Some(pending) = &mut self.entry.state.lock().inbox_mut().retained {
             pending.is_subscribing = false;
             if std::mem::take(&mut pending.is_joining) {
                 pending.interrupt(|phase| phase.stage == Stage::Joining);
@@ -201,7 +202,7 @@ impl Interrupted {
     /// Returns the session's log positions if a delivery of retained messages was interrupted, and
     /// otherwise `None`. Call this at a reconnect, before the session follows the log.
     pub(crate) fn take(state: &mut SessionState) -> Option<Self> {
-        let inbox = state.inbox.used()?;
+        let inbox = state.inbox_mut().used()?;
         let is_interrupted = inbox.retained.as_ref()?.is_interrupted;
         is_interrupted.then(|| Self(inbox.positions().into_iter().collect()))
     }
@@ -210,19 +211,18 @@ impl Interrupted {
     /// subscriptions. The session must already follow the log.
     pub(crate) fn restart(self, joins: &Arc<RetainedJoins>, entry: &Arc<SessionEntry>) {
         let mut guard = entry.state.lock();
-        let state = &mut *guard;
+        let (inbox, subscriptions) = guard.inbox_and_subscriptions();
         let point = Arc::new(ResumePoint {
             positions: self.0,
-            live_starts: state.inbox.live_starts(),
+            live_starts: inbox.live_starts(),
         });
-        let pending = state.inbox.retained.get_or_insert_default();
+        let pending = inbox.retained.get_or_insert_default();
         pending.is_interrupted = false;
         pending.sending = None;
         // A join in flight may have begun before this point.
         pending.is_joining_late = false;
         for filter in pending.filters_where(|phase| phase.stage == Stage::Interrupted) {
-            let Some((former, present)) =
-                pending.take(&filter).zip(state.subscriptions.get(&filter))
+            let Some((former, present)) = pending.take(&filter).zip(subscriptions.get(&filter))
             else {
                 continue;
             };
@@ -268,8 +268,9 @@ fn with_pending<T>(
     change: impl FnOnce(&mut PendingRetained) -> Option<T>,
 ) -> Option<T> {
     let mut state = entry.state.lock();
-    let is_gone = state.gone;
-    change(state.inbox.used()?.retained.as_mut().filter(|_| !is_gone)?)
+    let is_gone = state.is_gone();
+    let pending = state.inbox_mut().used()?.retained.as_mut();
+    change(pending.filter(|_| !is_gone)?)
 }
 
 // === impl RetainedJoins ===
@@ -290,7 +291,7 @@ impl RetainedJoins {
             if !first.is_some_and(|first| has_none(&self.retained, &first)) {
                 break;
             }
-            if let Some(pending) = &mut entry.state.lock().inbox.retained {
+            if let Some(pending) = &mut entry.state.lock().inbox_mut().retained {
                 pending.end_pass();
             }
         }
@@ -328,10 +329,10 @@ impl RetainedJoins {
         let _control = entry.control.lock().await;
         let epoch = {
             let state = entry.state.lock();
-            if state.online || state.gone || !state.is_persistent() {
+            if !state.is_kept_offline() || !state.is_persistent() {
                 return;
             }
-            state.epoch
+            state.epoch()
         };
         self.drop_empty(&entry);
         if let Err(error) = self.writer.store_offline(&entry, epoch).await {

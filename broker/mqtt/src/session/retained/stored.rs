@@ -53,8 +53,8 @@ pub(crate) fn restore_retained(state: &mut SessionState, stored: &OutboundRecord
     if stored.retained.is_empty() && stored.walks.is_empty() {
         return;
     }
-    let all = &state.subscriptions;
-    let pending = state.inbox.retained.get_or_insert_default();
+    let (inbox, all) = state.inbox_and_subscriptions();
+    let pending = inbox.retained.get_or_insert_default();
     pending.is_stored = true;
     let listed: BTreeSet<&str> = stored.retained.iter().map(String::as_str).collect();
     for (filter, subscription) in all {

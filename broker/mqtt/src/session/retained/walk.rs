@@ -40,7 +40,7 @@ impl Walker<'_> {
         let index = self.index;
         let client_id = &*self.entry.client_id;
         let filters = phase.subscription.filters();
-        let room = self.entry.state.lock().inbox.room().max(1);
+        let room = self.entry.state.lock().inbox().room().max(1);
         let is_in_order = phase.walk_id().is_some();
         let stride = if is_in_order {
             index.stride_in_order(filters, &phase.next, room).await
@@ -64,7 +64,7 @@ impl Walker<'_> {
         if self.original(state, phase).is_none() {
             return;
         }
-        let (passed, must_wait) = self.offer(&mut state.inbox, phase, entries);
+        let (passed, must_wait) = self.offer(state.inbox_mut(), phase, entries);
         let Some(own) = self.original(state, phase) else {
             return;
         };
@@ -82,7 +82,7 @@ impl Walker<'_> {
             own.next = next;
         } else if !is_in_order && phase.part + 1 < filters.len() {
             own.begin_part(phase.part + 1);
-        } else if let Some(pending) = &mut state.inbox.retained {
+        } else if let Some(pending) = &mut state.inbox_mut().retained {
             pending.end_pass();
         }
     }
@@ -90,8 +90,8 @@ impl Walker<'_> {
     /// Returns the session's own state of the retained delivery that `copy` was made from, unless
     /// that delivery or the connection has ended during the read.
     fn original<'s>(&self, state: &'s mut SessionState, copy: &Phase) -> Option<&'s mut Phase> {
-        let is_connected = state.epoch == self.epoch && state.online;
-        let first = state.inbox.retained.as_mut()?.first_mut()?;
+        let is_connected = state.is_connected(self.epoch);
+        let first = state.inbox_mut().retained.as_mut()?.first_mut()?;
         (is_connected && first.is_for(&copy.subscription)).then_some(first)
     }
 
@@ -138,7 +138,7 @@ impl Walker<'_> {
         self.core.spawn("mqtt retained", async move {
             pause.await;
             let mut state = entry.state.lock();
-            let pending = state.inbox.retained.as_deref_mut();
+            let pending = state.inbox_mut().retained.as_deref_mut();
             if let Some(first) = pending.and_then(PendingRetained::first_mut)
                 && let Stage::Paused(turn) = first.stage
             {

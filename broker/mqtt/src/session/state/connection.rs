@@ -45,20 +45,6 @@ pub struct Arrival {
     pub session_present: bool,
 }
 
-/// Whether a session's current connection has been asked to make way for a new connection with the
-/// same client id, and whether it is ready to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Handover {
-    /// No new connection is waiting to take over the session.
-    NotAsked,
-    /// A new connection wants the session, and the old connection has been asked to finish
-    /// processing the packets that it has received.
-    Asked,
-    /// The old connection has nothing to finish, so a new connection may take over the session at
-    /// once.
-    Ready,
-}
-
 /// The numbers of messages and payload bytes that one MQTT connection has received and sent. Only
 /// the connection's task writes the counters.
 #[derive(Debug, Default)]

@@ -16,7 +16,6 @@ use mainstem_log::Qos2Id;
 use mainstem_record::Offset;
 use parking_lot::Mutex;
 
-use super::SessionState;
 use crate::{
     session::records::{Key, SessionRecord, WillIntent, WillOrigin},
     types::Will,
@@ -38,7 +37,7 @@ pub(crate) struct DueWill {
     pub(crate) user: Option<Arc<User>>,
     /// The id of the session whose connection left this will. Together with `epoch`, the id
     /// deduplicates a QoS 2 will.
-    session: [u8; 16],
+    pub(super) session: [u8; 16],
     pub(crate) epoch: u32,
     pub(crate) flags: AtomicU8,
 }
@@ -80,8 +79,8 @@ impl DueWill {
 
     /// Whether the session's record has to keep the will for the next owner. The write of a
     /// separate record may have failed.
-    pub(crate) fn needs_session_record(&self, state: &SessionState) -> bool {
-        self.epoch == state.connection_epoch || self.flags.load(Ordering::SeqCst) & RECORDED == 0
+    pub(crate) fn needs_session_record(&self, connection_epoch: u32) -> bool {
+        self.epoch == connection_epoch || self.flags.load(Ordering::SeqCst) & RECORDED == 0
     }
 
     pub(crate) fn key(&self, client: &str) -> bytes::Bytes {
@@ -109,27 +108,6 @@ impl DueWill {
             key: self.key(client),
             value: Some(record.encode()),
         })
-    }
-}
-
-// === impl SessionState ===
-
-impl SessionState {
-    /// Adds the will of the session's last connection to the wills that are due to be published,
-    /// and returns the new entry.
-    pub(crate) fn make_due(&mut self, will: Box<Will>) -> Arc<DueWill> {
-        let due = Arc::new(DueWill {
-            will,
-            origin: self.will_origin,
-            attempts: Mutex::new(None),
-            caller: self.caller.clone(),
-            user: self.user.clone(),
-            session: self.id,
-            epoch: self.connection_epoch,
-            flags: AtomicU8::new(0),
-        });
-        self.order.due_wills.push(due.clone());
-        due
     }
 }
 

@@ -44,18 +44,3 @@ pub(crate) fn subscription(client: &str, subscription: &Subscription) -> KeyValu
         value: Some(record.encode()),
     }
 }
-
-/// Returns all keys that a session may have records for. The session's own key is last, so a crash
-/// during a deletion leaves a session that is deleted again, and never orphaned parts.
-pub(crate) fn all_keys(client: &str, state: &SessionState) -> Vec<bytes::Bytes> {
-    let filters = state.subscriptions.keys();
-    let mut keys = state.undeleted.clone();
-    keys.extend(filters.map(|filter| Key::Subscription { client, filter }.encode()));
-    let mut packet_ids: Vec<u16> = state.inbound.keys().copied().collect();
-    packet_ids.sort_unstable();
-    let intents = packet_ids.into_iter();
-    keys.extend(intents.map(|packet_id| Key::Intent { client, packet_id }.encode()));
-    keys.push(Key::Outbound { client }.encode());
-    keys.push(Key::Session { client }.encode());
-    keys
-}

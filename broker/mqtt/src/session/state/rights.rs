@@ -34,15 +34,9 @@ fn offer(rules: &Rules, rights: &mut SessionRights, delivery: &Delivery) -> Offe
 // === impl Rules ===
 
 impl Rules {
-    /// Returns the compiled ACL rights of a session's client, compiling them again if the ACLs have
-    /// changed.
-    pub(crate) fn of_session<'s>(&self, state: &'s mut SessionState) -> &'s mut SessionRights {
-        self.refresh(&mut state.rights, &state.caller)
-    }
-
     /// Checks whether the ACLs allow a session to get one delivery.
     pub(crate) fn offer(&self, state: &mut SessionState, delivery: &Delivery) -> Offer {
-        offer(self, self.of_session(state), delivery)
+        offer(self, state.rights(self), delivery)
     }
 
     /// Removes the deliveries that fail the read check from `taken`, which has just left the
@@ -50,7 +44,7 @@ impl Rules {
     /// after releasing the lock.
     pub(crate) fn withhold(&self, state: &mut SessionState, taken: &mut Vec<Delivery>) -> Returned {
         let mut returned = Returned::new();
-        let rights = self.of_session(state);
+        let rights = state.rights(self);
         let is_denied = |delivery: &mut Delivery| offer(self, rights, delivery) != Offer::Allowed;
         let denied: Vec<Delivery> = taken.extract_if(.., is_denied).collect();
         self.count_skipped(denied.len());
@@ -61,9 +55,9 @@ impl Rules {
             ..
         } in denied
         {
-            self.trace_message(&state.caller, &message);
+            self.trace_message(state.caller(), &message);
             if qos > QoS::AtMostOnce {
-                state.inbox.withdraw_handed(&token);
+                state.inbox_mut().withdraw_handed(&token);
             }
             if let Origin::Shared(group) = token.origin {
                 returned.push((group, token.partition, token.offset));

@@ -16,7 +16,6 @@ use tokio::sync::oneshot;
 
 use super::{
     SessionEntry,
-    intents::Inbound,
     order::{Appends, Parked},
 };
 use crate::publish::Enqueued;
@@ -175,7 +174,7 @@ impl Future for Ticket {
                 Self::Append(ticket, stored) => {
                     let result = ready!(Pin::new(ticket).poll(context));
                     if let (Ok(_), Some(stored)) = (&result, &stored) {
-                        stored.update(|known| known.is_stored = true);
+                        stored.note_stored();
                     }
                     break result.map(|_| ()).map_err(|error| append_error(&error));
                 }
@@ -188,7 +187,7 @@ impl Future for Ticket {
                 Self::Task(receiver, stored) => {
                     let result = ready!(Pin::new(receiver).poll(context));
                     if let (Ok(Ok(())), Some(stored)) = (&result, &stored) {
-                        stored.update(|known| known.is_stored = true);
+                        stored.note_stored();
                     }
                     break result.unwrap_or_else(|_| Err(closing()));
                 }
@@ -218,11 +217,8 @@ pub(crate) struct InboundRef {
 // === impl InboundRef ===
 
 impl InboundRef {
-    pub(crate) fn update(&self, change: impl FnOnce(&mut Inbound)) {
+    fn note_stored(&self) {
         let mut state = self.entry.state.lock();
-        let known = state.inbound.get_mut(&self.packet_id);
-        if let Some(known) = known.filter(|known| known.sequence == self.sequence) {
-            change(known);
-        }
+        state.note_publish_stored(self.packet_id, self.sequence);
     }
 }

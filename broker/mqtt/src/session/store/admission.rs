@@ -254,7 +254,7 @@ impl Admission<'_> {
 /// a claim, so that the node which wants the session learns whom to ask.
 fn is_contested(sessions: &Sessions, client: &str) -> bool {
     let entry = sessions.entries.get(client);
-    let entry = entry.filter(|entry| entry.state.lock().claim.is_none());
+    let entry = entry.filter(|entry| entry.state.lock().claim().is_none());
     entry
         .map(|entry| sessions.owners.contest(entry.client_id.clone()))
         .is_some()

@@ -93,7 +93,7 @@ impl SessionEntry {
         let state = self.state.lock();
         Guard {
             client: self.client_id.clone(),
-            claim: state.claim.filter(|_| !state.is_claim_in_flight),
+            claim: state.committed_claim(),
             kind: GuardKind::Present,
         }
     }

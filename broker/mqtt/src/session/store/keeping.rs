@@ -84,7 +84,7 @@ impl Sessions {
             return Vec::new();
         }
         self.entries.find(|entry| {
-            let is_claimed = entry.state.lock().claim.is_some();
+            let is_claimed = entry.state.lock().claim().is_some();
             !is_claimed && !owners.is_private(owners.part_of(&entry.client_id))
         })
     }

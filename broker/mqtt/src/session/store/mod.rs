@@ -19,7 +19,7 @@ pub(crate) mod writer;
 
 use std::sync::{
     Arc,
-    atomic::{AtomicBool, AtomicU64, Ordering},
+    atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
 };
 
 use dashmap::DashMap;
@@ -68,6 +68,9 @@ pub(crate) struct Sessions {
     /// This node's persistent sessions whose log positions have changed, and that the next
     /// checkpoint must write.
     dirty: Mutex<Vec<Arc<SessionEntry>>>,
+    /// The number of offline sessions that this node kept at the last checkpoint. The limit of
+    /// sessions uses this number, because a fresh count locks every partition's table.
+    counted_offline: AtomicUsize,
     pub(crate) timers: Timers,
     pub(crate) devices: Devices,
     pub(crate) incidents: Incidents,
@@ -100,6 +103,7 @@ impl Sessions {
             entries: Entries::default(),
             online: DashMap::new(),
             dirty: Mutex::default(),
+            counted_offline: AtomicUsize::new(0),
             timers: Timers::new(core.env.clone()),
             devices: Devices::default(),
             incidents: Incidents::default(),
@@ -141,25 +145,16 @@ impl Sessions {
 
     /// Notes that a session's positions have changed, so that the next checkpoint writes them.
     pub(crate) fn mark_dirty(&self, entry: &Arc<SessionEntry>) {
-        {
-            let mut state = entry.state.lock();
-            if state.is_dirty || !state.is_persistent() {
-                return;
-            }
-            state.is_dirty = true;
+        if entry.state.lock().mark_dirty() {
+            self.dirty.lock().push(entry.clone());
         }
-        self.dirty.lock().push(entry.clone());
     }
 
     /// Returns the online sessions whose positions have changed since the last checkpoint, and
     /// clears that list.
     pub(crate) fn take_dirty(&self) -> Vec<Arc<SessionEntry>> {
         let mut dirty = std::mem::take(&mut *self.dirty.lock());
-        dirty.retain(|entry| {
-            let mut state = entry.state.lock();
-            state.is_dirty = false;
-            state.online && !state.gone
-        });
+        dirty.retain(|entry| entry.state.lock().begin_checkpoint());
         dirty
     }
 
@@ -184,10 +179,17 @@ impl Sessions {
         self.stalls.last(self.core.env.uptime())
     }
 
-    pub(crate) fn update_gauges(&self) {
+    pub(crate) fn counted_offline(&self) -> usize {
+        self.counted_offline.load(Ordering::Relaxed)
+    }
+
+    /// Counts the sessions for their limit, and reports the counts in the gauges.
+    pub(crate) fn recount(&self) {
+        let offline = self.offline_count();
+        self.counted_offline.store(offline, Ordering::Relaxed);
         let metrics = &self.metrics;
         metrics.sessions_online.set(self.online.len() as i64);
-        metrics.sessions_offline.set(self.offline_count() as i64);
+        metrics.sessions_offline.set(offline as i64);
         metrics.sessions_loaded.set(self.entries.len() as i64);
         let vectors = self.owners.vector_count();
         metrics.offset_vectors.set(vectors as i64);

@@ -1,6 +1,8 @@
 //! Decides which user a session belongs to, and whether a removal or a ban has revoked the session
 //! or the will.
 
+use std::sync::Arc;
+
 use mainstem_broker_core::Caller;
 use mainstem_broker_mapping::User;
 
@@ -23,8 +25,9 @@ impl Sessions {
     /// Returns whether a session of this node belongs to the connecting user `claimant`, belongs to
     /// another user, or is over. A session that has ended belongs to no user.
     pub(crate) fn standing(&self, state: &SessionState, claimant: Option<&User>) -> Standing {
-        match Standing::of(self.rules.as_deref(), state.user.as_deref(), claimant) {
-            Standing::Foreign if !state.online && !state.is_persistent() => Standing::Over,
+        let user = state.user().map(Arc::as_ref);
+        match Standing::of(self.rules.as_deref(), user, claimant) {
+            Standing::Foreign if !state.is_online() && !state.is_persistent() => Standing::Over,
             standing => standing,
         }
     }
@@ -48,27 +51,27 @@ impl Sessions {
     /// Drops the revoked will of an offline session, and sets the expiry interval of a removed
     /// user's session to 0. Returns whether either happened.
     pub(crate) fn revoke(&self, state: &mut SessionState) -> bool {
-        if self.rules.is_none() || state.online || state.gone {
+        if self.rules.is_none() || !state.is_kept_offline() {
             return false;
         }
-        let user = state.user.as_deref();
+        let user = state.user().map(Arc::as_ref);
         let ends = state.is_persistent() && self.is_removed(user);
-        let drops = state.will.is_some() && self.is_will_revoked(&state.caller, user);
+        let drops = state.will().is_some() && self.is_will_revoked(state.caller(), user);
         if ends {
-            state.expiry_s = 0;
+            state.expire();
         }
         if drops {
-            state.will = None;
+            state.take_will();
         }
         ends || drops
     }
 
     pub(crate) fn is_revoked(&self, entry: &SessionEntry) -> bool {
         let state = entry.state.lock();
-        let user = state.user.as_deref();
-        !state.online
-            && match state.will {
-                Some(_) => self.is_will_revoked(&state.caller, user),
+        let user = state.user().map(Arc::as_ref);
+        !state.is_online()
+            && match state.will() {
+                Some(_) => self.is_will_revoked(state.caller(), user),
                 None => self.is_removed(user),
             }
     }

@@ -67,10 +67,9 @@ impl Timers {
         key
     }
 
-    /// Cancels the timers in `keys`, and empties `keys`.
-    pub(crate) fn cancel(&self, keys: &mut Vec<TimerKey>) {
+    pub(crate) fn cancel(&self, keys: Vec<TimerKey>) {
         let mut running = self.running.lock();
-        for key in std::mem::take(keys) {
+        for key in keys {
             running.1.remove(&key);
         }
     }

@@ -54,12 +54,8 @@ impl SessionWriter {
         let _order = entry.writes.lock().await;
         let (mut records, claim, is_online) = {
             let mut state = entry.state.lock();
-            if state.epoch != epoch || state.gone {
-                return Err(PublishError::Fenced);
-            }
-            let records = build(&mut state);
-            state.durable |= !records.is_empty();
-            (records, state.claim, state.online)
+            let records = state.write(epoch, build)?;
+            (records, state.claim(), state.is_online())
         };
         if records.is_empty() {
             return Ok(None);

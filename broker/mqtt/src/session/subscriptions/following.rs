@@ -23,7 +23,7 @@ impl Subscriptions {
     /// Activates the stored subscriptions of a session that has got a connection. Each partition
     /// resumes at the stored position.
     pub(crate) fn resume_subscriptions(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
-        let subscriptions: Vec<_> = entry.state.lock().subscriptions.values().cloned().collect();
+        let subscriptions = entry.subscriptions();
         if subscriptions.is_empty() {
             return;
         }
@@ -102,13 +102,15 @@ impl Subscriptions {
         let open = self.delivery.open(topic);
         let state = &mut *entry.state.lock();
         // A change of the topics may get here before the resume does, and must skip the same QoS 0 messages.
-        let start = if state.is_resuming {
+        let start = if state.is_resuming() {
             start.max(StartAt::Resumed)
         } else {
             start
         };
-        for stream in streams.into_iter().filter(|_| state.online) {
-            let Some(follower) = state.inbox.follower_of(stream) else {
+        let is_online = state.is_online();
+        let (inbox, subscriptions) = state.inbox_and_subscriptions();
+        for stream in streams.into_iter().filter(|_| is_online) {
+            let Some(follower) = inbox.follower_of(stream) else {
                 continue;
             };
             if stream.is_some() {
@@ -117,7 +119,7 @@ impl Subscriptions {
                 });
                 continue;
             }
-            let own = state.subscriptions.values();
+            let own = subscriptions.values();
             let own = own.filter(|one| one.is_plain() && self.wants(image, one, topic));
             let wanting = LazyCell::new(|| Vec::from_iter(own.clone()));
             let needs_past =
@@ -144,23 +146,23 @@ impl Subscriptions {
         image: &Image,
         topic: &Topic,
     ) -> Vec<StreamId> {
-        if !state.online || state.subscriptions.is_empty() {
+        if !state.is_online() || state.subscriptions().is_empty() {
             return Vec::new();
         }
         let count = topic.partitions.len();
         let wants = |subscription: &&Arc<Subscription>| self.wants(image, subscription, topic);
-        let replays = state.inbox.replay_filters();
-        let replays = replays.filter_map(|filter| state.subscriptions.get(filter));
+        let replays = state.inbox().replay_filters();
+        let replays = replays.filter_map(|filter| state.subscriptions().get(filter));
         let mut streams: Vec<_> = replays
             .filter(wants)
             .map(|one| one.replay_number())
             .collect();
         streams.retain(|stream| {
-            let follower = state.inbox.follower_of(*stream);
+            let follower = state.inbox_mut().follower_of(*stream);
             follower.is_some_and(|follower| !follower.follows_all(topic.id, count))
         });
-        let mut plain = state.subscriptions.values().filter(|one| one.is_plain());
-        if !state.inbox.follower().follows_all(topic.id, count) && plain.any(|one| wants(&one)) {
+        let mut plain = state.subscriptions().values().filter(|one| one.is_plain());
+        if !state.inbox().follower().follows_all(topic.id, count) && plain.any(|one| wants(&one)) {
             streams.push(None);
         }
         streams

@@ -107,18 +107,14 @@ impl Subscriptions {
     }
 
     /// Narrows the subscriptions of a resuming session to what the ACLs allow the connecting
-    /// client, `state.caller`.
+    /// client.
     pub(crate) fn grant_stored(&self, state: &mut SessionState) {
         let Some(rules) = &self.rules else { return };
-        state.rights = None;
-        let rights = rules.of_session(state).rights().clone();
-        for subscription in state.subscriptions.values_mut() {
-            if let Some(granted) = self.grant(&rights, subscription) {
-                *subscription = Arc::new(granted);
-            }
-        }
-        state.subscriptions_version += 1;
-        rules.of_session(state).set_granted(&rights);
+        let rights = state.rights(rules).rights().clone();
+        let all = state.subscriptions().values();
+        let granted: Vec<_> = all.filter_map(|one| self.grant(&rights, one)).collect();
+        state.regrant(granted.into_iter().map(Arc::new));
+        state.rights(rules).set_granted(&rights);
     }
 
     /// Narrows or widens the subscriptions of all online sessions to what the current ACLs allow.
@@ -127,7 +123,7 @@ impl Subscriptions {
         for (at, entry) in self.sessions.all_online().into_iter().enumerate() {
             pace(at).await;
             if let Ok(_control) = entry.control.try_lock() {
-                if !entry.state.lock().subscriptions.is_empty() {
+                if !entry.state.lock().subscriptions().is_empty() {
                     self.regrant(&entry, &mut ends).await;
                 }
                 continue;
@@ -154,13 +150,13 @@ impl Subscriptions {
         let rules = self.rules.as_ref()?;
         let (rights, all): (_, Vec<_>) = {
             let mut state = entry.state.lock();
-            let is_online = state.online;
-            let present = rules.of_session(&mut state);
+            let is_online = state.is_online();
+            let present = state.rights(rules);
             let rights = present.rights().clone();
             if present.is_granted() || !is_online {
                 return Some(rights);
             }
-            (rights, state.subscriptions.values().cloned().collect())
+            (rights, state.subscriptions().values().cloned().collect())
         };
         let mut changes = Vec::new();
         for (at, former) in all.iter().enumerate() {
@@ -177,10 +173,10 @@ impl Subscriptions {
         let returned = {
             let mut state = entry.state.lock();
             let returned = state
-                .inbox
+                .inbox_mut()
                 .used()
                 .map(|inbox| inbox.withdraw_shared(|group| !group.admits(&rights)));
-            rules.of_session(&mut state).set_granted(&rights);
+            state.rights(rules).set_granted(&rights);
             returned.unwrap_or_default()
         };
         rules.count_skipped(returned.len());
@@ -238,13 +234,9 @@ impl Subscriptions {
         {
             let mut state = entry.state.lock();
             for (partition, next) in cursors {
-                state.inbox.follower_mut().park_at(partition, next);
+                state.inbox_mut().follower_mut().park_at(partition, next);
             }
-            for GrantChange { granted, .. } in changes {
-                let full = granted.full.clone();
-                state.subscriptions.insert(full, granted.clone());
-            }
-            state.subscriptions_version += 1;
+            state.regrant(changes.iter().map(|change| change.granted.clone()));
         }
         for GrantChange { former, granted } in changes {
             match &granted.group {
@@ -267,7 +259,7 @@ impl Subscriptions {
         }
         let own: Vec<_> = {
             let state = entry.state.lock();
-            let all = state.subscriptions.values();
+            let all = state.subscriptions().values();
             all.filter(|sub| sub.is_plain()).cloned().collect()
         };
         if own.iter().all(|sub| sub.narrowed.is_none()) {
@@ -291,7 +283,7 @@ impl Subscriptions {
             }));
         }
         let mut state = entry.state.lock();
-        let follower = state.inbox.follower_mut();
+        let follower = state.inbox_mut().follower_mut();
         follower.park(|topic| !topics.contains(&topic));
         for (partition, end) in ends {
             follower.park_at(partition, end);

@@ -30,17 +30,17 @@ impl Subscriptions {
         let (epoch, records) = {
             let state = &mut *entry.state.lock();
             // The gauge counts only the subscriptions of online sessions.
-            let count = state.subscriptions.len();
+            let count = state.subscriptions().len();
             self.metrics.subscriptions.sub(count as i64);
             park_at_starts(state);
-            let positions = state.inbox.positions();
+            let positions = state.inbox().positions();
             let mut records = vec![encode::session(client, state)];
-            for subscription in state.subscriptions.values() {
+            for subscription in state.subscriptions().values() {
                 let retired = subscription.without_passed_starts(&positions);
                 let stored = retired.as_ref().unwrap_or(subscription);
                 records.push(encode::subscription(client, stored));
             }
-            (state.epoch, records)
+            (state.epoch(), records)
         };
         let answers = answers?;
         let last = |state: &SessionState| Some(encode::outbound(client, state));
@@ -56,7 +56,7 @@ impl Subscriptions {
     ) -> Result<Vec<Result<QoS, u8>>, PublishError> {
         let image = self.core.image();
         let rules = self.rules.as_ref();
-        let rights = rules.map(|rules| rules.of_session(&mut entry.state.lock()).rights().clone());
+        let rights = rules.map(|rules| entry.state.lock().rights(rules).rights().clone());
         let mut starts = KnownStarts::new();
         let mut answers = Vec::with_capacity(filters.len());
         for asked in filters {
@@ -74,13 +74,16 @@ impl Subscriptions {
 /// Sets the session's position in each partition to the lowest start of its subscriptions there.
 fn park_at_starts(state: &mut SessionState) {
     let mut lowest = BTreeMap::new();
-    for subscription in state.subscriptions.values() {
+    for subscription in state.subscriptions().values() {
         for &(partition, start) in subscription.starts.iter() {
             let position = lowest.entry(partition).or_insert(start);
             *position = start.min(*position);
         }
     }
     for (partition, position) in lowest {
-        state.inbox.follower_mut().park_at(partition, position);
+        state
+            .inbox_mut()
+            .follower_mut()
+            .park_at(partition, position);
     }
 }

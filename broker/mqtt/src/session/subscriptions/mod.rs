@@ -61,18 +61,13 @@ impl Subscriptions {
     pub(crate) fn detach(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
         self.keep_wide(entry);
         self.sessions.online.remove(&entry.number);
-        let subscriptions: Vec<_> = entry.state.lock().subscriptions.values().cloned().collect();
+        let subscriptions = entry.subscriptions();
         self.metrics.subscriptions.sub(subscriptions.len() as i64);
         let (returned, is_persistent, in_flight) = {
             let mut state = entry.state.lock();
-            let in_flight = state.inbox.inflight_count();
-            state.online = false;
-            state.rights = None;
-            state.link = None;
-            let now_ms = self.core.env.wall_ms();
-            state.offline_since_ms = now_ms;
-            state.note_end("connection_lost", || now_ms);
-            (state.inbox.detach(), state.is_persistent(), in_flight)
+            let in_flight = state.inbox().inflight_count();
+            let returned = state.detach(self.core.env.wall_ms());
+            (returned, state.is_persistent(), in_flight)
         };
         // I-MQTT-1: leave the trie only after the positions are taken. The position of a follower
         // at the tail moves with the tail, even past records that were not pushed because the

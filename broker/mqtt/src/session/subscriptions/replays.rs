@@ -33,7 +33,7 @@ pub(crate) fn admit(
     if sessions.core.image().feature_level < FeatureLevel::V2 {
         return Err(IMPLEMENTATION_SPECIFIC_ERROR);
     }
-    let replays = entry.state.lock().inbox.replay_filters().len();
+    let replays = entry.state.lock().inbox().replay_filters().len();
     if replays >= sessions.core.config.mqtt.replays_per_client_max {
         return Err(QUOTA_EXCEEDED);
     }

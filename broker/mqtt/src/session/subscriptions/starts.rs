@@ -30,14 +30,10 @@ impl SessionState {
         &mut self,
         starts: Arc<[(PartitionId, Offset)]>,
     ) -> Arc<[(PartitionId, Offset)]> {
-        let last = self
-            .inbox
-            .notes
-            .last_starts
-            .as_ref()
-            .and_then(Weak::upgrade);
+        let notes = &mut self.inbox_mut().notes;
+        let last = notes.last_starts.as_ref().and_then(Weak::upgrade);
         let starts = last.filter(|last| *last == starts).unwrap_or(starts);
-        self.inbox.notes.last_starts = Some(Arc::downgrade(&starts));
+        notes.last_starts = Some(Arc::downgrade(&starts));
         starts
     }
 }

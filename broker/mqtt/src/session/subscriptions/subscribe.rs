@@ -61,18 +61,18 @@ fn cost(client_id: &str, subscription: &Subscription) -> usize {
 /// Returns the estimated bytes of all subscriptions of a session, which are cached until the
 /// subscriptions change.
 fn total_cost(client_id: &str, state: &mut SessionState) -> usize {
-    let version = state.subscriptions_version;
+    let version = state.subscriptions_version();
     let known = state
-        .inbox
+        .inbox()
         .notes
         .subscription_bytes
         .filter(|(_, of)| *of == version);
     let (bytes, _) = known.unwrap_or_else(|| {
-        let all = state.subscriptions.values();
+        let all = state.subscriptions().values();
         let costs = all.map(|each| cost(client_id, each));
         (costs.sum(), version)
     });
-    state.inbox.notes.subscription_bytes = Some((bytes, version));
+    state.inbox_mut().notes.subscription_bytes = Some((bytes, version));
     bytes
 }
 
@@ -81,12 +81,12 @@ fn total_cost(client_id: &str, state: &mut SessionState) -> usize {
 fn remove(client_id: &str, state: &mut SessionState, filter: &str) -> Option<Arc<Subscription>> {
     let total = total_cost(client_id, state);
     let removed = state.set_subscription(filter, None)?;
-    state.inbox.remove_replay(filter);
-    if let Some(pending) = &mut state.inbox.retained {
+    state.inbox_mut().remove_replay(filter);
+    if let Some(pending) = &mut state.inbox_mut().retained {
         pending.remove(filter);
     }
     let total = total.saturating_sub(cost(client_id, &removed));
-    state.inbox.notes.subscription_bytes = Some((total, state.subscriptions_version));
+    state.inbox_mut().notes.subscription_bytes = Some((total, state.subscriptions_version()));
     Some(removed)
 }
 
@@ -113,7 +113,7 @@ impl SessionState {
     /// Whether new subscriptions hold start offsets that can be freed, because the session has
     /// caught up and has sent all retained messages.
     pub(crate) fn may_drop_starts(&self) -> bool {
-        let inbox = &self.inbox;
+        let inbox = self.inbox();
         !inbox.notes.with_starts.is_empty() && inbox.is_caught_up() && !has_unsent_retained(inbox)
     }
 }
@@ -127,15 +127,15 @@ impl Subscriptions {
         };
         let mut state = entry.state.lock();
         // The connection may have ended, or a SUBSCRIBE may have run, since the step that asked for this.
-        if !state.online || !state.may_drop_starts() {
+        if !state.is_online() || !state.may_drop_starts() {
             return;
         }
         // Even a weak reference keeps the memory of the starts allocated.
-        state.inbox.notes.last_starts = None;
-        let positions = state.inbox.positions();
+        state.inbox_mut().notes.last_starts = None;
+        let positions = state.inbox().positions();
         let mut smaller = Vec::new();
-        for full in std::mem::take(&mut state.inbox.notes.with_starts) {
-            let former = state.subscriptions.get(&full);
+        for full in std::mem::take(&mut state.inbox_mut().notes.with_starts) {
+            let former = state.subscriptions().get(&full);
             let Some(new) = former.and_then(|former| former.without_passed_starts(&positions))
             else {
                 continue;
@@ -146,7 +146,8 @@ impl Subscriptions {
             if let Some(former) = state.set_subscription(&full, Some(new.clone())) {
                 bytes -= cost(client_id, &former).min(bytes);
             }
-            state.inbox.notes.subscription_bytes = Some((bytes, state.subscriptions_version));
+            state.inbox_mut().notes.subscription_bytes =
+                Some((bytes, state.subscriptions_version()));
             smaller.push(new);
         }
         drop(state);
@@ -167,7 +168,7 @@ impl Subscriptions {
         topics.share_queues(&entry.client_id, &mut filters);
         let is_loaded = Box::pin(self.retained.catch_up_for(&filters)).await;
         let _control = entry.control.lock().await;
-        if entry.state.lock().epoch != epoch {
+        if entry.state.lock().epoch() != epoch {
             return Err(PublishError::Fenced);
         }
         let rights = Box::pin(self.regrant(entry, &mut PresentEnds::default())).await;
@@ -217,7 +218,7 @@ impl Subscriptions {
             .is_some_and(|rights| rights.depends_on_qos())
         {
             // A replaced subscription has kept the grant of its former QoS, so grant again.
-            entry.state.lock().rights = None;
+            entry.state.lock().forget_rights();
             Box::pin(self.regrant(entry, &mut PresentEnds::default())).await;
         } else if let Some(rights) = &rights {
             Box::pin(self.report_withheld(entry, rights, &added)).await;
@@ -263,7 +264,7 @@ impl Subscriptions {
             let build = |state: &mut SessionState| {
                 let mut batch = Vec::new();
                 let mut bytes = 0;
-                while state.was_persistent
+                while state.was_persistent()
                     && bytes < SUBSCRIPTION_BATCH_BYTES
                     && let Some(record) = records.next()
                 {
@@ -297,8 +298,9 @@ impl Subscriptions {
         };
         let (former, mut bytes) = {
             let mut state = entry.state.lock();
-            let former = state.subscriptions.get(asked.filter.as_str()).cloned();
-            if former.is_none() && state.subscriptions.len() >= config.subscriptions_per_client_max
+            let former = state.subscriptions().get(asked.filter.as_str()).cloned();
+            if former.is_none()
+                && state.subscriptions().len() >= config.subscriptions_per_client_max
             {
                 return Ok(Err(QUOTA_EXCEEDED));
             }
@@ -364,27 +366,27 @@ impl Subscriptions {
         let full = subscription.full.clone();
         let is_new_replay = slot.is_some();
         let mut state = entry.state.lock();
-        if subscription.is_plain() && !state.subscriptions.contains_key(&full) {
+        if subscription.is_plain() && !state.subscriptions().contains_key(&full) {
             // The follower pauses until it follows the new topics too, so that it passes no change
             // of the routes without those topics (I-MQTT-9).
-            state.inbox.follower_mut().fall_behind_everywhere();
+            state.inbox_mut().follower_mut().fall_behind_everywhere();
             if subscription.options.qos == QoS::ExactlyOnce {
-                subscription.exclude_passed(state.inbox.follower());
+                subscription.exclude_passed(state.inbox().follower());
             }
         }
         let subscription = Arc::new(subscription);
         let replaced = state.set_subscription(&full, Some(subscription.clone()));
         if let Some(start) = subscription.replay.clone().filter(|_| is_new_replay) {
-            state.inbox.add_replay(full, start, &[], slot);
+            state.inbox_mut().add_replay(full, start, &[], slot);
         }
-        state.inbox.notes.subscription_bytes = Some((bytes, state.subscriptions_version));
+        state.inbox_mut().notes.subscription_bytes = Some((bytes, state.subscriptions_version()));
         let has_many = subscription.is_plain() && subscription.starts.len() > STARTS_KEPT;
         // The list may still have filters that were unsubscribed, and must not grow because of such
         // filters.
-        let has_room = state.inbox.notes.with_starts.len() < state.subscriptions.len();
+        let has_room = state.inbox().notes.with_starts.len() < state.subscriptions().len();
         if replaced.is_none() && has_many && has_room {
             state
-                .inbox
+                .inbox_mut()
                 .notes
                 .with_starts
                 .push(subscription.full.clone());
@@ -413,7 +415,7 @@ impl Subscriptions {
         };
         let granted = rights.grant(plain, group, asked.qos);
         if granted.is_empty() {
-            let caller = entry.state.lock().caller.clone();
+            let caller = entry.state.lock().caller().clone();
             rules.audit_denial(&caller, "read", &asked.filter);
             self.note_rejected(&caller, asked);
             return Err(Rejection::NotAuthorized);
@@ -437,7 +439,7 @@ impl Subscriptions {
         mut filters: Vec<String>,
     ) -> Result<Vec<bool>, PublishError> {
         let _control = entry.control.lock().await;
-        if entry.state.lock().epoch != epoch {
+        if entry.state.lock().epoch() != epoch {
             return Err(PublishError::Fenced);
         }
         for filter in &mut filters {
@@ -447,7 +449,7 @@ impl Subscriptions {
                 && !entry
                     .state
                     .lock()
-                    .subscriptions
+                    .subscriptions()
                     .contains_key(filter.as_str())
             {
                 *filter = shared;
@@ -458,7 +460,7 @@ impl Subscriptions {
         let client = &entry.client_id;
         let known: Vec<&String> = {
             let state = entry.state.lock();
-            let is_known = |filter: &&String| state.subscriptions.contains_key(filter.as_str());
+            let is_known = |filter: &&String| state.subscriptions().contains_key(filter.as_str());
             filters.iter().filter(is_known).collect()
         };
         let tombstones = known.iter().map(|filter| KeyValue {
@@ -492,7 +494,7 @@ impl Subscriptions {
     fn drop_unwanted_topics(&self, entry: &SessionEntry, removed: &[Arc<Subscription>]) {
         let image = self.core.image();
         let state = &mut *entry.state.lock();
-        let subscriptions = &state.subscriptions;
+        let (inbox, subscriptions) = state.inbox_and_subscriptions();
         let is_topic_wanted = |topic: &Topic| {
             let wants = |sub: &Arc<Subscription>| {
                 sub.is_plain() && self.router.is_relevant(&image, &sub.filter, topic)
@@ -510,7 +512,7 @@ impl Subscriptions {
             let mut nearest_first = before.next().into_iter().chain(after).chain(before);
             nearest_first.any(|(_, sub)| wants(sub))
         };
-        let follower = state.inbox.follower_mut();
+        let follower = inbox.follower_mut();
         let mut unwanted = follower.topics();
         unwanted.retain(|id| {
             image
@@ -536,11 +538,11 @@ mod tests {
         put(&sender, "cmd/a", "first", QoS::AtLeastOnce).await;
         let device = node.connect("device", 1000).await.session;
         subscribe(&device, "cmd/a", QoS::ExactlyOnce).await;
-        let mut late = Subscription::clone(&device.entry.state.lock().subscriptions["cmd/a"]);
+        let mut late = Subscription::clone(&device.entry.state.lock().subscriptions()["cmd/a"]);
         (late.full, late.filter) = ("cmd/+".into(), "cmd/+".into());
         put(&sender, "cmd/a", "passed", QoS::AtLeastOnce).await;
         let passed = take(&device, 1).await.remove(0).token;
-        while !device.entry.state.lock().inbox.is_caught_up() {
+        while !device.entry.state.lock().inbox().is_caught_up() {
             assert!(device.next(1).now_or_never().is_none());
             tokio::task::yield_now().await;
         }
@@ -548,6 +550,6 @@ mod tests {
         let subscriptions = &device.connections.subscriptions;
         let inserted = subscriptions.insert_subscription(&device.entry, late, 0, None);
         assert!(!inserted.covers(passed.partition, passed.offset));
-        assert!(!device.entry.state.lock().inbox.is_caught_up());
+        assert!(!device.entry.state.lock().inbox().is_caught_up());
     }
 }

@@ -25,7 +25,7 @@ impl Subscription {
 /// Returns the literal levels of each plain filter, if the session has a wide subscription that
 /// sketches can help.
 fn wanted_levels(state: &SessionState) -> Option<Vec<Levels>> {
-    let all = &state.subscriptions;
+    let all = state.subscriptions();
     if all.len() > SUBSCRIPTIONS_MAX || !all.values().any(|one| one.is_wide()) {
         return None;
     }
@@ -51,7 +51,7 @@ impl Subscriptions {
     pub(crate) async fn prepare_wide(&self, entry: &SessionEntry) {
         let positions = {
             let state = entry.state.lock();
-            wanted_levels(&state).map(|_| state.inbox.positions())
+            wanted_levels(&state).map(|_| state.inbox().positions())
         };
         if let Some(positions) = positions {
             self.delivery.extend_sketches(&positions).await;
@@ -69,10 +69,10 @@ impl Subscriptions {
         let mut left: Vec<_> = {
             let mut state = entry.state.lock();
             // Retained messages must precede live ones, and a fenced node may lack a change of routes.
-            if !state.online || state.inbox.retained.is_some() || self.core.may_be_fenced() {
+            if !state.is_online() || state.inbox().retained.is_some() || self.core.may_be_fenced() {
                 return false;
             }
-            let follower = state.inbox.follower_mut();
+            let follower = state.inbox_mut().follower_mut();
             if !all.resume(follower, &wanted) {
                 return false;
             }

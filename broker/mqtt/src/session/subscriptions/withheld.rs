@@ -61,7 +61,7 @@ impl Subscriptions {
             if !is_withheld {
                 continue;
             }
-            let caller = entry.state.lock().caller.clone();
+            let caller = entry.state.lock().caller().clone();
             rules.security.audit().narrowed(&caller, &subscription.full);
             self.note_withholding(&caller, None);
             if rules.tracer.follows(&caller.client_id) {
@@ -72,7 +72,7 @@ impl Subscriptions {
 
     /// Reports each subscription of a session from which `rights` withhold topics.
     pub(crate) async fn report_all_withheld(&self, entry: &SessionEntry, rights: &MqttRights) {
-        let all: Vec<_> = entry.state.lock().subscriptions.values().cloned().collect();
+        let all = entry.subscriptions();
         self.report_withheld(entry, rights, &all).await;
     }
 

@@ -172,11 +172,11 @@ impl Wills {
         });
         *due.attempts.lock() = Some(attempts);
         while !attempts.is_durable && self.core.image().feature_level >= FeatureLevel::V3 {
-            let epoch = entry.state.lock().epoch;
+            let epoch = entry.state.lock().epoch();
             let build = |_: &mut SessionState| Vec::from_iter(due.record(&entry.client_id));
             let written = self.writer.write_durable(entry, epoch, build).await;
             // The client may have reconnected meanwhile, which does not cancel the due will.
-            if written == Err(PublishError::Fenced) && entry.state.lock().epoch != epoch {
+            if written == Err(PublishError::Fenced) && entry.state.lock().epoch() != epoch {
                 continue;
             }
             written?;
@@ -195,7 +195,7 @@ impl Wills {
         }
         let (epoch, due_wills) = {
             let state = entry.state.lock();
-            (state.epoch, state.order.due_wills.clone())
+            (state.epoch(), state.due_wills().to_vec())
         };
         // Write one batch per will, because a will can be large.
         for due in due_wills {
@@ -226,8 +226,8 @@ impl Wills {
         }
         loop {
             let epoch = match &*entry.state.lock() {
-                state if state.gone => return,
-                state => state.epoch,
+                state if state.is_gone() => return,
+                state => state.epoch(),
             };
             let build = |state: &mut SessionState| {
                 let key = due.key(&entry.client_id);
@@ -236,7 +236,7 @@ impl Wills {
                 // Use one batch, or the session's record could keep the will without the intent. If
                 // a later connection has ended, it has replaced the session's record, which may
                 // then hold that connection's due will and is left alone.
-                if state.online || state.connection_epoch == due.epoch {
+                if state.is_online() || state.connection_epoch() == due.epoch {
                     records.push(encode::session(&entry.client_id, state));
                 }
                 records

@@ -99,7 +99,7 @@ impl Wills {
         let error = loop {
             // The semaphore is never closed.
             let turn = turns.acquire().await;
-            if entry.state.lock().gone || self.core.stop.is_cancelled() {
+            if entry.state.lock().is_gone() || self.core.stop.is_cancelled() {
                 return false;
             }
             if self.sessions.is_will_revoked(caller, user) {

@@ -36,11 +36,7 @@ impl Wills {
     ) -> Option<Pending> {
         let mut state = entry.state.lock();
         let earlier = state.pending();
-        let appends = state
-            .order
-            .appends
-            .take()
-            .filter(|appends| !appends.is_settled());
+        let appends = state.take_appends();
         if will.is_none() && appends.is_none() {
             return earlier;
         }
@@ -49,8 +45,8 @@ impl Wills {
             done: CancellationToken::new(),
             overdue_at: due_at + WILL_RETRY_FOR,
         };
-        state.order.pending = Some(pending.clone());
-        let epoch = state.epoch;
+        state.hold_until(pending.clone());
+        let epoch = state.epoch();
         drop(state);
         let unpublished =
             (will.as_ref()).map(|_| self.unpublished.begin(due_at + WILL_HOLDS_CONNECTS));
@@ -74,17 +70,7 @@ impl Wills {
             if is_over {
                 Box::pin(wills.delete_due_will(&entry, &due)).await;
             }
-            let mut state = entry.state.lock();
-            state
-                .order
-                .due_wills
-                .retain(|other| !Arc::ptr_eq(other, &due));
-            if !is_over && due.needs_session_record(&state) && state.epoch == epoch && !state.online
-            {
-                // The session's record stays, so the next owner of the session publishes the will.
-                state.will = Some(due.will.clone());
-                state.will_origin = due.origin;
-            }
+            entry.state.lock().settle_will(&due, epoch, is_over);
         });
         Some(pending)
     }

@@ -1,21 +1,32 @@
-//! A log of the latest changes to a session's subscriptions.
+//! The inputs that change a session's subscriptions, and a log of the latest changes.
 //!
 //! A session that is behind matches records against a private trie. The change log lets the session
 //! update that trie. Without the log, a client that subscribes filter by filter would cause a
 //! rebuild each time.
 
-use std::{collections::VecDeque, sync::Arc};
+use std::{cell::LazyCell, collections::VecDeque, sync::Arc};
 
-use super::{SessionState, subscription::Subscription};
+use mainstem_broker_core::coordinator::KeyValue;
+
+use super::{SessionState, SubscriptionMap};
 use crate::{
     delivery::ReadFilters,
-    session::inbox::{
-        StreamId,
-        matcher::{Matcher, SUBSCRIPTIONS_MIN},
-        unread::Unread,
+    limits::SUBSCRIPTION_BATCH_BYTES,
+    session::{
+        inbox::{
+            StreamId,
+            matcher::{Matcher, SUBSCRIPTIONS_MIN},
+            unread::Unread,
+        },
+        retained::stored::settle_retained,
+        state::{encode, subscription::Subscription},
     },
     trie::Trie,
 };
+
+/// The maximum number of subscriptions that are rewritten without their passed start offsets when a
+/// connection ends.
+const RETIRED_AT_ONCE: usize = 1024;
 
 /// A session's log of recent subscription changes holds one change per this many subscriptions,
 /// which bounds the amortised cost of rebuilding the session's filter trie.
@@ -35,6 +46,65 @@ pub(crate) struct SubscriptionChange {
 pub(crate) type Changes = VecDeque<SubscriptionChange>;
 
 impl SessionState {
+    pub(crate) fn subscriptions(&self) -> &SubscriptionMap {
+        &self.subscriptions
+    }
+
+    pub(crate) fn subscriptions_version(&self) -> u64 {
+        self.subscriptions_version
+    }
+
+    /// Replaces the subscriptions of which the ACLs now allow a different part.
+    pub(crate) fn regrant(&mut self, granted: impl IntoIterator<Item = Arc<Subscription>>) {
+        let by_filter = granted.into_iter().map(|one| (one.full.clone(), one));
+        self.subscriptions.extend(by_filter);
+        self.subscriptions_version += 1;
+    }
+
+    /// Drops the subscriptions' start offsets that the session's positions have reached, because
+    /// nothing below a position is delivered anyway. Returns the records of the subscriptions that
+    /// have changed.
+    pub(crate) fn retire_starts(&mut self, client: &str) -> Vec<KeyValue> {
+        settle_retained(&mut self.inbox);
+        let inbox = &self.inbox;
+        let positions = LazyCell::new(|| inbox.positions());
+        let mut records = Vec::new();
+        let mut bytes = 0;
+        let plain = self.subscriptions.values_mut().filter(|one| {
+            let has_starts = !one.starts.is_empty() || one.in_progress.size_bytes() > 0;
+            let has_walk = inbox
+                .retained
+                .as_ref()
+                .is_some_and(|all| all.has_walk(&one.full));
+            one.is_plain() && !has_walk && (has_starts || one.has_stale_record)
+        });
+        for subscription in plain.take(RETIRED_AT_ONCE) {
+            let stale = || {
+                subscription
+                    .has_stale_record
+                    .then(|| Subscription::clone(subscription))
+            };
+            let Some(retired) = subscription
+                .without_passed_starts(&positions)
+                .or_else(stale)
+            else {
+                continue;
+            };
+            *subscription = Arc::new(Subscription {
+                has_stale_record: false,
+                ..retired
+            });
+            let record = encode::subscription(client, subscription);
+            bytes += record.key.len() + record.value.as_ref().map_or(0, bytes::Bytes::len);
+            records.push(record);
+            if bytes >= SUBSCRIPTION_BATCH_BYTES {
+                break;
+            }
+        }
+        self.subscriptions_version += 1;
+        records
+    }
+
     /// Adds, replaces or removes the subscription to `full`, and returns the former subscription.
     pub(crate) fn set_subscription(
         &mut self,

@@ -1,0 +1,323 @@
+//! Drives the session's state machine alone, with the inputs in any order that the locks allow.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    time::Duration,
+};
+
+use mainstem_broker_core::{Caller, Protocol, routing::wire::Claim};
+use mainstem_broker_mapping::QoS;
+use mainstem_record::{BrokerId, Incarnation, Member, PartitionId, PartitionIndex, TopicId};
+use proptest::prelude::*;
+use uuid::Uuid;
+
+use super::{
+    SessionState, TimerKey, encode,
+    machine::{Connect, Qos2Action, ReplayedSession},
+};
+use crate::{
+    session::inbox::QueueLimits,
+    tests::exactly_once::will,
+    types::{Disconnect, Will},
+};
+
+const CLIENT: &str = "device";
+const LIMITS: QueueLimits = QueueLimits {
+    messages: 8,
+    bytes: 1024,
+    lag: 8,
+};
+const PARTITION: PartitionId = PartitionId {
+    topic: TopicId(Uuid::nil()),
+    index: PartitionIndex(0),
+};
+const UNRELEASED_MAX: usize = 2;
+
+#[derive(Debug, Clone)]
+enum Input {
+    Connect {
+        is_clean: bool,
+        expiry_s: u32,
+        will_delay_s: Option<u32>,
+    },
+    Disconnect {
+        publish_will: bool,
+    },
+    Publish(u16),
+    PublishStored(u16),
+    Pubrel(u16),
+    /// A connection that was taken over calls the session.
+    LateCalls,
+    Release,
+    End,
+    /// The deletion that the last end has scheduled runs.
+    Remove,
+    Park,
+    Lose,
+}
+
+fn input() -> impl Strategy<Value = Input> {
+    let fields = (any::<bool>(), 0..3_u32, prop::option::of(0..2_u32));
+    let connect = fields.prop_map(|(is_clean, expiry_s, will_delay_s)| Input::Connect {
+        is_clean,
+        expiry_s,
+        will_delay_s,
+    });
+    prop_oneof![
+        6 => connect,
+        6 => any::<bool>().prop_map(|publish_will| Input::Disconnect { publish_will }),
+        8 => (1..4_u16).prop_map(Input::Publish),
+        4 => (1..4_u16).prop_map(Input::PublishStored),
+        4 => (1..4_u16).prop_map(Input::Pubrel),
+        2 => Just(Input::LateCalls),
+        2 => Just(Input::Release),
+        3 => Just(Input::End),
+        3 => Just(Input::Remove),
+        3 => Just(Input::Park),
+        1 => Just(Input::Lose),
+    ]
+}
+
+/// The facts that the services know from the inputs and the effects alone.
+#[derive(Default)]
+struct Model {
+    /// The epoch of the connection that is attached.
+    connection: Option<u32>,
+    is_gone: bool,
+    is_released: bool,
+    is_persistent: bool,
+    /// The epoch of the last end.
+    ended_at: Option<u32>,
+    /// True from an end until the next connection.
+    is_ended: bool,
+    /// The will that is neither published nor cancelled.
+    will: Option<Box<Will>>,
+    timers: Vec<TimerKey>,
+    /// The sequence of each QoS 2 publish that awaits PUBREL.
+    unreleased: BTreeMap<u16, u64>,
+    stored_sequences: BTreeSet<u64>,
+    last_sequence: u64,
+}
+
+fn caller() -> Caller {
+    Caller::anonymous(
+        Protocol::Mqtt,
+        SocketAddr::from(([127, 0, 0, 1], 1)),
+        CLIENT,
+    )
+}
+
+impl Model {
+    fn apply(&mut self, state: &mut SessionState, input: Input) {
+        match (input, self.connection) {
+            (
+                Input::Connect {
+                    is_clean,
+                    expiry_s,
+                    will_delay_s,
+                },
+                _,
+            ) => self.connect(state, is_clean, expiry_s, will_delay_s),
+            (Input::Disconnect { publish_will }, Some(epoch)) => {
+                self.detach(state);
+                state.disconnect(
+                    &Disconnect {
+                        publish_will,
+                        session_expiry_s: None,
+                    },
+                    u32::MAX,
+                );
+                self.will.take_if(|_| !publish_will);
+                let timer = (Duration::ZERO, u64::from(epoch));
+                state.note_timers(vec![timer]);
+                self.timers.extend((!self.is_gone).then_some(timer));
+            }
+            (Input::Publish(packet_id), Some(epoch)) if !self.is_gone => {
+                self.publish(state, epoch, packet_id)
+            }
+            (Input::PublishStored(packet_id), _) => {
+                if let Some(&sequence) = self.unreleased.get(&packet_id) {
+                    state.note_publish_stored(packet_id, sequence);
+                    self.stored_sequences.insert(sequence);
+                }
+            }
+            (Input::Pubrel(packet_id), Some(_)) => {
+                state.begin_pubrel(packet_id);
+                let was_known = self.unreleased.remove(&packet_id).is_some();
+                assert_eq!(state.end_pubrel(packet_id), was_known);
+            }
+            (Input::LateCalls, _) => (0..state.epoch()).for_each(|epoch| call_late(state, epoch)),
+            (Input::Release, None) => {
+                assert_eq!(state.release(), self.will.take_if(|will| will.delay_s == 0));
+                self.is_released = true;
+            }
+            (Input::End, None) => self.end(state),
+            (Input::Remove, _) => self.remove(state),
+            (Input::Park, None) => self.park(state),
+            (Input::Lose, _) => self.lose(state),
+            _ => {}
+        }
+    }
+
+    fn detach(&mut self, state: &mut SessionState) {
+        assert!(state.detach(7).is_empty());
+        self.connection = None;
+    }
+
+    fn cancel(&mut self, timers: Vec<TimerKey>) {
+        assert_eq!(timers, std::mem::take(&mut self.timers));
+    }
+
+    fn connect(
+        &mut self,
+        state: &mut SessionState,
+        is_clean: bool,
+        expiry_s: u32,
+        will_delay_s: Option<u32>,
+    ) {
+        let former_epoch = state.epoch();
+        if self.connection.is_some() {
+            self.detach(state);
+            state.fence();
+        }
+        let session_present = !is_clean && self.is_persistent;
+        let takeover = state.take_over(is_clean);
+        assert_eq!(takeover.session_present, session_present);
+        self.will
+            .take_if(|will| session_present && will.delay_s > 0);
+        assert_eq!(takeover.will_to_publish, self.will);
+        if !session_present {
+            let _keys = state.reset(CLIENT, [2; 16], LIMITS);
+            self.unreleased.clear();
+        }
+        self.will = will_delay_s.map(|delay_s| {
+            Box::new(Will {
+                delay_s,
+                ..will(QoS::AtLeastOnce)
+            })
+        });
+        self.cancel(state.connect(Connect {
+            caller: caller(),
+            user: None,
+            expiry_s,
+            will: self.will.clone(),
+            will_origin: None,
+            session_present,
+            hands_over: true,
+        }));
+        assert!(state.epoch() > former_epoch);
+        self.connection = Some(state.epoch());
+        self.is_persistent = expiry_s > 0;
+        self.is_released = false;
+        self.is_ended = false;
+    }
+
+    fn publish(&mut self, state: &mut SessionState, epoch: u32, packet_id: u16) {
+        let action = state.begin_publish(epoch, packet_id, PARTITION, UNRELEASED_MAX, || 0);
+        match (action, self.unreleased.get(&packet_id)) {
+            (Ok(Qos2Action::Stored), Some(sequence)) => {
+                assert!(self.stored_sequences.contains(sequence))
+            }
+            (Ok(Qos2Action::Append(attempt)), Some(sequence)) => {
+                assert_eq!(attempt.sequence, *sequence);
+                assert!(!self.stored_sequences.contains(sequence));
+            }
+            (Ok(Qos2Action::Append(attempt)), None) => {
+                assert!(attempt.sequence > self.last_sequence);
+                assert_eq!(attempt.needs_intent, self.is_persistent);
+                // The late outcome of an earlier publish must not count for this one.
+                state.note_publish_stored(packet_id, self.last_sequence);
+                self.last_sequence = attempt.sequence;
+                self.unreleased.insert(packet_id, attempt.sequence);
+            }
+            (Err(_), None) => assert_eq!(self.unreleased.len(), UNRELEASED_MAX),
+            _ => panic!("a resend was rejected, or a new publish was not appended"),
+        }
+    }
+
+    fn end(&mut self, state: &mut SessionState) {
+        let ending = state.end();
+        assert_eq!(ending.is_none(), self.is_gone);
+        let Some(ending) = ending else { return };
+        assert_eq!(ending.will_to_publish, self.will.take());
+        self.cancel(ending.timers_to_cancel);
+        self.ended_at = Some(state.epoch());
+        self.is_ended = true;
+        self.is_persistent = false;
+    }
+
+    fn remove(&mut self, state: &mut SessionState) {
+        let keys = self.ended_at.and_then(|epoch| state.remove(CLIENT, epoch));
+        assert_eq!(keys.is_some(), self.is_ended && !self.is_gone);
+        let Some(keys) = keys else { return };
+        assert!(keys.contains(&encode::session(CLIENT, state).key));
+        self.is_gone = true;
+    }
+
+    fn park(&mut self, state: &mut SessionState) {
+        state.note_stored(state.epoch(), true);
+        let timers = state.park(state.epoch());
+        let is_all_stored = self.is_persistent && self.will.is_none() && self.unreleased.is_empty();
+        assert_eq!(timers.is_some(), is_all_stored && !self.is_gone);
+        let Some(timers) = timers else { return };
+        self.cancel(timers);
+        assert!(state.is_gone());
+        // The run goes on with the entry that the records give.
+        let record = encode::session(CLIENT, state);
+        let mut replayed = ReplayedSession::default();
+        replayed.claim = state.claim();
+        replayed.apply(&record.key, &record.value.unwrap()).unwrap();
+        *state = SessionState::restore(CLIENT, replayed, LIMITS, 9, || 1);
+        assert_eq!(state.offline_since_ms(), Some(7));
+        self.is_released = false;
+    }
+
+    fn lose(&mut self, state: &mut SessionState) {
+        let loss = state.lose();
+        assert_eq!(loss.is_none(), self.is_gone);
+        let Some(loss) = loss else { return };
+        assert_eq!(loss.claim_to_fence.is_some(), self.connection.is_some());
+        assert!(self.connection.is_none_or(|old| state.is_superseded(old)));
+        self.cancel(loss.timers_to_cancel);
+        self.will = None;
+        self.is_gone = true;
+    }
+
+    fn check(&self, state: &mut SessionState) {
+        assert_eq!(state.is_gone(), self.is_gone);
+        assert_eq!(state.is_online(), self.connection.is_some());
+        assert_eq!(state.needs_handover(), self.connection.is_some());
+        assert_eq!(state.is_released(), self.is_released);
+        assert_eq!(state.is_persistent(), self.is_persistent);
+        assert_eq!(state.will(), self.will.as_deref());
+        assert_eq!(state.inbound().len(), self.unreleased.len());
+        let written = state.write(state.epoch(), |state| vec![encode::session(CLIENT, state)]);
+        assert_eq!(written.is_err(), self.is_gone);
+    }
+}
+
+fn call_late(state: &mut SessionState, epoch: u32) {
+    state.hand_over(epoch);
+    state.track_appends(epoch, &Default::default());
+    assert!(state.write(epoch, |_| Vec::new()).is_err());
+    assert!(state.begin_publish(epoch, 9, PARTITION, 9, || 0).is_err());
+    assert!(state.park(epoch).is_none());
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(1024))]
+    #[test]
+    fn no_order_of_inputs_revives_a_session_reuses_a_sequence_or_loses_a_will(
+        inputs in prop::collection::vec(input(), 1..60),
+    ) {
+        let mut state = SessionState::new([1; 16], caller(), None, LIMITS);
+        let owner = Member::new(BrokerId(1), Incarnation(1));
+        state.note_claimed(Claim { term: 1, owner }, None);
+        let mut model = Model::default();
+        for input in inputs {
+            model.apply(&mut state, input);
+            model.check(&mut state);
+        }
+    }
+}
