@@ -86,7 +86,7 @@ pub fn persistent<'a>(records: impl Iterator<Item = (&'a [u8], &'a [u8])> + Clon
     kept
 }
 
-/// Returns the client id, share group or link name that decides the partition of a key of
+/// Returns the client id, shared subscription or link name that decides the partition of a key of
 /// `__mqtt_sessions`. Returns `None` for a record that belongs to its partition as a whole.
 pub fn hashed_name(key: &[u8]) -> Option<&str> {
     let mut reader = Reader::new(key);

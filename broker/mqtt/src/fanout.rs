@@ -18,15 +18,15 @@ use crate::{
 };
 
 /// The topic filters that this node's dispatchers match new records against: those of the online
-/// MQTT sessions, and of the share groups that this node coordinates.
+/// MQTT sessions, and of the shared subscriptions that this node coordinates.
 #[derive(Clone, Default)]
 pub(crate) struct Subscribers {
     pub(crate) sessions: Arc<SessionTrie>,
     pub(crate) groups: Arc<GroupTrie>,
 }
 
-/// The buffers in which one dispatcher collects the deliveries to sessions and share groups. The
-/// dispatcher reuses the buffers for every batch of records.
+/// The buffers in which one dispatcher collects the deliveries to sessions and shared
+/// subscriptions. The dispatcher reuses the buffers for every batch of records.
 struct Plans {
     subscribers: Subscribers,
     topic: String,

@@ -4,13 +4,13 @@
 //! `wiring.rs` builds the parts, and each part holds only the parts that it calls. From the top:
 //!
 //! - [`operator`]: the operator's views and commands. [`topic_changes`] and [`fanout`] connect
-//!   sessions and share groups to the metadata and to delivery.
+//!   sessions and shared subscriptions to the metadata and to delivery.
 //! - [`session`]: the state of a client, split into services. The durable part is the records of
 //!   `__mqtt_sessions`. An offline session is only those records, with positions in shared offset
 //!   vectors.
 //! - [`share`], [`presence`] and [`links`] use the session store. A session's subscriptions use [`share`].
 //! - [`leader`]: the leader's work around a local or forwarded append.
-//! - [`starts`]: the start offsets of a new subscription or share group.
+//! - [`starts`]: the start offsets of a new plain or shared subscription.
 //! - [`publish`]: the checks of a publish, and its append.
 //! - [`delivery`]: reads the log for subscribers. A session is subscriptions and a cursor per
 //!   partition, so nothing is copied for offline clients.
@@ -25,8 +25,8 @@
 //! Packets, sockets, keep alive, topic aliases and the packet ids of outgoing messages belong to
 //! the protocol crate, which calls [`Mqtt::connect`] and then the [`Session`].
 //!
-//! `docs/internals/mqtt.md` has the path of a message, the states of a session, and the invariants I-MQTT-1 to
-//! I-MQTT-13 with the code that upholds each.
+//! `docs/internals/mqtt.md` has the path of a message, the states of a session, and the invariants
+//! with the code that upholds each.
 
 pub mod backup;
 mod delivery;

@@ -151,43 +151,44 @@ pub(crate) const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 /// without a CONNECT.
 pub(crate) const ADOPTIONS_AT_ONCE: u32 = 256;
 
-/// The maximum number of share groups in the cluster. A subscription to a further group is
+/// The maximum number of shared subscriptions in the cluster. A subscription to a further group is
 /// rejected.
-pub(crate) const SHARE_GROUPS_MAX: usize = 100_000;
+pub(crate) const SHARED_SUBSCRIPTIONS_MAX: usize = 100_000;
 
 /// The maximum number of sessions of a node, online and offline.
 pub(crate) const SESSIONS_MAX: usize = 5_000_000;
 
-/// The maximum number of records that a share group has assigned to members or waiting for
+/// The maximum number of records that a shared subscription has assigned to members or waiting for
 /// redelivery.
 pub(crate) const SHARE_OUTSTANDING_MAX: usize = 100_000;
 
-/// Bytes of messages that wait to be sent to the share group members at one node; more are not assigned.
+/// Bytes of messages that wait to be sent to the shared subscription members at one node; more are
+/// not assigned.
 pub(crate) const SHARE_PEER_BYTES_MAX: usize = 16 << 20;
 
-/// Bytes of share group messages that are encoded and sent to another node at once.
+/// Bytes of shared subscription messages that are encoded and sent to another node at once.
 pub(crate) const SHARE_FRAME_BYTES: usize = 1 << 20;
 
-/// The bytes of read messages that a share group keeps until members have credit.
+/// The bytes of read messages that a shared subscription keeps until members have credit.
 pub(crate) const SHARE_PREFETCH_BYTES: usize = 256 << 10;
 
-/// The time for which a member's request to take QoS 2 messages from a share group waits for the
-/// coordinator's answer, before the member asks for the outcome.
+/// The time for which a member's request to take QoS 2 messages from a shared subscription waits
+/// for the coordinator's answer, before the member asks for the outcome.
 pub(crate) const SHARE_ANSWER_WAIT: Duration = Duration::from_secs(5);
 
-/// The time for which a share group remembers the QoS 2 messages that a client took last, if the
-/// client is not a persistent subscriber.
+/// The time for which a shared subscription remembers the QoS 2 messages that a client took last,
+/// if the client is not a persistent subscriber.
 pub(crate) const SHARE_TAKE_KEPT_FOR: Duration = Duration::from_secs(120);
 
 /// The longest time that a SUBACK, or a member's request to take QoS 2 messages, waits for the
-/// coordinator of a share group. Longer than a failover takes.
+/// coordinator of a shared subscription. Longer than a failover takes.
 pub(crate) const SHARE_JOIN_WAIT: Duration = Duration::from_secs(20);
 
 /// The longest time that a new subscription waits for the end offsets of partitions that no MQTT
 /// publish matching the filter is routed to.
 pub(crate) const OTHER_PARTITIONS_WAIT: Duration = Duration::from_millis(500);
 
-/// The maximum number of open Kafka transactions that a new subscription or share group tracks in
+/// The maximum number of open Kafka transactions that a new plain or shared subscription tracks in
 /// order to deliver them whole. A transaction counts once per partition.
 pub(crate) const OPEN_TRANSACTIONS_MAX: usize = 4096;
 
@@ -195,19 +196,21 @@ pub(crate) const OPEN_TRANSACTIONS_MAX: usize = 4096;
 /// no local replica.
 pub(crate) const FOLLOW_RESUME_WAIT: Duration = Duration::from_secs(1);
 
-/// The longest time that a CONNACK waits for a resumed session to rejoin its share groups.
+/// The longest time that a CONNACK waits for a resumed session to rejoin its shared subscriptions.
 pub(crate) const SHARE_RESUME_WAIT: Duration = Duration::from_secs(1);
 
-/// The longest time that a share group waits for partitions to open before admitting a member.
+/// The longest time that a shared subscription waits for partitions to open before admitting a
+/// member.
 pub(crate) const SHARE_OPEN_WAIT: Duration = Duration::from_secs(1);
 
-/// The pause before a member looks for the share group's coordinator again.
+/// The pause before a member looks for the shared subscription's coordinator again.
 pub(crate) const SHARE_REJOIN_PAUSE: Duration = Duration::from_millis(100);
 
-/// The time for which a share group keeps its position for the members of a lost node.
+/// The time for which a shared subscription keeps its position for the members of a lost node.
 pub(crate) const SHARE_REJOIN_WAIT: Duration = Duration::from_secs(300);
 
-/// The interval at which share groups are measured, and groups without members are looked for.
+/// The interval at which shared subscriptions are measured, and groups without members are looked
+/// for.
 pub(crate) const SHARE_SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The longest time that delivery waits, after a change of ACLs, for subscriptions to be checked

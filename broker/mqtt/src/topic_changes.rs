@@ -52,8 +52,8 @@ fn topics_to_look_at(before: &Image, image: &Image) -> Vec<TopicId> {
     ids
 }
 
-/// The service that makes this node's MQTT sessions and share groups start or stop reading Kafka
-/// topics when topics, their configs or the routes change.
+/// The service that makes this node's MQTT sessions and shared subscriptions start or stop reading
+/// Kafka topics when topics, their configs or the routes change.
 pub(crate) struct TopicChanges {
     pub(crate) core: Arc<Core>,
     pub(crate) router: Arc<Router>,
@@ -141,8 +141,9 @@ impl TopicChanges {
         }
     }
 
-    /// Makes sessions and share groups start or stop reading Kafka topics after a metadata change.
-    /// `before` and `now` have the topics that may have changed, and `all` has every current topic.
+    /// Makes sessions and shared subscriptions start or stop reading Kafka topics after a metadata
+    /// change. `before` and `now` have the topics that may have changed, and `all` has every
+    /// current topic.
     fn topics_changed(
         self: &Arc<Self>,
         image: &Image,

@@ -1,4 +1,4 @@
-//! The transactions that were open when a subscription or a share group began.
+//! The transactions that were open when a plain or shared subscription began.
 //!
 //! I-MQTT-10: the subscriber gets each such transaction whole. So the subscriber starts at the
 //! first record of the earliest open transaction. Between that record and the partition's end at
@@ -69,7 +69,7 @@ impl InProgress {
         Self::new(self.0.iter().copied().filter(is_left).collect())
     }
 
-    /// Appends the open transactions to the encoding of a stored subscription or share group, as
+    /// Appends the open transactions to the encoding of a stored plain or shared subscription, as
     /// the last field. An empty set writes nothing, and the set is always empty below feature level
     /// 3.
     pub(crate) fn write(&self, writer: &mut Writer) {

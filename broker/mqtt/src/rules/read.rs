@@ -21,8 +21,8 @@ use super::Rules;
 /// delivery.
 pub(crate) struct SessionRights {
     rights: Arc<MqttRights>,
-    /// True if the session's subscriptions, and so its share group memberships, have been checked
-    /// against these rights.
+    /// True if the session's subscriptions, and so its memberships in shared subscriptions, have
+    /// been checked against these rights.
     is_granted: bool,
     /// The cached Kafka topic of the last message that the session's ACL read check examined.
     last: Option<(TopicId, StoredIn)>,
@@ -34,7 +34,7 @@ pub(crate) enum Offer {
     Allowed,
     /// The session may not read the message.
     Denied,
-    /// The session has lost the right to the share group that the message comes from.
+    /// The session has lost the right to the shared subscription that the message comes from.
     NotMember,
 }
 

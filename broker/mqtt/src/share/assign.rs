@@ -15,20 +15,21 @@ use super::{
     protocol::{Amount, Assigned, Event, JoinId},
 };
 
-/// A record that matches a share group's filter, and is to be assigned to one member of the group.
+/// A record that matches a shared subscription's filter, and is to be assigned to one member of the
+/// group.
 #[derive(Clone)]
 pub(crate) struct Candidate {
     pub(super) offset: Offset,
     pub(super) message: Arc<Message>,
     /// The producer of the record's transaction. `None` if the record is not transactional.
     pub(super) transaction: Option<ProducerId>,
-    /// The hash of the message's topic or publisher, by which the share group's hash strategies
-    /// choose the member.
+    /// The hash of the message's topic or publisher, by which the shared subscription's hash
+    /// strategies choose the member.
     key: u32,
 }
 
-/// A member of a share group as the group's coordinator sees it, with the member's flow-control
-/// credit.
+/// A member of a shared subscription as the group's coordinator sees it, with the member's
+/// flow-control credit.
 pub(super) struct Consumer {
     pub(super) id: MemberId,
     pub(super) peer: Arc<Peer>,
@@ -37,39 +38,41 @@ pub(super) struct Consumer {
     /// The hash of the member's client id, by which the hash strategies choose. A member thus keeps
     /// its topics or publishers when it reconnects.
     hash: u32,
-    /// The messages and bytes that the share group has assigned to the member since joining.
-    /// `limit` is the total that the member's credit allows.
+    /// The messages and bytes that the shared subscription has assigned to the member since
+    /// joining. `limit` is the total that the member's credit allows.
     sent: Amount,
     limit: Amount,
-    /// The number of messages that the share group member had received when it last granted
+    /// The number of messages that the shared subscription member had received when it last granted
     /// flow-control credit.
     credited_at: u64,
-    /// The records that were just assigned to the share group member, and are not yet queued for
-    /// sending to the member's node.
+    /// The records that were just assigned to the shared subscription member, and are not yet
+    /// queued for sending to the member's node.
     batch: Vec<Assigned>,
 }
 
-/// Chooses which connected member of a share group gets each record, by the configured strategy and
-/// within each member's credit.
+/// Chooses which connected member of a shared subscription gets each record, by the configured
+/// strategy and within each member's credit.
 pub(super) struct Assignor {
     strategy: ShareStrategy,
-    /// The share group's connected members, sorted by id, which is the order of joining.
+    /// The shared subscription's connected members, sorted by id, which is the order of joining.
     members: Vec<Consumer>,
-    /// The index of the share group member that round robin considers first for the next record.
+    /// The index of the shared subscription member that round robin considers first for the next
+    /// record.
     turn: usize,
-    /// The indexes of the share group members that have newly assigned records still to be sent.
+    /// The indexes of the shared subscription members that have newly assigned records still to be
+    /// sent.
     batched: Vec<usize>,
 }
 
-/// The outcome of assigning a record to a member of a share group.
+/// The outcome of assigning a record to a member of a shared subscription.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Assignment {
-    /// The record needs no further assignment, because a member of the share group holds it or held
-    /// it before.
+    /// The record needs no further assignment, because a member of the shared subscription holds it
+    /// or held it before.
     Done,
-    /// Every member of the share group has declined the record, because the ACLs deny it.
+    /// Every member of the shared subscription has declined the record, because the ACLs deny it.
     Denied,
-    /// The record has to wait until a member of the share group has room for more messages.
+    /// The record has to wait until a member of the shared subscription has room for more messages.
     Blocked,
 }
 
@@ -204,13 +207,13 @@ impl Assignor {
         Some(self.members.remove(self.position(id).ok()?))
     }
 
-    /// Whether any member of the share group has flow-control credit for another message.
+    /// Whether any member of the shared subscription has flow-control credit for another message.
     pub(super) fn has_room(&self) -> bool {
         self.members.iter().any(|member| member.has_room_for(0))
     }
 
-    /// Assigns a record to one member of the share group, if the `ledger` shows the record as
-    /// available. The caller must call [`Assignor::flush`] before changing the members.
+    /// Assigns a record to one member of the shared subscription, if the `ledger` shows the record
+    /// as available. The caller must call [`Assignor::flush`] before changing the members.
     pub(super) fn assign(
         &mut self,
         ledger: &mut Ledger,
@@ -253,9 +256,9 @@ impl Assignor {
         Assignment::Done
     }
 
-    /// Returns the index of the share group member that gets a record of `bytes`, or `None` if that
-    /// member has no credit. Only round robin skips a member without credit, because the other
-    /// strategies preserve order.
+    /// Returns the index of the shared subscription member that gets a record of `bytes`, or `None`
+    /// if that member has no credit. Only round robin skips a member without credit, because the
+    /// other strategies preserve order.
     fn choose(&self, key: u32, bytes: u64, declined_by: &[MemberId]) -> Option<usize> {
         let count = self.members.len();
         let is_eligible = |at: &usize| !declined_by.contains(&self.members[*at].id);
@@ -273,7 +276,8 @@ impl Assignor {
         chosen.filter(has_room)
     }
 
-    /// Sends the newly assigned records to the share group's members, in one event per member.
+    /// Sends the newly assigned records to the shared subscription's members, in one event per
+    /// member.
     pub(super) fn flush(&mut self) {
         for at in self.batched.drain(..) {
             let member = &mut self.members[at];

@@ -24,7 +24,7 @@ use super::{
     following::GroupTrie,
     group::Group,
     metrics::ShareMetrics,
-    name::ShareGroup,
+    name::SharedFilter,
     outbox::Outbox,
     protocol::{Event, JoinId, Request, is_cluster_wide},
     registry::GroupRegistry,
@@ -32,53 +32,54 @@ use super::{
 };
 use crate::{
     delivery::Deliverer,
-    limits::{SHARE_GROUPS_MAX, SHARE_PEER_BYTES_MAX, SHARE_SWEEP_INTERVAL},
+    limits::{SHARE_PEER_BYTES_MAX, SHARE_SWEEP_INTERVAL, SHARED_SUBSCRIPTIONS_MAX},
     rules::Rules,
     session::store::Sessions,
     starts::StartFinder,
 };
 
-/// Runs the MQTT share groups that this node coordinates, and serves their members at all nodes.
+/// Runs the shared subscriptions that this node coordinates, and serves their members at all nodes.
 pub(crate) struct Coordinator {
     pub(super) core: Arc<Core>,
     pub(super) sessions: Arc<Sessions>,
     pub(super) delivery: Arc<Deliverer>,
     pub(super) starts: Arc<StartFinder>,
-    /// The security rules, used to count the records that the ACLs let no member of a share group
-    /// read. `None` if security is off.
+    /// The security rules, used to count the records that the ACLs let no member of a shared
+    /// subscription read. `None` if security is off.
     pub(super) rules: Option<Arc<Rules>>,
-    /// The topic filters of the share groups that this node coordinates and that currently read the
-    /// log.
+    /// The topic filters of the shared subscriptions that this node coordinates and that currently
+    /// read the log.
     pub(super) trie: Arc<GroupTrie>,
-    /// The stored state of all share groups in the cluster, from `__mqtt_sessions`.
+    /// The stored state of all shared subscriptions in the cluster, from `__mqtt_sessions`.
     pub(super) registry: GroupRegistry,
     pub(super) metrics: ShareMetrics,
-    /// The share groups that this node currently runs, by name. No listed group has ended.
+    /// The shared subscriptions that this node currently runs, by name. No listed group has ended.
     pub(super) groups: Mutex<BTreeMap<Arc<str>, Arc<Group>>>,
-    /// The coordinator's channel to the share group members that are connected to this same node.
+    /// The coordinator's channel to the shared subscription members that are connected to this same
+    /// node.
     pub(super) local: Arc<Peer>,
 }
 
-/// The reason why this node coordinates a share group: the node leads the group's partition of
-/// `__mqtt_sessions`, or each node runs its own groups. The group ends at this node when the reason
-/// no longer holds.
+/// The reason why this node coordinates a shared subscription: the node leads the group's partition
+/// of `__mqtt_sessions`, or each node runs its own groups. The group ends at this node when the
+/// reason no longer holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum CoordinatorTerm {
-    /// Below feature level 2, each node coordinates a share group separately for the members
-    /// connected to it.
+    /// Below feature level 2, each node coordinates a shared subscription separately for the
+    /// members connected to it.
     Node,
-    /// This node coordinates the share group because it has led this partition of `__mqtt_sessions`
-    /// since this epoch.
+    /// This node coordinates the shared subscription because it has led this partition of
+    /// `__mqtt_sessions` since this epoch.
     Leader(PartitionIndex, LeaderEpoch),
 }
 
-/// A node that has members in this coordinator's share groups, with the queue of events for that
-/// node. A peer lasts as long as the node's stream.
+/// A node that has members in this coordinator's shared subscriptions, with the queue of events for
+/// that node. A peer lasts as long as the node's stream.
 pub(super) struct Peer {
     pub(super) node: Node,
     pub(super) outbox: Outbox<Event>,
-    /// The bytes of the share group records that this coordinator has assigned to members at one
-    /// node, and has not yet sent to that node.
+    /// The bytes of the shared subscription records that this coordinator has assigned to members
+    /// at one node, and has not yet sent to that node.
     queued_bytes: AtomicUsize,
     members: Mutex<BTreeMap<JoinId, (Arc<Group>, MemberId)>>,
 }
@@ -114,15 +115,15 @@ impl Coordinator {
         self.groups.lock().values().cloned().collect()
     }
 
-    /// Wakes the task of the share group `name`, whose stored records have changed.
+    /// Wakes the task of the shared subscription `name`, whose stored records have changed.
     pub(super) fn wake(&self, name: &str) {
         if let Some(group) = self.groups.lock().get(name) {
             group.changed.notify_one();
         }
     }
 
-    /// Makes each share group of this node start reading those of the Kafka `topics` that its
-    /// filter may match.
+    /// Makes each shared subscription of this node start reading those of the Kafka `topics` that
+    /// its filter may match.
     pub(crate) fn follow_topics(&self, image: &Image, topics: &[(Arc<Topic>, StartAt)]) {
         for group in self.all() {
             for (topic, start) in topics {
@@ -131,14 +132,15 @@ impl Coordinator {
         }
     }
 
-    /// Makes this node's share groups stop reading the Kafka topics for which `keep` returns false.
+    /// Makes this node's shared subscriptions stop reading the Kafka topics for which `keep`
+    /// returns false.
     pub(crate) fn retain_topics(&self, image: &Image, keep: impl Fn(TopicId) -> bool) {
         for group in self.all() {
             group.retain_topics(image, &keep);
         }
     }
 
-    /// Applies the requests that share group members at the node `peer` have sent to this
+    /// Applies the requests that shared subscription members at the node `peer` have sent to this
     /// coordinator.
     pub(super) fn handle(self: &Arc<Self>, peer: &Arc<Peer>, all: Vec<(JoinId, Request)>) {
         for (id, request) in all {
@@ -191,8 +193,8 @@ impl Coordinator {
         }
     }
 
-    /// Adds a member to the share group `name`, starting the group if needed. Returns `None` unless
-    /// this node is the group's coordinator.
+    /// Adds a member to the shared subscription `name`, starting the group if needed. Returns
+    /// `None` unless this node is the group's coordinator.
     fn join(self: &Arc<Self>, name: &Arc<str>, consumer: Consumer) -> Option<Arc<Group>> {
         let term = CoordinatorTerm::of(self, name)?;
         let is_local = Arc::ptr_eq(&consumer.peer, &self.local);
@@ -209,8 +211,8 @@ impl Coordinator {
         })
     }
 
-    /// Passes a session's request for QoS 2 messages to the share group `name`, if this node is the
-    /// group's coordinator.
+    /// Passes a session's request for QoS 2 messages to the shared subscription `name`, if this
+    /// node is the group's coordinator.
     fn ask(self: &Arc<Self>, name: &Arc<str>, question: PendingTake) {
         let Some(term @ CoordinatorTerm::Leader(..)) = CoordinatorTerm::of(self, name) else {
             return;
@@ -224,9 +226,9 @@ impl Coordinator {
         }
     }
 
-    /// Ends the share groups that this node no longer coordinates, removes groups without members,
-    /// and updates the metrics. Never returns. `joining` counts this node's members that no
-    /// coordinator has admitted.
+    /// Ends the shared subscriptions that this node no longer coordinates, removes groups without
+    /// members, and updates the metrics. Never returns. `joining` counts this node's members that
+    /// no coordinator has admitted.
     pub(super) async fn run(self: &Arc<Self>, joining: impl Fn() -> usize) {
         let sweeping = async {
             loop {
@@ -287,8 +289,8 @@ impl Coordinator {
         metrics.lag.set(lag);
     }
 
-    /// Applies a committed record of `__mqtt_sessions` to the stored state of share groups, and
-    /// wakes the group that it concerns.
+    /// Applies a committed record of `__mqtt_sessions` to the stored state of shared subscriptions,
+    /// and wakes the group that it concerns.
     pub(crate) fn apply(&self, record: &ReplayRecord<'_>) {
         if let Some(name) = self.registry.apply(record) {
             self.wake(name);
@@ -297,8 +299,8 @@ impl Coordinator {
 
     /// Whether a client may subscribe to a group, because the group exists or there is room for
     /// another.
-    pub(crate) fn has_room_for(&self, group: &ShareGroup) -> bool {
-        self.registry.len().max(self.len()) < SHARE_GROUPS_MAX
+    pub(crate) fn has_room_for(&self, group: &SharedFilter) -> bool {
+        self.registry.len().max(self.len()) < SHARED_SUBSCRIPTIONS_MAX
             || self.registry.contains(&group.name)
     }
 }
@@ -306,8 +308,8 @@ impl Coordinator {
 // === impl CoordinatorTerm ===
 
 impl CoordinatorTerm {
-    /// Returns the authority by which this node would coordinate the share group `name` from now
-    /// on, or `None` if another node is the coordinator.
+    /// Returns the authority by which this node would coordinate the shared subscription `name`
+    /// from now on, or `None` if another node is the coordinator.
     pub(super) fn of(coordinator: &Coordinator, name: &str) -> Option<Self> {
         if !is_cluster_wide(&coordinator.core) {
             return Some(Self::Node);
@@ -342,20 +344,20 @@ impl Peer {
         }
     }
 
-    /// Whether more share group records may be assigned to this node's members, because the bytes
-    /// waiting to be sent there are below the limit.
+    /// Whether more shared subscription records may be assigned to this node's members, because the
+    /// bytes waiting to be sent there are below the limit.
     pub(super) fn has_room(&self) -> bool {
         self.queued_bytes.load(Ordering::SeqCst) < SHARE_PEER_BYTES_MAX
     }
 
-    /// Adds the `bytes` of a newly assigned share group record to the total that waits to be sent
-    /// to the members' node.
+    /// Adds the `bytes` of a newly assigned shared subscription record to the total that waits to
+    /// be sent to the members' node.
     pub(super) fn reserve(&self, bytes: usize) {
         self.queued_bytes.fetch_add(bytes, Ordering::SeqCst);
     }
 
-    /// Notes that share group records of `bytes` have been sent to the members' node, and resumes
-    /// the groups if that node's queue was full.
+    /// Notes that shared subscription records of `bytes` have been sent to the members' node, and
+    /// resumes the groups if that node's queue was full.
     pub(super) fn sent(&self, bytes: usize) {
         if self.queued_bytes.fetch_sub(bytes, Ordering::SeqCst) >= SHARE_PEER_BYTES_MAX {
             let members: Vec<_> = self.members.lock().values().cloned().collect();
@@ -365,8 +367,8 @@ impl Peer {
         }
     }
 
-    /// Closes all share group memberships of a node whose stream has ended, which releases the
-    /// members' records.
+    /// Closes all memberships in shared subscriptions of a node whose stream has ended, which
+    /// releases the members' records.
     pub(super) fn lose(&self, coordinator: &Coordinator) {
         let members = std::mem::take(&mut *self.members.lock());
         for (group, member) in members.into_values() {

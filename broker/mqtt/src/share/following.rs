@@ -1,4 +1,4 @@
-//! Follows the log for a share group.
+//! Follows the log for a shared subscription.
 //!
 //! The group's follower stays behind while no member has credit. The ledger knows which records are
 //! still to be handed out, so releasing a record moves the follower back to that record.
@@ -26,20 +26,20 @@ use crate::{
     trie::Trie,
 };
 
-/// The share groups that this node coordinates and that currently read the log, indexed by topic
-/// filter.
+/// The shared subscriptions that this node coordinates and that currently read the log, indexed by
+/// topic filter.
 pub(crate) type GroupTrie = RwLock<Trie<Arc<Group>>>;
 
-/// The matching records that a dispatcher collects from one batch for each share group.
+/// The matching records that a dispatcher collects from one batch for each shared subscription.
 #[derive(Default)]
 pub(crate) struct GroupPlan {
-    /// The index of each share group's list of records in `groups`, by the group's number.
+    /// The index of each shared subscription's list of records in `groups`, by the group's number.
     places: FxHashMap<u64, usize>,
     groups: Vec<(Arc<Group>, Vec<Candidate>)>,
 }
 
-/// The origin of the records that a share group is offered: live from a partition's dispatcher, or
-/// the group's own catch-up read.
+/// The origin of the records that a shared subscription is offered: live from a partition's
+/// dispatcher, or the group's own catch-up read.
 enum OfferSource<'a> {
     Tail(&'a TailPosition),
     Read(PartitionId, std::ops::Range<Offset>),
@@ -48,7 +48,7 @@ enum OfferSource<'a> {
 // === impl GroupPlan ===
 
 impl GroupPlan {
-    /// Adds `record` to the batch that is offered to a share group whose filter matches.
+    /// Adds `record` to the batch that is offered to a shared subscription whose filter matches.
     pub(crate) fn add(&mut self, group: &Arc<Group>, record: &mut MatchedRecord<'_>) {
         let place = *self.places.entry(group.number).or_insert_with(|| {
             self.groups.push((group.clone(), Vec::new()));
@@ -59,7 +59,7 @@ impl GroupPlan {
         self.groups[place].1.push(candidate);
     }
 
-    /// Offers the collected records to each share group, which assigns them to members.
+    /// Offers the collected records to each shared subscription, which assigns them to members.
     pub(crate) fn hand_over(&mut self, image: &Image, tail: &TailPosition) {
         self.places.clear();
         for (group, candidates) in self.groups.drain(..) {
@@ -76,8 +76,8 @@ impl GroupPlan {
 // === impl Group ===
 
 impl Group {
-    /// Makes the share group start reading the Kafka topics that its filter may match, unless the
-    /// group already does.
+    /// Makes the shared subscription start reading the Kafka topics that its filter may match,
+    /// unless the group already does.
     pub(super) fn follow(self: &Arc<Self>, trie: &GroupTrie) {
         let start = match &*self.state.lock() {
             state if state.is_following => return,
@@ -101,7 +101,7 @@ impl Group {
         }
     }
 
-    /// Makes the share group stop reading the log, and removes its filter from the trie.
+    /// Makes the shared subscription stop reading the log, and removes its filter from the trie.
     pub(super) fn unfollow(&self, trie: &GroupTrie) {
         {
             let state = &mut *self.state.lock();
@@ -118,8 +118,8 @@ impl Group {
         }
     }
 
-    /// Makes the share group read the partitions of a Kafka topic, if the group's filter may match
-    /// the topic.
+    /// Makes the shared subscription read the partitions of a Kafka topic, if the group's filter
+    /// may match the topic.
     pub(super) fn follow_topic(&self, image: &Image, topic: &Topic, start: StartAt) {
         let deliverer = &self.deliverer;
         let filter = filter_of(&self.name);
@@ -156,8 +156,8 @@ impl Group {
         self.resume(state);
     }
 
-    /// Makes the share group stop reading the Kafka topics for which `keep` returns false, and
-    /// forgets the partitions of deleted topics.
+    /// Makes the shared subscription stop reading the Kafka topics for which `keep` returns false,
+    /// and forgets the partitions of deleted topics.
     pub(super) fn retain_topics(&self, image: &Image, keep: impl Fn(TopicId) -> bool) {
         let state = &mut *self.state.lock();
         state.retain_topics(&keep);
@@ -166,8 +166,8 @@ impl Group {
         self.resume(state);
     }
 
-    /// Reads the log for the share group whenever the group is behind and a member has credit.
-    /// Never returns.
+    /// Reads the log for the shared subscription whenever the group is behind and a member has
+    /// credit. Never returns.
     pub(super) async fn catch_up(&self) {
         let env = &self.deliverer.core.env;
         let filters = ReadFilters::new([filter_of(&self.name)].into_iter());
@@ -183,8 +183,8 @@ impl Group {
         }
     }
 
-    /// Assigns the records left from the share group's last read to members. Returns the group's
-    /// next read of the log, if a member has credit left.
+    /// Assigns the records left from the shared subscription's last read to members. Returns the
+    /// group's next read of the log, if a member has credit left.
     fn next_read(&self) -> NextRead {
         let core = &self.deliverer.core;
         let image = core.image();
@@ -265,8 +265,8 @@ impl Group {
         Some(found)
     }
 
-    /// Assigns the records of a log read that began at `from` to the share group's members, and
-    /// keeps the records for which no member has credit.
+    /// Assigns the records of a log read that began at `from` to the shared subscription's members,
+    /// and keeps the records for which no member has credit.
     fn offer_read(
         &self,
         state: &mut GroupState,
@@ -281,8 +281,8 @@ impl Group {
         Some(advance)
     }
 
-    /// Assigns records to the share group's members, as far as their credit reaches. Returns `None`
-    /// if the records do not begin at the group's position in the log.
+    /// Assigns records to the shared subscription's members, as far as their credit reaches.
+    /// Returns `None` if the records do not begin at the group's position in the log.
     fn offer<'c>(
         &self,
         state: &mut GroupState,
@@ -357,8 +357,8 @@ impl Group {
     }
 }
 
-/// Handles a record that the ACLs let no connected member of the share group read. The record is
-/// skipped, or kept for an absent member that may be allowed.
+/// Handles a record that the ACLs let no connected member of the shared subscription read. The
+/// record is skipped, or kept for an absent member that may be allowed.
 fn deny(
     deliverer: &Deliverer,
     ledger: &mut mainstem_broker_core::share::Ledger,
@@ -383,23 +383,23 @@ fn deny(
 // === impl GroupState ===
 
 impl GroupState {
-    /// Returns the client id under which the share group's dropped messages are logged, which is
-    /// that of the first member.
+    /// Returns the client id under which the shared subscription's dropped messages are logged,
+    /// which is that of the first member.
     fn client_id(&self) -> Arc<str> {
         let first = self.members.iter().next();
         first.map_or_else(Arc::default, |member| member.client_id.clone())
     }
 
-    /// Advances the share group's ledger past the records that the dispatchers have passed without
-    /// a match.
+    /// Advances the shared subscription's ledger past the records that the dispatchers have passed
+    /// without a match.
     pub(super) fn skip_passed(&mut self) {
         for (partition, next) in self.follower.at_tail() {
             self.ledger.skip_to(partition, next);
         }
     }
 
-    /// Switches the share group from live delivery to reading the log itself in a partition. Call
-    /// this before a record that the group has passed becomes available again.
+    /// Switches the shared subscription from live delivery to reading the log itself in a
+    /// partition. Call this before a record that the group has passed becomes available again.
     pub(super) fn fall_behind(&mut self, partition: PartitionId) {
         if let Some(next) = self.follower.fall_behind(partition) {
             self.ledger.skip_to(partition, next);
@@ -407,7 +407,8 @@ impl GroupState {
         self.rewound.insert(partition);
     }
 
-    /// Moves the share group's read position back to the records that members have released.
+    /// Moves the shared subscription's read position back to the records that members have
+    /// released.
     fn rewind_follower(&mut self) {
         while let Some(partition) = self.rewound.pop_first() {
             if let Some(next) = self.ledger.fetch_offset(partition) {
@@ -416,8 +417,8 @@ impl GroupState {
         }
     }
 
-    /// Makes the share group offer the records again that were kept because no member could read
-    /// them.
+    /// Makes the shared subscription offer the records again that were kept because no member could
+    /// read them.
     pub(super) fn release_kept(&mut self) {
         for partition in self.ledger.keeping() {
             self.fall_behind(partition);
@@ -432,8 +433,8 @@ impl GroupState {
         self.follower.forget(keep);
     }
 
-    /// Returns the share group's lag: the number of log records, matching or not, that the group
-    /// has yet to read, summed over the partitions.
+    /// Returns the shared subscription's lag: the number of log records, matching or not, that the
+    /// group has yet to read, summed over the partitions.
     pub(super) fn lag(&self) -> i64 {
         let lags = self.follower.behind().filter_map(|(tail, _)| {
             let from = self.ledger.fetch_offset(tail.partition())?;

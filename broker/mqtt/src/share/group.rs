@@ -1,4 +1,4 @@
-//! One share group at the coordinator: the group's state, and the handling of the members'
+//! One shared subscription at the coordinator: the group's state, and the handling of the members'
 //! requests.
 
 use std::{
@@ -28,57 +28,58 @@ use crate::{
     limits::{SHARE_OUTSTANDING_MAX, SHARE_REJOIN_WAIT},
 };
 
-/// An MQTT share group at its coordinator, for as long as this node coordinates the group without a
-/// break.
+/// A shared subscription at its coordinator, for as long as this node coordinates the group without
+/// a break.
 pub(crate) struct Group {
-    /// The share group's id in the trie of group filters, unique at this node.
+    /// The shared subscription's id in the trie of group filters, unique at this node.
     pub(crate) number: u64,
-    /// The share group's name and topic filter, as `{group}/{filter}`.
+    /// The shared subscription's name and topic filter, as `{group}/{filter}`.
     pub(crate) name: Arc<str>,
     pub(crate) strategy: ShareStrategy,
     pub(super) term: CoordinatorTerm,
     pub(super) deliverer: Arc<Deliverer>,
     pub(super) state: Mutex<GroupState>,
-    /// Wakes the share group's loop that admits members and writes checkpoints.
+    /// Wakes the shared subscription's loop that admits members and writes checkpoints.
     pub(super) changed: Notify,
-    /// Wakes the share group's loop that reads the log to catch up.
+    /// Wakes the shared subscription's loop that reads the log to catch up.
     pub(super) readable: Notify,
-    /// Held while a checkpoint of the share group is built and enqueued, so that checkpoints are
-    /// written in order.
+    /// Held while a checkpoint of the shared subscription is built and enqueued, so that
+    /// checkpoints are written in order.
     pub(super) writing: tokio::sync::Mutex<()>,
-    /// Cancelled when this node stops coordinating the share group, which ends the group's task.
+    /// Cancelled when this node stops coordinating the shared subscription, which ends the group's
+    /// task.
     pub(super) ended: CancellationToken,
 }
 
 pub(super) struct GroupState {
     pub(super) ledger: Ledger,
-    /// The Kafka transactions that were open when the share group began. The group starts early
-    /// enough to get them whole.
+    /// The Kafka transactions that were open when the shared subscription began. The group starts
+    /// early enough to get them whole.
     pub(super) in_progress: InProgress,
-    /// True if the share group has a position in the log, because it has been loaded or created and
-    /// not removed.
+    /// True if the shared subscription has a position in the log, because it has been loaded or
+    /// created and not removed.
     pub(super) exists: bool,
-    /// True if the share group has had a connected member ever since creation, so that no QoS 0
-    /// message is skipped.
+    /// True if the shared subscription has had a connected member ever since creation, so that no
+    /// QoS 0 message is skipped.
     pub(super) is_new: bool,
-    /// The members that have asked to join the share group, and wait to be admitted.
+    /// The members that have asked to join the shared subscription, and wait to be admitted.
     pub(super) joining: Vec<Consumer>,
     pub(super) members: Assignor,
     pub(super) takes: Takes,
-    /// The nodes whose members have lost contact with the share group and may join again, each with
-    /// the time until which the group is kept for them.
+    /// The nodes whose members have lost contact with the shared subscription and may join again,
+    /// each with the time until which the group is kept for them.
     pub(super) expected: BTreeMap<Node, Duration>,
-    /// True while the share group reads the log, and its filter is in the trie that dispatchers
-    /// match records against.
+    /// True while the shared subscription reads the log, and its filter is in the trie that
+    /// dispatchers match records against.
     pub(super) is_following: bool,
     pub(super) follower: LogFollower,
-    /// The partitions in which the share group has yet to move its read position back to records
-    /// that members have released.
+    /// The partitions in which the shared subscription has yet to move its read position back to
+    /// records that members have released.
     pub(super) rewound: BTreeSet<PartitionId>,
-    /// The records of the share group's last log read that are still unassigned, because no member
-    /// had credit.
+    /// The records of the shared subscription's last log read that are still unassigned, because no
+    /// member had credit.
     pub(super) prefetched: Option<Prefetched>,
-    /// True if the share group's position or members have changed since the group's last
+    /// True if the shared subscription's position or members have changed since the group's last
     /// checkpoint, so that another checkpoint is needed.
     pub(super) is_dirty: bool,
 }
@@ -86,7 +87,8 @@ pub(super) struct GroupState {
 // === impl Group ===
 
 impl Group {
-    /// Creates a share group at its coordinator, and starts the task that loads and runs the group.
+    /// Creates a shared subscription at its coordinator, and starts the task that loads and runs
+    /// the group.
     pub(super) fn start(
         coordinator: &Arc<Coordinator>,
         name: Arc<str>,
@@ -120,7 +122,7 @@ impl Group {
             ended: coordinator.core.stop.child_token(),
         });
         let running = lifecycle::run(coordinator.clone(), group.clone());
-        coordinator.core.spawn("mqtt share group", running);
+        coordinator.core.spawn("mqtt shared subscription", running);
         group
     }
 
@@ -129,8 +131,8 @@ impl Group {
         self.changed.notify_one();
     }
 
-    /// Applies a member's request to the share group: credit, rewind, acknowledgement or release of
-    /// records, leave, or close.
+    /// Applies a member's request to the shared subscription: credit, rewind, acknowledgement or
+    /// release of records, leave, or close.
     pub(super) fn handle(&self, coordinator: &Coordinator, member: MemberId, request: Request) {
         let state = &mut *self.state.lock();
         match request {
@@ -164,8 +166,8 @@ impl Group {
         self.resume(state);
     }
 
-    /// Removes a member from the share group, whether admitted or still joining. Returns the member
-    /// if it was admitted and taking records.
+    /// Removes a member from the shared subscription, whether admitted or still joining. Returns
+    /// the member if it was admitted and taking records.
     fn remove_member(&self, state: &mut GroupState, member: MemberId) -> Option<Consumer> {
         state.joining.retain(|joining| joining.id != member);
         state.is_dirty = true;
@@ -201,8 +203,8 @@ impl Group {
         }
     }
 
-    /// Resumes the share group's reading of the log if the group is behind, after a change of
-    /// credit or members.
+    /// Resumes the shared subscription's reading of the log if the group is behind, after a change
+    /// of credit or members.
     pub(super) fn resume(&self, state: &mut GroupState) {
         state.follower.resume();
         if !state.follower.is_caught_up() {
@@ -246,8 +248,8 @@ impl Group {
         self.resume(state);
     }
 
-    /// Ends the share group at this node if the node is no longer the coordinator. A node's own
-    /// group from below feature level 2 first hands its position over.
+    /// Ends the shared subscription at this node if the node is no longer the coordinator. A node's
+    /// own group from below feature level 2 first hands its position over.
     pub(super) fn check_term(&self, coordinator: &Coordinator) {
         match self.term {
             term if term.holds(coordinator) => {}
@@ -291,8 +293,8 @@ impl std::fmt::Debug for Group {
 // === impl GroupState ===
 
 impl GroupState {
-    /// Keeps the share group and its position for a limited time, so that the members that `node`
-    /// may have can join again.
+    /// Keeps the shared subscription and its position for a limited time, so that the members that
+    /// `node` may have can join again.
     pub(super) fn expect(&mut self, coordinator: &Coordinator, node: Node) {
         let deadline = coordinator.core.env.now() + SHARE_REJOIN_WAIT;
         self.expected.insert(node, deadline);

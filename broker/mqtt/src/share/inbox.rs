@@ -21,9 +21,9 @@ use crate::{
     },
 };
 
-/// Tells the share groups of a session how many more messages the session can take, for each
-/// membership that has used some credit. The inbox must have room, and `free` is the number of free
-/// slots in the connection's in-flight window.
+/// Tells the shared subscriptions of a session how many more messages the session can take, for
+/// each membership that has used some credit. The inbox must have room, and `free` is the number of
+/// free slots in the connection's in-flight window.
 pub(crate) fn renew_credit(inbox: &mut Inbox, free: usize) {
     if inbox.uncredited.is_empty() {
         return;

@@ -30,29 +30,29 @@ use super::{
 };
 use crate::limits::{RETRY_PAUSE, SHARE_OPEN_WAIT, SHARE_OUTSTANDING_MAX, SHARE_SWEEP_INTERVAL};
 
-/// The task that loads one share group at the coordinator, admits members, writes checkpoints and
-/// finally removes the group.
+/// The task that loads one shared subscription at the coordinator, admits members, writes
+/// checkpoints and finally removes the group.
 struct Lifecycle<'a> {
     coordinator: &'a Arc<Coordinator>,
     group: &'a Arc<Group>,
     registry: &'a GroupRegistry,
     is_loaded: bool,
-    /// The kinds of the share group's records that may exist in `__mqtt_sessions`, and that the
-    /// next checkpoint must replace or delete.
+    /// The kinds of the shared subscription's records that may exist in `__mqtt_sessions`, and that
+    /// the next checkpoint must replace or delete.
     stored: BTreeSet<GroupRecordKind>,
-    /// The members' nodes that the share group's stored checkpoint is sure to name. Only members at
-    /// these nodes may be admitted without a new checkpoint.
+    /// The members' nodes that the shared subscription's stored checkpoint is sure to name. Only
+    /// members at these nodes may be admitted without a new checkpoint.
     stored_nodes: BTreeSet<Node>,
-    /// The offset of `__mqtt_sessions` below which the share group's stored records are merged into
-    /// the group's ledger.
+    /// The offset of `__mqtt_sessions` below which the shared subscription's stored records are
+    /// merged into the group's ledger.
     merged_to: Offset,
-    /// The node's monotonic time at which the share group's next checkpoint is due. `None` while no
-    /// change is waiting.
+    /// The node's monotonic time at which the shared subscription's next checkpoint is due. `None`
+    /// while no change is waiting.
     checkpoint_at: Option<Duration>,
 }
 
-/// Runs a share group at the coordinator, with its membership, checkpoints and log reads, until the
-/// group ends.
+/// Runs a shared subscription at the coordinator, with its membership, checkpoints and log reads,
+/// until the group ends.
 pub(super) async fn run(coordinator: Arc<Coordinator>, group: Arc<Group>) {
     let lifecycle = Lifecycle {
         coordinator: &coordinator,
@@ -90,16 +90,16 @@ impl Lifecycle<'_> {
                 Err(code) => {
                     let group = &group.name;
                     let reason = code.name();
-                    tracing::debug!(%group, reason, "failed to update share group; retrying");
+                    tracing::debug!(%group, reason, "failed to update shared subscription; retrying");
                     env.sleep(RETRY_PAUSE).await;
                 }
             }
         }
     }
 
-    /// Does the share group's pending work once: loading, answering requests for QoS 2 messages,
-    /// admitting members and checkpointing. `Break` means that the group has ended, and `Continue`
-    /// carries the longest time that the loop may wait for a change.
+    /// Does the shared subscription's pending work once: loading, answering requests for QoS 2
+    /// messages, admitting members and checkpointing. `Break` means that the group has ended, and
+    /// `Continue` carries the longest time that the loop may wait for a change.
     async fn step(&mut self) -> Result<ControlFlow<(), Option<Duration>>, ErrorCode> {
         let coordinator = self.coordinator;
         let group = self.group;
@@ -183,13 +183,13 @@ impl Lifecycle<'_> {
                 .restore(&value, self.coordinator.core.env.now())
                 .is_none()
         {
-            tracing::error!(group = %name, "failed to decode the takes of a share group");
+            tracing::error!(group = %name, "failed to decode the takes of a shared subscription");
         }
         if !state.expected.is_empty() {
             self.coordinator.metrics.failovers.inc();
             tracing::warn!(
                 group = %name,
-                "resumed share group from its checkpoint; QoS 1 messages may repeat"
+                "resumed shared subscription from its checkpoint; QoS 1 messages may repeat"
             );
         }
         let image = self.coordinator.core.image();
@@ -199,8 +199,8 @@ impl Lifecycle<'_> {
         Ok(())
     }
 
-    /// Merges stored checkpoints of the share group into the ledger, so that delivery restarts at
-    /// or below the position of each.
+    /// Merges stored checkpoints of the shared subscription into the ledger, so that delivery
+    /// restarts at or below the position of each.
     fn merge(&mut self, records: Vec<GroupRecord>) {
         let state = &mut *self.group.state.lock();
         for GroupRecord {
@@ -236,8 +236,8 @@ impl Lifecycle<'_> {
         }
     }
 
-    /// Answers all waiting requests of sessions for the share group's QoS 2 messages, after one
-    /// checkpoint. That write also proves that no other node coordinates the group by now.
+    /// Answers all waiting requests of sessions for the shared subscription's QoS 2 messages, after
+    /// one checkpoint. That write also proves that no other node coordinates the group by now.
     async fn answer_takes(&mut self) -> Result<(), ErrorCode> {
         let group = self.group;
         let registry = self.registry;
@@ -268,8 +268,8 @@ impl Lifecycle<'_> {
         Ok(())
     }
 
-    /// Stops keeping the share group for the members of nodes that have restarted or stayed away.
-    /// Returns whether no expected node is left.
+    /// Stops keeping the shared subscription for the members of nodes that have restarted or stayed
+    /// away. Returns whether no expected node is left.
     fn forget_gone_nodes(&self) -> bool {
         let image = self.coordinator.core.image();
         let now = self.coordinator.core.env.now();
@@ -317,8 +317,8 @@ impl Lifecycle<'_> {
         true
     }
 
-    /// Admits the members that wait to join the share group. A group that does not exist yet begins
-    /// at the present ends of the log.
+    /// Admits the members that wait to join the shared subscription. A group that does not exist
+    /// yet begins at the present ends of the log.
     async fn admit(&mut self, exists: bool) -> Result<(), ErrorCode> {
         let coordinator = self.coordinator;
         let group = self.group;
@@ -387,8 +387,8 @@ impl Lifecycle<'_> {
         let _ = core.env.timeout(SHARE_OPEN_WAIT, opening).await;
     }
 
-    /// Writes a checkpoint of the share group if one is due. Returns the time until the next
-    /// checkpoint, if there are unwritten changes.
+    /// Writes a checkpoint of the shared subscription if one is due. Returns the time until the
+    /// next checkpoint, if there are unwritten changes.
     async fn checkpoint_when_due(&mut self) -> Result<Option<Duration>, ErrorCode> {
         let is_due = |group: &Group| {
             let state = group.state.lock();
@@ -455,8 +455,9 @@ impl Lifecycle<'_> {
         Ok(())
     }
 
-    /// Stores the position of a share group that this node ran only for its own members, so that
-    /// the cluster-wide coordinator can continue from there after the feature level has risen to 2.
+    /// Stores the position of a shared subscription that this node ran only for its own members, so
+    /// that the cluster-wide coordinator can continue from there after the feature level has risen
+    /// to 2.
     async fn hand_over(&self) -> Result<(), ErrorCode> {
         let group = self.group;
         if group.term != CoordinatorTerm::Node || !group.state.lock().exists {
@@ -472,8 +473,8 @@ impl Lifecycle<'_> {
 // === impl Group ===
 
 impl Group {
-    /// Builds a checkpoint of the share group: the progress in each partition, the nodes with
-    /// members, and the open transactions. The group then counts as unchanged.
+    /// Builds a checkpoint of the shared subscription: the progress in each partition, the nodes
+    /// with members, and the open transactions. The group then counts as unchanged.
     fn snapshot(&self) -> Checkpoint {
         let state = &mut *self.state.lock();
         state.skip_passed();
@@ -493,8 +494,8 @@ impl Group {
         }
     }
 
-    /// Returns the kind of record in which the share group's checkpoint is stored. Returns `None`
-    /// for a node's own group without persistent members, which does not outlive the node.
+    /// Returns the kind of record in which the shared subscription's checkpoint is stored. Returns
+    /// `None` for a node's own group without persistent members, which does not outlive the node.
     fn checkpoint_kind(&self, coordinator: &Coordinator) -> Option<GroupRecordKind> {
         let has_subscribers = || coordinator.registry.has_subscribers(&self.name);
         match self.term {
@@ -508,9 +509,9 @@ impl Group {
         KeyValue { key, value }
     }
 
-    /// Enqueues a share group's records for `__mqtt_sessions`. A cluster-wide coordinator appends
-    /// only while it still leads the group's partition. The returned future waits until the records
-    /// are durable.
+    /// Enqueues a shared subscription's records for `__mqtt_sessions`. A cluster-wide coordinator
+    /// appends only while it still leads the group's partition. The returned future waits until the
+    /// records are durable.
     async fn append(
         &self,
         coordinator: &Coordinator,
@@ -530,8 +531,8 @@ impl Group {
         Ok(Box::pin(async { enqueued.await.map(drop) }))
     }
 
-    /// Enqueues a last checkpoint of the share group as the node stops, without which the next
-    /// coordinator would repeat more messages.
+    /// Enqueues a last checkpoint of the shared subscription as the node stops, without which the
+    /// next coordinator would repeat more messages.
     pub(super) async fn checkpoint_at_close(&self, coordinator: &Coordinator) {
         let _order = self.writing.lock().await;
         let has_changed = {

@@ -1,4 +1,4 @@
-//! A member: one connected session in one share group, as seen at the session's node.
+//! A member: one connected session in one shared subscription, as seen at the session's node.
 
 use std::{
     collections::BTreeMap,
@@ -14,18 +14,18 @@ use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
 use super::{
-    name::ShareGroup,
+    name::SharedFilter,
     outbox::Outbox,
     protocol::{Amount, Assigned, JoinId, Request},
 };
 use crate::{rules::Rules, session::records::Options};
 
-/// The MQTT session of a share group member. The session's queue refers to members, so members know
-/// the session only through this trait.
+/// The MQTT session of a shared subscription member. The session's queue refers to members, so
+/// members know the session only through this trait.
 pub(super) trait MemberSession: Send + Sync {
-    /// Queues the records that a share group has assigned to the session, as far as the ACLs allow
-    /// and they fit. `id` names the member's attempt to join, and `sequence` is the number of
-    /// records that were sent under that id before.
+    /// Queues the records that a shared subscription has assigned to the session, as far as the
+    /// ACLs allow and they fit. `id` names the member's attempt to join, and `sequence` is the
+    /// number of records that were sent under that id before.
     fn receive(
         &self,
         member: &Arc<Member>,
@@ -35,28 +35,29 @@ pub(super) trait MemberSession: Send + Sync {
         records: Vec<Assigned>,
     );
 
-    /// Under the session's lock, ends the share group membership attempt `id` and discards the
-    /// messages queued from it. Returns whether the member has to join again.
+    /// Under the session's lock, ends the shared subscription membership attempt `id` and discards
+    /// the messages queued from it. Returns whether the member has to join again.
     fn close_route(&self, member: &Member, id: JoinId) -> bool;
 }
 
-/// A session's membership in a share group, at the session's node. Queued and in-flight deliveries
-/// keep the member alive after it has left. When the member is dropped, the coordinator releases
-/// every record that the member still holds.
+/// A session's membership in a shared subscription, at the session's node. Queued and in-flight
+/// deliveries keep the member alive after it has left. When the member is dropped, the coordinator
+/// releases every record that the member still holds.
 pub(crate) struct Member {
-    /// The share group member's id, which is unique in this process.
+    /// The shared subscription member's id, which is unique in this process.
     pub(crate) number: u64,
-    pub(super) group: Arc<ShareGroup>,
+    pub(super) group: Arc<SharedFilter>,
     pub(super) session: Weak<dyn MemberSession>,
     client_id: Arc<str>,
-    /// The most messages and bytes that the member may request from the share group at once, given
-    /// the size of the session's queue.
+    /// The most messages and bytes that the member may request from the shared subscription at
+    /// once, given the size of the session's queue.
     queue: Amount,
-    /// The client's Receive Maximum, which also limits the member's credit with the share group.
-    /// `None` unless the strategy can give a record to another member instead.
+    /// The client's Receive Maximum, which also limits the member's credit with the shared
+    /// subscription. `None` unless the strategy can give a record to another member instead.
     window: Option<u64>,
     pub(super) state: Mutex<MemberState>,
-    /// True once the share group's coordinator has admitted the member's current attempt to join.
+    /// True once the shared subscription's coordinator has admitted the member's current attempt to
+    /// join.
     pub(super) is_joined: watch::Sender<bool>,
 }
 
@@ -66,16 +67,16 @@ pub(super) struct MemberState {
     pub(super) route: Option<MemberRoute>,
 }
 
-/// A share group member's connection to the group's coordinator, for one attempt to join.
+/// A shared subscription member's connection to the group's coordinator, for one attempt to join.
 pub(super) struct MemberRoute {
     pub(super) link: Arc<CoordinatorLink>,
     pub(super) id: JoinId,
     pub(super) received: Amount,
-    /// True if the session has listed the member as needing to grant the share group new credit
-    /// once the queue has room.
+    /// True if the session has listed the member as needing to grant the shared subscription new
+    /// credit once the queue has room.
     pub(super) is_uncredited: bool,
-    /// The number of messages that the member has offered to take from the share group since it
-    /// last received any.
+    /// The number of messages that the member has offered to take from the shared subscription
+    /// since it last received any.
     pub(super) credit: u64,
 }
 
@@ -87,7 +88,7 @@ impl Member {
         number: u64,
         session: Weak<dyn MemberSession>,
         client_id: Arc<str>,
-        group: Arc<ShareGroup>,
+        group: Arc<SharedFilter>,
         options: Options,
         window: usize,
     ) -> Self {
@@ -112,15 +113,15 @@ impl Member {
         }
     }
 
-    /// Returns the client's Receive Maximum if it limits the member's credit with the share group.
-    /// A subscription of QoS 0 has no such limit.
+    /// Returns the client's Receive Maximum if it limits the member's credit with the shared
+    /// subscription. A subscription of QoS 0 has no such limit.
     fn window(&self, options: Options) -> Option<u64> {
         self.window.filter(|_| options.qos > QoS::AtMostOnce)
     }
 
-    /// Tells the share group that the member can take `room` more messages, within the `free` slots
-    /// of the client's in-flight window. Returns whether more credit is due when the window opens
-    /// further.
+    /// Tells the shared subscription that the member can take `room` more messages, within the
+    /// `free` slots of the client's in-flight window. Returns whether more credit is due when the
+    /// window opens further.
     pub(super) fn renew(&self, room: u64, free: u64) -> bool {
         let mut state = self.state.lock();
         let window = self.window(state.options);
@@ -146,8 +147,8 @@ impl Member {
         self.group.admits(rights)
     }
 
-    /// Tells the share group that the member has finished with a record, so that the record is not
-    /// assigned again.
+    /// Tells the shared subscription that the member has finished with a record, so that the record
+    /// is not assigned again.
     pub(crate) fn acknowledge(&self, partition: PartitionId, offset: Offset) {
         self.settle(Outcome::Acknowledged, (partition, offset));
     }
@@ -158,8 +159,8 @@ impl Member {
         self.settle(Outcome::Released, (partition, offset));
     }
 
-    /// Reports to the share group's coordinator whether a record is acknowledged or released. If
-    /// the member has lost the coordinator, the record is released already.
+    /// Reports to the shared subscription's coordinator whether a record is acknowledged or
+    /// released. If the member has lost the coordinator, the record is released already.
     fn settle(&self, outcome: Outcome, record: (PartitionId, Offset)) {
         if let Some(route) = &self.state.lock().route {
             route.link.settle(route.id, outcome, record);
@@ -170,8 +171,8 @@ impl Member {
         self.state.lock().options = options;
     }
 
-    /// Asks the coordinator behind `link` to admit the member to the share group, unless the member
-    /// has left or has already asked.
+    /// Asks the coordinator behind `link` to admit the member to the shared subscription, unless
+    /// the member has left or has already asked.
     pub(super) fn join(self: &Arc<Self>, link: Arc<CoordinatorLink>, id: JoinId) {
         let mut state = self.state.lock();
         if state.has_left || state.route.is_some() {
@@ -197,7 +198,8 @@ impl Member {
         });
     }
 
-    /// Notes that the share group's coordinator has admitted the member's attempt to join, `id`.
+    /// Notes that the shared subscription's coordinator has admitted the member's attempt to join,
+    /// `id`.
     pub(super) fn confirm(&self, id: JoinId) {
         let state = self.state.lock();
         if state.route.as_ref().is_some_and(|route| route.id == id) {
@@ -205,23 +207,23 @@ impl Member {
         }
     }
 
-    /// Returns the coordinator node that the share group member has asked to join, and the id of
-    /// that attempt.
+    /// Returns the coordinator node that the shared subscription member has asked to join, and the
+    /// id of that attempt.
     pub(super) fn coordinator(&self) -> Option<(BrokerId, JoinId)> {
         let state = self.state.lock();
         let route = state.route.as_ref()?;
         Some((route.link.node, route.id))
     }
 
-    /// Returns the share group member's channel to the coordinator, and the id of the member's
-    /// current attempt to join. Returns `None` while the member has no coordinator.
+    /// Returns the shared subscription member's channel to the coordinator, and the id of the
+    /// member's current attempt to join. Returns `None` while the member has no coordinator.
     pub(super) fn link(&self) -> Option<(Arc<CoordinatorLink>, JoinId)> {
         let state = self.state.lock();
         let route = state.route.as_ref()?;
         Some((route.link.clone(), route.id))
     }
 
-    /// Returns the name of the member's share group, as `{group}/{filter}`.
+    /// Returns the name of the member's shared subscription, as `{group}/{filter}`.
     pub(crate) fn group_name(&self) -> &Arc<str> {
         &self.group.name
     }
@@ -234,8 +236,8 @@ impl Member {
         }
     }
 
-    /// Ends the member's attempt `id` to be in the share group, and discards the records queued
-    /// from it, which the group assigns again. Returns whether the member has to join again.
+    /// Ends the member's attempt `id` to be in the shared subscription, and discards the records
+    /// queued from it, which the group assigns again. Returns whether the member has to join again.
     pub(super) fn close_route(&self, id: JoinId) -> bool {
         match self.session.upgrade() {
             Some(session) => session.close_route(self, id),
@@ -243,8 +245,9 @@ impl Member {
         }
     }
 
-    /// Ends the member's attempt `id` to be in the share group, and returns whether the member has
-    /// to join again. `discard` runs under the member's lock, if `id` was the current attempt.
+    /// Ends the member's attempt `id` to be in the shared subscription, and returns whether the
+    /// member has to join again. `discard` runs under the member's lock, if `id` was the current
+    /// attempt.
     pub(super) fn drop_route(&self, id: JoinId, discard: impl FnOnce()) -> bool {
         let mut state = self.state.lock();
         if state.route.take_if(|route| route.id == id).is_none() {
@@ -277,13 +280,13 @@ impl Drop for MemberRoute {
     }
 }
 
-/// The channel from this node's share group members to one coordinator node.
+/// The channel from this node's shared subscription members to one coordinator node.
 pub(super) struct CoordinatorLink {
     pub(super) node: BrokerId,
     pub(super) outbox: Outbox<Request>,
     pub(super) members: Mutex<BTreeMap<JoinId, Weak<Member>>>,
-    /// The sessions' requests for QoS 2 messages of share groups that wait for the coordinator's
-    /// answer, by request id.
+    /// The sessions' requests for QoS 2 messages of shared subscriptions that wait for the
+    /// coordinator's answer, by request id.
     pub(super) takes: Mutex<BTreeMap<JoinId, oneshot::Sender<bool>>>,
 }
 
@@ -299,9 +302,9 @@ impl CoordinatorLink {
         }
     }
 
-    /// Queues a report to the share group's coordinator that a record is acknowledged, released or
-    /// declined. The report joins the previous request if that request still waits and is of the
-    /// same kind.
+    /// Queues a report to the shared subscription's coordinator that a record is acknowledged,
+    /// released or declined. The report joins the previous request if that request still waits and
+    /// is of the same kind.
     pub(super) fn settle(&self, id: JoinId, outcome: Outcome, record: (PartitionId, Offset)) {
         if let Some((last, Request::Settle(same, records))) = self.outbox.waiting.lock().last_mut()
             && (*last, *same) == (id, outcome)

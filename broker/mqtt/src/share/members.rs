@@ -15,7 +15,7 @@ use tokio::sync::{Notify, oneshot, watch};
 
 use super::{
     member::{CoordinatorLink, Member},
-    name::ShareGroup,
+    name::SharedFilter,
     protocol::{Event, JoinId, Request, is_cluster_wide},
     transport,
 };
@@ -28,34 +28,34 @@ use crate::{
     },
 };
 
-/// The share group memberships of this node's connected sessions, and the channels to the groups'
-/// coordinators.
+/// The memberships in shared subscriptions of this node's connected sessions, and the channels to
+/// the groups' coordinators.
 pub(crate) struct Members {
     pub(super) core: Arc<Core>,
     sessions: Arc<Sessions>,
     table: Mutex<MemberTable>,
-    /// Wakes the task that reconnects share group members to their coordinators.
+    /// Wakes the task that reconnects shared subscription members to their coordinators.
     rejoin: Notify,
-    /// The in-process channel to the share groups that this node itself coordinates.
+    /// The in-process channel to the shared subscriptions that this node itself coordinates.
     pub(super) local: Arc<CoordinatorLink>,
-    /// Held while the requests of this node's members to its own share groups are handled, so that
-    /// the requests stay in order.
+    /// Held while the requests of this node's members to its own shared subscriptions are handled,
+    /// so that the requests stay in order.
     pub(super) local_order: Mutex<()>,
 }
 
 #[derive(Default)]
 struct MemberTable {
-    /// The share group members that have not left, by session number and group name.
+    /// The shared subscription members that have not left, by session number and group name.
     active: BTreeMap<(u64, Arc<str>), Arc<Member>>,
-    /// The share group members that have lost their coordinator and have to join again, by member
-    /// number.
+    /// The shared subscription members that have lost their coordinator and have to join again, by
+    /// member number.
     waiting: BTreeMap<u64, Weak<Member>>,
-    /// The channels to the other nodes that coordinate share groups with members here.
+    /// The channels to the other nodes that coordinate shared subscriptions with members here.
     links: BTreeMap<BrokerId, Arc<CoordinatorLink>>,
 }
 
-/// Returns the node that coordinates the share group `name` for this node's members, or `None` if
-/// the group has no coordinator.
+/// Returns the node that coordinates the shared subscription `name` for this node's members, or
+/// `None` if the group has no coordinator.
 fn coordinator_of(sessions: &Sessions, name: &str) -> Option<BrokerId> {
     let store = &sessions.store;
     if is_cluster_wide(&sessions.core) {
@@ -65,8 +65,8 @@ fn coordinator_of(sessions: &Sessions, name: &str) -> Option<BrokerId> {
     }
 }
 
-/// Waits until the coordinators have admitted all of the share group `members`, and returns whether
-/// that happened within `limit`.
+/// Waits until the coordinators have admitted all of the shared subscription `members`, and returns
+/// whether that happened within `limit`.
 async fn all_joined(core: &Core, members: Vec<watch::Receiver<bool>>, limit: Duration) -> bool {
     if members.is_empty() {
         return true;
@@ -117,21 +117,22 @@ impl Members {
         table.active.insert(key, member);
     }
 
-    /// Waits until a subscribing session has joined the share groups among the subscriptions
-    /// `added`. Fails transiently after a timeout.
+    /// Waits until a subscribing session has joined the shared subscriptions among `added`. Fails
+    /// transiently after a timeout.
     pub(crate) async fn subscribed(
         &self,
         entry: &SessionEntry,
         added: &[Arc<Subscription>],
     ) -> Result<(), PublishError> {
         let groups = added.iter().filter_map(|each| each.group.as_ref());
-        let watch = |group: &Arc<ShareGroup>| {
+        let watch = |group: &Arc<SharedFilter>| {
             let table = self.table.lock();
             let member = table.active.get(&(entry.number, group.name.clone()))?;
             Some(member.is_joined.subscribe())
         };
         let watches = groups.filter_map(watch).collect();
-        let unavailable = || PublishError::Transient("the share group has no coordinator".into());
+        let unavailable =
+            || PublishError::Transient("the shared subscription has no coordinator".into());
         let is_joined = all_joined(&self.core, watches, SHARE_JOIN_WAIT).await;
         is_joined.then_some(()).ok_or_else(unavailable)
     }
@@ -151,7 +152,7 @@ impl Members {
 
     /// Stops new records of a group from going to a session. The session still settles the records
     /// that it holds.
-    pub(crate) fn leave(&self, entry: &SessionEntry, group: &ShareGroup) {
+    pub(crate) fn leave(&self, entry: &SessionEntry, group: &SharedFilter) {
         let key = (entry.number, group.name.clone());
         let mut table = self.table.lock();
         if let Some(member) = table.active.remove(&key) {
@@ -160,14 +161,15 @@ impl Members {
         }
     }
 
-    /// Returns the number of this node's share group members that no coordinator has admitted yet.
+    /// Returns the number of this node's shared subscription members that no coordinator has
+    /// admitted yet.
     pub(super) fn joining(&self) -> usize {
         let table = self.table.lock();
         let members = table.active.values();
         members.filter(|member| !*member.is_joined.borrow()).count()
     }
 
-    /// Applies the events that a share group coordinator has sent to this node's members.
+    /// Applies the events that a shared subscription coordinator has sent to this node's members.
     pub(super) fn handle(&self, link: &CoordinatorLink, events: Vec<(JoinId, Event)>) {
         for (id, event) in events {
             let member = link.members.lock().get(&id).and_then(Weak::upgrade);
@@ -199,8 +201,8 @@ impl Members {
         }
     }
 
-    /// Ends a member's attempt `id` to be in its share group, and schedules another attempt after a
-    /// pause.
+    /// Ends a member's attempt `id` to be in its shared subscription, and schedules another attempt
+    /// after a pause.
     fn rejoin(&self, member: &Arc<Member>, id: JoinId) {
         if member.close_route(id) {
             let mut table = self.table.lock();
@@ -232,9 +234,9 @@ impl Members {
         })
     }
 
-    /// Asks the share group of `member` to give the QoS 2 messages `records` to the member's
-    /// session alone (`takes.rs`). Returns whether the session got the records, or `None` if no
-    /// coordinator answers.
+    /// Asks the shared subscription of `member` to give the QoS 2 messages `records` to the
+    /// member's session alone (`takes.rs`). Returns whether the session got the records, or `None`
+    /// if no coordinator answers.
     pub(crate) async fn take(
         self: &Arc<Self>,
         take: &Take,
@@ -256,9 +258,9 @@ impl Members {
         Some(is_taken)
     }
 
-    /// Asks a share group whether a session's earlier request for QoS 2 messages succeeded, because
-    /// the answer has not arrived. A request that has not succeeded by then never will. Returns
-    /// `None` if no coordinator answers.
+    /// Asks a shared subscription whether a session's earlier request for QoS 2 messages succeeded,
+    /// because the answer has not arrived. A request that has not succeeded by then never will.
+    /// Returns `None` if no coordinator answers.
     pub(crate) async fn resolve(
         self: &Arc<Self>,
         take: &Take,
@@ -279,7 +281,7 @@ impl Members {
         None
     }
 
-    /// Reconnects the share group members that have lost their coordinator. Never returns.
+    /// Reconnects the shared subscription members that have lost their coordinator. Never returns.
     pub(super) async fn run(self: &Arc<Self>) {
         let retrying = async {
             loop {
@@ -336,8 +338,8 @@ impl Members {
 // === impl CoordinatorLink ===
 
 impl CoordinatorLink {
-    /// Opens the channel to the share groups that another node coordinates. Requests wait in the
-    /// outbox until the stream is open.
+    /// Opens the channel to the shared subscriptions that another node coordinates. Requests wait
+    /// in the outbox until the stream is open.
     fn open(members: &Arc<Members>, node: BrokerId) -> Arc<Self> {
         let link = Arc::new(Self::new(node));
         let owner = members.clone();
@@ -348,15 +350,15 @@ impl CoordinatorLink {
                 () = owner.core.stop.cancelled() => return,
                 _ = transport::run_link(&owner, &running) => {}
             }
-            tracing::debug!(%node, "lost the stream to a share group coordinator");
+            tracing::debug!(%node, "lost the stream to a shared subscription coordinator");
             owner.lose(&running);
         });
         link
     }
 
-    /// Sends a session's request for QoS 2 messages ([`Request::Take`]) to the share group's
-    /// coordinator. Returns whether the session got the messages, or `None` if no answer arrives in
-    /// time.
+    /// Sends a session's request for QoS 2 messages ([`Request::Take`]) to the shared
+    /// subscription's coordinator. Returns whether the session got the messages, or `None` if no
+    /// answer arrives in time.
     async fn ask(
         &self,
         members: &Members,

@@ -1,10 +1,11 @@
 //! Shared subscriptions, `$share/{group}/{filter}`: each message goes to one member in the cluster.
 //!
-//! A group has one coordinator, the leader of the `__mqtt_sessions` partition that the group's name
-//! hashes to. The coordinator follows the log as a session does, assigns records to members with
-//! credit, and checkpoints the unacknowledged records ([`mainstem_broker_core::share`]). A member's
-//! node joins the group, queues the assigned records, and reports the outcomes. Below feature level
-//! 2, each node coordinates its own members.
+//! The sessions with the same group name and filter are the members of one shared subscription,
+//! which this module calls a group for short. A group has one coordinator, the leader of the
+//! `__mqtt_sessions` partition that the group's name hashes to. The coordinator follows the log as
+//! a session does, assigns records to members with credit, and checkpoints the unacknowledged
+//! records ([`mainstem_broker_core::share`]). A member's node joins the group, queues the assigned
+//! records, and reports the outcomes. Below feature level 2, each node coordinates its own members.
 //!
 //! ```text
 //!   a member's node          between them           the coordinator's node
@@ -46,12 +47,12 @@ use std::sync::Arc;
 use self::{coordinator::Coordinator, following::GroupTrie, members::Members};
 use crate::{session::store::Sessions, starts::StartFinder};
 
-/// The shared subscriptions of one node: the share group memberships of the node's sessions, and
-/// the groups that the node coordinates.
+/// The shared subscriptions of one node: the memberships of the node's sessions, and the groups
+/// that the node coordinates.
 pub(crate) struct Shares {
-    /// The share group memberships of this node's connected sessions.
+    /// The memberships in shared subscriptions of this node's connected sessions.
     pub(crate) members: Arc<Members>,
-    /// The share groups that this node coordinates.
+    /// The shared subscriptions that this node coordinates.
     pub(crate) coordinator: Arc<Coordinator>,
     /// A lock that a test holds to stop all messages between this node's members and groups.
     #[cfg(test)]
@@ -80,7 +81,7 @@ impl Shares {
         !self.coordinator.local.outbox.waiting.lock().is_empty()
     }
 
-    /// Starts the tasks of shared subscriptions, and serves the share group members of other nodes.
+    /// Starts the tasks of shared subscriptions, and serves the members of other nodes.
     pub(crate) fn start(self: &Arc<Self>) {
         transport::serve(&self.coordinator);
         let shares = self.clone();
@@ -97,8 +98,8 @@ impl Shares {
         });
     }
 
-    /// Prepares the share groups for shutdown: applies the last reports of this node's members, and
-    /// enqueues the last checkpoints.
+    /// Prepares the shared subscriptions for shutdown: applies the last reports of this node's
+    /// members, and enqueues the last checkpoints.
     pub(crate) async fn close(&self) {
         self.flush_local();
         for group in self.coordinator.all() {
@@ -106,8 +107,8 @@ impl Shares {
         }
     }
 
-    /// Carries requests and deliveries between this node's share group members and the groups that
-    /// this node itself coordinates.
+    /// Carries requests and deliveries between this node's shared subscription members and the
+    /// groups that this node itself coordinates.
     async fn run_local(&self) {
         let link = &self.members.local;
         let peer = &self.coordinator.local;
@@ -128,8 +129,8 @@ impl Shares {
         }
     }
 
-    /// Passes the waiting requests of this node's share group members to the groups that this node
-    /// itself coordinates.
+    /// Passes the waiting requests of this node's shared subscription members to the groups that
+    /// this node itself coordinates.
     fn flush_local(&self) {
         let members = &self.members;
         let coordinator = &self.coordinator;

@@ -1,20 +1,20 @@
-//! The identity of a share group.
+//! The identity of a shared subscription.
 
 use std::sync::Arc;
 
 use mainstem_broker_mapping::topic;
 use mainstem_broker_security::MqttRights;
 
-/// The identity of an MQTT share group, which consists of the group name and the topic filter.
+/// The identity of a shared subscription, which consists of the group name and the topic filter.
 #[derive(Debug)]
-pub(crate) struct ShareGroup {
-    /// The share group's identity as `{group}/{filter}`.
+pub(crate) struct SharedFilter {
+    /// The shared subscription's identity as `{group}/{filter}`.
     pub(super) name: Arc<str>,
 }
 
-// === impl ShareGroup ===
+// === impl SharedFilter ===
 
-impl ShareGroup {
+impl SharedFilter {
     pub(crate) fn new(group: &str, filter: &str) -> Arc<Self> {
         let name = Arc::from(format!("{group}/{filter}"));
         Arc::new(Self { name })
@@ -25,13 +25,13 @@ impl ShareGroup {
         topic::split_first_level(&self.name).0
     }
 
-    /// Whether a session with these ACL rights may be a member of this share group.
+    /// Whether a session with these ACL rights may be a member of this shared subscription.
     pub(super) fn admits(&self, rights: &MqttRights) -> bool {
         rights.may_share(self.group_name(), filter_of(&self.name))
     }
 }
 
-/// Returns the topic filter of a share group whose `name` is `{group}/{filter}`.
+/// Returns the topic filter of a shared subscription whose `name` is `{group}/{filter}`.
 pub(crate) fn filter_of(name: &str) -> &str {
     name.split_once('/').map_or(name, |(_, filter)| filter)
 }

@@ -5,7 +5,7 @@ use tokio::sync::Notify;
 
 use super::protocol::JoinId;
 
-/// A queue of share group requests or events that wait to be sent to one node. Credit and
+/// A queue of shared subscription requests or events that wait to be sent to one node. Credit and
 /// [`SHARE_PEER_BYTES_MAX`] bound the queue.
 pub(super) struct Outbox<T> {
     pub(super) waiting: Mutex<Vec<(JoinId, T)>>,

@@ -1,4 +1,5 @@
-//! A copy of a share group's position, from which an operator's count of its backlog starts.
+//! A copy of a shared subscription's position, from which an operator's count of its backlog
+//! starts.
 //!
 //! A coordinator does not load a group until a member connects. The position of such a group comes
 //! from its stored checkpoint.
@@ -19,7 +20,7 @@ pub(crate) struct GroupPosition {
 }
 
 impl Coordinator {
-    /// Returns the first `limit` names of the cluster's share groups, in order.
+    /// Returns the first `limit` names of the cluster's shared subscriptions, in order.
     pub(crate) fn stored_names(&self, limit: usize) -> Vec<Arc<str>> {
         self.registry.names(limit)
     }

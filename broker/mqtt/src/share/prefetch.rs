@@ -9,9 +9,9 @@ use mainstem_record::{Offset, PartitionId};
 use super::assign::Candidate;
 use crate::limits::SHARE_PREFETCH_BYTES;
 
-/// The buffered result of a share group's log read: all matching records of a partition, from the
-/// first candidate up to `end`. Records that members hold are included, because those records may
-/// be released.
+/// The buffered result of a shared subscription's log read: all matching records of a partition,
+/// from the first candidate up to `end`. Records that members hold are included, because those
+/// records may be released.
 pub(super) struct Prefetched {
     pub(super) partition: PartitionId,
     pub(super) candidates: VecDeque<Candidate>,
@@ -20,7 +20,8 @@ pub(super) struct Prefetched {
 }
 
 impl Prefetched {
-    /// Creates an empty buffer for a share group's read of `partition` up to the offset `end`.
+    /// Creates an empty buffer for a shared subscription's read of `partition` up to the offset
+    /// `end`.
     pub(super) fn new(partition: PartitionId, end: Offset) -> Self {
         Self {
             partition,
@@ -30,8 +31,8 @@ impl Prefetched {
         }
     }
 
-    /// Buffers the next matching record of a share group's log read. If the buffer is full, breaks
-    /// and ends the read before that record.
+    /// Buffers the next matching record of a shared subscription's log read. If the buffer is full,
+    /// breaks and ends the read before that record.
     pub(super) fn push(&mut self, candidate: Candidate) -> ControlFlow<()> {
         self.bytes += candidate.message.queued_bytes();
         if self.bytes > SHARE_PREFETCH_BYTES && !self.candidates.is_empty() {
@@ -42,13 +43,13 @@ impl Prefetched {
         ControlFlow::Continue(())
     }
 
-    /// Drops the buffered records below `offset`, which the share group has passed.
+    /// Drops the buffered records below `offset`, which the shared subscription has passed.
     pub(super) fn drop_below(&mut self, offset: Offset) {
         let passed = self.candidates.partition_point(|one| one.offset < offset);
         self.candidates.drain(..passed);
     }
 
-    /// Whether the share group's first buffered record is the one at `from` in `partition`.
+    /// Whether the shared subscription's first buffered record is the one at `from` in `partition`.
     pub(super) fn starts_at(&self, partition: PartitionId, from: Offset) -> bool {
         let first = self.candidates.front();
         self.partition == partition && first.is_some_and(|first| first.offset == from)

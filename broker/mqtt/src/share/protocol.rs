@@ -23,48 +23,48 @@ use mainstem_record::{Offset, PartitionId};
 
 use crate::session::records::Take;
 
-/// The format version of the messages between share group members and coordinators.
+/// The format version of the messages between shared subscription members and coordinators.
 pub(super) const VERSION: u8 = 1;
 
-/// The id of one attempt of a member to join a share group, unique at the member's node.
+/// The id of one attempt of a member to join a shared subscription, unique at the member's node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct JoinId(pub(super) u64);
 
 /// A number of messages and their bytes in a queue, which is the unit of flow-control credit
-/// between a share group and a member.
+/// between a shared subscription and a member.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Amount {
     pub(super) messages: u64,
     pub(super) bytes: u64,
 }
 
-/// A message from a share group member to the group's coordinator.
+/// A message from a shared subscription member to the group's coordinator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Request {
-    /// Asks to add a member to a share group, with the member's first flow-control credit.
+    /// Asks to add a member to a shared subscription, with the member's first flow-control credit.
     Join {
         group: Arc<str>,
         client_id: Arc<str>,
         room: Amount,
     },
     /// Grants flow-control credit: the member can take `room` beyond the total that it has
-    /// `received` from the share group since joining.
+    /// `received` from the shared subscription since joining.
     Credit { received: Amount, room: Amount },
-    /// Tells the share group that the member's queue is full and the member discards every record
-    /// after `received`, so that the group assigns those records again.
+    /// Tells the shared subscription that the member's queue is full and the member discards every
+    /// record after `received`, so that the group assigns those records again.
     Rewind { received: Amount },
-    /// Reports that the member has acknowledged, released or declined these records of the share
-    /// group.
+    /// Reports that the member has acknowledged, released or declined these records of the shared
+    /// subscription.
     Settle(Outcome, Vec<(PartitionId, Offset)>),
-    /// Tells the share group to assign the member no new records. The member keeps the records that
-    /// it holds.
+    /// Tells the shared subscription to assign the member no new records. The member keeps the
+    /// records that it holds.
     Leave,
-    /// Ends the share group membership, and releases every record that the member still holds. This
-    /// is the last request of a join id.
+    /// Ends the shared subscription membership, and releases every record that the member still
+    /// holds. This is the last request of a join id.
     Close,
-    /// Asks whether the share group has given QoS 2 messages to this session alone under `take`
-    /// (`takes.rs`). With `held`, the group first tries to give the session those records of that
-    /// membership. This is the only request of its id. From feature level 3.
+    /// Asks whether the shared subscription has given QoS 2 messages to this session alone under
+    /// `take` (`takes.rs`). With `held`, the group first tries to give the session those records of
+    /// that membership. This is the only request of its id. From feature level 3.
     Take {
         take: Take,
         client_id: Arc<str>,
@@ -72,27 +72,27 @@ pub(super) enum Request {
     },
 }
 
-/// A message from a share group's coordinator to a member.
+/// A message from a shared subscription's coordinator to a member.
 #[derive(Debug)]
 pub(super) enum Event {
-    /// The member is admitted to the share group. Every record that is committed from here on goes
-    /// to the group.
+    /// The member is admitted to the shared subscription. Every record that is committed from here
+    /// on goes to the group.
     Joined,
-    /// Tells a member that this node does not coordinate the share group, so that the member has to
-    /// join again.
+    /// Tells a member that this node does not coordinate the shared subscription, so that the
+    /// member has to join again.
     Ended,
     /// Says durably whether the session got the QoS 2 messages that it asked for with
     /// [`Request::Take`]. An [`Event::Ended`] in place of the answer leaves the outcome unknown.
     Taken(bool),
-    /// Delivers records that the share group has assigned to the member. `sequence` is the number
-    /// of records that were sent to the member before, since it joined.
+    /// Delivers records that the shared subscription has assigned to the member. `sequence` is the
+    /// number of records that were sent to the member before, since it joined.
     Deliver {
         sequence: u64,
         records: Vec<Assigned>,
     },
 }
 
-/// A record that a share group has assigned to a member, with the decoded message.
+/// A record that a shared subscription has assigned to a member, with the decoded message.
 #[derive(Debug)]
 pub(super) struct Assigned {
     pub(super) partition: PartitionId,
@@ -106,7 +106,7 @@ pub(super) trait Wire: Encode<Writer> + for<'a> Decode<Reader<'a>> + Send {}
 impl Wire for Request {}
 impl Wire for Event {}
 
-/// The wire encoding of the MQTT message in a record that a share group sends to a member.
+/// The wire encoding of the MQTT message in a record that a shared subscription sends to a member.
 struct Delivered;
 
 layout! {
@@ -131,8 +131,8 @@ layout! {
     struct Assigned { partition, offset, message with Delivered }
 }
 
-/// Decodes a body of share group requests or events, each with its join id. Returns `None` if the
-/// body is malformed.
+/// Decodes a body of shared subscription requests or events, each with its join id. Returns `None`
+/// if the body is malformed.
 pub(super) fn decode<T: Wire>(body: &[u8]) -> Option<Vec<(JoinId, T)>> {
     let mut reader = Reader::versioned(body, VERSION)?;
     let mut messages = Vec::new();
@@ -142,8 +142,8 @@ pub(super) fn decode<T: Wire>(body: &[u8]) -> Option<Vec<(JoinId, T)>> {
     Some(messages)
 }
 
-/// Encodes the next share group requests or events as one body, up to and including the message
-/// with which the body reaches `bytes`.
+/// Encodes the next shared subscription requests or events as one body, up to and including the
+/// message with which the body reaches `bytes`.
 pub(super) fn encode<'a, T: Wire + 'a>(
     messages: &mut impl Iterator<Item = &'a (JoinId, T)>,
     bytes: usize,
@@ -230,8 +230,8 @@ impl Delivered {
     }
 }
 
-/// Whether each share group has one coordinator for the whole cluster, which holds from feature
-/// level 2.
+/// Whether each shared subscription has one coordinator for the whole cluster, which holds from
+/// feature level 2.
 pub(super) fn is_cluster_wide(core: &Core) -> bool {
     core.image().feature_level >= FeatureLevel::V2
 }

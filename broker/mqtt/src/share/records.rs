@@ -1,4 +1,4 @@
-//! The record formats of share groups in `__mqtt_sessions`. The records are hashed by
+//! The record formats of shared subscriptions in `__mqtt_sessions`. The records are hashed by
 //! `{group}/{filter}`.
 //!
 //! ```text
@@ -18,10 +18,10 @@ use mainstem_record::{BrokerId, Incarnation, Member as Node, Offset};
 
 use crate::delivery::InProgress;
 
-/// The format byte that begins each stored checkpoint of a share group.
+/// The format byte that begins each stored checkpoint of a shared subscription.
 const FORMAT: u8 = 1;
 
-/// The kind of record in which a share group's position is stored in `__mqtt_sessions`.
+/// The kind of record in which a shared subscription's position is stored in `__mqtt_sessions`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum GroupRecordKind {
     Checkpoint,
@@ -29,11 +29,11 @@ pub(super) enum GroupRecordKind {
     Handover(BrokerId),
 }
 
-/// The stored state of a share group: the progress in each partition, the nodes with members, and
-/// the open transactions.
+/// The stored state of a shared subscription: the progress in each partition, the nodes with
+/// members, and the open transactions.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Checkpoint {
-    /// The nodes that have connected members of the share group.
+    /// The nodes that have connected members of the shared subscription.
     pub(super) nodes: Vec<Node>,
     pub(super) partitions: Vec<Progress>,
     pub(super) in_progress: InProgress,
@@ -55,8 +55,8 @@ impl GroupRecordKind {
         writer.finish()
     }
 
-    /// Decodes a key of `__mqtt_sessions` into the record's kind and the share group's name.
-    /// Returns `None` if the key is not a share group's position.
+    /// Decodes a key of `__mqtt_sessions` into the record's kind and the shared subscription's
+    /// name. Returns `None` if the key is not a shared subscription's position.
     pub(super) fn of(key: &[u8]) -> Option<(Self, &str)> {
         let mut reader = Reader::new(key);
         let kind = reader.u8().filter(|kind| matches!(kind, 4 | 8 | 9))?;

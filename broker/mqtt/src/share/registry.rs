@@ -1,4 +1,4 @@
-//! The stored state of share groups, from the committed records of `__mqtt_sessions`: the
+//! The stored state of shared subscriptions, from the committed records of `__mqtt_sessions`: the
 //! checkpoints, and the persistent sessions that subscribe. Every node keeps the registry, so any
 //! node can take a group over. A session without a connection is a member for exactly as long as
 //! its subscription is stored.
@@ -29,15 +29,15 @@ use crate::session::{
     store::owners::Owners,
 };
 
-/// This node's copy of the stored state of all share groups: the checkpoints and the persistent
-/// subscribers.
+/// This node's copy of the stored state of all shared subscriptions: the checkpoints and the
+/// persistent subscribers.
 pub(super) struct GroupRegistry {
     pub(super) store: InternalTopic,
     groups: Mutex<BTreeMap<Arc<str>, StoredGroup>>,
-    /// The number of times that the share group registry has begun to catch up with
+    /// The number of times that the shared subscription registry has begun to catch up with
     /// `__mqtt_sessions`.
     rounds: AtomicU64,
-    /// The number and the result of the share group registry's last finished catch-up with
+    /// The number and the result of the shared subscription registry's last finished catch-up with
     /// `__mqtt_sessions`, which concurrent callers share.
     last_round: tokio::sync::Mutex<(u64, Result<(), ErrorCode>)>,
     has_caught_up: AtomicBool,
@@ -45,19 +45,21 @@ pub(super) struct GroupRegistry {
 
 #[derive(Default)]
 struct StoredGroup {
-    /// The share group's stored checkpoints, each with its offset in `__mqtt_sessions`, by kind.
+    /// The shared subscription's stored checkpoints, each with its offset in `__mqtt_sessions`, by
+    /// kind.
     records: BTreeMap<GroupRecordKind, (Offset, Bytes)>,
-    /// The share group's undecoded record of each client's last successful request for QoS 2
-    /// messages.
+    /// The shared subscription's undecoded record of each client's last successful request for
+    /// QoS 2 messages.
     takes: Option<Bytes>,
-    /// The client ids of the persistent sessions that subscribe to the share group.
+    /// The client ids of the persistent sessions that subscribe to the shared subscription.
     subscribers: BTreeSet<String>,
-    /// The start offsets of the share group's oldest subscription. Kept only while the group has no
-    /// checkpoint.
+    /// The start offsets of the shared subscription's oldest subscriber. Kept only while the group
+    /// has no checkpoint.
     starts: Option<BTreeMap<PartitionId, Offset>>,
 }
 
-/// A decoded checkpoint of a share group, with its kind and its offset in `__mqtt_sessions`.
+/// A decoded checkpoint of a shared subscription, with its kind and its offset in
+/// `__mqtt_sessions`.
 pub(super) struct GroupRecord {
     pub(super) kind: GroupRecordKind,
     pub(super) offset: Offset,
@@ -77,8 +79,8 @@ impl GroupRegistry {
         }
     }
 
-    /// Applies a committed record of `__mqtt_sessions` to the stored state of share groups. Returns
-    /// the group's name if the coordinator has to act on the record.
+    /// Applies a committed record of `__mqtt_sessions` to the stored state of shared subscriptions.
+    /// Returns the group's name if the coordinator has to act on the record.
     pub(super) fn apply<'a>(&self, record: &ReplayRecord<'a>) -> Option<&'a str> {
         if let Some((kind, name)) = GroupRecordKind::of(record.key) {
             self.update(name, |stored| stored.set_record(kind, record));
@@ -122,8 +124,8 @@ impl GroupRegistry {
         result
     }
 
-    /// Whether this node is known to have applied every share group record that was stored before
-    /// the node started.
+    /// Whether this node is known to have applied every shared subscription record that was stored
+    /// before the node started.
     pub(super) fn has_caught_up(&self) -> bool {
         self.has_caught_up.load(Ordering::SeqCst)
     }
@@ -150,8 +152,8 @@ impl GroupRegistry {
         self.groups.lock().contains_key(name)
     }
 
-    /// Whether any persistent session, online or offline, has a stored subscription to the share
-    /// group `name`.
+    /// Whether any persistent session, online or offline, is a stored subscriber of the shared
+    /// subscription `name`.
     pub(super) fn has_subscribers(&self, name: &str) -> bool {
         let groups = self.groups.lock();
         groups
@@ -159,7 +161,7 @@ impl GroupRegistry {
             .is_some_and(|group| !group.subscribers.is_empty())
     }
 
-    /// Whether the persistent session of `client` has a stored subscription to the share group
+    /// Whether the persistent session of `client` is a stored subscriber of the shared subscription
     /// `name`.
     pub(super) fn has_subscriber(&self, name: &str, client: &str) -> bool {
         let groups = self.groups.lock();
@@ -178,8 +180,8 @@ impl GroupRegistry {
         all.any(|client| !present.contains(client.as_str()))
     }
 
-    /// Returns the names of the share groups that have stored records but no persistent subscriber,
-    /// and so may be due for removal.
+    /// Returns the names of the shared subscriptions that have stored records but no persistent
+    /// subscriber, and so may be due for removal.
     pub(super) fn without_subscribers(&self) -> Vec<Arc<str>> {
         let groups = self.groups.lock();
         let found = groups
@@ -188,8 +190,8 @@ impl GroupRegistry {
         found.map(|(name, _)| name.clone()).collect()
     }
 
-    /// Returns the stored checkpoints of the share group `name` that `is_wanted` selects, the
-    /// coordinator's checkpoint first.
+    /// Returns the stored checkpoints of the shared subscription `name` that `is_wanted` selects,
+    /// the coordinator's checkpoint first.
     pub(super) fn records(
         &self,
         name: &str,
@@ -207,7 +209,7 @@ impl GroupRegistry {
             value: Checkpoint::decode(*kind, bytes).unwrap_or_else(|| {
                 tracing::error!(
                     group = %name,
-                    "failed to decode share group record; delivering from the start of the log"
+                    "failed to decode shared subscription record; delivering from the start of the log"
                 );
                 Checkpoint::default()
             }),
@@ -215,14 +217,14 @@ impl GroupRegistry {
         decoded.collect()
     }
 
-    /// Returns the share group's undecoded record of each client's last successful request for QoS
-    /// 2 messages.
+    /// Returns the shared subscription's undecoded record of each client's last successful request
+    /// for QoS 2 messages.
     pub(super) fn takes(&self, name: &str) -> Option<Bytes> {
         self.groups.lock().get(name)?.takes.clone()
     }
 
-    /// Returns the start offsets of a share group that has subscribers and no checkpoint. Below
-    /// feature level 2, a subscription is stored before the group is.
+    /// Returns the start offsets of a shared subscription that has subscribers and no checkpoint.
+    /// Below feature level 2, a subscription is stored before the group is.
     pub(super) fn starts(&self, name: &str) -> Option<Vec<Progress>> {
         let groups = self.groups.lock();
         let starts = groups.get(name)?.starts.as_ref()?.iter();

@@ -34,32 +34,32 @@ use super::{
 };
 use crate::limits::SHARE_TAKE_KEPT_FOR;
 
-/// The first byte of the key of the record that stores a share group's granted requests for QoS 2
-/// messages. `FORMAT` is the format of the value.
+/// The first byte of the key of the record that stores a shared subscription's granted requests for
+/// QoS 2 messages. `FORMAT` is the format of the value.
 const KIND: u8 = 11;
 const FORMAT: u8 = 1;
 
-/// A share group's waiting, granted and rejected takes. A take is a session's request to get some
-/// QoS 2 messages alone, so that no other member gets them again.
+/// A shared subscription's waiting, granted and rejected takes. A take is a session's request to
+/// get some QoS 2 messages alone, so that no other member gets them again.
 #[derive(Default)]
 pub(super) struct Takes {
-    /// The sessions' requests for QoS 2 messages that the share group has not decided yet, in
-    /// order.
+    /// The sessions' requests for QoS 2 messages that the shared subscription has not decided yet,
+    /// in order.
     pub(super) asked: Vec<PendingTake>,
-    /// The token of each client's last successful request for the share group's QoS 2 messages, and
-    /// the time at which the token was learned.
+    /// The token of each client's last successful request for the shared subscription's QoS 2
+    /// messages, and the time at which the token was learned.
     granted: BTreeMap<Arc<str>, (u64, Duration)>,
-    /// The tokens of requests for QoS 2 messages that the share group has reported as failed
-    /// without having seen them, with the time. Such a request may still be in flight, and must
-    /// then fail.
+    /// The tokens of requests for QoS 2 messages that the shared subscription has reported as
+    /// failed without having seen them, with the time. Such a request may still be in flight, and
+    /// must then fail.
     rejected: BTreeMap<u64, Duration>,
-    /// The share group's ledger of assigned records at the time the group was removed. Members that
-    /// have unsubscribed still get the records that they hold.
+    /// The shared subscription's ledger of assigned records at the time the group was removed.
+    /// Members that have unsubscribed still get the records that they hold.
     pub(super) removed: Option<Ledger>,
 }
 
-/// A session's request for a share group's QoS 2 messages that waits for an answer. If the request
-/// is dropped unanswered, the session is told to ask again.
+/// A session's request for a shared subscription's QoS 2 messages that waits for an answer. If the
+/// request is dropped unanswered, the session is told to ask again.
 pub(super) struct PendingTake {
     pub(super) asker: (Arc<Peer>, JoinId),
     pub(super) client_id: Arc<str>,
@@ -70,16 +70,16 @@ pub(super) struct PendingTake {
     pub(super) answer: Option<bool>,
 }
 
-/// Returns the key in `__mqtt_sessions` of the record that stores a share group's granted requests
-/// for QoS 2 messages.
+/// Returns the key in `__mqtt_sessions` of the record that stores a shared subscription's granted
+/// requests for QoS 2 messages.
 pub(super) fn key(name: &str) -> Bytes {
     let mut writer = Writer::new(KIND);
     writer.text(name);
     writer.finish()
 }
 
-/// Returns the share group's name, if `key` belongs to a record of granted requests for QoS 2
-/// messages.
+/// Returns the shared subscription's name, if `key` belongs to a record of granted requests for
+/// QoS 2 messages.
 pub(super) fn name_of(key: &[u8]) -> Option<&str> {
     Reader::versioned(key, KIND)?.text()
 }
@@ -87,9 +87,9 @@ pub(super) fn name_of(key: &[u8]) -> Option<&str> {
 // === impl Takes ===
 
 impl Takes {
-    /// Decides the waiting requests of sessions for the share group's QoS 2 messages. A request
-    /// succeeds if the member still holds all its records. Each answer may be given once the next
-    /// checkpoint is durable.
+    /// Decides the waiting requests of sessions for the shared subscription's QoS 2 messages. A
+    /// request succeeds if the member still holds all its records. Each answer may be given once
+    /// the next checkpoint is durable.
     pub(super) fn decide(
         &mut self,
         ledger: &mut Ledger,
@@ -136,8 +136,8 @@ impl Takes {
         self.removed.as_ref().is_some_and(holds_all)
     }
 
-    /// Restores the tokens of the share group's granted requests for QoS 2 messages from the stored
-    /// `value`. Returns `None` if the value is corrupt.
+    /// Restores the tokens of the shared subscription's granted requests for QoS 2 messages from
+    /// the stored `value`. Returns `None` if the value is corrupt.
     pub(super) fn restore(&mut self, value: &[u8], now: Duration) -> Option<()> {
         let mut reader = Reader::versioned(value, FORMAT)?;
         let granted = reader.list(|r| Some((Arc::from(r.text()?), (r.u64()?, now))))?;
@@ -155,8 +155,8 @@ impl Takes {
     }
 
     /// Returns the record of each client's last granted request for QoS 2 messages, which is
-    /// written with a checkpoint of the share group `name`. Returns `None` if there is no token to
-    /// store.
+    /// written with a checkpoint of the shared subscription `name`. Returns `None` if there is no
+    /// token to store.
     pub(super) fn record(&self, name: &str) -> Option<KeyValue> {
         if self.granted.is_empty() {
             return None;

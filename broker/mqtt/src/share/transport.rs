@@ -34,8 +34,8 @@ fn decode_hello(body: &Bytes) -> Option<Member> {
     codec::decode(VERSION, body)
 }
 
-/// Sends the requests of this node's share group members to a coordinator node and receives its
-/// events, until the stream fails.
+/// Sends the requests of this node's shared subscription members to a coordinator node and receives
+/// its events, until the stream fails.
 pub(super) async fn run_link(members: &Members, link: &Arc<CoordinatorLink>) -> Option<()> {
     let hello = encode_hello(&members.core.me());
     let peers = members.core.access()?.peers();
@@ -54,8 +54,8 @@ pub(super) async fn run_link(members: &Members, link: &Arc<CoordinatorLink>) -> 
     }
 }
 
-/// Starts accepting the streams of other nodes whose sessions are members of this node's share
-/// groups.
+/// Starts accepting the streams of other nodes whose sessions are members of this node's shared
+/// subscriptions.
 pub(super) fn serve(coordinator: &Arc<Coordinator>) {
     Endpoint::no_calls("this service supports only streams")
         .streams(Arc::downgrade(coordinator), accept)
@@ -96,8 +96,8 @@ async fn run_peer(
     }
 }
 
-/// Sends share group requests or events over a stream between nodes. A body is split into frames,
-/// because a decompressed record may exceed the maximum frame size.
+/// Sends shared subscription requests or events over a stream between nodes. A body is split into
+/// frames, because a decompressed record may exceed the maximum frame size.
 async fn send<T: Wire + Sync>(sender: &StreamSender, messages: &[(JoinId, T)]) -> Option<()> {
     let mut messages = messages.iter();
     while messages.len() > 0 {
@@ -111,8 +111,8 @@ async fn send<T: Wire + Sync>(sender: &StreamSender, messages: &[(JoinId, T)]) -
     Some(())
 }
 
-/// Receives share group requests or events from a stream between nodes and passes them to `handle`,
-/// until the stream ends or a body is malformed.
+/// Receives shared subscription requests or events from a stream between nodes and passes them to
+/// `handle`, until the stream ends or a body is malformed.
 async fn receive<T: Wire>(
     core: &Core,
     mut receiver: StreamReceiver,
@@ -135,7 +135,9 @@ async fn receive<T: Wire>(
             _ => None,
         };
         let Some(messages) = messages else {
-            tracing::warn!("closed a share group stream with a malformed or oversized message");
+            tracing::warn!(
+                "closed a shared subscription stream with a malformed or oversized message"
+            );
             return None;
         };
         handle(messages);

@@ -61,7 +61,8 @@ fn has_moved_from(image: &Image, filter: &str, id: PartitionId, start: Offset) -
     })
 }
 
-/// Finds where a new subscription or share group begins, in the log and among the retained messages.
+/// Finds where a new plain or shared subscription begins, in the log and among the retained
+/// messages.
 pub(crate) struct StartFinder {
     pub(crate) core: Arc<Core>,
     pub(crate) router: Arc<Router>,

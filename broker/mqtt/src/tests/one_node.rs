@@ -452,7 +452,7 @@ async fn refusals_are_permanent_ones() {
     assert_eq!(bad, Ok(vec![Err(0x8f), Err(0x8f)]));
 }
 
-/// I-MQTT-4.
+/// The calls of a connection with an older epoch are rejected (I-MQTT-4).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connection_that_was_taken_over_changes_nothing() {
     let node = Node::start().await;

@@ -69,8 +69,8 @@ pub struct Session {
     is_ended: bool,
 }
 
-/// Whether a delivery is QoS 2 from a share group, so that no other member may get the message once
-/// it is sent.
+/// Whether a delivery is QoS 2 from a shared subscription, so that no other member may get the
+/// message once it is sent.
 fn is_pinned(delivery: &Delivery) -> bool {
     delivery.qos == QoS::ExactlyOnce && matches!(delivery.token.origin, Origin::Shared(_))
 }
@@ -257,7 +257,7 @@ impl Session {
     /// Marks QoS 1 and 2 messages as in flight under the given packet ids. Call this before the
     /// PUBLISH packets go out, in the order in which [`Session::next`] returned the messages. If a
     /// message has QoS 2, the state is durable on return. Returns the packet ids that are free
-    /// again and must not be sent, because a share group has taken the messages back.
+    /// again and must not be sent, because a shared subscription has taken the messages back.
     ///
     /// # Errors
     /// [`PublishError::Transient`]: do not send the messages. [`PublishError::Fenced`].

@@ -36,7 +36,7 @@ pub struct ImportedSession<'a> {
 
 impl ImportedSession<'_> {
     /// Whether a subscription to `filter` can be made without a connection. A filter that begins
-    /// with `$` may join a share group or begin a replay, and so needs a connection.
+    /// with `$` may join a shared subscription or begin a replay, and so needs a connection.
     pub fn supports(filter: &str) -> bool {
         is_importable(filter)
     }

@@ -87,8 +87,8 @@ impl Connections {
             return true;
         };
         let mut state = entry.state.lock();
-        // A message in flight does not remember its share group, so any matching and granted group
-        // will do.
+        // A message in flight does not remember its shared subscription, so any matching and
+        // granted group will do.
         let is_member = !is_shared || {
             let mut matching = state.subscriptions().values().filter(|sub| {
                 sub.group.is_some() && topic::matches(&sub.filter, &delivery.message.topic)

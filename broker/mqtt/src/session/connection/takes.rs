@@ -1,4 +1,4 @@
-//! A session's side of taking QoS 2 messages from share groups (`share/takes.rs`).
+//! A session's side of taking QoS 2 messages from shared subscriptions (`share/takes.rs`).
 
 use std::sync::Arc;
 
@@ -14,9 +14,9 @@ use crate::{
 // === impl Connections ===
 
 impl Connections {
-    /// Asks the share groups to give the QoS 2 messages of `takes` to this session alone, for the
-    /// connection with `epoch`. Returns the packet ids of the messages that a group has taken back,
-    /// which are no longer in flight.
+    /// Asks the shared subscriptions to give the QoS 2 messages of `takes` to this session alone,
+    /// for the connection with `epoch`. Returns the packet ids of the messages that a group has
+    /// taken back, which are no longer in flight.
     pub(crate) async fn take_from_groups(
         &self,
         entry: &Arc<SessionEntry>,
@@ -41,7 +41,7 @@ impl Connections {
             let members = &self.members;
             let taking = members.take(&take, &entry.client_id, &member, records);
             let unavailable =
-                || PublishError::Transient("the share group has no coordinator".into());
+                || PublishError::Transient("the shared subscription has no coordinator".into());
             let is_taken = taking.await.ok_or_else(unavailable)?;
             let mut state = entry.state.lock();
             // The next connection asks for the outcome itself.
@@ -61,8 +61,8 @@ impl Connections {
         Ok(withdrawn)
     }
 
-    /// Asks the share groups whether the QoS 2 messages that an earlier connection had requested
-    /// were given to this session, and settles those messages in flight. Fails if a group
+    /// Asks the shared subscriptions whether the QoS 2 messages that an earlier connection had
+    /// requested were given to this session, and settles those messages in flight. Fails if a group
     /// has no coordinator.
     pub(crate) async fn resolve_takes(
         self: &Arc<Self>,

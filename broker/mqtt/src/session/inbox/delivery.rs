@@ -19,7 +19,7 @@ pub(crate) struct Token {
 }
 
 /// The source of a message that is delivered to a session: a plain subscription, a `$replay`
-/// subscription, the retained messages or a share group.
+/// subscription, the retained messages or a shared subscription.
 #[derive(Debug, Clone)]
 pub(crate) enum Origin {
     /// The delivery was read from the log for the session's plain subscriptions, which are neither
@@ -30,7 +30,7 @@ pub(crate) enum Origin {
     /// The delivery is a retained message. The id names the QoS 2 subscription's stored cursor that
     /// sending the message advances, if there is one.
     Retained(Option<WalkId>),
-    /// The delivery was assigned by a share group, through this membership.
+    /// The delivery was assigned by a shared subscription, through this membership.
     Shared(Arc<Member>),
 }
 

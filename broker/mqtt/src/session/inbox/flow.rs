@@ -138,9 +138,10 @@ impl Inbox {
         self.flow.window
     }
 
-    /// Returns how many more messages share groups may send to this session: the `free` slots of
-    /// the client's in-flight window, less the queued messages of share groups. Other messages do
-    /// not count, or a busy subscription would keep the session's groups out of the window.
+    /// Returns how many more messages shared subscriptions may send to this session: the `free`
+    /// slots of the client's in-flight window, less the queued messages of shared subscriptions.
+    /// Other messages do not count, or a busy subscription would keep the session's groups out of
+    /// the window.
     pub(crate) fn left_for_groups(&self, free: usize) -> usize {
         let queued = self.own.queue.windowed();
         let shared = queued.filter(|entry| matches!(entry.token.origin, Origin::Shared(_)));

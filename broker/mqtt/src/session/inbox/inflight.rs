@@ -26,8 +26,8 @@ pub(crate) struct InflightMessage {
     pub(crate) retain: bool,
     pub(crate) subscription_ids: SubscriptionIds,
     pub(crate) source: InflightSource,
-    /// The unanswered request to the share group to give this QoS 2 message to this session alone.
-    /// The message must not be sent before the group has answered.
+    /// The unanswered request to the shared subscription to give this QoS 2 message to this session
+    /// alone. The message must not be sent before the group has answered.
     pub(crate) take: Option<Arc<Take>>,
     pub(crate) partition: PartitionId,
     pub(crate) offset: Offset,
@@ -42,8 +42,8 @@ pub(crate) enum InflightSource {
     /// The message in flight is the retained message of this MQTT topic, and can be read again from
     /// the retained store.
     Retained(String),
-    /// The message in flight comes from a share group, and can be read again from the log. The
-    /// member is set while the group waits for the acknowledgement.
+    /// The message in flight comes from a shared subscription, and can be read again from the log.
+    /// The member is set while the group waits for the acknowledgement.
     Shared(Option<Arc<Member>>),
 }
 
@@ -157,8 +157,9 @@ impl Inbox {
         true
     }
 
-    /// Prepares the requests ("takes") that ask share groups to give the QoS 2 messages among
-    /// `packet_ids` to this session alone. There is one take per membership, identified by `token`.
+    /// Prepares the requests ("takes") that ask shared subscriptions to give the QoS 2 messages
+    /// among `packet_ids` to this session alone. There is one take per membership, identified by
+    /// `token`.
     pub(crate) fn begin_takes(
         &mut self,
         packet_ids: impl Iterator<Item = u16>,
@@ -189,9 +190,9 @@ impl Inbox {
         flights.filter(move |(_, flight)| flight.take.as_deref() == Some(take))
     }
 
-    /// Marks the QoS 2 messages that `take` is about to request from a share group as belonging to
-    /// this session, and returns the partitions and offsets. From here on, the messages are not
-    /// given back to the group when the connection ends.
+    /// Marks the QoS 2 messages that `take` is about to request from a shared subscription as
+    /// belonging to this session, and returns the partitions and offsets. From here on, the
+    /// messages are not given back to the group when the connection ends.
     pub(crate) fn commit_to(&mut self, take: &Take) -> Vec<(PartitionId, Offset)> {
         let commit = |(_, flight): (&u16, &mut InflightMessage)| {
             flight.source = InflightSource::Shared(None);
@@ -202,8 +203,8 @@ impl Inbox {
         records
     }
 
-    /// Notes that the share group has answered the request `take` for QoS 2 messages. Returns the
-    /// packet ids of those messages.
+    /// Notes that the shared subscription has answered the request `take` for QoS 2 messages.
+    /// Returns the packet ids of those messages.
     pub(crate) fn end_take(&mut self, take: &Take) -> Vec<u16> {
         let end = |(packet_id, flight): (&u16, &mut InflightMessage)| {
             flight.take = None;
@@ -212,15 +213,15 @@ impl Inbox {
         self.flights_of(take).map(end).collect()
     }
 
-    /// Returns one of the session's requests for QoS 2 messages that the share group has not
-    /// answered yet.
+    /// Returns one of the session's requests for QoS 2 messages that the shared subscription has
+    /// not answered yet.
     pub(crate) fn open_take(&self) -> Option<Arc<Take>> {
         let mut flights = self.inflight.values();
         flights.find_map(|flight| flight.take.clone())
     }
 
-    /// Acknowledges a QoS 2 message to its share group once the message is stored as in flight and
-    /// about to be sent. Used below feature level 3.
+    /// Acknowledges a QoS 2 message to its shared subscription once the message is stored as in
+    /// flight and about to be sent. Used below feature level 3.
     pub(crate) fn take_from_group(&mut self, packet_id: u16) {
         if let Some(flight) = self.inflight.get_mut(&packet_id)
             && let InflightSource::Shared(member) = &mut flight.source

@@ -96,8 +96,8 @@ pub(crate) struct Inbox {
     /// The progress of sending retained messages to new subscriptions. `None` unless a subscription
     /// has retained messages to come.
     pub(super) retained: Option<Box<PendingRetained>>,
-    /// The session's share group memberships that ask their groups for more messages once the queue
-    /// has room.
+    /// The session's memberships in shared subscriptions that ask their groups for more messages
+    /// once the queue has room.
     pub(crate) uncredited: Vec<Weak<Member>>,
     /// The inbox holds these notes, so that a session without subscriptions has none.
     pub(crate) notes: SubscriptionNotes,
@@ -358,7 +358,8 @@ impl Inbox {
     }
 
     /// Handles the end of the connection: keeps the log positions and drops the delivery queues.
-    /// Queued retained messages stay queued. Returns the records that go back to share groups.
+    /// Queued retained messages stay queued. Returns the records that go back to shared
+    /// subscriptions.
     pub(crate) fn detach(&mut self) -> Returned {
         let mut returned = Returned::new();
         self.notes.with_starts = Vec::new();

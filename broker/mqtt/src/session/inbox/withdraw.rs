@@ -10,8 +10,8 @@ use crate::share::member::Member;
 
 impl Inbox {
     /// Withdraws a message that was just taken from the queue for the connection and will not be
-    /// sent. The session's position moves past the message. A share group still waits for the
-    /// message.
+    /// sent. The session's position moves past the message. A shared subscription still waits for
+    /// the message.
     pub(crate) fn withdraw_handed(&mut self, token: &Token) {
         let is_same = |other: &Token| match (&other.origin, &token.origin) {
             (Origin::Shared(one), Origin::Shared(two)) if one.number != two.number => false,
@@ -40,8 +40,8 @@ impl Inbox {
         self.settle();
     }
 
-    /// Removes the queued messages of the share groups that `is_lost` selects, and returns the
-    /// records for other members.
+    /// Removes the queued messages of the shared subscriptions that `is_lost` selects, and returns
+    /// the records for other members.
     pub(crate) fn withdraw_shared(&mut self, is_lost: impl Fn(&Member) -> bool) -> Returned {
         let mut returned = Returned::new();
         self.own

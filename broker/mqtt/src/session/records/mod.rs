@@ -20,7 +20,7 @@
 //!                         level 3, the filters that have retained messages to come, and the walks of
 //!                         those of QoS 2, if any; then, from feature level 4, a reference to a record
 //!                         of kind 14, if it has one
-//! 4, 8, 9              -> share groups: see `share/records.rs`
+//! 4, 8, 9              -> shared subscriptions: see `share/records.rs`
 //! 5 client             -> a claim: who owns the session, and its term; then, unless
 //!                         it is anonymous, its user
 //! 6 vector id          -> an offset vector ([`vector`]), to which records of kinds 1 and 3 of its
@@ -28,7 +28,7 @@
 //! 10 client, epoch     -> from feature level 3: a will that is not stored though its client is back, or
 //!                         one of QoS 2 that is being published, as the record of kind 0 of its
 //!                         connection; QoS byte 3 means QoS 2, followed by a partition and a time
-//! 11                   -> share groups: see `share/takes.rs`
+//! 11                   -> shared subscriptions: see `share/takes.rs`
 //! 12, 13               -> presence: see `presence/records.rs`
 //! 14 node              -> from feature level 4: how far its quiet sessions have got ([`progress`])
 //! 20                   -> links: see `links.rs`

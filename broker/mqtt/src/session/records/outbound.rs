@@ -18,21 +18,21 @@ pub(crate) enum FlightOrigin {
     Feed,
     /// The message in flight is the retained message of this MQTT topic.
     Retained(String),
-    /// The message in flight was assigned by a share group.
+    /// The message in flight was assigned by a shared subscription.
     Shared,
-    /// The QoS 2 message in flight comes from a share group that has not confirmed this request for
-    /// it, and may have given the message to another member. From feature level 3.
+    /// The QoS 2 message in flight comes from a shared subscription that has not confirmed this
+    /// request for it, and may have given the message to another member. From feature level 3.
     Taking(Take),
 }
 
-/// The identity of one request of a session to a share group, to get some QoS 2 messages that no
-/// other member may then get (`share/takes.rs`).
+/// The identity of one request of a session to a shared subscription, to get some QoS 2 messages
+/// that no other member may then get (`share/takes.rs`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Take {
-    /// The share group that the session asks for QoS 2 messages, as `{group}/{filter}`.
+    /// The shared subscription that the session asks for QoS 2 messages, as `{group}/{filter}`.
     pub(crate) group: Arc<str>,
-    /// A random number that identifies this request to the share group for QoS 2 messages, so that
-    /// the session can ask for the outcome later.
+    /// A random number that identifies this request to the shared subscription for QoS 2 messages,
+    /// so that the session can ask for the outcome later.
     pub(crate) token: u64,
 }
 

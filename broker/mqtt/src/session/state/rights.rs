@@ -40,8 +40,8 @@ impl Rules {
     }
 
     /// Removes the deliveries that fail the read check from `taken`, which has just left the
-    /// session's queue. Returns the removed records of share groups, which the caller gives back
-    /// after releasing the lock.
+    /// session's queue. Returns the removed records of shared subscriptions, which the caller gives
+    /// back after releasing the lock.
     pub(crate) fn withhold(&self, state: &mut SessionState, taken: &mut Vec<Delivery>) -> Returned {
         let mut returned = Returned::new();
         let rights = state.rights(self);

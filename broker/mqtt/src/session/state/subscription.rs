@@ -13,7 +13,7 @@ use crate::{
         inbox::delivery::{Delivery, Origin, Token},
         records::Options,
     },
-    share::name::ShareGroup,
+    share::name::SharedFilter,
 };
 
 /// One MQTT subscription of a session: the filter, the options, and the offsets at which delivery
@@ -28,8 +28,8 @@ pub(crate) struct Subscription {
     /// The part of the topic filter that the ACLs allow. `None` if the whole filter is allowed. See
     /// [`Subscription::filters`].
     pub(crate) narrowed: Option<Arc<Narrowed>>,
-    /// The share group, if the subscription is shared.
-    pub(crate) group: Option<Arc<ShareGroup>>,
+    /// The group name and filter, if the subscription is shared.
+    pub(crate) group: Option<Arc<SharedFilter>>,
     /// The time from which a `$replay` subscription delivers history. `None` for other
     /// subscriptions.
     pub(crate) replay: Option<Arc<ReplayStart>>,

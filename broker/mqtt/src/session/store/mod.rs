@@ -209,8 +209,8 @@ impl Sessions {
         }
     }
 
-    /// Returns a new id for a session, subscription, share group member or similar object. The id
-    /// is unique within this process and never 0.
+    /// Returns a new id for a session, subscription, group member or similar object. The id is
+    /// unique within this process and never 0.
     pub(crate) fn next_number(&self) -> u64 {
         self.numbers.fetch_add(1, Ordering::Relaxed)
     }

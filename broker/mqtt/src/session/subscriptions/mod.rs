@@ -1,5 +1,5 @@
 //! The subscriptions of connected sessions: the grants by the rules, the entries in the trie and in
-//! share groups, and the followed partitions.
+//! shared subscriptions, and the followed partitions.
 
 mod following;
 pub(crate) mod grants;
@@ -32,8 +32,8 @@ use crate::{
 };
 
 /// The service that handles SUBSCRIBE and UNSUBSCRIBE for this node's sessions, and keeps the
-/// subscription trie, the share group memberships and the followed partitions in step with the
-/// subscriptions.
+/// subscription trie, the memberships in shared subscriptions and the followed partitions in step
+/// with the subscriptions.
 pub(crate) struct Subscriptions {
     pub(crate) core: Arc<Core>,
     pub(crate) metrics: Arc<MqttMetrics>,
@@ -56,8 +56,8 @@ pub(crate) struct Subscriptions {
 
 impl Subscriptions {
     /// Stops delivery to a session whose connection has ended, by taking the session out of the
-    /// trie, the share groups and the followed partitions. The positions to resume from stay in the
-    /// session's state.
+    /// trie, the shared subscriptions and the followed partitions. The positions to resume from
+    /// stay in the session's state.
     pub(crate) fn detach(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
         self.keep_wide(entry);
         self.sessions.online.remove(&entry.number);

@@ -30,7 +30,7 @@ use crate::{
             subscription::{Narrowed, Subscription},
         },
     },
-    share::name::ShareGroup,
+    share::name::SharedFilter,
     starts::Starts,
 };
 
@@ -343,7 +343,7 @@ impl Subscriptions {
             known_starts.insert(topic::split_first_level(plain).0.to_owned(), starts);
         }
         if let Some(group) = group {
-            let group = ShareGroup::new(group, plain);
+            let group = SharedFilter::new(group, plain);
             if former.is_none() && !self.coordinator.has_room_for(&group) {
                 return Ok(Err(QUOTA_EXCEEDED));
             }
@@ -401,7 +401,7 @@ impl Subscriptions {
     }
 
     /// Returns the part of a subscription that `rights` grant, or `None` for the whole. `plain` is
-    /// the filter without a prefix, and `group` the share group. A denial is audited.
+    /// the filter without a prefix, and `group` the name after `$share`. A denial is audited.
     fn authorize_filter(
         &self,
         entry: &SessionEntry,

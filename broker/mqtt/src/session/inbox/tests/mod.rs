@@ -379,7 +379,8 @@ impl World {
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(512))]
-    /// I-MQTT-1 and I-MQTT-3.
+    /// No stored position passes an unsent message (I-MQTT-1), and a QoS 2 message keeps its
+    /// packet id (I-MQTT-3).
     #[test]
     fn qos_1_is_never_missed_and_qos_2_comes_exactly_once(
         steps in prop::collection::vec(step(), 1..150)
@@ -408,7 +409,7 @@ proptest! {
         prop_assert_eq!(world.inbox.positions(), vec![(partition(), Offset(world.log_end))]);
     }
 
-    /// I-MQTT-7.
+    /// The messages of a topic leave in the order of their partition (I-MQTT-7).
     #[test]
     fn each_topic_comes_whole_and_in_order_whatever_its_qos(
         steps in prop::collection::vec(

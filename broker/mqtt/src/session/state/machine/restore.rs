@@ -26,7 +26,7 @@ use crate::{
         retained::stored::restore_retained,
         state::{due_wills::DueWill, subscription::Subscription},
     },
-    share::name::ShareGroup,
+    share::name::SharedFilter,
 };
 
 /// One MQTT session as decoded from its records in `__mqtt_sessions`, from which the in-memory
@@ -199,7 +199,7 @@ fn restore_subscription(
 ) -> Option<Subscription> {
     let (filter, group) = match topic::parse_filter(full)? {
         ParsedFilter::Plain(filter) => (filter, None),
-        ParsedFilter::Shared { group, filter } => (filter, Some(ShareGroup::new(group, filter))),
+        ParsedFilter::Shared { group, filter } => (filter, Some(SharedFilter::new(group, filter))),
     };
     Some(Subscription {
         full: Arc::from(full),
