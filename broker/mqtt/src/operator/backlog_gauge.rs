@@ -3,7 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use prometheus::{IntGaugeVec, Opts};
+use mainstem_env::metric;
 
 use super::{inputs::CountInputs, offline::OfflineSessions, pacer::Pacer, sessions::SessionAdmin};
 use crate::session::state::SessionEntry;
@@ -25,13 +25,10 @@ struct BacklogScan<'a> {
 /// Registers the gauge of the longest MQTT session backlog, and starts the task that refreshes the
 /// gauge.
 pub(crate) fn start(admin: &Arc<SessionAdmin>) -> Result<(), prometheus::Error> {
-    let options = Opts::new(
-        "mainstem_mqtt_session_backlog_records_max",
+    let gauge = metric!(admin.core.registry,
+        IntGaugeVec "mainstem_mqtt_session_backlog_records_max" ["state"],
         "The most records, matching or not, that one MQTT session of this node has yet to pass, \
-         by state (online or offline).",
-    );
-    let gauge = IntGaugeVec::new(options, &["state"])?;
-    admin.core.registry.register(Box::new(gauge.clone()))?;
+         by state (online or offline).")?;
     // Each state has its own task, so that a large offline fleet does not delay the online figure.
     for state in ["offline", "online"] {
         let gauge = gauge.with_label_values(&[state]);

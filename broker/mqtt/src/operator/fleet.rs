@@ -7,7 +7,7 @@
 use std::{sync::Arc, time::Duration};
 
 use mainstem_broker_core::{gauges::count, query::common::Error};
-use mainstem_env::BoxFuture;
+use mainstem_env::{BoxFuture, metric};
 use mainstem_metadata::FeatureLevel;
 use parking_lot::Mutex;
 use prometheus::IntGauge;
@@ -98,27 +98,17 @@ impl WaitingTotals {
     /// Registers the gauges of the messages that wait for this node's offline sessions, and starts
     /// the background task that counts those messages.
     pub(crate) fn start(admin: &Arc<SessionAdmin>) -> Result<Arc<Self>, prometheus::Error> {
-        let gauge = |name: &str, help: &str| -> Result<IntGauge, prometheus::Error> {
-            let gauge = IntGauge::new(name, help)?;
-            admin.core.registry.register(Box::new(gauge.clone()))?;
-            Ok(gauge)
-        };
+        let registry = &admin.core.registry;
         let totals = Arc::new(Self {
             last: Mutex::new(None),
-            sessions: gauge(
-                "mainstem_mqtt_offline_waiting_sessions",
-                "Offline MQTT sessions of this node for which a message waits.",
-            )?,
-            messages: gauge(
-                "mainstem_mqtt_offline_waiting_messages",
+            sessions: metric!(registry, IntGauge "mainstem_mqtt_offline_waiting_sessions",
+                "Offline MQTT sessions of this node for which a message waits.")?,
+            messages: metric!(registry, IntGauge "mainstem_mqtt_offline_waiting_messages",
                 "Unsent and unacknowledged messages of QoS 1 and 2 that wait for the offline MQTT \
-                 sessions of this node.",
-            )?,
-            uncounted: gauge(
-                "mainstem_mqtt_offline_uncounted_sessions",
+                 sessions of this node.")?,
+            uncounted: metric!(registry, IntGauge "mainstem_mqtt_offline_uncounted_sessions",
                 "Offline MQTT sessions of this node for which more messages may wait than were \
-                 counted.",
-            )?,
+                 counted.")?,
         });
         let refresh = totals.clone().refresh(admin.clone());
         let stop = admin.core.stop.clone();

@@ -29,6 +29,7 @@ use mainstem_broker_core::{
     topics::{NewTopic, Replicas},
 };
 use mainstem_broker_mqtt_base::partitions_of;
+use mainstem_env::metric;
 use mainstem_metadata::{FeatureLevel, Image, PRESENCE_TOPIC, TopicOrigin};
 use mainstem_record::{Offset, PartitionId, PartitionIndex, TopicId};
 use parking_lot::Mutex;
@@ -78,12 +79,9 @@ struct CopyProgress {
 
 impl Reporter {
     pub(crate) fn new(core: &Arc<Core>, sessions: &Arc<Sessions>) -> Result<Self, BrokerError> {
-        let lag = IntGauge::new(
-            "mainstem_mqtt_presence_lag_records",
+        let lag = metric!(core.registry, IntGauge "mainstem_mqtt_presence_lag_records",
             "Records of __mqtt_sessions, up to the last presence event, that are not known to be \
-             copied to mqtt.presence, in the partitions that this node leads.",
-        )?;
-        core.registry.register(Box::new(lag.clone()))?;
+             copied to mqtt.presence, in the partitions that this node leads.")?;
         Ok(Self {
             core: core.clone(),
             sessions: sessions.clone(),

@@ -8,10 +8,11 @@ use std::sync::Arc;
 
 use mainstem_broker_mapping::Stored;
 use mainstem_broker_mqtt_base::{Publish, PublishError, Rejection};
+use mainstem_env::metric;
 use mainstem_metadata::schemas::OnInvalid;
 use mainstem_payload::Schema;
 use mainstem_record::TopicId;
-use prometheus::{IntCounterVec, Opts, Registry};
+use prometheus::{IntCounterVec, Registry};
 use tokio::sync::Semaphore;
 
 use super::{Destination, Publisher};
@@ -44,13 +45,10 @@ pub(super) enum Check {
 
 impl SchemaChecks {
     pub(crate) fn new(registry: &Registry) -> Result<Self, prometheus::Error> {
-        let options = Opts::new(
-            "mainstem_schema_invalid_messages_total",
+        let invalid = metric!(registry,
+            IntCounterVec "mainstem_schema_invalid_messages_total" ["action"],
             "MQTT messages that do not fit their topic's schema, by action (count, dead-letter or \
-             reject).",
-        );
-        let invalid = IntCounterVec::new(options, &["action"])?;
-        registry.register(Box::new(invalid.clone()))?;
+             reject).")?;
         for action in [OnInvalid::Count, OnInvalid::DeadLetter, OnInvalid::Reject] {
             invalid.with_label_values(&[action.name()]);
         }

@@ -25,15 +25,12 @@ use crate::{
 /// each membership that has used some credit. The inbox must have room, and `free` is the number of
 /// free slots in the connection's in-flight window.
 pub(crate) fn renew_credit(inbox: &mut Inbox, free: usize) {
-    if inbox.uncredited.is_empty() {
+    if !inbox.has_uncredited() {
         return;
     }
     let room = inbox.room() as u64;
     let free = inbox.left_for_groups(free) as u64;
-    inbox.uncredited.retain(|member| {
-        let member = member.upgrade();
-        member.is_some_and(|member| member.renew(room, free))
-    });
+    inbox.retain_uncredited(|member| member.renew(room, free));
 }
 
 impl MemberSession for SessionEntry {
@@ -86,7 +83,7 @@ impl MemberSession for SessionEntry {
         }
         route.credit = 0;
         if is_member && !std::mem::replace(&mut route.is_uncredited, true) {
-            session.inbox_mut().uncredited.push(Arc::downgrade(member));
+            session.inbox_mut().note_uncredited(member);
         }
         drop((state, session));
         if wakes {

@@ -131,8 +131,7 @@ impl Members {
             Some(member.is_joined.subscribe())
         };
         let watches = groups.filter_map(watch).collect();
-        let unavailable =
-            || PublishError::Transient("the shared subscription has no coordinator".into());
+        let unavailable = || PublishError::Transient("the share group has no coordinator".into());
         let is_joined = all_joined(&self.core, watches, SHARE_JOIN_WAIT).await;
         is_joined.then_some(()).ok_or_else(unavailable)
     }

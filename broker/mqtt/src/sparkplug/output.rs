@@ -10,11 +10,12 @@ use mainstem_broker_core::{
 use mainstem_broker_mapping::{
     RecordKey, sparkplug::HISTORICAL_HEADER, topic::has_control_character,
 };
+use mainstem_env::metric;
 use mainstem_log::{Ack, Append};
 use mainstem_metadata::{Topic, TopicOrigin};
 use mainstem_record::{EncodedRecord, PartitionId, PartitionIndex, TimestampMs};
 use mainstem_sparkplug::{Error, Reading};
-use prometheus::{IntCounter, IntCounterVec, Opts};
+use prometheus::IntCounter;
 
 /// The size in bytes at which the waiting records are appended.
 const BATCH_BYTES: usize = 256 << 10;
@@ -60,15 +61,12 @@ fn key_of(reading: &Reading) -> String {
 
 impl DecoderMetrics {
     pub(super) fn new(core: &Core) -> Result<Self, BrokerError> {
-        let help = "Records written to the topic of decoded Sparkplug metrics.";
-        let written = IntCounter::new("mainstem_mqtt_sparkplug_metrics_total", help)?;
-        let help = "Sparkplug metrics, payloads and births that the decoder has skipped.";
-        let skipped = IntCounterVec::new(
-            Opts::new("mainstem_mqtt_sparkplug_skipped_total", help),
-            &["reason"],
-        )?;
-        core.registry.register(Box::new(written.clone()))?;
-        core.registry.register(Box::new(skipped.clone()))?;
+        let registry = &core.registry;
+        let written = metric!(registry, IntCounter "mainstem_mqtt_sparkplug_metrics_total",
+            "Records written to the topic of decoded Sparkplug metrics.")?;
+        let skipped = metric!(registry,
+            IntCounterVec "mainstem_mqtt_sparkplug_skipped_total" ["reason"],
+            "Sparkplug metrics, payloads and births that the decoder has skipped.")?;
         Ok(Self {
             written,
             unknown_alias: skipped.with_label_values(&["unknown_alias"]),

@@ -6,9 +6,10 @@ use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
 use mainstem_broker_core::share::Progress;
 use mainstem_broker_mapping::topic;
+use mainstem_env::metric;
 use mainstem_record::{Offset, PartitionId, TimestampMs};
 use parking_lot::Mutex;
-use prometheus::{IntGaugeVec, Opts};
+use prometheus::IntGaugeVec;
 
 use super::{
     MEASURE_WAIT,
@@ -65,12 +66,9 @@ impl ShareLagSampler {
         admin: &Arc<SessionAdmin>,
         coordinator: &Arc<Coordinator>,
     ) -> Result<Arc<Self>, prometheus::Error> {
-        let options = Opts::new(
-            "mainstem_mqtt_share_lag_seconds",
-            "Age of the oldest unacknowledged message of the shared subscriptions with this group name.",
-        );
-        let gauge = IntGaugeVec::new(options, &["group"])?;
-        admin.core.registry.register(Box::new(gauge.clone()))?;
+        let gauge = metric!(admin.core.registry,
+            IntGaugeVec "mainstem_mqtt_share_lag_seconds" ["group"],
+            "Age of the oldest unacknowledged message of the shared subscriptions with this group name.")?;
         let sampler = Arc::new(Self {
             admin: admin.clone(),
             coordinator: coordinator.clone(),

@@ -165,7 +165,7 @@ impl SessionSummary {
             epoch: state.epoch(),
             subscriptions_version: state.subscriptions_version(),
             followed: state.inbox().follower().followed_count(),
-            flights: state.inbox().flights,
+            flights: state.inbox().flights(),
         })
     }
 }

@@ -228,7 +228,7 @@ impl Session {
             renew_credit(inbox, window);
             // A new subscription gets retained messages before later publishes, unless too many
             // publishes are waiting.
-            if let Some(phase) = inbox.retained.as_ref().and_then(|all| all.ready())
+            if let Some(phase) = inbox.retained().and_then(|all| all.ready())
                 && phase.is_new
                 && inbox.is_near_tails()
             {
@@ -245,7 +245,7 @@ impl Session {
             }
         }
         let may_add = has_room && !inbox.is_reading() && !inbox.has_first_batch();
-        match inbox.retained.as_ref().and_then(|all| all.ready()) {
+        match inbox.retained().and_then(|all| all.ready()) {
             Some(phase) if may_add => Step::Retained(Box::new(phase.clone())),
             _ => Step::Wait(until),
         }

@@ -41,7 +41,7 @@ impl Connections {
             let members = &self.members;
             let taking = members.take(&take, &entry.client_id, &member, records);
             let unavailable =
-                || PublishError::Transient("the shared subscription has no coordinator".into());
+                || PublishError::Transient("the share group has no coordinator".into());
             let is_taken = taking.await.ok_or_else(unavailable)?;
             let mut state = entry.state.lock();
             // The next connection asks for the outcome itself.

@@ -22,6 +22,7 @@ mod flow;
 pub(crate) mod inflight;
 mod lazy;
 pub(crate) mod matcher;
+mod notes;
 mod queue;
 mod reads;
 mod replays;
@@ -47,6 +48,7 @@ use self::{
     delivery::{Delivery, Origin, Token},
     flow::Flow,
     inflight::{InflightMessage, InflightSource},
+    notes::SubscriptionNotes,
     queue::DeliveryBatch,
     replays::Replay,
     stream::DeliveryStream,
@@ -58,7 +60,7 @@ pub(crate) use self::{
     replays::{ReplayGate, ReplaySlot},
     stream::{MatchedRange, ReadJob, ReadPurpose, StreamId},
 };
-use super::{retained::PendingRetained, state::SubscriptionNotes};
+use super::retained::PendingRetained;
 use crate::{limits::BROADCAST_RESERVE, share::member::Member};
 
 /// The capacity of [`Inbox::handed`] that is kept between batches, so that single messages need no
@@ -90,17 +92,17 @@ pub(crate) struct Inbox {
     backlog: Option<Box<Backlog>>,
     /// The session's QoS 1 and 2 messages that have left the queues for the connection, and have no
     /// packet id in flight yet.
-    pub(super) handed: VecDeque<Token>,
-    pub(super) inflight: FxHashMap<u16, InflightMessage>,
-    pub(super) flights: u64,
+    handed: VecDeque<Token>,
+    inflight: FxHashMap<u16, InflightMessage>,
+    flights: u64,
     /// The progress of sending retained messages to new subscriptions. `None` unless a subscription
     /// has retained messages to come.
-    pub(super) retained: Option<Box<PendingRetained>>,
+    retained: Option<Box<PendingRetained>>,
     /// The session's memberships in shared subscriptions that ask their groups for more messages
     /// once the queue has room.
-    pub(crate) uncredited: Vec<Weak<Member>>,
+    uncredited: Vec<Weak<Member>>,
     /// The inbox holds these notes, so that a session without subscriptions has none.
-    pub(crate) notes: SubscriptionNotes,
+    notes: SubscriptionNotes,
 }
 
 /// The records of shared subscriptions that go back to their groups for other members.
@@ -154,6 +156,45 @@ impl Inbox {
         let mut replays = self.replays.iter_mut();
         let replay = replays.find(|replay| replay.start.number == number)?;
         Some((&mut replay.stream, None))
+    }
+
+    /// Returns the number of messages that have been put in flight so far.
+    pub(super) fn flights(&self) -> u64 {
+        self.flights
+    }
+
+    pub(crate) fn has_uncredited(&self) -> bool {
+        !self.uncredited.is_empty()
+    }
+
+    pub(crate) fn note_uncredited(&mut self, member: &Arc<Member>) {
+        self.uncredited.push(Arc::downgrade(member));
+    }
+
+    pub(crate) fn retain_uncredited(&mut self, keep: impl Fn(Arc<Member>) -> bool) {
+        self.uncredited
+            .retain(|member| member.upgrade().is_some_and(&keep));
+    }
+
+    pub(super) fn retained(&self) -> Option<&PendingRetained> {
+        self.retained.as_deref()
+    }
+
+    pub(super) fn retained_mut(&mut self) -> Option<&mut PendingRetained> {
+        self.retained.as_deref_mut()
+    }
+
+    /// Starts to track unsent retained messages, unless the inbox tracks some already.
+    pub(super) fn begin_retained(&mut self) -> &mut PendingRetained {
+        self.retained.get_or_insert_default()
+    }
+
+    pub(super) fn end_retained(&mut self) {
+        debug_assert!(
+            !self.retained().is_some_and(PendingRetained::has_work),
+            "no subscription still waits for retained messages (I-MQTT-8)"
+        );
+        self.retained = None;
     }
 
     /// Returns the state of the session's unsent retained messages, and the log follower of the

@@ -76,7 +76,7 @@ impl<'a> Subscribing<'a> {
         let mut state = entry.state.lock();
         let is_stored = may_store && state.is_persistent();
         settle_retained(state.inbox_mut());
-        let pending = state.inbox_mut().retained.get_or_insert_default();
+        let pending = state.inbox_mut().begin_retained();
         pending.is_subscribing = true;
         Self {
             entry,
@@ -117,7 +117,7 @@ impl<'a> Subscribing<'a> {
         let mut state = self.entry.state.lock();
         let inbox = state.inbox_mut();
         inbox.follower_mut().fall_behind_everywhere();
-        let pending = inbox.retained.get_or_insert_default();
+        let pending = inbox.begin_retained();
         pending.drop_unneeded_notes();
         pending.is_joining = true;
         for (subscription, is_new) in &self.wanted {
@@ -158,7 +158,7 @@ impl<'a> Subscribing<'a> {
                 Arc::new(JoinTimeout { cut, live_starts })
             })
         });
-        let pending = state.inbox_mut().retained.get_or_insert_default();
+        let pending = state.inbox_mut().begin_retained();
         for ((subscription, is_new), is_empty) in self.wanted.iter().zip(are_empty) {
             let phase = pending.take_at(subscription, Stage::Joining);
             let Some(mut phase) = phase.filter(|_| !is_empty) else {
@@ -186,7 +186,7 @@ impl<'a> Subscribing<'a> {
 
 impl Drop for Subscribing<'_> {
     fn drop(&mut self) {
-        if let Some(pending) = &mut self.entry.state.lock().inbox_mut().retained {
+        if let Some(pending) = self.entry.state.lock().inbox_mut().retained_mut() {
             pending.is_subscribing = false;
             if std::mem::take(&mut pending.is_joining) {
                 pending.interrupt(|phase| phase.stage == Stage::Joining);
@@ -203,7 +203,7 @@ impl Interrupted {
     /// otherwise `None`. Call this at a reconnect, before the session follows the log.
     pub(crate) fn take(state: &mut SessionState) -> Option<Self> {
         let inbox = state.inbox_mut().used()?;
-        let is_interrupted = inbox.retained.as_ref()?.is_interrupted;
+        let is_interrupted = inbox.retained()?.is_interrupted;
         is_interrupted.then(|| Self(inbox.positions().into_iter().collect()))
     }
 
@@ -216,7 +216,7 @@ impl Interrupted {
             positions: self.0,
             live_starts: inbox.live_starts(),
         });
-        let pending = inbox.retained.get_or_insert_default();
+        let pending = inbox.begin_retained();
         pending.is_interrupted = false;
         pending.sending = None;
         // A join in flight may have begun before this point.
@@ -269,7 +269,7 @@ fn with_pending<T>(
 ) -> Option<T> {
     let mut state = entry.state.lock();
     let is_gone = state.is_gone();
-    let pending = state.inbox_mut().used()?.retained.as_mut();
+    let pending = state.inbox_mut().used()?.retained_mut();
     change(pending.filter(|_| !is_gone)?)
 }
 
@@ -291,7 +291,7 @@ impl RetainedJoins {
             if !first.is_some_and(|first| has_none(&self.retained, &first)) {
                 break;
             }
-            if let Some(pending) = &mut entry.state.lock().inbox_mut().retained {
+            if let Some(pending) = entry.state.lock().inbox_mut().retained_mut() {
                 pending.end_pass();
             }
         }

@@ -87,7 +87,7 @@ impl PendingRetained {
         !self.turns.is_empty() || !self.late.is_empty()
     }
 
-    fn has_work(&self) -> bool {
+    pub(super) fn has_work(&self) -> bool {
         self.is_active() || self.is_interrupted || self.is_subscribing || self.is_joining
     }
 

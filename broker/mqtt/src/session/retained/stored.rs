@@ -29,11 +29,7 @@ const WALK_BYTES_MAX: usize = 4 << 20;
 /// Returns the session's unsent retained messages in stored form: the filters of QoS 0 and 1
 /// subscriptions, and the cursors of QoS 2 subscriptions.
 pub(crate) fn retained_record(inbox: &Inbox) -> (Vec<String>, Vec<WalkRecord>) {
-    let Some(pending) = inbox
-        .retained
-        .as_ref()
-        .filter(|_| has_unsent_retained(inbox))
-    else {
+    let Some(pending) = inbox.retained().filter(|_| has_unsent_retained(inbox)) else {
         return (Vec::new(), Vec::new());
     };
     let phases = pending.phases.iter();
@@ -54,7 +50,7 @@ pub(crate) fn restore_retained(state: &mut SessionState, stored: &OutboundRecord
         return;
     }
     let (inbox, all) = state.inbox_and_subscriptions();
-    let pending = inbox.retained.get_or_insert_default();
+    let pending = inbox.begin_retained();
     pending.is_stored = true;
     let listed: BTreeSet<&str> = stored.retained.iter().map(String::as_str).collect();
     for (filter, subscription) in all {
@@ -129,13 +125,13 @@ impl PendingRetained {
 
 /// Whether a subscription still has retained messages to come, or queued.
 pub(crate) fn has_unsent_retained(inbox: &Inbox) -> bool {
-    inbox.retained.as_ref().is_some_and(|all| all.has_work()) || inbox.holds_retained()
+    inbox.retained().is_some_and(|all| all.has_work()) || inbox.holds_retained()
 }
 
 /// Frees the session's tracking of unsent retained messages once all are sent. Returns whether the
 /// session's stored record has to be rewritten because of that.
 pub(crate) fn settle_retained(inbox: &mut Inbox) -> bool {
-    let Some(pending) = inbox.retained.as_deref_mut() else {
+    let Some(pending) = inbox.retained_mut() else {
         return false;
     };
     pending.drop_unneeded_notes();
@@ -143,6 +139,6 @@ pub(crate) fn settle_retained(inbox: &mut Inbox) -> bool {
     if pending.has_work() || (is_stored && inbox.holds_retained()) {
         return false;
     }
-    inbox.retained = None;
+    inbox.end_retained();
     is_stored
 }

@@ -82,7 +82,7 @@ impl Walker<'_> {
             own.next = next;
         } else if !is_in_order && phase.part + 1 < filters.len() {
             own.begin_part(phase.part + 1);
-        } else if let Some(pending) = &mut state.inbox_mut().retained {
+        } else if let Some(pending) = state.inbox_mut().retained_mut() {
             pending.end_pass();
         }
     }
@@ -91,7 +91,7 @@ impl Walker<'_> {
     /// that delivery or the connection has ended during the read.
     fn original<'s>(&self, state: &'s mut SessionState, copy: &Phase) -> Option<&'s mut Phase> {
         let is_connected = state.is_connected(self.epoch);
-        let first = state.inbox_mut().retained.as_mut()?.first_mut()?;
+        let first = state.inbox_mut().retained_mut()?.first_mut()?;
         (is_connected && first.is_for(&copy.subscription)).then_some(first)
     }
 
@@ -99,7 +99,7 @@ impl Walker<'_> {
     /// whether the next one has to wait for older live messages from the log.
     fn offer(&self, inbox: &mut Inbox, phase: &Phase, entries: &[RetainedEntry]) -> (usize, bool) {
         for (passed, entry) in entries.iter().enumerate() {
-            let Some(pending) = &inbox.retained else {
+            let Some(pending) = inbox.retained() else {
                 unreachable!("the phase is pending");
             };
             let delivery = phase.delivery(entry);
@@ -138,7 +138,7 @@ impl Walker<'_> {
         self.core.spawn("mqtt retained", async move {
             pause.await;
             let mut state = entry.state.lock();
-            let pending = state.inbox_mut().retained.as_deref_mut();
+            let pending = state.inbox_mut().retained_mut();
             if let Some(first) = pending.and_then(PendingRetained::first_mut)
                 && let Stage::Paused(turn) = first.stage
             {

@@ -20,17 +20,13 @@ pub(crate) mod subscription;
 mod tests;
 pub(crate) mod ticket;
 
-use std::{
-    sync::{Arc, Weak},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
-use mainstem_record::{Offset, PartitionId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 pub(crate) use self::machine::SessionState;
-use self::{machine::Changes, subscription::Subscription};
+use self::subscription::Subscription;
 
 /// The key of a session's will delay or expiry timer: the node's monotonic time at which the timer
 /// fires, and a number that makes the key unique.
@@ -52,23 +48,6 @@ pub(crate) struct SessionEntry {
     pub(crate) notify: Notify,
     /// Wakes the old and the new connection during a takeover of the session.
     pub(crate) handover: Notify,
-}
-
-/// Cached facts about a session's subscriptions, which save time or memory and are never stored.
-#[derive(Debug, Default)]
-pub(crate) struct SubscriptionNotes {
-    /// The log of the latest changes to the session's subscriptions, from which a catching-up
-    /// session updates its private filter trie.
-    pub(crate) changes: Changes,
-    /// The estimated bytes of memory that the session's subscriptions take, and the version of the
-    /// subscriptions that the estimate is for.
-    pub(crate) subscription_bytes: Option<(usize, u64)>,
-    /// The start offsets of the session's last new subscription, which the next subscription shares
-    /// if its own are equal.
-    pub(crate) last_starts: Option<Weak<[(PartitionId, Offset)]>>,
-    /// The filters of the new subscriptions that still hold a start offset for each of many
-    /// partitions. The offsets are freed once delivery has passed them.
-    pub(crate) with_starts: Vec<Arc<str>>,
 }
 
 // === impl SessionEntry ===

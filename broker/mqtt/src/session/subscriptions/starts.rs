@@ -1,42 +1,21 @@
 //! Shares start offsets among the filters of one SUBSCRIBE, and among consecutive subscriptions, to
 //! save lookups and memory.
 
-use std::{
-    collections::HashMap,
-    sync::{Arc, Weak},
-};
+use std::collections::HashMap;
 
 use mainstem_broker_mapping::topic::split_first_level;
 use mainstem_broker_mqtt_base::PublishError;
 use mainstem_metadata::Image;
-use mainstem_record::{Offset, PartitionId};
 
 use super::Subscriptions;
 use crate::{
-    session::state::{SessionEntry, SessionState, subscription::Subscription},
+    session::state::{SessionEntry, subscription::Subscription},
     starts::Starts,
 };
 
 /// The start offsets that were found for the filters of one SUBSCRIBE, by first topic level. The
 /// first level alone decides the partitions.
 pub(crate) type KnownStarts = HashMap<String, Starts>;
-
-// === impl SessionState ===
-
-impl SessionState {
-    /// Deduplicates a new subscription's start offsets in memory: returns the previous
-    /// subscription's list if that equals `starts`, and otherwise `starts`.
-    fn share_starts(
-        &mut self,
-        starts: Arc<[(PartitionId, Offset)]>,
-    ) -> Arc<[(PartitionId, Offset)]> {
-        let notes = &mut self.inbox_mut().notes;
-        let last = notes.last_starts.as_ref().and_then(Weak::upgrade);
-        let starts = last.filter(|last| *last == starts).unwrap_or(starts);
-        notes.last_starts = Some(Arc::downgrade(&starts));
-        starts
-    }
-}
 
 // === impl Starts ===
 
@@ -75,7 +54,7 @@ impl Subscriptions {
             None => filter.to_owned(),
         };
         let mut starts = Box::pin(self.starts.find(image, &asked)).await?;
-        starts.offsets = entry.state.lock().share_starts(starts.offsets);
+        starts.offsets = entry.state.lock().inbox_mut().share_starts(starts.offsets);
         Ok(starts)
     }
 }

@@ -62,17 +62,12 @@ fn cost(client_id: &str, subscription: &Subscription) -> usize {
 /// subscriptions change.
 fn total_cost(client_id: &str, state: &mut SessionState) -> usize {
     let version = state.subscriptions_version();
-    let known = state
-        .inbox()
-        .notes
-        .subscription_bytes
-        .filter(|(_, of)| *of == version);
-    let (bytes, _) = known.unwrap_or_else(|| {
+    let known = state.inbox().subscription_bytes(version);
+    let bytes = known.unwrap_or_else(|| {
         let all = state.subscriptions().values();
-        let costs = all.map(|each| cost(client_id, each));
-        (costs.sum(), version)
+        all.map(|each| cost(client_id, each)).sum()
     });
-    state.inbox_mut().notes.subscription_bytes = Some((bytes, version));
+    state.note_subscription_bytes(bytes);
     bytes
 }
 
@@ -82,11 +77,11 @@ fn remove(client_id: &str, state: &mut SessionState, filter: &str) -> Option<Arc
     let total = total_cost(client_id, state);
     let removed = state.set_subscription(filter, None)?;
     state.inbox_mut().remove_replay(filter);
-    if let Some(pending) = &mut state.inbox_mut().retained {
+    if let Some(pending) = state.inbox_mut().retained_mut() {
         pending.remove(filter);
     }
     let total = total.saturating_sub(cost(client_id, &removed));
-    state.inbox_mut().notes.subscription_bytes = Some((total, state.subscriptions_version()));
+    state.note_subscription_bytes(total);
     Some(removed)
 }
 
@@ -110,11 +105,16 @@ fn options_of(asked: &SubscribeFilter) -> Options {
 }
 
 impl SessionState {
+    fn note_subscription_bytes(&mut self, bytes: usize) {
+        let version = self.subscriptions_version();
+        self.inbox_mut().note_subscription_bytes(bytes, version);
+    }
+
     /// Whether new subscriptions hold start offsets that can be freed, because the session has
     /// caught up and has sent all retained messages.
     pub(crate) fn may_drop_starts(&self) -> bool {
         let inbox = self.inbox();
-        !inbox.notes.with_starts.is_empty() && inbox.is_caught_up() && !has_unsent_retained(inbox)
+        inbox.with_starts_count() > 0 && inbox.is_caught_up() && !has_unsent_retained(inbox)
     }
 }
 
@@ -130,11 +130,9 @@ impl Subscriptions {
         if !state.is_online() || !state.may_drop_starts() {
             return;
         }
-        // Even a weak reference keeps the memory of the starts allocated.
-        state.inbox_mut().notes.last_starts = None;
         let positions = state.inbox().positions();
         let mut smaller = Vec::new();
-        for full in std::mem::take(&mut state.inbox_mut().notes.with_starts) {
+        for full in state.inbox_mut().take_with_starts() {
             let former = state.subscriptions().get(&full);
             let Some(new) = former.and_then(|former| former.without_passed_starts(&positions))
             else {
@@ -146,8 +144,7 @@ impl Subscriptions {
             if let Some(former) = state.set_subscription(&full, Some(new.clone())) {
                 bytes -= cost(client_id, &former).min(bytes);
             }
-            state.inbox_mut().notes.subscription_bytes =
-                Some((bytes, state.subscriptions_version()));
+            state.note_subscription_bytes(bytes);
             smaller.push(new);
         }
         drop(state);
@@ -379,17 +376,15 @@ impl Subscriptions {
         if let Some(start) = subscription.replay.clone().filter(|_| is_new_replay) {
             state.inbox_mut().add_replay(full, start, &[], slot);
         }
-        state.inbox_mut().notes.subscription_bytes = Some((bytes, state.subscriptions_version()));
+        state.note_subscription_bytes(bytes);
         let has_many = subscription.is_plain() && subscription.starts.len() > STARTS_KEPT;
         // The list may still have filters that were unsubscribed, and must not grow because of such
         // filters.
-        let has_room = state.inbox().notes.with_starts.len() < state.subscriptions().len();
+        let has_room = state.inbox().with_starts_count() < state.subscriptions().len();
         if replaced.is_none() && has_many && has_room {
             state
                 .inbox_mut()
-                .notes
-                .with_starts
-                .push(subscription.full.clone());
+                .note_with_starts(subscription.full.clone());
         }
         drop(state);
         match replaced {

@@ -161,11 +161,7 @@ impl SessionState {
             && self.is_persistent()
             && self.will.is_none()
             && self.inbound.is_empty()
-            && !self
-                .inbox
-                .retained
-                .as_ref()
-                .is_some_and(|all| all.is_active())
+            && !self.inbox.retained().is_some_and(|all| all.is_active())
             && !self.inbox.has_deliverable(1)
     }
 

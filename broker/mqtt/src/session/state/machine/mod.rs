@@ -29,7 +29,7 @@ pub(crate) use self::{
     inbound::{Qos2Action, Qos2Attempt},
     life::Connect,
     restore::ReplayedSession,
-    subscriptions::Changes,
+    subscriptions::SubscriptionChange,
 };
 use super::subscription::Subscription;
 use crate::{

@@ -4,7 +4,7 @@
 //! update that trie. Without the log, a client that subscribes filter by filter would cause a
 //! rebuild each time.
 
-use std::{cell::LazyCell, collections::VecDeque, sync::Arc};
+use std::{cell::LazyCell, sync::Arc};
 
 use mainstem_broker_core::coordinator::KeyValue;
 
@@ -42,9 +42,6 @@ pub(crate) struct SubscriptionChange {
     pub(crate) added: Option<Arc<Subscription>>,
 }
 
-/// The recent changes of a session's subscriptions, oldest first.
-pub(crate) type Changes = VecDeque<SubscriptionChange>;
-
 impl SessionState {
     pub(crate) fn subscriptions(&self) -> &SubscriptionMap {
         &self.subscriptions
@@ -72,10 +69,7 @@ impl SessionState {
         let mut bytes = 0;
         let plain = self.subscriptions.values_mut().filter(|one| {
             let has_starts = !one.starts.is_empty() || one.in_progress.size_bytes() > 0;
-            let has_walk = inbox
-                .retained
-                .as_ref()
-                .is_some_and(|all| all.has_walk(&one.full));
+            let has_walk = inbox.retained().is_some_and(|all| all.has_walk(&one.full));
             one.is_plain() && !has_walk && (has_starts || one.has_stale_record)
         });
         for subscription in plain.take(RETIRED_AT_ONCE) {
@@ -118,17 +112,16 @@ impl SessionState {
         self.subscriptions_version += 1;
         let count = self.subscriptions.len();
         if count < SUBSCRIPTIONS_MIN {
-            self.inbox.notes.changes = Changes::new();
+            self.inbox.forget_changes();
             return removed;
         }
-        while self.inbox.notes.changes.len() >= count / SUBSCRIPTIONS_PER_CHANGE {
-            self.inbox.notes.changes.pop_front();
-        }
-        self.inbox.notes.changes.push_back(SubscriptionChange {
+        let change = SubscriptionChange {
             version: self.subscriptions_version,
             removed: removed.clone(),
             added,
-        });
+        };
+        let limit = count / SUBSCRIPTIONS_PER_CHANGE;
+        self.inbox.note_change(change, limit);
         removed
     }
 
@@ -138,12 +131,9 @@ impl SessionState {
         &self,
         version: u64,
     ) -> Option<impl Iterator<Item = &SubscriptionChange>> {
-        let first = self
-            .inbox
-            .notes
-            .changes
-            .partition_point(|change| change.version <= version);
-        let changes = self.inbox.notes.changes.range(first..);
+        let all = self.inbox.changes();
+        let first = all.partition_point(|change| change.version <= version);
+        let changes = all.range(first..);
         (version + changes.len() as u64 == self.subscriptions_version).then_some(changes)
     }
 }
