@@ -276,3 +276,32 @@ def test_a_held_cluster_rejects_schemas(make_broker):
     with pytest.raises(AssertionError, match="feature level 5"):
         set_schema(node, "early")
     node.stop()
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "error"),
+    [
+        ("type.avsc", AVRO.replace("Sample", "a.1st"), "`1st` is not a legal name"),
+        ("field.avsc", AVRO.replace("celsius", "deg-c"), "`deg-c` is not a legal name"),
+        ("union.avsc", '["int", {"type": "int"}]', "the union has `int` twice"),
+        ("old.proto", 'message M { optional bool a = 1; reserved "a"; }', "the field has a reserved name"),
+    ],
+    ids=["type", "field", "union", "reserved"],
+)
+def test_illegal_names_and_unions_are_rejected_with_their_line(cli, tmp_path, name, text, error):
+    cli.run("topic", "create", name)
+    (tmp_path / name).write_text("\n" + text)
+    assert f"{name}:2: {error}" in cli.error("schema", "set", name, "--file", tmp_path / name)
+
+
+def test_a_bad_default_is_not_encoded_as_other_bytes(cli, tmp_path):
+    file = tmp_path / "default.avsc"
+    file.write_text(AVRO.replace('"double"', r'"bytes","default":"\u20ac"'))
+    cli.run("topic", "create", "defaults")
+    cli.run("schema", "set", "defaults", "--file", file)
+    assert "U+00FF" in cli.error("mqtt", "publish", "defaults/1", "--encode", "-m", "{}")
+
+
+def test_a_route_to_dead_letters_is_rejected_with_the_reason(broker, cli):
+    set_schema(broker, "closed", on_invalid="dead-letter")
+    assert "dead letters" in cli.error("mqtt", "route", "add", "--filter", "shut/#", "--topic", "closed.invalid")

@@ -552,3 +552,7 @@ def test_three_nodes_lose_their_disks_and_a_new_cluster_restores_from_s3(
     tier.produce(alone, "events", [b"last"])
     tiered = tier_end(alone, "events") - base
     assert tier.consume(alone, "events", ends[0] + tiered + 1) == [*written[0][: ends[0]], *more[:tiered], b"last"]
+
+
+def test_a_restore_warns_that_it_brings_no_schemas(start, store):
+    assert "the store has no schemas" in restore(start(store)).stderr

@@ -4,7 +4,9 @@ use mainstem_broker_core::{core::is_legal_topic_name, topics::limits};
 use mainstem_broker_mapping::{self as mapping, filter, topic};
 use mainstem_broker_security::AdminError;
 use mainstem_config::{MqttAccess, OVERFLOW_TOPIC};
-use mainstem_metadata::{FeatureLevel, Image, apply::MQTT_ROUTES_MAX, mqtt_routes::RoutePattern};
+use mainstem_metadata::{
+    FeatureLevel, Image, TopicOrigin, apply::MQTT_ROUTES_MAX, mqtt_routes::RoutePattern,
+};
 
 use super::{NewRoute, Router, admin::invalid};
 
@@ -84,6 +86,9 @@ pub(super) fn target(router: &Router, image: &Image, new: &NewRoute) -> Result<(
     };
     if topic.is_brokers_own() {
         return reject("it is internal");
+    }
+    if topic.origin == TopicOrigin::DeadLetters {
+        return reject("it holds dead letters, and is always closed to MQTT; choose another topic");
     }
     if router.access(topic) == MqttAccess::None {
         return reject(

@@ -48,7 +48,7 @@ impl SchemaChecks {
         let invalid = metric!(registry,
             IntCounterVec "mainstem_schema_invalid_messages_total" ["action"],
             "MQTT messages that do not fit their topic's schema, by action (count, dead-letter or \
-             reject).")?;
+             reject). A retry counts again.")?;
         for action in [OnInvalid::Count, OnInvalid::DeadLetter, OnInvalid::Reject] {
             invalid.with_label_values(&[action.name()]);
         }

@@ -60,9 +60,22 @@ fn member<'a>(object: &'a Value, name: &str) -> Result<&'a Value, Fault<'a>> {
         .ok_or_else(|| fault(object, format!("`{name}` is missing")))
 }
 
+/// Rejects a name that Avro does not allow. Like Avro's Java library, this accepts any alphabet.
+fn check_name<'a>(at: &'a Value, name: &str) -> Result<(), Fault<'a>> {
+    let is_legal = name.starts_with(|first: char| first.is_alphabetic() || first == '_')
+        && name
+            .chars()
+            .all(|next| next.is_alphanumeric() || next == '_');
+    if !is_legal {
+        return Err(fault(at, format!("`{}` is not a legal name", quote(name))));
+    }
+    Ok(())
+}
+
 /// Reads a name that must differ from those in `taken`.
 fn unique<'a>(value: &'a Value, taken: &mut BTreeSet<&'a str>) -> Result<String, Fault<'a>> {
     let name = text(value)?;
+    check_name(value, name)?;
     if !taken.insert(name) {
         return Err(fault(value, format!("`{}` is defined twice", quote(name))));
     }
@@ -105,7 +118,15 @@ impl<'a> Parser<'a> {
 
     fn union(&mut self, branches: &'a [Value], namespace: &'a str) -> Result<Type, Fault<'a>> {
         let mut type_ids = Vec::new();
+        let mut kinds = BTreeSet::new();
         for branch in branches {
+            if let Some(kind) = branch.get("type").unwrap_or(branch).as_str()
+                && !matches!(kind, "record" | "error" | "enum" | "fixed")
+                && !kinds.insert(kind)
+            {
+                let reason = format!("the union has `{}` twice", quote(kind));
+                return Err(fault(branch, reason));
+            }
             let type_id = self.add(branch, namespace)?;
             if let Type::Union(_) = self.types[type_id] {
                 return Err(fault(branch, "a union must not directly contain a union"));
@@ -117,6 +138,7 @@ impl<'a> Parser<'a> {
 
     fn define(&mut self, schema: &'a Value, enclosing: &'a str) -> Result<Type, Fault<'a>> {
         let name = text(member(schema, "name")?)?;
+        check_name(&schema["name"], name.rsplit('.').next().unwrap_or(name))?;
         let namespace = name.rsplit_once('.').map(|(namespace, _)| namespace);
         let namespace = namespace
             .or(schema["namespace"].as_str())

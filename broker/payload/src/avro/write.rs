@@ -48,10 +48,10 @@ impl Writer<'_> {
 
     fn binary(&self, json: &Value) -> Result<Vec<u8>, PayloadError> {
         if self.is_default {
-            return Ok(scalar::string(json)?
-                .chars()
-                .map(|byte| byte as u8)
-                .collect());
+            let bytes: Result<Vec<u8>, _> =
+                scalar::string(json)?.chars().map(u8::try_from).collect();
+            return bytes
+                .map_err(|_| PayloadError::new("the default has a character above U+00FF"));
         }
         scalar::bytes(json)
     }

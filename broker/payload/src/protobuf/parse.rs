@@ -3,7 +3,7 @@
 //! Services, extensions and all options but `packed` do not affect a payload's known fields, so
 //! the parser skips them.
 
-use std::ops::RangeInclusive;
+use std::{collections::BTreeSet, ops::RangeInclusive};
 
 use super::{Enum, Kind, Label, tokens::Tokens};
 use crate::{
@@ -161,8 +161,12 @@ impl<'a> Parser<'a> {
         Ok(options)
     }
 
-    /// Parses the list after `reserved` or `extensions`, and returns the numbers in it.
-    fn ranges(&mut self) -> Result<Vec<RangeInclusive<i64>>, SchemaError> {
+    /// Parses the list after `reserved` or `extensions`, and returns the numbers in it. The names
+    /// in the list are added to `names`.
+    fn ranges(
+        &mut self,
+        names: &mut BTreeSet<&'a str>,
+    ) -> Result<Vec<RangeInclusive<i64>>, SchemaError> {
         let mut ranges = Vec::new();
         loop {
             if self
@@ -170,7 +174,7 @@ impl<'a> Parser<'a> {
                 .peek()
                 .is_some_and(|token| token.starts_with(['"', '\'']))
             {
-                self.tokens.next()?;
+                names.insert(self.tokens.string()?);
             } else {
                 let first = self.tokens.integer()?;
                 let last = if !self.tokens.accept("to") {
@@ -222,10 +226,11 @@ impl<'a> Parser<'a> {
     fn message(&mut self, parent: &mut ParsedMessage<'a>) -> Result<(), SchemaError> {
         let name = self.tokens.name()?;
         let mut message = self.nest(parent, name)?;
+        let mut reserved_names = BTreeSet::new();
         self.tokens.expect("{")?;
         while !self.tokens.accept("}") {
             if self.tokens.accept("reserved") || self.tokens.accept("extensions") {
-                message.reserved.extend(self.ranges()?);
+                message.reserved.extend(self.ranges(&mut reserved_names)?);
             } else if self.tokens.accept("oneof") {
                 self.oneof(&mut message)?;
             } else if self.tokens.accept("map") {
@@ -234,6 +239,12 @@ impl<'a> Parser<'a> {
                 let label = self.label()?;
                 let type_name = self.type_name()?;
                 message.fields.push(self.field(label, type_name)?);
+            }
+        }
+        for field in &message.fields {
+            if reserved_names.contains(field.name) {
+                let reason = "the field has a reserved name";
+                return Err(SchemaError::new(self.tokens.file, field.line, reason));
             }
         }
         self.file.messages.push(message);
@@ -348,7 +359,7 @@ impl<'a> Parser<'a> {
         self.tokens.expect("{")?;
         while !self.tokens.accept("}") {
             if self.tokens.accept("reserved") {
-                self.ranges()?;
+                self.ranges(&mut BTreeSet::new())?;
             } else if !self.skip_option()? {
                 let symbol = self.tokens.name()?;
                 self.tokens.expect("=")?;
