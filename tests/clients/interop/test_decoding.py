@@ -307,3 +307,11 @@ def test_the_console_encodes_and_shows_fields(visit, api, size):
     console.main.locator(".leaf").filter(has_text=SEVEN).click()
     expect(console.region("Payload")).to_contain_text('"number": 7')
     console.look(f"decoded-retained-{size[0]}")
+
+
+def test_bare_avro_that_two_versions_read_differently_has_no_fields(api):
+    publish(api, "swapped/a", b"\x02\x04")
+    for names, expected in (("ab", {"a": 1, "b": 2}), ("ba", None)):
+        schema = {"type": "record", "name": "R", "fields": [{"name": name, "type": "int"} for name in names]}
+        set_file(api, "swapped", "r.avsc", json.dumps(schema))
+        assert decoded(api, topic="swapped") == [expected]

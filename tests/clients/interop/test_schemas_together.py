@@ -190,3 +190,12 @@ def test_the_console_sets_a_schema_and_lists_invalid_messages(visit, broker, dev
     console.press("Remove schema")
     console.submit("Remove")
     expect(console.page.get_by_text("No schema")).to_be_visible()
+
+
+def test_checking_a_subject_needs_the_right_to_set_it(secured):
+    user = Api(secured, basic("bea", secured.add_user("bea")))
+    set_schema(secured, "probed")
+    secured.allow("User:bea", "describe,alter", "--cluster")
+    secured.allow("User:bea", "read,describe-configs", "--topic", "probed")
+    assert user.post_status("/schemas/check", topic="probed", limit=1) == 200
+    assert user.post_status("/schemas/check", topic="probed", limit=1, source={"subject": "other"}) == 403

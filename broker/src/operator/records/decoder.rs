@@ -130,7 +130,11 @@ impl Decoder {
             let schema = self.fitting_version(stored)?;
             Some((encoding_of(schema), schema.decode(bare).ok()?))
         };
-        by_prefix()
+        let framed = by_prefix();
+        if framed.is_none() && self.is_ambiguous(bare) {
+            return None;
+        }
+        framed
             .or_else(by_version)
             .or_else(|| stored.framed_json())
             .or_else(|| payload::decode(bare, Encoding::Auto))
@@ -148,14 +152,17 @@ impl Decoder {
         })
     }
 
-    /// Whether registered Avro versions read different values from a payload. A retained message
-    /// has lost the prefix that would decide between those versions.
-    pub(super) fn is_ambiguous(&self, bare: &[u8]) -> bool {
-        let registered = self
+    /// Whether Avro versions read different values from a payload. Only a prefix could decide
+    /// between those versions.
+    fn is_ambiguous(&self, bare: &[u8]) -> bool {
+        if self.versions.len() < 2 {
+            return false;
+        }
+        let fitting = self
             .versions
             .iter()
-            .filter(|(id, schema)| id.is_some() && schema.format() == Format::Avro);
-        let mut values = registered.filter_map(|(_, schema)| schema.decode(bare).ok());
+            .filter(|(_, schema)| schema.format() == Format::Avro && schema.check(bare).is_ok());
+        let mut values = fitting.filter_map(|(_, schema)| schema.decode(bare).ok());
         let first = values.next();
         values.any(|value| Some(value) != first)
     }

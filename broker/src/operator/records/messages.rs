@@ -56,9 +56,6 @@ impl Operator {
                 framing: Framing::Bare,
                 birth: birth.as_ref(),
             };
-            if decoder.is_ambiguous(stored.value) {
-                return None;
-            }
             let (encoding, value) = decoder.decode(stored)?;
             decoded(Encoding::All, encoding, &value, bytes_max)
         };

@@ -73,6 +73,10 @@ impl Operator {
     ) -> Result<SchemaChecked, Error> {
         let name = &check.topic;
         self.authorize(caller, Operation::Read, Resource::Topic(name))?;
+        // The node reads a subject with its own login, and errors quote the subject's fields.
+        if check.source.subject.is_some() {
+            self.authorize(caller, Operation::AlterConfigs, Resource::Topic(name))?;
+        }
         let topic = self
             .find_topic(caller, Operation::DescribeConfigs, name)
             .await?;

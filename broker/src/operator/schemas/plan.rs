@@ -75,7 +75,9 @@ impl Plan {
             ));
         }
         if self.schema.format == SchemaFormat::Avro && versions.len() > 1 && same != Some(0) {
-            let text = "bare Avro does not tell its version, so all devices must now send this one";
+            let text = "bare Avro does not tell its version, so all devices must now send this \
+                        one, and the tools show no fields where two versions read a payload \
+                        differently";
             self.warnings.push(text.to_owned());
         }
     }
