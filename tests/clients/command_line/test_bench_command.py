@@ -108,6 +108,39 @@ def test_mosquitto_alone(tmp_path: Path, protocol: str) -> None:
         assert report(*mqtt_of(server), "--protocol", protocol)["messages"] == PERFECT
 
 
+def admin_of(node: Any) -> str:
+    return f"{node.host}:{node.ports['admin']}"
+
+
+def test_the_cpu_time_is_that_of_the_named_node(broker: Broker) -> None:
+    load = (*mqtt_of(broker), "--admin", admin_of(broker), "--devices", 200, "--rate", 4000, "--duration", "8s")
+    before = broker.metric("mainstem_process_cpu_seconds_total")
+    found = json.loads(bench(*load, "--wait", "1m", "--json").stdout)
+    spent = broker.metric("mainstem_process_cpu_seconds_total") - before
+    assert found["cpu"]["nodes"] == [admin_of(broker)]
+    assert spent / 2 < found["cpu"]["microseconds_per_message"] * found["messages"]["received"] / 1e6 < spent + 0.01
+    assert f" µs per message, counting only Mainstem at {admin_of(broker)}\n" in bench(*load, "--wait", "1m").stdout
+    assert report(*mqtt_of(broker))["cpu"] is None
+
+
+def test_a_node_that_has_not_carried_the_messages_gives_no_cpu_time(broker: Broker) -> None:
+    with FaultyBroker(forwarding) as remote:
+        done = bench(*LOAD, "--mqtt", remote.url, "--admin", admin_of(broker))
+    assert "acknowledged 0 messages, but the run has sent 200" in done.stderr and "CPU" not in done.stdout
+
+
+def test_a_run_succeeds_without_the_metrics(broker: Broker) -> None:
+    done = bench(*LOAD, *mqtt_of(broker), "--admin", broker.bootstrap)
+    assert f"{broker.bootstrap} serves no metrics" in done.stderr and "CPU" not in done.stdout
+    assert "max_queued_messages" not in done.stderr
+
+
+def test_a_loss_names_the_queue_limit_of_mosquitto() -> None:
+    with FaultyBroker(lambda number, forward: ACCEPT if number == 3 else forwarding(number, forward)) as remote:
+        done = bench(*LOAD, "--mqtt", remote.url, "--wait", "3s", code=INCOMPLETE)
+    assert "max_queued_messages" in done.stderr and "max_queued_messages" not in done.stdout
+
+
 def test_a_missing_bridge_is_an_error_and_not_a_loss(broker: Broker) -> None:
     with ScriptedRemote() as remote:
         done = bench(*LOAD, "--mqtt", remote.url, "--kafka", broker.bootstrap, "--wait", "1s", code=1)
@@ -213,6 +246,7 @@ def test_only_a_terminal_gets_a_progress_bar(broker: Broker) -> None:
         ("--mqtt ADDRESS --duration 1d", "1 to 100 million messages"),
         ("--mqtt ADDRESS --wait 0s", "--wait must be from 1s"),
         ("--mqtt ADDRESS --devices 0", "--devices"),
+        ("--mqtt ADDRESS --admin https://ADDRESS", "expected HOST:PORT"),
         ("--mqtt ADDRESS --alpn mqtt", "need mqtts://"),
         ("--mqtt mqtts://ADDRESS --ca missing.pem", "missing.pem: No such file"),
         ("--mqtt ADDRESS --kafka-user a", "--kafka-password-file"),

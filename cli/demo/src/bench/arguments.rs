@@ -1,6 +1,7 @@
 //! The flags of `mainstem bench`, and their conversion into a load and the brokers to send it to.
 
 use std::{
+    collections::BTreeSet,
     ops::RangeInclusive,
     path::{Path, PathBuf},
     time::Duration,
@@ -19,6 +20,14 @@ const WAITS: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_
 /// The most messages of a run, each of which takes two bytes of memory.
 const MESSAGES_MAX: u64 = 100_000_000;
 const LOGINS: &str = "Logins and TLS";
+/// The listeners of a node on this machine that has the default settings.
+const DEFAULT_URLS: [&str; 4] = [
+    "mqtt://127.0.0.1:1883",
+    "mqtt://localhost:1883",
+    "kafka://127.0.0.1:9092",
+    "kafka://localhost:9092",
+];
+const DEFAULT_ADMIN: &str = "127.0.0.1:9404";
 
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("target").required(true).multiple(true)))]
@@ -30,6 +39,11 @@ pub struct BenchArguments {
     /// The Kafka cluster: HOST:PORT, or kafkas://HOST:PORT for TLS.
     #[arg(long, value_name = "URL", group = "target")]
     kafka: Option<String>,
+    /// Print the CPU time per message of the Mainstem nodes with these admin addresses, which must
+    /// need no TLS or login: HOST:PORT, separated by commas [default: 127.0.0.1:9404 for brokers at
+    /// 127.0.0.1:1883 and 127.0.0.1:9092].
+    #[arg(long, value_name = "ADDRESS", value_delimiter = ',', value_parser = admin_address)]
+    pub(super) admin: Vec<String>,
     /// The number of devices, at most 20000. Each has an MQTT connection, or else a Kafka key.
     #[arg(long, value_name = "N", default_value_t = 2000)]
     #[arg(value_parser = value_parser!(u64).range(1..=20_000))]
@@ -112,6 +126,14 @@ fn absolute(file: Option<&Path>) -> Result<Option<String>, String> {
     }
 }
 
+fn admin_address(text: &str) -> Result<String, String> {
+    let (host, port) = text.rsplit_once(':').unwrap_or_default();
+    if host.is_empty() || host.contains(['/', '@']) || port.parse::<u16>().is_err() {
+        return Err("expected HOST:PORT".to_owned());
+    }
+    Ok(text.to_owned())
+}
+
 // === impl BenchArguments ===
 
 impl BenchArguments {
@@ -155,6 +177,16 @@ impl BenchArguments {
             (None, Some(kafka)) => Ok(Route::Kafka(kafka)),
             (None, None) => Err("name a broker with --mqtt or --kafka".to_owned()),
         }
+    }
+
+    /// Returns the admin addresses of the nodes whose CPU time is measured.
+    pub(super) fn nodes(&self, route: &Route) -> BTreeSet<String> {
+        let mut endpoints = route.mqtt().into_iter().chain(route.kafka());
+        let is_default = endpoints.all(|endpoint| DEFAULT_URLS.contains(&endpoint.url()));
+        if self.admin.is_empty() && is_default {
+            return BTreeSet::from([DEFAULT_ADMIN.to_owned()]);
+        }
+        self.admin.iter().cloned().collect()
     }
 
     fn mqtt_endpoint(&self, env: &Env, url: &str) -> Result<Endpoint, String> {

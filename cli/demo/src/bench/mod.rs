@@ -9,13 +9,14 @@
 //!   load.rs       the schedule and the payloads        kafka.rs     the producer, and the consumer
 //!   run.rs        the phases, and the shared state     progress.rs  the progress bar
 //!   ledger.rs     the fate of each message             report.rs    the result, as text and JSON
-//!   histogram.rs  percentiles
+//!   histogram.rs  percentiles                          cpu.rs       the CPU time of Mainstem nodes
 //! ```
 //!
 //! A run writes only to the topic `mainstem-bench`, under client ids of its own. A run retains no
 //! message, keeps no session, joins no group and deletes nothing.
 
 mod arguments;
+mod cpu;
 mod histogram;
 mod kafka;
 mod ledger;
@@ -25,7 +26,13 @@ mod progress;
 mod report;
 mod run;
 
-use std::{fmt::Display, io::Write as _, num::NonZeroUsize, process::ExitCode, time::Duration};
+use std::{
+    fmt::Display,
+    io::{IsTerminal as _, Write as _},
+    num::NonZeroUsize,
+    process::ExitCode,
+    time::Duration,
+};
 
 use mainstem_env::{Env, TokioWorkers, Workers};
 use mainstem_process::{escape, metrics, settings};
@@ -42,6 +49,8 @@ use self::{
 const INCOMPLETE: u8 = 3;
 /// The files that the process needs besides the devices' sockets.
 const SPARE_FILES: u64 = 64;
+const LOSS_ADVICE: &str = "Messages were lost. If the MQTT broker is Mosquitto, raise its max_queued_messages.\n\
+    By default, it drops the messages for a subscriber or bridge that is 1,000 behind.";
 
 fn fail(error: impl Display, code: ExitCode) -> ExitCode {
     eprintln!("mainstem: {}", escape::line(&error.to_string()));
@@ -68,15 +77,24 @@ async fn measure(env: Env, arguments: &BenchArguments) -> ExitCode {
     // This comes first, so that it is also known after a failure or an interruption.
     eprintln!("{}", leftovers(&load, &route));
     let run = Run::new(env, load, arguments.wait);
-    let figures = match run.measure(&route).await {
-        Ok(figures) => figures,
+    let nodes = arguments.nodes(&route);
+    let (figures, cpu) = match Box::pin(run.measure(&route, &nodes)).await {
+        Ok(measured) => measured,
         Err(error) => return fail(error, ExitCode::FAILURE),
     };
-    let report = Report::new(&run.load, &route, figures);
+    let wants_cpu = !arguments.admin.is_empty();
+    if wants_cpu && let Err(reason) = &cpu {
+        eprintln!("The CPU time is unknown: {}.", escape::line(reason));
+    }
+    if route.mqtt().is_some() && figures.messages.lost > 0 {
+        eprintln!("{LOSS_ADVICE}");
+    }
+    let report = Report::new(&run.load, &route, figures, cpu.ok());
     let text = if arguments.json {
         report.json()
     } else {
-        report.text()
+        // A script that reads the text gets the row of the CPU time only if it asks for that.
+        report.text(wants_cpu || std::io::stdout().is_terminal())
     };
     match writeln!(std::io::stdout(), "{text}") {
         Err(error) => fail(error, ExitCode::FAILURE),

@@ -6,6 +6,7 @@ use serde::Serialize;
 
 use super::{
     arguments::Route,
+    cpu::Cpu,
     histogram::Percentiles,
     ledger::Figures,
     load::{Load, TOPIC},
@@ -22,6 +23,7 @@ pub(super) struct Report<'a> {
     duration_seconds: f64,
     #[serde(flatten)]
     figures: Figures,
+    cpu: Option<Cpu>,
 }
 
 /// Formats a number with commas between thousands.
@@ -63,7 +65,7 @@ fn percentiles(percentiles: Option<Percentiles>) -> String {
 }
 
 impl<'a> Report<'a> {
-    pub(super) fn new(load: &Load, route: &'a Route, figures: Figures) -> Self {
+    pub(super) fn new(load: &Load, route: &'a Route, figures: Figures, cpu: Option<Cpu>) -> Self {
         Self {
             mqtt: route.mqtt().map(Endpoint::url),
             kafka: route.kafka().map(Endpoint::url),
@@ -73,6 +75,7 @@ impl<'a> Report<'a> {
             payload_bytes: load.payload_bytes,
             duration_seconds: load.duration().as_secs_f64(),
             figures,
+            cpu,
         }
     }
 
@@ -86,7 +89,7 @@ impl<'a> Report<'a> {
         escape::json(&json)
     }
 
-    pub(super) fn text(&self) -> String {
+    pub(super) fn text(&self, shows_cpu: bool) -> String {
         let figures = &self.figures;
         let counts = &figures.messages;
         let senders = match self.mqtt {
@@ -123,6 +126,14 @@ impl<'a> Report<'a> {
             ("Reordered", grouped(counts.reordered)),
         ];
         rows.extend(self.shortfalls());
+        if shows_cpu && let Some(cpu) = &self.cpu {
+            let time = cpu.microseconds_per_message;
+            let nodes = cpu.nodes.join(" and ");
+            rows.push((
+                "CPU",
+                format!("{time} µs per message, counting only Mainstem at {nodes}"),
+            ));
+        }
         let rows = rows
             .iter()
             .map(|(name, value)| format!("{name:<12}{value}\n"));

@@ -5,6 +5,7 @@
 //! would be unknown.
 
 use std::{
+    collections::BTreeSet,
     convert::Infallible,
     sync::{
         Arc,
@@ -21,6 +22,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
     arguments::Route,
+    cpu::{Cpu, Usage},
     kafka,
     ledger::{Counts, Figures, Ledger},
     load::Load,
@@ -74,12 +76,23 @@ impl Run {
         })
     }
 
-    pub(super) async fn measure(self: &Arc<Self>, route: &Route) -> Result<Figures, ClientError> {
+    /// Returns the figures, and the CPU time of `nodes` or the reason why that is unknown.
+    pub(super) async fn measure(
+        self: &Arc<Self>,
+        route: &Route,
+        nodes: &BTreeSet<String>,
+    ) -> Result<(Figures, Result<Cpu, String>), ClientError> {
         let phases = async {
             self.connect(route).await?;
+            let before = Usage::read(&self.env, nodes).await;
             self.send().await;
             self.wait_for_late_messages().await;
-            Ok(self.ledger.lock().figures(&self.load))
+            let figures = self.ledger.lock().figures(&self.load);
+            let cpu = match before {
+                Ok(before) => before.cpu_since(&self.env, nodes, &figures.messages).await,
+                Err(reason) => Err(reason),
+            };
+            Ok((figures, cpu))
         };
         let result = tokio::select! {
             biased;

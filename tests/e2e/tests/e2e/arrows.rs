@@ -226,6 +226,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "mainstem-config",
             "mainstem-links",
             "mainstem-process",
+            "mainstem-http-client",
         ],
     ),
     ("mainstem-mosquitto", &["mainstem-broker"]),
