@@ -185,8 +185,8 @@ impl Place {
 impl Retained {
     /// Opens `__mqtt_retained`.
     pub async fn open(core: &Arc<Core>, drops: Arc<DropMetrics>) -> Result<Arc<Self>, BrokerError> {
-        let messages = IntGauge::new("mainstem_mqtt_retained_messages", "Retained MQTT messages.")?;
-        core.registry.register(Box::new(messages.clone()))?;
+        let messages = mainstem_env::metric!(core.registry,
+            IntGauge "mainstem_mqtt_retained_messages", "Retained MQTT messages.")?;
         let config = &core.config.mqtt;
         let topic = InternalTopic::open(core, RETAINED_TOPIC, config.retained_partitions).await?;
         Ok(Arc::new_cyclic(|retained| Self {
