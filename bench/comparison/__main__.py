@@ -18,7 +18,7 @@ from .rows import ROWS
 
 PAGE = pages.DOCS / "reference" / "benchmarks.md"
 NAMES = tuple(row.name for row in ROWS)
-FLEET = tuple(row.name for row in ROWS if row.reference.kind.startswith("bridged"))
+FLEET = tuple(row.name for row in ROWS if row.reference.kind.startswith("bridged") or row.name == "fleet-storm")
 RETURN = "fleet-return"
 ROUND_S_MAX = 30
 # Fewer give no median that is worth publishing.
@@ -100,7 +100,7 @@ SUITE = Suite(
         "build": lambda context, options: build.run(context, options.build_log),
     },
     free_bytes_min=lambda names: (8 if "cluster-produce" in names else 4) << 30,
-    minutes=29,
+    minutes=35,
     extend=extend,
     defaults=NAMES,
     aliases={

@@ -10,14 +10,17 @@ from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 
-from ..fleet import protobuf, to_kafka
+from ..fleet import production, protobuf, to_kafka
 from ..harness import machine
 from ..harness.context import Context, say
 from ..harness.setups import (
     BRIDGED,
+    BRIDGED_PRODUCTION,
     BRIDGED_TLS,
     BRIDGED_ZSTD,
     KAFKA,
+    MOSQUITTO_PRODUCTION,
+    PRODUCTION,
     Setup,
     Target,
     Values,
@@ -58,6 +61,12 @@ class Runner:
         return sides
 
     def start(self, stack: ExitStack, row: Row, setup: Setup, binary: str) -> Target:
+        if setup == PRODUCTION:
+            return production.start(stack, self.context, binary, self.seconds)
+        if setup == BRIDGED_PRODUCTION:
+            return production.bridged(stack, self.context, setup, self.seconds)
+        if setup == MOSQUITTO_PRODUCTION:
+            return production.start_mosquitto(stack, self.context, setup, self.seconds)
         if setup.kind.startswith("bridged"):
             return to_kafka.bridged(stack, self.context, setup.kind, self.kafka, self.seconds)
         if setup.kind == "node-framed":

@@ -2,10 +2,11 @@
 
 from dataclasses import dataclass
 
-from ..fleet import history, readings, to_kafka
+from ..fleet import history, readings, storm, to_kafka
 from ..harness.setups import (
     BRIDGED,
     BRIDGED_CLUSTER,
+    BRIDGED_PRODUCTION,
     BRIDGED_TLS,
     BRIDGED_ZSTD,
     DISK,
@@ -19,12 +20,14 @@ from ..harness.setups import (
     MOSQUITTO_DEFAULT,
     MOSQUITTO_NODELAY,
     MOSQUITTO_PERSISTENT,
+    MOSQUITTO_PRODUCTION,
     NO_LOGINS,
     NO_PRESENCE,
     NO_SCHEMA,
     NOT_REPACKED,
     ONE_NODE,
     PRESENCE,
+    PRODUCTION,
     REPACKED,
     THREE_NODES,
     THREE_NODES_DEFAULT,
@@ -96,6 +99,19 @@ def history_figures(title: str, key: str) -> tuple[Figure, ...]:
 
 
 ROWS = (
+    Row("fleet-production", to_kafka.load, PRODUCTION, BRIDGED_PRODUCTION, fleet_figures("Production fleet")),
+    Row(
+        "fleet-storm",
+        storm.load,
+        PRODUCTION,
+        MOSQUITTO_PRODUCTION,
+        (
+            Figure("Reconnecting after a kill, servers", "cpu_us", "CPU-µs per device", None),
+            Figure("Reconnecting after a kill, until the last CONNACK", "seconds", "s", None),
+        ),
+        restarts=True,
+        rounds_max=3,
+    ),
     Row("fleet", to_kafka.load, MAINSTEM_DEFAULT, BRIDGED, fleet_figures("Fleet to Kafka, default settings")),
     Row("fleet-tls", to_kafka.load, MAINSTEM_TLS, BRIDGED_TLS, fleet_figures("Fleet to Kafka, TLS and logins")),
     Row(

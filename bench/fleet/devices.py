@@ -33,6 +33,7 @@ class Devices:
         logins: Sequence[tuple[str, ...]],
         is_clean: bool = True,
         flags: Sequence[str] = (),
+        consumer: Sequence[str] = (),
     ) -> None:
         home, is_secured = directory(context), len(logins[0]) > 1
         packets = (wire.mqtt_connect(login[0], *(login if is_secured else ()), clean=is_clean) for login in logins)
@@ -40,7 +41,7 @@ class Devices:
         client = program(CLIENTS / "fleet_load.c", context.work, *flags, "-lrdkafka", "-lssl", "-lcrypto", "-lpthread")
         ports, transport = ",".join(map(str, mqtt_ports)), "tls" if is_secured else "tcp"
         command = [str(client), TOPIC, str(len(logins)), ports, str(home / "connects"), transport]
-        command.append(bootstrap(kafka_port))
+        command += [bootstrap(kafka_port), *consumer]
         if is_secured:
             command += ["security.protocol=SASL_SSL", f"ssl.ca.location={init(context) / 'ca.pem'}"]
             command += ["sasl.mechanism=PLAIN", "sasl.username=admin", f"sasl.password={admin_password(context)}"]
@@ -60,10 +61,14 @@ class Devices:
         self.is_connected = True
         return self.ask("connect", servers)
 
+    def storm(self, servers: list[Any], mqtt_ports: list[int]) -> Values:
+        """Closes all connections, and has each device try one of `mqtt_ports` until it is accepted."""
+        return self.ask("storm", servers, ",".join(map(str, mqtt_ports)))
+
     def publish(self, servers: list[Any], seconds: float, rate: int) -> Values:
         return self.ask("publish", servers, seconds, rate)
 
-    def ask(self, verb: str, servers: list[Any], *arguments: float) -> Values:
+    def ask(self, verb: str, servers: list[Any], *arguments: float | str) -> Values:
         if self.process.poll() is None:
             words = (verb, ",".join(str(server.pid) for server in servers), *map(str, arguments))
             self.process.stdin.write(f"{' '.join(words)}\n".encode())

@@ -6,6 +6,7 @@ import subprocess
 import time
 from base64 import b64encode
 from contextlib import ExitStack
+from dataclasses import replace
 from typing import Any
 
 from ..harness import peers, targets, topics
@@ -103,11 +104,16 @@ def administer(node: Any, *words: str) -> None:
     subprocess.run(command, check=True, stdout=subprocess.DEVNULL, timeout=LIMIT_S)
 
 
+def kafka_cluster(context: Context) -> Any:
+    """Three Kafka brokers, which are not started."""
+    fetched = subprocess.check_output([str(peers.script(targets.KAFKA_SCRIPTS)), "fetch"], text=True)
+    return KafkaCluster(directory(context), fetched.splitlines()[-1])
+
+
 def bridged(stack: ExitStack, context: Context, kind: str, kafka: SharedKafka, seconds: float) -> Target:
     """Mosquitto, the bridge and Kafka, warmed up. The bridge's own connections have neither TLS nor logins."""
     if kind == "bridged-cluster":
-        fetched = subprocess.check_output([str(peers.script(targets.KAFKA_SCRIPTS)), "fetch"], text=True)
-        brokers = list(started(stack, KafkaCluster(directory(context), fetched.splitlines()[-1])).nodes.values())
+        brokers = list(started(stack, kafka_cluster(context)).nodes.values())
     else:
         brokers = [kafka.node()]
         stack.callback(topics.delete, brokers[0].kafka_port, TOPIC)
@@ -117,23 +123,29 @@ def bridged(stack: ExitStack, context: Context, kind: str, kafka: SharedKafka, s
     kafka_port = brokers[0].kafka_port
     if kind == "bridged-tls":
         logins = [(name, os.urandom(16).hex()) for name in DEVICES]
-        mosquitto.settings += mosquitto_security(context, tls_port, logins)
+        mosquitto.settings += mosquitto_security(context, tls_port, logins, ACL)
         devices = stack.enter_context(Devices(context, [tls_port], kafka.tls_port, logins))
     else:
         devices = anonymous_devices(stack, context, [mosquitto.port], kafka_port)
     started(stack, mosquitto)
-
-    def with_bridge(stack: ExitStack, *settings: str) -> Target:
-        bridge = started(stack, Bridge(context, mosquitto.port, kafka_port, *settings))
-        return Target(context, [mosquitto, bridge, *brokers], None, seconds, devices)
-
+    ends = Target(context, [mosquitto, *brokers], None, seconds, devices)
     # Bytes do not depend on a warm JVM, and are counted in an empty topic.
     if kind == "bridged-zstd":
-        return with_bridge(stack, LINGER, "compression.type=zstd")
-    length = WARM_UP_S if kind == "bridged-cluster" else kafka.warm_up_s(kind)
+        return with_bridge(stack, ends, LINGER, "compression.type=zstd")
+    return with_warm_bridge(stack, ends, WARM_UP_S if kind == "bridged-cluster" else kafka.warm_up_s(kind))
+
+
+def with_bridge(stack: ExitStack, ends: Target, *settings: str) -> Target:
+    """Starts a bridge between the nodes of `ends`, which are Mosquitto and then Kafka's brokers."""
+    mosquitto, *brokers = ends.nodes
+    bridge = started(stack, Bridge(ends.context, mosquitto.port, brokers[0].kafka_port, *settings))
+    return replace(ends, nodes=[mosquitto, bridge, *brokers])
+
+
+def with_warm_bridge(stack: ExitStack, ends: Target, warm_up_s: float) -> Target:
     with ExitStack() as first:
-        warm_up(with_bridge(first, *EAGER), length - SETTLE_S)
-    target = with_bridge(stack, LINGER)
+        warm_up(with_bridge(first, ends, *EAGER), warm_up_s - SETTLE_S)
+    target = with_bridge(stack, ends, LINGER)
     warm_up(target, SETTLE_S)
     return target
 
@@ -145,7 +157,7 @@ def warm_up(target: Target, seconds: float) -> None:
         say(f"Kafka warm-up: {measure(target, WARM_UP_RUN_S * scale)['cpu_us']:.0f} CPU-µs per message")
 
 
-def mosquitto_security(context: Context, port: int, logins: list[Login]) -> tuple[str, ...]:
+def mosquitto_security(context: Context, port: int, logins: list[Login], acls: str) -> tuple[str, ...]:
     home, keystore, salt = directory(context), init(context) / "node.pem", os.urandom(12)
 
     def line(name: str, password: str) -> str:
@@ -154,6 +166,6 @@ def mosquitto_security(context: Context, port: int, logins: list[Login]) -> tupl
 
     (home / "passwords").write_text("".join(line(*login) for login in logins))
     # The first line is for the bridge, which is anonymous.
-    (home / "acls").write_text(f"topic read {TOPIC}/#\n{ACL}")
+    (home / "acls").write_text(f"topic read {TOPIC}/#\n{acls}")
     files = (f"password_file {home / 'passwords'}", f"acl_file {home / 'acls'}")
     return (*files, f"listener {port} 127.0.0.1", f"certfile {keystore}", f"keyfile {keystore}")

@@ -57,6 +57,10 @@ BRIDGED = Setup("Mosquitto, bridge and Kafka", "bridged")
 BRIDGED_TLS = Setup("Mosquitto, bridge and Kafka", "bridged-tls")
 BRIDGED_ZSTD = Setup("Mosquitto, bridge with zstd and Kafka", "bridged-zstd")
 BRIDGED_CLUSTER = Setup("Mosquitto, bridge and three Kafka brokers", "bridged-cluster")
+# Only fleet/production.py starts these.
+PRODUCTION = Setup("Mainstem", "cluster-tls")
+BRIDGED_PRODUCTION = Setup(BRIDGED_CLUSTER.title, "bridged-production", (*MOSQUITTO_LIMITS, "persistence true"))
+MOSQUITTO_PRODUCTION = Setup("Mosquitto with TLS", "mosquitto", MOSQUITTO_PERSISTENT.settings)
 
 DIRECTORY_NUMBERS = count()
 

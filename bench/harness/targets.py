@@ -134,6 +134,7 @@ class Mainstem(Child):
     def __init__(self, directory, binary, arguments=()):
         super().__init__(directory)
         self.binary, self.arguments = binary, arguments
+        self.admin_headers = {}
         self.kafka_port, self.mqtt_port, self.ws_port, self.admin_port = free_ports(4)
 
     def command(self):
@@ -159,7 +160,7 @@ class Mainstem(Child):
         """What the admin HTTP answers, or None where that is not 200."""
         connection = http.client.HTTPConnection("127.0.0.1", self.admin_port, timeout=5)
         try:
-            connection.request("GET", path)
+            connection.request("GET", path, headers=self.admin_headers)
             answer = connection.getresponse()
             body = answer.read()
             return body if answer.status == 200 else None

@@ -24,8 +24,9 @@ class SharedKafka:
     def node(self) -> Any:
         if self.running is None:
             node = single_node(self.context, KAFKA, "", directory(self.context))
-            (node.port,) = targets.free_ports(1)
-            node.settings += self.listeners(node.port)
+            node.port, controller_port = targets.free_ports(2)
+            node.settings += listeners(self.context, node.port, self.tls_port, controller_port)
+            node.settings += (f"controller.quorum.bootstrap.servers=127.0.0.1:{controller_port}",)
             node.start()
             self.running = node
         return self.running
@@ -42,17 +43,18 @@ class SharedKafka:
             node.stop()
             node.erase()
 
-    def listeners(self, port: int) -> tuple[str, ...]:
-        controller = f"127.0.0.1:{targets.free_ports(1)[0]}"
-        listeners = f"PLAINTEXT://127.0.0.1:{port},SASL_SSL://127.0.0.1:{self.tls_port},CONTROLLER://{controller}"
-        module, password = "org.apache.kafka.common.security.plain.PlainLoginModule", admin_password(self.context)
-        return (
-            f"listeners={listeners}",
-            f"advertised.listeners={listeners}",
-            f"controller.quorum.bootstrap.servers={controller}",
-            "listener.security.protocol.map=PLAINTEXT:PLAINTEXT,SASL_SSL:SASL_SSL,CONTROLLER:PLAINTEXT",
-            "ssl.keystore.type=PEM",
-            f"ssl.keystore.location={init(self.context) / 'node.pem'}",
-            "sasl.enabled.mechanisms=PLAIN",
-            f'listener.name.sasl_ssl.plain.sasl.jaas.config={module} required user_admin="{password}";',
-        )
+
+def listeners(context: Context, port: int, tls_port: int, controller_port: int) -> tuple[str, ...]:
+    """The settings of a broker with a plain listener, and one with TLS and SASL."""
+    ports = {"PLAINTEXT": port, "SASL_SSL": tls_port, "CONTROLLER": controller_port}
+    addresses = ",".join(f"{name}://127.0.0.1:{number}" for name, number in ports.items())
+    module, password = "org.apache.kafka.common.security.plain.PlainLoginModule", admin_password(context)
+    return (
+        f"listeners={addresses}",
+        f"advertised.listeners={addresses}",
+        "listener.security.protocol.map=PLAINTEXT:PLAINTEXT,SASL_SSL:SASL_SSL,CONTROLLER:PLAINTEXT",
+        "ssl.keystore.type=PEM",
+        f"ssl.keystore.location={init(context) / 'node.pem'}",
+        "sasl.enabled.mechanisms=PLAIN",
+        f'listener.name.sasl_ssl.plain.sasl.jaas.config={module} required user_admin="{password}";',
+    )

@@ -4,9 +4,12 @@
  *
  * Device N publishes to TOPIC/device-N. The devices take the PORTS of 127.0.0.1 in turn. The file CONNECTS has a CONNECT
  * packet of under 130 bytes for each. The consumer has the KEY=VALUE settings, and reads partition 0 of TOPIC.
+ * With a group.id it subscribes as a member of that group, and must have committed every record at the end.
  * Each line of standard input is a command, which is answered with one line of JSON:
  *
  *   connect PIDS               Connects all devices anew. A new persistent session subscribes to commands/device-N.
+ *   storm PIDS PORTS           Closes all connections. Each device then tries one of the new PORTS until it is accepted,
+ *                              and offers its TLS session.
  *   publish PIDS SECONDS RATE  The devices together publish RATE messages a second: for a warm-up, and then for SECONDS.
  *
  * The CPU time of the processes PIDS is read around the measured period. PIDS and PORTS are lists with commas.
@@ -26,6 +29,8 @@
 #include "fleet.h"
 
 enum { PAYLOAD_BYTES = 200, LIST_MAX = 8, STALL_LIMIT_S = 15, WARM_UP_S = 1, CONNECTING_MAX = 32, SOURCE_ADDRESSES = 16 };
+/* With more devices at a time, Mosquitto's listen queue would overflow, and the time would be that of TCP's retries. */
+enum { STORM_CONNECTING_MAX = 100, RETRY_PAUSE_US = 100000, SERVER_UNAVAILABLE = 3 };
 #define NS 1000000000LL
 
 #ifdef PROTOBUF
@@ -49,6 +54,7 @@ struct payload {
 
 struct device {
     BIO *stream;
+    SSL_SESSION *tls_session;
     uint8_t connect[130];
     int is_in_flight;
     /* The consumer's: how many of this device's messages it has read. */
@@ -61,7 +67,11 @@ static const char *name;
 static SSL_CTX *tls;
 static int pids[LIST_MAX], pid_count, ports[LIST_MAX], port_count;
 static int64_t device_count, rate, total, sent, *latencies;
-static _Atomic int64_t consumed, next_device, resumed;
+static _Atomic int64_t consumed, next_device, resumed, tls_resumed, retries;
+/* A device that is turned away tries again until this time. */
+static int64_t retry_until_ns;
+/* The consumer if it is in a group, and otherwise null. */
+static rd_kafka_t *member;
 
 static int64_t clock_ns(clockid_t clock) {
     struct timespec time;
@@ -84,7 +94,7 @@ static int64_t consumer_cpu_ns(void) { return clock_ns(CLOCK_PROCESS_CPUTIME_ID)
 static void *consume(void *topic) {
     while (consumed < total) {
         struct payload payload;
-        rd_kafka_message_t *record = rd_kafka_consume(topic, 0, 1000);
+        rd_kafka_message_t *record = member ? rd_kafka_consumer_poll(member, 1000) : rd_kafka_consume(topic, 0, 1000);
         if (!record) continue;
         require(!record->err, rd_kafka_err2str(record->err));
         require(record->len == PREFIX_BYTES + sizeof payload, "a record of the wrong length");
@@ -100,13 +110,15 @@ static void *consume(void *topic) {
     return NULL;
 }
 
-static void receive(struct device *device, char *bytes, int len, const char *otherwise) {
-    for (int at = 0, count; at < len; at += count) require((count = BIO_read(device->stream, bytes + at, len - at)) > 0, otherwise);
+static int try_receive(struct device *device, char *bytes, int len) {
+    for (int at = 0, count; at < len; at += count)
+        if ((count = BIO_read(device->stream, bytes + at, len - at)) <= 0) return 0;
+    return 1;
 }
 
 static void expect(struct device *device, const char *response, const char *otherwise) {
     char received[8];
-    receive(device, received, 2 + response[1], otherwise);
+    require(try_receive(device, received, 2 + response[1]), otherwise);
     require(!memcmp(received, response, 2u + response[1]), otherwise);
 }
 
@@ -132,20 +144,46 @@ static void subscribe(struct device *device) {
     expect(device, "\x90\3\0\1\1", "SUBSCRIBE was not granted");
 }
 
-static void open_device(struct device *device) {
+static SSL *tls_of(struct device *device) {
+    SSL *connection = NULL;
+    BIO_get_ssl(device->stream, &connection);
+    return connection;
+}
+
+/* Returns 0 if the server does not answer, or answers that it is unavailable. */
+static int try_open_device(struct device *device) {
     BIO_free_all(device->stream);
     int fd = open_socket((int)(device - devices)), yes = 1, len = 2 + device->connect[1];
     device->stream = BIO_new_socket(fd, BIO_CLOSE);
     if (tls) device->stream = BIO_push(BIO_new_ssl(tls, 1), device->stream);
-    require(BIO_write(device->stream, device->connect, len) == len, "failed to send CONNECT");
+    if (device->tls_session) SSL_set_session(tls_of(device), device->tls_session);
+    if (BIO_write(device->stream, device->connect, len) != len) return 0;
     /* A server with Nagle's algorithm holds its CONNACK until the session tickets are acknowledged: 40 ms for each device. */
     setsockopt(fd, IPPROTO_TCP, TCP_QUICKACK, &yes, sizeof yes);
     char connack[4];
-    receive(device, connack, 4, "CONNECT was not answered");
+    if (!try_receive(device, connack, 4) || connack[3] == SERVER_UNAVAILABLE) return 0;
     require(connack[0] == 0x20 && connack[3] == 0, "CONNECT was not accepted");
     int is_present = connack[2] & 1, is_clean = device->connect[9] & 2;
     resumed += is_present;
+    tls_resumed += tls && SSL_session_reused(tls_of(device));
     if (!is_present && !is_clean) subscribe(device);
+    return 1;
+}
+
+static void open_device(struct device *device) {
+    while (!try_open_device(device)) {
+        require(clock_ns(CLOCK_MONOTONIC) < retry_until_ns, "CONNECT was not answered, or the server is unavailable");
+        retries++;
+        usleep(RETRY_PAUSE_US);
+    }
+}
+
+/* Closes a device's connection, and keeps its TLS session for the next one. */
+static void drop_device(struct device *device) {
+    SSL_SESSION_free(device->tls_session);
+    device->tls_session = tls ? SSL_SESSION_dup(SSL_get_session(tls_of(device))) : NULL;
+    BIO_free_all(device->stream);
+    device->stream = NULL;
 }
 
 static void *open_devices(void *unused) {
@@ -153,14 +191,19 @@ static void *open_devices(void *unused) {
     return unused;
 }
 
-static void measure_connects(void) {
-    pthread_t threads[CONNECTING_MAX];
+static void measure_connects(int is_storm) {
+    int thread_count = is_storm ? STORM_CONNECTING_MAX : CONNECTING_MAX;
+    pthread_t threads[thread_count];
     int64_t began = clock_ns(CLOCK_MONOTONIC), servers = servers_cpu_ns();
-    next_device = resumed = 0;
-    for (int i = 0; i < CONNECTING_MAX; i++) require(!pthread_create(&threads[i], NULL, open_devices, NULL), "no thread");
-    for (int i = 0; i < CONNECTING_MAX; i++) pthread_join(threads[i], NULL);
-    printf("{\"seconds\": %.3f, \"cpu_us\": %.3f, \"resumed\": %d}\n", (clock_ns(CLOCK_MONOTONIC) - began) / 1e9,
-           (servers_cpu_ns() - servers) / 1e3 / device_count, (int)resumed);
+    next_device = resumed = tls_resumed = retries = 0;
+    retry_until_ns = is_storm ? began + 2 * STALL_LIMIT_S * NS : 0;
+    if (is_storm)
+        for (int i = 0; i < device_count; i++) drop_device(&devices[i]);
+    for (int i = 0; i < thread_count; i++) require(!pthread_create(&threads[i], NULL, open_devices, NULL), "no thread");
+    for (int i = 0; i < thread_count; i++) pthread_join(threads[i], NULL);
+    printf("{\"seconds\": %.3f, \"cpu_us\": %.3f, \"resumed\": %d, \"tls_resumed\": %d, \"retries\": %d}\n",
+           (clock_ns(CLOCK_MONOTONIC) - began) / 1e9, (servers_cpu_ns() - servers) / 1e3 / device_count, (int)resumed,
+           (int)tls_resumed, (int)retries);
 }
 
 /* A device reads its PUBACK only before its next message, which leaves more of the machine to the servers. */
@@ -204,6 +247,31 @@ static int64_t end_offset(rd_kafka_t *kafka) {
     return high;
 }
 
+static int names_group(char **settings) {
+    for (; *settings; settings++)
+        if (!strncmp(*settings, "group.id=", strlen("group.id="))) return 1;
+    return 0;
+}
+
+/* The member continues from the offset that the group has committed in the round before. */
+static void join_group(void) {
+    rd_kafka_topic_partition_list_t *topics = rd_kafka_topic_partition_list_new(1);
+    rd_kafka_topic_partition_list_add(topics, name, RD_KAFKA_PARTITION_UA);
+    require(!rd_kafka_poll_set_consumer(member) && !rd_kafka_subscribe(member, topics), "failed to subscribe");
+    rd_kafka_topic_partition_list_destroy(topics);
+}
+
+static void leave_group(int64_t end) {
+    rd_kafka_topic_partition_list_t *assigned;
+    /* This fails if the automatic commit has left nothing to do, so only the broker's offset is checked. */
+    rd_kafka_commit(member, NULL, 0);
+    require(!rd_kafka_assignment(member, &assigned) && assigned->cnt == 1, "the member does not have the partition");
+    require(!rd_kafka_committed(member, assigned, STALL_LIMIT_S * 1000) && assigned->elems[0].offset == end,
+            "the group has not committed every record");
+    rd_kafka_topic_partition_list_destroy(assigned);
+    require(!rd_kafka_consumer_close(member), "failed to leave the group");
+}
+
 static int parse_list(char *text, int *values) {
     int count = 0;
     for (; text; count++) {
@@ -228,7 +296,10 @@ static void measure_messages(int64_t count, char **settings) {
     rd_kafka_topic_t *topic = rd_kafka_topic_new(kafka, name, NULL);
     int64_t first = end_offset(kafka);
     pthread_t consumer;
-    require(!rd_kafka_consume_start(topic, 0, first) && !pthread_create(&consumer, NULL, consume, topic), "failed to consume");
+    member = names_group(settings) ? kafka : NULL;
+    if (member) join_group();
+    else require(!rd_kafka_consume_start(topic, 0, first), "failed to consume");
+    require(!pthread_create(&consumer, NULL, consume, topic), "no thread");
     /* The default slack of 50 µs would count as latency. The consumer's threads, which inherit it, have started. */
     prctl(PR_SET_TIMERSLACK, 1);
 
@@ -238,7 +309,8 @@ static void measure_messages(int64_t count, char **settings) {
     servers = servers_cpu_ns() - servers, own = consumer_cpu_ns() - own;
     prctl(PR_SET_TIMERSLACK, 0);
     pthread_join(consumer, NULL);
-    rd_kafka_consume_stop(topic, 0);
+    if (member) leave_group(first + total);
+    else rd_kafka_consume_stop(topic, 0);
     require(end_offset(kafka) == first + total, "the partition has more records than were published");
     rd_kafka_topic_destroy(topic);
     rd_kafka_destroy(kafka);
@@ -270,13 +342,19 @@ int main(int argc, char **argv) {
     tls = strcmp(argv[5], "tls") ? NULL : SSL_CTX_new(TLS_client_method());
     /* OpenSSL's own first choice. A machine's openssl.cnf may prefer P-384, whose handshake costs ten times as much. */
     require(!tls || SSL_CTX_set1_groups_list(tls, "X25519"), "OpenSSL lacks X25519");
-    for (char line[256], verb[16], list[128]; fgets(line, sizeof line, stdin); fflush(stdout)) {
-        double seconds;
-        int words = sscanf(line, "%15s %127s %lf %ld", verb, list, &seconds, &rate);
-        require((words == 2 && !strcmp(verb, "connect")) || (words == 4 && !strcmp(verb, "publish")), "unknown command");
+    for (char line[256], verb[16], list[128], argument[128]; fgets(line, sizeof line, stdin); fflush(stdout)) {
+        int words = sscanf(line, "%15s %127s %127s %ld", verb, list, argument, &rate);
+        require(words >= 2, "unknown command");
         pid_count = parse_list(list, pids);
-        if (words == 2) measure_connects();
-        else measure_messages((int64_t)(seconds * rate), argv + 6);
+        if (words == 2 && !strcmp(verb, "connect")) {
+            measure_connects(0);
+        } else if (words == 3 && !strcmp(verb, "storm")) {
+            port_count = parse_list(argument, ports);
+            measure_connects(1);
+        } else {
+            require(words == 4 && !strcmp(verb, "publish"), "unknown command");
+            measure_messages((int64_t)(atof(argument) * rate), argv + 6);
+        }
     }
     return 0;
 }
