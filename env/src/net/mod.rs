@@ -30,6 +30,12 @@ pub trait Stream: AsyncRead + AsyncWrite + Send + Sync + Unpin {
     /// Lets `pacer` delay reads for as long as data arrives rarely. Only an accepted socket
     /// supports pacing, and one task must poll both directions.
     fn pace(&mut self, _pacer: &Pacer) {}
+
+    /// Returns whether the kernel holds received bytes of an accepted socket. A read is pending
+    /// until the runtime has noticed those bytes.
+    fn has_unread(&self) -> bool {
+        false
+    }
 }
 
 /// Sends file data into a [`Stream`] without copying, in order with the stream's other writes. The

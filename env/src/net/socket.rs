@@ -156,6 +156,15 @@ impl Stream for Socket {
     fn pace(&mut self, pacer: &Pacer) {
         self.pacer = Some(pacer.clone());
     }
+
+    fn has_unread(&self) -> bool {
+        let unread = match &self.state {
+            SocketMode::Prompt(stream) => rustix::io::ioctl_fionread(stream),
+            SocketMode::Paced(stream, _) => rustix::io::ioctl_fionread(stream),
+            SocketMode::Lost => return false,
+        };
+        unread.is_ok_and(|bytes| bytes > 0)
+    }
 }
 
 impl AsyncRead for Socket {

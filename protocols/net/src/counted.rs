@@ -73,7 +73,11 @@ impl Counted {
     }
 }
 
-impl Stream for Counted {}
+impl Stream for Counted {
+    fn has_unread(&self) -> bool {
+        self.inner.has_unread()
+    }
+}
 
 impl AsyncRead for Counted {
     fn poll_read(

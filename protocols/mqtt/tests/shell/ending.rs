@@ -2,6 +2,7 @@
 
 use mainstem_mqtt::Transport;
 use mainstem_tests::mqtt::{connect, connect_with, packet, publish, string};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::World;
 
@@ -166,4 +167,23 @@ async fn an_idle_connection_keeps_little() {
     let served = world.protocol.handler(Transport::Tcp)(connection);
     let bytes = std::mem::size_of_val(&*served);
     assert!(bytes < 2048, "the task of a connection has {bytes} bytes");
+}
+
+/// The new connection is a pipe, so its CONNECT is served before the runtime polls the old socket.
+#[tokio::test]
+async fn a_takeover_reads_packets_that_the_runtime_has_not_noticed() {
+    let world = World::new().await;
+    let net = &world.env.net;
+    let listener = net.listen(([127, 0, 0, 1], 0).into()).await.unwrap();
+    let mut old = net.connect(listener.local_addr().unwrap()).await.unwrap();
+    world.serve(Transport::Tcp, listener.accept().await.unwrap().0);
+    let mut answer = [0; 4];
+    old.write_all(&connect("device", 4)).await.unwrap();
+    old.read_exact(&mut answer).await.unwrap();
+
+    let last = publish(4, 2, b"last/a", 7, b"x");
+    old.write_all(&last).await.unwrap();
+    let _new = world.dial().enter(4, "device").await;
+    old.read_exact(&mut answer).await.unwrap();
+    assert_eq!(answer, [0x40, 2, 0, 7]);
 }

@@ -4,7 +4,7 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use mainstem_broker::Broker;
 use mainstem_config::Config;
-use mainstem_env::{BoxFuture, Clock, Env, Fs, MemFs};
+use mainstem_env::{BoxFuture, Clock, Env, Fs, MemFs, Stream};
 use mainstem_mqtt::{MqttDeps, MqttProtocol, Transport};
 use mainstem_net::Connection;
 use mainstem_simulation::metric_sum;
@@ -114,8 +114,14 @@ impl World {
     /// The same, over a transport and with a pipe that holds so many bytes.
     pub(super) fn dial_over(&self, transport: Transport, pipe_bytes: usize) -> Client {
         let (ours, theirs) = tokio::io::duplex(pipe_bytes);
+        self.serve(transport, Box::new(Buffered::new(theirs)));
+        Client::new(ours)
+    }
+
+    /// Serves the broker's end of a connection.
+    pub(super) fn serve(&self, transport: Transport, stream: Box<dyn Stream>) {
         let connection = Connection {
-            stream: Box::new(Buffered::new(theirs)),
+            stream,
             peer: SocketAddr::from(([127, 0, 0, 1], 50_000)),
             id: 1,
             drain: self.drain.child_token(),
@@ -123,7 +129,6 @@ impl World {
         };
         let handler = self.protocol.handler(transport);
         self.env.spawn("connection under test", handler(connection));
-        Client::new(ours)
     }
 
     /// The value of a counter with one label.

@@ -16,10 +16,16 @@ use super::revocation::{Half, Registration};
 const READ_AHEAD_BYTES: usize = 32 << 10;
 
 /// A provider's connection after its handshake.
-pub(super) trait Session: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
+pub(super) trait Session: AsyncRead + AsyncWrite + Send + Sync + Unpin {
+    /// Returns [`Stream::has_unread`] of the socket.
+    fn has_unread(&self) -> bool;
+}
 
-impl Session for tokio_rustls::server::TlsStream<ReadAhead> {}
-impl Session for super::legacy::Session {}
+impl Session for tokio_rustls::server::TlsStream<ReadAhead> {
+    fn has_unread(&self) -> bool {
+        self.get_ref().0.socket.has_unread()
+    }
+}
 
 /// The plain text of a connection. Writes may stay buffered until a flush; the slices of a vectored write
 /// share records. It fails with `ConnectionAborted` once the client's certificate is revoked.
@@ -75,7 +81,11 @@ impl<S: Session> TlsStream<S> {
     }
 }
 
-impl<S: Session> Stream for TlsStream<S> {}
+impl<S: Session> Stream for TlsStream<S> {
+    fn has_unread(&self) -> bool {
+        self.session.as_ref().is_some_and(S::has_unread)
+    }
+}
 
 impl<S: Session> AsyncRead for TlsStream<S> {
     fn poll_read(

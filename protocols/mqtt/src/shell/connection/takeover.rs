@@ -45,6 +45,10 @@ impl Shell<'_> {
             return Poll::Pending;
         }
         if self.takes_input() {
+            if self.stream.has_unread() {
+                // The pending read wakes this task once the runtime has noticed the bytes.
+                return Poll::Pending;
+            }
             self.takeover = Takeover::Finishing;
         }
         if !self.inbound.is_idle() {

@@ -222,7 +222,11 @@ impl WebSocket {
     }
 }
 
-impl Stream for WebSocket {}
+impl Stream for WebSocket {
+    fn has_unread(&self) -> bool {
+        self.inner.has_unread()
+    }
+}
 
 impl AsyncRead for WebSocket {
     fn poll_read(

@@ -126,6 +126,12 @@ impl Session {
     }
 }
 
+impl crate::tls::stream::Session for Session {
+    fn has_unread(&self) -> bool {
+        self.stream.get_ref().socket.has_unread()
+    }
+}
+
 impl AsyncRead for Session {
     fn poll_read(
         mut self: Pin<&mut Self>,
