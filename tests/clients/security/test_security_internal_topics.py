@@ -11,6 +11,7 @@ from harness.kafka_connection import KafkaConnection, create_topic, errors, logg
 from harness.mqtt_link import wait_link
 from harness.scripted_remote import NOT_AUTHORIZED, ScriptedRemote
 from harness.secured import SecuredNode, basic
+from harness.sparkplug import DECODER, stored
 from harness.wait import until
 from security.test_security_kafka_acls import TOPIC_DENIED, walk_cases, write
 from upgrades.test_upgrade import released, run_release  # noqa: F401 a fixture
@@ -72,7 +73,9 @@ def test_no_client_takes_a_reserved_name(broker):
 
 
 def test_no_acl_opens_a_closed_topic(make_secured, remote):
-    node = make_secured("internal-closed", {"mqtt.emqx.topics": "true"})
+    node = make_secured("internal-closed", {"mqtt.emqx.topics": "true", **DECODER})
+    publish(node, "spBv1.0/ward/NDATA/bed")
+    until(lambda: stored(node, "__mqtt_sparkplug"), "the decoder has its topic", 90)
     add_link(node, remote)
     publish(node, "ward/patient")
     wait_link(node, "aside", "the message is set aside", lambda link: link.get("set_aside"))
