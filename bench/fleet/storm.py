@@ -3,18 +3,17 @@
 import os
 import signal
 import time
-from collections.abc import Callable
 from typing import Any
 
 from ..harness import process
 from ..harness.context import alive
 from ..harness.setups import Target, Values
 from .production import require_sessions
+from .readings import wait_for
 from .to_kafka import DEVICES
 
 # The servers finish the work of the first connects in this time.
 SETTLE_S = 2.0
-LIMIT_S = 30.0
 
 
 def load(target: Target) -> Values:
@@ -35,9 +34,9 @@ def after_restart(target: Target) -> Values:
     """Kills Mosquitto once it has saved its sessions, and starts it again."""
     (mosquitto,) = target.nodes
     os.kill(mosquitto.pid, signal.SIGUSR1)
-    wait_until((mosquitto.directory / "data" / "mosquitto.db").exists, "Mosquitto has not saved its sessions")
+    wait_for((mosquitto.directory / "data" / "mosquitto.db").exists, "Mosquitto has not saved its sessions")
     os.kill(mosquitto.pid, signal.SIGKILL)
-    wait_until(lambda: not alive(mosquitto.pid), "Mosquitto has not ended")
+    wait_for(lambda: not alive(mosquitto.pid), "Mosquitto has not ended")
     mosquitto.stop()
     start_ms = mosquitto.start()
     return storm(target, [mosquitto], start_ms / 1000, 0.0)
@@ -52,11 +51,3 @@ def storm(target: Target, servers: list[Any], elapsed_s: float, cpu_before: floa
 
 def cpu_seconds(servers: list[Any]) -> float:
     return float(sum(process.cpu_seconds(server.pid) for server in servers))
-
-
-def wait_until(is_done: Callable[[], bool], otherwise: str) -> None:
-    deadline = time.monotonic() + LIMIT_S
-    while not is_done():
-        if time.monotonic() > deadline:
-            raise TimeoutError(otherwise)
-        time.sleep(0.01)
