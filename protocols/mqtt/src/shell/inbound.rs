@@ -23,13 +23,13 @@ use std::{
 use mainstem_broker::{self as broker, PublishError, PublishTicket, Session};
 use mainstem_env::{BoxFuture, Env};
 
-use super::convert;
+use super::{convert, spare::SpareSlots};
 use crate::{
     codec::{PacketId, Subscribe, Unsubscribe},
     machine::InboundPublish,
 };
 use burst::Burst;
-use retry::RetryState;
+use retry::{Retry, RetryState};
 pub(crate) use retry::{Status, Ticket};
 
 /// The number of attempts for a PUBLISH that fails transiently. Reading pauses meanwhile, and each
@@ -43,6 +43,10 @@ const RELEASES_MAX: usize = 256;
 
 /// The total size of unanswered publishes at which the reading of QoS 1 and 2 publishes pauses.
 const UNANSWERED_BYTES_MAX: usize = 8 << 20;
+
+thread_local! {
+    static SPARE_TICKETS: SpareSlots<Ticket> = const { SpareSlots::new() };
+}
 
 /// The request that is being enqueued with the broker.
 pub(crate) enum Step<'s> {
@@ -74,9 +78,11 @@ pub(crate) struct Inbound<'s> {
     step: Option<Step<'s>>,
     /// Empty while a step owns the burst.
     burst: Burst,
-    tickets: VecDeque<Ticket<'s>>,
+    tickets: VecDeque<Ticket>,
     ticket_bytes: usize,
     retry_state: RetryState,
+    /// The retry of the oldest ticket.
+    retry: Option<Retry<'s>>,
     releases: Vec<Release<'s>>,
 }
 
@@ -185,17 +191,16 @@ impl<'s> Inbound<'s> {
             .push((id, Box::pin(session.release(id.get()))));
     }
 
-    pub(crate) fn wait_for(&mut self, ticket: Ticket<'s>) {
-        match self.tickets.capacity() {
-            // Room for a device's one ticket is small enough for the allocator's fast path.
-            0 => self.tickets.reserve_exact(self.burst.len() + 1),
-            _ => self.tickets.reserve(self.burst.len() + 1),
+    pub(crate) fn wait_for(&mut self, ticket: Ticket) {
+        if self.tickets.capacity() == 0 && self.burst.is_empty() {
+            self.tickets = SPARE_TICKETS.with(SpareSlots::lend);
         }
+        self.tickets.reserve(self.burst.len() + 1);
         self.ticket_bytes += ticket.bytes();
         self.tickets.push_back(ticket);
     }
 
-    fn pop_ticket(&mut self) -> Option<Ticket<'s>> {
+    fn pop_ticket(&mut self) -> Option<Ticket> {
         let ticket = self.tickets.pop_front()?;
         self.ticket_bytes -= ticket.bytes();
         Some(ticket)
@@ -203,7 +208,7 @@ impl<'s> Inbound<'s> {
 
     /// Queues a PUBLISH that could not be enqueued for an ordered retry. No later packet is read
     /// until then.
-    pub(crate) fn hold_back(&mut self, ticket: Ticket<'s>) {
+    pub(crate) fn hold_back(&mut self, ticket: Ticket) {
         self.wait_for(ticket);
         if self.retry_state == RetryState::Flowing {
             self.retry_state = RetryState::Failing;
@@ -250,9 +255,7 @@ impl<'s> Inbound<'s> {
 
     /// Frees the memory that an idle connection does not need.
     pub(crate) fn free_idle_buffers(&mut self) {
-        if self.tickets.is_empty() {
-            self.tickets = VecDeque::new();
-        }
+        SPARE_TICKETS.with(|spare| spare.take_back(&mut self.tickets));
         self.burst.free_idle_buffers();
         if self.releases.is_empty() {
             self.releases = Vec::new();

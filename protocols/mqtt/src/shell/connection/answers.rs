@@ -89,7 +89,7 @@ impl Shell<'_> {
         }
     }
 
-    pub(super) fn ticket(&mut self, ticket: &Ticket<'_>, result: Result<(), PublishError>) {
+    pub(super) fn ticket(&mut self, ticket: &Ticket, result: Result<(), PublishError>) {
         let outcome = match result {
             Ok(()) => {
                 let elapsed = self.deadlines.now.saturating_sub(ticket.began);

@@ -28,26 +28,27 @@ use super::{ATTEMPT_PAUSE, ATTEMPTS_MAX, Inbound, to_broker_publish};
 use crate::machine::{InboundPublish, Receipt};
 
 /// A PUBLISH that waits for the broker's result.
-pub(crate) struct Ticket<'s> {
+pub(crate) struct Ticket {
     pub(crate) receipt: Receipt,
     pub(crate) publish: InboundPublish,
     pub(crate) began: Duration,
     /// Whether this PUBLISH appends a record. False if the message was stored before.
     pub(crate) is_appended: bool,
-    pub(crate) status: Status<'s>,
+    pub(crate) status: Status,
 }
 
 /// The broker's result for a PUBLISH.
-pub(crate) enum Status<'s> {
+pub(crate) enum Status {
     /// The result is not yet known.
     Pending(PublishTicket),
     /// The PUBLISH was appended with the previous ticket, and shares that ticket's result.
     Following,
     /// The result is known, and waits for older tickets to be answered.
     Done(Result<(), PublishError>),
-    /// The PUBLISH is being retried, or held back.
-    Retrying(BoxFuture<'s, Result<(), PublishError>>),
 }
+
+/// The retries of one failed PUBLISH, or the delay for which that PUBLISH is held back.
+pub(super) type Retry<'s> = BoxFuture<'s, Result<(), PublishError>>;
 
 /// Whether tickets are being retried.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
@@ -76,7 +77,7 @@ impl<'s> Inbound<'s> {
         task: &mut TaskContext<'_>,
         session: &'s Session,
         env: &Env,
-    ) -> Option<(Ticket<'s>, Result<(), PublishError>)> {
+    ) -> Option<(Ticket, Result<(), PublishError>)> {
         loop {
             let Some(oldest) = self.tickets.front_mut() else {
                 // A step that started earlier may still add a ticket, which has not failed.
@@ -101,14 +102,24 @@ impl<'s> Inbound<'s> {
                     is_overtaken,
                     is_first,
                 } => {
-                    if let Status::Done(Err(PublishError::Transient(why))) = &oldest.status {
+                    if self.retry.is_none()
+                        && let Status::Done(Err(PublishError::Transient(why))) = &oldest.status
+                    {
                         let why = why.clone();
                         let publish = oldest.publish.clone();
-                        oldest.status = Status::Retrying(if is_overtaken {
+                        let retry: Retry<'s> = if is_overtaken {
                             Box::pin(hold_back(env.clone(), why))
                         } else {
                             Box::pin(retry_publish(session, env.clone(), publish, is_first))
-                        });
+                        };
+                        self.retry = Some(retry);
+                    }
+                    if let Some(retry) = &mut self.retry {
+                        let Poll::Ready(result) = retry.as_mut().poll(task) else {
+                            return None;
+                        };
+                        oldest.status = Status::Done(result);
+                        self.retry = None;
                     }
                     let result = oldest.status.poll(task)?;
                     self.retry_state = RetryState::Settled {
@@ -164,7 +175,7 @@ impl<'s> Inbound<'s> {
 
 // === impl Ticket ===
 
-impl Ticket<'_> {
+impl Ticket {
     /// The number of bytes that the ticket keeps in memory.
     pub(super) fn bytes(&self) -> usize {
         let publish = &self.publish;
@@ -183,13 +194,12 @@ enum Outcome {
     Rejected,
 }
 
-impl Status<'_> {
+impl Status {
     fn poll(&mut self, task: &mut TaskContext<'_>) -> Option<Result<(), PublishError>> {
         let poll = match self {
             Self::Pending(ticket) => Pin::new(ticket).poll(task),
             Self::Following => Poll::Pending,
             Self::Done(result) => Poll::Ready(result.clone()),
-            Self::Retrying(future) => future.as_mut().poll(task),
         };
         match poll {
             Poll::Ready(result) => Some(result),
