@@ -22,6 +22,9 @@ const SHARED_BYTES_MIN: usize = 4 << 10;
 /// The initial capacity of the buffer for small packets.
 const TAIL_BYTES: usize = 1024;
 
+/// The largest buffer that a thread keeps in [`SPARE_TAIL`].
+const SPARE_BYTES_MAX: usize = 32 << 10;
+
 /// The largest tail that is copied into an allocation of its own size when the stream blocks.
 const COMPACTED_BYTES_MAX: usize = 32 << 10;
 
@@ -81,7 +84,10 @@ impl Output {
     /// The buffer to which small packets are appended.
     pub(crate) fn tail(&mut self) -> &mut BytesMut {
         if self.tail.capacity() == 0 {
-            self.tail = SPARE_TAIL.take();
+            // A blocked connection would keep the thread's buffer until its client reads.
+            if !self.is_blocked {
+                self.tail = SPARE_TAIL.take();
+            }
             self.tail.reserve(TAIL_BYTES);
         }
         &mut self.tail
@@ -133,7 +139,9 @@ impl Output {
         }
         self.is_blocked = false;
         let mut tail = std::mem::take(&mut self.tail);
-        if tail.try_reclaim(TAIL_BYTES) && tail.capacity() <= TAIL_BYTES {
+        // Only a request beyond the room that is left recovers the room of the written bytes.
+        let wanted = TAIL_BYTES.max(tail.capacity() + 1);
+        if tail.try_reclaim(wanted) && tail.capacity() <= SPARE_BYTES_MAX {
             SPARE_TAIL.set(tail);
         }
         self.chunks = VecDeque::new();
@@ -147,11 +155,19 @@ impl Output {
         Ok(Written { bytes, all: true })
     }
 
-    /// Marks the output as blocked, and compacts the tail. The client may never read the rest,
-    /// which must not pin the memory of the bytes already written.
+    /// Marks the output as blocked, and compacts the small packets. The client may never read the
+    /// rest, which must not pin the memory of the bytes already written.
     fn block(&mut self) {
-        if !self.is_blocked && self.tail.len() <= COMPACTED_BYTES_MAX {
+        if self.is_blocked {
+            return;
+        }
+        if self.tail.len() <= COMPACTED_BYTES_MAX {
             self.tail = BytesMut::from(&self.tail[..]);
+        }
+        for chunk in &mut self.chunks {
+            if chunk.len() < SHARED_BYTES_MIN {
+                *chunk = Bytes::copy_from_slice(&chunk[..]);
+            }
         }
         self.is_blocked = true;
     }
@@ -272,6 +288,24 @@ mod tests {
             prop_assert!(output.is_idle());
             prop_assert_eq!(output.tail.capacity() + output.chunks.capacity(), 0);
         }
+    }
+
+    #[test]
+    fn a_grown_buffer_is_reused_and_a_blocked_output_does_not_keep_it() {
+        let mut task = TaskContext::from_waker(Waker::noop());
+        let mut output = Output::default();
+        output.tail().extend_from_slice(&[1; 8 * TAIL_BYTES]);
+        output
+            .poll_write(&mut Vec::<u8>::new(), &mut task)
+            .expect("writes");
+        assert!(output.tail().capacity() >= 8 * TAIL_BYTES);
+
+        output.tail().extend_from_slice(&[2; 10]);
+        output.put_payload(&Bytes::from(vec![3; SHARED_BYTES_MIN]));
+        let header = output.chunks[0].clone();
+        output.block();
+        assert_eq!(output.chunks[0], header);
+        assert!(header.is_unique());
     }
 
     #[test]
