@@ -258,7 +258,14 @@ impl BatchBuilder {
     /// Creates an empty batch with capacity for `records_bytes` bytes of records.
     #[must_use]
     pub fn with_capacity(options: BatchOptions, records_bytes: usize) -> Self {
-        let mut buffer = BytesMut::with_capacity(BATCH_HEADER_BYTES + records_bytes);
+        Self::reusing(BytesMut::new(), options, records_bytes)
+    }
+
+    /// As [`BatchBuilder::with_capacity`], in the memory of `buffer`, whose contents are dropped.
+    #[must_use]
+    pub fn reusing(mut buffer: BytesMut, options: BatchOptions, records_bytes: usize) -> Self {
+        buffer.clear();
+        buffer.reserve(BATCH_HEADER_BYTES + records_bytes);
         buffer.put_bytes(0, BATCH_HEADER_BYTES);
         Self {
             options,

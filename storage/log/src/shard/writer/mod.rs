@@ -22,7 +22,7 @@ mod stage;
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use mainstem_record::{BatchBuilder, BatchHeader, Offset};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
@@ -61,6 +61,9 @@ const SPARE_PART: u64 = 8;
 /// set in appends.
 const SPARE_BUFFERS_MAX: usize = 128;
 const SPARE_CAPACITY_MAX: usize = 64;
+
+/// The largest buffer that is kept to build the next batch of MQTT records.
+const SCRATCH_BYTES_MAX: usize = 16 << 10;
 
 /// The writing side of one partition.
 pub(crate) struct Writer {
@@ -108,6 +111,8 @@ pub(super) struct Staged {
     bytes: usize,
     tickets: Vec<StagedTicket>,
     open: Option<OpenBatch>,
+    /// The memory in which the next batch of MQTT records is built.
+    scratch: BytesMut,
     undo_producers: Vec<ProducerUndo>,
     /// The aborted transactions to add to the segment's index.
     aborted: Vec<AbortedTransaction>,
@@ -152,6 +157,16 @@ impl Staged {
     fn note(&mut self, undo: ProducerUndo, aborted: Option<AbortedTransaction>) {
         self.undo_producers.push(undo);
         self.aborted.extend(aborted);
+    }
+
+    /// Copies a small batch into memory of its exact size, and keeps the buffer for the next batch.
+    /// A buffer grows by doubling, and the tail cache would hold the unused room without counting it.
+    fn recycle(&mut self, built: BytesMut) -> BytesMut {
+        if built.capacity() > SCRATCH_BYTES_MAX {
+            return built;
+        }
+        self.scratch = built;
+        BytesMut::from(&self.scratch[..])
     }
 
     /// Takes a set of spare buffers, unless this partition already has buffers.

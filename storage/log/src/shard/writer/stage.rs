@@ -271,8 +271,9 @@ impl Writer {
             attributes: Attributes(0).with_mqtt(true),
             ..BatchOptions::default()
         };
+        let scratch = &mut self.staged.scratch;
         let OpenBatch { builder, .. } = self.staged.open.get_or_insert_with(|| OpenBatch {
-            builder: BatchBuilder::with_capacity(options, bytes),
+            builder: BatchBuilder::reusing(std::mem::take(scratch), options, bytes),
             base: offset,
         });
         let attributes = work.attributes;
@@ -311,6 +312,7 @@ impl Writer {
             .builder
             .finish()
             .expect("the batch is not empty, and its size was checked for each record");
+        let batch = self.staged.recycle(batch);
         let mut batch = self.compressed(core, batch);
         stamp(&mut batch, open.base, epoch);
         let mut header = BatchHeader::parse(&batch).expect("the batch was just built");
