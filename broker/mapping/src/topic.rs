@@ -1,5 +1,7 @@
 //! Validation and matching of MQTT topic names and filters (MQTT 5.0 section 4.7).
 
+use mainstem_record::fields::all_bytes;
+
 /// The longest topic name or filter, in bytes of UTF-8: MQTT's strings carry a 16-bit length.
 pub const TOPIC_BYTES_MAX: usize = 65_535;
 
@@ -13,7 +15,7 @@ const RESERVED_LEVELS: [&str; 4] = ["$SYS", "$share", "$replay", "$CONTROL"];
 /// treat them as a malformed packet (MQTT 5.0 section 1.5.4), and libmosquitto does.
 #[inline]
 pub fn has_control_character(text: &[u8]) -> bool {
-    if text.iter().all(|byte| matches!(byte, b' '..=b'~')) {
+    if all_bytes(text, |byte| matches!(byte, b' '..=b'~')) {
         return false;
     }
     let is_disallowed = |character: char| {
@@ -45,9 +47,8 @@ pub fn is_safe_name(topic: &str) -> bool {
 
 /// Whether `topic` may name a message: not empty, at most 65,535 bytes, no wildcard, no NUL.
 pub fn is_legal_name(topic: &str) -> bool {
-    !topic.is_empty()
-        && topic.len() <= TOPIC_BYTES_MAX
-        && !topic.bytes().any(|byte| matches!(byte, b'+' | b'#' | 0))
+    let is_legal = |byte: u8| (byte != b'+') & (byte != b'#') & (byte != 0);
+    !topic.is_empty() && topic.len() <= TOPIC_BYTES_MAX && all_bytes(topic.as_bytes(), is_legal)
 }
 
 /// Whether `filter` is a legal topic filter: `+` fills a level, `#` fills the last one.

@@ -1,8 +1,8 @@
 //! The primitives of the byte readers of all formats and protocols; varints are in [`crate::varint`].
 //!
-//! Each function takes a field off the front of the input. `None` means that the input is too
-//! short, and leaves the input unchanged. All functions are `#[inline]`, because other crates call
-//! one for each field.
+//! Each reading function takes a field off the front of the input. `None` means that the input is
+//! too short, and leaves the input unchanged. All functions are `#[inline]`, because other crates
+//! call one for each field.
 
 /// A reader of little-endian fields, which holds the unread bytes.
 #[derive(Debug)]
@@ -20,6 +20,18 @@ pub fn read_slice<'a>(input: &mut &'a [u8], count: usize) -> Option<&'a [u8]> {
 #[inline]
 pub fn read_array<const N: usize>(input: &mut &[u8]) -> Option<[u8; N]> {
     read_slice(input, N)?.try_into().ok()
+}
+
+/// Whether every byte of `field` passes `test`. Unlike [`Iterator::all`], this has one branch for
+/// eight bytes, so the compiler can test them at once if `test` has no branch either.
+#[inline]
+pub fn all_bytes(field: &[u8], test: impl Fn(u8) -> bool) -> bool {
+    let Some(last) = field.last_chunk::<8>() else {
+        return field.iter().all(|&byte| test(byte));
+    };
+    let passes = |word: &[u8; 8]| word.iter().fold(true, |all, &byte| all & test(byte));
+    let (words, _) = field.as_chunks::<8>();
+    passes(last) && words.iter().all(passes)
 }
 
 // === impl Fields ===
@@ -62,6 +74,19 @@ mod tests {
         assert_eq!(fields.slice(1), Some(&[7][..]));
         assert_eq!(fields.take(), Some([8, 9]));
         assert_eq!(fields.u8(), None);
+    }
+
+    #[test]
+    fn a_failing_byte_is_found_at_every_position() {
+        for length in 0..40 {
+            let mut field = vec![1; length];
+            assert!(all_bytes(&field, |byte| byte == 1));
+            for position in 0..length {
+                field[position] = 0;
+                assert!(!all_bytes(&field, |byte| byte == 1), "{field:?}");
+                field[position] = 1;
+            }
+        }
     }
 
     #[test]

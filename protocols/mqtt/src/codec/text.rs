@@ -7,6 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use mainstem_record::fields::all_bytes;
 
 /// The longest string that a two-byte length prefix can describe.
 pub(crate) const TEXT_BYTES_MAX: usize = 65_535;
@@ -95,6 +96,10 @@ impl Utf8Str {
 pub(crate) fn check(bytes: &[u8]) -> Result<(), TextError> {
     if bytes.len() > TEXT_BYTES_MAX {
         return Err(TextError::TooLong(bytes.len()));
+    }
+    // Most strings are ASCII without NUL, which one scan proves.
+    if all_bytes(bytes, |byte| matches!(byte, 1..=0x7F)) {
+        return Ok(());
     }
     if bytes.contains(&0) {
         return Err(TextError::Nul);

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use mainstem_broker::has_control_character;
+use mainstem_record::fields::all_bytes;
 
 use super::{DecodeError, Utf8Str};
 
@@ -180,7 +181,7 @@ pub(crate) fn check_name(bytes: &[u8]) -> Result<(), TopicError> {
     if bytes.is_empty() {
         return Err(TopicError::Empty);
     }
-    if bytes.iter().any(|&byte| byte == b'+' || byte == b'#') {
+    if !all_bytes(bytes, |byte| (byte != b'+') & (byte != b'#')) {
         return Err(TopicError::WildcardInName);
     }
     if has_control_character(bytes) {

@@ -134,7 +134,8 @@ impl Default for Limits {
 impl Limits {
     pub(crate) fn topic_name(&self, text: Utf8Str) -> Result<TopicName, DecodeError> {
         let name = TopicName::parse(text)?;
-        if name.levels() > self.topic_levels_max {
+        // A name has at most one level more than it has bytes, so a short name needs no count.
+        if name.text().len() >= self.topic_levels_max && name.levels() > self.topic_levels_max {
             let reason = ReasonCode::TOPIC_NAME_INVALID;
             return Err(DecodeError::new(reason, "topic name has too many levels"));
         }

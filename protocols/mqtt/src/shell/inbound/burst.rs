@@ -36,7 +36,11 @@ pub(crate) struct Burst {
 }
 
 /// The publishes after the first, each converted only when the broker takes it.
-struct Followers<'a>(vec_deque::Iter<'a, InboundPublish>);
+struct Followers<'a> {
+    rest: vec_deque::Iter<'a, InboundPublish>,
+    /// The topic of the previous follower. A topic that repeats is not validated as UTF-8 again.
+    topic: &'a str,
+}
 
 // === impl Burst ===
 
@@ -83,7 +87,7 @@ impl Burst {
         let mut rest = self.publishes.iter();
         let first = rest.next()?;
         let mut publish = to_broker_publish_in(first, SPARE_TOPIC.take());
-        let result = session.try_publish_burst(&mut publish, Followers(rest));
+        let result = session.try_publish_burst(&mut publish, Followers::new(rest));
         SPARE_TOPIC.set(publish.topic);
         result
     }
@@ -109,7 +113,7 @@ impl Burst {
                 Some(result) => result,
                 None => {
                     let first = to_broker_publish(first);
-                    session.publish_burst(first, Followers(rest)).await
+                    session.publish_burst(first, Followers::new(rest)).await
                 }
             };
             match result {
@@ -130,19 +134,29 @@ impl Burst {
 
 // === impl Followers ===
 
+impl<'a> Followers<'a> {
+    fn new(rest: vec_deque::Iter<'a, InboundPublish>) -> Self {
+        Self { rest, topic: "" }
+    }
+}
+
 impl<'a> Iterator for Followers<'a> {
     type Item = Follower<'a>;
 
     fn next(&mut self) -> Option<Follower<'a>> {
-        self.0.next().map(|publish| Follower {
-            topic: publish.topic.as_str(),
+        let publish = self.rest.next()?;
+        if publish.topic.text().as_bytes() != self.topic.as_bytes() {
+            self.topic = publish.topic.as_str();
+        }
+        Some(Follower {
+            topic: self.topic,
             payload: &publish.payload,
             properties: convert::properties_up(&publish.properties),
         })
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
-        self.0.size_hint()
+        self.rest.size_hint()
     }
 }
 
