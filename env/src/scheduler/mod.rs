@@ -4,7 +4,8 @@
 //! connection through an I/O shard to the subscribers without waking a thread. A second worker is
 //! woken only
 //!
-//! - for a backlog: tasks still wait after a whole [slice](SchedulerOptions::slice);
+//! - for a backlog: tasks still wait after a whole [slice](SchedulerOptions::slice), or after four
+//!   slices if all workers were idle before;
 //! - before a slow task: a task that recently took longer than four slices (one slice if the task
 //!   may block), or a task that may block while another such task is blocked;
 //! - by the monitor, which finds a worker that is blocked in a task.

@@ -56,6 +56,8 @@ pub(super) struct PoolState {
     pub(super) active: usize,
     /// The number of workers whose thread has not ended.
     pub(super) threads: usize,
+    /// The time before which no backlog is shared, because the pool has just been idle.
+    pub(super) shares_from: Duration,
     pub(super) is_closed: bool,
 }
 
@@ -80,6 +82,7 @@ impl Pool {
                 sleepers: Vec::new(),
                 active: 0,
                 threads: 0,
+                shares_from: Duration::ZERO,
                 is_closed: false,
             }),
             stalled: AtomicUsize::new(0),

@@ -69,6 +69,31 @@ fn a_chain_of_tasks_runs_on_the_thread_that_woke_the_first() {
 }
 
 #[test]
+fn a_burst_after_an_idle_time_stays_on_one_thread_for_four_slices() {
+    let slice = Duration::from_millis(100);
+    let (scheduler, env) = scheduler(2, slice);
+    scheduler.pool.monitor.stop();
+    let (inner, began, idle) = (env.clone(), env.now(), 10 * slice);
+    let (moved, moves) = blocking::channel();
+    env.spawn("head", async move {
+        inner.sleep(idle).await;
+        let first = thread::current().id();
+        for _ in 0..4 {
+            let (clock, moved) = (inner.clone(), moved.clone());
+            inner.spawn("burst", async move {
+                while thread::current().id() == first {
+                    thread::sleep(SLICE);
+                    tokio::task::yield_now().await;
+                }
+                let _ = moved.send(clock.now());
+            });
+        }
+    });
+    assert!(moves.recv_timeout(PATIENCE).unwrap() >= began + idle + 4 * slice);
+    scheduler.shut_down(PATIENCE);
+}
+
+#[test]
 fn a_backlog_reaches_every_core() {
     let (scheduler, env) = scheduler(3, SLICE);
     let threads = Arc::new(parking_lot::Mutex::new(HashSet::new()));

@@ -17,6 +17,10 @@ use super::{
     sys::{self, Condvar, Mutex},
 };
 
+/// The number of slices for which one worker serves a pool that was idle. Sharing a shorter burst
+/// would cost a wake-up, and would split the batch that the burst's tasks fill.
+const BURST_SLICES: u32 = 4;
+
 /// The number of a task's polls that begin detached after a slow poll. A shard on a slow disk has
 /// several quick turns between two writes.
 const SLOW_POLLS: u8 = 8;
@@ -193,7 +197,7 @@ impl Worker {
         while self.wait_for_tasks(&mut slice_end) {
             let mut now = self.pool.now();
             if slice_end.take_if(|end| now >= *end).is_some() {
-                self.share_backlog();
+                self.share_backlog(now);
                 now = self.pool.now();
             }
             self.local.lock().now = now;
@@ -222,8 +226,15 @@ impl Worker {
             drop(local);
             if let Some(driver) = state.driver.take_if(|_| !is_surplus) {
                 drop(state);
+                let began = self.pool.now();
                 driver.block_on(poll_fn(|context| self.poll_queues(context)));
-                self.pool.state.lock().driver = Some(driver);
+                let now = self.pool.now();
+                let mut state = self.pool.state.lock();
+                state.driver = Some(driver);
+                // A saturated pool also visits the driver, but hardly waits there.
+                if state.active == 1 && now >= began + self.pool.options.slice / 2 {
+                    state.shares_from = now + self.pool.options.slice * BURST_SLICES;
+                }
                 *slice_end = None;
                 continue;
             }
@@ -270,13 +281,14 @@ impl Worker {
         }));
     }
 
-    /// Collects the tasks that became ready during a slice, and gives half of the queue to an idle worker.
-    fn share_backlog(&self) {
+    /// Collects the tasks that became ready during a slice. Once the work has outlasted a burst,
+    /// gives half of the queue to an idle worker.
+    fn share_backlog(&self, now: Duration) {
         self.poll_driver();
         let mut local = self.local.lock();
         let mut state = self.pool.state.lock();
         local.queue.append(&mut state.queue);
-        if local.queue.len() > 1 && self.pool.has_idle_worker(&state) {
+        if now >= state.shares_from && local.queue.len() > 1 && self.pool.has_idle_worker(&state) {
             let kept = local.queue.len() / 2;
             state.queue.extend(local.queue.drain(kept..));
             self.pool.wake_one(state);
