@@ -7,7 +7,8 @@
 //! - for a backlog: tasks still wait after a whole [slice](SchedulerOptions::slice), or after four
 //!   slices if all workers were idle before;
 //! - before a slow task: a task that recently took longer than four slices (one slice if the task
-//!   may block), or a task that may block while another such task is blocked;
+//!   may block) twice, or four times as long once; or a task that may block while another such task
+//!   is blocked;
 //! - by the monitor, which finds a worker that is blocked in a task.
 //!
 //! In the last two cases the worker is **detached**: the worker's queue goes to the other workers,

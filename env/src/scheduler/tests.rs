@@ -143,7 +143,7 @@ fn a_task_that_was_slow_hands_its_queue_over_without_the_monitor() {
     scheduler.pool.monitor.stop();
     let (inner, (done, result)) = (env.clone(), oneshot::channel());
     let shard = async move {
-        thread::sleep(2 * SLICE);
+        thread::sleep(5 * SLICE);
         tokio::task::yield_now().await;
         done.send(block_for_client(&inner, || ())).unwrap();
     };

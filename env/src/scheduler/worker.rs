@@ -21,7 +21,7 @@ use super::{
 /// would cost a wake-up, and would split the batch that the burst's tasks fill.
 const BURST_SLICES: u32 = 4;
 
-/// The number of a task's polls that begin detached after a slow poll. A shard on a slow disk has
+/// The number of a task's polls for which a slow poll is remembered. A shard on a slow disk has
 /// several quick turns between two writes.
 const SLOW_POLLS: u8 = 8;
 
@@ -29,6 +29,10 @@ const SLOW_POLLS: u8 = 8;
 /// only copied a response, or was preempted by the client that received the response. Detaching for
 /// such polls would wake a thread with cold caches for each next poll.
 const SLOW_SLICES: u32 = 4;
+
+/// The factor by which a single poll must exceed its limit to make the task slow. A shorter delay
+/// is usually a preemption, so it counts only if it repeats.
+const STALL_FACTOR: u32 = 4;
 
 sys::thread_local! {
     static CURRENT: OnceCell<Arc<Worker>> = const { OnceCell::new() };
@@ -63,8 +67,10 @@ struct WorkerState {
 #[derive(Default)]
 pub(super) struct Profile {
     may_block: bool,
-    /// The number of further polls that begin detached.
+    /// The number of further polls for which the last slow poll is remembered.
     slow_polls: u8,
+    /// True if the task's polls begin detached.
+    is_slow: bool,
 }
 
 /// Adds a worker to `pool`.
@@ -129,13 +135,7 @@ pub(super) fn observe<T>(profile: &mut Profile, poll: impl FnOnce() -> T) -> T {
         let worker = current.get().expect("only workers run tasks");
         worker.begin_poll(profile);
         let output = poll();
-        let elapsed = worker.end_poll();
-        let limit = worker.pool.options.slice * profile.slices_per_poll_max();
-        profile.slow_polls = if elapsed > limit {
-            SLOW_POLLS
-        } else {
-            profile.slow_polls.saturating_sub(1)
-        };
+        profile.record(worker.end_poll(), worker.pool.options.slice);
         output
     })
 }
@@ -146,7 +146,19 @@ impl Profile {
     pub(super) fn may_block() -> Self {
         Self {
             may_block: true,
-            slow_polls: 0,
+            ..Self::default()
+        }
+    }
+
+    /// Records a poll that took `elapsed`.
+    fn record(&mut self, elapsed: Duration, slice: Duration) {
+        let limit = slice * self.slices_per_poll_max();
+        if elapsed > limit {
+            self.is_slow = self.slow_polls > 0 || elapsed > limit * STALL_FACTOR;
+            self.slow_polls = SLOW_POLLS;
+        } else {
+            self.slow_polls = self.slow_polls.saturating_sub(1);
+            self.is_slow &= self.slow_polls > 0;
         }
     }
 
@@ -308,8 +320,10 @@ impl Worker {
         let mut local = self.local.lock();
         local.polling_since = Some(local.now);
         local.may_block = profile.may_block;
-        if profile.slow_polls > 0 || (profile.may_block && self.pool.stalled.load(Relaxed) > 0) {
+        if profile.is_slow || (profile.may_block && self.pool.stalled.load(Relaxed) > 0) {
             self.detach(&mut local);
+            // The woken worker may have preempted this one, which must not keep the task slow.
+            local.now = self.pool.now();
         }
         drop(local);
         self.pool.monitor.arm();
@@ -336,5 +350,33 @@ impl Worker {
         state.active -= 1;
         state.queue.append(&mut local.queue);
         self.pool.wake_one(state);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::scheduler::SLICE;
+
+    /// Whether a shard is slow after polls of these numbers of slices.
+    fn is_slow_after(polls: &[u32]) -> bool {
+        let mut profile = Profile::may_block();
+        for &slices in polls {
+            profile.record(SLICE * slices, SLICE);
+        }
+        profile.is_slow
+    }
+
+    #[test]
+    fn a_short_delay_makes_a_task_slow_only_if_it_repeats_soon() {
+        assert!(!is_slow_after(&[2]));
+        assert!(is_slow_after(&[2, 0, 0, 2]));
+        assert!(!is_slow_after(&[2, 0, 0, 0, 0, 0, 0, 0, 0, 2]));
+    }
+
+    #[test]
+    fn a_stall_makes_a_task_slow_for_eight_polls() {
+        assert!(is_slow_after(&[5, 0, 0, 0, 0, 0, 0, 0]));
+        assert!(!is_slow_after(&[5, 0, 0, 0, 0, 0, 0, 0, 0]));
     }
 }

@@ -40,11 +40,11 @@ impl RealClock {
 impl Clock for RealClock {
     fn now(&self) -> Duration {
         if shuttle::rand::thread_rng().gen_ratio(1, 8) {
-            // Two slices are slow only for a task that may block, and five are slow for any task.
+            // Two slices are slow only for a task that may block, and 17 make any task slow at once.
             let slices = if shuttle::rand::thread_rng().gen_ratio(1, 2) {
                 2
             } else {
-                5
+                17
             };
             NOW.set(NOW.get() + SLICE * slices);
         }
