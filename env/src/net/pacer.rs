@@ -40,6 +40,8 @@ use crate::{Env, Unfinished, UnfinishedWork};
 const BUSY_PACKETS: usize = 4;
 /// The maximum number of events that one system call returns.
 const EVENTS_MAX: usize = 1024;
+/// The time by which a timer is rounded up.
+const TIMER_RESOLUTION: Duration = Duration::from_millis(1);
 /// The longest time that [`Pacer::catch_up`] waits for a connection, which may not be reading.
 const HANDLING_WAIT: Duration = Duration::from_millis(500);
 
@@ -172,14 +174,37 @@ impl PacerQueue {
                 packets += self.wake_readers();
             }
             set_gate(EventFlags::empty());
-            let mut due = env.now();
-            while packets > 0 {
-                let now = env.now();
-                due = now.max(due + period);
-                env.sleep(due - now).await;
-                packets = self.wake_readers();
-            }
+            self.run_passes(env, period).await;
             set_gate(EventFlags::IN);
+        }
+    }
+
+    /// Runs a pass in each period, until a pass finds nothing.
+    async fn run_passes(&self, env: &Env, period: Duration) {
+        let mut due = env.now() + period;
+        let mut timer = env.sleep(period);
+        loop {
+            // Tokio wakes its driver for each new timer that is the earliest. The timer of the
+            // following pass is polled, and so registered, while an earlier one exists.
+            due += period;
+            let mut following = env.sleep(due.saturating_sub(env.now()));
+            tokio::select! {
+                biased;
+                () = &mut timer => {}
+                () = &mut following => {}
+            }
+            if self.wake_readers() == 0 {
+                return;
+            }
+            let now = env.now();
+            timer = if now < due {
+                following
+            } else {
+                // A missed pass is not made up for, because it would find nothing and end the passes.
+                let pause = period.saturating_sub(TIMER_RESOLUTION);
+                due = now + pause;
+                env.sleep(pause)
+            };
         }
     }
 
