@@ -45,8 +45,8 @@ impl Deferral {
         mut acks: impl ExactSizeIterator<Item = Option<Ack>> + Clone,
         now: Duration,
     ) -> bool {
-        let recent = self.written_at.filter(|at| now < *at + self.period);
-        let until = self.until.or(recent.map(|at| at + self.period + SLACK));
+        let written_at = self.written_at.filter(|_| !self.period.is_zero());
+        let until = written_at.map(|at| at + self.period + SLACK);
         self.until = until.filter(|until| {
             now < *until
                 && acks.len() < APPENDS_MAX
@@ -86,7 +86,14 @@ mod tests {
         assert!(!releases(&mut deferral, &[FORWARDED; 2], 110));
         assert!(releases(&mut deferral, &[FORWARDED; 2], 111));
         assert_eq!(deferral.deadline(), None);
-        assert!(releases(&mut deferral, &[FORWARDED], 121));
+        assert!(releases(&mut deferral, &[FORWARDED], 122));
+    }
+
+    #[test]
+    fn forwarded_appends_wait_for_an_own_share_that_is_late() {
+        let mut deferral = Deferral::new(Duration::from_millis(10));
+        assert!(releases(&mut deferral, &[Some(Ack::Unhurried)], 100));
+        assert!(!releases(&mut deferral, &[FORWARDED], 110));
     }
 
     #[test]
