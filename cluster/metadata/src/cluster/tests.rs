@@ -11,7 +11,7 @@ use mainstem_env::Env;
 use self::net::{Net, Node};
 use crate::{
     Applied, Command, Metadata, MetadataOptions, ProposeError, StoreKind, Unavailability,
-    store::MemoryDisk,
+    store::MemoryDisk, transport::Purpose,
 };
 
 /// No test waits longer for anything.
@@ -280,6 +280,25 @@ async fn an_append_that_makes_progress_outlasts_the_timeout_of_raft() {
     let follower = (leads + 1) % 3;
     net.narrow(mainstem_record::BrokerId(follower as i32 + 1));
     let taken = take(&nodes[leads]).await;
+    until("the follower has the entry", || {
+        nodes[follower].image().next_producer_id > taken
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_unreachable_node_is_probed_and_gets_its_entries_when_it_returns() {
+    let net = Net::default();
+    let nodes = net.start_all(&three()).await;
+    let leads = leader(&nodes).await;
+    let follower = (leads + 1) % 3;
+    net.cut(&three()[follower]);
+    let taken = take(&nodes[leads]).await;
+    until("probes far outnumber appends", || {
+        net.undelivered(Purpose::Join) > 5 * net.undelivered(Purpose::Append)
+    })
+    .await;
+    net.heal();
     until("the follower has the entry", || {
         nodes[follower].image().next_producer_id > taken
     })

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use mainstem_record::BrokerId;
 use openraft::{
-    AsyncRuntime, RaftNetwork, RaftNetworkFactory,
+    AsyncRuntime, Instant as _, RaftNetwork, RaftNetworkFactory,
     error::{
         InstallSnapshotError, NetworkError, PayloadTooLarge, RPCError, RaftError, RemoteError,
     },
@@ -15,11 +15,14 @@ use openraft::{
     },
 };
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::{
+    Deserialize, Serialize,
+    de::{DeserializeOwned, IgnoredAny},
+};
 
 use super::{
     NodeId, QuorumNode, SnapshotMeta, Types, Vote,
-    runtime::{EnvRuntime, lift_timeout},
+    runtime::{EnvInstant, EnvRuntime, lift_timeout},
     wire::{self, Kind, WireError},
 };
 use crate::transport::{CallError, Transport};
@@ -32,6 +35,9 @@ const BACKOFF: Duration = Duration::from_millis(50);
 /// The limit up to which the pause doubles for a gateway. There may be many gateways, and none is
 /// needed for a commit.
 const GATEWAY_BACKOFF_MAX: Duration = Duration::from_millis(800);
+/// The time for which one failed append probes an unreachable node. Until the append returns, openraft
+/// neither purges its entries nor notices that the leadership has ended.
+const PROBING_MAX: Duration = Duration::from_secs(2);
 
 /// The connections to the other nodes, and this node's cluster id. A quorum of one has no
 /// connections.
@@ -71,6 +77,14 @@ pub(crate) enum QuorumCallError {
 }
 
 type RpcError<E = openraft::error::Infallible> = RPCError<NodeId, QuorumNode, RaftError<NodeId, E>>;
+
+// === impl QuorumCallError ===
+
+impl QuorumCallError {
+    fn is_unreachable(&self) -> bool {
+        matches!(self, Self::Call(CallError::Unreachable(_)))
+    }
+}
 
 // === impl QuorumConnections ===
 
@@ -188,6 +202,32 @@ impl RaftNetworkFactory<Types> for QuorumConnections {
 
 // === impl RaftClient ===
 
+impl RaftClient {
+    fn next_pause(&mut self) -> Duration {
+        let pause = self.backoff;
+        self.backoff = (pause * 2).min(self.backoff_max);
+        pause
+    }
+
+    /// Probes the node with requests that change nothing, until one can be sent or [`PROBING_MAX`]
+    /// has passed. Appends would be costly probes, because openraft reads and decodes the entries
+    /// for each attempt.
+    async fn wait_until_reachable(&mut self, limit: Duration) {
+        let deadline = EnvInstant::now() + PROBING_MAX;
+        loop {
+            EnvRuntime::sleep(self.next_pause()).await;
+            if EnvInstant::now() >= deadline {
+                return;
+            }
+            let answer: Result<IgnoredAny, QuorumCallError> =
+                self.links.call(self.target, Kind::Hello, &(), limit).await;
+            if !answer.is_err_and(|error| error.is_unreachable()) {
+                return;
+            }
+        }
+    }
+}
+
 impl RaftNetwork<Types> for RaftClient {
     async fn append_entries(
         &mut self,
@@ -212,11 +252,11 @@ impl RaftNetwork<Types> for RaftClient {
                 let hint = PayloadTooLarge::new_entries_hint(half);
                 Err(RPCError::PayloadTooLarge(hint))
             }
-            Err(error) => {
-                let pause = self.backoff;
-                self.backoff = (pause * 2).min(self.backoff_max);
-                Err(failed(&error, pause).await)
+            Err(error) if error.is_unreachable() && entries > 0 => {
+                self.wait_until_reachable(limit).await;
+                Err(NetworkError::new(&error).into())
             }
+            Err(error) => Err(failed(&error, self.next_pause()).await),
         }
     }
 

@@ -38,6 +38,8 @@ struct Wires {
     dialled: BTreeSet<(BrokerId, String)>,
     /// The node to which an append with entries takes [`THIN_TRANSIT`].
     behind_thin_line: Option<BrokerId>,
+    /// The purposes of the calls to addresses that were cut off.
+    undelivered: Vec<Purpose>,
 }
 
 /// The time of a transfer that makes progress all along, and outlasts the timeout of an append.
@@ -86,6 +88,15 @@ impl Net {
 
     pub(super) fn dialled(&self) -> BTreeSet<(BrokerId, String)> {
         self.0.lock().dialled.clone()
+    }
+
+    pub(super) fn undelivered(&self, purpose: Purpose) -> usize {
+        let wires = self.0.lock();
+        wires
+            .undelivered
+            .iter()
+            .filter(|one| **one == purpose)
+            .count()
     }
 
     pub(super) fn heal(&self) {
@@ -206,7 +217,7 @@ impl Transport for Wire {
     fn call(
         &self,
         to: BrokerId,
-        _purpose: Purpose,
+        purpose: Purpose,
         body: Bytes,
         limit: Duration,
     ) -> BoxFuture<'_, Result<Bytes, CallError>> {
@@ -215,6 +226,10 @@ impl Transport for Wire {
             let Some(address) = address else {
                 return Err(CallError::Unreachable("no address".to_owned()));
             };
+            let is_cut = self.net.0.lock().cut.contains(&address);
+            if is_cut {
+                self.net.0.lock().undelivered.push(purpose);
+            }
             let is_thin = self.net.0.lock().behind_thin_line == Some(to);
             if is_thin && String::from_utf8_lossy(&body).contains("\"entries\":[{") {
                 self.env.sleep(THIN_TRANSIT).await;
