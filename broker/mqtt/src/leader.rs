@@ -27,7 +27,7 @@ use crate::{
     publish::birth_mark::{self, BIRTH_BIT},
     restore_fence,
     rules::Rules,
-    session::store::{Sessions, admission::Admission, fence::Fence},
+    session::store::{Sessions, admission::Admission, batch::SharedBatch, fence::Fence},
 };
 
 /// Checks and appends MQTT publishes and session records on the partition's leader. The appends
@@ -57,7 +57,23 @@ impl LeaderAppends {
         let mut appends = Vec::with_capacity(items.len());
         if let Some((partition, mut admission)) = self.lead(id).await {
             let mut fence = Fence::new(&self.sessions, &partition);
-            for item in items {
+            while let Some(item) = items.get(appends.len()) {
+                if let Some(admission) = &mut admission
+                    && let waiting = &items[appends.len()..]
+                    && let Some(batch) =
+                        SharedBatch::admit(admission, self.rules.as_deref(), waiting)
+                {
+                    // The batch is small and well formed, so every failure is worth a retry.
+                    let Ok(tickets) = Box::pin(batch.enqueue(&self.core, &partition, chain)).await
+                    else {
+                        break;
+                    };
+                    appends.extend(tickets.into_iter().map(|ticket| Enqueued {
+                        ticket: Ok(ticket),
+                        follow_up: None,
+                    }));
+                    continue;
+                }
                 let append = if let Some(run) = restore_fence::run_of(item) {
                     fence.release();
                     Box::pin(self.enqueue_restored(&partition, item, chain, run)).await

@@ -211,7 +211,14 @@ impl Admission<'_> {
         (*self.turn == Some(partition.epoch())).then_some(())
     }
 
-    fn try_admit(&mut self, rules: Option<&Rules>, guard: &Guard, records: &Payload) -> bool {
+    /// Admits `records` as [`Admission::admit`] does, but never waits. So `false` is not a final
+    /// rejection.
+    pub(super) fn try_admit(
+        &mut self,
+        rules: Option<&Rules>,
+        guard: &Guard,
+        records: &Payload,
+    ) -> bool {
         let known = &mut *self.part.known.lock();
         let client = &*guard.client;
         let recent = known.admitted.claims.get(client).cloned();

@@ -2,6 +2,7 @@
 //! loaded, and the applied records of all sessions in the cluster.
 
 pub(crate) mod admission;
+pub(crate) mod batch;
 pub(crate) mod devices;
 mod entries;
 pub(crate) mod fence;
