@@ -215,6 +215,29 @@ async fn session_goes_with_its_client_from_node_to_node() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn session_that_moves_while_online_is_stored_once_by_each_node() {
+    let cluster = Box::pin(Cluster::start()).await;
+    let _first = cluster.connect(1, "s", 600).await;
+    let sessions = &cluster.connections(2).sessions;
+    let part = sessions.owners.part_of("s");
+    sessions
+        .owners
+        .apply_committed(part)
+        .await
+        .expect("applied");
+    let before = part.applied_end();
+    let second = cluster.connect(2, "s", 600).await;
+    assert!(second.session_present);
+    sessions
+        .owners
+        .apply_committed(part)
+        .await
+        .expect("applied");
+    // The old node writes the session and its positions, and the new one its claim and the session.
+    assert_eq!(part.applied_end().0 - before.0, 4);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn exact_publish_is_stored_once_though_its_client_changes_nodes() {
     let cluster = Box::pin(Cluster::start()).await;
     cluster.topic("t", 3).await;

@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use mainstem_broker_core::routing::AccessTicket;
 use mainstem_env::BoxFuture;
+use tokio_util::sync::CancellationToken;
 
 use super::SessionLifecycle;
 use crate::{
@@ -44,8 +45,12 @@ impl SessionLifecycle {
 
     /// Takes a persistent session offline after delivery to it has stopped, by storing the session
     /// and starting the will and expiry timers. A clean session is ended instead. The caller holds
-    /// the `control` lock.
-    pub(crate) async fn leave(self: &Arc<Self>, entry: &Arc<SessionEntry>, end: &Disconnect) {
+    /// the `control` lock. The returned token is cancelled when the session's write is over.
+    pub(crate) async fn leave(
+        self: &Arc<Self>,
+        entry: &Arc<SessionEntry>,
+        end: &Disconnect,
+    ) -> Option<CancellationToken> {
         self.events.report_end(entry).await;
         let (epoch, expiry_s, delay_s) = {
             let mut state = entry.state.lock();
@@ -59,13 +64,14 @@ impl SessionLifecycle {
         };
         if expiry_s == 0 {
             self.end_session(entry).await;
-            return;
+            return None;
         }
         self.wills.wind_up(entry, None);
         self.joins.drop_empty(entry);
         // This write is not awaited. Without the write, a crash leaves an older checkpoint, which
         // only repeats QoS 1.
-        if let Err(error) = self.writer.store_offline(entry, epoch).await {
+        let stored = self.writer.store_offline(entry, epoch).await;
+        if let Err(error) = &stored {
             tracing::warn!(%error, "failed to persist offline session state");
         }
         if delay_s == Some(0) {
@@ -73,6 +79,7 @@ impl SessionLifecycle {
         }
         let delay_s = delay_s.filter(|delay_s| *delay_s > 0);
         self.start_timers(entry, epoch, expiry_s, delay_s, 0);
+        stored.ok().flatten()
     }
 
     /// Starts the will delay and session expiry timers of a session that has been offline for

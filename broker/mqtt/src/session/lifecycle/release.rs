@@ -158,8 +158,12 @@ impl SessionLifecycle {
                 return;
             }
         }
+        // The write that takes a parkable session offline already holds the session's last state.
+        let mut last_write = None;
         if self.fence(&entry) {
-            self.leave(&entry, &Disconnect::LOST).await;
+            let is_parkable = entry.state.lock().is_parkable();
+            let stored = self.leave(&entry, &Disconnect::LOST).await;
+            last_write = stored.filter(|_| is_parkable);
         }
         let (epoch, will) = {
             let mut state = entry.state.lock();
@@ -173,6 +177,12 @@ impl SessionLifecycle {
         if !entry.state.lock().is_persistent() {
             let _control = entry.control.lock().await;
             return self.remove_session(&entry, epoch).await;
+        }
+        if let Some(write) = last_write {
+            write.cancelled().await;
+            if entry.state.lock().is_offline_stored() {
+                return;
+            }
         }
         let last = |state: &mut SessionState| {
             vec![
