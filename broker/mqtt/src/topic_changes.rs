@@ -179,9 +179,10 @@ impl TopicChanges {
         }
         if closed {
             for entry in &self.sessions.online {
-                if let Some(inbox) = entry.state.lock().inbox_mut().used() {
-                    inbox.close_topics(image, |topic| is_open(&topic));
-                }
+                entry
+                    .state
+                    .lock()
+                    .close_topics(image, |topic| is_open(&topic));
             }
             let groups = &self.coordinator;
             groups.retain_topics(image, |topic| is_open(&topic));

@@ -2,7 +2,7 @@
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
-use mainstem_broker_follower::{LogFollower, ReadRequest, SharedTails};
+use mainstem_broker_follower::{ReadRequest, SharedTails};
 use mainstem_metadata::{Image, mqtt_routes::RouteTable};
 use mainstem_record::{Offset, PartitionId};
 use parking_lot::Mutex;
@@ -24,7 +24,7 @@ const EXTEND_WAIT: Duration = Duration::from_millis(200);
 pub(crate) struct AllTails {
     version: u64,
     routes: Arc<RouteTable>,
-    topics: Arc<SharedTails>,
+    pub(crate) topics: Arc<SharedTails>,
     /// The sketch of each partition of `topics` that can be read.
     sketches: Vec<Option<Arc<Sketch>>>,
     /// The last copy of each sketch. The copies lie together and under one lock, so a session
@@ -45,10 +45,11 @@ pub(crate) struct KeptTails {
 // === impl AllTails ===
 
 impl AllTails {
-    /// Calls [`LogFollower::resume_all`] for a follower that wants the records of `filters`.
-    pub(crate) fn resume(&self, follower: &mut LogFollower, filters: &[Levels]) -> bool {
+    /// Returns the check that `LogFollower::resume_all` needs for a follower that wants the records
+    /// of `filters`. The check holds the lock of the summaries.
+    pub(crate) fn has_none(&self, filters: &[Levels]) -> impl FnMut(usize, Range<Offset>) -> bool {
         let mut summaries = self.summaries.lock();
-        follower.resume_all(&self.topics, |place, range| {
+        move |place: usize, range: Range<Offset>| {
             let has_none = |summary: &Summary| summary.has_none(&range, filters);
             let copy = &mut summaries[place];
             if copy.as_ref().is_some_and(has_none) {
@@ -57,7 +58,7 @@ impl AllTails {
             let sketch = self.sketches[place].as_ref();
             *copy = sketch.and_then(|sketch| sketch.summary(&self.routes));
             copy.as_ref().is_some_and(has_none)
-        })
+        }
     }
 }
 

@@ -89,7 +89,7 @@ impl Broadcasts {
 
     fn enqueue(&self, entry: &SessionEntry, delivery: Delivery) {
         let message = delivery.message.clone();
-        let is_queued = entry.state.lock().inbox_mut().push_broadcast(delivery);
+        let is_queued = entry.state.lock().queue_broadcast(delivery);
         if is_queued {
             entry.notify.notify_one()
         } else {

@@ -162,7 +162,7 @@ impl Announcer {
             offset: certificate.offset,
         };
         let delivery = Delivery::new(certificate.message, &subscription.options, token);
-        let is_queued = state.inbox_mut().push(delivery).is_ok();
+        let is_queued = state.queue(delivery);
         drop(state);
         if is_queued {
             session.notify.notify_one();

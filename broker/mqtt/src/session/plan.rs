@@ -92,9 +92,8 @@ impl SessionPlan {
         let replay = subscriber.subscription.replay_number();
         let place = self.places.entry(replay.unwrap_or(entry.number));
         *place.or_insert_with(|| {
-            let mut state = entry.state.lock();
-            let inbox = state.inbox_mut();
-            let follower = inbox.follower_of(replay);
+            let state = entry.state.lock();
+            let follower = state.inbox().follower_of(replay);
             if follower.is_some_and(|follower| follower.is_behind(partition)) {
                 return None;
             }
@@ -120,8 +119,7 @@ impl SessionPlan {
         self.places.clear();
         for (entry, mut deliveries) in self.streams.drain(..) {
             let mut state = entry.state.lock();
-            if state.inbox_mut().push_live(image, tail, &mut deliveries) {
-                state.inbox_mut().woken_by(wakeup);
+            if state.queue_live(image, tail, &mut deliveries, wakeup) {
                 drop(state);
                 entry.notify.notify_one();
             }

@@ -13,25 +13,10 @@ use super::{
 use crate::{
     rules::{Offer, Rules},
     session::{
-        inbox::{
-            Inbox,
-            delivery::{Delivery, Origin, Token},
-        },
+        inbox::delivery::{Delivery, Origin, Token},
         state::SessionEntry,
     },
 };
-
-/// Tells the shared subscriptions of a session how many more messages the session can take, for
-/// each membership that has used some credit. The inbox must have room, and `free` is the number of
-/// free slots in the connection's in-flight window.
-pub(crate) fn renew_credit(inbox: &mut Inbox, free: usize) {
-    if !inbox.has_uncredited() {
-        return;
-    }
-    let room = inbox.room() as u64;
-    let free = inbox.left_for_groups(free) as u64;
-    inbox.retain_uncredited(|member| member.renew(room, free));
-}
 
 impl MemberSession for SessionEntry {
     fn receive(
@@ -63,7 +48,7 @@ impl MemberSession for SessionEntry {
             let delivery = Delivery::new(record.message, &options, token);
             let qos = delivery.qos;
             let offer = if is_member {
-                rules.map_or(Offer::Allowed, |rules| rules.offer(&mut session, &delivery))
+                rules.map_or(Offer::Allowed, |rules| session.offer(rules, &delivery))
             } else {
                 Offer::NotMember
             };
@@ -72,7 +57,7 @@ impl MemberSession for SessionEntry {
             wakes |= offer != Offer::NotMember;
             if offer == Offer::Denied {
                 route.link.settle(id, Outcome::Declined, place);
-            } else if offer == Offer::NotMember || session.inbox_mut().push(delivery).is_err() {
+            } else if offer == Offer::NotMember || !session.queue(delivery) {
                 let received = route.received;
                 route.send(Request::Rewind { received });
                 break;
@@ -83,7 +68,7 @@ impl MemberSession for SessionEntry {
         }
         route.credit = 0;
         if is_member && !std::mem::replace(&mut route.is_uncredited, true) {
-            session.inbox_mut().note_uncredited(member);
+            session.note_uncredited(member);
         }
         drop((state, session));
         if wakes {
@@ -94,7 +79,7 @@ impl MemberSession for SessionEntry {
     fn close_route(&self, member: &Member, id: JoinId) -> bool {
         let mut session = self.state.lock();
         member.drop_route(id, || {
-            session.inbox_mut().discard_shared(member);
+            session.discard_shared(member);
             self.notify.notify_one();
         })
     }

@@ -122,7 +122,7 @@ impl Member {
     /// Tells the shared subscription that the member can take `room` more messages, within the
     /// `free` slots of the client's in-flight window. Returns whether more credit is due when the
     /// window opens further.
-    pub(super) fn renew(&self, room: u64, free: u64) -> bool {
+    pub(crate) fn renew(&self, room: u64, free: u64) -> bool {
         let mut state = self.state.lock();
         let window = self.window(state.options);
         let Some(route) = &mut state.route else {

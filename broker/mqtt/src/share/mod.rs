@@ -27,7 +27,7 @@ mod assign;
 pub(crate) mod coordinator;
 pub(crate) mod following;
 mod group;
-pub(crate) mod inbox;
+mod inbox;
 mod lifecycle;
 pub(crate) mod member;
 pub(crate) mod members;

@@ -283,8 +283,9 @@ async fn shared_qos_2_that_was_stored_and_not_taken_goes_only_to_another_member(
     let (member, delivery) = member_with_a_message(&node).await;
     let epoch = {
         let mut state = member.entry.state.lock();
-        state.inbox_mut().sent(1, &delivery);
-        state.inbox_mut().begin_takes([1].into_iter(), || 7);
+        let sent = [(1, &delivery)].into_iter();
+        state.put_in_flight(member.epoch, sent, 1).unwrap();
+        state.begin_takes([1].into_iter(), || 7);
         state.epoch()
     };
     let written = node

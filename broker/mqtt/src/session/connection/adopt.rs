@@ -65,9 +65,7 @@ impl Session {
         self.check_owner()?;
         for queued in queue {
             let mut state = self.entry.state.lock();
-            state
-                .inbox_mut()
-                .restore_flight(queued.packet_id, queued.flight());
+            state.adopt_flight(queued.packet_id, queued.flight());
         }
         self.connections.metrics.inflight.add(queue.len() as i64);
         self.connections

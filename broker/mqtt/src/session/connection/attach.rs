@@ -174,11 +174,11 @@ impl Connections {
         let mut inbound_qos2: Vec<u16> = entry.state.lock().inbound().keys().copied().collect();
         inbound_qos2.sort_unstable();
         let window = request.receive_maximum;
-        entry.state.lock().inbox_mut().set_window(window);
+        entry.state.lock().set_window(window);
         if session_present {
             Box::pin(self.subscriptions.prepare_wide(entry)).await;
         }
-        let interrupted = Interrupted::take(&mut entry.state.lock());
+        let interrupted = Interrupted::of(&entry.state.lock());
         self.subscriptions.resume_subscriptions(entry);
         entry.state.lock().note_resumed();
         if let Some(interrupted) = interrupted {

@@ -256,7 +256,7 @@ impl CatchUp<'_> {
             (ReadOutcome::Matched(..), _) if !job.matcher.is_current(&state) => {}
             // A loss is not reported here, because the follower reports it on reaching the range.
             (ReadOutcome::Matched(read, _), ReadPurpose::Count(_)) => {
-                state.inbox_mut().push_counted(&read, &core.env.timeline());
+                state.count_read(&read, &core.env.timeline());
             }
             (ReadOutcome::Matched(read, lost), _) => {
                 may_continue = read.deliveries.is_empty() && lost.is_none();
@@ -265,11 +265,9 @@ impl CatchUp<'_> {
             (ReadOutcome::Reloaded(messages), _) => drops = restore(&mut state, &job, messages),
         }
         if may_continue {
-            return state
-                .inbox_mut()
-                .continue_read(job, &core.image(), core.env.now());
+            return state.continue_read(job, &core.image(), core.env.now());
         }
-        state.inbox_mut().end_read(job, retry_at);
+        state.end_read(job, retry_at);
         drop(state);
         for DroppedRecords { why, count, id } in drops {
             let client_id = &self.entry.client_id;
@@ -292,7 +290,7 @@ impl CatchUp<'_> {
         let from = read.range.start;
         let image = core.image();
         let time = core.env.timeline();
-        let Some(counts) = state.inbox_mut().push_read(&image, job.stream, read, &time) else {
+        let Some(counts) = state.queue_read(&image, job.stream, read, &time) else {
             return Vec::new();
         };
         let delivered = &self.deliverer.metrics.catch_up_delivered;
@@ -322,7 +320,7 @@ fn restore(
     let mut drops: Vec<DroppedRecords> = Vec::new();
     for (record, message) in messages {
         let lost = message.as_ref().err().copied();
-        if !state.inbox_mut().reload(job.stream, record, message.ok()) {
+        if !state.reload(job.stream, record, message.ok()) {
             break;
         }
         let (Some(why), id) = (lost.map(Dropped::Lost), record.0) else {

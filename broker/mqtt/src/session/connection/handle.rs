@@ -86,12 +86,8 @@ impl Session {
     ) -> Self {
         let (earlier, user, has_login_rights) = {
             let mut state = entry.state.lock();
-            state
-                .inbox_mut()
-                .set_budget(connections.sessions.stalled.clone());
-            state
-                .inbox_mut()
-                .limit_backlog(BacklogLimits::of(&connections.core.config.mqtt));
+            let limits = BacklogLimits::of(&connections.core.config.mqtt);
+            state.limit_delivery(connections.sessions.stalled.clone(), limits);
             let has_login_rights = state.caller().login_rights.is_some();
             (state.pending(), state.user().cloned(), has_login_rights)
         };
@@ -248,10 +244,7 @@ impl Session {
     /// until it can. Queued messages may be evicted from memory meanwhile, and read from the log
     /// later.
     pub fn stalled(&self) {
-        let mut state = self.entry.state.lock();
-        if state.is_connected(self.epoch) {
-            state.inbox_mut().stall();
-        }
+        self.entry.state.lock().stall(self.epoch);
     }
 
     /// Marks QoS 1 and 2 messages as in flight under the given packet ids. Call this before the
@@ -272,9 +265,7 @@ impl Session {
             let core = &self.connections.core;
             let takes = if has_pinned && core.image().feature_level >= FeatureLevel::V3 {
                 let packet_ids = sent.iter().map(|(packet_id, _)| *packet_id);
-                state
-                    .inbox_mut()
-                    .begin_takes(packet_ids, || core.env.random_u64())
+                state.begin_takes(packet_ids, || core.env.random_u64())
             } else {
                 Vec::new()
             };
@@ -296,13 +287,9 @@ impl Session {
         }
         if has_pinned {
             let mut state = self.entry.state.lock();
-            // The connection was detached during the write, and other members get the messages.
-            if !state.is_connected(self.epoch) {
-                return Err(PublishError::Fenced);
-            }
-            for (packet_id, _) in sent.iter().filter(|(_, delivery)| is_pinned(delivery)) {
-                state.inbox_mut().take_from_group(*packet_id);
-            }
+            let pinned = sent.iter().filter(|(_, delivery)| is_pinned(delivery));
+            // If the connection was detached during the write, other members get the messages.
+            state.acknowledge_to_groups(self.epoch, pinned.map(|(packet_id, _)| *packet_id))?;
         }
         Ok(Vec::new())
     }
@@ -337,15 +324,7 @@ impl Session {
         count: usize,
     ) -> Result<MutexGuard<'_, SessionState>, PublishError> {
         let mut state = self.entry.state.lock();
-        // A takeover detaches before raising the epoch, and the cursors then include these
-        // messages.
-        if !state.is_connected(self.epoch) {
-            return Err(PublishError::Fenced);
-        }
-        state.inbox_mut().reserve_flights(count);
-        for (packet_id, delivery) in sent {
-            state.inbox_mut().sent(packet_id, delivery);
-        }
+        state.put_in_flight(self.epoch, sent, count)?;
         self.connections.metrics.inflight.add(count as i64);
         Ok(state)
     }
@@ -361,9 +340,7 @@ impl Session {
             if state.epoch() != self.epoch {
                 return Err(PublishError::Fenced);
             }
-            for packet_id in packet_ids {
-                state.inbox_mut().received(packet_id);
-            }
+            state.release_flights(&packet_ids);
             state.is_persistent()
         };
         if is_persistent {
@@ -390,22 +367,15 @@ impl Session {
     /// [`PublishError::Fenced`].
     pub fn complete(&self, packet_ids: &[u16]) -> Result<(), PublishError> {
         let mut state = self.entry.state.lock();
-        if state.epoch() != self.epoch {
-            return Err(PublishError::Fenced);
-        }
-        let known = packet_ids
-            .iter()
-            .filter(|packet_id| state.inbox_mut().completed(**packet_id));
-        let known = known.count();
-        if known > 0 {
-            state.inbox_mut().shrink_flights();
-        }
-        // The window may have been held below the size that the connection asked for.
-        if known > 0 && state.inbox_mut().acknowledge() {
+        let completed = state.complete(self.epoch, packet_ids)?;
+        if completed.must_wake {
             self.entry.notify.notify_one();
         }
         drop(state);
-        self.connections.metrics.inflight.sub(known as i64);
+        self.connections
+            .metrics
+            .inflight
+            .sub(completed.count as i64);
         self.connections.sessions.mark_dirty(&self.entry);
         Ok(())
     }

@@ -83,9 +83,7 @@ impl Connections {
         let expiry_s_max = self.core.config.mqtt.session_expiry_s_max;
         state.import(imported.expiry_s.min(expiry_s_max), env.wall_ms());
         for queued in imported.queue {
-            state
-                .inbox_mut()
-                .restore_flight(queued.packet_id, queued.flight());
+            state.adopt_flight(queued.packet_id, queued.flight());
         }
         let entry = Arc::new(SessionEntry::new(0, client.clone(), state));
         let stored = self

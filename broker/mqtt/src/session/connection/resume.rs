@@ -67,11 +67,11 @@ impl Connections {
                     // The message is gone or denied, but the client may have received it and wait
                     // under this packet id. PUBREL frees the id at the client either way. Reusing
                     // the id without a PUBREL would lose the next message.
-                    entry.state.lock().inbox_mut().received(packet_id);
+                    entry.state.lock().release_flights(&[packet_id]);
                     OutboundPhase::Released
                 }
                 None => {
-                    entry.state.lock().inbox_mut().drop_flight(packet_id);
+                    entry.state.lock().drop_flight(packet_id);
                     continue;
                 }
             };
@@ -96,7 +96,7 @@ impl Connections {
             let first = matching.next();
             first.is_none_or(|first| first.is_granted() || matching.any(|sub| sub.is_granted()))
         };
-        let is_allowed = is_member && rules.offer(&mut state, delivery) == Offer::Allowed;
+        let is_allowed = is_member && state.offer(rules, delivery) == Offer::Allowed;
         rules.count_skipped(usize::from(!is_allowed));
         is_allowed
     }

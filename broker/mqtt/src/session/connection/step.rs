@@ -1,22 +1,19 @@
 //! The loop behind [`Session::next`]. Each step is chosen under the session's lock and carried out
 //! without the lock, until there is an event for the connection.
 
-use std::time::Duration;
+use std::{ops::ControlFlow, time::Duration};
 
 use mainstem_broker_mapping::QoS;
 use mainstem_broker_mqtt_base::drops::Dropped;
 
 use super::{catch_up::CatchUp, events::SessionEvent, handle::Session};
-use crate::{
-    session::{
-        inbox::{
-            ReadJob,
-            delivery::{Delivery, Origin},
-        },
-        retained::{phase::Phase, stored::settle_retained, walk::Walker},
-        state::{SessionEntry, SessionState},
+use crate::session::{
+    inbox::{
+        ReadJob,
+        delivery::{Delivery, Origin},
     },
-    share::inbox::renew_credit,
+    retained::{phase::Phase, walk::Walker},
+    state::{SessionEntry, machine::Chore},
 };
 
 /// The number of steps after which a connection's delivery loop yields to other tasks.
@@ -26,23 +23,12 @@ const STEPS_PER_TURN: u32 = 256;
 enum Step {
     /// The delivery loop returns this event, such as messages to send, to the MQTT connection.
     Event(SessionEvent),
-    /// The delivery loop starts this background read of the log for the session.
-    Read(ReadJob),
-    /// Count this many messages as dropped, because they exceeded the limits on the session's
-    /// backlog.
-    Skipped(u64),
-    /// The delivery loop queues the next retained messages for this subscription.
-    Retained(Box<Phase>),
-    /// The session has sent all retained messages of its subscriptions, which the next checkpoint
-    /// must record.
-    RetainedSent,
+    Chore(Chore),
     /// Free the start offsets of new subscriptions, because delivery has passed those offsets.
     DropStarts,
     /// Repeat the delivery step, because all messages that were taken from the queue have expired,
     /// or are stale or denied.
     Again,
-    /// Wait until the session is woken, but at most until this time of the node's monotonic clock.
-    Wait(Option<Duration>),
 }
 
 /// A guard that marks the connection as no longer waiting for messages when dropped, even if the
@@ -51,9 +37,7 @@ struct WaitingGuard<'a>(&'a SessionEntry);
 
 impl Drop for WaitingGuard<'_> {
     fn drop(&mut self) {
-        if let Some(inbox) = self.0.state.lock().inbox_mut().used() {
-            inbox.set_waiting(false);
-        }
+        self.0.state.lock().end_wait();
     }
 }
 
@@ -67,39 +51,33 @@ impl Session {
     /// Rare steps are boxed. Most connections wait most of the time, and those steps would
     /// permanently enlarge every connection's task.
     pub async fn next_within(&self, window: usize, bytes_max: usize) -> SessionEvent {
-        {
-            let mut state = self.entry.state.lock();
-            // After a takeover, the messages that were handed out belong to the next connection.
-            if state.epoch() == self.epoch
-                && let Some(inbox) = state.inbox_mut().used()
-            {
-                inbox.forget_handed();
-            }
-        }
+        self.entry.state.lock().discard_unsent(self.epoch);
         loop {
             for _ in 0..STEPS_PER_TURN {
                 self.connections.core.env.clocks_compared().await;
                 match self.step(window, bytes_max) {
                     Step::Event(event) => return event,
-                    Step::Read(job) => self.start_read(job),
-                    Step::Skipped(count) => {
+                    Step::Chore(Chore::Read(job)) => self.start_read(job),
+                    Step::Chore(Chore::Skipped(count)) => {
                         let metrics = &self.connections.metrics;
                         metrics
                             .drops
                             .record(Dropped::Backlog, self.client_id(), count, &"oldest");
                         self.connections.sessions.mark_dirty(&self.entry);
                     }
-                    Step::Retained(phase) => {
+                    Step::Chore(Chore::Retained(phase)) => {
                         Box::pin(self.queue_retained(&phase)).await;
                         tokio::task::yield_now().await;
                     }
-                    Step::RetainedSent => self.connections.sessions.mark_dirty(&self.entry),
+                    Step::Chore(Chore::RetainedSent) => {
+                        self.connections.sessions.mark_dirty(&self.entry)
+                    }
                     Step::DropStarts => self
                         .connections
                         .subscriptions
                         .drop_passed_starts(&self.entry),
                     Step::Again => {}
-                    Step::Wait(until) => {
+                    Step::Chore(Chore::Wait(until)) => {
                         let _waiting = WaitingGuard(&self.entry);
                         match until {
                             None => self.entry.notify.notified().await,
@@ -155,54 +133,47 @@ impl Session {
         if self.connections.sessions.is_closing() {
             return Step::Event(SessionEvent::Shutdown);
         }
-        if state.inbox_mut().used().is_none() {
-            return Step::Wait(None);
-        }
-        let window = state.inbox_mut().ask(window);
-        let version = state.subscriptions_version();
-        let skipped = state.inbox_mut().trim_backlog(version, || env.timeline());
-        if skipped > 0 {
-            return Step::Skipped(skipped);
-        }
-        if let Some(next) = state.inbox_mut().read_for_backlog(|| env.now()) {
-            return next.map_or_else(Step::Wait, |job| read_step(state, job));
-        }
+        let window = match state.ask(window, || env.timeline(), || env.now()) {
+            ControlFlow::Continue(granted) => granted,
+            ControlFlow::Break(chore) => return Step::Chore(chore),
+        };
         if !state.is_persistent() && state.inbox().is_too_slow() {
             self.connections.metrics.drops.slow_consumers.inc();
             return Step::Event(SessionEvent::SlowConsumer);
         }
-        let until = match self.filling_step(state, window) {
-            Step::Wait(until) => until,
-            step => return step,
+        let gate = &self.connections.sessions.replays;
+        let is_last_value = |id| self.connections.retained.is_last_value(id);
+        let image = || self.connections.core.image();
+        let until = match state.fill(window, gate, is_last_value, image, || env.now()) {
+            Chore::Wait(until) => until,
+            chore => return Step::Chore(chore),
         };
         if !state.inbox().has_deliverable(window) {
             if state.may_drop_starts() && self.entry.control.try_lock().is_ok() {
                 return Step::DropStarts;
             }
-            if !state.inbox().is_reading() {
-                state.inbox_mut().pause_backlog(false);
-            }
-            state.inbox_mut().set_waiting(true);
-            return Step::Wait(until);
+            state.begin_wait();
+            return Step::Chore(Chore::Wait(until));
         }
-        let (mut deliveries, expired) = state.inbox_mut().take(window, bytes_max, &env.timeline());
-        let taken = deliveries.len();
+        let rules = self.connections.rules.as_deref();
+        let batch = state.hand_out(window, bytes_max, &env.timeline(), rules);
+        let mut deliveries = batch.deliveries;
+        let has_denied = !batch.denied.is_empty();
         let has_replays = state.inbox().replay_filters().len() > 0;
-        let rules = self.connections.rules.as_ref();
-        let returned = rules.map(|rules| rules.withhold(state, &mut deliveries));
+        let returned = rules.map(|rules| rules.report_denied(state.caller(), batch.denied));
         drop(guard);
         for (group, partition, offset) in returned.unwrap_or_default() {
             group.give_back(partition, offset);
         }
         // Nothing else reports the progress of a replay at QoS 0.
-        if deliveries.len() < taken || has_replays {
+        if has_denied || has_replays {
             self.connections.sessions.mark_dirty(&self.entry);
         }
-        if expired > 0 {
+        if batch.expired > 0 {
             let metrics = &self.connections.metrics;
             metrics
                 .drops
-                .record(Dropped::Expired, self.client_id(), expired, &"queued");
+                .record(Dropped::Expired, self.client_id(), batch.expired, &"queued");
         }
         self.skip_stale(&mut deliveries);
         if deliveries.is_empty() {
@@ -210,45 +181,6 @@ impl Session {
         }
         self.count_sent(&deliveries);
         Step::Event(SessionEvent::Deliveries(deliveries))
-    }
-
-    /// Returns the next step that fills the session's queues, by reading the log or retained
-    /// messages, or else [`Step::Wait`]. Filling comes before handing out, because a queue that
-    /// never runs empty would otherwise never catch up.
-    fn filling_step(&self, state: &mut SessionState, window: usize) -> Step {
-        let inbox = &mut **state.inbox_mut();
-        if settle_retained(inbox) {
-            return Step::RetainedSent;
-        }
-        let (pending, follower) = inbox.retained_and_follower();
-        let is_last_value = |id| self.connections.retained.is_last_value(id);
-        let is_held = pending.is_some_and(|pending| pending.hold(follower, is_last_value));
-        let has_room = inbox.room() > 0;
-        if has_room {
-            renew_credit(inbox, window);
-            // A new subscription gets retained messages before later publishes, unless too many
-            // publishes are waiting.
-            if let Some(phase) = inbox.retained().and_then(|all| all.ready())
-                && phase.is_new
-                && inbox.is_near_tails()
-            {
-                return Step::Retained(Box::new(phase.clone()));
-            }
-        }
-        let mut until = None;
-        if !inbox.is_caught_up() {
-            let core = &self.connections.core;
-            let gate = &self.connections.sessions.replays;
-            match inbox.next_read(&core.image(), core.env.now(), gate, !is_held) {
-                Ok(job) => return read_step(state, job),
-                Err(at) => until = at,
-            }
-        }
-        let may_add = has_room && !inbox.is_reading() && !inbox.has_first_batch();
-        match inbox.retained().and_then(|all| all.ready()) {
-            Some(phase) if may_add => Step::Retained(Box::new(phase.clone())),
-            _ => Step::Wait(until),
-        }
     }
 
     /// Removes the live messages of QoS 0 that have waited longer than `mqtt.qos0.lag.max.ms`. A
@@ -291,9 +223,4 @@ impl Session {
             self.counters.sent(count, bytes);
         }
     }
-}
-
-fn read_step(state: &SessionState, mut job: ReadJob) -> Step {
-    job.matcher.refresh(state, job.stream);
-    Step::Read(job)
 }

@@ -31,28 +31,17 @@ impl Connections {
             if is_persistent {
                 self.writer.write_outbound(entry, epoch).await?;
             }
-            let records = match &mut *entry.state.lock() {
-                // The connection was detached during the write, and other members get the messages.
-                state if !state.is_connected(epoch) => {
-                    return Err(PublishError::Fenced);
-                }
-                state => state.inbox_mut().commit_to(&take),
-            };
+            // If the connection was detached during the write, other members get the messages.
+            let records = entry.state.lock().commit_take(epoch, &take)?;
             let members = &self.members;
             let taking = members.take(&take, &entry.client_id, &member, records);
             let unavailable =
                 || PublishError::Transient("the share group has no coordinator".into());
             let is_taken = taking.await.ok_or_else(unavailable)?;
+            // If the connection was detached meanwhile, the next one asks for the outcome itself.
             let mut state = entry.state.lock();
-            // The next connection asks for the outcome itself.
-            if !state.is_connected(epoch) {
-                return Err(PublishError::Fenced);
-            }
-            let packet_ids = state.inbox_mut().end_take(&take);
+            let packet_ids = state.end_take(epoch, &take, is_taken)?;
             if !is_taken {
-                for packet_id in &packet_ids {
-                    state.inbox_mut().drop_flight(*packet_id);
-                }
                 self.metrics.inflight.sub(packet_ids.len() as i64);
                 withdrawn.extend(packet_ids);
             }
@@ -72,23 +61,15 @@ impl Connections {
             let Some(take) = entry
                 .state
                 .lock()
-                .inbox_mut()
-                .used()
+                .inbox()
+                .get()
                 .and_then(|inbox| inbox.open_take())
             else {
                 return Ok(());
             };
             let resolving = self.members.resolve(&take, &entry.client_id);
             let is_taken = Box::pin(resolving).await.ok_or(ConnectError::Unavailable)?;
-            let mut state = entry.state.lock();
-            let inbox = state.inbox_mut();
-            for packet_id in inbox.end_take(&take) {
-                if !is_taken {
-                    // A group that was removed rejects every take. PUBREL frees the packet id at
-                    // the client, whether or not the message arrived.
-                    inbox.received(packet_id);
-                }
-            }
+            entry.state.lock().resolve_take(&take, is_taken);
         }
     }
 }

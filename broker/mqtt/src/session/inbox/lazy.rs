@@ -35,6 +35,10 @@ impl LazyInbox {
 
     /// Returns the session's inbox of outgoing messages, or `None` if the session has never needed
     /// one.
+    pub(crate) fn get(&self) -> Option<&Inbox> {
+        self.inbox.get().map(|inbox| &**inbox)
+    }
+
     pub(crate) fn used(&mut self) -> Option<&mut Inbox> {
         self.inbox.get_mut().map(|inbox| &mut **inbox)
     }

@@ -58,7 +58,7 @@ pub(crate) use self::{
     flow::StallBudget,
     lazy::LazyInbox,
     replays::{ReplayGate, ReplaySlot},
-    stream::{MatchedRange, ReadJob, ReadPurpose, StreamId},
+    stream::{MatchedRange, ReadCounts, ReadJob, ReadPurpose, StreamId},
 };
 use super::retained::PendingRetained;
 use crate::{limits::BROADCAST_RESERVE, share::member::Member};
@@ -163,17 +163,22 @@ impl Inbox {
         self.flights
     }
 
-    pub(crate) fn has_uncredited(&self) -> bool {
-        !self.uncredited.is_empty()
-    }
-
     pub(crate) fn note_uncredited(&mut self, member: &Arc<Member>) {
         self.uncredited.push(Arc::downgrade(member));
     }
 
-    pub(crate) fn retain_uncredited(&mut self, keep: impl Fn(Arc<Member>) -> bool) {
+    /// Tells the shared subscriptions of a session how many more messages the session can take, for
+    /// each membership that has used some credit. The inbox must have room, and `free` is the
+    /// number of free slots in the connection's in-flight window.
+    pub(crate) fn renew_credit(&mut self, free: usize) {
+        if self.uncredited.is_empty() {
+            return;
+        }
+        let room = self.room() as u64;
+        let free = self.left_for_groups(free) as u64;
+        let renew = |member: Arc<Member>| member.renew(room, free);
         self.uncredited
-            .retain(|member| member.upgrade().is_some_and(&keep));
+            .retain(|member| member.upgrade().is_some_and(renew));
     }
 
     pub(super) fn retained(&self) -> Option<&PendingRetained> {
@@ -219,7 +224,15 @@ impl Inbox {
 
     /// Returns the log follower of the plain subscriptions or of one `$replay` subscription.
     /// Returns `None` if that replay has ended.
-    pub(crate) fn follower_of(&mut self, id: StreamId) -> Option<&mut LogFollower> {
+    pub(crate) fn follower_of(&self, id: StreamId) -> Option<&LogFollower> {
+        let Some(number) = id else {
+            return Some(&self.own.follower);
+        };
+        let replay = self.replays.iter().find(|one| one.start.number == number)?;
+        Some(&replay.stream.follower)
+    }
+
+    pub(crate) fn follower_of_mut(&mut self, id: StreamId) -> Option<&mut LogFollower> {
         Some(&mut self.stream_mut(id)?.follower)
     }
 

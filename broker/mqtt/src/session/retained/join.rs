@@ -13,8 +13,8 @@ use mainstem_broker_mqtt_retained::Retained;
 
 use super::{
     PendingRetained,
-    phase::{JoinTimeout, Offsets, Pass, Phase, ResumePoint, Stage, StoredPhase},
-    stored::settle_retained,
+    phase::{Offsets, Pass},
+    stages::WalkEvent,
 };
 use crate::{
     limits::RETRY_PAUSE,
@@ -73,15 +73,10 @@ impl<'a> Subscribing<'a> {
     /// the dispatchers do not know yet, so that no offset would separate the live messages from the
     /// retained ones. A read could also queue live messages ahead of the retained ones.
     pub(crate) fn begin(entry: &'a Arc<SessionEntry>, may_store: bool) -> Self {
-        let mut state = entry.state.lock();
-        let is_stored = may_store && state.is_persistent();
-        settle_retained(state.inbox_mut());
-        let pending = state.inbox_mut().begin_retained();
-        pending.is_subscribing = true;
         Self {
             entry,
             wanted: Vec::new(),
-            walk_room: is_stored.then(|| pending.room_for_walks()),
+            walk_room: entry.state.lock().begin_subscribe(may_store),
         }
     }
 
@@ -115,19 +110,7 @@ impl<'a> Subscribing<'a> {
             return;
         }
         let mut state = self.entry.state.lock();
-        let inbox = state.inbox_mut();
-        inbox.follower_mut().fall_behind_everywhere();
-        let pending = inbox.begin_retained();
-        pending.drop_unneeded_notes();
-        pending.is_joining = true;
-        for (subscription, is_new) in &self.wanted {
-            // A new subscription's own starts say where the live messages begin.
-            let stored = self.walk_room.map_or(StoredPhase::Nothing, |_| {
-                pending.stored_from_start(subscription, is_new.then(Arc::default))
-            });
-            let phase = Phase::new(subscription.clone(), *is_new, stored);
-            pending.insert(phase, Stage::Joining);
-        }
+        state.begin_join(&self.wanted, self.walk_room.is_some());
     }
 
     /// Waits until the retained index has all committed retained publishes, and then starts sending
@@ -151,34 +134,8 @@ impl<'a> Subscribing<'a> {
             are_empty.push(is_joined && has_none(&joins.retained, subscription));
         }
         let mut state = self.entry.state.lock();
-        let timeouts = (!is_joined).then(|| {
-            let cut = joins.retained.cut();
-            [None, Some(state.inbox().live_starts())].map(|live_starts| {
-                let cut = cut.clone();
-                Arc::new(JoinTimeout { cut, live_starts })
-            })
-        });
-        let pending = state.inbox_mut().begin_retained();
-        for ((subscription, is_new), is_empty) in self.wanted.iter().zip(are_empty) {
-            let phase = pending.take_at(subscription, Stage::Joining);
-            let Some(mut phase) = phase.filter(|_| !is_empty) else {
-                continue;
-            };
-            let Some([of_new, of_repeated]) = &timeouts else {
-                pending.start_pass(phase);
-                continue;
-            };
-            let timeout = if *is_new { of_new } else { of_repeated }.clone();
-            if phase.walk_id().is_some() {
-                // One cursor cannot describe two passes, so a stored walk gets every message late.
-                phase.pass = Pass::Missed(timeout);
-                pending.insert(phase, Stage::JoiningLate);
-            } else {
-                phase.pass = Pass::Known(timeout);
-                pending.start_pass(phase);
-            }
-        }
-        pending.is_joining = false;
+        let cut = (!is_joined).then(|| joins.retained.cut());
+        state.end_join(&self.wanted, are_empty, cut);
         drop(state);
         joins.start_late_join(self.entry);
     }
@@ -186,12 +143,7 @@ impl<'a> Subscribing<'a> {
 
 impl Drop for Subscribing<'_> {
     fn drop(&mut self) {
-        if let Some(pending) = self.entry.state.lock().inbox_mut().retained_mut() {
-            pending.is_subscribing = false;
-            if std::mem::take(&mut pending.is_joining) {
-                pending.interrupt(|phase| phase.stage == Stage::Joining);
-            }
-        }
+        self.entry.state.lock().end_subscribe();
         self.entry.notify.notify_one();
     }
 }
@@ -201,8 +153,8 @@ impl Drop for Subscribing<'_> {
 impl Interrupted {
     /// Returns the session's log positions if a delivery of retained messages was interrupted, and
     /// otherwise `None`. Call this at a reconnect, before the session follows the log.
-    pub(crate) fn take(state: &mut SessionState) -> Option<Self> {
-        let inbox = state.inbox_mut().used()?;
+    pub(crate) fn of(state: &SessionState) -> Option<Self> {
+        let inbox = state.inbox().get()?;
         let is_interrupted = inbox.retained()?.is_interrupted;
         is_interrupted.then(|| Self(inbox.positions().into_iter().collect()))
     }
@@ -210,49 +162,8 @@ impl Interrupted {
     /// Restarts the interrupted delivery of retained messages, with the session's current
     /// subscriptions. The session must already follow the log.
     pub(crate) fn restart(self, joins: &Arc<RetainedJoins>, entry: &Arc<SessionEntry>) {
-        let mut guard = entry.state.lock();
-        let (inbox, subscriptions) = guard.inbox_and_subscriptions();
-        let point = Arc::new(ResumePoint {
-            positions: self.0,
-            live_starts: inbox.live_starts(),
-        });
-        let pending = inbox.begin_retained();
-        pending.is_interrupted = false;
-        pending.sending = None;
-        // A join in flight may have begun before this point.
-        pending.is_joining_late = false;
-        for filter in pending.filters_where(|phase| phase.stage == Stage::Interrupted) {
-            let Some((former, present)) = pending.take(&filter).zip(subscriptions.get(&filter))
-            else {
-                continue;
-            };
-            if !present.is_plain() || !present.is_granted() {
-                pending.insert(former, Stage::Queued);
-                continue;
-            }
-            let stored = match former.stored {
-                // A later SUBSCRIBE may have raised the QoS without asking for retained messages.
-                StoredPhase::Filter => pending.stored_from_start(present, None),
-                stored => stored,
-            };
-            let mut phase = Phase::new(present.clone(), false, stored);
-            phase.pass = Pass::Resumed(point.clone());
-            pending.insert(phase, Stage::JoiningLate);
-        }
-        drop(guard);
+        entry.state.lock().restart_retained(self.0);
         joins.start_late_join(entry);
-    }
-}
-
-// === impl PendingRetained ===
-
-impl PendingRetained {
-    /// Removes and returns the progress of sending retained messages to `subscription`, unless the
-    /// progress has left `stage` or a later SUBSCRIBE has replaced the subscription.
-    fn take_at(&mut self, subscription: &Arc<Subscription>, stage: Stage) -> Option<Phase> {
-        let phase = self.phases.get(&subscription.full);
-        phase.filter(|phase| phase.stage == stage && phase.is_for(subscription))?;
-        self.take(&subscription.full)
     }
 }
 
@@ -261,16 +172,15 @@ fn has_none(index: &Retained, subscription: &Subscription) -> bool {
     filters.all(|filter| index.has_none(filter))
 }
 
-/// Calls `change` on the state of a session's unsent retained messages. Returns `None` if the
+/// Calls `read` on the state of a session's unsent retained messages. Returns `None` if the
 /// session is gone or has no such messages.
 fn with_pending<T>(
     entry: &SessionEntry,
-    change: impl FnOnce(&mut PendingRetained) -> Option<T>,
+    read: impl FnOnce(&PendingRetained) -> Option<T>,
 ) -> Option<T> {
-    let mut state = entry.state.lock();
-    let is_gone = state.is_gone();
-    let pending = state.inbox_mut().used()?.retained_mut();
-    change(pending.filter(|_| !is_gone)?)
+    let state = entry.state.lock();
+    let pending = state.inbox().get()?.retained();
+    read(pending.filter(|_| !state.is_gone())?)
 }
 
 // === impl RetainedJoins ===
@@ -291,9 +201,7 @@ impl RetainedJoins {
             if !first.is_some_and(|first| has_none(&self.retained, &first)) {
                 break;
             }
-            if let Some(pending) = entry.state.lock().inbox_mut().retained_mut() {
-                pending.end_pass();
-            }
+            entry.state.lock().advance_walk(WalkEvent::PassEnded);
         }
         self.start_late_join(entry);
     }
@@ -301,10 +209,8 @@ impl RetainedJoins {
     /// Starts the background task that waits for the retained index to catch up, if a subscription
     /// of the session still waits for that and the session has no such task.
     pub(crate) fn start_late_join(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
-        let task = with_pending(entry, |pending| {
-            let is_needed = pending.late_task.is_none() && !pending.late.is_empty();
-            is_needed.then(|| *pending.late_task.insert(self.sessions.next_number()))
-        });
+        let next_number = || self.sessions.next_number();
+        let task = entry.state.lock().start_late_task(next_number);
         if let Some(task) = task {
             let joining = Box::pin(self.clone().keep_joining(entry.clone(), task));
             let joining = self.core.stop.clone().run_until_cancelled_owned(joining);
@@ -344,9 +250,8 @@ impl RetainedJoins {
     /// retained delivery to the waiting subscriptions. Returns whether no subscription waits any
     /// more, or `None` if the session no longer needs `task`.
     async fn join_late(&self, entry: &SessionEntry, task: u64) -> Option<bool> {
-        let is_own = |pending: &PendingRetained| (pending.late_task == Some(task)).then_some(());
         let asked: Vec<Arc<Subscription>> = with_pending(entry, |pending| {
-            is_own(pending)?;
+            pending.late_task.filter(|own| *own == task)?;
             let phases = pending.late.iter().map(|filter| &pending.phases[filter]);
             Some(phases.map(|phase| phase.subscription.clone()).collect())
         })?;
@@ -359,28 +264,10 @@ impl RetainedJoins {
         {
             return Some(false);
         }
-        with_pending(entry, |pending| {
-            is_own(pending)?;
-            pending.drop_unneeded_notes();
-            pending.is_joining_late = true;
-            Some(())
-        })?;
+        entry.state.lock().begin_late_join(task)?;
         let is_joined = self.starts.join_retained(&filters).await;
-        let is_done = with_pending(entry, |pending| {
-            is_own(pending)?;
-            let was_noting = std::mem::take(&mut pending.is_joining_late);
-            for subscription in asked.iter().filter(|_| is_joined && was_noting) {
-                if let Some(phase) = pending.take_at(subscription, Stage::JoiningLate) {
-                    pending.start_pass(phase);
-                }
-            }
-            Some(
-                pending
-                    .late_task
-                    .take_if(|_| pending.late.is_empty())
-                    .is_some(),
-            )
-        });
+        let joined: &[_] = if is_joined { &asked } else { &[] };
+        let is_done = entry.state.lock().end_late_join(task, joined);
         entry.notify.notify_one();
         is_done
     }

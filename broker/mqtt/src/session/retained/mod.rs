@@ -15,6 +15,7 @@
 //!
 //! - [`join`]: the beginning of a phase at a SUBSCRIBE or a CONNECT, and the wait for the index.
 //! - [`walk`]: reading and queueing the messages. One phase walks at a time.
+//! - [`stages`]: the transitions of the diagram, which only the session's state machine calls.
 //! - [`phase`]: the state of a phase, and the rule for which records come from the log instead.
 //! - [`replacements`]: the live messages that were queued meanwhile.
 //! - [`stored`]: the part of a phase that is stored for the session's next owner.
@@ -22,6 +23,7 @@
 pub(crate) mod join;
 pub(super) mod phase;
 mod replacements;
+pub(super) mod stages;
 pub(super) mod stored;
 pub(super) mod walk;
 

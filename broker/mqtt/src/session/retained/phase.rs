@@ -20,7 +20,7 @@ use crate::session::{
 /// for a long time.
 pub(super) const LOG_WAITS_MAX: u16 = 200;
 
-pub(super) type Offsets = BTreeMap<PartitionId, Offset>;
+pub(crate) type Offsets = BTreeMap<PartitionId, Offset>;
 
 /// The progress of sending one subscription the retained messages that it is still to get.
 #[derive(Debug, Clone)]

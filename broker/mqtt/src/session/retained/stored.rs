@@ -13,7 +13,7 @@ use super::{
 use crate::session::{
     inbox::{Inbox, delivery::WalkId},
     records::{OutboundRecord, WalkRecord},
-    state::{SessionState, subscription::Subscription},
+    state::{machine::SubscriptionMap, subscription::Subscription},
 };
 
 /// The maximum bytes of QoS 0 and 1 filters that a session's record lists as having retained
@@ -43,33 +43,28 @@ pub(crate) fn retained_record(inbox: &Inbox) -> (Vec<String>, Vec<WalkRecord>) {
     (filters, pending.cursors().cloned().collect())
 }
 
-/// Restores which subscriptions have retained messages to come, from the state that
-/// [`retained_record`] has stored. The session must already have its subscriptions.
-pub(crate) fn restore_retained(state: &mut SessionState, stored: &OutboundRecord) {
-    if stored.retained.is_empty() && stored.walks.is_empty() {
-        return;
-    }
-    let (inbox, all) = state.inbox_and_subscriptions();
-    let pending = inbox.begin_retained();
-    pending.is_stored = true;
-    let listed: BTreeSet<&str> = stored.retained.iter().map(String::as_str).collect();
-    for (filter, subscription) in all {
-        let is_implied = subscription.options.qos != QoS::ExactlyOnce;
-        if listed.contains(&**filter) || (is_implied && listed.contains(ALL_FILTERS)) {
-            let phase = Phase::new(subscription.clone(), false, StoredPhase::Filter);
-            pending.insert(phase, Stage::Interrupted);
-        }
-    }
-    for cursor in &stored.walks {
-        if let Some(subscription) = all.get(&cursor.filter) {
-            let walk = StoredPhase::Walk(pending.next_walk_id(), cursor.clone());
-            let phase = Phase::new(subscription.clone(), false, walk);
-            pending.insert(phase, Stage::Interrupted);
-        }
-    }
-}
-
 impl PendingRetained {
+    /// Restores which subscriptions have retained messages to come, from the state that
+    /// [`retained_record`] has stored.
+    pub(crate) fn restore(&mut self, all: &SubscriptionMap, stored: &OutboundRecord) {
+        self.is_stored = true;
+        let listed: BTreeSet<&str> = stored.retained.iter().map(String::as_str).collect();
+        for (filter, subscription) in all {
+            let is_implied = subscription.options.qos != QoS::ExactlyOnce;
+            if listed.contains(&**filter) || (is_implied && listed.contains(ALL_FILTERS)) {
+                let phase = Phase::new(subscription.clone(), false, StoredPhase::Filter);
+                self.insert(phase, Stage::Interrupted);
+            }
+        }
+        for cursor in &stored.walks {
+            if let Some(subscription) = all.get(&cursor.filter) {
+                let walk = StoredPhase::Walk(self.next_walk_id(), cursor.clone());
+                let phase = Phase::new(subscription.clone(), false, walk);
+                self.insert(phase, Stage::Interrupted);
+            }
+        }
+    }
+
     fn next_walk_id(&mut self) -> WalkId {
         WalkId(NonZeroU64::MIN.saturating_add(self.next_number()))
     }
@@ -128,17 +123,19 @@ pub(crate) fn has_unsent_retained(inbox: &Inbox) -> bool {
     inbox.retained().is_some_and(|all| all.has_work()) || inbox.holds_retained()
 }
 
-/// Frees the session's tracking of unsent retained messages once all are sent. Returns whether the
-/// session's stored record has to be rewritten because of that.
-pub(crate) fn settle_retained(inbox: &mut Inbox) -> bool {
-    let Some(pending) = inbox.retained_mut() else {
-        return false;
-    };
-    pending.drop_unneeded_notes();
-    let is_stored = pending.is_stored;
-    if pending.has_work() || (is_stored && inbox.holds_retained()) {
-        return false;
+impl Inbox {
+    /// Frees the session's tracking of unsent retained messages once all are sent. Returns whether
+    /// the session's stored record has to be rewritten because of that.
+    pub(crate) fn settle_retained(&mut self) -> bool {
+        let Some(pending) = self.retained_mut() else {
+            return false;
+        };
+        pending.drop_unneeded_notes();
+        let is_stored = pending.is_stored;
+        if pending.has_work() || (is_stored && self.holds_retained()) {
+            return false;
+        }
+        self.end_retained();
+        is_stored
     }
-    inbox.end_retained();
-    is_stored
 }

@@ -7,15 +7,13 @@ use mainstem_broker_mqtt_retained::{Retained, RetainedEntry};
 
 use super::{
     PendingRetained,
-    phase::{LOG_WAITS_MAX, Phase, Stage, Verdict},
+    phase::{Phase, Verdict},
+    stages::WalkEvent,
 };
 use crate::{
     limits::RETRY_PAUSE,
     rules::{Rules, withhold_retained},
-    session::{
-        inbox::Inbox,
-        state::{SessionEntry, SessionState},
-    },
+    session::state::{SessionEntry, SessionState},
 };
 
 /// The pause in sending retained messages while the session's live delivery has not reached the
@@ -51,8 +49,10 @@ impl Walker<'_> {
             Ok(stride) => stride,
             Err(error) => {
                 tracing::warn!(%client_id, %error, "failed to read retained messages; retrying");
-                if let Some(own) = self.original(&mut self.entry.state.lock(), phase) {
-                    self.pause(own, RETRY_PAUSE);
+                let state = &mut *self.entry.state.lock();
+                if self.is_current(state, phase) {
+                    state.advance_walk(WalkEvent::Failed);
+                    self.resume_after(RETRY_PAUSE);
                 }
                 return;
             }
@@ -61,44 +61,42 @@ impl Walker<'_> {
         entries.retain(|entry| phase.includes(index, client_id, entry));
         withhold_retained(self.core, self.rules, entries);
         let state = &mut *self.entry.state.lock();
-        if self.original(state, phase).is_none() {
+        if !self.is_current(state, phase) {
             return;
         }
-        let (passed, must_wait) = self.offer(state.inbox_mut(), phase, entries);
-        let Some(own) = self.original(state, phase) else {
-            return;
-        };
-        if must_wait {
-            own.log_waits += 1;
-            self.pause(own, LOG_PAUSE);
-        } else if own.log_waits < LOG_WAITS_MAX {
-            own.log_waits = 0;
-        }
-        if passed < entries.len() {
-            if let Some(last) = entries[..passed].last() {
-                own.next.pass(last);
-            }
+        let (passed, must_wait) = self.offer(state, phase, entries);
+        state.advance_walk(if passed < entries.len() {
+            let passed = &entries[..passed];
+            WalkEvent::Stopped { passed, must_wait }
         } else if let Some(next) = stride.next {
-            own.next = next;
+            WalkEvent::Continued(next)
         } else if !is_in_order && phase.part + 1 < filters.len() {
-            own.begin_part(phase.part + 1);
-        } else if let Some(pending) = state.inbox_mut().retained_mut() {
-            pending.end_pass();
+            WalkEvent::NextPart(phase.part + 1)
+        } else {
+            WalkEvent::PassEnded
+        });
+        if must_wait {
+            self.resume_after(LOG_PAUSE);
         }
     }
 
-    /// Returns the session's own state of the retained delivery that `copy` was made from, unless
-    /// that delivery or the connection has ended during the read.
-    fn original<'s>(&self, state: &'s mut SessionState, copy: &Phase) -> Option<&'s mut Phase> {
-        let is_connected = state.is_connected(self.epoch);
-        let first = state.inbox_mut().retained_mut()?.first_mut()?;
-        (is_connected && first.is_for(&copy.subscription)).then_some(first)
+    /// Whether the connection and the retained delivery that `copy` was made from have outlasted
+    /// the read.
+    fn is_current(&self, state: &SessionState, copy: &Phase) -> bool {
+        let first = state.inbox().retained().and_then(PendingRetained::first);
+        state.is_connected(self.epoch) && first.is_some_and(|own| own.is_for(&copy.subscription))
     }
 
     /// Queues the retained messages `entries` in order. Returns how many are queued or skipped, and
     /// whether the next one has to wait for older live messages from the log.
-    fn offer(&self, inbox: &mut Inbox, phase: &Phase, entries: &[RetainedEntry]) -> (usize, bool) {
+    fn offer(
+        &self,
+        state: &mut SessionState,
+        phase: &Phase,
+        entries: &[RetainedEntry],
+    ) -> (usize, bool) {
         for (passed, entry) in entries.iter().enumerate() {
+            let inbox = state.inbox();
             let Some(pending) = inbox.retained() else {
                 unreachable!("the phase is pending");
             };
@@ -120,7 +118,7 @@ impl Walker<'_> {
                 Verdict::Wait => return (passed, true),
                 Verdict::Skip => {}
                 Verdict::Queue => {
-                    if inbox.push(delivery).is_err() {
+                    if !state.queue(delivery) {
                         return (passed, false);
                     }
                 }
@@ -129,22 +127,12 @@ impl Walker<'_> {
         (entries.len(), false)
     }
 
-    fn pause(&self, phase: &mut Phase, pause: Duration) {
-        if let Stage::Walking(turn) = phase.stage {
-            phase.stage = Stage::Paused(turn);
-        }
+    fn resume_after(&self, pause: Duration) {
         let entry = self.entry.clone();
         let pause = self.core.env.sleep(pause);
         self.core.spawn("mqtt retained", async move {
             pause.await;
-            let mut state = entry.state.lock();
-            let pending = state.inbox_mut().retained_mut();
-            if let Some(first) = pending.and_then(PendingRetained::first_mut)
-                && let Stage::Paused(turn) = first.stage
-            {
-                first.stage = Stage::Walking(turn);
-            }
-            drop(state);
+            entry.state.lock().advance_walk(WalkEvent::PauseEnded);
             entry.notify.notify_one();
         });
     }

@@ -1,8 +1,7 @@
 //! Applies the [`Rules`] to each delivery of a session (I-MQTT-6).
 
-use mainstem_broker_mapping::QoS;
+use mainstem_broker_core::Caller;
 
-use super::SessionState;
 use crate::{
     rules::{Offer, Rules, SessionRights},
     session::inbox::{
@@ -11,54 +10,40 @@ use crate::{
     },
 };
 
-fn offer(rules: &Rules, rights: &mut SessionRights, delivery: &Delivery) -> Offer {
-    let token = &delivery.token;
-    if let Origin::Shared(group) = &token.origin
-        && !rights.is_granted()
-        && !group.admits(rights.rights())
-    {
-        return Offer::NotMember;
-    }
-    if rights.may_deliver(
-        rules,
-        &delivery.message,
-        token.partition.topic,
-        delivery.qos,
-    ) {
-        Offer::Allowed
-    } else {
-        Offer::Denied
+// === impl SessionRights ===
+
+impl SessionRights {
+    pub(super) fn offer(&mut self, rules: &Rules, delivery: &Delivery) -> Offer {
+        let token = &delivery.token;
+        if let Origin::Shared(group) = &token.origin
+            && !self.is_granted()
+            && !group.admits(self.rights())
+        {
+            return Offer::NotMember;
+        }
+        if self.may_deliver(
+            rules,
+            &delivery.message,
+            token.partition.topic,
+            delivery.qos,
+        ) {
+            Offer::Allowed
+        } else {
+            Offer::Denied
+        }
     }
 }
 
 // === impl Rules ===
 
 impl Rules {
-    /// Checks whether the ACLs allow a session to get one delivery.
-    pub(crate) fn offer(&self, state: &mut SessionState, delivery: &Delivery) -> Offer {
-        offer(self, state.rights(self), delivery)
-    }
-
-    /// Removes the deliveries that fail the read check from `taken`, which has just left the
-    /// session's queue. Returns the removed records of shared subscriptions, which the caller gives
-    /// back after releasing the lock.
-    pub(crate) fn withhold(&self, state: &mut SessionState, taken: &mut Vec<Delivery>) -> Returned {
+    /// Counts and traces the deliveries that have failed the read check. Returns the records of
+    /// shared subscriptions among them, which the caller gives back after releasing the lock.
+    pub(crate) fn report_denied(&self, caller: &Caller, denied: Vec<Delivery>) -> Returned {
         let mut returned = Returned::new();
-        let rights = state.rights(self);
-        let is_denied = |delivery: &mut Delivery| offer(self, rights, delivery) != Offer::Allowed;
-        let denied: Vec<Delivery> = taken.extract_if(.., is_denied).collect();
         self.count_skipped(denied.len());
-        for Delivery {
-            qos,
-            token,
-            message,
-            ..
-        } in denied
-        {
-            self.trace_message(state.caller(), &message);
-            if qos > QoS::AtMostOnce {
-                state.inbox_mut().withdraw_handed(&token);
-            }
+        for Delivery { token, message, .. } in denied {
+            self.trace_message(caller, &message);
             if let Origin::Shared(group) = token.origin {
                 returned.push((group, token.partition, token.offset));
             }

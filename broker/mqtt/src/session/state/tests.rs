@@ -3,12 +3,17 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
+    sync::Arc,
     time::Duration,
 };
 
+use bytes::Bytes;
 use mainstem_broker_core::{Caller, Protocol, routing::wire::Claim};
-use mainstem_broker_mapping::QoS;
-use mainstem_record::{BrokerId, Incarnation, Member, PartitionId, PartitionIndex, TopicId};
+use mainstem_broker_mapping::{Message, MessageProperties, QoS};
+use mainstem_env::Timeline;
+use mainstem_record::{
+    BrokerId, Incarnation, Member, Offset, PartitionId, PartitionIndex, TopicId,
+};
 use proptest::prelude::*;
 use uuid::Uuid;
 
@@ -17,9 +22,12 @@ use super::{
     machine::{Connect, Qos2Action, ReplayedSession},
 };
 use crate::{
-    session::inbox::QueueLimits,
+    session::inbox::{
+        QueueLimits,
+        delivery::{Delivery, Origin, Token},
+    },
     tests::exactly_once::will,
-    types::{Disconnect, Will},
+    types::{Disconnect, SubscriptionIds, Will},
 };
 
 const CLIENT: &str = "device";
@@ -47,6 +55,10 @@ enum Input {
     Publish(u16),
     PublishStored(u16),
     Pubrel(u16),
+    /// A QoS 2 message is queued, handed out and sent under this packet id.
+    Deliver(u16),
+    Pubrec(u16),
+    Pubcomp(u16),
     /// A connection that was taken over calls the session.
     LateCalls,
     Release,
@@ -70,6 +82,9 @@ fn input() -> impl Strategy<Value = Input> {
         8 => (1..4_u16).prop_map(Input::Publish),
         4 => (1..4_u16).prop_map(Input::PublishStored),
         4 => (1..4_u16).prop_map(Input::Pubrel),
+        4 => (1..4_u16).prop_map(Input::Deliver),
+        2 => (1..4_u16).prop_map(Input::Pubrec),
+        2 => (1..4_u16).prop_map(Input::Pubcomp),
         2 => Just(Input::LateCalls),
         2 => Just(Input::Release),
         3 => Just(Input::End),
@@ -98,6 +113,8 @@ struct Model {
     unreleased: BTreeMap<u16, u64>,
     stored_sequences: BTreeSet<u64>,
     last_sequence: u64,
+    /// The packet ids in flight to the client, each with a flag that is true after PUBREC.
+    flights: BTreeMap<u16, bool>,
 }
 
 fn caller() -> Caller {
@@ -106,6 +123,24 @@ fn caller() -> Caller {
         SocketAddr::from(([127, 0, 0, 1], 1)),
         CLIENT,
     )
+}
+
+fn delivery() -> Delivery {
+    let flags = (QoS::ExactlyOnce, false);
+    let properties = MessageProperties::default();
+    let message = Message::new("t".to_owned(), Bytes::new(), flags, properties, 0);
+    Delivery {
+        message: Arc::new(message),
+        qos: QoS::ExactlyOnce,
+        retain: false,
+        subscription_ids: SubscriptionIds::None,
+        token: Token {
+            origin: Origin::OwnFollower,
+            partition: PARTITION,
+            offset: Offset::ZERO,
+        },
+        duplicate: false,
+    }
 }
 
 impl Model {
@@ -146,6 +181,23 @@ impl Model {
                 state.begin_pubrel(packet_id);
                 let was_known = self.unreleased.remove(&packet_id).is_some();
                 assert_eq!(state.end_pubrel(packet_id), was_known);
+            }
+            (Input::Deliver(id), Some(epoch))
+                if !self.is_gone && !self.flights.contains_key(&id) =>
+            {
+                assert!(state.queue(delivery()));
+                let batch = state.hand_out(1, usize::MAX, &Timeline::at(0), None);
+                let sent = batch.deliveries.iter().map(|delivery| (id, delivery));
+                state.put_in_flight(epoch, sent, 1).unwrap();
+                self.flights.insert(id, false);
+            }
+            (Input::Pubrec(id), Some(_)) => {
+                state.release_flights(&[id]);
+                self.flights.entry(id).and_modify(|flag| *flag = true);
+            }
+            (Input::Pubcomp(id), Some(epoch)) if !self.is_gone => {
+                let completed = state.complete(epoch, &[id]).unwrap();
+                assert_eq!(completed.count == 1, self.flights.remove(&id).is_some());
             }
             (Input::LateCalls, _) => (0..state.epoch()).for_each(|epoch| call_late(state, epoch)),
             (Input::Release, None) => {
@@ -190,6 +242,7 @@ impl Model {
         if !session_present {
             let _keys = state.reset(CLIENT, [2; 16], LIMITS);
             self.unreleased.clear();
+            self.flights.clear();
         }
         self.will = will_delay_s.map(|delay_s| {
             Box::new(Will {
@@ -267,6 +320,7 @@ impl Model {
         let record = encode::session(CLIENT, state);
         let mut replayed = ReplayedSession::default();
         replayed.claim = state.claim();
+        replayed.outbound = state.outbound_record();
         replayed.apply(&record.key, &record.value.unwrap()).unwrap();
         *state = SessionState::restore(CLIENT, replayed, LIMITS, 9, || 1);
         assert_eq!(state.offline_since_ms(), Some(7));
@@ -292,6 +346,10 @@ impl Model {
         assert_eq!(state.is_persistent(), self.is_persistent);
         assert_eq!(state.will(), self.will.as_deref());
         assert_eq!(state.inbound().len(), self.unreleased.len());
+        // A message keeps its packet id across connections and owners (I-MQTT-3).
+        let stored = state.outbound_record().inflight;
+        let flights = stored.iter().map(|one| (one.packet_id, one.released));
+        assert_eq!(flights.collect::<BTreeMap<_, _>>(), self.flights);
         let written = state.write(state.epoch(), |state| vec![encode::session(CLIENT, state)]);
         assert_eq!(written.is_err(), self.is_gone);
     }
@@ -302,6 +360,10 @@ fn call_late(state: &mut SessionState, epoch: u32) {
     state.track_appends(epoch, &Default::default());
     assert!(state.write(epoch, |_| Vec::new()).is_err());
     assert!(state.begin_publish(epoch, 9, PARTITION, 9, || 0).is_err());
+    let late = delivery();
+    let sent = [(9, &late)].into_iter();
+    assert!(state.put_in_flight(epoch, sent, 1).is_err());
+    assert!(state.complete(epoch, &[1, 2, 3]).is_err());
     assert!(state.park(epoch).is_none());
 }
 

@@ -1,7 +1,7 @@
 //! Decides which topics a session follows, and the offset at which the session begins in each
 //! partition.
 
-use std::{cell::LazyCell, sync::Arc};
+use std::{cell::OnceCell, sync::Arc};
 
 use mainstem_broker_core::routing::Leader;
 use mainstem_broker_follower::{Begin, StartAt};
@@ -95,39 +95,28 @@ impl Subscriptions {
         if topic.internal {
             return;
         }
-        let streams = self.streams_lacking(&mut entry.state.lock(), image, topic);
+        let streams = self.streams_lacking(&entry.state.lock(), image, topic);
         if streams.is_empty() || !self.delivery.is_readable(topic) {
             return;
         }
         let open = self.delivery.open(topic);
         let state = &mut *entry.state.lock();
-        // A change of the topics may get here before the resume does, and must skip the same QoS 0 messages.
-        let start = if state.is_resuming() {
-            start.max(StartAt::Resumed)
-        } else {
-            start
-        };
-        let is_online = state.is_online();
-        let (inbox, subscriptions) = state.inbox_and_subscriptions();
-        for stream in streams.into_iter().filter(|_| is_online) {
-            let Some(follower) = inbox.follower_of(stream) else {
-                continue;
-            };
-            if stream.is_some() {
-                follower.follow(&open.tails, start, |id, parked, _| {
-                    replay_begin(&open, id, parked)
-                });
-                continue;
-            }
-            let own = subscriptions.values();
-            let own = own.filter(|one| one.is_plain() && self.wants(image, one, topic));
-            let wanting = LazyCell::new(|| Vec::from_iter(own.clone()));
-            let needs_past =
-                LazyCell::new(|| own.clone().any(|one| one.options.qos > QoS::AtMostOnce));
-            follower.follow(&open.tails, start, |id, parked, start| {
-                let first = || self.first_wanted(image, wanting.iter().copied(), topic, id, start);
+        for stream in streams {
+            let wanting: OnceCell<Vec<&Arc<Subscription>>> = OnceCell::new();
+            let needs_past: OnceCell<bool> = OnceCell::new();
+            state.follow(stream, &open.tails, start, |all, id, parked, start| {
+                if stream.is_some() {
+                    return replay_begin(&open, id, parked);
+                }
+                let own = all.values();
+                let own = own.filter(|one| one.is_plain() && self.wants(image, one, topic));
+                let has_qos = || own.clone().any(|one| one.options.qos > QoS::AtMostOnce);
+                let first = || {
+                    let wanting = wanting.get_or_init(|| own.clone().collect());
+                    self.first_wanted(image, wanting.iter().copied(), topic, id, start)
+                };
                 let mut begin = open.begin(id, parked, start, first)?;
-                if begin.next < begin.online_from && !*needs_past {
+                if begin.next < begin.online_from && !*needs_past.get_or_init(has_qos) {
                     // A later subscription still gets the transactions that are open now.
                     let stable_end = open.ends(id)?.stable_end;
                     begin.next = stable_end.clamp(begin.next, begin.online_from);
@@ -140,12 +129,7 @@ impl Subscriptions {
 
     /// Returns the session's delivery streams whose subscriptions may match a Kafka topic, and that
     /// do not read all of the topic's partitions yet.
-    fn streams_lacking(
-        &self,
-        state: &mut SessionState,
-        image: &Image,
-        topic: &Topic,
-    ) -> Vec<StreamId> {
+    fn streams_lacking(&self, state: &SessionState, image: &Image, topic: &Topic) -> Vec<StreamId> {
         if !state.is_online() || state.subscriptions().is_empty() {
             return Vec::new();
         }
@@ -158,7 +142,7 @@ impl Subscriptions {
             .map(|one| one.replay_number())
             .collect();
         streams.retain(|stream| {
-            let follower = state.inbox_mut().follower_of(*stream);
+            let follower = state.inbox().follower_of(*stream);
             follower.is_some_and(|follower| !follower.follows_all(topic.id, count))
         });
         let mut plain = state.subscriptions().values().filter(|one| one.is_plain());

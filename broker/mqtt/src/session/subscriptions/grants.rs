@@ -114,7 +114,7 @@ impl Subscriptions {
         let all = state.subscriptions().values();
         let granted: Vec<_> = all.filter_map(|one| self.grant(&rights, one)).collect();
         state.regrant(granted.into_iter().map(Arc::new));
-        state.rights(rules).set_granted(&rights);
+        state.note_granted(rules, &rights);
     }
 
     /// Narrows or widens the subscriptions of all online sessions to what the current ACLs allow.
@@ -170,15 +170,7 @@ impl Subscriptions {
             let cursors = Box::pin(self.opened_by(&changes, &all, ends)).await;
             self.apply_grants(entry, &changes, cursors);
         }
-        let returned = {
-            let mut state = entry.state.lock();
-            let returned = state
-                .inbox_mut()
-                .used()
-                .map(|inbox| inbox.withdraw_shared(|group| !group.admits(&rights)));
-            state.rights(rules).set_granted(&rights);
-            returned.unwrap_or_default()
-        };
+        let returned = entry.state.lock().end_regrant(rules, &rights);
         rules.count_skipped(returned.len());
         for (group, partition, offset) in returned {
             group.give_back(partition, offset);
@@ -233,9 +225,7 @@ impl Subscriptions {
     ) {
         {
             let mut state = entry.state.lock();
-            for (partition, next) in cursors {
-                state.inbox_mut().follower_mut().park_at(partition, next);
-            }
+            state.park_at(cursors);
             state.regrant(changes.iter().map(|change| change.granted.clone()));
         }
         for GrantChange { former, granted } in changes {
@@ -282,11 +272,6 @@ impl Subscriptions {
                 Some((id, reader.ends().committed_end))
             }));
         }
-        let mut state = entry.state.lock();
-        let follower = state.inbox_mut().follower_mut();
-        follower.park(|topic| !topics.contains(&topic));
-        for (partition, end) in ends {
-            follower.park_at(partition, end);
-        }
+        entry.state.lock().skip_topics(&topics, ends);
     }
 }

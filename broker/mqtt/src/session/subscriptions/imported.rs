@@ -1,7 +1,7 @@
 //! Subscribes a session that is imported without a connection. The filters pass the checks of a
 //! SUBSCRIBE, but enter no trie and follow no partition.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
 
 use mainstem_broker_mapping::QoS;
 use mainstem_broker_mqtt_base::{PublishError, SubscribeFilter};
@@ -32,7 +32,7 @@ impl Subscriptions {
             // The gauge counts only the subscriptions of online sessions.
             let count = state.subscriptions().len();
             self.metrics.subscriptions.sub(count as i64);
-            park_at_starts(state);
+            state.park_at_starts();
             let positions = state.inbox().positions();
             let mut records = vec![encode::session(client, state)];
             for subscription in state.subscriptions().values() {
@@ -68,22 +68,5 @@ impl Subscriptions {
             answers.push(added.await?.map(|_| asked.qos));
         }
         Ok(answers)
-    }
-}
-
-/// Sets the session's position in each partition to the lowest start of its subscriptions there.
-fn park_at_starts(state: &mut SessionState) {
-    let mut lowest = BTreeMap::new();
-    for subscription in state.subscriptions().values() {
-        for &(partition, start) in subscription.starts.iter() {
-            let position = lowest.entry(partition).or_insert(start);
-            *position = start.min(*position);
-        }
-    }
-    for (partition, position) in lowest {
-        state
-            .inbox_mut()
-            .follower_mut()
-            .park_at(partition, position);
     }
 }

@@ -54,7 +54,7 @@ impl Subscriptions {
             None => filter.to_owned(),
         };
         let mut starts = Box::pin(self.starts.find(image, &asked)).await?;
-        starts.offsets = entry.state.lock().inbox_mut().share_starts(starts.offsets);
+        starts.offsets = entry.state.lock().share_starts(starts.offsets);
         Ok(starts)
     }
 }

@@ -19,12 +19,12 @@ use mainstem_metadata::{FeatureLevel, Image, Topic};
 
 use super::{Subscriptions, grants::PresentEnds, replays, starts::KnownStarts};
 use crate::{
-    limits::{FILTER_LEVEL_BYTES, SUBSCRIPTION_BATCH_BYTES, SUBSCRIPTION_BYTES_MAX},
+    limits::{SUBSCRIPTION_BATCH_BYTES, SUBSCRIPTION_BYTES_MAX},
     session::{
         inbox::ReplaySlot,
         pace::pace,
         records::{Key, Options},
-        retained::{join::Subscribing, stored::has_unsent_retained},
+        retained::join::Subscribing,
         state::{
             SessionEntry, SessionState, encode,
             subscription::{Narrowed, Subscription},
@@ -38,52 +38,6 @@ use crate::{
 const NOT_AUTHORIZED: u8 = 0x87;
 const TOPIC_FILTER_INVALID: u8 = 0x8f;
 pub(crate) const QUOTA_EXCEEDED: u8 = 0x97;
-
-/// The number of per-partition start offsets beyond which a subscription frees them as soon as the
-/// session has read past them.
-const STARTS_KEPT: usize = 4;
-
-/// Returns the estimated bytes that a subscription takes, in memory and in the session's records.
-fn cost(client_id: &str, subscription: &Subscription) -> usize {
-    let of_filter =
-        |filter: &str| 3 * filter.len() + topic::level_count(filter) * FILTER_LEVEL_BYTES;
-    let narrowed = subscription
-        .narrowed
-        .iter()
-        .flat_map(|_| subscription.filters());
-    client_id.len()
-        + of_filter(&subscription.full)
-        + narrowed.map(|filter| of_filter(filter)).sum::<usize>()
-        + size_of_val(&*subscription.starts)
-        + subscription.in_progress.size_bytes()
-}
-
-/// Returns the estimated bytes of all subscriptions of a session, which are cached until the
-/// subscriptions change.
-fn total_cost(client_id: &str, state: &mut SessionState) -> usize {
-    let version = state.subscriptions_version();
-    let known = state.inbox().subscription_bytes(version);
-    let bytes = known.unwrap_or_else(|| {
-        let all = state.subscriptions().values();
-        all.map(|each| cost(client_id, each)).sum()
-    });
-    state.note_subscription_bytes(bytes);
-    bytes
-}
-
-/// Removes a subscription from a session, and subtracts the subscription's estimated bytes from the
-/// session's total.
-fn remove(client_id: &str, state: &mut SessionState, filter: &str) -> Option<Arc<Subscription>> {
-    let total = total_cost(client_id, state);
-    let removed = state.set_subscription(filter, None)?;
-    state.inbox_mut().remove_replay(filter);
-    if let Some(pending) = state.inbox_mut().retained_mut() {
-        pending.remove(filter);
-    }
-    let total = total.saturating_sub(cost(client_id, &removed));
-    state.note_subscription_bytes(total);
-    Some(removed)
-}
 
 /// Splits a subscription's filter into the `$replay` start time, the plain filter and the `$share`
 /// group name. Returns `None` if `full` is invalid or has too many levels.
@@ -104,20 +58,6 @@ fn options_of(asked: &SubscribeFilter) -> Options {
     }
 }
 
-impl SessionState {
-    fn note_subscription_bytes(&mut self, bytes: usize) {
-        let version = self.subscriptions_version();
-        self.inbox_mut().note_subscription_bytes(bytes, version);
-    }
-
-    /// Whether new subscriptions hold start offsets that can be freed, because the session has
-    /// caught up and has sent all retained messages.
-    pub(crate) fn may_drop_starts(&self) -> bool {
-        let inbox = self.inbox();
-        inbox.with_starts_count() > 0 && inbox.is_caught_up() && !has_unsent_retained(inbox)
-    }
-}
-
 impl Subscriptions {
     /// Frees the subscriptions' start offsets that a session has read past, so that the session
     /// holds no memory per partition.
@@ -125,29 +65,7 @@ impl Subscriptions {
         let Ok(_control) = entry.control.try_lock() else {
             return;
         };
-        let mut state = entry.state.lock();
-        // The connection may have ended, or a SUBSCRIBE may have run, since the step that asked for this.
-        if !state.is_online() || !state.may_drop_starts() {
-            return;
-        }
-        let positions = state.inbox().positions();
-        let mut smaller = Vec::new();
-        for full in state.inbox_mut().take_with_starts() {
-            let former = state.subscriptions().get(&full);
-            let Some(new) = former.and_then(|former| former.without_passed_starts(&positions))
-            else {
-                continue;
-            };
-            let client_id = &entry.client_id;
-            let new = Arc::new(new);
-            let mut bytes = total_cost(client_id, &mut state) + cost(client_id, &new);
-            if let Some(former) = state.set_subscription(&full, Some(new.clone())) {
-                bytes -= cost(client_id, &former).min(bytes);
-            }
-            state.note_subscription_bytes(bytes);
-            smaller.push(new);
-        }
-        drop(state);
+        let smaller = entry.state.lock().drop_passed_starts(&entry.client_id);
         for subscription in &smaller {
             self.relist(entry, None, Some(subscription));
         }
@@ -301,7 +219,7 @@ impl Subscriptions {
             {
                 return Ok(Err(QUOTA_EXCEEDED));
             }
-            (former, total_cost(&entry.client_id, &mut state))
+            (former, state.total_cost(&entry.client_id))
         };
         let Ok(narrowed) = self.authorize_filter(entry, rights, asked, plain, group) else {
             return Ok(Err(NOT_AUTHORIZED));
@@ -333,7 +251,7 @@ impl Subscriptions {
             has_stale_record: false,
         };
         if former.is_none() {
-            bytes += cost(&entry.client_id, &subscription);
+            bytes += subscription.cost(&entry.client_id);
             if bytes > SUBSCRIPTION_BYTES_MAX {
                 return Ok(Err(QUOTA_EXCEEDED));
             }
@@ -350,43 +268,16 @@ impl Subscriptions {
         Ok(Ok((subscription, former.is_none())))
     }
 
-    /// Adds a subscription to the session's state, or replaces the one with the same filter.
-    /// `bytes` is the new estimated size of all the session's subscriptions, and `slot` is set for
-    /// a new `$replay` subscription.
+    /// Calls [`SessionState::subscribe`], and updates the metrics and the trie.
     fn insert_subscription(
         &self,
         entry: &Arc<SessionEntry>,
-        mut subscription: Subscription,
+        subscription: Subscription,
         bytes: usize,
         slot: Option<ReplaySlot>,
     ) -> Arc<Subscription> {
-        let full = subscription.full.clone();
         let is_new_replay = slot.is_some();
-        let mut state = entry.state.lock();
-        if subscription.is_plain() && !state.subscriptions().contains_key(&full) {
-            // The follower pauses until it follows the new topics too, so that it passes no change
-            // of the routes without those topics (I-MQTT-9).
-            state.inbox_mut().follower_mut().fall_behind_everywhere();
-            if subscription.options.qos == QoS::ExactlyOnce {
-                subscription.exclude_passed(state.inbox().follower());
-            }
-        }
-        let subscription = Arc::new(subscription);
-        let replaced = state.set_subscription(&full, Some(subscription.clone()));
-        if let Some(start) = subscription.replay.clone().filter(|_| is_new_replay) {
-            state.inbox_mut().add_replay(full, start, &[], slot);
-        }
-        state.note_subscription_bytes(bytes);
-        let has_many = subscription.is_plain() && subscription.starts.len() > STARTS_KEPT;
-        // The list may still have filters that were unsubscribed, and must not grow because of such
-        // filters.
-        let has_room = state.inbox().with_starts_count() < state.subscriptions().len();
-        if replaced.is_none() && has_many && has_room {
-            state
-                .inbox_mut()
-                .note_with_starts(subscription.full.clone());
-        }
-        drop(state);
+        let (subscription, replaced) = entry.state.lock().subscribe(subscription, bytes, slot);
         match replaced {
             None => self.metrics.subscriptions.inc(),
             Some(plain) if is_new_replay => self.relist(entry, Some(&plain), None),
@@ -468,7 +359,7 @@ impl Subscriptions {
         let mut answers = Vec::with_capacity(filters.len());
         for filter in &filters {
             pace(answers.len()).await;
-            let subscription = remove(&entry.client_id, &mut entry.state.lock(), filter);
+            let subscription = entry.state.lock().unsubscribe(&entry.client_id, filter);
             answers.push(subscription.is_some());
             let Some(subscription) = subscription else {
                 continue;
@@ -489,7 +380,7 @@ impl Subscriptions {
     fn drop_unwanted_topics(&self, entry: &SessionEntry, removed: &[Arc<Subscription>]) {
         let image = self.core.image();
         let state = &mut *entry.state.lock();
-        let (inbox, subscriptions) = state.inbox_and_subscriptions();
+        let subscriptions = state.subscriptions();
         let is_topic_wanted = |topic: &Topic| {
             let wants = |sub: &Arc<Subscription>| {
                 sub.is_plain() && self.router.is_relevant(&image, &sub.filter, topic)
@@ -507,14 +398,13 @@ impl Subscriptions {
             let mut nearest_first = before.next().into_iter().chain(after).chain(before);
             nearest_first.any(|(_, sub)| wants(sub))
         };
-        let follower = inbox.follower_mut();
-        let mut unwanted = follower.topics();
+        let mut unwanted = state.inbox().follower().topics();
         unwanted.retain(|id| {
             image
                 .topic_by_id(*id)
                 .is_none_or(|topic| !is_topic_wanted(topic))
         });
-        follower.forget(|topic| unwanted.binary_search(&topic).is_err());
+        state.forget_topics(&unwanted);
     }
 }
 

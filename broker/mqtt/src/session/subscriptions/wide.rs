@@ -73,10 +73,10 @@ impl Subscriptions {
             {
                 return false;
             }
-            let follower = state.inbox_mut().follower_mut();
-            if !all.resume(follower, &wanted) {
+            if !state.follow_all(&all.topics, all.has_none(&wanted)) {
                 return false;
             }
+            let follower = state.inbox().follower();
             follower.deferred().map(|id| id.topic).collect()
         };
         left.dedup();

@@ -500,7 +500,7 @@ fn live_messages_wait_instead_of_replacing_retained_ones_unnoticed() {
         assert_eq!(last, retain.then_some((partition(), Offset(count - 1))));
 
         pending.set_joining(false);
-        crate::session::retained::stored::settle_retained(&mut inbox);
+        inbox.settle_retained();
         assert!(!is_held(&mut inbox));
         assert!(inbox.retained.is_none());
     }

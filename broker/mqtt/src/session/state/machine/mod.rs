@@ -6,15 +6,16 @@
 //! returns the effects that the caller must carry out, such as a will to publish, timers to cancel
 //! or keys to delete.
 //!
-//! The queue of outgoing messages is a machine of its own, [`LazyInbox`], under the same lock.
+//! Parts such as the [`LazyInbox`] are types of their own. No input returns a mutable reference to
+//! a part or passes one to a closure, so only the files of this module can change a part.
 
 mod connection;
-mod inbound;
+mod delivery;
 mod life;
-mod restore;
+mod publishes;
+mod retained;
 mod stored;
 mod subscriptions;
-mod wills;
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -24,12 +25,17 @@ use std::{
 use mainstem_broker_core::Caller;
 use mainstem_broker_mapping::User;
 
-use self::{inbound::Inbound, life::Life, stored::Ownership, wills::PublishOrder};
 pub(crate) use self::{
-    inbound::{Qos2Action, Qos2Attempt},
+    delivery::Chore,
     life::Connect,
-    restore::ReplayedSession,
+    publishes::{Qos2Action, Qos2Attempt},
+    stored::ReplayedSession,
     subscriptions::SubscriptionChange,
+};
+use self::{
+    life::Life,
+    publishes::{Inbound, PublishOrder},
+    stored::Ownership,
 };
 use super::subscription::Subscription;
 use crate::{
@@ -42,7 +48,7 @@ use crate::{
     types::Will,
 };
 
-type SubscriptionMap = BTreeMap<Arc<str>, Arc<Subscription>>;
+pub(crate) type SubscriptionMap = BTreeMap<Arc<str>, Arc<Subscription>>;
 
 /// The mutable state of one MQTT session: ownership, connection, will, subscriptions and messages
 /// in flight.
@@ -172,16 +178,8 @@ impl SessionState {
         &self.inbox
     }
 
-    pub(crate) fn inbox_mut(&mut self) -> &mut LazyInbox {
-        &mut self.inbox
-    }
-
-    pub(crate) fn inbox_and_subscriptions(&mut self) -> (&mut LazyInbox, &SubscriptionMap) {
-        (&mut self.inbox, &self.subscriptions)
-    }
-
     /// Returns the client's compiled ACL rights, compiling them again if the ACLs have changed.
-    pub(crate) fn rights(&mut self, rules: &Rules) -> &mut SessionRights {
+    pub(crate) fn rights(&mut self, rules: &Rules) -> &SessionRights {
         rules.refresh(&mut self.rights, &self.caller)
     }
 

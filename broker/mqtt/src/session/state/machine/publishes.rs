@@ -1,4 +1,6 @@
-//! The intents of inbound QoS 2 publishes, and the marks that say that a publish is stored.
+//! The inputs that track a client's publishes and wills on their way to the log. A will stays
+//! between the publishes of its connection and those of the next one (I-MQTT-5, `../order.rs`). A
+//! QoS 2 publish has an intent, and later a mark that says that the publish is stored (I-MQTT-2).
 //!
 //! A partition's producer state holds only the last sequences of a session, and a client may have
 //! thousands of unreleased publishes. So while more than [`QOS2_UNANSWERED_MAX`] are unreleased,
@@ -12,18 +14,42 @@
 //!
 //! [`QOS2_UNANSWERED_MAX`]: crate::QOS2_UNANSWERED_MAX
 
-use std::collections::HashMap;
+use std::{
+    collections::HashMap,
+    sync::{Arc, atomic::AtomicU8},
+};
 
 use mainstem_broker_core::coordinator::KeyValue;
 use mainstem_broker_mqtt_base::{PublishError, Rejection};
 use mainstem_log::Qos2Id;
 use mainstem_record::{Offset, PartitionId};
+use parking_lot::Mutex;
 
 use super::SessionState;
-use crate::session::{
-    records::{Intent, Key},
-    state::SessionEntry,
+use crate::{
+    session::{
+        records::{Intent, Key, WillOrigin},
+        state::{
+            SessionEntry,
+            due_wills::DueWill,
+            order::{Appends, Pending},
+        },
+    },
+    types::Will,
 };
+
+/// The publishes and wills of a client that are in flight to the log (I-MQTT-5).
+#[derive(Default)]
+pub(super) struct PublishOrder {
+    /// Orders and tracks the in-flight publishes of the session's current connection. `None` before
+    /// the connection's first publish.
+    pub(super) appends: Option<Arc<Appends>>,
+    /// The publishes and wills that earlier connections have left in flight.
+    pub(super) pending: Option<Pending>,
+    /// The wills of this client's ended connections that are due and not yet stored in the log,
+    /// oldest first.
+    pub(super) due_wills: Vec<Arc<DueWill>>,
+}
 
 /// A QoS 2 publish that was received from the client and awaits PUBREL.
 #[derive(Debug, Clone, Copy)]
@@ -105,6 +131,79 @@ impl Inbound {
 // === impl SessionState ===
 
 impl SessionState {
+    pub(crate) fn will(&self) -> Option<&Will> {
+        self.will.as_deref()
+    }
+
+    pub(crate) fn due_wills(&self) -> &[Arc<DueWill>] {
+        &self.order.due_wills
+    }
+
+    /// Returns the publishes and wills of earlier connections that are not stored yet.
+    pub(crate) fn pending(&mut self) -> Option<Pending> {
+        self.order
+            .pending
+            .take_if(|pending| pending.done.is_cancelled());
+        self.order.pending.clone()
+    }
+
+    /// Tracks the publishes of the connection with `epoch`, unless that connection is fenced.
+    pub(crate) fn track_appends(&mut self, epoch: u32, appends: &Arc<Appends>) {
+        if self.epoch == epoch {
+            self.order.appends = Some(appends.clone());
+        }
+    }
+
+    /// Returns the publishes that the ended connection has left in flight, for the caller to await.
+    #[must_use]
+    pub(crate) fn take_appends(&mut self) -> Option<Arc<Appends>> {
+        let appends = self.order.appends.take();
+        appends.filter(|appends| !appends.is_settled())
+    }
+
+    /// Makes the client's later publishes and wills wait for `pending`.
+    pub(crate) fn hold_until(&mut self, pending: Pending) {
+        self.order.pending = Some(pending);
+    }
+
+    pub(crate) fn note_will_origin(&mut self, origin: WillOrigin) {
+        self.will_origin = Some(origin);
+    }
+
+    /// Removes the will, which the caller publishes or drops.
+    pub(crate) fn take_will(&mut self) -> Option<Box<Will>> {
+        self.will.take()
+    }
+
+    /// Adds the will of the session's last connection to the wills that are due to be published,
+    /// and returns the new entry.
+    pub(crate) fn make_due(&mut self, will: Box<Will>) -> Arc<DueWill> {
+        let due = Arc::new(DueWill {
+            will,
+            origin: self.will_origin,
+            attempts: Mutex::new(None),
+            caller: self.caller.clone(),
+            user: self.user.clone(),
+            session: self.id,
+            epoch: self.connection_epoch,
+            flags: AtomicU8::new(0),
+        });
+        self.order.due_wills.push(due.clone());
+        due
+    }
+
+    /// Ends this node's attempts to publish a will that became due at `epoch`. Unless the will
+    /// `is_over`, the session's record keeps it for the next owner.
+    pub(crate) fn settle_will(&mut self, due: &Arc<DueWill>, epoch: u32, is_over: bool) {
+        let due_wills = &mut self.order.due_wills;
+        due_wills.retain(|other| !Arc::ptr_eq(other, due));
+        let is_unchanged = self.epoch == epoch && !self.is_online();
+        if !is_over && is_unchanged && due.needs_session_record(self.connection_epoch) {
+            self.will = Some(due.will.clone());
+            self.will_origin = due.origin;
+        }
+    }
+
     pub(crate) fn inbound(&self) -> &HashMap<u16, Inbound> {
         &self.inbound
     }
