@@ -290,9 +290,13 @@ impl DeliveryQueue {
                 (None, Some(_)) => &mut self.windowed,
                 _ => &mut self.passing,
             };
-            let Some((_, delivery)) = queue.pop_front() else {
+            let Some((sequence, delivery)) = queue.pop_front() else {
                 break;
             };
+            debug_assert!(
+                !self.is_overtaking(sequence, &delivery.message.topic),
+                "a message passes no earlier one of its topic (I-MQTT-7)"
+            );
             unpin(&mut self.bytes, &delivery);
             if delivery.message.has_expired(&batch.time) {
                 batch.expired.push(delivery.token);
@@ -303,6 +307,13 @@ impl DeliveryQueue {
             batch.taken.push(delivery);
         }
         self.give_back_memory();
+    }
+
+    /// Whether a list begins with a message of `topic` that was queued before `sequence`.
+    fn is_overtaking(&self, sequence: u64, topic: &str) -> bool {
+        let lists = [&self.windowed, &self.passing];
+        let mut firsts = lists.into_iter().filter_map(VecDeque::front);
+        firsts.any(|(at, first)| *at < sequence && first.message.topic == topic)
     }
 
     /// Removes the queued in-memory deliveries that `is_removed` selects. The predicate sees the
