@@ -254,7 +254,8 @@ impl Guards {
                 ClientAuth::Requested => ClientCertificate::Requested,
                 ClientAuth::Required => ClientCertificate::Required,
             };
-            options.tls = Some(tls.acceptor(client_certificate, Duration::from_millis(timeout_ms)));
+            let acceptor = tls.acceptor(client_certificate, Duration::from_millis(timeout_ms));
+            options.tls = Some(acceptor.named(options.name));
         }
         if self.has_logins || options.tls.is_some() || options.proxy.is_some() {
             options.pending_limit = Some(self.pending_limit.clone());

@@ -11,6 +11,7 @@ mod limits;
 mod listeners;
 mod log;
 mod private_tmp;
+mod ticket_keys;
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -32,6 +33,7 @@ use prometheus::Registry;
 use self::{
     cluster::{Cluster, start_metadata},
     log::{apply_metadata, start_log},
+    ticket_keys::ClusterTicketKeys,
 };
 pub use self::{guards::unusable_files, listeners::Listeners};
 
@@ -119,6 +121,8 @@ pub struct Node {
     pub security: Option<Security>,
     cluster: Option<Cluster>,
     timekeeper: Timekeeper,
+    /// `None` if the node keeps the keys of its TLS session tickets to itself.
+    ticket_keys: Option<ClusterTicketKeys>,
     serving: evacuation::RunningListeners,
     /// Cancels the tasks for evacuation and connection limits.
     stop: tokio_util::sync::CancellationToken,
@@ -195,6 +199,7 @@ impl Node {
             deps.env.clock = timekeeper.start(&metadata, &deps.registry, wait).await?;
             (deps.on_step)("enabling security: needs a metadata leader, and every node upgraded");
             reconcile_setting(&deps.env, &deps.config, &metadata).await?;
+            let ticket_keys = ClusterTicketKeys::start(&deps, peers.as_ref(), &metadata);
             (deps.on_step)("recovering the log");
             let (log, log_events) = start_log(&deps, &metadata).await?;
             apply_metadata(&log, &deps.config, &metadata);
@@ -238,6 +243,7 @@ impl Node {
                 security,
                 cluster,
                 timekeeper,
+                ticket_keys,
                 serving: Default::default(),
                 stop: Default::default(),
             })
@@ -249,6 +255,11 @@ impl Node {
     /// # Errors
     /// The protocols' metrics cannot be registered.
     pub fn serve(&mut self, listeners: Listeners) -> Result<(), StartError> {
+        if let Some(shared) = &self.ticket_keys {
+            for tls in listeners.tls() {
+                tls.use_ticket_keys(shared.keys.clone());
+            }
+        }
         self.serving = listeners.serve(self)?;
         if let Some(broker) = &self.broker {
             let follow = limits::follow(self.serving.clone(), broker.clone());

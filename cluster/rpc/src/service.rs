@@ -77,6 +77,8 @@ impl Service {
     pub const ADMIN: Self = Self(7);
     /// Reads a node's clocks.
     pub const CLOCK: Self = Self(8);
+    /// Exchanges the keys of TLS session tickets.
+    pub const TICKET_KEYS: Self = Self(9);
     /// Raft: parts of snapshots.
     pub const RAFT_SNAPSHOT: Self = Self(DATA_FIRST + 1);
     /// Streams of batches from leaders to followers.

@@ -45,7 +45,7 @@ pub use per_ip::IpLimit;
 pub use proxy::ProxyProtocol;
 pub use tls::{
     CertificateSubject, ClientCertificate, OpensslClient, OpensslOptions, Password,
-    PrincipalMapper, RuleError, Tls, TlsAcceptor, TlsError, TlsFiles, own_certificate,
+    PrincipalMapper, RuleError, TicketKeys, Tls, TlsAcceptor, TlsError, TlsFiles, own_certificate,
 };
 
 use std::{io, net::SocketAddr};

@@ -11,9 +11,10 @@ use std::{
 
 use mainstem_env::Env;
 use openssl::{pkey::PKey, x509::X509};
+use ring::digest::Digest;
 use rustls::{
     CertificateError, RootCertStore, ServerConfig,
-    crypto::ring::{Ticketer, sign::any_supported_type},
+    crypto::ring::sign::any_supported_type,
     pki_types::{CertificateDer, UnixTime},
     server::{
         NoClientAuth, ServerSessionMemoryCache, WebPkiClientVerifier, danger::ClientCertVerifier,
@@ -30,6 +31,7 @@ use super::{
     problem::FileProblem,
     provider,
     revocation::{Crls, Revocations, RevokingVerifier},
+    ticketer::trust_digest,
 };
 
 /// The largest keystore, key or truststore. A bundle of all public CAs has about 250 KiB.
@@ -56,6 +58,7 @@ pub(super) struct Configs {
     servers: Servers,
     roots: Arc<RootCertStore>,
     pub(super) revocations: Arc<Revocations>,
+    pub(super) trust_digest: Digest,
 }
 
 enum Servers {
@@ -243,6 +246,7 @@ impl Material {
             servers,
             roots: self.trust.roots.clone(),
             revocations,
+            trust_digest: trust_digest(truststore, &self.crls.digest),
         })
     }
 
@@ -270,7 +274,7 @@ impl Material {
     }
 
     /// Builds a server configuration. Each configuration has its own sessions, so that no session
-    /// is resumed under another rule for client certificates.
+    /// is resumed under another rule for client certificates. Each handshake adds its own ticketer.
     fn server_config(
         &self,
         key: &Arc<CertifiedKey>,
@@ -282,8 +286,6 @@ impl Material {
             .with_client_cert_verifier(verifier)
             .with_cert_resolver(Arc::new(SingleCertAndKey::from(key.clone())));
         config.session_storage = ServerSessionMemoryCache::new(SESSIONS_MAX.into());
-        // Tickets cost no memory per client.
-        config.ticketer = Ticketer::new()?;
         config.send_tls13_tickets = 1;
         Ok(Arc::new(config))
     }

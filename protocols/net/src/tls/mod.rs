@@ -9,8 +9,9 @@
 //! - The keystore with its key, the truststore and the CRL are reloaded independently: a bad file
 //!   leaves its last good contents in force, and does not hold up a revocation in another.
 //! - The provider is rustls, or OpenSSL for old devices (`legacy`). Both use the same material.
-//! - A session is resumed only under the [`Configs`] that began it, so not after any reload. Its
-//!   chain is checked again for expiry and revocation.
+//! - A ticket of rustls resumes wherever its key (`ticket_keys`) is known and its scope (`ticketer`)
+//!   is the same. Any other session resumes only under the [`Configs`] that began it. The chain of a
+//!   resumed session is checked again for expiry and revocation.
 
 mod expiry;
 mod keystore;
@@ -24,6 +25,8 @@ mod rejection;
 mod revocation;
 mod stream;
 mod subject;
+mod ticket_keys;
+mod ticketer;
 mod truststore;
 
 use std::{
@@ -45,12 +48,14 @@ pub use self::{
     legacy::{OpensslClient, OpensslOptions},
     principal::{PrincipalMapper, RuleError},
     subject::CertificateSubject,
+    ticket_keys::TicketKeys,
 };
 use self::{
     legacy::Proof,
     material::{Configs, Material, Provider},
     revocation::{CertificateId, LiveCertificates, Registration},
     stream::{ReadAhead, TlsStream},
+    ticketer::Ticketer,
 };
 
 /// The pause between two readings of the files. Contents are compared, not times or inodes, so any way
@@ -126,6 +131,8 @@ pub struct Tls(Arc<TlsShared>);
 #[derive(Debug, Clone)]
 pub struct TlsAcceptor {
     tls: Tls,
+    /// The listener's name, to which its session tickets are bound.
+    listener: &'static str,
     client_certificate: ClientCertificate,
     timeout: Duration,
     /// The config key that selects the listener's provider. `None` unless there is such a key and
@@ -144,6 +151,7 @@ pub(crate) struct Secured {
 struct TlsShared {
     env: Env,
     configs: ArcSwap<Configs>,
+    ticket_keys: ArcSwap<TicketKeys>,
     mapper: PrincipalMapper,
     live: Arc<LiveCertificates>,
     reload: Arc<Notify>,
@@ -190,6 +198,7 @@ impl Tls {
             let shared = Arc::new(TlsShared {
                 env: env.clone(),
                 configs: ArcSwap::from_pointee(material.configs()?),
+                ticket_keys: ArcSwap::from_pointee(TicketKeys::new(env)),
                 mapper,
                 live: Arc::default(),
                 reload: Arc::default(),
@@ -235,6 +244,12 @@ impl Tls {
         self.0.reload.notify_one();
     }
 
+    /// Replaces the keys of session tickets with `keys`, which other nodes may share. The provider
+    /// `openssl` does not use them.
+    pub fn use_ticket_keys(&self, keys: Arc<TicketKeys>) {
+        self.0.ticket_keys.store(keys);
+    }
+
     /// Creates the acceptor for a listener whose clients have `timeout` for their handshake.
     pub fn acceptor(
         &self,
@@ -243,6 +258,7 @@ impl Tls {
     ) -> TlsAcceptor {
         TlsAcceptor {
             tls: self.clone(),
+            listener: "",
             client_certificate,
             timeout,
             provider_key: None,
@@ -270,6 +286,7 @@ async fn reload_while_used(
         let Some(shared) = shared.upgrade() else {
             return;
         };
+        shared.ticket_keys.load().erase_expired();
         let reloaded = env.blocking("tls-reload", move || {
             if material.reload(is_requested) {
                 shared.install(&material);
@@ -338,6 +355,13 @@ impl TlsShared {
 // === impl TlsAcceptor ===
 
 impl TlsAcceptor {
+    /// Sets the listener's name. A session ticket resumes only at listeners with the same name.
+    #[must_use]
+    pub fn named(mut self, listener: &'static str) -> Self {
+        self.listener = listener;
+        self
+    }
+
     /// Sets the config key that the log recommends after a failed handshake that the provider
     /// `openssl` might accept.
     #[must_use]
@@ -371,11 +395,21 @@ impl TlsAcceptor {
         handshake.await.map_err(timed_out)?
     }
 
+    /// Returns the provider for one handshake. The verifier and the scope of the tickets come from the
+    /// same [`Configs`], even during a reload.
+    fn provider(&self) -> Result<Provider, rustls::Error> {
+        let configs = self.tls.0.configs.load();
+        let mut provider = configs.provider(self.client_certificate)?;
+        if let Provider::Rustls(config) = &mut provider {
+            Arc::make_mut(config).ticketer = Arc::new(Ticketer::new(self, &configs.trust_digest));
+        }
+        Ok(provider)
+    }
+
     async fn handshake(&self, stream: Box<dyn Stream>) -> io::Result<Secured> {
         let shared = &self.tls.0;
         let invalid = |error| io::Error::new(io::ErrorKind::InvalidData, error);
-        let provider = shared.configs.load().provider(self.client_certificate);
-        match provider.map_err(invalid)? {
+        match self.provider().map_err(invalid)? {
             Provider::Rustls(config) => {
                 let acceptor = tokio_rustls::TlsAcceptor::from(config);
                 let session = acceptor.accept(ReadAhead::new(stream)).await?;

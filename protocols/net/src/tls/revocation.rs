@@ -16,6 +16,7 @@ use std::{
 
 use openssl::{error::ErrorStack, pkey::PKey, x509::X509Crl};
 use parking_lot::Mutex;
+use ring::digest::Digest;
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme,
     client::danger::HandshakeSignatureValid,
@@ -27,7 +28,7 @@ use x509_parser::{
     revocation_list::CertificateRevocationList,
 };
 
-use super::problem::FileProblem;
+use super::{problem::FileProblem, ticketer::digest_of_set};
 
 /// The DER of the entry extension `certificateIssuer` (2.5.29.29), which indirect CRLs use.
 const CERTIFICATE_ISSUER_OID: [u8; 3] = [0x55, 0x1d, 0x1d];
@@ -44,8 +45,12 @@ pub(super) struct CertificateId {
 }
 
 /// The entries of all lists of the CRL file. Cheap to clone.
-#[derive(Debug, Clone, Default)]
-pub(super) struct Crls(Arc<HashMap<Name, HashSet<Serial>>>);
+#[derive(Debug, Clone)]
+pub(super) struct Crls {
+    revoked: Arc<HashMap<Name, HashSet<Serial>>>,
+    /// The digest of the lists, to which session tickets are bound.
+    pub(super) digest: Digest,
+}
 
 /// The set of revoked client certificates.
 #[derive(Debug)]
@@ -151,13 +156,25 @@ impl Crls {
                 serials.insert(serial(entry.raw_serial()));
             }
         }
-        Ok(Self(Arc::new(revoked)))
+        Ok(Self {
+            revoked: Arc::new(revoked),
+            digest: digest_of_set(lists),
+        })
     }
 
     fn contains(&self, id: &CertificateId) -> bool {
-        self.0
+        self.revoked
             .get(&id.issuer)
             .is_some_and(|serials| serials.contains(&id.serial))
+    }
+}
+
+impl Default for Crls {
+    fn default() -> Self {
+        Self {
+            revoked: Arc::default(),
+            digest: digest_of_set::<&[u8]>(&[]),
+        }
     }
 }
 

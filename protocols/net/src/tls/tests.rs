@@ -1,3 +1,5 @@
+mod resumption;
+
 use std::{io::IoSlice, net::SocketAddr};
 
 use mainstem_env::MemFs;

@@ -1,0 +1,186 @@
+//! Session tickets across nodes, scopes and time.
+
+use mainstem_env::Clock;
+use parking_lot::Mutex;
+use rustls::{
+    HandshakeKind::{Full, Resumed},
+    server::ProducesTickets,
+};
+
+use super::*;
+
+/// A clock whose uptime the test sets.
+struct Uptime {
+    real: Env,
+    minutes: Mutex<u64>,
+}
+
+impl Clock for Uptime {
+    fn now(&self) -> Duration {
+        self.real.now()
+    }
+
+    fn wall_ms(&self) -> i64 {
+        self.real.wall_ms()
+    }
+
+    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
+        self.real.sleep(duration)
+    }
+
+    fn uptime(&self) -> Duration {
+        Duration::from_secs(*self.minutes.lock() * 60)
+    }
+}
+
+fn world_with_uptime() -> (World, Arc<Uptime>) {
+    let mut world = World::new();
+    let uptime = Arc::new(Uptime {
+        real: world.env.clone(),
+        minutes: Mutex::new(0),
+    });
+    world.env.clock = uptime.clone();
+    (world, uptime)
+}
+
+/// Starts a node from the world's current files, with a copy of `keys`.
+async fn node(world: &World, keys: &TicketKeys) -> Tls {
+    let tls = world.start(files()).await.expect("good files");
+    let copy = TicketKeys::new(&world.env);
+    copy.import(&keys.export());
+    tls.use_ticket_keys(Arc::new(copy));
+    tls
+}
+
+fn one_key(world: &World) -> TicketKeys {
+    let keys = TicketKeys::new(&world.env);
+    assert!(keys.rotate());
+    keys
+}
+
+fn alice(world: &World, version: &'static SupportedProtocolVersion) -> Arc<ClientConfig> {
+    world.client(version, Some(&keystore(&world.ca, "alice", 3)))
+}
+
+/// Connects as alice, and takes the next ticket.
+async fn visit(tls: &Tls, client: &Arc<ClientConfig>) -> HandshakeKind {
+    let connected = connect(tls, ClientCertificate::Required, client).await;
+    let mut pair = connected.expect("a handshake");
+    exchange(&mut pair).await;
+    assert_eq!(pair.1.certificate_user.as_deref(), Some("alice"));
+    pair.0.get_ref().1.handshake_kind().expect("a kind")
+}
+
+#[tokio::test]
+async fn a_session_resumes_only_at_a_node_with_its_key_truststore_and_crl() {
+    for version in [&TLS12, &TLS13] {
+        let world = World::new();
+        let keys = one_key(&world);
+        let client = alice(&world, version);
+        assert_eq!(visit(&node(&world, &keys).await, &client).await, Full);
+        let other = authority("other", 9, None).pem();
+        for (file, contents, expected) in [
+            ("node.pem", keystore(&world.ca, "second", 5), Resumed),
+            ("ca.pem", world.ca.pem() + &other, Full),
+            ("ca.pem", format!("{other}{}", world.ca.pem()), Resumed),
+            ("crl.pem", crl(&world.ca, &[77]), Full),
+        ] {
+            world.write(file, contents);
+            let tls = node(&world, &keys).await;
+            assert_eq!(visit(&tls, &client).await, expected, "{file} {version:?}");
+        }
+        let stranger = node(&world, &one_key(&world)).await;
+        assert_eq!(visit(&stranger, &client).await, Full);
+    }
+}
+
+#[tokio::test]
+async fn a_ticket_survives_a_reload_unless_its_ca_is_removed() {
+    let world = World::new();
+    let tls = world.start(files()).await.expect("good files");
+    let client = alice(&world, &TLS13);
+    assert_eq!(visit(&tls, &client).await, Full);
+    world.reload(&tls).await;
+    assert_eq!(visit(&tls, &client).await, Resumed);
+    world.write("ca.pem", authority("other", 9, None).pem());
+    world.reload(&tls).await;
+    let connected = connect(&tls, ClientCertificate::Required, &client).await;
+    assert!(connected.is_err());
+}
+
+#[tokio::test]
+async fn a_ticket_decrypts_only_unaltered_and_under_its_rule_and_listener() {
+    use ClientCertificate::{None as NotAsked, Requested, Required};
+    let world = World::new();
+    let tls = world.start(files()).await.expect("good files");
+    let trust = tls.0.configs.load().trust_digest;
+    let at = |rule, name| Ticketer::new(&tls.acceptor(rule, LONG).named(name), &trust);
+    let own = at(Requested, "a");
+    let ticket = at(Requested, "a").encrypt(b"session").expect("a ticket");
+    assert_eq!(own.decrypt(&ticket), Some(b"session".to_vec()));
+    for (rule, name) in [(Required, "a"), (NotAsked, "a"), (Requested, "b")] {
+        assert_eq!(at(rule, name).decrypt(&ticket), None);
+    }
+    for (index, byte) in ticket.iter().enumerate() {
+        let mut altered = ticket.clone();
+        altered[index] = !byte;
+        assert_eq!(own.decrypt(&altered), None);
+        assert_eq!(own.decrypt(&ticket[..index]), None);
+    }
+}
+
+#[tokio::test]
+async fn a_chain_of_resumptions_ends_with_the_key_of_its_full_handshake() {
+    for version in [&TLS12, &TLS13] {
+        let (world, uptime) = world_with_uptime();
+        let tls = world.start(files()).await.expect("good files");
+        let client = alice(&world, version);
+        for (hours, expected) in [
+            (0, Full),
+            (7, Resumed),
+            (11, Resumed),
+            (12, Full),
+            (13, Resumed),
+        ] {
+            *uptime.minutes.lock() = hours * 60;
+            assert_eq!(visit(&tls, &client).await, expected, "{hours} {version:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_key_spreads_before_its_use_and_its_copies_are_erased_on_time() {
+    let (world, uptime) = world_with_uptime();
+    let keys = one_key(&world);
+    let first = keys.for_new_session().id;
+    assert!(!keys.rotate());
+
+    *uptime.minutes.lock() = 355;
+    assert!(keys.rotate());
+    let copy = TicketKeys::new(&world.env);
+    copy.import(&keys.export());
+    assert!(!copy.rotate());
+    assert_eq!(copy.for_new_session().id, first);
+    let copied = Arc::downgrade(&copy.for_new_session());
+
+    *uptime.minutes.lock() = 360;
+    assert_ne!(keys.for_new_session().id, first);
+    assert_eq!(copy.for_new_session().id, keys.for_new_session().id);
+
+    *uptime.minutes.lock() = 720;
+    copy.rotate();
+    assert!(copied.upgrade().is_none());
+}
+
+#[tokio::test]
+async fn an_import_skips_duplicates_partial_keys_and_unknown_versions() {
+    let (world, _) = world_with_uptime();
+    let keys = TicketKeys::new(&world.env);
+    let export =
+        |version: u8, id: u8| [vec![version], vec![id; 16], vec![7; 32], vec![0, 0, 1, 0]].concat();
+    for exported in [export(1, 1), export(1, 1), export(2, 2), Vec::new()] {
+        keys.import(&exported);
+    }
+    keys.import(&export(1, 3)[..52]);
+    assert_eq!(*keys.export(), export(1, 1));
+}
