@@ -1,4 +1,4 @@
-//! The keys of session tickets: their rotation, their erasure, and their form between nodes.
+//! Rotates and erases the keys of session tickets, and encodes those keys for other nodes.
 //!
 //! ```text
 //! export   u8 version, then for each key: 16-byte id, 32-byte secret, u32 seconds left (big-endian)
@@ -68,7 +68,7 @@ impl TicketKeys {
         is_due
     }
 
-    /// Encodes the keys for another node. Whoever reads the result can forge any client's ticket, so
+    /// Encodes the keys for another node. The result is enough to forge any ticket, so
     /// it may travel only over an authenticated and encrypted connection.
     pub fn export(&self) -> Zeroizing<Vec<u8>> {
         let keys = self.keys.read();
