@@ -12,6 +12,9 @@ use mainstem_broker_security::{MqttRights, PublishKind};
 use super::handle::Session;
 use crate::publish::Destination;
 
+/// The longest topic that a connection keeps in [`LastAllowed`].
+const ALLOWED_TOPIC_BYTES_MAX: usize = 256;
+
 /// A connection's cache of the Kafka destination of its last publish, valid until the metadata or
 /// the ACLs change.
 #[derive(Debug)]
@@ -22,6 +25,15 @@ pub(crate) struct RouteMemo {
     /// The client's compiled ACL rights, against which each publish that hits the cached
     /// destination is checked. `None` without security.
     rights: Option<Arc<MqttRights>>,
+    last_allowed: LastAllowed,
+}
+
+/// The last publish that the rights of a [`RouteMemo`] allowed. Those rights and the destination
+/// are immutable, so the decision holds for as long as that cache is valid.
+#[derive(Debug, Default)]
+struct LastAllowed {
+    topic: String,
+    kind: Option<PublishKind>,
 }
 
 /// A miss in a connection's cache of the publish destination. The route has to be resolved for this
@@ -57,8 +69,8 @@ impl Session {
         let image = self.connections.core.image();
         let version = image.version;
         let route = image.mqtt_routes.find(mqtt_topic);
-        let memo = self.route.lock();
-        let known = memo.as_ref().filter(|memo| {
+        let mut memo = self.route.lock();
+        let known = memo.as_deref_mut().filter(|memo| {
             let mut rights = self.connections.rules.iter().zip(&memo.rights);
             let is_same = match (memo.destination.via(), route) {
                 (Via::Route(known), Some(route)) => Arc::ptr_eq(known, route),
@@ -71,15 +83,11 @@ impl Session {
                 && rights.all(|(rules, rights)| rules.is_current(rights))
         });
         let known = known.ok_or(Unresolved { version })?;
-        let stored_in = known.destination.kafka_topic();
-        let rights = known.rights.as_deref();
-        Ok(
-            if rights.is_none_or(|rights| rights.may_publish(mqtt_topic, stored_in, kind)) {
-                Ok(known.destination.clone())
-            } else {
-                Err(Rejection::NotAuthorized.into())
-            },
-        )
+        Ok(if known.allows(mqtt_topic, kind) {
+            Ok(known.destination.clone())
+        } else {
+            Err(Rejection::NotAuthorized.into())
+        })
     }
 
     /// Returns the login rights to store with a retained publish. The publish's destination must be
@@ -114,8 +122,63 @@ impl Session {
             level: level.to_owned(),
             destination: destination.clone(),
             rights,
+            last_allowed: LastAllowed::default(),
         };
         *self.route.lock() = Some(Box::new(memo));
         Ok(destination)
+    }
+}
+
+// === impl RouteMemo ===
+
+impl RouteMemo {
+    fn allows(&mut self, mqtt_topic: &str, kind: PublishKind) -> bool {
+        let Some(rights) = &self.rights else {
+            return true;
+        };
+        let destination = &self.destination;
+        let decide = || rights.may_publish(mqtt_topic, destination.kafka_topic(), kind);
+        self.last_allowed.check(mqtt_topic, kind, decide)
+    }
+}
+
+// === impl LastAllowed ===
+
+impl LastAllowed {
+    /// Whether a publish is allowed. Calls `decide` unless the publish repeats the last allowed one.
+    fn check(&mut self, topic: &str, kind: PublishKind, decide: impl FnOnce() -> bool) -> bool {
+        if self.kind == Some(kind) && self.topic == topic {
+            return true;
+        }
+        let is_allowed = decide();
+        if is_allowed && topic.len() <= ALLOWED_TOPIC_BYTES_MAX {
+            topic.clone_into(&mut self.topic);
+            self.kind = Some(kind);
+        }
+        is_allowed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstem_broker_mapping::QoS;
+
+    use super::*;
+
+    #[test]
+    fn only_an_allowed_publish_of_the_same_topic_and_kind_skips_the_rules() {
+        let plain = PublishKind::new(QoS::AtLeastOnce, false);
+        let retained = PublishKind::new(QoS::AtLeastOnce, true);
+        let mut last = LastAllowed::default();
+        assert!(!last.check("", plain, || false));
+        assert!(last.check("a/b", plain, || true));
+        for _ in 0..2 {
+            assert!(!last.check("a/c", plain, || false));
+            assert!(!last.check("a/b", retained, || false));
+            assert!(last.check("a/b", plain, || false));
+        }
+        let long = "a".repeat(ALLOWED_TOPIC_BYTES_MAX + 1);
+        assert!(last.check(&long, plain, || true));
+        assert!(!last.check(&long, plain, || false));
     }
 }
