@@ -399,6 +399,8 @@ impl BatchBuilder {
 pub(crate) fn compressed(compression: Compression, records: &[u8]) -> Result<BytesMut, BatchError> {
     let mut out = vec![0; BATCH_HEADER_BYTES];
     compress_into(compression, records, &mut out)?;
+    // A codec may reserve far more than it writes, and caches count only a batch's length.
+    out.shrink_to_fit();
     // The conversion reuses the vector's allocation without copying.
     Ok(BytesMut::from(Bytes::from(out)))
 }

@@ -65,6 +65,9 @@ const SPARE_CAPACITY_MAX: usize = 64;
 /// The largest buffer that is kept to build the next batch of MQTT records.
 const SCRATCH_BYTES_MAX: usize = 16 << 10;
 
+/// A larger batch is copied if its buffer has more than one unused byte for this many used ones.
+const USED_PER_UNUSED_MIN: usize = 8;
+
 /// The writing side of one partition.
 pub(crate) struct Writer {
     pub(crate) shared: Arc<SharedPartition>,
@@ -159,14 +162,17 @@ impl Staged {
         self.aborted.extend(aborted);
     }
 
-    /// Copies a small batch into memory of its exact size, and keeps the buffer for the next batch.
+    /// Returns a batch in memory of about its size, and keeps a small buffer for the next batch.
     /// A buffer grows by doubling, and the tail cache would hold the unused room without counting it.
     fn recycle(&mut self, built: BytesMut) -> BytesMut {
-        if built.capacity() > SCRATCH_BYTES_MAX {
-            return built;
+        if built.capacity() <= SCRATCH_BYTES_MAX {
+            self.scratch = built;
+            BytesMut::from(&self.scratch[..])
+        } else if built.capacity() - built.len() > built.len() / USED_PER_UNUSED_MIN {
+            BytesMut::from(&built[..])
+        } else {
+            built
         }
-        self.scratch = built;
-        BytesMut::from(&self.scratch[..])
     }
 
     /// Takes a set of spare buffers, unless this partition already has buffers.
@@ -294,5 +300,27 @@ impl Writer {
                 let _ = reply.send(Err(error));
             }
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_built_batch_keeps_little_unused_room() {
+        let mut staged = Staged::default();
+        for (length, capacity, kept) in [
+            (100, 200, 100),
+            (40_000, 64_000, 40_000),
+            (60_000, 64_000, 64_000),
+        ] {
+            let mut built = BytesMut::with_capacity(capacity);
+            built.resize(length, 7);
+            let batch = staged.recycle(built);
+            assert_eq!(batch, vec![7_u8; length]);
+            assert_eq!(batch.capacity(), kept);
+            assert_eq!(staged.scratch.capacity(), 200);
+        }
     }
 }
