@@ -8,6 +8,8 @@
 //!
 //! Parts such as the [`LazyInbox`] are types of their own. No input returns a mutable reference to
 //! a part or passes one to a closure, so only the files of this module can change a part.
+//! Due wills, appends in flight and traffic counters are shared with the tasks that advance them,
+//! and have locks or atomics of their own.
 
 mod connection;
 mod delivery;
