@@ -16,21 +16,20 @@ use rustls::{
     CertificateError, RootCertStore, ServerConfig,
     crypto::ring::sign::any_supported_type,
     pki_types::{CertificateDer, UnixTime},
-    server::{
-        NoClientAuth, ServerSessionMemoryCache, WebPkiClientVerifier, danger::ClientCertVerifier,
-    },
+    server::{NoClientAuth, WebPkiClientVerifier, danger::ClientCertVerifier},
     sign::{CertifiedKey, SingleCertAndKey},
     time_provider::TimeProvider,
 };
 use x509_parser::{certificate::X509Certificate, x509::X509Version};
 
 use super::{
-    ClientCertificate, SESSIONS_MAX, TlsError, TlsFiles, keystore,
+    ClientCertificate, TlsError, TlsFiles, keystore,
     legacy::{self, Certified, Contexts, PreSharedKeys},
     pem,
     problem::FileProblem,
     provider,
     revocation::{Crls, Revocations, RevokingVerifier},
+    stored_session::SessionCache,
     ticketer::trust_digest,
 };
 
@@ -285,7 +284,7 @@ impl Material {
             .with_safe_default_protocol_versions()?
             .with_client_cert_verifier(verifier)
             .with_cert_resolver(Arc::new(SingleCertAndKey::from(key.clone())));
-        config.session_storage = ServerSessionMemoryCache::new(SESSIONS_MAX.into());
+        config.session_storage = Arc::new(SessionCache::new(&self.env));
         config.send_tls13_tickets = 1;
         Ok(Arc::new(config))
     }

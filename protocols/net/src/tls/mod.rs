@@ -23,6 +23,7 @@ mod principal;
 mod problem;
 mod rejection;
 mod revocation;
+mod stored_session;
 mod stream;
 mod subject;
 mod ticket_keys;

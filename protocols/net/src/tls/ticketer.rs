@@ -19,6 +19,7 @@ use rustls::{pki_types::CertificateDer, server::ProducesTickets};
 
 use super::{
     TlsAcceptor,
+    stored_session::is_resumable,
     ticket_keys::{ID_BYTES, TicketKey, TicketKeys},
 };
 
@@ -118,6 +119,9 @@ impl ProducesTickets for Ticketer {
         let opened = cipher(&key)?.open_in_place(nonce, scope, &mut plain);
         let length = opened.ok()?.len();
         plain.truncate(length);
+        if !is_resumable(&self.env, &plain) {
+            return None;
+        }
         // Of several tickets, rustls can resume only the last that it has decrypted.
         *self.key.lock() = Some(key);
         Some(plain)

@@ -4,15 +4,19 @@ use mainstem_env::Clock;
 use parking_lot::Mutex;
 use rustls::{
     HandshakeKind::{Full, Resumed},
+    SignatureScheme,
+    client::{ResolvesClientCert, Resumption, Tls12Resumption},
     server::ProducesTickets,
+    sign::CertifiedKey,
 };
 
 use super::*;
 
-/// A clock whose uptime the test sets.
+/// A clock whose uptime and date the test sets.
 struct Uptime {
     real: Env,
     minutes: Mutex<u64>,
+    year: Mutex<i32>,
 }
 
 impl Clock for Uptime {
@@ -21,7 +25,7 @@ impl Clock for Uptime {
     }
 
     fn wall_ms(&self) -> i64 {
-        self.real.wall_ms()
+        date_time_ymd(*self.year.lock(), 1, 1).unix_timestamp() * 1000
     }
 
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
@@ -33,11 +37,26 @@ impl Clock for Uptime {
     }
 }
 
+/// A client's certificate, which the test replaces while the client keeps its sessions.
+#[derive(Debug)]
+struct Renewable(Mutex<Arc<dyn ResolvesClientCert>>);
+
+impl ResolvesClientCert for Renewable {
+    fn resolve(&self, cas: &[&[u8]], schemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+        self.0.lock().resolve(cas, schemes)
+    }
+
+    fn has_certs(&self) -> bool {
+        true
+    }
+}
+
 fn world_with_uptime() -> (World, Arc<Uptime>) {
     let mut world = World::new();
     let uptime = Arc::new(Uptime {
         real: world.env.clone(),
         minutes: Mutex::new(0),
+        year: Mutex::new(2030),
     });
     world.env.clock = uptime.clone();
     (world, uptime)
@@ -116,8 +135,10 @@ async fn a_ticket_decrypts_only_unaltered_and_under_its_rule_and_listener() {
     let trust = tls.0.configs.load().trust_digest;
     let at = |rule, name| Ticketer::new(&tls.acceptor(rule, LONG).named(name), &trust);
     let own = at(Requested, "a");
-    let ticket = at(Requested, "a").encrypt(b"session").expect("a ticket");
-    assert_eq!(own.decrypt(&ticket), Some(b"session".to_vec()));
+    // This session has no server name and no client certificate.
+    let session = [0_u8; 8];
+    let ticket = at(Requested, "a").encrypt(&session).expect("a ticket");
+    assert_eq!(own.decrypt(&ticket), Some(session.to_vec()));
     for (rule, name) in [(Required, "a"), (NotAsked, "a"), (Requested, "b")] {
         assert_eq!(at(rule, name).decrypt(&ticket), None);
     }
@@ -144,6 +165,38 @@ async fn a_chain_of_resumptions_ends_with_the_key_of_its_full_handshake() {
         ] {
             *uptime.minutes.lock() = hours * 60;
             assert_eq!(visit(&tls, &client).await, expected, "{hours} {version:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_session_whose_certificate_is_not_valid_now_gets_a_full_handshake() {
+    for (version, method) in [
+        (&TLS12, Tls12Resumption::SessionIdOnly),
+        (&TLS12, Tls12Resumption::SessionIdOrTickets),
+        (&TLS13, Tls12Resumption::Disabled),
+    ] {
+        for year in [2028, 2032] {
+            let (world, clock) = world_with_uptime();
+            let tls = world.start(files()).await.expect("good files");
+            let (mut brief, key) = params("alice", 4);
+            brief.not_before = date_time_ymd(2029, 1, 1);
+            brief.not_after = date_time_ymd(2031, 1, 1);
+            let certificate = brief.signed_by(&key, &world.ca).expect("a certificate");
+            let first = certificate.pem() + &key.serialize_pem();
+            let mut client = world.client(version, Some(&first));
+            let config = Arc::make_mut(&mut client);
+            let current = Mutex::new(config.client_auth_cert_resolver.clone());
+            let renewable = Arc::new(Renewable(current));
+            config.client_auth_cert_resolver = renewable.clone();
+            config.resumption = Resumption::default().tls12_resumption(method);
+            assert_eq!(visit(&tls, &client).await, Full);
+            assert_eq!(visit(&tls, &client).await, Resumed);
+
+            *clock.year.lock() = year;
+            let renewed = alice(&world, version);
+            *renewable.0.lock() = renewed.client_auth_cert_resolver.clone();
+            assert_eq!(visit(&tls, &client).await, Full, "{method:?} {year}");
         }
     }
 }
