@@ -310,6 +310,9 @@ impl Node {
         }
         self.core.announce_stop().await;
         self.stop.cancel();
+        if let Some(ticket_keys) = &self.ticket_keys {
+            ticket_keys.close();
+        }
         for listening in self.serving.all() {
             listening.stop_accepting();
         }

@@ -27,10 +27,10 @@ const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The cluster's ticket keys, which are kept current until this value is dropped.
+/// The cluster's ticket keys, which are kept current until this value is closed or dropped.
 pub(super) struct ClusterTicketKeys {
     pub(super) keys: Arc<TicketKeys>,
-    _exchanging: DropGuard,
+    exchanging: DropGuard,
 }
 
 /// Calls the voters.
@@ -74,8 +74,13 @@ impl ClusterTicketKeys {
         });
         Some(Self {
             keys,
-            _exchanging: stop.drop_guard(),
+            exchanging: stop.drop_guard(),
         })
+    }
+
+    /// Stops calling the voters.
+    pub(super) fn close(&self) {
+        self.exchanging.token().cancel();
     }
 }
 
