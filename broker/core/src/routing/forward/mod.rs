@@ -19,7 +19,7 @@ mod worker;
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use mainstem_env::Env;
-use mainstem_log::{AppendChain, AppendError};
+use mainstem_log::{Ack, AppendChain, AppendError};
 use mainstem_record::PartitionId;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
@@ -160,6 +160,11 @@ impl std::fmt::Debug for Forwarder {
 // === impl QueuedAppend ===
 
 impl QueuedAppend {
+    /// Whether the append is a quiet client's publish, which a busy leader may delay.
+    fn is_unhurried(&self) -> bool {
+        self.item.ack == Ack::Unhurried
+    }
+
     fn answer(self, outcome: Outcome) {
         // The chain is broken and released before the caller can see the failure.
         if let (Some(chain), Err(error)) = (self.chain, outcome) {

@@ -29,7 +29,8 @@ use crate::routing::{
     wire::{ITEMS_MAX, decode_outcomes, encode_batch},
 };
 
-/// The maximum number of batches of one partition in flight.
+/// The maximum number of batches of one partition in flight. One more may follow a batch that the
+/// leader may be delaying.
 const CALLS_MAX: u32 = 4;
 /// The minimum time between two batches in flight. With a shorter round trip, waiting for the
 /// response costs little and gives larger batches.
@@ -66,6 +67,14 @@ struct Call {
 impl OutgoingPipeline {
     pub(super) fn is_empty(&self) -> bool {
         self.calls.is_empty()
+    }
+
+    /// Whether the leader may be delaying the newest batch. Any other kind of append ends that
+    /// delay, and so must not wait for the response.
+    pub(super) fn may_be_delayed(&self) -> bool {
+        self.calls
+            .back()
+            .is_some_and(|call| call.appends.iter().all(QueuedAppend::is_unhurried))
     }
 
     /// Stops waiting for the responses, and returns the appends in order.
@@ -113,13 +122,16 @@ impl ForwardWorker {
         let (Some(access), Some(last)) = (routing.access(), self.pipeline.calls.back()) else {
             return WorkerStep::End;
         };
-        if self.pipeline.calls.len() >= CALLS_MAX as usize {
+        let ends_delay =
+            self.pipeline.may_be_delayed() && !self.queue.iter().all(QueuedAppend::is_unhurried);
+        let calls_max = if ends_delay { CALLS_MAX + 1 } else { CALLS_MAX };
+        if self.pipeline.calls.len() >= calls_max as usize {
             return WorkerStep::Wait(None);
         }
         let leader = last.leader;
         let due = last.sent_at + self.pipeline.spacing();
         let early = due.saturating_sub(routing.node.env.now());
-        if !early.is_zero() {
+        if !early.is_zero() && !ends_delay {
             return WorkerStep::Wait(Some(early));
         }
         let credits = access.call_credit(leader);

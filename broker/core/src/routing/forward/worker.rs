@@ -55,7 +55,7 @@ pub(super) struct ForwardWorker {
 pub(super) enum WorkerStep {
     /// Dispatches the queued appends.
     Go,
-    /// Waits for an outcome, or for an append if the queue is empty. The value is an optional
+    /// Waits for an outcome, or for an append that could be dispatched. The value is an optional
     /// timeout.
     Wait(Option<Duration>),
     /// Retries after a pause.
@@ -99,12 +99,12 @@ impl ForwardWorker {
                         }
                     };
                     let has_calls = !self.pipeline.is_empty();
-                    let has_queue = !self.queue.is_empty();
+                    let takes_appends = self.queue.is_empty() || self.pipeline.may_be_delayed();
                     tokio::select! {
                         biased;
                         () = &mut stopped, if !has_calls => WorkerStep::End,
                         next = poll_fn(|context| self.poll_outcomes(context)) => next,
-                        () = forwarder.arrived.notified(), if !has_queue => WorkerStep::Go,
+                        () = forwarder.arrived.notified(), if takes_appends => WorkerStep::Go,
                         () = timer => WorkerStep::Go,
                         () = &mut leader_check, if has_calls => {
                             leader_check = routing.node.env.sleep_until_tick(LEADER_CHECK_INTERVAL);
