@@ -243,6 +243,9 @@ impl ClientListeners {
             broker: broker.clone(),
             registry: registry.clone(),
         })?;
+        if let Some(pacer) = mqtt.pacer() {
+            broker.core().pace_forwarding(pacer);
+        }
         let mut serving = RunningListeners::default();
         for (bound, listener) in self.mqtt {
             let mut bound = audited(bound, broker, Protocol::Mqtt);

@@ -18,7 +18,10 @@ use std::{
     mem::MaybeUninit,
     net::TcpStream,
     os::fd::OwnedFd,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     task::{Context, Poll, Waker},
     time::Duration,
 };
@@ -55,6 +58,9 @@ pub struct Pacer {
 
 struct PacerQueue {
     env: Env,
+    period: Duration,
+    /// True while the sockets are read in periodic passes.
+    is_busy: AtomicBool,
     /// The sockets that have closed, or that [`Pacer::catch_up`] has found readable, and whose
     /// connections have not handled the event yet.
     unhandled: Unfinished,
@@ -96,6 +102,8 @@ impl Pacer {
     pub(super) fn start(env: &Env, period: Duration) -> io::Result<Self> {
         let queue = Arc::new(PacerQueue {
             env: env.clone(),
+            period,
+            is_busy: AtomicBool::new(false),
             unhandled: Unfinished::default(),
             sockets: epoll::create(CreateFlags::CLOEXEC)?,
             slots: Mutex::default(),
@@ -121,6 +129,14 @@ impl Pacer {
             queue,
             _alive: Arc::new(alive),
         })
+    }
+
+    /// Returns the period of the passes, or `None` while each packet is read at once.
+    pub fn busy_period(&self) -> Option<Duration> {
+        self.queue
+            .is_busy
+            .load(Relaxed)
+            .then_some(self.queue.period)
     }
 
     /// Runs a pass now. Afterwards, a read of any paced stream finds the data that has arrived.
@@ -174,7 +190,9 @@ impl PacerQueue {
                 packets += self.wake_readers();
             }
             set_gate(EventFlags::empty());
+            self.is_busy.store(true, Relaxed);
             self.run_passes(env, period).await;
+            self.is_busy.store(false, Relaxed);
             set_gate(EventFlags::IN);
         }
     }

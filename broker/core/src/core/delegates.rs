@@ -586,6 +586,12 @@ impl Core {
     pub fn serve_appends(self: &Arc<Self>, appender: Weak<dyn Appender>) {
         self.routing.serve_appends(appender)
     }
+
+    /// Times the forwarding of quiet clients' publishes by the passes of `pacer`. Only the first
+    /// call has an effect.
+    pub fn pace_forwarding(&self, pacer: &mainstem_env::Pacer) {
+        self.routing.pacer.get_or_init(|| pacer.clone());
+    }
 }
 
 // === Gateway ===

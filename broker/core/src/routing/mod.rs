@@ -46,7 +46,7 @@ use std::{
 };
 
 use dashmap::DashMap;
-use mainstem_env::BoxFuture;
+use mainstem_env::{BoxFuture, Pacer};
 use mainstem_log::{Append, AppendChain, AppendError, AppendTicket, Appended, Partition, Qos2Id};
 use mainstem_metadata::FeatureLevel;
 use mainstem_peers::{CALLS_PER_CONNECTION_MAX, Peers};
@@ -176,6 +176,8 @@ pub(crate) struct Routing {
     /// Appends the forwarded records. The MQTT engine installs the appender after the start, and
     /// forwarding queues wait until then.
     appender: OnceLock<Weak<dyn Appender>>,
+    /// The pacer of this node's MQTT sockets, if there is one.
+    pub(crate) pacer: OnceLock<Pacer>,
     /// A counter that increases whenever partitions have been opened.
     opened: watch::Sender<u64>,
 }
@@ -256,6 +258,7 @@ impl Routing {
             tiering,
             access,
             appender: OnceLock::new(),
+            pacer: OnceLock::new(),
             opened: watch::Sender::new(0),
         }
     }

@@ -80,6 +80,7 @@ async fn a_lone_packet_is_read_at_once_and_a_hurried_client_is_not_paced() {
 async fn under_load_packets_wait_for_a_pass_and_others_do_not() {
     let pacer = pacer(NEVER);
     let (mut client, mut socket) = paced(&pacer).await;
+    assert_eq!(pacer.busy_period(), None);
     for _ in 0..4 {
         exchange(&mut client, &mut socket, true).await;
     }
@@ -88,6 +89,7 @@ async fn under_load_packets_wait_for_a_pass_and_others_do_not() {
     exchange(&mut other_client, &mut other, false).await;
     Env::real().sleep(Duration::from_millis(20)).await;
     assert!(!is_readable(&mut socket).await);
+    assert_eq!(pacer.busy_period(), Some(NEVER));
     pacer.pass();
     assert!(is_readable(&mut socket).await);
 }
