@@ -1,8 +1,9 @@
 //! The queue of frames to be written to a connection. The queue is bounded in bytes, so senders
 //! wait when the peer does not read.
 
-use std::{collections::VecDeque, sync::Arc};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
+use mainstem_env::Env;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
@@ -19,12 +20,16 @@ const QUEUED_BYTES_MAX: usize = 4 << 20;
 const REPLIES_BYTES_MAX: usize = 64 << 10;
 /// The approximate number of bytes in one write.
 const BATCH_BYTES: usize = 256 << 10;
+/// The most frames that linger. Each occupies one of the caller's limited calls.
+const LINGERING_FRAMES_MAX: usize = 16;
 
 /// A queued frame.
 #[derive(Debug)]
 pub(crate) struct Outgoing {
     pub(crate) header: Header,
     pub(crate) payload: Message,
+    /// The time until which the frame may wait for another one. `None` if the frame is due at once.
+    pub(crate) lingers_until: Option<Duration>,
     /// The frame's room, which is freed when the frame is written.
     room: Option<Room>,
 }
@@ -71,6 +76,7 @@ impl Outbox {
         Outgoing {
             header: Header::of(self.version, kind, Service(0), id, &payload),
             payload,
+            lingers_until: None,
             room: None,
         }
     }
@@ -130,16 +136,27 @@ impl Outbox {
 
     /// Waits for the next frames to write. Returns no frames once the outbox is closed and drained.
     /// Cancel safe.
-    pub(crate) async fn next(&self) -> Vec<Outgoing> {
+    pub(crate) async fn next(&self, env: &Env) -> Vec<Outgoing> {
         loop {
-            {
+            let lingers_until = {
                 let mut queue = self.queue.lock();
-                let batch = queue.take();
-                if !batch.is_empty() || queue.is_closed {
-                    return batch;
+                let lingers_until = queue.lingers_until();
+                if lingers_until.is_none() {
+                    let batch = queue.take();
+                    if !batch.is_empty() || queue.is_closed {
+                        return batch;
+                    }
                 }
+                lingers_until
+            };
+            let Some(until) = lingers_until else {
+                self.ready.notified().await;
+                continue;
+            };
+            let left = until.saturating_sub(env.now());
+            if env.timeout(left, self.ready.notified()).await.is_err() {
+                return self.queue.lock().take();
             }
-            self.ready.notified().await;
         }
     }
 
@@ -155,6 +172,16 @@ impl Outbox {
 // === impl Queue ===
 
 impl Queue {
+    /// Returns the time until which all queued frames may wait. Returns `None` if the queue is empty,
+    /// or must be written at once.
+    fn lingers_until(&self) -> Option<Duration> {
+        if self.is_closed || !self.urgent.is_empty() || self.ordered.len() > LINGERING_FRAMES_MAX {
+            return None;
+        }
+        // `None` is less than any time.
+        self.ordered.iter().map(|frame| frame.lingers_until).min()?
+    }
+
     fn take(&mut self) -> Vec<Outgoing> {
         let mut batch = Vec::with_capacity(self.urgent.len() + self.ordered.len().min(16));
         batch.extend(self.urgent.drain(..));

@@ -1,5 +1,7 @@
 //! The services that nodes offer each other, and the trait of their handlers.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use mainstem_env::BoxFuture;
 
@@ -41,6 +43,18 @@ pub trait Handler: Send + Sync + 'static {
         from: &'a PeerIdentity,
         body: Bytes,
     ) -> BoxFuture<'a, Result<Bytes, Rejection>>;
+
+    /// Like [`Handler::call`], for a service whose answers may wait. The handler can raise `linger`
+    /// from zero. The answer then waits up to that long to share a write with the connection's next
+    /// frame.
+    fn call_with_linger<'a>(
+        &'a self,
+        from: &'a PeerIdentity,
+        body: Bytes,
+        _linger: &'a mut Duration,
+    ) -> BoxFuture<'a, Result<Bytes, Rejection>> {
+        self.call(from, body)
+    }
 
     /// Serves a stream, and should return when the peer ends the stream. Dropping `stream` closes
     /// the stream, and [`PeerStream::reject`] also reports a reason.

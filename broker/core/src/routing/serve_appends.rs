@@ -5,8 +5,11 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use dashmap::DashMap;
-use mainstem_peers::{Rejection, Service};
+use mainstem_env::BoxFuture;
+use mainstem_log::Ack;
+use mainstem_peers::{Handler, PeerIdentity, Rejection, Service};
 use mainstem_record::{BrokerId, PartitionId};
 use tokio::sync::{Mutex, Notify, oneshot};
 
@@ -15,7 +18,7 @@ use super::{
     sequence::{BatchSequencer, OutOfTurn},
     wire::{ForwardedBatch, encode_outcomes},
 };
-use crate::calls::{Code, Endpoint, Incoming, Reply, malformed, stopping};
+use crate::calls::{Code, Reply, malformed, stopping};
 
 /// The time that a batch waits for its predecessor, which was sent earlier on the same connection.
 const PREDECESSOR_TIMEOUT: Duration = Duration::from_millis(500);
@@ -46,15 +49,42 @@ impl Routing {
             routing: Arc::downgrade(self),
             pipelines: DashMap::new(),
         };
-        Endpoint::calls(Arc::new(appends), AppendService::append)
-            .serve_on(&self.node, Service::PRODUCE);
+        if let Some(peers) = &self.node.peers {
+            peers.serve(Service::PRODUCE, Arc::new(appends));
+        }
+    }
+
+    /// Returns the time within which this node's next pass should send `node` a replication frame.
+    /// Returns `None` if there are no periodic passes, or `node` does not follow the partition.
+    fn next_frame_within(&self, id: PartitionId, node: BrokerId) -> Option<Duration> {
+        let period = self.pacer.get()?.busy_period()?;
+        let image = self.node.image();
+        let open = image.partition(id)?.active()?;
+        open.replicas.contains(&node).then_some(period)
     }
 }
 
 // === impl AppendService ===
 
+impl Handler for AppendService {
+    fn call<'a>(&'a self, from: &'a PeerIdentity, body: Bytes) -> BoxFuture<'a, Reply> {
+        Box::pin(async move { self.append(from.node, body, &mut Duration::default()).await })
+    }
+
+    fn call_with_linger<'a>(
+        &'a self,
+        from: &'a PeerIdentity,
+        body: Bytes,
+        linger: &'a mut Duration,
+    ) -> BoxFuture<'a, Reply> {
+        Box::pin(self.append(from.node, body, linger))
+    }
+}
+
 impl AppendService {
-    async fn append(self: Arc<Self>, call: Incoming) -> Reply {
+    /// Appends a batch. Sets `linger` if only quiet clients wait for the response, which can then
+    /// travel with the next replication frame.
+    async fn append(&self, from: BrokerId, body: Bytes, linger: &mut Duration) -> Reply {
         let serving = self.routing.upgrade().and_then(|routing| {
             let appender = routing
                 .appender()
@@ -62,16 +92,21 @@ impl AppendService {
             Some((routing, appender))
         });
         let (routing, appender) = serving.ok_or_else(stopping)?;
-        let batch = ForwardedBatch::decode(&call.body).ok_or_else(malformed)?;
+        let batch = ForwardedBatch::decode(&body).ok_or_else(malformed)?;
         let id = batch.partition;
         if !routing.partitions.leads(id) {
             // Unlike an outcome, a rejection tells the sender that nothing was appended, so the
             // sender retries QoS 0 publishes too.
             return Err(Code::NotLeader.with("this node does not lead the partition"));
         }
-        let pipeline = self.pipelines.entry((id, call.from)).or_default().clone();
+        let is_deferrable = batch.items.iter().all(|item| item.ack == Ack::Deferrable);
+        let pipeline = self.pipelines.entry((id, from)).or_default().clone();
         let appends = pipeline.enqueue(&routing, &*appender, batch).await?;
-        Ok(encode_outcomes(&outcomes(&routing, appends).await))
+        let outcomes = outcomes(&routing, appends).await;
+        if is_deferrable && outcomes.iter().all(Result::is_ok) {
+            *linger = routing.next_frame_within(id, from).unwrap_or_default();
+        }
+        Ok(encode_outcomes(&outcomes))
     }
 }
 

@@ -1,6 +1,6 @@
 //! The server side of a connection, which runs the handlers of calls and streams.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use mainstem_env::Env;
@@ -148,7 +148,10 @@ impl Connection {
             // The permits are freed only when the answer is queued, so a peer that does not read
             // answers gets no more.
             let _serving = serving;
-            let answer = handler.call(&connection.identity, body).await;
+            let mut linger = Duration::ZERO;
+            let answer = handler
+                .call_with_linger(&connection.identity, body, &mut linger)
+                .await;
             let answer = answer.and_then(bounded);
             let (kind, payload) = match answer {
                 Ok(body) => (Kind::Answer, body),
@@ -158,7 +161,8 @@ impl Connection {
                 Kind::Answer => connection.metrics.answered.inc(),
                 _ => connection.metrics.refused.inc(),
             }
-            let frame = connection.outbox.frame(kind, id, payload);
+            let mut frame = connection.outbox.frame(kind, id, payload);
+            frame.lingers_until = (!linger.is_zero()).then(|| connection.env.now() + linger);
             if let Some(room) = connection.outbox.reserve(frame.payload.len()).await {
                 connection.outbox.push(frame, room);
             }

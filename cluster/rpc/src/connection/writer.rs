@@ -44,7 +44,7 @@ pub(super) async fn run(connection: Arc<Connection>, output: FrameWriter) -> io:
 impl FrameWriter {
     async fn write_all(mut self, connection: &Connection) -> io::Result<()> {
         loop {
-            let frames = connection.outbox.next().await;
+            let frames = connection.outbox.next(&connection.env).await;
             if frames.is_empty() {
                 return self.write.shutdown().await;
             }

@@ -5,6 +5,7 @@ mod common;
 mod frames;
 mod greeting;
 mod impostor;
+mod linger;
 mod raw;
 mod stored;
 mod streams;
