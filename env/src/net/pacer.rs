@@ -34,17 +34,16 @@ use rustix::event::{
 use slab::Slab;
 use tokio::{
     io::{Interest, unix::AsyncFd},
-    sync::oneshot,
+    sync::{Notify, oneshot},
 };
 
+use super::pass_schedule::PassSchedule;
 use crate::{Env, Unfinished, UnfinishedWork};
 
 /// The number of packets within one period at which periodic passes begin.
 const BUSY_PACKETS: usize = 4;
 /// The maximum number of events that one system call returns.
 const EVENTS_MAX: usize = 1024;
-/// The time by which a timer is rounded up.
-const TIMER_RESOLUTION: Duration = Duration::from_millis(1);
 /// The longest time that [`Pacer::catch_up`] waits for a connection, which may not be reading.
 const HANDLING_WAIT: Duration = Duration::from_millis(500);
 
@@ -65,6 +64,8 @@ struct PacerQueue {
     /// connections have not handled the event yet.
     unhandled: Unfinished,
     sockets: OwnedFd,
+    /// Notified by [`Pacer::prompt`].
+    prompted: Notify,
     /// The state of each socket. The lock is held from taking events until every affected slot is
     /// updated.
     slots: Mutex<Slab<Arc<Mutex<PacedSocket>>>>,
@@ -106,6 +107,7 @@ impl Pacer {
             is_busy: AtomicBool::new(false),
             unhandled: Unfinished::default(),
             sockets: epoll::create(CreateFlags::CLOEXEC)?,
+            prompted: Notify::new(),
             slots: Mutex::default(),
         });
         let gate = epoll::create(CreateFlags::CLOEXEC)?;
@@ -142,6 +144,12 @@ impl Pacer {
     /// Runs a pass now. Afterwards, a read of any paced stream finds the data that has arrived.
     pub fn pass(&self) {
         self.queue.wake_readers();
+    }
+
+    /// Starts the next periodic pass now if it is nearly due. Call this at an event that wakes the
+    /// node once in each period, so that the passes share that wake-up.
+    pub fn prompt(&self) {
+        self.queue.prompted.notify_waiters();
     }
 
     /// Runs a pass, and waits until the connections have handled the pass's events, and the closes
@@ -199,29 +207,33 @@ impl PacerQueue {
 
     /// Runs a pass in each period, until a pass finds nothing.
     async fn run_passes(&self, env: &Env, period: Duration) {
-        let mut due = env.now() + period;
-        let mut timer = env.sleep(period);
+        let sleep_until = |at: Duration| env.sleep(at.saturating_sub(env.now()));
+        let mut schedule = PassSchedule::new(period, env.now());
+        let mut timer = sleep_until(schedule.due());
         loop {
             // Tokio wakes its driver for each new timer that is the earliest. The timer of the
             // following pass is polled, and so registered, while an earlier one exists.
-            due += period;
-            let mut following = env.sleep(due.saturating_sub(env.now()));
-            tokio::select! {
+            let following_due = schedule.due() + period;
+            let mut following = sleep_until(following_due);
+            let is_prompted = tokio::select! {
                 biased;
-                () = &mut timer => {}
-                () = &mut following => {}
-            }
-            if self.wake_readers() == 0 {
+                () = self.prompted.notified() => true,
+                () = &mut timer => false,
+                () = &mut following => false,
+            };
+            let starts_pass = if is_prompted {
+                schedule.prompt(env.now())
+            } else {
+                schedule.expire(env.now());
+                true
+            };
+            if starts_pass && self.wake_readers() == 0 {
                 return;
             }
-            let now = env.now();
-            timer = if now < due {
+            timer = if schedule.due() == following_due {
                 following
             } else {
-                // A missed pass is not made up for, because it would find nothing and end the passes.
-                let pause = period.saturating_sub(TIMER_RESOLUTION);
-                due = now + pause;
-                env.sleep(pause)
+                sleep_until(schedule.due())
             };
         }
     }

@@ -238,6 +238,13 @@ impl ForwardWorker {
         };
         let now = self.routing.node.env.now();
         self.pipeline.round_trip = now.saturating_sub(call.sent_at);
+        if let Some(pacer) = self.routing.pacer.get()
+            && appends.iter().all(QueuedAppend::is_unhurried)
+        {
+            // A replication frame usually arrives with this response. A pass that starts now
+            // forwards its batch in the same write as that frame's ack.
+            pacer.prompt();
+        }
         for outcome in outcomes {
             if let Some(error) = outcome.err().filter(AppendError::is_transient) {
                 self.requeue(appends, Some(error));
