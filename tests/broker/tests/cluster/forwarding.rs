@@ -299,3 +299,26 @@ fn publish_does_not_wait_for_the_response_to_earlier_ones() {
         assert!(*longest < round_trip * 3 / 2, "{longest:?}, {round_trip:?}");
     });
 }
+
+#[test]
+fn a_busy_clients_publish_follows_a_quiet_batch_without_the_spacing() {
+    run(0, |world| async move {
+        let scene = Scene::new(world, Place::Follower).await;
+        let delay = 5 * DELAY;
+        for (from, to) in [(scene.sender, scene.leader), (scene.leader, scene.sender)] {
+            let slow = LinkOptions {
+                delay,
+                ..LinkOptions::default()
+            };
+            scene.world.net().set_link(host(from), host(to), Some(slow));
+        }
+        // A call and its replication cross the link four times, so the spacing becomes `delay`.
+        assert_eq!(scene.publish(2).await.expect("taken").await, Ok(()));
+        scene.sleep(Duration::from_secs(1)).await;
+        let quiet = scene.publish(3).await.expect("taken");
+        scene.sleep(Duration::from_millis(1)).await;
+        let busy = scene.publish(4).await.expect("taken");
+        assert_eq!(quiet.await, Ok(()));
+        assert_eq!(scene.cluster.env.timeout(delay / 2, busy).await, Ok(Ok(())));
+    });
+}
