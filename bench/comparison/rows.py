@@ -82,10 +82,10 @@ def rate(title: str, unit: str, aim: float) -> tuple[Figure]:
     return (Figure(title, "rate", unit, aim, higher_is_better=True),)
 
 
-def fleet_figures(title: str) -> tuple[Figure, ...]:
+def fleet_figures(title: str, aim: float = 0.4, consumer_aim: float = 1.5) -> tuple[Figure, ...]:
     return (
-        *per_message(f"{title}, servers", 0.4),
-        Figure(f"{title}, consumer", "consumer_cpu_us", "CPU-µs per message", 1.5),
+        *per_message(f"{title}, servers", aim),
+        Figure(f"{title}, consumer", "consumer_cpu_us", "CPU-µs per message", consumer_aim),
         Figure(f"{title}, p50 latency", "p50_ms", "ms", 1.0),
         Figure(f"{title}, p99 latency", "p99_ms", "ms", 1.0),
     )
@@ -112,14 +112,20 @@ ROWS = (
         restarts=True,
         rounds_max=3,
     ),
-    Row("fleet", to_kafka.load, MAINSTEM_DEFAULT, BRIDGED, fleet_figures("Fleet to Kafka, default settings")),
-    Row("fleet-tls", to_kafka.load, MAINSTEM_TLS, BRIDGED_TLS, fleet_figures("Fleet to Kafka, TLS and logins")),
+    Row(
+        "fleet",
+        to_kafka.load,
+        MAINSTEM_DEFAULT,
+        BRIDGED,
+        fleet_figures("Fleet to Kafka, default settings", consumer_aim=1.2),
+    ),
+    Row("fleet-tls", to_kafka.load, MAINSTEM_TLS, BRIDGED_TLS, fleet_figures("Fleet to Kafka, TLS and logins", 0.45)),
     Row(
         "fleet-cluster",
         to_kafka.load,
         THREE_NODES_DEFAULT,
         BRIDGED_CLUSTER,
-        fleet_figures("Fleet to Kafka, three nodes"),
+        fleet_figures("Fleet to Kafka, three nodes", 0.45),
     ),
     Row(
         "fleet-bytes",
@@ -146,8 +152,8 @@ ROWS = (
         rounds_max=3,
     ),
     *(
-        Row(f"mqtt-qos{qos}", traffic.Messages(qos), MAINSTEM, MOSQUITTO, per_message(f"MQTT 1 to 1, QoS {qos}", 0.6))
-        for qos in range(3)
+        Row(f"mqtt-qos{qos}", traffic.Messages(qos), MAINSTEM, MOSQUITTO, per_message(f"MQTT 1 to 1, QoS {qos}", aim))
+        for qos, aim in enumerate((0.8, 0.6, 0.6))
     ),
     Row("mqtt-pairs", traffic.Messages(1, 50, 50), MAINSTEM, MOSQUITTO, per_message("MQTT 50 pairs, QoS 1", 0.3)),
     *(
@@ -182,7 +188,7 @@ ROWS = (
         traffic.connects,
         MAINSTEM,
         MOSQUITTO,
-        (Figure("MQTT connect and disconnect", "cpu_us", "CPU-µs per connection", 1.0),),
+        (Figure("MQTT connect and disconnect", "cpu_us", "CPU-µs per connection", 1.1),),
     ),
     Row(
         "presence",
@@ -214,7 +220,7 @@ ROWS = (
         traffic.Messages(1),
         MAINSTEM_DEFAULT,
         MOSQUITTO_DEFAULT,
-        per_message("MQTT 1 to 1, QoS 1, default settings", None),
+        per_message("MQTT 1 to 1, QoS 1, default settings", 1.0),
     ),
     Row(
         "mqtt-defaults-qos0",
@@ -237,7 +243,7 @@ ROWS = (
         rounds_max=3,
     ),
     Row("kafka-produce", throughput.produce, MAINSTEM, KAFKA, per_gb("Kafka produce, 64 KiB batches", 0.4)),
-    Row("kafka-consume", throughput.consume, MAINSTEM, KAFKA, per_gb("Kafka consume", 0.7)),
+    Row("kafka-consume", throughput.consume, MAINSTEM, KAFKA, per_gb("Kafka consume", 0.8)),
     Row(
         "kafka-small",
         throughput.small_requests,
