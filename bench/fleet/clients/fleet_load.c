@@ -18,6 +18,7 @@
  * The devices are the main thread, so the CPU time of all other threads is the consumer's. */
 #define _GNU_SOURCE
 #include <arpa/inet.h>
+#include <glob.h>
 #include <netinet/tcp.h>
 #include <openssl/ssl.h>
 #include <pthread.h>
@@ -61,6 +62,10 @@ struct device {
     int64_t consumed;
 };
 
+struct switches {
+    double voluntary, involuntary;
+};
+
 static struct device *devices;
 static struct payload blank;
 static const char *name;
@@ -85,6 +90,28 @@ static int64_t servers_cpu_ns(void) {
         clockid_t clock;
         require(!clock_getcpuclockid(pids[i], &clock), "a server has exited");
         sum += clock_ns(clock);
+    }
+    return sum;
+}
+
+/* Counts how often the servers' threads have slept and been preempted. The counts of a thread end with the thread. */
+static struct switches servers_switches(void) {
+    struct switches sum = {0};
+    for (int i = 0; i < pid_count; i++) {
+        char pattern[64], line[256];
+        glob_t threads;
+        snprintf(pattern, sizeof pattern, "/proc/%d/task/*/status", pids[i]);
+        require(!glob(pattern, 0, NULL, &threads), "a server has exited");
+        for (char **path = threads.gl_pathv; *path; path++) {
+            FILE *status = fopen(*path, "r");
+            if (!status) continue;
+            for (long count; fgets(line, sizeof line, status);) {
+                if (sscanf(line, "voluntary_ctxt_switches: %ld", &count) == 1) sum.voluntary += count;
+                if (sscanf(line, "nonvoluntary_ctxt_switches: %ld", &count) == 1) sum.involuntary += count;
+            }
+            fclose(status);
+        }
+        globfree(&threads);
     }
     return sum;
 }
@@ -303,10 +330,13 @@ static void measure_messages(int64_t count, char **settings) {
     /* The default slack of 50 µs would count as latency. The consumer's threads, which inherit it, have started. */
     prctl(PR_SET_TIMERSLACK, 1);
 
+    /* The switches include the warm-up, because reading them after it would interrupt the load. */
+    struct switches before = servers_switches();
     run(warm_up);
     int64_t servers = servers_cpu_ns(), own = consumer_cpu_ns();
     run(count);
     servers = servers_cpu_ns() - servers, own = consumer_cpu_ns() - own;
+    struct switches after = servers_switches();
     prctl(PR_SET_TIMERSLACK, 0);
     pthread_join(consumer, NULL);
     if (member) leave_group(first + total);
@@ -316,8 +346,10 @@ static void measure_messages(int64_t count, char **settings) {
     rd_kafka_destroy(kafka);
     int64_t *measured = latencies + warm_up;
     qsort(measured, (size_t)count, sizeof *measured, ascending);
-    printf("{\"cpu_us\": %.3f, \"consumer_cpu_us\": %.3f, \"p50_ms\": %.3f, \"p99_ms\": %.3f, \"messages\": %ld}\n",
+    printf("{\"cpu_us\": %.3f, \"consumer_cpu_us\": %.3f, \"p50_ms\": %.3f, \"p99_ms\": %.3f, \"messages\": %ld, ",
            servers / 1e3 / count, own / 1e3 / count, measured[count / 2] / 1e6, measured[count * 99 / 100] / 1e6, (long)total);
+    printf("\"wake_ups\": %.4f, \"preemptions\": %.4f}\n", (after.voluntary - before.voluntary) / total,
+           (after.involuntary - before.involuntary) / total);
     free(latencies);
 }
 
