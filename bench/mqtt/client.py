@@ -1,6 +1,7 @@
 """An MQTT 3.1.1 client that sends many packets at a time, and checks the answers."""
 
 import socket
+import ssl
 import struct
 from collections.abc import Iterable, Iterator
 from itertools import islice
@@ -27,6 +28,7 @@ class Client:
         login: tuple[str, ...] = (),
         source: str | None = None,
         keep_alive_s: int = wire.KEEP_ALIVE_S,
+        tls: ssl.SSLContext | None = None,
     ) -> None:
         self.socket = socket.socket()
         self.socket.settimeout(LIMIT_S)
@@ -37,12 +39,17 @@ class Client:
         if source:
             self.socket.bind((source, 0))
         self.socket.connect(("127.0.0.1", port))
+        if tls:
+            self.socket = tls.wrap_socket(self.socket, server_hostname="127.0.0.1")
         self.packets = self._packets()
         self.socket.sendall(wire.mqtt_connect(client_id, *login, clean=clean, keep_alive_s=keep_alive_s))
 
+    def receive(self) -> bytes:
+        return self.socket.recv(1 << 16)
+
     def _packets(self) -> Iterator[tuple[int, bytes]]:
         decoder = wire.MqttPackets()
-        while data := self.socket.recv(1 << 16):
+        while data := self.receive():
             yield from decoder.feed(data)
 
     def expect(self, first: int) -> bytes:
