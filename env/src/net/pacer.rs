@@ -205,7 +205,7 @@ impl PacerQueue {
         }
     }
 
-    /// Runs a pass in each period, until a pass finds nothing.
+    /// Runs a pass in each period, until a period has no packet.
     async fn run_passes(&self, env: &Env, period: Duration) {
         let sleep_until = |at: Duration| env.sleep(at.saturating_sub(env.now()));
         let mut schedule = PassSchedule::new(period, env.now());
@@ -227,7 +227,7 @@ impl PacerQueue {
                 schedule.expire(env.now());
                 true
             };
-            if starts_pass && self.wake_readers() == 0 {
+            if starts_pass && schedule.ends_after(self.wake_readers(), env.now()) {
                 return;
             }
             timer = if schedule.due() == following_due {

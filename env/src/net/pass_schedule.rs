@@ -22,6 +22,8 @@ pub(super) struct PassSchedule {
     was_prompted: bool,
     /// The time from which an early prompt may shift the timer.
     shifts_from: Duration,
+    /// The time of the last pass that found a packet.
+    found_at: Duration,
 }
 
 impl PassSchedule {
@@ -33,6 +35,7 @@ impl PassSchedule {
             prompts_from: now + period / 2,
             was_prompted: false,
             shifts_from: now,
+            found_at: now,
         }
     }
 
@@ -44,11 +47,21 @@ impl PassSchedule {
     pub(super) fn expire(&mut self, now: Duration) {
         self.due += self.period;
         if now >= self.due {
-            // A missed pass is not made up for, because it would find nothing and end the passes.
+            // A missed pass is not made up for, because it would find nothing.
             self.due = now + self.period.saturating_sub(TIMER_RESOLUTION);
         }
         self.prompts_from = now + self.period / 2;
         self.was_prompted = false;
+    }
+
+    /// Records a pass that has found `packets`, and returns true if the passes end. A pass soon
+    /// after another can be empty under any load, so only about a period without packets ends them.
+    pub(super) fn ends_after(&mut self, packets: usize, now: Duration) -> bool {
+        if packets > 0 {
+            self.found_at = now;
+            return false;
+        }
+        now + TIMER_RESOLUTION >= self.found_at + self.period
     }
 
     /// Records a prompt, and returns true if the prompt starts a pass.
@@ -116,6 +129,15 @@ mod tests {
         assert_eq!(passes(|_, _| false).len(), 100);
         assert!((100..=115).contains(&passes(|_, _| true).len()));
         assert!((95..=100).contains(&passes(|ms, last| ms == last + 2).len()));
+    }
+
+    #[test]
+    fn an_empty_pass_soon_after_a_late_one_does_not_end_the_passes() {
+        let ms = Duration::from_millis;
+        let mut schedule = PassSchedule::new(ms(10), ms(0));
+        assert!(!schedule.ends_after(5, ms(19)));
+        assert!(!schedule.ends_after(0, ms(20)));
+        assert!(schedule.ends_after(0, ms(30)));
     }
 
     #[test]
