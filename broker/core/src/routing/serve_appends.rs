@@ -1,7 +1,10 @@
 //! Serves the appends that other nodes forward to the partitions that this node leads.
 
 use std::{
-    sync::{Arc, Weak},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
@@ -30,6 +33,8 @@ struct IncomingPipeline {
     sequence: Mutex<BatchSequencer>,
     /// Wakes the batches that wait for a predecessor.
     advanced: Notify,
+    /// The number of enqueued batches whose responses must not linger.
+    urgent_batches: AtomicU64,
 }
 
 /// Serves [`Service::PRODUCE`].
@@ -101,9 +106,15 @@ impl AppendService {
         }
         let is_deferrable = batch.items.iter().all(|item| item.ack == Ack::Deferrable);
         let pipeline = self.pipelines.entry((id, from)).or_default().clone();
+        let urgent_before = pipeline.urgent_batches.load(Relaxed);
         let appends = pipeline.enqueue(&routing, &*appender, batch).await?;
+        if !is_deferrable {
+            pipeline.urgent_batches.fetch_add(1, Relaxed);
+        }
         let outcomes = outcomes(&routing, appends).await;
-        if is_deferrable && outcomes.iter().all(Result::is_ok) {
+        // The sender settles responses in order, so an urgent successor waits for this one too.
+        let is_urgent = pipeline.urgent_batches.load(Relaxed) != urgent_before;
+        if !is_urgent && outcomes.iter().all(Result::is_ok) {
             *linger = routing.next_frame_within(id, from).unwrap_or_default();
         }
         Ok(encode_outcomes(&outcomes))
