@@ -25,6 +25,9 @@ use crate::calls::{Code, Reply, malformed, stopping};
 
 /// The time that a batch waits for its predecessor, which was sent earlier on the same connection.
 const PREDECESSOR_TIMEOUT: Duration = Duration::from_millis(500);
+/// The longest period of passes by which forwarding is timed. A PUBACK can then take four periods.
+/// If that reached 100 ms, a busy client that awaits each PUBACK would count as quiet forever.
+const PACED_PERIOD_MAX: Duration = Duration::from_millis(10);
 
 /// The batches of one sender for one partition.
 #[derive(Default)]
@@ -59,10 +62,16 @@ impl Routing {
         }
     }
 
-    /// Returns the time within which this node's next pass should send `node` a replication frame.
-    /// Returns `None` if there are no periodic passes, or `node` does not follow the partition.
-    fn next_frame_within(&self, id: PartitionId, node: BrokerId) -> Option<Duration> {
+    /// Returns the period of this node's passes, or `None` if forwarding is not timed by passes now.
+    pub(super) fn paced_period(&self) -> Option<Duration> {
         let period = self.pacer.get()?.busy_period()?;
+        (period <= PACED_PERIOD_MAX).then_some(period)
+    }
+
+    /// Returns the time within which this node's next pass should send `node` a replication frame.
+    /// Returns `None` if forwarding is not paced, or `node` does not follow the partition.
+    fn next_frame_within(&self, id: PartitionId, node: BrokerId) -> Option<Duration> {
+        let period = self.paced_period()?;
         let image = self.node.image();
         let open = image.partition(id)?.active()?;
         open.replicas.contains(&node).then_some(period)

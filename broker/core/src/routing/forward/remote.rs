@@ -239,6 +239,7 @@ impl ForwardWorker {
         let now = self.routing.node.env.now();
         self.pipeline.round_trip = now.saturating_sub(call.sent_at);
         if let Some(pacer) = self.routing.pacer.get()
+            && self.routing.paced_period().is_some()
             && appends.iter().all(QueuedAppend::is_unhurried)
         {
             // A replication frame usually arrives with this response. A pass that starts now
