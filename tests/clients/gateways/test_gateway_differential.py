@@ -5,6 +5,7 @@ import pytest
 import differential
 from differential import answers
 from differential.cases import SCENARIOS
+from differential.cases.shapes import position
 from differential.session import Session
 from harness.gateways import Gateways
 from harness.wait import until
@@ -24,6 +25,28 @@ OF_GATEWAYS = [
 pytestmark = pytest.mark.long
 
 
+class GatewaySession(Session):
+    """Waits after each Produce, because a gateway learns of new records a moment after their acknowledgement."""
+
+    def _finish(self, pending):
+        response = super()._finish(pending)
+        if pending.codec.api == "Produce" and isinstance(response, dict):
+            for topic in response["responses"]:
+                for stored in topic["partition_responses"]:
+                    if stored["error_code"] == 0:
+                        self.wait_for(topic.get("name") or topic["topic_id"], stored["index"], stored["base_offset"])
+        return response
+
+    def wait_for(self, topic, partition, offset):
+        fetch = "Fetch v12" if isinstance(topic, str) else "Fetch v13"
+
+        def has_arrived():
+            (found,) = self.call(fetch, **position(topic, offset, partition=partition))["responses"]
+            return found["partitions"][0]["high_watermark"] > offset
+
+        until(has_arrived, f"offset {offset} of {topic} at the gateway")
+
+
 @pytest.fixture(scope="module")
 def nodes(make_cluster):
     settings = {key: value for key, value in differential.SETTINGS.items() if key != "node.id"}
@@ -39,7 +62,7 @@ def test_every_difference_is_explained(nodes, scenario):
         wanted = max(node.status()["metadata"]["applied"] for node in nodes)
         until(lambda: all(node.status()["metadata"]["applied"] >= wanted for node in nodes), "one image")
 
-    session = Session(nodes[1].ports["kafka"], settle)
+    session = GatewaySession(nodes[1].ports["kafka"], settle)
     SCENARIOS[scenario](session)
     listed, kafka = [*answers.explanations(), *OF_GATEWAYS], KAFKA[scenario]
     found = (one for case in kafka for one in answers.differences(case, kafka[case], session.answers[case]))
