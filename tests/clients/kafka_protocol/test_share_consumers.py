@@ -26,7 +26,9 @@ NUMBERS = itertools.count()
 
 @pytest.fixture(scope="module")
 def cluster(request, make_cluster):
-    made = make_cluster("share-cluster", 3, SHORT)
+    # A change of leader would release the locks that these tests hold.
+    settled = {"auto.leader.rebalance.enable": "false", "auto.replica.rebalance.enable": "false"}
+    made = make_cluster("share-cluster", 3, SHORT | settled)
     yield made
     made.stop()
     request.session.clusters.remove(made)
