@@ -245,7 +245,8 @@ async fn carry(routing: Arc<Routing>, leader: BrokerId, mut requests: mpsc::Rece
     }
 }
 
-/// Waits for the leader's next answer. Returns `None` if no other node leads, or the leader fails.
+/// Waits for the leader's next answer. Returns `None` if no other node leads, or the leader fails or
+/// is replaced.
 async fn next_answer(
     routing: &Arc<Routing>,
     tails: &Arc<Tails>,
@@ -264,9 +265,25 @@ async fn next_answer(
         routing.ask(leader, ReadRequest::Ends(tail.id)).await?;
         tail.state.lock().detached_since = None;
     }
-    tails
-        .request(routing, leader, tail, ends.committed_end)
-        .await
+    tokio::select! {
+        biased;
+        answer = tails.request(routing, leader, tail, ends.committed_end) => answer,
+        Some(()) = until_replaced(routing, tail.id, leader) => None,
+    }
+}
+
+/// Waits until a node other than `leader` leads the partition. A former leader that gets no metadata
+/// would otherwise hold a tail's request, and wait for records that never come.
+async fn until_replaced(routing: &Routing, id: PartitionId, leader: BrokerId) -> Option<()> {
+    let current = || Some(routing.node.image().partition(id)?.active()?.leader);
+    loop {
+        let mut change = routing.access()?.waiting_readers.subscribe(id);
+        if current().is_some_and(|current| current != leader) {
+            return Some(());
+        }
+        // A closed channel signals a change too.
+        let _ = change.changed().await;
+    }
 }
 
 /// Follows one partition for as long as the tail has readers.
