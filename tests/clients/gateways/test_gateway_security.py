@@ -141,7 +141,12 @@ def test_a_request_in_flight_gets_no_rights_from_a_new_user_of_its_name(request,
             cluster.delay(0, 0)
 
             def has_written():
-                with KafkaLogin(gateway, USER, "another password") as new:
+                try:
+                    new = KafkaLogin(gateway, USER, "another password")
+                except OSError:
+                    # The delay can cut the gateway off, and it then rejects connections for a moment.
+                    return False
+                with new:
                     response = new.code == 0 and new.call("Produce v9", **fields)
                     return response and not errors(response) and response
 
