@@ -28,7 +28,7 @@ use super::{
     pem,
     problem::FileProblem,
     provider,
-    revocation::{Crls, Revocations, RevokingVerifier},
+    revocation::{CertificateId, Crls, Revocations, RevokingVerifier},
     stored_session::SessionCache,
     ticketer::trust_digest,
 };
@@ -310,32 +310,38 @@ fn replace<T>(current: &mut T, loaded: Result<T, TlsError>, has_failed: &mut boo
 // === impl Configs ===
 
 impl Configs {
-    /// Fails if a client's chain, which an earlier handshake has verified, has expired by `now_s`.
-    pub(super) fn check_expiry(
+    /// Checks that a client's chain, which a full handshake has verified, is valid at `now_s`.
+    /// Returns the certificates whose revocation ends the client's access.
+    pub(super) fn check_validity(
         &self,
         chain: &[CertificateDer<'_>],
         now_s: i64,
-    ) -> Result<(), rustls::Error> {
+    ) -> Result<Box<[CertificateId]>, rustls::Error> {
         let parsed = keystore::parse_all(chain).map_err(|_| CertificateError::BadEncoding)?;
-        let has_expired = |one: &X509Certificate<'_>| one.validity().not_after.timestamp() < now_s;
-        let holds = match (parsed.iter().position(has_expired), &self.servers) {
-            (None, _) => true,
-            (Some(0), _) => false,
-            // The client's certificate may have another path that avoids the expired CA.
-            (Some(_), Servers::Openssl(contexts)) => {
-                contexts.verifies(&chain[0], &chain[1..]).unwrap_or(false)
+        let fault = parsed.iter().find_map(|certificate| {
+            let validity = certificate.validity();
+            if now_s < validity.not_before.timestamp() {
+                return Some(CertificateError::NotValidYet);
             }
-            (Some(_), Servers::Rustls { .. }) => {
+            (now_s >= validity.not_after.timestamp()).then_some(CertificateError::Expired)
+        });
+        let Some(fault) = fault else {
+            return CertificateId::of_chain(chain);
+        };
+        // The provider decides, because another path may avoid an invalid CA, and because the
+        // providers disagree about a certificate's last second.
+        match &self.servers {
+            Servers::Openssl(contexts) => match contexts.find_path(&chain[0], &chain[1..], now_s) {
+                Ok(Some(path)) => CertificateId::of_chain(&path),
+                _ => Err(fault.into()),
+            },
+            Servers::Rustls { .. } => {
                 let now = UnixTime::since_unix_epoch(Duration::from_secs(now_s.unsigned_abs()));
                 let verifier = chain_verifier(&self.roots)?;
                 let outcome = verifier.verify_client_cert(&chain[0], &chain[1..], now);
-                outcome.is_ok()
+                outcome.map_err(|_| fault)?;
+                CertificateId::of_chain(chain)
             }
-        };
-        if holds {
-            Ok(())
-        } else {
-            Err(CertificateError::Expired.into())
         }
     }
 

@@ -11,7 +11,7 @@
 //! - The provider is rustls, or OpenSSL for old devices (`legacy`). Both use the same material.
 //! - A ticket of rustls resumes wherever its key (`ticket_keys`) is known and its scope (`ticketer`)
 //!   is the same. Any other session resumes only under the [`Configs`] that began it. The chain of a
-//!   resumed session is checked again for expiry and revocation.
+//!   resumed session is checked again for its dates and for revocation.
 
 mod expiry;
 mod keystore;
@@ -54,7 +54,7 @@ pub use self::{
 use self::{
     legacy::Proof,
     material::{Configs, Material, Provider},
-    revocation::{CertificateId, LiveCertificates, Registration},
+    revocation::{LiveCertificates, Registration},
     stream::{ReadAhead, TlsStream},
     ticketer::Ticketer,
 };
@@ -333,11 +333,11 @@ impl TlsShared {
         let unparsable = || rustls::Error::from(rustls::CertificateError::BadEncoding);
         let own = chain.first().ok_or_else(unparsable)?;
         let subject = subject::of_certificate(own).ok_or_else(unparsable)?;
-        // The chain of a resumed session was verified when the session began, and may have expired
-        // since.
+        // The chain of a resumed session was verified when the session began. Since then, the
+        // chain may have expired, or the clock may have stepped back.
         let now_s = self.env.host_wall_ms() / 1000;
-        self.configs.load().check_expiry(chain, now_s)?;
-        let registration = self.live.register(CertificateId::of_chain(chain)?);
+        let path = self.configs.load().check_validity(chain, now_s)?;
+        let registration = self.live.register(path);
         // The CRL may have changed during the handshake.
         registration.check(&self.configs.load().revocations)?;
         let user = self.mapper.user_of(own, &subject.name).unwrap_or_else(|| {

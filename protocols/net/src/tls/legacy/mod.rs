@@ -27,7 +27,10 @@ use openssl::{
         SslVersion,
     },
     stack::Stack,
-    x509::{X509, X509Ref, X509StoreContext, X509StoreContextRef, store::X509StoreBuilder},
+    x509::{
+        X509, X509PurposeId, X509Ref, X509StoreContext, X509StoreContextRef,
+        store::X509StoreBuilder, verify::X509VerifyParam,
+    },
 };
 use parking_lot::Mutex;
 use rustls::{CertificateError, pki_types::CertificateDer};
@@ -68,6 +71,7 @@ pub(super) struct Certified {
 pub(super) struct Contexts {
     /// One context each for no, a requested and a required client certificate.
     by_rule: [SslContext; 3],
+    authorities: Vec<X509>,
     issuers: Arc<Issuers>,
 }
 
@@ -152,6 +156,14 @@ fn serve_keys(builder: &mut SslContextBuilder, keys: PreSharedKeys) -> Result<()
     Ok(())
 }
 
+fn store_of(authorities: &[X509]) -> Result<X509StoreBuilder, ErrorStack> {
+    let mut store = X509StoreBuilder::new()?;
+    for authority in authorities {
+        store.add_cert(authority.clone())?;
+    }
+    Ok(store)
+}
+
 fn encoded<'a>(
     chain: impl IntoIterator<Item = &'a X509Ref>,
 ) -> Option<Vec<CertificateDer<'static>>> {
@@ -177,11 +189,7 @@ impl Contexts {
             if options.psk_file.is_some() {
                 serve_keys(&mut builder, keys.clone())?;
             }
-            let mut store = X509StoreBuilder::new()?;
-            for authority in &authorities {
-                store.add_cert(authority.clone())?;
-            }
-            builder.set_cert_store(store.build());
+            builder.set_cert_store(store_of(&authorities)?.build());
             let issuers = issuers.clone();
             let revocations = revocations.clone();
             // The client's own certificate, at depth 0, is verified last.
@@ -196,7 +204,11 @@ impl Contexts {
             context(SslVerifyMode::PEER)?,
             context(SslVerifyMode::PEER | SslVerifyMode::FAIL_IF_NO_PEER_CERT)?,
         ];
-        Ok(Self { by_rule, issuers })
+        Ok(Self {
+            by_rule,
+            authorities,
+            issuers,
+        })
     }
 
     /// Does the server's side of the handshake.
@@ -224,20 +236,33 @@ impl Contexts {
         }
     }
 
-    /// Whether `own` currently has a valid chain to the truststore, through any of `others`.
-    pub(super) fn verifies(
+    /// Finds a path from `own` to the truststore through any of `others`, by the rules of a full
+    /// handshake at `now_s`. The caller checks the path for revocations.
+    pub(super) fn find_path(
         &self,
         own: &CertificateDer<'_>,
         others: &[CertificateDer<'_>],
-    ) -> Result<bool, ErrorStack> {
+        now_s: i64,
+    ) -> Result<Option<Vec<CertificateDer<'static>>>, ErrorStack> {
         let own = X509::from_der(own)?;
         let mut untrusted = Stack::<X509>::new()?;
         for der in others {
             untrusted.push(X509::from_der(der)?)?;
         }
-        let store = self.by_rule[0].cert_store();
+        let mut rules = X509VerifyParam::new()?;
+        rules.set_time(now_s as _);
+        rules.set_purpose(X509PurposeId::SSL_CLIENT)?;
+        rules.set_auth_level(self.by_rule[0].security_level() as i32);
+        let mut store = store_of(&self.authorities)?;
+        store.set_param(&rules)?;
+        let store = store.build();
         let mut context = X509StoreContext::new()?;
-        context.init(store, &own, &untrusted, X509StoreContextRef::verify_cert)
+        context.init(&store, &own, &untrusted, |context| {
+            if !context.verify_cert()? {
+                return Ok(None);
+            }
+            Ok(context.chain().and_then(encoded))
+        })
     }
 
     fn proof(&self, ssl: &SslRef) -> Option<Proof> {
