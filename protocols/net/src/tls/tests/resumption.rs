@@ -201,6 +201,105 @@ async fn a_session_whose_certificate_is_not_valid_now_gets_a_full_handshake() {
     }
 }
 
+async fn openssl_node(world: &World) -> Tls {
+    let openssl = Some(OpensslOptions::default());
+    let files = TlsFiles { openssl, ..files() };
+    world.start(files).await.expect("good files")
+}
+
+/// Connects, and returns the reason for rejecting the certificate. `None` if the client is admitted.
+async fn rejection_reason(tls: &Tls, client: &Arc<ClientConfig>) -> Option<&'static str> {
+    let connected = connect(tls, ClientCertificate::Required, client).await;
+    let rejection = CertificateRejection::of(&connected.err()?);
+    Some(rejection.expect("a rejected certificate").reason)
+}
+
+#[tokio::test]
+async fn openssl_rejects_a_session_outside_the_dates_of_any_certificate_in_its_chain() {
+    for version in [&TLS12, &TLS13] {
+        for (depth, year, expected) in [
+            (0, 2019, "not_yet_valid"),
+            (1, 2019, "not_yet_valid"),
+            (2, 2019, "not_yet_valid"),
+            (0, 2101, "expired"),
+            (1, 2101, "expired"),
+            (2, 2101, "expired"),
+        ] {
+            let (world, clock) = world_with_uptime();
+            let mut chain = [params("alice", 8), params("middle", 7), params("top", 6)];
+            // A full handshake reads the system's clock, so these dates include the real date.
+            chain[depth].0.not_before = date_time_ymd(2020, 1, 1);
+            chain[depth].0.not_after = date_time_ymd(2100, 1, 1);
+            let [(own, key), (mut middle, middle_key), (mut top, top_key)] = chain;
+            top.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+            middle.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+            let top = Authority::self_signed(top, top_key).expect("a CA");
+            let middle = Authority::signed_by(middle, middle_key, &top).expect("a CA");
+            let own = own.signed_by(&key, &middle).expect("a certificate");
+            let presented = own.pem() + &middle.pem() + &key.serialize_pem();
+            world.write("ca.pem", top.pem());
+            let tls = openssl_node(&world).await;
+            let client = world.client(version, Some(&presented));
+            assert_eq!(visit(&tls, &client).await, Full);
+            assert_eq!(visit(&tls, &client).await, Resumed);
+
+            *clock.year.lock() = year;
+            let reason = rejection_reason(&tls, &client).await;
+            assert_eq!(reason, Some(expected), "{depth} {version:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn openssl_resumes_through_a_reissued_ca_only_if_a_full_handshake_accepts_that_ca() {
+    use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
+    for (revoked, usage, expected) in [
+        (77, ClientAuth, None),
+        (9, ClientAuth, Some("revoked")),
+        (77, ServerAuth, Some("expired")),
+    ] {
+        let (world, clock) = world_with_uptime();
+        let (mut old, key) = params("middle", 7);
+        old.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let mut new = old.clone();
+        old.not_after = date_time_ymd(2100, 1, 1);
+        new.not_before = old.not_after;
+        new.serial_number = Some(9_u64.into());
+        new.extended_key_usages = vec![usage];
+        let new = new.signed_by(&key, &world.ca).expect("a CA");
+        let old = Authority::signed_by(old, key, &world.ca).expect("a CA");
+        world.write("ca.pem", world.ca.pem() + &old.pem() + &new.pem());
+        world.write("crl.pem", crl(&world.ca, &[revoked]));
+        let tls = openssl_node(&world).await;
+        let client = world.client(&TLS13, Some(&keystore(&old, "alice", 8)));
+        assert_eq!(visit(&tls, &client).await, Full);
+        assert_eq!(visit(&tls, &client).await, Resumed);
+
+        *clock.year.lock() = 2101;
+        assert_eq!(rejection_reason(&tls, &client).await, expected);
+    }
+}
+
+#[tokio::test]
+async fn openssl_resumes_no_session_under_another_rule_or_truststore() {
+    for version in [&TLS12, &TLS13] {
+        for rule in [ClientCertificate::None, ClientCertificate::Requested] {
+            let world = World::new();
+            let tls = openssl_node(&world).await;
+            let client = alice(&world, version);
+            let mut pair = connect(&tls, rule, &client).await.expect("a handshake");
+            exchange(&mut pair).await;
+            assert_eq!(visit(&tls, &client).await, Full);
+            assert_eq!(visit(&tls, &client).await, Resumed);
+
+            world.write("ca.pem", authority("other", 9, None).pem());
+            world.reload(&tls).await;
+            let reason = rejection_reason(&tls, &client).await;
+            assert_eq!(reason, Some("unknown_issuer"), "{rule:?} {version:?}");
+        }
+    }
+}
+
 #[tokio::test]
 async fn a_key_spreads_before_its_use_and_its_copies_are_erased_on_time() {
     let (world, uptime) = world_with_uptime();
