@@ -195,3 +195,35 @@ impl Queue {
         batch
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+
+    #[test]
+    fn a_lingering_answer_leaves_at_its_limit_though_later_ones_may_wait() {
+        mainstem_simulation::run(1, |world| async move {
+            let env = world.process(&world.disk(), 1).env;
+            let limit = Duration::from_millis(10);
+            let outbox = Outbox::new(1);
+            let began = env.now();
+            let answering = async {
+                for id in 0..4 {
+                    let mut frame = outbox.frame(Kind::Answer, id, Bytes::new());
+                    frame.lingers_until = Some(env.now() + limit);
+                    outbox.push_small(frame);
+                    env.sleep(Duration::from_millis(4)).await;
+                }
+            };
+            let writing = async {
+                let frames = outbox.next(&env).await;
+                assert_eq!(env.now() - began, limit);
+                let ids: Vec<_> = frames.iter().map(|frame| frame.header.id).collect();
+                assert_eq!(ids, [0, 1, 2]);
+            };
+            tokio::join!(writing, answering);
+        });
+    }
+}

@@ -64,8 +64,7 @@ impl Routing {
 
     /// Returns the period of this node's passes, or `None` if forwarding is not timed by passes now.
     pub(super) fn paced_period(&self) -> Option<Duration> {
-        let period = self.pacer.get()?.busy_period()?;
-        (period <= PACED_PERIOD_MAX).then_some(period)
+        forwarding_period(self.pacer.get()?.busy_period()?)
     }
 
     /// Returns the time within which this node's next pass should send `node` a replication frame.
@@ -76,6 +75,11 @@ impl Routing {
         let open = image.partition(id)?.active()?;
         open.replicas.contains(&node).then_some(period)
     }
+}
+
+/// Returns the period of a busy pacer, unless that period is too long for a response to wait.
+fn forwarding_period(period: Duration) -> Option<Duration> {
+    (period <= PACED_PERIOD_MAX).then_some(period)
 }
 
 // === impl AppendService ===
@@ -193,5 +197,17 @@ impl IncomingPipeline {
                 }
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_response_lingers_for_a_period_above_ten_milliseconds() {
+        let ms = Duration::from_millis;
+        assert_eq!(forwarding_period(ms(10)), Some(ms(10)));
+        assert_eq!(forwarding_period(ms(11)), None);
     }
 }
