@@ -109,59 +109,67 @@ fn answer(replies: Vec<(oneshot::Sender<Outcome>, i64)>, outcome: Outcome) {
 
 #[cfg(test)]
 mod tests {
+    use std::ops::RangeInclusive;
+
     use mainstem_broker_core::{
         coordinator::KeyValue,
         routing::wire::{Claim, Guard, GuardKind},
     };
     use mainstem_config::Config;
     use mainstem_log::Read;
-    use mainstem_record::{Batches, PartitionIndex};
+    use mainstem_record::{Batches, PartitionId, PartitionIndex};
 
     use super::*;
     use crate::{
+        Session,
         session::records::{Key, encode_claim},
         tests::Node,
     };
 
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn waiting_claims_share_a_batch_and_each_has_its_own_outcome() {
+    async fn node_with_one_partition() -> Node {
         let mut config = Config::default();
         config.mqtt.sessions_partitions = 1;
-        let node = Node::start_with(config).await;
-        let session = node.connect("other", 0).await.session;
-        let core = &session.connections.core;
+        Node::start_with(config).await
+    }
+
+    fn partition_id(session: &Session) -> PartitionId {
         let store = &session.connections.sessions.store;
-        let claim = |client: &str, term, records| {
-            let claim = Claim {
-                term,
-                owner: core.me(),
-            };
-            let record = || KeyValue {
-                key: Key::Claim { client }.encode(),
-                value: Some(encode_claim(claim, None)),
-            };
-            let records: Vec<_> = std::iter::repeat_with(record).take(records).collect();
-            let guard = Guard {
-                client: client.into(),
-                claim: Some(claim),
-                kind: GuardKind::New,
-            };
-            Item::new(store.append_of(&records, Ack::Durable), Some(guard)).expect("an item")
+        store.partition_id(PartitionIndex(0))
+    }
+
+    /// Returns a claim on `client` by the node of `session`.
+    fn claim(session: &Session, client: &str, term: u32, records: usize) -> Item {
+        let claim = Claim {
+            term,
+            owner: session.connections.core.me(),
         };
-        // The fourth claim is older than the first, which is not in the log yet.
-        let items = [
-            claim("a", 2, 1),
-            claim("b", 1, 2),
-            claim("c", 1, 1),
-            claim("a", 1, 1),
-            claim("d", 1, 1),
-        ];
-        let id = store.partition_id(PartitionIndex(0));
-        let partition = core.partition(id).expect("open");
+        let record = || KeyValue {
+            key: Key::Claim { client }.encode(),
+            value: Some(encode_claim(claim, None)),
+        };
+        let records: Vec<_> = std::iter::repeat_with(record).take(records).collect();
+        let guard = Guard {
+            client: client.into(),
+            claim: Some(claim),
+            kind: GuardKind::New,
+        };
+        let store = &session.connections.sessions.store;
+        Item::new(store.append_of(&records, Ack::Durable), Some(guard)).expect("an item")
+    }
+
+    /// Returns the offsets of each item, counted from the log's end before the call.
+    async fn append_all(
+        session: &Session,
+        items: &[Item],
+        chain: Option<&AppendChain>,
+    ) -> Vec<Result<RangeInclusive<i64>, AppendError>> {
+        let id = partition_id(session);
+        let partition = session.connections.core.partition(id).expect("open");
         let from = partition.ends().log_end;
+        let items: Vec<_> = items.iter().collect();
         let leader = &session.connections.writer.leader;
         let mut outcomes = Vec::new();
-        for append in leader.enqueue_items(id, &items.each_ref(), None).await {
+        for append in leader.enqueue_items(id, &items, chain).await {
             let outcome = match append.ticket {
                 Ok(ticket) => ticket.await,
                 Err(error) => Err(error),
@@ -169,6 +177,25 @@ mod tests {
             outcomes
                 .push(outcome.map(|own| own.base_offset.0 - from.0..=own.last_offset.0 - from.0));
         }
+        outcomes
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn waiting_claims_share_a_batch_and_each_has_its_own_outcome() {
+        let node = node_with_one_partition().await;
+        let session = node.connect("other", 0).await.session;
+        // The fourth claim is older than the first, which is not in the log yet.
+        let items = [
+            claim(&session, "a", 2, 1),
+            claim(&session, "b", 1, 2),
+            claim(&session, "c", 1, 1),
+            claim(&session, "a", 1, 1),
+            claim(&session, "d", 1, 1),
+        ];
+        let id = partition_id(&session);
+        let partition = session.connections.core.partition(id).expect("open");
+        let from = partition.ends().log_end;
+        let outcomes = append_all(&session, &items, None).await;
         let rejected = Err(AppendError::InvalidProducerEpoch);
         assert_eq!(outcomes[..4], [Ok(0..=0), Ok(1..=2), Ok(3..=3), rejected]);
         assert!(outcomes[4].is_ok());
@@ -182,5 +209,27 @@ mod tests {
         let first = chunk.batches.into_iter().flat_map(Batches::new).next();
         let (header, _) = first.expect("a batch").expect("valid");
         assert_eq!(header.record_count, 4);
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_failed_batch_fails_every_claim_and_each_can_be_retried() {
+        let node = node_with_one_partition().await;
+        let session = node.connect("other", 0).await.session;
+        let id = partition_id(&session);
+        let partition = session.connections.core.partition(id).expect("open");
+        let end = partition.ends().log_end;
+        let items = ["a", "b", "c", "d", "e"].map(|client| claim(&session, client, 2, 1));
+        // With a broken chain, the leader admits the claims, and the shard then fails their batch.
+        let broken = AppendChain::default();
+        broken.fail(AppendError::NoSpace);
+        let failed = append_all(&session, &items, Some(&broken)).await;
+        assert_eq!(failed, vec![Err(AppendError::NoSpace); items.len()]);
+        assert_eq!(partition.ends().log_end, end);
+
+        let retried = append_all(&session, &items[..4], None).await;
+        assert_eq!(retried, [Ok(0..=0), Ok(1..=1), Ok(2..=2), Ok(3..=3)]);
+        // The claim that was not retried owns nothing, so even a lower term wins.
+        let lower = append_all(&session, &[claim(&session, "e", 1, 1)], None).await;
+        assert!(lower[0].is_ok(), "{lower:?}");
     }
 }
