@@ -14,11 +14,12 @@ pub(crate) mod tests;
 use std::{any::Any, collections::BTreeMap, ops::Range, path::PathBuf, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use futures_util::{FutureExt, future::Shared};
 use mainstem_env::Env;
 use mainstem_log::CHUNK_BYTES;
 use parking_lot::Mutex;
 use prometheus::IntGauge;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{Semaphore, oneshot};
 
 use self::{
     disk::Disk,
@@ -108,21 +109,24 @@ struct CacheState {
 }
 
 type Parsed = Arc<dyn Any + Send + Sync>;
-type Outcome = Option<Result<VerifiedRange, Fault>>;
+type Outcome = Result<VerifiedRange, Fault>;
+/// The outcome of a load, for all its readers. A `watch` would wake the concurrent reads of one task
+/// in a random order, which no simulation could repeat.
+type SharedOutcome = Shared<oneshot::Receiver<Outcome>>;
 
 struct InFlight {
     bytes: u64,
-    outcome: watch::Receiver<Outcome>,
+    outcome: SharedOutcome,
 }
 
 /// The load that a look-up waits for after a miss in memory.
 struct PendingLoad {
     /// The position at which the load begins.
     start: u64,
-    outcome: watch::Receiver<Outcome>,
+    outcome: SharedOutcome,
     /// A new load, which is started after the lock is released. `None` if the load was already in
     /// flight.
-    new: Option<(Load, watch::Sender<Outcome>)>,
+    new: Option<(Load, oneshot::Sender<Outcome>)>,
 }
 
 // === impl Chunked ===
@@ -308,7 +312,8 @@ impl Cache {
             return Err(Fault::Unavailable("too many downloads wait".to_owned()));
         }
         let load = plan(state);
-        let (sender, outcome) = watch::channel(None);
+        let (sender, outcome) = oneshot::channel();
+        let outcome = outcome.shared();
         let in_flight = InFlight {
             bytes: load.bytes(),
             outcome: outcome.clone(),
@@ -322,14 +327,13 @@ impl Cache {
         })
     }
 
-    async fn wait(self: &Arc<Self>, mut pending: PendingLoad) -> Result<VerifiedRange, Fault> {
+    async fn wait(self: &Arc<Self>, pending: PendingLoad) -> Result<VerifiedRange, Fault> {
         self.spawn(pending.new);
-        let outcome = pending.outcome.wait_for(Option::is_some).await;
-        let outcome = outcome.ok().and_then(|outcome| outcome.clone());
-        outcome.unwrap_or_else(|| Err(Fault::stopping()))
+        let outcome = pending.outcome.await;
+        outcome.unwrap_or_else(|_| Err(Fault::stopping()))
     }
 
-    fn spawn(self: &Arc<Self>, new: Option<(Load, watch::Sender<Outcome>)>) {
+    fn spawn(self: &Arc<Self>, new: Option<(Load, oneshot::Sender<Outcome>)>) {
         let Some((load, sender)) = new else {
             return;
         };
@@ -337,7 +341,8 @@ impl Cache {
         self.env.spawn("tier download", async move {
             let outcome = cache.load(&load).await;
             cache.finish(&load, &outcome);
-            sender.send_replace(Some(outcome));
+            // The readers may have gone.
+            let _ = sender.send(outcome);
         });
     }
 
