@@ -72,6 +72,12 @@ def connect_packet(
     return packet(0x10, head + block(expiry + properties) + field(client_id) + tail)
 
 
+def _body(found: tuple[int, bytes] | None, kind: int) -> bytes:
+    assert found is not None, f"closed instead of a packet of type {kind}"
+    assert found[0] >> 4 == kind, f"{found[0]:#x} {found[1][:80]!r} instead of a packet of type {kind}"
+    return found[1]
+
+
 class PacketConnection(Transport):
     """One connection on which nothing was sent yet. It reads only when asked to."""
 
@@ -101,10 +107,13 @@ class PacketConnection(Transport):
                 return first[0], self.stream.read(length)
 
     def expect(self, kind: int) -> bytes:
-        found = self.read()
-        assert found is not None, f"closed instead of a packet of type {kind}"
-        assert found[0] >> 4 == kind, f"{found[0]:#x} {found[1][:80]!r} instead of a packet of type {kind}"
-        return found[1]
+        return _body(self.read(), kind)
+
+    def _answer(self, kind: int) -> bytes:
+        """The body of an acknowledgement. MQTT lets a server publish before it, and those packets are read next."""
+        while (found := self._receive()) and found[0] >> 4 == PUBLISH:
+            self._early.append(found)
+        return _body(found, kind)
 
     def ping(self) -> None:
         self.send(packet(0xC0))
@@ -121,7 +130,7 @@ class PacketConnection(Transport):
         self.send(self.publish_packet(topic, payload, qos, 1, retain, properties))
         if qos == 0:
             return 0
-        reason = (self.expect(PUBACK if qos == 1 else PUBREC) + b"\0")[2]
+        reason = (self._answer(PUBACK if qos == 1 else PUBREC) + b"\0")[2]
         if qos == 2 and reason < 0x80:
             self.release([1])
         return reason
@@ -129,21 +138,16 @@ class PacketConnection(Transport):
     def expect_answers(self, kind: int, numbers: Iterable[int]) -> None:
         """Positive acknowledgements, in this order."""
         for number in numbers:
-            assert self.expect(kind) == struct.pack(">H", number)
+            assert self._answer(kind) == struct.pack(">H", number)
 
     def release(self, numbers: Sequence[int]) -> None:
         self.send(b"".join(packet(0x62, struct.pack(">H", number)) for number in numbers))
-        assert sorted(self.expect(PUBCOMP) for _ in numbers) == [struct.pack(">H", number) for number in numbers]
+        assert sorted(self._answer(PUBCOMP) for _ in numbers) == [struct.pack(">H", number) for number in numbers]
 
     def subscribe(self, *filters: str, qos: int = 1) -> list[int]:
         wanted = b"".join(field(each) + bytes([qos]) for each in filters)
         self.send(packet(0x82, b"\0\1" + self.properties() + wanted))
-        # A server may publish before its SUBACK (MQTT 5, section 3.8.4). Those packets are read next.
-        while (found := self._receive()) and found[0] >> 4 == PUBLISH:
-            self._early.append(found)
-        assert found is not None, "closed instead of a SUBACK"
-        assert found[0] >> 4 == SUBACK, f"{found[0]:#x} {found[1][:80]!r} instead of a SUBACK"
-        return list(found[1][-len(filters) :])
+        return list(self._answer(SUBACK)[-len(filters) :])
 
     def unsubscribe(self, *filters: str) -> None:
         self.send(packet(0xA2, b"\0\1" + self.properties() + b"".join(map(field, filters))))
