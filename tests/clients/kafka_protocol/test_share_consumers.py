@@ -158,8 +158,12 @@ def test_a_killed_consumer_releases_its_records_before_the_lock_expires(site, tm
 def test_java_renews_a_lock_for_longer_than_its_duration(site, tmp_path):
     name = queue(site, 2, {LOCK: "4000"})
     with Pool(site.bootstrap, name, tmp_path, NO_POISON, work_ms=6000) as pool:
-        pool.add("java")
-        until(lambda: pool.events("received"), "the worker holds the records", LIMIT_S)
+        worker = pool.add("java")
+        until(
+            lambda: pool.events("received"),
+            lambda: f"the worker holds the records; the lag is {lag(nodes_of(site), name)}\n{worker.log_tail()}",
+            LIMIT_S,
+        )
         with Consumer(site, name) as rival:
 
             def confirmed():
