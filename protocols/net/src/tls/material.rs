@@ -44,7 +44,7 @@ pub(super) struct Material {
     files: TlsFiles,
     identity: Option<Identity>,
     keys: PreSharedKeys,
-    trust: Trust,
+    trust: Vec<CertificateDer<'static>>,
     crls: Crls,
     /// Digests of the identity, the truststore, the CRL and the pre-shared keys as they were last read, good or bad.
     seen: [u64; 4],
@@ -55,13 +55,13 @@ pub(super) struct Material {
 /// The server configurations and revocations that handshakes use.
 pub(super) struct Configs {
     servers: Servers,
-    roots: Arc<RootCertStore>,
     pub(super) revocations: Arc<Revocations>,
     pub(super) trust_digest: Digest,
 }
 
 enum Servers {
     Rustls {
+        roots: Arc<RootCertStore>,
         without_client_certificate: Arc<ServerConfig>,
         /// The configurations for a requested and for a required client certificate. `None` without
         /// a truststore.
@@ -88,12 +88,6 @@ struct Identity {
 enum Served {
     Rustls(Arc<CertifiedKey>),
     Openssl(Certified),
-}
-
-struct Trust {
-    certificates: Vec<CertificateDer<'static>>,
-    /// Empty with OpenSSL.
-    roots: Arc<RootCertStore>,
 }
 
 /// The result of reading one file.
@@ -124,7 +118,7 @@ impl Material {
         let identity = snapshot.identity()?;
         let trust = snapshot.trust()?;
         let material = Self {
-            crls: snapshot.crls(&trust.certificates)?,
+            crls: snapshot.crls(&trust)?,
             keys: snapshot.keys()?,
             seen: snapshot.digests(),
             has_failed: [false; 4],
@@ -141,9 +135,7 @@ impl Material {
     pub(super) fn problems(env: &Env, files: &TlsFiles) -> Vec<TlsError> {
         let snapshot = Snapshot::read(env, files);
         let trust = snapshot.trust();
-        let authorities = trust
-            .as_ref()
-            .map_or(&[][..], |trust| trust.certificates.as_slice());
+        let authorities = trust.as_ref().map_or(&[][..], |trust| trust.as_slice());
         let crls = snapshot.crls(authorities);
         [
             snapshot.identity().err(),
@@ -173,11 +165,7 @@ impl Material {
         // A CRL that was rejected may belong to a CA that has only now arrived.
         let took_crls = (crl || took_trust)
             && self.files.crl.is_some()
-            && replace(
-                &mut self.crls,
-                snapshot.crls(&self.trust.certificates),
-                crl_failed,
-            );
+            && replace(&mut self.crls, snapshot.crls(&self.trust), crl_failed);
         let took_keys =
             keys && snapshot.psk.is_some() && replace(&mut self.keys, snapshot.keys(), keys_failed);
         if took_identity {
@@ -223,7 +211,7 @@ impl Material {
     }
 
     pub(super) fn configs(&self) -> Result<Configs, TlsError> {
-        let truststore = &self.trust.certificates;
+        let truststore = &self.trust;
         let revocations = Arc::new(Revocations::new(self.crls.clone(), truststore));
         let served = self.identity.as_ref().map(|identity| &identity.served);
         let servers = match (&self.files.openssl, served) {
@@ -243,7 +231,6 @@ impl Material {
         };
         Ok(Configs {
             servers,
-            roots: self.trust.roots.clone(),
             revocations,
             trust_digest: trust_digest(truststore, &self.crls.digest),
         })
@@ -254,9 +241,14 @@ impl Material {
         key: &Arc<CertifiedKey>,
         revocations: &Arc<Revocations>,
     ) -> Result<Servers, rustls::Error> {
+        let mut roots = RootCertStore::empty();
+        for ca in self.trust.iter().filter(|ca| !revocations.is_replaced(ca)) {
+            roots.add(ca.clone())?;
+        }
+        let roots = Arc::new(roots);
         let verifying = |is_required| -> Result<_, rustls::Error> {
             let verifier = RevokingVerifier {
-                chains: chain_verifier(&self.trust.roots)?,
+                chains: chain_verifier(&roots)?,
                 revocations: revocations.clone(),
                 is_required,
             };
@@ -264,11 +256,12 @@ impl Material {
         };
         Ok(Servers::Rustls {
             without_client_certificate: self.server_config(key, Arc::new(NoClientAuth))?,
-            with_client_certificate: if self.trust.roots.is_empty() {
+            with_client_certificate: if roots.is_empty() {
                 None
             } else {
                 Some([verifying(false)?, verifying(true)?])
             },
+            roots,
         })
     }
 
@@ -325,22 +318,26 @@ impl Configs {
             }
             (now_s >= validity.not_after.timestamp()).then_some(CertificateError::Expired)
         });
-        let Some(fault) = fault else {
-            return CertificateId::of_chain(chain);
-        };
-        // The provider decides, because another path may avoid an invalid CA, and because the
-        // providers disagree about a certificate's last second.
+        // The provider decides about a fault, because another path may avoid an invalid CA, and
+        // because the providers disagree about a certificate's last second.
         match &self.servers {
-            Servers::Openssl(contexts) => match contexts.find_path(&chain[0], &chain[1..], now_s) {
-                Ok(Some(path)) => CertificateId::of_chain(&path),
-                _ => Err(fault.into()),
-            },
-            Servers::Rustls { .. } => {
-                let now = UnixTime::since_unix_epoch(Duration::from_secs(now_s.unsigned_abs()));
-                let verifier = chain_verifier(&self.roots)?;
-                let outcome = verifier.verify_client_cert(&chain[0], &chain[1..], now);
-                outcome.map_err(|_| fault)?;
-                CertificateId::of_chain(chain)
+            Servers::Openssl(contexts) => {
+                let Some(fault) = fault else {
+                    return CertificateId::of_chain(chain);
+                };
+                match contexts.find_path(&chain[0], &chain[1..], now_s) {
+                    Ok(Some(path)) => CertificateId::of_chain(&path),
+                    _ => Err(fault.into()),
+                }
+            }
+            Servers::Rustls { roots, .. } => {
+                if let Some(fault) = fault {
+                    let now = UnixTime::since_unix_epoch(Duration::from_secs(now_s.unsigned_abs()));
+                    let verifier = chain_verifier(roots)?;
+                    let outcome = verifier.verify_client_cert(&chain[0], &chain[1..], now);
+                    outcome.map_err(|_| fault)?;
+                }
+                self.revocations.with_trusted_issuers(chain)
             }
         }
     }
@@ -351,6 +348,7 @@ impl Configs {
             Servers::Rustls {
                 without_client_certificate,
                 with_client_certificate,
+                ..
             } => (without_client_certificate, with_client_certificate),
         };
         match (client, with) {
@@ -467,9 +465,8 @@ impl Snapshot {
         }
     }
 
-    fn trust(&self) -> Result<Trust, TlsError> {
+    fn trust(&self) -> Result<Vec<CertificateDer<'static>>, TlsError> {
         let mut certificates = Vec::new();
-        let mut roots = RootCertStore::empty();
         if let Some(file) = &self.truststore {
             let password = &self.files.truststore_password;
             certificates =
@@ -482,18 +479,14 @@ impl Snapshot {
                         .map(drop)
                         .map_err(|error| error.to_string())
                 } else {
-                    roots
+                    RootCertStore::empty()
                         .add(certificate.clone())
                         .map_err(|error| error.to_string())
                 };
                 added.map_err(|error| file.error(format!("certificate {number}: {error}")))?;
             }
         }
-        let roots = Arc::new(roots);
-        Ok(Trust {
-            certificates,
-            roots,
-        })
+        Ok(certificates)
     }
 
     fn crls(&self, authorities: &[CertificateDer<'static>]) -> Result<Crls, TlsError> {

@@ -324,10 +324,11 @@ impl TlsShared {
         }
     }
 
-    /// Returns the user and subject of a verified chain, and registers the connection so that a
-    /// later CRL can close it.
+    /// Returns the user and subject of a chain that was verified with `configs`, and registers the
+    /// connection so that a later CRL can close it.
     fn identify(
         &self,
+        configs: &Configs,
         chain: &[CertificateDer<'_>],
     ) -> Result<((String, Box<CertificateSubject>), Registration), rustls::Error> {
         let unparsable = || rustls::Error::from(rustls::CertificateError::BadEncoding);
@@ -336,7 +337,7 @@ impl TlsShared {
         // The chain of a resumed session was verified when the session began. Since then, the
         // chain may have expired, or the clock may have stepped back.
         let now_s = self.env.host_wall_ms() / 1000;
-        let path = self.configs.load().check_validity(chain, now_s)?;
+        let path = configs.check_validity(chain, now_s)?;
         let registration = self.live.register(path);
         // The CRL may have changed during the handshake.
         registration.check(&self.configs.load().revocations)?;
@@ -398,8 +399,7 @@ impl TlsAcceptor {
 
     /// Returns the provider for one handshake. The verifier and the scope of the tickets come from the
     /// same [`Configs`], even during a reload.
-    fn provider(&self) -> Result<Provider, rustls::Error> {
-        let configs = self.tls.0.configs.load();
+    fn provider(&self, configs: &Configs) -> Result<Provider, rustls::Error> {
         let mut provider = configs.provider(self.client_certificate)?;
         if let Provider::Rustls(config) = &mut provider {
             Arc::make_mut(config).ticketer = Arc::new(Ticketer::new(self, &configs.trust_digest));
@@ -410,12 +410,13 @@ impl TlsAcceptor {
     async fn handshake(&self, stream: Box<dyn Stream>) -> io::Result<Secured> {
         let shared = &self.tls.0;
         let invalid = |error| io::Error::new(io::ErrorKind::InvalidData, error);
-        match self.provider().map_err(invalid)? {
+        let configs = shared.configs.load_full();
+        match self.provider(&configs).map_err(invalid)? {
             Provider::Rustls(config) => {
                 let acceptor = tokio_rustls::TlsAcceptor::from(config);
                 let session = acceptor.accept(ReadAhead::new(stream)).await?;
                 let chain = session.get_ref().1.peer_certificates();
-                let identity = chain.map(|chain| shared.identify(chain));
+                let identity = chain.map(|chain| shared.identify(&configs, chain));
                 let (names, registration) = identity.transpose().map_err(invalid)?.unzip();
                 let (user, certificate) = names.unzip();
                 Ok(Secured {
@@ -430,7 +431,7 @@ impl TlsAcceptor {
                     Proof::Nothing => (None, None, None),
                     Proof::PskIdentity(identity) => (Some(identity), None, None),
                     Proof::Chain(chain) => {
-                        let identity = shared.identify(&chain).map_err(invalid)?;
+                        let identity = shared.identify(&configs, &chain).map_err(invalid)?;
                         let ((user, subject), registration) = identity;
                         (Some(user), Some(subject), Some(registration))
                     }

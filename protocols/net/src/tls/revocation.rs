@@ -14,7 +14,11 @@ use std::{
     task::Waker,
 };
 
-use openssl::{error::ErrorStack, pkey::PKey, x509::X509Crl};
+use openssl::{
+    error::ErrorStack,
+    pkey::PKey,
+    x509::{X509, X509Crl},
+};
 use parking_lot::Mutex;
 use ring::digest::Digest;
 use rustls::{
@@ -38,7 +42,7 @@ type Name = Box<[u8]>;
 type Serial = Box<[u8]>;
 
 /// The issuer and serial number by which a CRL identifies a certificate.
-#[derive(Debug)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct CertificateId {
     issuer: Name,
     serial: Serial,
@@ -58,6 +62,10 @@ pub(super) struct Revocations {
     crls: Crls,
     /// Revoked CAs that are in the truststore themselves, so that clients need not present them.
     anchors: HashSet<Name>,
+    /// The DER of the truststore's revoked CAs whose name a valid CA may have too.
+    replaced: Vec<Box<[u8]>>,
+    /// The truststore's valid CAs, by subject.
+    valid: HashMap<Name, Vec<CertificateId>>,
 }
 
 /// Verifies a client's chain, and then that nothing in it is revoked.
@@ -129,6 +137,16 @@ fn parse_cas<'a>(truststore: &'a [CertificateDer<'_>]) -> Vec<X509Certificate<'a
         .iter()
         .filter_map(|der| parse_x509_certificate(der).ok());
     parsed.map(|(_, certificate)| certificate).collect()
+}
+
+fn is_issued_by_any(certificate: &X509Certificate<'_>, cas: &[X509Certificate<'_>]) -> bool {
+    let has_signed = |ca: &X509Certificate<'_>| {
+        let key = PKey::public_key_from_der(ca.public_key().raw)?;
+        X509::from_der(certificate.as_raw())?.verify(&key)
+    };
+    cas.iter()
+        .filter(|ca| ca.subject().as_raw() == certificate.issuer().as_raw())
+        .any(|ca| has_signed(ca).unwrap_or(false))
 }
 
 // === impl Crls ===
@@ -227,25 +245,60 @@ fn check_signature(
 
 impl Revocations {
     pub(super) fn new(crls: Crls, truststore: &[CertificateDer<'_>]) -> Self {
-        let cas = parse_cas(truststore);
+        let mut valid = parse_cas(truststore);
+        let mut revoked = Vec::new();
         let mut revocations = Self {
             crls,
             anchors: HashSet::new(),
+            replaced: Vec::new(),
+            valid: HashMap::new(),
         };
-        // Each round reaches one level further down. A CA that was reissued under the same name
-        // stays valid.
-        loop {
-            let is_revoked =
-                |ca: &&X509Certificate<'_>| revocations.contains(&CertificateId::of(ca));
-            let (revoked, valid): (Vec<_>, Vec<_>) = cas.iter().partition(is_revoked);
-            let names = revoked.iter().map(|ca| ca.subject().as_raw());
-            let names = names.filter(|name| valid.iter().all(|ca| ca.subject().as_raw() != *name));
-            let anchors: HashSet<Name> = names.map(Name::from).collect();
-            if anchors.len() == revocations.anchors.len() {
-                return revocations;
+        while let Some(at) = valid.iter().position(|ca| {
+            revocations.contains(&CertificateId::of(ca))
+                || (is_issued_by_any(ca, &revoked) && !is_issued_by_any(ca, &valid))
+        }) {
+            let ca = valid.swap_remove(at);
+            let name = ca.subject().as_raw();
+            // A CA below a replaced one keeps its name, because the replacement may reissue it.
+            if revocations.contains(&CertificateId::of(&ca))
+                && valid.iter().all(|other| other.subject().as_raw() != name)
+            {
+                revocations.anchors.insert(name.into());
             }
-            revocations.anchors = anchors;
+            revoked.push(ca);
         }
+        revoked.retain(|ca| !revocations.anchors.contains(ca.subject().as_raw()));
+        revocations.replaced = revoked.iter().map(|ca| ca.as_raw().into()).collect();
+        for ca in &valid {
+            let namesakes = revocations.valid.entry(ca.subject().as_raw().into());
+            namesakes.or_default().push(CertificateId::of(ca));
+        }
+        revocations
+    }
+
+    /// Whether `ca` is revoked although its name may still be valid. Only a signature tells its
+    /// clients from those of its replacement, so rustls must not have it as a root.
+    pub(super) fn is_replaced(&self, ca: &CertificateDer<'_>) -> bool {
+        self.replaced.iter().any(|der| **der == **ca)
+    }
+
+    /// Returns the ids of a chain that a client has presented, and of the truststore's valid CAs
+    /// that may be above it. rustls does not tell which of the CAs with one name it has used.
+    pub(super) fn with_trusted_issuers(
+        &self,
+        chain: &[CertificateDer<'_>],
+    ) -> Result<Box<[CertificateId]>, Error> {
+        let mut ids = CertificateId::of_chain(chain)?.into_vec();
+        let mut at = 0;
+        while let Some(id) = ids.get(at) {
+            for issuer in self.valid.get(&id.issuer).into_iter().flatten() {
+                if !ids.contains(issuer) {
+                    ids.push(issuer.clone());
+                }
+            }
+            at += 1;
+        }
+        Ok(ids.into())
     }
 
     fn contains(&self, id: &CertificateId) -> bool {

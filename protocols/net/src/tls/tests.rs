@@ -1,3 +1,4 @@
+mod replaced_ca;
 mod resumption;
 
 use std::{io::IoSlice, net::SocketAddr};
@@ -384,7 +385,7 @@ async fn the_chain_of_a_resumed_session_ends_with_a_ca_that_it_depends_on() {
         for (issuer, holds) in [(&old, false), (&world.ca, true)] {
             let presented = issue(issuer, "alice", 8).0 + &old.pem();
             let chain = pem::certificates(presented.as_bytes()).expect("a chain");
-            assert_eq!(tls.0.identify(&chain).is_ok(), holds);
+            assert_eq!(tls.0.identify(&tls.0.configs.load(), &chain).is_ok(), holds);
         }
     }
 }

@@ -280,6 +280,33 @@ async fn openssl_resumes_through_a_reissued_ca_only_if_a_full_handshake_accepts_
     }
 }
 
+/// A CA's certificate is public, so any client could present the reissued one in a full handshake.
+#[tokio::test]
+async fn openssl_resumes_through_the_ca_of_another_client_only_if_it_has_the_same_key() {
+    for (has_same_key, expected) in [(true, None), (false, Some("expired"))] {
+        let (world, clock) = world_with_uptime();
+        let (mut old, old_key) = params("middle", 7);
+        let (mut new, mut new_key) = params("middle", 9);
+        old.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        new.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        old.not_after = date_time_ymd(2100, 1, 1);
+        if has_same_key {
+            new_key = KeyPair::from_pem(&old_key.serialize_pem()).expect("a key");
+        }
+        let [alice, bob] =
+            [(old, old_key, "alice"), (new, new_key, "bob")].map(|(ca, key, name)| {
+                let ca = Authority::signed_by(ca, key, &world.ca).expect("a CA");
+                world.client(&TLS13, Some(&(keystore(&ca, name, 8) + &ca.pem())))
+            });
+        let tls = openssl_node(&world).await;
+        assert_eq!(visit(&tls, &alice).await, Full);
+        assert_eq!(rejection_reason(&tls, &bob).await, None);
+
+        *clock.year.lock() = 2101;
+        assert_eq!(rejection_reason(&tls, &alice).await, expected);
+    }
+}
+
 #[tokio::test]
 async fn openssl_resumes_no_session_under_another_rule_or_truststore() {
     for version in [&TLS12, &TLS13] {
