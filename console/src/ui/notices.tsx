@@ -1,5 +1,5 @@
 import type { ComponentChildren } from "preact";
-import { useEffect, useRef } from "preact/hooks";
+import { useRef } from "preact/hooks";
 
 import { isDenial, session } from "../api/client";
 import type { Unreachable } from "../api/types";
@@ -99,12 +99,15 @@ export function Copyable({ text }: { text: string }) {
 
 export const toast = new Store<ComponentChildren>(null);
 
+// The timer restarts with each toast. An effect would run only after the next paint, and never for a repeated text.
+let toastTimer: number | undefined;
+toast.listeners.add((content) => {
+  clearTimeout(toastTimer);
+  if (content) toastTimer = setTimeout(() => toast.set(null), TOAST_MS);
+});
+
 export function Toast() {
   const content = useStore(toast);
-  useEffect(() => {
-    const timer = setTimeout(() => toast.set(null), TOAST_MS);
-    return () => clearTimeout(timer);
-  }, [content]);
   return (
     <div class="toasts" role="status">
       {content && <div class="toast">{content}</div>}

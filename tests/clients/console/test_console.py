@@ -25,6 +25,24 @@ def produce(broker, topic, count, first=0):
     Api(broker).post("/records/produce", topic=topic, records=records)
 
 
+def test_each_toast_stays_for_six_seconds(visit, broker):
+    console = visit(broker)
+    # The real clipboard answers at an unknown time.
+    console.page.add_init_script("navigator.clipboard.writeText = async () => {}")
+    clock, toast = console.page.clock, console.page.locator(".toast")
+    clock.install(time=0)
+    console.open("/bans")
+    console.settle()
+    clock.pause_at(3_600)
+    for _ in range(2):
+        console.press("Copy")
+        expect(toast).to_have_text("Copied.")
+        clock.run_for(5_000)
+        expect(toast).to_have_text("Copied.")
+    clock.run_for(1_000)
+    expect(toast).to_have_count(0)
+
+
 def test_empty_pages_say_what_to_try(visit, make_broker):
     node = make_broker("console-empty")
     console = visit(node, permissions=["clipboard-read", "clipboard-write"])
