@@ -217,6 +217,8 @@ async fn session_goes_with_its_client_from_node_to_node() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn session_that_moves_while_online_is_stored_once_by_each_node() {
     let cluster = Box::pin(Cluster::start()).await;
+    // A new cluster's partition may have one replica, whose node claims a session only when it moves.
+    let _unclaimed = cluster.connect(3, "s", 600).await;
     let _first = cluster.connect(1, "s", 600).await;
     let sessions = &cluster.connections(2).sessions;
     let part = sessions.owners.part_of("s");
