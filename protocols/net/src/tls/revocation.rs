@@ -276,8 +276,8 @@ impl Revocations {
         revocations
     }
 
-    /// Whether `ca` is revoked although its name may still be valid. Only a signature tells its
-    /// clients from those of its replacement, so rustls must not have it as a root.
+    /// Whether `ca` is revoked although its name may still be valid. Only a signature tells the
+    /// clients of two CAs with one name apart, so such a CA must not be a root for rustls.
     pub(super) fn is_replaced(&self, ca: &CertificateDer<'_>) -> bool {
         self.replaced.iter().any(|der| **der == **ca)
     }

@@ -65,7 +65,10 @@ async fn a_revoked_ca_loses_its_connections_even_if_it_is_replaced_or_removed() 
             world.write("ca.pem", world.ca.pem() + &others);
             world.write("crl.pem", crl(&world.ca, &[7]));
             world.reload(&tls).await;
-            let error = server.stream.write_u8(0).await.expect_err("revoked");
+            let read = world
+                .env
+                .timeout(Duration::from_secs(30), server.stream.read_u8());
+            let error = read.await.expect("closed").expect_err("revoked");
             assert_eq!(error.kind(), io::ErrorKind::ConnectionAborted);
         }
     }
