@@ -165,7 +165,8 @@ impl Material {
         // A CRL that was rejected may belong to a CA that has only now arrived.
         let took_crls = (crl || took_trust)
             && self.files.crl.is_some()
-            && replace(&mut self.crls, snapshot.crls(&self.trust), crl_failed);
+            && (replace(&mut self.crls, snapshot.crls(&self.trust), crl_failed)
+                || snapshot.add_good_crls(&mut self.crls, &self.trust));
         let took_keys =
             keys && snapshot.psk.is_some() && replace(&mut self.keys, snapshot.keys(), keys_failed);
         if took_identity {
@@ -494,6 +495,23 @@ impl Snapshot {
             Some(file) => file.parse(|bytes| Crls::parse(&pem::crls(bytes)?, authorities)),
             None => Ok(Crls::default()),
         }
+    }
+
+    /// Adds the good lists of a rejected CRL file to `crls`, so that one bad list holds back no
+    /// other revocation. Returns whether the file has a good list.
+    fn add_good_crls(&self, crls: &mut Crls, authorities: &[CertificateDer<'static>]) -> bool {
+        let lists = self
+            .crl
+            .as_ref()
+            .and_then(|file| file.parse(pem::crls).ok());
+        let mut has_good_list = false;
+        for list in lists.unwrap_or_default() {
+            if let Ok(good) = Crls::parse(&[list], authorities) {
+                crls.extend(&good);
+                has_good_list = true;
+            }
+        }
+        has_good_list
     }
 }
 

@@ -180,6 +180,18 @@ impl Crls {
         })
     }
 
+    /// Adds the entries of `other` to these.
+    pub(super) fn extend(&mut self, other: &Self) {
+        let revoked = Arc::make_mut(&mut self.revoked);
+        for (issuer, serials) in &*other.revoked {
+            let known = revoked.entry(issuer.clone()).or_default();
+            if !serials.is_subset(known) {
+                known.extend(serials.iter().cloned());
+                self.digest = digest_of_set(&[self.digest, other.digest]);
+            }
+        }
+    }
+
     fn contains(&self, id: &CertificateId) -> bool {
         self.revoked
             .get(&id.issuer)

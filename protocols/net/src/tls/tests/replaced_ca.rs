@@ -75,6 +75,28 @@ async fn a_revoked_ca_loses_its_connections_even_if_it_is_replaced_or_removed() 
 }
 
 #[tokio::test]
+async fn the_stale_list_of_a_replaced_ca_does_not_hold_back_the_other_lists() {
+    for openssl in [None, Some(OpensslOptions::default())] {
+        let world = World::new();
+        let [old, new] = [7, 8].map(|serial| authority("middle", serial, Some(&world.ca)));
+        world.write("ca.pem", world.ca.pem() + &new.pem());
+        world.write("crl.pem", crl(&world.ca, &[3]));
+        let files = TlsFiles { openssl, ..files() };
+        let tls = world.start(files).await.expect("good files");
+        let [alice, bob] = [("alice", 3), ("bob", 4)]
+            .map(|(name, serial)| world.client(&TLS13, Some(&keystore(&world.ca, name, serial))));
+        assert!(is_admitted(&tls, &bob).await);
+
+        world.write("crl.pem", crl(&old, &[20]) + &crl(&world.ca, &[4]));
+        world.reload(&tls).await;
+        assert!(!is_admitted(&tls, &bob).await);
+        // A rejected file lifts no revocation, and its bad list revokes nothing.
+        assert!(!is_admitted(&tls, &alice).await);
+        assert!(is_admitted(&tls, &client_of(&world, &new)).await);
+    }
+}
+
+#[tokio::test]
 async fn a_client_may_present_a_lower_ca_that_the_replacement_has_reissued() {
     let world = World::new();
     let [old, new] = [7, 8].map(|serial| authority("middle", serial, Some(&world.ca)));
