@@ -26,8 +26,10 @@ impl FeatureLevel {
     pub const V4: Self = Self(4);
     /// Release 0.5.0: metadata format 7 and the rest of that list.
     pub const V5: Self = Self(5);
+    /// Release 0.6.0: metadata format 8 and the rest of that list.
+    pub const V6: Self = Self(6);
     /// The highest level that this build supports.
-    pub const LATEST: Self = Self::V5;
+    pub const LATEST: Self = Self::V6;
 
     /// The format number of this level's metadata commands and snapshots.
     pub(crate) const fn metadata_format(self) -> u16 {
