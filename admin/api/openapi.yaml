@@ -2656,11 +2656,13 @@ components:
       required: [acls]
       properties: {acls: {type: array, items: {$ref: '#/components/schemas/NewRule'}}}
     RulesAdded:
-      description: '`closed_topics` has, by principal, the Kafka topics that the filter Denies close; `*` is all.'
+      description: '`closed_topics` has, by principal, the Kafka topics that the filter Denies close; `*` is all.
+        `withheld_metrics` has the topics of decoded Sparkplug metrics that the Denies reach, if there are any.'
       type: object
       required: [added, existing, closed_topics]
       properties: {added: {type: integer}, existing: {type: integer},
-        closed_topics: {type: object, additionalProperties: {type: array, items: {type: string}}}}
+        closed_topics: {type: object, additionalProperties: {type: array, items: {type: string}}},
+        withheld_metrics: {type: object, additionalProperties: {type: array, items: {type: string}}}}
     RulesRemoved:
       type: object
       required: [removed]

@@ -209,8 +209,9 @@ section! {
         /// The maximum number of Sparkplug certificates.
         "mqtt.sparkplug.max.certificates" => sparkplug_certificates_max: usize = 200_000, Int,
             int_from(0);
-        /// The Kafka topic that gets each Sparkplug metric as a JSON record; empty: none. Its readers
-        /// see all edge nodes, whatever the rules on `spBv1.0` say. Set the same value on every node.
+        /// The Kafka topic that gets each Sparkplug metric as a JSON record; empty: none. A Deny of Read
+        /// under `spBv1.0` also applies there, unless an Allow names this topic. Set the same value on
+        /// every node.
         "mqtt.sparkplug.metrics.topic" => sparkplug_metrics_topic: Option<String> = None, String,
             Allowed::Matching(is_metrics_topic, "a topic name that begins with a letter and not with mqtt. or spBv1.0, or empty");
         /// The maximum number of delayed messages that wait in the cluster.

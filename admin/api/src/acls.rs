@@ -89,9 +89,11 @@ pub(super) async fn add(mut call: Call) -> Reply {
     let authorizer = security.authorizer().clone();
     let prepared = call.blocking(move || {
         let acls = parse(body, |acl| Ok(Authorizer::validate_strictly(acl)?))?;
-        Ok::<_, Rejection>((closed_topics(&authorizer, &acls), acls))
+        let closed = by_principal(&acls, |deny| authorizer.topics_closed_by(deny));
+        let withheld = by_principal(&acls, |deny| authorizer.metrics_withheld_by(deny));
+        Ok::<_, Rejection>((closed, withheld, acls))
     });
-    let (closed_topics, acls) = prepared.await??;
+    let (closed_topics, withheld_metrics, acls) = prepared.await??;
     let authorizer = security.authorizer();
     let count = acls.len();
     let added = authorizer.create_acls(&call.caller, acls).await?;
@@ -99,6 +101,7 @@ pub(super) async fn add(mut call: Call) -> Reply {
         added,
         existing: count.saturating_sub(added),
         closed_topics,
+        withheld_metrics,
     }))
 }
 
@@ -185,10 +188,14 @@ fn parse(body: Rules, validate: fn(&Acl) -> Result<(), Rejection>) -> Result<Vec
     Ok(acls.into_iter().collect())
 }
 
-fn closed_topics(authorizer: &Authorizer, acls: &[Acl]) -> BTreeMap<String, Vec<String>> {
+/// Collects the topics that `topics_of` returns for the Denies among `acls`.
+fn by_principal(
+    acls: &[Acl],
+    topics_of: impl Fn(&Acl) -> Vec<String>,
+) -> BTreeMap<String, Vec<String>> {
     let mut closed: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for acl in acls.iter().filter(|acl| acl.permission == Permission::Deny) {
-        let topics = authorizer.topics_closed_by(acl);
+        let topics = topics_of(acl);
         if !topics.is_empty() {
             let of_principal = closed.entry(acl.principal.clone()).or_default();
             of_principal.extend(topics);

@@ -167,6 +167,10 @@ pub struct RulesAdded {
     /// The Kafka topics that the new Deny rules on MQTT filters close to Kafka clients, by
     /// principal. `*` means all topics.
     pub closed_topics: BTreeMap<String, Vec<String>>,
+    /// The topics of decoded Sparkplug metrics in which the new Deny rules withhold metrics, by
+    /// principal.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub withheld_metrics: BTreeMap<String, Vec<String>>,
 }
 
 #[derive(Serialize, Deserialize)]

@@ -101,6 +101,22 @@ pub fn encode_stored(
     (record, (message.qos as u8) << QOS_SHIFT | retain)
 }
 
+/// As [`encode_stored`], for a Sparkplug birth. The record stores the user and the login's rights
+/// even without RETAIN, because the birth's certificate needs them.
+pub fn encode_birth(
+    format: HeaderFormat,
+    birth: Encode<'_>,
+    stored: Stored<'_>,
+) -> (EncodedRecord, u8) {
+    let cleared = if birth.retain { 0 } else { RETAIN_BIT };
+    let retained = Encode {
+        retain: true,
+        ..birth
+    };
+    let (record, attributes) = encode_stored(format, &retained, stored);
+    (record, attributes & !cleared)
+}
+
 /// Appends the record of a message to `records`. Returns its size in bytes.
 pub fn encode_into_as(
     format: HeaderFormat,
@@ -310,7 +326,8 @@ impl<'a> View<'a> {
         Qos2Id::from_header(self.record.headers.last(QOS2_HEADER.as_bytes())?)
     }
 
-    /// The publisher's user, if the record is a retained MQTT publish made while security was on.
+    /// The publisher's user, if the record is a retained MQTT publish or a Sparkplug birth that was
+    /// made while security was on.
     pub fn user(&self) -> Option<User> {
         if !self.is_mqtt {
             return None;

@@ -18,7 +18,7 @@ use mainstem_broker_core::{
     core::leads_since,
 };
 use mainstem_broker_mapping::{Message, MessageProperties, QoS, first_offset};
-use mainstem_broker_mqtt_base::{PublishError, is_readable, partitions_of};
+use mainstem_broker_mqtt_base::{PublishError, is_guarded_certificate, is_readable, partitions_of};
 use mainstem_broker_mqtt_retained::{Retained, RetainedEntry};
 use mainstem_broker_mqtt_routes::Router;
 use mainstem_broker_security::MqttRights;
@@ -356,6 +356,11 @@ impl LinkView {
             };
             Some((page, inbound))
         })
+    }
+
+    /// Whether subscribers get a Kafka producer's record that has this MQTT topic.
+    pub fn takes_produced(&self, mqtt_topic: &str) -> bool {
+        !is_guarded_certificate(&self.core, mqtt_topic)
     }
 
     /// Whether the link's user may read a message, which is stored in the given topic.

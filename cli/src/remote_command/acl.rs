@@ -142,6 +142,14 @@ fn add(
     acls: &[Acl],
 ) -> Result<ExitCode, CommandError> {
     let added: RulesAdded = client.post("/acls/add", &body(acls))?;
+    for (principal, topics) in &added.withheld_metrics {
+        output::warn(&format!(
+            "{} also loses the decoded Sparkplug metrics of the denied messages in {}, and over Kafka \
+             that whole topic, unless an Allow of read names the topic literally",
+            escape::value(principal),
+            output::list(topics)
+        ));
+    }
     output::show(options, &added, |added| {
         let mut summary = format!("added {}", output::counted(added.added, "ACL"));
         if added.existing > 0 {

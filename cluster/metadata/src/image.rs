@@ -18,7 +18,7 @@ mod topic_index;
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use imbl::{OrdMap, Vector};
+use imbl::{OrdMap, OrdSet, Vector};
 use mainstem_record::{BrokerId, Incarnation, Member, Offset, PartitionId, PartitionName, TopicId};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -104,6 +104,8 @@ pub struct Image {
     /// The claim on each backup store: the token that this cluster found in the store, and the
     /// token that replaces it.
     pub backup_claims: Vector<[Uuid; 2]>,
+    /// The topics that hold decoded Sparkplug metrics, to which the Denies on their sources apply.
+    pub sparkplug_metrics: OrdSet<TopicId>,
 }
 
 /// The restore of a backup into this cluster.

@@ -77,6 +77,8 @@ struct Form {
     clock: ClockRecord,
     #[serde(default, skip_serializing_if = "Vector::is_empty")]
     backup_claims: Vector<[uuid::Uuid; 2]>,
+    #[serde(default, skip_serializing_if = "imbl::OrdSet::is_empty")]
+    sparkplug_metrics: imbl::OrdSet<TopicId>,
 }
 
 /// Encodes an image.
@@ -105,6 +107,7 @@ pub(crate) fn encode(image: &Image) -> Result<Vec<u8>, StoreError> {
         schemas: image.schemas.clone(),
         clock: image.clock.clone(),
         backup_claims: image.backup_claims.clone(),
+        sparkplug_metrics: image.sparkplug_metrics.clone(),
         routes: image
             .routes
             .iter()
@@ -168,6 +171,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Image, StoreError> {
         schemas: form.schemas,
         clock: form.clock,
         backup_claims: form.backup_claims,
+        sparkplug_metrics: form.sparkplug_metrics,
         routes,
     })
 }

@@ -185,6 +185,7 @@ impl<'a> Decoder<'a> {
         let is_inbound = marks.publisher() == Some(self.selection.caller.client_id.as_bytes());
         let is_wanted = (self.has_inbound || !is_inbound)
             && topic_of.write(record, &mut self.mqtt_topic)
+            && (is_mqtt || view.takes_produced(&self.mqtt_topic))
             && matches(&self.mqtt_topic);
         if !is_wanted {
             return None;

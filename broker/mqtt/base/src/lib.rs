@@ -13,7 +13,7 @@ pub mod scan;
 mod types;
 
 pub use self::{
-    log::{advanced, is_readable, is_reserved_for_presence, partitions_of},
+    log::{advanced, is_guarded_certificate, is_readable, is_reserved_for_presence, partitions_of},
     types::{Publish, PublishError, Rejection, SubscribeFilter, append_error},
 };
 

@@ -1,7 +1,7 @@
 //! The topics and records of the log as MQTT sees them.
 
 use mainstem_broker_core::Core;
-use mainstem_broker_mapping::{self as mapping, presence};
+use mainstem_broker_mapping::{self as mapping, presence, sparkplug};
 use mainstem_log::{Chunk, ReadError};
 use mainstem_metadata::Topic;
 use mainstem_record::{Offset, PartitionId, PartitionIndex};
@@ -24,6 +24,14 @@ pub fn is_readable(core: &Core, topic: &Topic) -> bool {
 #[inline]
 pub fn is_reserved_for_presence(core: &Core, name: &str) -> bool {
     presence::is_name(name) && core.wants_presence() && core.image().presence_topic().is_some()
+}
+
+/// Whether an MQTT topic is that of a Sparkplug certificate, and only the publishers of the birth may
+/// write there. No Kafka producer's record counts for such a topic, because it names no user whose
+/// rights could be checked.
+#[inline]
+pub fn is_guarded_certificate(core: &Core, name: &str) -> bool {
+    sparkplug::birth_of(name).is_some() && core.config.security.enable
 }
 
 /// Returns the chunk of a read that began at `from`, and whether the chunk's range is corrupt.

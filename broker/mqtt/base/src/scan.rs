@@ -15,7 +15,7 @@ use mainstem_record::{
 
 use crate::{
     drops::{DropMetrics, Dropped},
-    is_reserved_for_presence,
+    is_guarded_certificate, is_reserved_for_presence,
 };
 
 /// Payloads up to this size share a block of memory, which holds at most `PAYLOADS_PER_BLOCK_MAX`
@@ -271,6 +271,7 @@ fn scan_batch(
         // A client may have published under `$presence` while presence was off.
         if !topic_of.write(&record, topic)
             || (is_mqtt && is_reserved_for_presence(scan.core, topic))
+            || (!is_mqtt && is_guarded_certificate(scan.core, topic))
         {
             counts.skipped += 1;
             continue;

@@ -4,14 +4,20 @@
 //! partition's mark covers the birth, and a crash cannot separate it from its certificate. The
 //! certificate is an entry under `$sparkplug/certificates/` that has the place of the birth. A birth
 //! that gets no certificate deletes the former one, whose aliases may be wrong by now.
+//!
+//! In the index, a client's retained message at a certificate's topic wins over the certificate. With
+//! security, the later of the two must win instead. The leaders see to that when they write entries,
+//! so that the index stays the same on the nodes of every release.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
 };
 
-use mainstem_broker_mapping::{QoS, sparkplug};
-use mainstem_broker_mqtt_base::{PublishError, drops::Dropped, scan::Scanned};
+use mainstem_broker_mapping::{Author, QoS, sparkplug};
+use mainstem_broker_mqtt_base::{
+    PublishError, drops::Dropped, is_guarded_certificate, scan::Scanned,
+};
 use mainstem_metadata::FeatureLevel;
 use mainstem_record::{Offset, PartitionId, TimestampMs};
 use parking_lot::Mutex;
@@ -32,16 +38,29 @@ pub(super) struct NewCertificates {
     added: Notify,
 }
 
-/// Returns the certificate of a birth, which has no location yet.
-pub(super) fn certificate_of(partition: PartitionId, birth: &Scanned<'_>) -> RetainedEntry {
+/// Returns the certificate of a birth, which has no location yet. From feature level 6, the
+/// certificate names the birth's publisher if the record does.
+pub(super) fn certificate_of(
+    partition: PartitionId,
+    birth: &Scanned<'_>,
+    level: FeatureLevel,
+) -> RetainedEntry {
+    let user = birth.view.user().filter(|_| level >= FeatureLevel::V6);
+    let client_id = birth.view.publisher().filter(|_| user.is_some());
+    let publisher = Arc::<str>::from(String::from_utf8_lossy(client_id.unwrap_or_default()));
     let mut message = birth.message("");
     message.topic = sparkplug::certificate_of(birth.topic);
     message.qos = QoS::AtMostOnce;
     message.is_certificate = true;
+    message.author = user.map(|user| {
+        let mut author = Author::new(user, publisher.clone());
+        author.login_rights = birth.view.login_rights().map(Arc::new);
+        Box::new(author)
+    });
     RetainedEntry {
         topic: message.topic.as_str().into(),
         message: Arc::new(message),
-        publisher: "".into(),
+        publisher,
         partition,
         offset: birth.offset,
         timestamp: birth.timestamp,
@@ -78,6 +97,14 @@ impl Retained {
         place
             .is_certificate
             .then_some((place.partition, place.timestamp))
+    }
+
+    /// Whether a client's message at `place` is older than the certificate that has its `topic`, and
+    /// must therefore get no entry. A scan after a crash finds such messages again.
+    pub(super) fn precedes_certificate(&self, topic: &str, place: Place) -> bool {
+        is_guarded_certificate(&self.core, topic)
+            && (self.index.read().get(topic))
+                .is_some_and(|slot| slot.place.is_certificate && !place.is_after(&slot.place))
     }
 
     /// Whether `entry` is still the message of its topic.
@@ -138,12 +165,24 @@ impl Retained {
                 entry = Entry::deletion(entry.place);
             }
             let index = self.index.read();
-            let is_present = index.contains(topic);
-            let is_superseded = |latest| !replaces(&entry, &latest, is_present);
+            let mut present = index.get(topic).map(|slot| slot.place);
+            // A scan after a crash must not attach a kept certificate to its removed user again.
+            let is_stored = present == Some(entry.place) && !entry.is_deletion();
             let store_index = self.store.index_of(topic);
-            if index.latest(topic).is_some_and(is_superseded)
-                || self.store.check(store_index).is_err()
-            {
+            if is_stored || self.store.check(store_index).is_err() {
+                continue;
+            }
+            let of_client = present.take_if(|known| {
+                !known.is_certificate
+                    && !entry.is_deletion()
+                    && entry.place.is_after(known)
+                    && is_guarded_certificate(&self.core, topic)
+            });
+            let is_present = present.is_some();
+            let is_superseded = |latest| !replaces(&entry, &latest, is_present);
+            if let Some(place) = of_client {
+                writes.push(store_index, Entry::deletion(place.removal()).records(topic));
+            } else if index.latest(topic).is_some_and(is_superseded) {
                 continue;
             }
             if !is_present && !entry.is_deletion() {

@@ -12,6 +12,7 @@ use mainstem_broker_mapping as mapping;
 use mainstem_broker_mqtt_base::{
     PublishError, advanced,
     drops::Dropped,
+    is_guarded_certificate,
     limits::{FOLLOW_READ_BYTES, RETRY_PAUSE, STORED_PACKET_BYTES_MAX},
     scan::{Scan, Scanned, inspect},
 };
@@ -358,6 +359,7 @@ impl Retained {
         pass: Pass,
         mut latest: Latest,
     ) -> Result<Written, PublishError> {
+        latest.retain(|topic, derived| !self.precedes_certificate(topic, derived.place));
         self.drop_superseded(id, &mut latest).await?;
         let _reservations = match pass {
             Pass::Flagged => Vec::new(),
@@ -402,8 +404,11 @@ impl Retained {
         let skipped = inspect(&how, chunk, from, &mut String::new(), |scanned| {
             // A record whose key cannot be part of an MQTT topic gets the name of the Kafka topic.
             let is_keyed = scanned.view.has_key() && scanned.topic != topic.name;
-            let is_retained = scanned.view.retain()
-                || (pass != Pass::Flagged && is_keyed && !scanned.view.is_historical());
+            let is_last_value = pass != Pass::Flagged
+                && is_keyed
+                && !scanned.view.is_historical()
+                && !is_guarded_certificate(&self.core, scanned.topic);
+            let is_retained = scanned.view.retain() || is_last_value;
             let is_birth = pass == Pass::Flagged && self.certifies(scanned.topic);
             if !is_retained && !is_birth {
                 return ControlFlow::Continue(());
@@ -417,7 +422,7 @@ impl Retained {
                 return ControlFlow::Break(());
             }
             if is_birth {
-                let certificate = certificate_of(id, scanned);
+                let certificate = certificate_of(id, scanned, image.feature_level);
                 bytes += certificate.message.queued_bytes();
                 births.insert(certificate.topic.clone(), certificate);
             }
@@ -465,7 +470,8 @@ impl Retained {
                 qos: message.qos,
                 properties: message.properties,
                 payload: &message.payload,
-                user: scanned.view.user(),
+                // A birth without RETAIN names its user only for the certificate.
+                user: scanned.view.user().filter(|_| message.retain),
                 login_rights: scanned.view.login_rights().map(Arc::new),
             }
         };

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use mainstem_broker_core::{Caller, query::common::Error};
 use mainstem_broker_mapping::{self as mapping, Source, TopicOf, View, topic};
-use mainstem_broker_mqtt_base::{is_readable, is_reserved_for_presence};
+use mainstem_broker_mqtt_base::{is_guarded_certificate, is_readable, is_reserved_for_presence};
 use mainstem_broker_security::MqttRights;
 use mainstem_env::BoxFuture;
 use mainstem_log::Chunk;
@@ -95,6 +95,7 @@ impl Lens {
         };
         topic_of.write(record, name)
             && !(is_mqtt && is_reserved_for_presence(&self.parts.core, name))
+            && (is_mqtt || !is_guarded_certificate(&self.parts.core, name))
             && !(self.rights.is_some() && mapping::is_misrouted(&self.image, name, &topic.name))
     }
 

@@ -226,10 +226,9 @@ impl MqttAdmin {
         if let Some(rules) = &parts.rules {
             let rights = rules.compile(caller);
             let image = parts.core.image();
-            let birth =
-                sparkplug::birth_of(name).zip(image.topic_by_id(certificate.partition.topic));
-            let may_write =
-                birth.is_some_and(|(birth, stored_in)| rights.may_write(birth, &stored_in.name));
+            let may_write = sparkplug::birth_of(name).is_some_and(|birth| {
+                rights.may_write(birth, parts.router.planned_route(&image, birth))
+            });
             if !may_write || rights.denies(Operation::Write, name) {
                 rules.audit_denial(caller, "write", name);
                 let principal = &caller.principal;

@@ -26,7 +26,9 @@ use mainstem_broker_core::{
     },
 };
 use mainstem_broker_mapping::HeaderFormat;
-use mainstem_broker_mapping::{Encode, RecordKey, User, UserId, encode_stored, topic};
+use mainstem_broker_mapping::{
+    Encode, RecordKey, User, UserId, encode_birth, encode_stored, sparkplug, topic,
+};
 use mainstem_broker_mqtt_base::{
     Publish, PublishError, Rejection, append_error, is_reserved_for_presence,
 };
@@ -395,7 +397,7 @@ impl Publisher {
                 .retained
                 .admit(&mut publish, client_id, sender.must_keep_retain);
             let candidate = admitted.await?.filter(|_| !destination.is_dead_letter());
-            let rights = rights.filter(|_| publish.retain);
+            let rights = rights.filter(|_| candidate.is_some());
             let note = rights.and_then(|rights| rights.retained_note(&publish.topic, kind));
             let author = PublishAuthor {
                 client_id,
@@ -540,6 +542,16 @@ impl Publisher {
         format
     }
 
+    /// Whether a publish is a Sparkplug birth whose record must name the user for the certificate.
+    #[inline]
+    fn names_user_of_birth(&self, mqtt_topic: &str, destination: &Destination) -> bool {
+        self.rules.is_some()
+            && sparkplug::is_birth(mqtt_topic)
+            && self.core.config.mqtt.sparkplug_certificates
+            && !destination.is_dead_letter()
+            && self.core.image().feature_level >= FeatureLevel::V6
+    }
+
     /// Encodes a publish as an append. Fails if the record is too large for the topic.
     pub(crate) fn append_of(
         &self,
@@ -549,24 +561,26 @@ impl Publisher {
         qos2: Option<Qos2Id>,
         ack: Ack,
     ) -> Result<Append, PublishError> {
-        let (record, attributes) = encode_stored(
-            self.header_format(),
-            &Encode {
-                key: destination.key(&publish.topic),
-                payload: &publish.payload,
-                qos: publish.qos,
-                retain: publish.retain,
-                properties: &publish.properties,
-                client_id: author.client_id,
-                user: self
-                    .rules
-                    .as_ref()
-                    .map(|rules| rules.author_of(author.user)),
-                login_rights: author.login_rights,
-                qos2,
-            },
-            destination.stored(),
-        );
+        let message = Encode {
+            key: destination.key(&publish.topic),
+            payload: &publish.payload,
+            qos: publish.qos,
+            retain: publish.retain,
+            properties: &publish.properties,
+            client_id: author.client_id,
+            user: self
+                .rules
+                .as_ref()
+                .map(|rules| rules.author_of(author.user)),
+            login_rights: author.login_rights,
+            qos2,
+        };
+        let format = self.header_format();
+        let (record, attributes) = if self.names_user_of_birth(&publish.topic, destination) {
+            encode_birth(format, message, destination.stored())
+        } else {
+            encode_stored(format, &message, destination.stored())
+        };
         if !destination.takes(record.size_bytes()) {
             return Err(Rejection::TooLarge.into());
         }

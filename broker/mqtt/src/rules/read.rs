@@ -224,11 +224,14 @@ impl Rules {
         !self.is_authorized(&entry.message, store.name(&self.core, &entry.message))
     }
 
-    /// Whether the publisher of a retained message may still write the topic. Other messages, and
-    /// messages that were retained without security, name no publisher and always pass.
+    /// Whether the publisher of a retained message may still write the topic, which for a
+    /// certificate is the topic of its birth. Other messages, and messages that were retained without
+    /// security, name no publisher and always pass.
     fn is_authorized(&self, message: &Message, stored_in: Option<&str>) -> bool {
         message.author.as_ref().is_none_or(|author| {
-            stored_in.is_some_and(|stored_in| self.may_retain(author, &message.topic, stored_in))
+            let birth = sparkplug::birth_of(&message.topic).filter(|_| message.is_certificate);
+            let topic = birth.unwrap_or(&message.topic);
+            stored_in.is_some_and(|stored_in| self.may_retain(author, topic, stored_in))
         })
     }
 }

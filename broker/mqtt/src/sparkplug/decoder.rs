@@ -161,6 +161,11 @@ impl DecoderTerm<'_> {
         sources: &mut BTreeMap<PartitionId, SourceState>,
     ) -> Result<(), ErrorCode> {
         let parts = &self.decoder.parts;
+        // An idle plant's metrics may date from before feature level 6.
+        let output = parts.core.image().topic(&self.decoder.output).cloned();
+        if let Some(output) = output {
+            self.output.mark(&output).await?;
+        }
         for id in self.decoder.partitions() {
             sources.entry(id).or_default();
         }

@@ -12,7 +12,7 @@ use mainstem_broker_mapping::{
 };
 use mainstem_env::metric;
 use mainstem_log::{Ack, Append};
-use mainstem_metadata::{Topic, TopicOrigin};
+use mainstem_metadata::{Command, FeatureLevel, Topic, TopicOrigin};
 use mainstem_record::{EncodedRecord, PartitionId, PartitionIndex, TimestampMs};
 use mainstem_sparkplug::{Error, Reading};
 use prometheus::IntCounter;
@@ -121,6 +121,7 @@ impl<'a> Output<'a> {
             return Ok(());
         }
         let topic = self.topic().await?;
+        self.mark(&topic).await?;
         let now = TimestampMs(self.core.env.wall_ms());
         let mut batches = BTreeMap::<PartitionIndex, Vec<_>>::new();
         for (key, record) in &self.waiting {
@@ -151,6 +152,18 @@ impl<'a> Output<'a> {
         self.waiting.clear();
         self.bytes = 0;
         Ok(())
+    }
+
+    /// Records in the metadata that `topic` holds metrics. The Denies on their sources then also
+    /// apply on nodes that lack `mqtt.sparkplug.metrics.topic`, and after that key has changed.
+    pub(super) async fn mark(&self, topic: &Topic) -> Result<(), ErrorCode> {
+        let image = self.core.image();
+        if image.feature_level < FeatureLevel::V6 || image.sparkplug_metrics.contains(&topic.id) {
+            return Ok(());
+        }
+        let command = Command::MarkSparkplugMetrics { topic: topic.id };
+        let marked = self.core.metadata.propose(command).await;
+        marked.map(drop).map_err(|_| ErrorCode::LeaderNotAvailable)
     }
 
     /// Returns the topic. A missing one is created like the topic of a route.

@@ -179,14 +179,7 @@ impl Authorizer {
 
     /// The Kafka topic that a publish goes to.
     fn stored_in(&self, name: &str) -> String {
-        let (level, _) = topic::split_first_level(name);
-        let routing = self.0.state.load().routing.clone();
-        match routing.routes.find(name) {
-            _ if routing.is_presence(name) => mainstem_metadata::PRESENCE_TOPIC.to_owned(),
-            Some(route) => route.topic.clone(),
-            None if routing.placement(level).publishes_overflow() => OVERFLOW_TOPIC.to_owned(),
-            None => level.to_owned(),
-        }
+        self.0.state.load().routing.stored_in(name).to_owned()
     }
 
     /// The MQTT access of the Kafka topic `name`. `None` if the topic does not exist.

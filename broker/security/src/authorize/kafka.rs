@@ -69,6 +69,14 @@ impl Rights {
                 return verdict;
             }
         }
+        if is_topic
+            && operation == Operation::Read
+            && routing.metrics_topics.iter().any(|topic| topic == name)
+            && !self.reads_by_name(name)
+            && let Some(denial) = self.source_denial(routing)
+        {
+            return denial;
+        }
         Verdict::of(self.on(Allow, operation, kind, name))
     }
 

@@ -32,6 +32,8 @@ pub(super) struct List(Box<[Entry]>);
 struct Entry {
     is_allow: bool,
     is_exact: bool,
+    /// True if the rule's first level has neither a wildcard nor a placeholder.
+    has_literal_level: bool,
     publishes: u8,
     subscriptions: u8,
     /// `None` matches every topic, including topics that begin with `$`.
@@ -131,6 +133,7 @@ impl Entry {
         Self {
             is_allow,
             is_exact: false,
+            has_literal_level: false,
             publishes: PublishKind::UNKNOWN.0,
             subscriptions: ANY_QOS,
             filter: None,
@@ -144,9 +147,11 @@ impl Entry {
             Some(true) => rule.qos << RETAINED_SHIFT,
             None => rule.qos | rule.qos << RETAINED_SHIFT,
         };
+        let (level, _) = topic::split_first_level(&rule.topic);
         Self {
             is_allow: rule.is_allow,
             is_exact: rule.is_exact,
+            has_literal_level: !filter::is_wildcard(level) && !level.contains("${"),
             publishes: if rule.on_publish { publishes } else { 0 },
             subscriptions: if rule.on_subscribe { rule.qos } else { 0 },
             filter: Some(rule.topic.as_str().into()),
@@ -290,6 +295,16 @@ impl List {
             } else {
                 entry.touches(asked)
             }
+        })
+    }
+
+    /// Whether an allow of subscriptions covers `asked`, and spells out the first level.
+    pub(super) fn reads_by_name(&self, asked: &str) -> bool {
+        self.0.iter().any(|entry| {
+            entry.is_allow
+                && entry.has_literal_level
+                && entry.subscriptions != 0
+                && (entry.filter.as_deref()).is_some_and(|own| filter::covers(own, asked))
         })
     }
 

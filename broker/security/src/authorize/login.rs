@@ -5,7 +5,7 @@ use std::borrow::Cow;
 
 use mainstem_broker_core::LoginRights;
 use mainstem_broker_mapping::presence;
-use mainstem_broker_mapping::{QoS, filter};
+use mainstem_broker_mapping::{QoS, filter, sparkplug::birth_of};
 use mainstem_config::OVERFLOW_TOPIC;
 
 use super::{
@@ -13,6 +13,7 @@ use super::{
     list::{self, ANY_QOS, List, PublishKind},
     rights::{Rights, Verdict},
     routing::Routing,
+    sparkplug::listed_birth,
 };
 use crate::Operation::{self, Read, Write};
 
@@ -73,13 +74,13 @@ impl MqttRights {
     /// login came from the service.
     pub fn retained_note(&self, topic: &str, kind: PublishKind) -> Option<LoginRights> {
         let login = self.rights.login()?;
-        let listed = self
-            .list
-            .as_ref()
-            .and_then(|list| list.publish(topic, kind));
+        let is_listed = |list: &List| {
+            list.publish(topic, kind) == Some(true)
+                || birth_of(topic).is_some_and(|birth| listed_birth(list, birth) == Some(true))
+        };
         let note = LoginRights {
             roles: login.roles.clone(),
-            allows_all: listed == Some(true),
+            allows_all: self.list.as_deref().is_some_and(is_listed),
             is_of_service: login.is_of_service,
             ..LoginRights::default()
         };

@@ -8,7 +8,8 @@
 //! | MQTT | a topic Deny on K, or a filter Deny matching T | a topic Allow on K, or a filter Allow matching T |
 //! | Kafka | a topic Deny on K, or a filter Deny that any T in K could match | a topic Allow on K |
 //!
-//! The rules that come with a login ([`list`], [`login`]) stand between these two columns.
+//! The rules that come with a login ([`list`], [`login`]) stand between these two columns. The
+//! rules on Sparkplug messages also reach decoded metrics and certificates ([`sparkplug`]).
 //!
 //! No ACL applies to a super user, so a user who may change ACLs cannot lock a super user out.
 //!
@@ -36,6 +37,7 @@ mod rights;
 mod routing;
 mod rule;
 mod rule_set;
+mod sparkplug;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -142,11 +144,12 @@ impl Authorize for AuthorizerShared {
 impl Authorizer {
     /// Compiles the present ACLs, and follows the metadata until the node stops.
     pub(crate) fn start(core: &Arc<Core>, users: &Users, audit: &Audit) -> Self {
+        let metrics_topic = core.config.mqtt.sparkplug_metrics_topic.clone();
         let this = Self(Arc::new(AuthorizerShared {
             core: core.clone(),
             users: users.clone(),
             audit: audit.clone(),
-            state: ArcSwap::default(),
+            state: ArcSwap::from_pointee(CompiledAcls::new(metrics_topic)),
             state_version: AtomicU64::new(0),
             refreshing: Mutex::new(()),
             changes: watch::channel(0).0,
@@ -235,6 +238,13 @@ impl Authorizer {
     pub fn topics_closed_by(&self, acl: &Acl) -> Vec<String> {
         self.refresh();
         kafka::topics_closed_by(&self.0.state.load().routing, acl)
+    }
+
+    /// The topics of decoded Sparkplug metrics in which a Deny withholds metrics from its principal.
+    /// Empty for other ACLs.
+    pub fn metrics_withheld_by(&self, acl: &Acl) -> Vec<String> {
+        self.refresh();
+        sparkplug::metrics_withheld_by(&self.0.state.load(), acl)
     }
 
     fn rights(&self, state: &CompiledAcls, subject: Subject) -> Rights {

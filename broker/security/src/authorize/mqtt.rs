@@ -26,7 +26,8 @@ use crate::{
 /// does I/O.
 ///
 /// In the methods, `topic` is the MQTT topic, and `stored_in` is the Kafka topic of its record. No
-/// method that returns `bool` for a topic allocates, except for an alias of presence.
+/// method that returns `bool` for a topic allocates, except for an alias of presence, and for a
+/// decoded Sparkplug metric if the subject has a Deny on some source.
 #[derive(Debug, Clone)]
 pub struct MqttRights {
     version: u64,
@@ -35,7 +36,9 @@ pub struct MqttRights {
     pub(super) list: Option<Arc<List>>,
     /// The kind of publish that the login's rules are checked for.
     pub(super) publish_kind: PublishKind,
-    routing: Arc<Routing>,
+    pub(super) routing: Arc<Routing>,
+    /// Whether there are decoded Sparkplug metrics, and a Deny may apply to some of their sources.
+    pub(super) is_source_denied: bool,
     /// Whether everything that no rule denies is allowed.
     is_open: bool,
     /// Whether a subscription is granted regardless of the topics that the subject may read.
@@ -52,6 +55,8 @@ impl MqttRights {
             version,
             list: (rights.list(rights.subject().client_id.as_deref())).map(Arc::new),
             publish_kind: PublishKind::UNKNOWN,
+            is_source_denied: !routing.metrics_topics.is_empty()
+                && rights.source_denial(&routing).is_some(),
             rights,
             routing,
             is_open: false,
@@ -85,6 +90,8 @@ impl MqttRights {
     /// principal's rules have changed. This compares a few pointers.
     pub fn decides_like(&self, other: &Self) -> bool {
         self.rights.is_same(&other.rights)
+            && self.routing.metrics_topics == other.routing.metrics_topics
+            && (!self.is_source_denied || Arc::ptr_eq(&self.routing, &other.routing))
             && (Arc::ptr_eq(&self.routing, &other.routing)
                 || !self.rights.names(Topic).any(NameIndex::has_names))
     }
@@ -115,7 +122,11 @@ impl MqttRights {
                 .is_some()
         };
         let is_unlisted = |list: &Arc<List>| list.deliver(topic, ANY_QOS) == Some(false);
-        let is_denied = || is_denied() || self.list.as_ref().is_some_and(is_unlisted);
+        let is_denied = || {
+            is_denied()
+                || self.list.as_ref().is_some_and(is_unlisted)
+                || self.metrics_denial(topic, stored_in).is_some()
+        };
         may(Read) || may(Write) || (may(Describe) && !is_denied())
     }
 
@@ -183,9 +194,15 @@ impl MqttRights {
     /// Whether a Deny withholds some topics of `filter`. [`Self::narrow`] does not remove those
     /// topics, because a filter cannot express an exception.
     pub fn denies_part_of(&self, filter: &str) -> bool {
-        let denies = |list: &List| list.whole(Read, filter, ANY_QOS).for_any() == Some(false);
-        matches!(self.read_all(filter), Verdict::Rule(rule) if !rule.is_allow())
-            || self.list.as_deref().is_some_and(denies)
+        self.denial_in(filter).is_some() || self.metrics_denial(filter, None).is_some()
+    }
+
+    /// Finds a stored Deny or a rule of the login against reading some topic of `asked`.
+    pub(super) fn denial_in(&self, asked: &str) -> Option<Verdict<'_>> {
+        let denies = |list: &List| list.whole(Read, asked, ANY_QOS).for_any() == Some(false);
+        let listed = self.list.as_deref().is_some_and(denies);
+        let stored = self.deny_overlapping(asked);
+        (stored.map(Verdict::Rule)).or_else(|| listed.then_some(Verdict::Login(false)))
     }
 
     /// Whether the subject may subscribe to `$share/group/filter`.
@@ -233,6 +250,23 @@ impl MqttRights {
     /// Decides on one record. `listed` asks the login's list, and is called only if there is a list
     /// and no stored Deny decides.
     pub(super) fn record_by(
+        &self,
+        operation: Operation,
+        topic: &str,
+        stored_in: Option<&str>,
+        listed: impl FnOnce(&List) -> Option<bool>,
+    ) -> Verdict<'_> {
+        let verdict = self.record_alone(operation, topic, stored_in, listed);
+        let denial = match operation {
+            Read if verdict.is_allowed() => self.metrics_denial(topic, stored_in),
+            Write if verdict.is_allowed() => self.birth_denial(topic),
+            _ => None,
+        };
+        denial.unwrap_or(verdict)
+    }
+
+    /// Like [`Self::record_by`], without the rules on the Sparkplug messages behind `topic`.
+    pub(super) fn record_alone(
         &self,
         operation: Operation,
         topic: &str,
@@ -374,6 +408,11 @@ impl MqttRights {
             .or_else(|| self.filter_rule(Deny, asked, filter::overlaps))
             .or_else(|| self.topic_denies_overlapping(asked));
         if deny.is_none()
+            && let Some(denial) = self.metrics_denial(asked, None)
+        {
+            return denial;
+        }
+        if deny.is_none()
             && let Some(verdict) = self.listed_share(name, asked, levels)
         {
             return verdict;
@@ -410,13 +449,22 @@ impl MqttRights {
         if self.rights.is_super_user {
             return Verdict::SuperUser;
         }
-        let allow = self.filter_rule(Allow, asked, filter::covers);
-        let is_exception =
-            self.has_exceptions && allow.is_some_and(|allow| !allow.is_for_everyone());
+        let denial = self.deny_overlapping(asked).map(Verdict::Rule);
+        let denial = denial.or_else(|| self.metrics_denial(asked, None));
+        denial.unwrap_or_else(|| {
+            let allow = self.filter_rule(Allow, asked, filter::covers);
+            self.verdict(allow.or_else(|| self.topic_allows_covering(asked)))
+        })
+    }
+
+    /// Finds a stored Deny against reading some topic of `asked`.
+    fn deny_overlapping(&self, asked: &str) -> Option<&Rule> {
+        let is_exception = self.has_exceptions
+            && (self.filter_rule(Allow, asked, filter::covers))
+                .is_some_and(|allow| !allow.is_for_everyone());
         let deny = self.filter_rule(Deny, asked, filter::overlaps);
         let deny = deny.filter(|deny| !(is_exception && deny.is_for_everyone()));
-        let rule = deny.or_else(|| self.topic_denies_overlapping(asked));
-        self.verdict(rule.or(allow).or_else(|| self.topic_allows_covering(asked)))
+        deny.or_else(|| self.topic_denies_overlapping(asked))
     }
 
     /// Decides on the right to join a shared subscription's group, regardless of the filter.

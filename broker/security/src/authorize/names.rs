@@ -58,9 +58,18 @@ impl NameIndex {
         if permission == Permission::Deny && self.denies == 0 {
             return None;
         }
-        let literal = self.literal.get(name);
-        let literal = literal.and_then(|rules| rules.find(permission, request));
+        let literal = self.on_literal(name, permission, request);
         literal.or_else(|| self.on_prefix(name, permission, request))
+    }
+
+    /// A rule that has exactly the name `name`.
+    pub(super) fn on_literal(
+        &self,
+        name: &str,
+        permission: Permission,
+        request: Request,
+    ) -> Option<&Rule> {
+        self.literal.get(name)?.find(permission, request)
     }
 
     /// A rule that matches every name that begins with `prefix`.

@@ -13,7 +13,7 @@ use mainstem_broker_core::{core::is_legal_topic_name, internal_topics};
 use mainstem_broker_mapping::{self as mapping, filter, presence, topic, was_always_own};
 use mainstem_config::{MqttAccess, OVERFLOW_TOPIC};
 use mainstem_metadata::{
-    Image, RouteTarget, Topic, TopicOrigin,
+    Image, PRESENCE_TOPIC, RouteTarget, Topic, TopicOrigin,
     apply::ROUTES_MAX,
     mqtt_routes::{MqttRoute, RouteTable},
     schemas::DEAD_LETTER_SUFFIX,
@@ -56,6 +56,10 @@ pub(super) struct Routing {
     taken_names: Vec<&'static str>,
     /// The names of the broker's dead-letter topics.
     dead_letters: OrdSet<String>,
+    /// This node's `mqtt.sparkplug.metrics.topic`.
+    configured_metrics_topic: Option<String>,
+    /// The topics of decoded Sparkplug metrics: the configured one, and those that the metadata marks.
+    pub(super) metrics_topics: Vec<String>,
     /// The operator's routes, which come before the levels.
     pub(super) routes: Arc<RouteTable>,
 }
@@ -77,6 +81,13 @@ impl Placement {
 // === impl Routing ===
 
 impl Routing {
+    pub(super) fn new(configured_metrics_topic: Option<String>) -> Self {
+        Self {
+            configured_metrics_topic,
+            ..Self::default()
+        }
+    }
+
     /// Derives the routing of `image` from this routing, which must belong to `before`. Only the
     /// levels whose topic or decision has changed are examined. `access` gives a topic's
     /// `mqtt.access`.
@@ -95,7 +106,8 @@ impl Routing {
         let (mut next, changed) = if is_alike {
             (self.clone(), changed_levels(before, image))
         } else {
-            (Self::default(), changed_levels(&Image::default(), image))
+            let empty = Self::new(self.configured_metrics_topic.clone());
+            (empty, changed_levels(&Image::default(), image))
         };
         next.is_full = is_full;
         next.has_presence = image.presence_topic().is_some();
@@ -103,6 +115,13 @@ impl Routing {
             .filter(|name| image.topic(name).is_some_and(|topic| !topic.internal))
             .collect();
         next.routes = image.mqtt_routes.clone();
+        let marked = image.sparkplug_metrics.iter();
+        next.metrics_topics = marked
+            .filter_map(|id| Some(image.topic_by_id(*id)?.name.clone()))
+            .chain(self.configured_metrics_topic.clone())
+            .collect();
+        next.metrics_topics.sort_unstable();
+        next.metrics_topics.dedup();
         for level in changed {
             next.levels.remove(&level);
             next.exceptions.remove(&level);
@@ -166,6 +185,17 @@ impl Routing {
         }
     }
 
+    /// The Kafka topic that a publish to `name` goes to.
+    pub(super) fn stored_in<'a>(&'a self, name: &'a str) -> &'a str {
+        let (level, _) = topic::split_first_level(name);
+        match self.routes.find(name) {
+            _ if self.is_presence(name) => PRESENCE_TOPIC,
+            Some(route) => &route.topic,
+            None if self.placement(level).publishes_overflow() => OVERFLOW_TOPIC,
+            None => level,
+        }
+    }
+
     /// Whether a client's topic has taken `name`, which is the name of an internal topic.
     pub(super) fn is_taken(&self, name: &str) -> bool {
         self.taken_names.contains(&name)
@@ -190,6 +220,7 @@ impl Routing {
             && self.routes.version() == other.routes.version()
             && self.routes.all().len() == other.routes.all().len()
             && self.exceptions == other.exceptions
+            && self.metrics_topics == other.metrics_topics
     }
 
     /// The routes that store or have stored some topic of `asked`, in order.

@@ -19,8 +19,8 @@ pub(super) struct RuleSet {
     /// The rules by user name. `*` means every user.
     users: Map<PrincipalRules>,
     roles: Map<PrincipalRules>,
-    /// The number of topic rules about Read that are not on `*`.
-    named_topic_reads: u32,
+    /// The number of topic rules about Read or Write that are not on `*`.
+    named_topic_rules: u32,
 }
 
 /// The rules that name one principal.
@@ -49,14 +49,16 @@ impl RuleSet {
             self.roles.edit(name, edit);
         }
         let is_topic_rule = acl.resource == ResourceType::Topic && acl::filter_of(acl).is_none();
-        if is_topic_rule && !acl::is_on_all(acl) && rule.is_about(Operation::Read) {
-            change.count(&mut self.named_topic_reads);
+        let is_on_records = rule.is_about(Operation::Read) || rule.is_about(Operation::Write);
+        if is_topic_rule && !acl::is_on_all(acl) && is_on_records {
+            change.count(&mut self.named_topic_rules);
         }
     }
 
-    /// Whether the route of a first level can decide some subscription.
+    /// Whether the route of a first level can decide some subscription, or a publish to the topic of a
+    /// Sparkplug certificate.
     pub(super) fn depends_on_routes(&self) -> bool {
-        self.named_topic_reads > 0
+        self.named_topic_rules > 0
     }
 
     /// The rules that apply to a user. `roles` is called only if some rule names a role.

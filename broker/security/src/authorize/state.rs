@@ -20,6 +20,14 @@ pub(super) struct CompiledAcls {
 }
 
 impl CompiledAcls {
+    /// The state before the first image, on a node with this `mqtt.sparkplug.metrics.topic`.
+    pub(super) fn new(metrics_topic: Option<String>) -> Self {
+        Self {
+            routing: Arc::new(Routing::new(metrics_topic)),
+            ..Self::default()
+        }
+    }
+
     /// The state at a later image. `access` gives a topic's `mqtt.access`.
     pub(super) fn advance(&self, image: Arc<Image>, access: impl Fn(&Topic) -> MqttAccess) -> Self {
         let mut next = self.clone();
@@ -35,7 +43,9 @@ impl CompiledAcls {
         next.routing = Arc::new(self.routing.advance(&self.image, &image, access));
         if !next.routing.decides_like(&self.subscription_routing) {
             next.subscription_routing = next.routing.clone();
-            has_changed |= next.rules.depends_on_routes();
+            has_changed |= next.rules.depends_on_routes()
+                || !next.routing.metrics_topics.is_empty()
+                || !self.routing.metrics_topics.is_empty();
         }
         next.image = image;
         next.version += u64::from(has_changed);

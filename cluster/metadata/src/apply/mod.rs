@@ -212,6 +212,7 @@ fn dispatch(image: &mut Image, command: &Command) -> Result<Applied, ApplyError>
         Command::DecideRoute { level, target } => decide_route(image, level, *target),
         Command::AlterMqttRoutes { change } => mqtt_routes::alter(image, change),
         Command::AlterLink(change) => crate::links::alter(image, change),
+        Command::MarkSparkplugMetrics { topic } => topics::mark_sparkplug_metrics(image, *topic),
         Command::AlterSchema(change) => crate::schemas::alter(image, change),
         Command::EnableSecurity => security::enable(image),
         Command::AlterAcls { add, remove } => security::alter_acls(image, add, remove),

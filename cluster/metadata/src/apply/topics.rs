@@ -79,6 +79,16 @@ pub(super) fn create(image: &mut Image, command: &Command) -> Result<Applied, Ap
     Ok(Applied::TopicCreated)
 }
 
+/// Applies [`Command::MarkSparkplugMetrics`].
+pub(super) fn mark_sparkplug_metrics(
+    image: &mut Image,
+    id: TopicId,
+) -> Result<Applied, ApplyError> {
+    image.topic_by_id(id).ok_or(ApplyError::UnknownTopic)?;
+    image.sparkplug_metrics.insert(id);
+    Ok(Applied::ConfigsAltered)
+}
+
 /// Applies [`Command::DeleteTopic`].
 pub(super) fn delete(image: &mut Image, id: TopicId) -> Result<Applied, ApplyError> {
     let topic = image.topic_by_id(id);
@@ -95,6 +105,7 @@ pub(super) fn delete(image: &mut Image, id: TopicId) -> Result<Applied, ApplyErr
         .remove(&id)
         .ok_or(ApplyError::UnknownTopic)?;
     image.topics.remove(&topic.name);
+    image.sparkplug_metrics.remove(&id);
     image.schemas.remove(&id);
     image.topic_index.remove(&topic);
     let epochs = topic.partitions.iter().map(|partition| partition.epoch());

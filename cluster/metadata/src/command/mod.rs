@@ -420,6 +420,9 @@ pub enum Command {
     },
     /// Sets or removes the schema of a topic. Returns [`Applied::ConfigsAltered`].
     AlterSchema(crate::schemas::AlterSchema),
+    /// Records that a topic holds decoded Sparkplug metrics, for as long as the topic exists. Returns
+    /// [`Applied::ConfigsAltered`].
+    MarkSparkplugMetrics { topic: TopicId },
 }
 
 // === impl Command ===
@@ -445,6 +448,7 @@ impl Command {
     pub fn feature_level(&self) -> FeatureLevel {
         match self {
             Self::SetFeatureLevel { level } => FeatureLevel::V2.max(*level),
+            Self::MarkSparkplugMetrics { .. } => FeatureLevel::V6,
             Self::SetSideline { .. }
             | Self::NoteGaps { .. }
             | Self::AlterSchema(_)

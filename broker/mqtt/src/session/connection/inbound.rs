@@ -294,6 +294,11 @@ impl Session {
             return Ok((self.delayed_append(publish, begun)?, None));
         }
         let has_entry = publish.retain || sparkplug::is_birth(&publish.topic);
+        let note = if self.has_login_rights && has_entry {
+            self.retained_note(publish)
+        } else {
+            None
+        };
         let candidate = if has_entry && !destination.is_dead_letter() {
             Box::pin(self.admit_retained(publish, begun)).await?
         } else {
@@ -305,11 +310,6 @@ impl Session {
             QoS::AtMostOnce if candidate.is_none() => Ack::None,
             QoS::AtMostOnce if destination.defers_syncs(&self.connections.core) => Ack::Readable,
             _ => Ack::Durable,
-        };
-        let note = if self.has_login_rights && publish.retain {
-            self.retained_note(publish)
-        } else {
-            None
         };
         let publisher = &self.connections.publisher;
         let author = PublishAuthor {

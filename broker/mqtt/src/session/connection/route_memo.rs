@@ -90,10 +90,10 @@ impl Session {
         })
     }
 
-    /// Returns the login rights to store with a retained publish. The publish's destination must be
-    /// cached.
+    /// Returns the login rights to store with a retained publish or a Sparkplug birth. The publish's
+    /// destination must be cached.
     pub(crate) fn retained_note(&self, publish: &Publish) -> Option<LoginRights> {
-        let kind = PublishKind::new(publish.qos, true);
+        let kind = PublishKind::new(publish.qos, publish.retain);
         let rights = self.route.lock().as_ref()?.rights.clone()?;
         rights.retained_note(&publish.topic, kind)
     }

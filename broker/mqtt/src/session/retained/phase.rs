@@ -193,6 +193,7 @@ impl Phase {
         entry: &RetainedEntry,
     ) -> bool {
         let is_own = self.subscription.options.no_local
+            && !entry.message.is_certificate
             && !entry.publisher.is_empty()
             && *entry.publisher == *client_id;
         // A topic that an earlier granted filter matches was already queued with that filter.

@@ -4,6 +4,7 @@ mod acls;
 mod logins;
 mod model;
 mod removal;
+mod sparkplug;
 mod tables;
 
 use std::sync::Arc;
