@@ -44,12 +44,12 @@ class Authority:
         path.write_bytes(certificate.public_bytes(PEM) + private)
         return path
 
-    def revocation_list(self, revoked: Iterable[Path] = ()) -> bytes:
-        """A CRL, as PEM, of files that `issue` returned."""
+    def revocation_list(self, revoked: Iterable[Path] = (), issuer: x509.Name | None = None) -> bytes:
+        """A CRL, as PEM, of files that `issue` returned. `issuer` replaces the CA's name."""
         now = datetime.datetime.now(datetime.UTC)
         builder = (
             x509.CertificateRevocationListBuilder()
-            .issuer_name(self.certificate.subject)
+            .issuer_name(issuer or self.certificate.subject)
             .last_update(now - DAY)
             .next_update(now + DAY)
             .add_extension(x509.CRLNumber(int(now.timestamp() * 1000)), critical=False)

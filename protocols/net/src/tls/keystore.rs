@@ -7,7 +7,7 @@ use openssl::{error::ErrorStack, pkcs12::Pkcs12, pkey::PKey};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use x509_parser::{certificate::X509Certificate, parse_x509_certificate};
 
-use super::{pem, problem::FileProblem};
+use super::{name::Name, pem, problem::FileProblem};
 
 /// The password of a file; empty if there is none.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -128,6 +128,6 @@ pub(super) fn chain_order(all: &[X509Certificate<'_>], own: usize) -> Vec<usize>
 /// Whether `issuer` has issued `other`, judging by the names. A self-signed certificate does not
 /// count as issued.
 fn has_issued(issuer: &X509Certificate<'_>, other: &X509Certificate<'_>) -> bool {
-    let name = issuer.subject().as_raw();
-    name == other.issuer().as_raw() && name != other.subject().as_raw()
+    let name = Name::of(issuer.subject());
+    name == Name::of(other.issuer()) && name != Name::of(other.subject())
 }

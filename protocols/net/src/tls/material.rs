@@ -30,13 +30,17 @@ use super::{
     provider,
     revocation::{CertificateId, Crls, Revocations, RevokingVerifier},
     stored_session::SessionCache,
-    ticketer::trust_digest,
+    ticketer::{digest_of_set, trust_digest},
 };
 
 /// The largest keystore, key or truststore. A bundle of all public CAs has about 250 KiB.
 const FILE_BYTES_MAX: usize = 4 << 20;
 /// The largest file of CRLs or of pre-shared keys: about a million entries.
 const CRL_BYTES_MAX: usize = 64 << 20;
+
+const TRUSTSTORE: &str = "truststore";
+const CRL: &str = "CRL";
+const PSK_FILE: &str = "PSK file";
 
 /// The parsed contents of the TLS files that are in force.
 pub(super) struct Material {
@@ -48,8 +52,8 @@ pub(super) struct Material {
     crls: Crls,
     /// Digests of the identity, the truststore, the CRL and the pre-shared keys as they were last read, good or bad.
     seen: [u64; 4],
-    /// Whether the last reload failed, for each of the four parts in `seen`.
-    has_failed: [bool; 4],
+    /// The error of the last reload, for each of the four parts in `seen`.
+    errors: [Option<String>; 4],
 }
 
 /// The server configurations and revocations that handshakes use.
@@ -57,6 +61,14 @@ pub(super) struct Configs {
     servers: Servers,
     pub(super) revocations: Arc<Revocations>,
     pub(super) trust_digest: Digest,
+    pub(super) fingerprints: Vec<Fingerprint>,
+}
+
+/// The digest of the entries in force of a file that decides who gets in.
+pub(super) struct Fingerprint {
+    pub(super) role: &'static str,
+    pub(super) path: PathBuf,
+    pub(super) digest: Digest,
 }
 
 enum Servers {
@@ -121,7 +133,7 @@ impl Material {
             crls: snapshot.crls(&trust)?,
             keys: snapshot.keys()?,
             seen: snapshot.digests(),
-            has_failed: [false; 4],
+            errors: Default::default(),
             env,
             files,
             identity,
@@ -155,20 +167,20 @@ impl Material {
         let seen = std::mem::replace(&mut self.seen, snapshot.digests());
         let [identity, trust, crl, keys] =
             [0, 1, 2, 3].map(|at| is_forced || seen[at] != self.seen[at]);
-        let [identity_failed, trust_failed, crl_failed, keys_failed] = &mut self.has_failed;
+        let [identity_error, trust_error, crl_error, keys_error] = &mut self.errors;
         let took_identity = identity
             && self.files.keystore.is_some()
-            && replace(&mut self.identity, snapshot.identity(), identity_failed);
+            && replace(&mut self.identity, snapshot.identity(), identity_error);
         let took_trust = trust
             && self.files.truststore.is_some()
-            && replace(&mut self.trust, snapshot.trust(), trust_failed);
+            && replace(&mut self.trust, snapshot.trust(), trust_error);
         // A CRL that was rejected may belong to a CA that has only now arrived.
         let took_crls = (crl || took_trust)
             && self.files.crl.is_some()
-            && (replace(&mut self.crls, snapshot.crls(&self.trust), crl_failed)
+            && (replace(&mut self.crls, snapshot.crls(&self.trust), crl_error)
                 || snapshot.add_good_crls(&mut self.crls, &self.trust));
         let took_keys =
-            keys && snapshot.psk.is_some() && replace(&mut self.keys, snapshot.keys(), keys_failed);
+            keys && snapshot.psk.is_some() && replace(&mut self.keys, snapshot.keys(), keys_error);
         if took_identity {
             self.warn_of_identity();
         }
@@ -177,7 +189,32 @@ impl Material {
 
     /// Whether the last reload of every file succeeded.
     pub(super) fn is_current(&self) -> bool {
-        !self.has_failed.contains(&true)
+        self.errors.iter().all(Option::is_none)
+    }
+
+    /// The errors of the last reload of the files that decide who gets in.
+    pub(super) fn rejected_files(&self) -> Vec<String> {
+        let [_identity, others @ ..] = &self.errors;
+        others.iter().flatten().cloned().collect()
+    }
+
+    fn fingerprints(&self) -> Vec<Fingerprint> {
+        let files = &self.files;
+        let psk_file = files.openssl.as_ref().and_then(|tls| tls.psk_file.as_ref());
+        let all = [
+            (
+                TRUSTSTORE,
+                files.truststore.as_ref(),
+                digest_of_set(&self.trust),
+            ),
+            (CRL, files.crl.as_ref(), self.crls.digest_of_entries()),
+            (PSK_FILE, psk_file, self.keys.digest()),
+        ];
+        let present = all.into_iter().filter_map(|(role, path, digest)| {
+            let path = path?.clone();
+            Some(Fingerprint { role, path, digest })
+        });
+        present.collect()
     }
 
     pub(super) fn has_certificate(&self) -> bool {
@@ -234,6 +271,7 @@ impl Material {
             servers,
             revocations,
             trust_digest: trust_digest(truststore, &self.crls.digest),
+            fingerprints: self.fingerprints(),
         })
     }
 
@@ -293,12 +331,16 @@ fn chain_verifier(
 
 /// Replaces `current` if `loaded` is good, and otherwise logs the error. Returns whether `loaded`
 /// was good.
-fn replace<T>(current: &mut T, loaded: Result<T, TlsError>, has_failed: &mut bool) -> bool {
+fn replace<T>(
+    current: &mut T,
+    loaded: Result<T, TlsError>,
+    last_error: &mut Option<String>,
+) -> bool {
     let replaced = loaded.map(|loaded| *current = loaded).inspect_err(|error| {
         tracing::error!(%error, "failed to reload a TLS file; its previous contents stay in force");
     });
-    *has_failed = replaced.is_err();
-    replaced.is_ok()
+    *last_error = replaced.err().map(|error| error.to_string());
+    last_error.is_none()
 }
 
 // === impl Configs ===
@@ -377,14 +419,14 @@ impl Snapshot {
             .and_then(|options| options.psk_file.clone());
         Self {
             files: files.clone(),
-            psk: optional("PSK file", &psk_file, CRL_BYTES_MAX),
+            psk: optional(PSK_FILE, &psk_file, CRL_BYTES_MAX),
             keystore: optional("keystore", &files.keystore, FILE_BYTES_MAX),
             key: optional("key", &files.key, FILE_BYTES_MAX),
             truststore: files.truststore.as_deref().map(|path| {
                 let bytes = super::truststore::read(env, path, FILE_BYTES_MAX);
-                Contents::new("truststore", path, bytes, FILE_BYTES_MAX)
+                Contents::new(TRUSTSTORE, path, bytes, FILE_BYTES_MAX)
             }),
-            crl: optional("CRL", &files.crl, CRL_BYTES_MAX),
+            crl: optional(CRL, &files.crl, CRL_BYTES_MAX),
         }
     }
 

@@ -13,11 +13,12 @@
 //!   is the same. Any other session resumes only under the [`Configs`] that began it. The chain of a
 //!   resumed session is checked again for its dates and for revocation.
 
-mod expiry;
 mod keystore;
 mod legacy;
 mod material;
+mod metrics;
 mod mosquitto_names;
+mod name;
 mod pem;
 mod principal;
 mod problem;
@@ -32,7 +33,7 @@ mod truststore;
 
 use std::{
     fmt, io,
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -158,6 +159,10 @@ struct TlsShared {
     reload: Arc<Notify>,
     has_certificate: bool,
     expiry: IntGauge,
+    /// The errors of [`Tls::rejected_files`].
+    rejected_files: ArcSwap<Vec<String>>,
+    /// 1 unless `rejected_files` is empty.
+    file_rejected: IntGauge,
 }
 
 #[expect(
@@ -204,7 +209,9 @@ impl Tls {
                 live: Arc::default(),
                 reload: Arc::default(),
                 has_certificate,
-                expiry: expiry::gauge(),
+                expiry: metrics::expiry(),
+                rejected_files: ArcSwap::default(),
+                file_rejected: metrics::file_rejected(),
             });
             shared.expiry.set(material.expires_in_s());
             let reloading = reload_while_used(
@@ -218,26 +225,47 @@ impl Tls {
         })
     }
 
-    /// Registers the metric of the certificate's expiry.
+    /// Registers the metrics of the certificate's expiry and of rejected files.
     ///
     /// # Errors
-    /// The metric is already registered.
+    /// A metric is already registered.
     pub fn register(&self, registry: &Registry) -> prometheus::Result<()> {
         Self::register_all(std::slice::from_ref(self), registry)
     }
 
-    /// Registers the metric of the earliest expiry in `all`, if any has a certificate.
+    /// Registers the metric of the earliest expiry in `all`, if any has a certificate, and the metric
+    /// of rejected files.
     ///
     /// # Errors
-    /// The metric is already registered.
+    /// A metric is already registered.
     pub fn register_all(all: &[Self], registry: &Registry) -> prometheus::Result<()> {
         let certified = all.iter().filter(|tls| tls.0.has_certificate);
-        let each: Vec<_> = certified.map(|tls| tls.0.expiry.clone()).collect();
-        if each.is_empty() {
-            return Ok(());
-        }
-        let reported = expiry::gauge();
-        registry.register(Box::new(expiry::Earliest { reported, each }))
+        let expiries = certified.map(|tls| tls.0.expiry.clone()).collect();
+        metrics::register_worst(registry, metrics::expiry(), expiries, i64::min)?;
+        let rejected = all.iter().map(|tls| tls.0.file_rejected.clone()).collect();
+        metrics::register_worst(registry, metrics::file_rejected(), rejected, i64::max)
+    }
+
+    /// Returns the error of each CRL, truststore or PSK file whose present contents could not be
+    /// reloaded in full.
+    pub fn rejected_files(&self) -> Vec<String> {
+        self.0.rejected_files.load().to_vec()
+    }
+
+    /// Returns the issuers of the revocation lists that apply unverified, because no CA of the
+    /// truststore has their name.
+    pub fn unknown_crl_issuers(&self) -> Vec<String> {
+        self.0.configs.load().revocations.unknown_issuers.clone()
+    }
+
+    /// Returns a digest of the entries in force of the `truststore`, `CRL` or `PSK file` at `path`,
+    /// or `None` if these listeners use no such file. **Never show or send the digest**, because it
+    /// would let its reader test guesses of pre-shared keys.
+    pub fn file_fingerprint(&self, role: &str, path: &Path) -> Option<Vec<u8>> {
+        let configs = self.0.configs.load();
+        let mut files = configs.fingerprints.iter();
+        let file = files.find(|file| file.role == role && file.path == path)?;
+        Some(file.digest.as_ref().to_vec())
     }
 
     /// Requests an immediate reload of all files, changed or not. The outcome is logged.
@@ -293,6 +321,9 @@ async fn reload_while_used(
                 shared.install(&material);
             }
             shared.expiry.set(material.expires_in_s());
+            let rejected = material.rejected_files();
+            shared.file_rejected.set(i64::from(!rejected.is_empty()));
+            shared.rejected_files.store(Arc::new(rejected));
             material
         });
         match reloaded.await {

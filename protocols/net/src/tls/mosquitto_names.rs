@@ -50,7 +50,7 @@ fn attribute(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
     Some(written)
 }
 
-fn text(value: &Any<'_>) -> Option<String> {
+pub(super) fn text(value: &Any<'_>) -> Option<String> {
     match value.tag() {
         Tag::NumericString | Tag::PrintableString | Tag::Ia5String => {
             Some(value.data.iter().copied().map(char::from).collect())

@@ -1,12 +1,14 @@
 //! Revoked client certificates, at the handshake and on live connections.
 //!
 //! A certificate is revoked if any list names the issuer and serial number of the certificate, or
-//! of a CA in the chain. One set serves both handshakes and live connections. The check in rustls
+//! of a CA in the chain. Issuers are compared as [`Name`]s, never as bytes.
+//!
+//! One set serves both handshakes and live connections. The check in rustls
 //! is not used, because it verifies the signature of the whole list at each handshake, reads only
 //! an issuer's first list, and rejects the version 1 lists that `openssl ca` writes by default.
 
 use std::{
-    collections::{HashMap, HashSet},
+    collections::{BTreeMap, HashMap, HashSet},
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -32,13 +34,11 @@ use x509_parser::{
     revocation_list::CertificateRevocationList,
 };
 
-use super::{problem::FileProblem, ticketer::digest_of_set};
+use super::{name::Name, problem::FileProblem, ticketer::digest_of_set};
 
 /// The DER of the entry extension `certificateIssuer` (2.5.29.29), which indirect CRLs use.
 const CERTIFICATE_ISSUER_OID: [u8; 3] = [0x55, 0x1d, 0x1d];
 
-/// The DER of a distinguished name.
-type Name = Box<[u8]>;
 type Serial = Box<[u8]>;
 
 /// The issuer and serial number by which a CRL identifies a certificate.
@@ -52,6 +52,8 @@ pub(super) struct CertificateId {
 #[derive(Debug, Clone)]
 pub(super) struct Crls {
     revoked: Arc<HashMap<Name, HashSet<Serial>>>,
+    /// The issuers of the lists, by the text of their names.
+    issuers: BTreeMap<String, Name>,
     /// The digest of the lists, to which session tickets are bound.
     pub(super) digest: Digest,
 }
@@ -66,6 +68,8 @@ pub(super) struct Revocations {
     replaced: Vec<Box<[u8]>>,
     /// The truststore's valid CAs, by subject.
     valid: HashMap<Name, Vec<CertificateId>>,
+    /// The names of the lists' issuers that are not in the truststore.
+    pub(super) unknown_issuers: Vec<String>,
 }
 
 /// Verifies a client's chain, and then that nothing in it is revoked.
@@ -121,7 +125,7 @@ impl CertificateId {
 
     fn of(certificate: &X509Certificate<'_>) -> Self {
         Self {
-            issuer: certificate.issuer().as_raw().into(),
+            issuer: Name::of(certificate.issuer()),
             serial: serial(certificate.raw_serial()),
         }
     }
@@ -144,8 +148,9 @@ fn is_issued_by_any(certificate: &X509Certificate<'_>, cas: &[X509Certificate<'_
         let key = PKey::public_key_from_der(ca.public_key().raw)?;
         X509::from_der(certificate.as_raw())?.verify(&key)
     };
+    let issuer = Name::of(certificate.issuer());
     cas.iter()
-        .filter(|ca| ca.subject().as_raw() == certificate.issuer().as_raw())
+        .filter(|ca| Name::of(ca.subject()) == issuer)
         .any(|ca| has_signed(ca).unwrap_or(false))
 }
 
@@ -160,10 +165,13 @@ impl Crls {
     ) -> Result<Self, FileProblem> {
         let cas = parse_cas(truststore);
         let mut revoked: HashMap<Name, HashSet<Serial>> = HashMap::new();
+        let mut issuers = BTreeMap::new();
         for (number, der) in (1..).zip(lists) {
             let (_, list) = parse_x509_crl(der).map_err(|_| FileProblem::InvalidCrl(number))?;
             check_signature(der, &list, &cas)?;
-            let serials = revoked.entry(list.issuer().as_raw().into()).or_default();
+            let issuer = Name::of(list.issuer());
+            issuers.insert(list.issuer().to_string(), issuer);
+            let serials = revoked.entry(issuer).or_default();
             for entry in list.iter_revoked_certificates() {
                 if entry
                     .iter_extensions()
@@ -176,20 +184,32 @@ impl Crls {
         }
         Ok(Self {
             revoked: Arc::new(revoked),
+            issuers,
             digest: digest_of_set(lists),
         })
     }
 
     /// Adds the entries of `other` to these.
     pub(super) fn extend(&mut self, other: &Self) {
+        self.issuers.extend(other.issuers.clone());
         let revoked = Arc::make_mut(&mut self.revoked);
         for (issuer, serials) in &*other.revoked {
-            let known = revoked.entry(issuer.clone()).or_default();
+            let known = revoked.entry(*issuer).or_default();
             if !serials.is_subset(known) {
                 known.extend(serials.iter().cloned());
                 self.digest = digest_of_set(&[self.digest, other.digest]);
             }
         }
+    }
+
+    /// Digests which certificates are revoked. A list that is only reissued has the same digest.
+    pub(super) fn digest_of_entries(&self) -> Digest {
+        let mut of_issuers = Vec::new();
+        for (issuer, serials) in self.revoked.iter().filter(|(_, set)| !set.is_empty()) {
+            let serials = digest_of_set(&serials.iter().collect::<Vec<_>>());
+            of_issuers.push([issuer.0.as_slice(), serials.as_ref()].concat());
+        }
+        digest_of_set(&of_issuers)
     }
 
     fn contains(&self, id: &CertificateId) -> bool {
@@ -203,6 +223,7 @@ impl Default for Crls {
     fn default() -> Self {
         Self {
             revoked: Arc::default(),
+            issuers: BTreeMap::new(),
             digest: digest_of_set::<&[u8]>(&[]),
         }
     }
@@ -225,9 +246,10 @@ fn check_signature(
     cas: &[X509Certificate<'_>],
 ) -> Result<(), FileProblem> {
     let issuer = list.issuer();
+    let name = Name::of(issuer);
     let mut issuers = cas
         .iter()
-        .filter(|ca| ca.subject().as_raw() == issuer.as_raw())
+        .filter(|ca| Name::of(ca.subject()) == name)
         .peekable();
     if issuers.peek().is_none() {
         tracing::warn!(%issuer, "the issuer of a CRL is not in the truststore; using the list unverified");
@@ -258,8 +280,14 @@ fn check_signature(
 impl Revocations {
     pub(super) fn new(crls: Crls, truststore: &[CertificateDer<'_>]) -> Self {
         let mut valid = parse_cas(truststore);
+        let known: HashSet<_> = valid.iter().map(|ca| Name::of(ca.subject())).collect();
+        let unknown = crls
+            .issuers
+            .iter()
+            .filter(|(_, name)| !known.contains(name));
         let mut revoked = Vec::new();
         let mut revocations = Self {
+            unknown_issuers: unknown.map(|(text, _)| text.clone()).collect(),
             crls,
             anchors: HashSet::new(),
             replaced: Vec::new(),
@@ -270,19 +298,19 @@ impl Revocations {
                 || (is_issued_by_any(ca, &revoked) && !is_issued_by_any(ca, &valid))
         }) {
             let ca = valid.swap_remove(at);
-            let name = ca.subject().as_raw();
+            let name = Name::of(ca.subject());
             // A CA below a replaced one keeps its name, because the replacement may reissue it.
             if revocations.contains(&CertificateId::of(&ca))
-                && valid.iter().all(|other| other.subject().as_raw() != name)
+                && valid.iter().all(|other| Name::of(other.subject()) != name)
             {
-                revocations.anchors.insert(name.into());
+                revocations.anchors.insert(name);
             }
             revoked.push(ca);
         }
-        revoked.retain(|ca| !revocations.anchors.contains(ca.subject().as_raw()));
+        revoked.retain(|ca| !revocations.anchors.contains(&Name::of(ca.subject())));
         revocations.replaced = revoked.iter().map(|ca| ca.as_raw().into()).collect();
         for ca in &valid {
-            let namesakes = revocations.valid.entry(ca.subject().as_raw().into());
+            let namesakes = revocations.valid.entry(Name::of(ca.subject()));
             namesakes.or_default().push(CertificateId::of(ca));
         }
         revocations

@@ -46,10 +46,11 @@ pub(super) fn trust_digest(truststore: &[CertificateDer<'_>], crls: &Digest) -> 
     context.finish()
 }
 
-/// Digests `items` regardless of their order, which may differ between nodes.
+/// Digests `items` regardless of their order and of repeats, which may differ between nodes.
 pub(super) fn digest_of_set<T: AsRef<[u8]>>(items: &[T]) -> Digest {
     let mut sorted: Vec<&[u8]> = items.iter().map(T::as_ref).collect();
     sorted.sort_unstable();
+    sorted.dedup();
     let mut context = Context::new(&SHA256);
     for item in sorted {
         context.update(&(item.len() as u64).to_be_bytes());

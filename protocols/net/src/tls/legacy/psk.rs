@@ -2,6 +2,10 @@
 
 use std::{collections::HashMap, sync::Arc};
 
+use ring::digest::Digest;
+
+use crate::tls::ticketer::digest_of_set;
+
 /// The longest identity and the longest key that OpenSSL 3 takes.
 const IDENTITY_BYTES_MAX: usize = 256;
 const KEY_BYTES_MAX: usize = 512;
@@ -42,6 +46,13 @@ impl PreSharedKeys {
             }
         }
         Ok(Self(Arc::new(keys)))
+    }
+
+    /// Digests the identities with their keys.
+    pub(in crate::tls) fn digest(&self) -> Digest {
+        let entries = self.0.iter();
+        let entries = entries.map(|(identity, key)| [identity.as_bytes(), b"\n", key].concat());
+        digest_of_set(&entries.collect::<Vec<_>>())
     }
 
     /// The identity as text, and its key.

@@ -136,3 +136,44 @@ async fn a_ca_that_is_reissued_for_the_same_key_keeps_its_clients() {
         }
     }
 }
+
+#[tokio::test]
+async fn a_list_that_spells_its_issuer_differently_revokes_a_ca_and_must_be_signed() {
+    for openssl in [None, Some(OpensslOptions::default())] {
+        let world = World::new();
+        let middle = authority("middle", 7, Some(&world.ca));
+        world.write("ca.pem", world.ca.pem() + &middle.pem());
+        let files = TlsFiles { openssl, ..files() };
+        let tls = world.start(files.clone()).await.expect("good files");
+        let client = client_of(&world, &middle);
+        assert!(is_admitted(&tls, &client).await);
+
+        let key = KeyPair::from_pem(&world.ca.key().serialize_pem()).expect("a key");
+        let respelt = Authority::self_signed(params(" ROOT", 1).0, key).expect("a CA");
+        world.write("crl.pem", crl(&respelt, &[7]));
+        world.reload(&tls).await;
+        assert!(!is_admitted(&tls, &client).await);
+        assert!(tls.unknown_crl_issuers().is_empty());
+
+        world.write("crl.pem", crl(&authority(" ROOT", 1, None), &[]));
+        let error = world.start(files).await.expect_err("another key");
+        assert!(error.to_string().contains("is not signed by"), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn the_list_of_a_ca_that_only_clients_present_applies_and_is_named() {
+    for openssl in [None, Some(OpensslOptions::default())] {
+        let world = World::new();
+        let middle = authority("middle", 7, Some(&world.ca));
+        world.write("crl.pem", crl(&authority("Middle", 7, None), &[20]));
+        let files = TlsFiles { openssl, ..files() };
+        let tls = world.start(files).await.expect("good files");
+        assert_eq!(tls.unknown_crl_issuers(), ["CN=Middle"]);
+        for (serial, expected) in [(20, false), (21, true)] {
+            let chain = keystore(&middle, "alice", serial) + &middle.pem();
+            let client = world.client(&TLS13, Some(&chain));
+            assert_eq!(is_admitted(&tls, &client).await, expected);
+        }
+    }
+}
