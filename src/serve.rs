@@ -207,8 +207,9 @@ pub(crate) async fn start(
     node.serve(listeners)?;
     if let Some(peers) = node.peers() {
         mainstem_admin_api::debug::serve(&env, peers, &admin);
+        mainstem_admin_api::comparison::serve(&env, peers, &admin)?;
     }
-    admin.started(started(&node, addresses.clone(), process));
+    admin.started(started(&node, addresses.clone(), process, tls.clone()));
     let took_ms = (env.now() - began).as_millis();
     tracing::info!(took_ms, "ready");
     Ok(Serving {
@@ -248,7 +249,7 @@ fn naming_its_setting(error: StartError, config: &Config) -> ServeError {
 }
 
 /// Returns the parts of `node` that the admin API reads.
-fn started(node: &Node, addresses: Addresses, process: ProcessMetrics) -> Started {
+fn started(node: &Node, addresses: Addresses, process: ProcessMetrics, tls: Vec<Tls>) -> Started {
     Started {
         config: node.config.clone(),
         addresses,
@@ -262,6 +263,7 @@ fn started(node: &Node, addresses: Addresses, process: ProcessMetrics) -> Starte
         broker: node.broker.clone(),
         operator: node.operator.clone(),
         links: node.links.clone(),
+        tls,
     }
 }
 

@@ -1505,7 +1505,13 @@ components:
         flush: {type: string}, listeners: {$ref: '#/components/schemas/Listeners'}, topics: {type: integer},
         user_topics: {type: integer, description: Without internal topics.}, user_partitions: {type: integer},
         partitions: {type: integer}, failed_shards: {type: array, items: {$ref: '#/components/schemas/FailedShard'}},
-        degraded: {type: array, items: {type: string}}, metadata: {$ref: '#/components/schemas/MetadataHealth'}}
+        degraded: {type: array, items: {type: string}}, metadata: {$ref: '#/components/schemas/MetadataHealth'},
+        advisories: {type: array, items: {$ref: '#/components/schemas/Advisory'}}}
+    Advisory:
+      description: A finding about this node that stalls no rolling change. Below feature level 6, the health shows it as a note.
+      type: object
+      required: [severity, text]
+      properties: {severity: {type: string, enum: [degraded, note]}, text: {type: string}}
     Listeners:
       type: object
       required: [kafka, kafka_advertised, mqtt, mqtt_ws, mqtt_tls, mqtt_wss, admin, cluster, kafka_named]
@@ -1798,7 +1804,8 @@ components:
       required: [kind, subject, severity, node, text]
       properties: {kind: {type: string, enum: [link, backup, clock, partitions, metadata, node]},
         subject: {type: [string, 'null']}, severity: {type: string, enum: [impaired, degraded, note]},
-        node: {type: [integer, 'null']}, text: {type: string}}
+        node: {type: [integer, 'null']}, text: {type: string},
+        advisory: {type: boolean, description: True if a rolling change may go on despite the finding. Otherwise absent.}}
     DenialReports:
       type: object
       description: >-

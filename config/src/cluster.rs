@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use crate::{
+    compared::are_compared_names,
     listeners::is_advertisable,
     secret::Secret,
     table::section,
@@ -64,6 +65,10 @@ section! {
         /// match the node's entry in `cluster.seeds`.
         "cluster.advertise" => advertise: Option<String> = None, String,
             Allowed::Matching(is_advertisable, "host:port with a port from 1 to 65535, or empty");
+        /// The access settings in which this node may differ from the other nodes, by the names that
+        /// `mainstem cluster health` gives them. This node is left out of their comparison.
+        "cluster.intended.differences" => intended_differences: Vec<String> = Vec::new(), List,
+            Allowed::Matching(are_compared_names, "keys that nodes compare, such as mqtt.allow.anonymous, separated by commas, or empty");
         /// The roles of this node: `broker` stores data and serves clients, `controller` becomes a
         /// voter in the metadata quorum if the cluster needs another one; or both. `gateway`, which
         /// combines with no other role, serves clients and stores nothing.

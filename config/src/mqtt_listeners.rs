@@ -26,7 +26,7 @@ const IPV6_ONLY: &str = "ipv6.only";
 
 /// The settings other than `transport` and `ipv6.only`, each with the broker key that defines the
 /// syntax.
-const SETTINGS: [(&str, &str); 20] = [
+pub(crate) const SETTINGS: [(&str, &str); 20] = [
     ("listen", "mqtt.listen"),
     ("allow.anonymous", "mqtt.allow.anonymous"),
     ("allow.plaintext", "insecure"),

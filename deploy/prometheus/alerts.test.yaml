@@ -537,6 +537,46 @@ tests:
               description: See "When the service fails" in Mainstem's docs/tasks/login-service.md.
               runbook_url: file:///usr/share/doc/mainstem/docs/tasks/login-service.md#when-the-service-fails
 
+  - name: A file that is rejected while it is copied is quiet, and one that stays rejected fires
+    interval: 1m
+    input_series:
+      - series: mainstem_tls_file_rejected{job="mainstem", instance="a"}
+        values: 0 1 0 1 1 1 0
+    alert_rule_test:
+      - {eval_time: 1m, alertname: MainstemCrlOrTrustFileRejected, exp_alerts: []}
+      - eval_time: 5m
+        alertname: MainstemCrlOrTrustFileRejected
+        exp_alerts:
+          - exp_labels: {severity: critical, job: mainstem, instance: a}
+            exp_annotations:
+              summary: Node a has rejected its CRL, truststore or PSK file, and may admit revoked clients.
+              description: See "Rejected TLS files" in Mainstem's docs/reference/alerts.md.
+              runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#rejected-tls-files
+      - {eval_time: 6m, alertname: MainstemCrlOrTrustFileRejected, exp_alerts: []}
+
+  - name: A rolling change is quiet, and a lasting difference fires across a change of the leader
+    interval: 1m
+    input_series:
+      - series: mainstem_cluster_setting_differs{job="mainstem", instance="a"}
+        values: 0x30
+      - series: mainstem_cluster_setting_differs{job="mainstem", instance="a", node="1", setting="super.users"}
+        values: 1x4 stale
+      - series: mainstem_cluster_setting_differs{job="mainstem", instance="a", node="3", setting="mqtt.allow.anonymous"}
+        values: 1x5 stale
+      - series: mainstem_cluster_setting_differs{job="mainstem", instance="b", node="3", setting="mqtt.allow.anonymous"}
+        values: _x7 1x8 stale
+    alert_rule_test:
+      - {eval_time: 9m, alertname: MainstemNodesDiffer, exp_alerts: []}
+      - eval_time: 11m
+        alertname: MainstemNodesDiffer
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mainstem, node: "3", setting: mqtt.allow.anonymous}
+            exp_annotations:
+              summary: Node 3 of mainstem differs from other nodes in mqtt.allow.anonymous.
+              description: See "Nodes that differ" in Mainstem's docs/reference/alerts.md.
+              runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#nodes-that-differ
+      - {eval_time: 19m, alertname: MainstemNodesDiffer, exp_alerts: []}
+
   - name: 31, 29 and 6 days are left; the last is for the critical alert
     interval: 1m
     input_series:

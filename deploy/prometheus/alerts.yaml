@@ -302,6 +302,27 @@ groups:
           description: See "When the service fails" in Mainstem's docs/tasks/login-service.md.
           runbook_url: file:///usr/share/doc/mainstem/docs/tasks/login-service.md#when-the-service-fails
 
+      - alert: MainstemCrlOrTrustFileRejected
+        expr: mainstem_tls_file_rejected == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Node {{ $labels.instance }} has rejected its CRL, truststore or PSK file, and may admit revoked clients."
+          description: See "Rejected TLS files" in Mainstem's docs/reference/alerts.md.
+          runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#rejected-tls-files
+
+      # The metadata leader reports the series. The window bridges a change of that leader.
+      - alert: MainstemNodesDiffer
+        expr: max by (job, namespace, node, setting) (max_over_time(mainstem_cluster_setting_differs[2m])) == 1
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Node {{ $labels.node }} of {{ $labels.job }} differs from other nodes in {{ $labels.setting }}."
+          description: See "Nodes that differ" in Mainstem's docs/reference/alerts.md.
+          runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#nodes-that-differ
+
       - alert: MainstemCertificateExpiring
         expr: mainstem_certificate_expiry_seconds < 30 * 86400 >= 7 * 86400
         labels:

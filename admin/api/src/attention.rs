@@ -4,6 +4,8 @@
 use mainstem_record::BrokerId;
 use serde::{Deserialize, Serialize};
 
+use crate::advisory::Advisory;
+
 /// One finding that an operator should know of.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Attention {
@@ -14,6 +16,10 @@ pub struct Attention {
     /// The node that is concerned or that reports. `None` for the cluster as a whole.
     pub node: Option<i32>,
     pub text: String,
+    /// Whether a rolling change may go on despite the finding, which `cluster health --nodes`
+    /// therefore ignores.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub advisory: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -47,6 +53,7 @@ impl Attention {
             severity,
             node: None,
             text,
+            advisory: false,
         }
     }
 
@@ -58,6 +65,25 @@ impl Attention {
             severity,
             node: Some(node.0),
             text: format!("Node {node} {predicate}"),
+            advisory: false,
+        }
+    }
+
+    /// Converts an advisory in a node's status.
+    pub(super) fn of_advisory(node: BrokerId, advisory: &Advisory) -> Self {
+        Self {
+            severity: advisory.severity,
+            ..Self::of_fault(node, &advisory.text)
+        }
+        .into_advisory()
+    }
+
+    /// Marks the finding as an [advisory](crate::advisory), which never impairs a cluster.
+    pub(super) fn into_advisory(self) -> Self {
+        Self {
+            severity: self.severity.max(Severity::Degraded),
+            advisory: true,
+            ..self
         }
     }
 
@@ -81,6 +107,7 @@ impl Attention {
             severity,
             node: Some(node.0),
             text: format!("Node {node}: {fault}"),
+            advisory: false,
         }
     }
 }

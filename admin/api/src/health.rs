@@ -2,23 +2,26 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use axum::http::header::USER_AGENT;
 use mainstem_env::Timeline;
-use mainstem_metadata::{Complete, Image};
+use mainstem_metadata::{Complete, FeatureLevel, Image};
 use mainstem_record::BrokerId;
 use mainstem_replication::Counts;
 use serde::{Deserialize, Serialize};
 
 use super::{
     Admin, Started,
+    advisory::{self, Advisory},
     attention::{Attention, Kind, Severity},
     call::Call,
+    comparison,
     debug::{self, File},
     reply::{Reply, as_json},
     status::faults_of,
 };
 
 /// The timeout for the other nodes to report their status.
-const ANSWER_WAIT: Duration = Duration::from_secs(5);
+pub(super) const ANSWER_WAIT: Duration = Duration::from_secs(5);
 /// The time in seconds for which a step of the clock is reported.
 const CLOCK_STEP_SHOWN_S: i64 = 24 * 3600;
 
@@ -51,6 +54,9 @@ pub struct Health {
 struct Status {
     not_ready_because: Vec<String>,
     degraded: Vec<String>,
+    /// Absent from the status of a node of 0.5.0 or older.
+    #[serde(default)]
+    advisories: BTreeSet<Advisory>,
 }
 
 fn partitions(count: u64, severity: Severity, state: &str) -> Option<Attention> {
@@ -99,6 +105,18 @@ fn degraded(node: BrokerId, faults: &[String]) -> Vec<Attention> {
     faults.iter().map(finding).collect()
 }
 
+fn advisories(node: BrokerId, advisories: &BTreeSet<Advisory>) -> Vec<Attention> {
+    let finding = |advisory| Attention::of_advisory(node, advisory);
+    advisories.iter().map(finding).collect()
+}
+
+/// Whether the caller is the command line of 0.5.0, whose `--nodes` does not know advisories. That
+/// flag accepts any verdict without reasons, so this caller gets the advisories among the notes.
+fn predates_advisories(call: &Call) -> bool {
+    let agent = call.head.headers.get(USER_AGENT);
+    agent.is_some_and(|agent| agent.as_bytes().starts_with(b"mainstem/0.5."))
+}
+
 /// Describes the last step of the cluster's time, if it is recent.
 fn last_clock_step(time: &Timeline) -> Option<String> {
     let step = time.steps().as_slice().last()?;
@@ -130,18 +148,24 @@ async fn status_of(admin: Arc<Admin>, node: BrokerId) -> Result<Status, String> 
     serde_json::from_str(&file.text).map_err(|why| why.to_string())
 }
 
-/// Collects the faults of all other nodes.
-async fn faults_of_others(admin: &Arc<Admin>, here: &Started) -> Vec<Attention> {
-    let env = &here.core.env;
+/// Lists the brokers, gateways and members of the metadata quorum, except for this node.
+pub(super) fn other_nodes(here: &Started) -> BTreeSet<BrokerId> {
     let image = here.core.image();
     let quorum = here.metadata.status();
     let brokers = image.brokers.values().filter(|broker| !broker.removed);
     let mut nodes: BTreeSet<_> = brokers.map(|broker| broker.id).collect();
     nodes.extend(quorum.members.iter().map(|member| member.node));
     nodes.remove(&here.core.node_id());
+    nodes
+}
+
+/// Collects the faults of all other nodes.
+async fn faults_of_others(admin: &Arc<Admin>, here: &Started) -> Vec<Attention> {
+    let env = &here.core.env;
+    let image = here.core.image();
     let mut faults = Vec::new();
     let mut asked = Vec::new();
-    for node in nodes {
+    for node in other_nodes(here) {
         match image.brokers.get(&node) {
             Some(broker) if broker.removed => {}
             Some(broker) if broker.fenced => {
@@ -165,6 +189,7 @@ async fn faults_of_others(admin: &Arc<Admin>, here: &Started) -> Vec<Attention> 
                     &status.not_ready_because,
                 ));
                 faults.extend(degraded(node, &status.degraded));
+                faults.extend(advisories(node, &status.advisories));
                 continue;
             }
             Ok(Ok(Err(why))) => why,
@@ -179,7 +204,10 @@ async fn faults_of_others(admin: &Arc<Admin>, here: &Started) -> Vec<Attention> 
 pub(super) async fn health(call: Call) -> Reply {
     let admin = call.admin().clone();
     let here = admin.node()?;
-    let mut found = faults_of_others(&admin, here).await;
+    let (mut found, differences) = tokio::join!(
+        faults_of_others(&admin, here),
+        comparison::differences(here)
+    );
     let me = here.core.node_id();
     if here.metadata.status().leader.is_none() {
         let text = "The metadata quorum has no leader".to_owned();
@@ -220,6 +248,11 @@ pub(super) async fn health(call: Call) -> Reply {
         found.extend(partitions(count, severity, state));
     }
     found.extend(degraded(me, &faults_of(here)));
+    found.extend(advisories(me, &advisory::of_node(here)));
+    found.extend(differences.iter().map(|difference| {
+        let predicate = difference.predicate();
+        Attention::of_node(difference.node, Severity::Degraded, &predicate).into_advisory()
+    }));
     let env = &here.core.env;
     let steps = [
         last_clock_step(&env.timeline()),
@@ -231,14 +264,17 @@ pub(super) async fn health(call: Call) -> Reply {
     let rights = call.rights()?;
     for finding in &mut found {
         rights.redact_text(&mut finding.text);
+        if finding.advisory && image.feature_level < FeatureLevel::V6 {
+            finding.severity = Severity::Note;
+        }
     }
-    Ok(as_json(&Health::of(found)))
+    Ok(as_json(&Health::of(found, predates_advisories(&call))))
 }
 
 // === impl Health ===
 
 impl Health {
-    fn of(mut attention: Vec<Attention>) -> Self {
+    fn of(mut attention: Vec<Attention>, lists_advisories_as_notes: bool) -> Self {
         attention.sort_by_key(|finding| finding.severity);
         let verdict = match attention.first().map(|finding| finding.severity) {
             Some(Severity::Impaired) => Verdict::Impaired,
@@ -248,9 +284,11 @@ impl Health {
         let mut reasons = Vec::new();
         let mut notes = Vec::new();
         for finding in &attention {
-            match finding.severity {
-                Severity::Impaired | Severity::Degraded => reasons.push(finding.text.clone()),
-                Severity::Note => notes.push(finding.text.clone()),
+            if finding.severity == Severity::Note || (finding.advisory && lists_advisories_as_notes)
+            {
+                notes.push(finding.text.clone());
+            } else {
+                reasons.push(finding.text.clone());
             }
         }
         Self {

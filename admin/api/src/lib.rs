@@ -12,6 +12,7 @@
 //! describes the routes, and a test compares that file with the route table.
 
 mod acls;
+mod advisory;
 pub mod all_fields;
 pub mod api;
 pub mod attention;
@@ -23,6 +24,7 @@ mod call;
 mod changes;
 pub mod cluster;
 mod cluster_status;
+pub mod comparison;
 mod connection;
 mod console;
 pub mod debug;
@@ -56,6 +58,7 @@ use mainstem_broker::{
 use mainstem_config::Config;
 use mainstem_log::Log;
 use mainstem_metadata::Metadata;
+use mainstem_net::Tls;
 use mainstem_peers::Peers;
 use mainstem_process::{addresses::Addresses, metrics::ProcessMetrics};
 use parking_lot::Mutex;
@@ -94,6 +97,8 @@ pub struct Started {
     pub operator: Option<Operator>,
     /// `None` on a node that is not a broker.
     pub links: Option<mainstem_links::Links>,
+    /// The loaded TLS files of the listeners.
+    pub tls: Vec<Tls>,
 }
 
 // === impl Admin ===

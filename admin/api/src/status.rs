@@ -16,7 +16,7 @@ use super::{
     call::Call,
     reply::{Reply, as_json},
 };
-use crate::{cluster_status, openmetrics};
+use crate::{advisory, cluster_status, openmetrics};
 
 pub(super) fn metrics(admin: &Admin, headers: &HeaderMap) -> Response {
     if let Some(node) = admin.node.get() {
@@ -66,11 +66,17 @@ pub(super) fn status(call: &Call) -> Reply {
             rights.redact_text(text);
         }
     }
+    for advisory in status["advisories"].as_array_mut().into_iter().flatten() {
+        if let Value::String(text) = &mut advisory["text"] {
+            rights.redact_text(text);
+        }
+    }
     Ok(as_json(&status))
 }
 
 /// Lists the faults that leave a node ready: those of the core, of the links and of the backups.
-/// `/readyz` omits the last two, whose cause usually lies outside the cluster.
+/// `/readyz` omits the last two, whose cause usually lies outside the cluster. A new kind of fault
+/// belongs in [`advisory`] instead.
 pub(super) fn faults_of(node: &Started) -> Vec<String> {
     let mut faults = node.core.degraded();
     if let Some(links) = &node.links {
@@ -141,6 +147,7 @@ pub(super) fn status_of(node: &Started) -> Value {
         "partitions": node.log.partitions().len(),
         "failed_shards": shards,
         "degraded": faults_of(node),
+        "advisories": advisory::of_node(node),
         "metadata": {
             "leader": metadata.leader,
             "term": metadata.term,
@@ -223,6 +230,7 @@ mod tests {
             broker: node.broker,
             operator: node.operator,
             links: node.links,
+            tls: Vec::new(),
         });
         admin
     }

@@ -51,7 +51,7 @@ pub use self::{
     audit::{AUDIT_TARGET, Audit, Denial, rfc3339},
     authenticate::{
         ANSWER_BYTES_MAX, Authenticator, CertificateNames, HttpsGet, HttpsPost, Login, LoginError,
-        LoginSecrets, LoginTest, SaslExchange, SaslStep, fuzz,
+        LoginSecrets, LoginTest, SaslExchange, SaslStep, comparison_tag, fuzz,
     },
     authorize::{
         ACL_NAME_BYTES_MAX, ACL_PRINCIPAL_BYTES_MAX, AclFilter, Authorizer, CLUSTER_NAME,

@@ -93,6 +93,8 @@ impl Service {
     pub const CLOCK: Self = Self(8);
     /// Exchanges the keys of TLS session tickets.
     pub const TICKET_KEYS: Self = Self(9);
+    /// Reports tags of the settings that nodes compare.
+    pub const SETTINGS: Self = Self(10);
     /// Raft: parts of snapshots.
     pub const RAFT_SNAPSHOT: Self = Self(DATA_FIRST + 1);
     /// Streams of batches from leaders to followers.

@@ -51,7 +51,9 @@ pub(crate) fn contradictions(config: &Config) -> Vec<(&'static str, Problem)> {
 }
 
 /// Returns the key, name and address of each Kafka listener that the node binds.
-fn kafka_listeners(config: &Config) -> impl Iterator<Item = (&'static str, &str, SocketAddr)> {
+pub(crate) fn kafka_listeners(
+    config: &Config,
+) -> impl Iterator<Item = (&'static str, &str, SocketAddr)> {
     let first = config
         .kafka_listen
         .map(|address| ("kafka.listen", "kafka", address));

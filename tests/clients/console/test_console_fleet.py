@@ -125,6 +125,18 @@ def test_why_a_link_is_stuck(console, broker):
         Api(broker).post("/links/remove", name="stuck")
 
 
+def test_a_node_that_differs_needs_attention(visit, make_cluster, end_cluster):
+    cluster = make_cluster("console-differences", 1)
+    cluster.add({"delete.topic.enable": "false"}).start()
+    console = visit(cluster.nodes[1])
+    console.open("/")
+    concerns = console.main.get_by_role("list", name="Needs attention")
+    expect(concerns).to_contain_text("Node 2 differs from node 1 in delete.topic.enable")
+    expect(console.fact("Health")).to_have_text("Degraded")
+    console.page.close()
+    end_cluster(cluster)
+
+
 def test_a_link_that_has_never_connected_needs_attention_at_once(console):
     console.expected |= {"400", "404"}
     (port,) = free_ports(1)

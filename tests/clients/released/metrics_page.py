@@ -47,7 +47,7 @@ AREAS = {
     "Process": ("build_", "process_", "uptime_"),
     "Client connections and traffic": ("connections", "received_", "sent_", "produced_", "fetched_"),
     "Kafka": ("kafka_", "produce_"),
-    "Security": ("logins_", "denied_", "narrowed_", "auth_", "certificate_"),
+    "Security": ("logins_", "denied_", "narrowed_", "auth_", "certificate_", "tls_"),
     "Consumer groups": ("consumer_group", "share_group_"),
     "Transactions": ("transaction",),
     "MQTT": ("mqtt_",),

@@ -19,6 +19,8 @@ use super::{
 const KEYS_MAX: usize = 100;
 /// The allowed sizes of an RSA modulus in bytes, which are 2,048 to 8,192 bits.
 const MODULUS_BYTES: RangeInclusive<usize> = 256..=1024;
+/// The members of a key that decide which tokens it verifies.
+const DECIDING_MEMBERS: [&str; 8] = ["kid", "alg", "kty", "crv", "n", "e", "x", "y"];
 const P256_BYTES: usize = 32;
 const P384_BYTES: usize = 48;
 const ED25519_BYTES: usize = 32;
@@ -35,6 +37,8 @@ pub(super) struct Key {
     /// The only algorithm that the key may be used with, if the key names one.
     algorithm: Option<Algorithm>,
     public: PublicKey,
+    /// The [`DECIDING_MEMBERS`] of the key, as JSON.
+    members: String,
 }
 
 /// The reason why a document is not a key set.
@@ -97,6 +101,13 @@ impl KeySet {
         self.keys.len()
     }
 
+    /// Returns bytes that are equal for sets with the same usable keys.
+    pub(super) fn fingerprint(&self) -> Vec<u8> {
+        let mut keys: Vec<_> = self.keys.iter().map(|key| key.members.as_str()).collect();
+        keys.sort_unstable();
+        keys.join("\n").into_bytes()
+    }
+
     /// A warning for the operator, if a key is unusable or the set has no key.
     pub(super) fn problem(&self) -> Option<KeySetProblem> {
         let none = self.keys.is_empty().then_some(KeySetProblem::NoSigningKey);
@@ -156,6 +167,7 @@ impl Key {
             id: key["kid"].as_str().map(str::to_owned),
             algorithm: algorithm.flatten(),
             public,
+            members: DECIDING_MEMBERS.map(|name| key[name].to_string()).join(","),
         }))
     }
 

@@ -7,6 +7,7 @@
 
 mod external;
 mod failure;
+mod fingerprints;
 #[doc(hidden)]
 pub mod fuzz;
 mod jwks;
@@ -40,12 +41,14 @@ use mainstem_env::{BoxFuture, metric};
 
 pub use self::{
     external::LoginTest,
+    fingerprints::comparison_tag,
     sasl::{SaslExchange, SaslStep},
     secrets::LoginSecrets,
     service::{ANSWER_BYTES_MAX, CertificateNames, HttpsPost},
 };
 use self::{
     failure::Failure,
+    fingerprints::ServiceFiles,
     jwt::{Jwt, looks_like_token},
     password::{Passwords, login_of},
     queue::HashQueue,
@@ -116,6 +119,7 @@ struct AuthenticatorShared {
     queue: HashQueue,
     tokens: Option<Tokens>,
     service: Option<Service>,
+    service_files: ServiceFiles,
     has_logged_literal_allow: AtomicBool,
 }
 
@@ -188,6 +192,7 @@ impl Authenticator {
             queue: start_queue(core)?,
             tokens: secrets.tokens,
             service: (secrets.service.map(|post| Service::start(core, post))).transpose()?,
+            service_files: secrets.service_files,
             has_logged_literal_allow: AtomicBool::new(false),
         })))
     }

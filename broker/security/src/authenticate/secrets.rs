@@ -9,7 +9,7 @@ use mainstem_env::Env;
 use ring::hmac;
 use zeroize::Zeroizing;
 
-use super::{HttpsGet, HttpsPost, tokens::Tokens};
+use super::{HttpsGet, HttpsPost, fingerprints::ServiceFiles, tokens::Tokens};
 use crate::PASSWORD_BYTES_MAX;
 
 /// The maximum size of the password file and of a JWKS file.
@@ -45,6 +45,7 @@ pub struct LoginSecrets {
     pub(super) bootstrap_password: Zeroizing<Vec<u8>>,
     pub(super) tokens: Option<Tokens>,
     pub(super) service: Option<HttpsPost>,
+    pub(super) service_files: ServiceFiles,
 }
 
 // === impl LoginSecrets ===
@@ -67,6 +68,7 @@ impl LoginSecrets {
             bootstrap_password: bootstrap_password(env, config).await?,
             tokens: Tokens::load(env, config, https_get).await?,
             service: None,
+            service_files: ServiceFiles::read(env, config).await,
         }))
     }
 

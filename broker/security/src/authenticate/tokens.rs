@@ -148,6 +148,18 @@ impl Tokens {
         &self.0.expected
     }
 
+    pub(super) fn secret_fingerprint(&self) -> Option<Vec<u8>> {
+        let tag = hmac::sign(self.0.secret.as_ref()?, b"fingerprint");
+        Some(tag.as_ref().to_vec())
+    }
+
+    /// Returns the keys in force of a JWKS file. The keys of a server have no fingerprint, because
+    /// each node refreshes them at its own time.
+    pub(super) fn file_fingerprint(&self) -> Option<Vec<u8>> {
+        let keys = self.0.keys.load_full()?;
+        self.0.source.is_file().then(|| keys.fingerprint())
+    }
+
     /// Verifies a token, and returns the wall time at which the login ends.
     pub(super) async fn verify(&self, token: &Jwt<'_>) -> Result<i64, Failure> {
         match &self.0.secret {

@@ -1,6 +1,6 @@
 //! `mainstem cluster health`.
 
-use std::process::ExitCode;
+use std::{collections::HashSet, process::ExitCode};
 
 use clap::Args;
 use mainstem_admin_api::health::{Health, Verdict};
@@ -10,7 +10,7 @@ use crate::remote_command::{CommandError, client::Client, options::ConnectionOpt
 
 #[derive(Debug, Args)]
 pub(crate) struct HealthArguments {
-    /// Ignore links and backups, as a script for rolling restarts should.
+    /// Ignore links, backups and advisories such as differences between nodes, as a script for rolling restarts should.
     #[arg(long)]
     nodes: bool,
 }
@@ -25,11 +25,15 @@ fn concerns_link_or_backup(reason: &str) -> bool {
     fault.starts_with(": link ") || fault.starts_with(": backup: ")
 }
 
-fn ignore_links_and_backups(health: &mut Health) {
-    let is_kept = |reason: &String| !concerns_link_or_backup(reason);
+/// Removes the findings that must not stall a rolling change.
+fn keep_faults_of_nodes(health: &mut Health) {
+    let advisories = health.attention.iter().filter(|finding| finding.advisory);
+    let advisories: HashSet<_> = advisories.map(|finding| finding.text.clone()).collect();
+    let is_kept = |text: &String| !concerns_link_or_backup(text) && !advisories.contains(text);
     health.reasons.retain(is_kept);
+    health.notes.retain(is_kept);
     health.attention.retain(|finding| is_kept(&finding.text));
-    // Links and backups never impair a cluster, so any other reason upholds the verdict.
+    // The removed findings never impair a cluster, so any other reason upholds the verdict.
     if health.reasons.is_empty() {
         health.verdict = Verdict::Healthy;
     }
@@ -40,7 +44,7 @@ impl HealthArguments {
         let client = Client::new(options)?.waiting(2 * super::RESPONSE_WAIT_MAX);
         let mut health: Health = client.get("/api/v1/cluster/health")?;
         if self.nodes {
-            ignore_links_and_backups(&mut health);
+            keep_faults_of_nodes(&mut health);
         }
         let (verdict, code) = match health.verdict {
             Verdict::Healthy => ("healthy", 0),

@@ -19,6 +19,7 @@ async fn start(tokens: Option<Tokens>) -> (Authenticator, Users) {
         bootstrap_password: Zeroizing::new(b"root".to_vec()),
         tokens,
         service: None,
+        service_files: Default::default(),
     };
     (
         Authenticator::start(&core, secrets, &users, &audit).expect("started"),

@@ -40,6 +40,7 @@ async fn start_with_service(open: usize) -> (Authenticator, Users, Arc<Script>) 
         bootstrap_password: Zeroizing::new(b"root".to_vec()),
         tokens: None,
         service: Some(post),
+        service_files: Default::default(),
     };
     let logins = Authenticator::start(&core, secrets, &users, &audit).expect("started");
     (logins, users, script)
