@@ -62,7 +62,26 @@ impl Groups {
     }
 
     /// Handles a checked heartbeat for a consumer group or a share group.
+    ///
+    /// A restore or a loss of the coordinator's state leaves running members without their group,
+    /// or with a group of another type. Kafka's answer, GROUP_ID_NOT_FOUND, is fatal to clients,
+    /// so such a member is told to join again.
     pub(super) async fn answer_heartbeat(
+        &self,
+        caller: &Caller,
+        permit: Permit<op::Read, GroupId<'_>>,
+        request: ConsumerHeartbeat,
+        is_share: bool,
+    ) -> Result<ConsumerHeartbeatAnswer, GroupError> {
+        let wants_to_stay = request.epoch > 0;
+        let answer = self.apply_heartbeat(caller, permit, request, is_share);
+        answer.await.map_err(|error| match error.code {
+            ErrorCode::GroupIdNotFound if wants_to_stay => ErrorCode::UnknownMemberId.into(),
+            _ => error,
+        })
+    }
+
+    async fn apply_heartbeat(
         &self,
         caller: &Caller,
         permit: Permit<op::Read, GroupId<'_>>,

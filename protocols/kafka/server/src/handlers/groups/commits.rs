@@ -57,8 +57,9 @@ pub(crate) async fn commit(call: &Call<'_>, request: OffsetCommitRequest) -> Off
         instance_id: request.group_instance_id.as_ref().map(owned),
         topics: topics.collect(),
     };
+    let groups = call.broker().groups();
     let answers = match check_version(call, &request) {
-        Ok(()) => call.broker().groups().commit(call.caller, commit).await,
+        Ok(()) => groups.commit(call.caller, commit).await,
         Err(code) => commit
             .topics
             .iter()
@@ -70,6 +71,10 @@ pub(crate) async fn commit(call: &Call<'_>, request: OffsetCommitRequest) -> Off
             let code = match code {
                 ErrorCode::GroupIdNotFound if call.version < COMMIT_NOT_FOUND_FROM => {
                     ErrorCode::IllegalGeneration
+                }
+                // A member whose group is gone, as after a restore, must join again.
+                ErrorCode::GroupIdNotFound if !groups.is_share_group(&request.group_id) => {
+                    ErrorCode::UnknownMemberId
                 }
                 code => code,
             };
