@@ -143,6 +143,44 @@ impl KafkaBroker {
             .await
     }
 
+    /// Serves `OffsetFetch`: like [`Groups::fetch_offsets`], but with [`Core::moved_commits`].
+    pub async fn fetch_shown_offsets(
+        &self,
+        caller: &Caller,
+        group: &str,
+        member: Option<(&str, i32)>,
+        topics: Option<Vec<(String, Vec<PartitionIndex>)>>,
+        require_stable: bool,
+    ) -> Result<Vec<OffsetTopic>, ErrorCode> {
+        let groups = self.groups();
+        let fetched = groups.fetch_offsets(caller, group, member, topics, require_stable);
+        let mut topics = fetched.await?;
+        let image = self.core.image();
+        let mut commits = Vec::new();
+        for OffsetTopic { name, partitions } in &mut topics {
+            let Some(topic) = image.topic(name).map(|topic| topic.id) else {
+                continue;
+            };
+            for partition in partitions {
+                if partition.offset >= Offset::ZERO {
+                    let index = partition.index;
+                    commits.push((PartitionId { topic, index }, partition));
+                }
+            }
+        }
+        let offsets = commits.iter().map(|(id, commit)| (*id, commit.offset));
+        let moving = self.core.moved_commits(offsets.collect());
+        let moved = moving.await;
+        for (id, commit) in commits {
+            if let Some(offset) = moved.get(&id) {
+                // The epoch belongs to the committed offset, and could fail a client's validation.
+                commit.leader_epoch = LeaderEpoch::NONE;
+                commit.offset = *offset;
+            }
+        }
+        Ok(topics)
+    }
+
     /// See [`Core::epoch_end`].
     pub fn epoch_end(
         &self,

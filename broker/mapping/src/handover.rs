@@ -342,6 +342,7 @@ mod tests {
             tier: None,
             restore_gaps: Vec::new(),
             restored: None,
+            power_cut_gap: None,
             led_since: None,
             thinned: Vec::new(),
         });

@@ -71,7 +71,7 @@ def test_a_power_cut_reuses_no_offset_and_loses_nothing_acknowledged(make_cluste
         cluster.cut_power([node])
         cluster.heal()
         online = resume(node, "online")
-        # These read until their position is the end offset, which lies behind the gap.
+        # These read until their position is the end offset.
         for reader in (kafka_clients.Confluent, kafka_clients.KafkaPython, kafka_clients.Aiokafka):
             kept = {record.offset: record.value for record in reader(node, tmp_path).consume(["tele"])["tele"]}
             assert kept.items() <= seen.items() and set(events) <= set(kept.values())
@@ -85,7 +85,7 @@ def test_a_power_cut_reuses_no_offset_and_loses_nothing_acknowledged(make_cluste
     late = resume(node, "late")
     node.wait_metric(len(kept), DROPPED, reason="retention")
     leave(late)
-    # The group stands in the deleted gap, and has missed nothing.
+    # The group stands in the gap, and has missed nothing.
     connect(node, "device", clean=True).publish("tele/event", b"last")
     assert list(read_and_commit(node, b"last").values()) == [b"last"]
     assert node.metric("mainstem_cluster_lossy_seals_total") == 0

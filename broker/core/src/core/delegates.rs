@@ -725,6 +725,15 @@ impl Core {
             .await
     }
 
+    /// Returns the offsets that `OffsetFetch` reports in place of those `commits` that lie in a gap
+    /// outside the partition's shown offsets. Waits a second at most.
+    pub fn moved_commits(
+        &self,
+        commits: Vec<(PartitionId, Offset)>,
+    ) -> BoxFuture<'_, BTreeMap<PartitionId, Offset>> {
+        Box::pin(self.fetch_path.moved_commits(commits))
+    }
+
     /// Serves `OffsetForLeaderEpoch`.
     pub fn epoch_end(
         &self,

@@ -129,6 +129,15 @@ impl Followed {
         opened.await.map_err(|_| ErrorCode::NotLeaderOrFollower)
     }
 
+    /// Fails if the tail has lost its leader. An empty response would then claim that the partition
+    /// ends here, and keep the client from looking for another gateway.
+    pub(crate) fn check_attached(&self) -> Result<(), ErrorCode> {
+        if self.reader.is_detached_for(LEADER_WAIT_MAX) {
+            return Err(ErrorCode::NotLeaderOrFollower);
+        }
+        Ok(())
+    }
+
     /// Reads from the tail. Returns `None` if the read needs [`Followed::read_remote`].
     pub(crate) async fn read(
         &self,
@@ -142,11 +151,7 @@ impl Followed {
             return Err(read_code(&ReadError::OutOfRange { log_start, log_end }));
         }
         if read.from >= read.end {
-            // An empty response would claim that the partition ends here, and keep the client from
-            // looking for another gateway.
-            if self.reader.is_detached_for(LEADER_WAIT_MAX) {
-                return Err(ErrorCode::NotLeaderOrFollower);
-            }
+            self.check_attached()?;
             return Ok(Some(Chunk::empty(read.from)));
         }
         // The tail does not know which transactions were aborted.

@@ -228,12 +228,9 @@ impl FetchPartition {
     /// The first offset that has not been deleted.
     pub fn log_start(&self) -> Offset {
         let log_start = self.record.shown_start(self.partition.log_start());
-        match self.record.restored {
-            Some(restored) if self.high_watermark() == restored.records_end => {
-                log_start.min(restored.records_end)
-            }
-            _ => log_start,
-        }
+        let mut gaps = self.record.hideable_gaps();
+        let hidden = gaps.find(|gap| gap.start == self.high_watermark());
+        hidden.map_or(log_start, |gap| log_start.min(gap.start))
     }
 
     /// The epoch of the active segment.
@@ -261,12 +258,11 @@ impl FetchPartition {
             .shown_end(self.isolation.end_of(&self.partition.ends()))
     }
 
-    /// Whether `from` lies in a restore's gap behind the readable `end`, where a reader waits.
+    /// Whether `from` lies in a hidden gap behind the readable `end`, where a reader waits.
     fn is_in_hidden_gap(&self, from: Offset, end: Offset) -> bool {
+        let mut gaps = self.record.hideable_gaps();
         // A gateway's end is negative until the leader has answered.
-        self.record
-            .restored
-            .is_some_and(|restored| end >= Offset::ZERO && (end..=restored.base).contains(&from))
+        end >= Offset::ZERO && gaps.any(|gap| (end..=gap.end).contains(&from))
     }
 
     /// See [`mainstem_log::Partition::prefetch_ends`].
@@ -286,6 +282,7 @@ impl FetchPartition {
         let ends = partition.ends_if_readable(from)?;
         let is_caught_up = from == self.isolation.end_of(&ends)
             && self.record.shown_end(ends.stable_end) == ends.stable_end
+            && self.record.shown_end(ends.committed_end) == ends.committed_end
             && (last_fetched_epoch == LeaderEpoch::NONE
                 || self.check_divergence(from, last_fetched_epoch).is_ok());
         let log_start = self.record.shown_start(ends.log_start);
@@ -364,6 +361,7 @@ impl FetchPartition {
         if let Some(chunk) = self.read_in_gap(&read) {
             return Ok(Some(chunk));
         }
+        let read = self.past_deleted_gap(read);
         match self.isolation.read(partition, read).await {
             Ok(chunk) if chunk.next < end && chunk.is_without_records() => Ok(None),
             Err(local_error) if is_missing_locally(&local_error) => Ok(None),
@@ -371,16 +369,24 @@ impl FetchPartition {
         }
     }
 
-    /// Answers a read inside a hidden gap, or inside a gap that was deleted with its segment. Such a
+    /// Answers a read inside a hidden gap, or inside a deleted gap that no record follows. Such a
     /// reader has missed no record, and a reset could make it skip new ones.
     fn read_in_gap(&self, read: &Read) -> Option<Chunk> {
         if self.is_in_hidden_gap(read.from, read.end) {
             return Some(Chunk::empty(read.from));
         }
+        let next = self.past_deleted_gap(*read).from;
+        (next > read.from && next >= read.end).then(|| with_gap_marker(Chunk::empty(next), read))
+    }
+
+    /// Moves a read that begins in a gap that was deleted with its segment to the end of that gap.
+    fn past_deleted_gap(&self, read: Read) -> Read {
         let mut gaps = self.record.restore_gaps.iter();
-        let gap = gaps.find(|gap| gap.contains(&read.from))?;
-        let is_deleted = (read.from.next()..=gap.end).contains(&self.partition.log_start());
-        is_deleted.then(|| with_gap_marker(Chunk::empty(gap.end), read))
+        let deleted = gaps
+            .find(|gap| gap.contains(&read.from))
+            .filter(|gap| (read.from.next()..=gap.end).contains(&self.partition.log_start()));
+        let from = deleted.map_or(read.from, |gap| gap.end);
+        Read { from, ..read }
     }
 
     /// Implements [`FetchPartition::read`] at a gateway.
@@ -399,8 +405,10 @@ impl FetchPartition {
             end: self.readable_end(),
         };
         if let Some(chunk) = self.read_in_gap(&read) {
+            followed.check_attached()?;
             return Ok(Some(chunk));
         }
+        let read = self.past_deleted_gap(read);
         Ok(followed.read(read, self.isolation).await?)
     }
 
@@ -417,16 +425,20 @@ impl FetchPartition {
         bytes_max: usize,
     ) -> BoxFuture<'_, Result<Chunk, FetchError>> {
         Box::pin(async move {
-            let read = Read {
+            let read = self.past_deleted_gap(Read {
                 from,
                 bytes_max,
                 at_least_one_batch: true,
                 end: self.readable_end(),
-            };
+            });
             let node = &self.fetch_path.node;
             let source = self.clone();
             let reading = Box::pin(async move { source.read_anywhere(read).await });
-            if self.fetch_path.tiering.is_left_to_store(self.id(), from) {
+            if self
+                .fetch_path
+                .tiering
+                .is_left_to_store(self.id(), read.from)
+            {
                 // The read continues after the timeout, so that the next Fetch finds the records
                 // cached.
                 let reading = node.env.start("tiered read", reading);

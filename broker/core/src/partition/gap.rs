@@ -27,7 +27,7 @@ pub(super) fn with_gap_marker(chunk: Chunk, read: &Read) -> Chunk {
     if let Some(records) = up_to_last_record(&chunk) {
         return records;
     }
-    // The offsets without records may go on into the hidden gap of a restore.
+    // The offsets without records may go on into a hidden gap.
     let next = chunk.next.min(read.end);
     let marker = marker(next.plus(-1));
     if next <= read.from || (marker.len() > read.bytes_max && !read.at_least_one_batch) {

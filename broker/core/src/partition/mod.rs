@@ -14,6 +14,7 @@ pub mod maintenance;
 pub(crate) mod offsets;
 pub(crate) mod policies;
 pub(crate) mod produce;
+mod shown_commits;
 pub(crate) mod source;
 
 use std::{collections::BTreeMap, sync::Arc};

@@ -8,6 +8,7 @@ use super::{
     partition_mut,
 };
 use crate::{
+    FeatureLevel,
     command::{Applied, ApplyError, Reservation},
     image::{Image, SegmentState},
 };
@@ -45,9 +46,23 @@ pub(super) fn skip(
     let end = segment.reserved_end;
     let end = end.filter(|end| (segment.base..*end).contains(&from));
     let end = end.ok_or(ApplyError::InvalidRange)?;
-    let gaps = &mut partition_mut(image, id)?.restore_gaps;
+    let is_hidden = hides_gaps(image);
+    let partition = partition_mut(image, id)?;
+    partition.power_cut_gap = is_hidden.then_some(from..end);
+    let gaps = &mut partition.restore_gaps;
     // A crash before the log has skipped the offsets repeats the command.
     gaps.pop_if(|last| last.end == end);
     gaps.push(from..end);
     Ok(Applied::BrokerChanged)
+}
+
+/// Whether a power cut's gap is hidden until a record follows it.
+///
+/// While the replica was down, another broker may have told a consumer a commit that now lies in
+/// the gap. A client that compares that commit with the end offset would reset it. So only a
+/// cluster's sole broker hides the gap, which it knows before it serves any client.
+fn hides_gaps(image: &Image) -> bool {
+    let nodes = image.brokers.values();
+    let brokers = nodes.filter(|node| node.roles.broker && !node.lost);
+    image.feature_level >= FeatureLevel::V6 && brokers.count() == 1
 }

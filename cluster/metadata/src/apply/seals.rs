@@ -397,6 +397,7 @@ fn end(
     // An unclean recovery can end a segment before the reserved offsets that it has skipped.
     let is_kept = |gap: &Range<Offset>| gap.start < base || gap.end <= ending.end;
     partition.restore_gaps.retain(is_kept);
+    partition.power_cut_gap.take_if(|gap| !is_kept(gap));
     if ending.end < partition.log_start {
         // The lost records and all earlier records were already deleted.
         partition.segments = crate::Chain::default();

@@ -421,6 +421,7 @@ fn first_chain(
         tier: None,
         restore_gaps: Vec::new(),
         restored: None,
+        power_cut_gap: None,
         led_since: None,
         thinned: Vec::new(),
     })

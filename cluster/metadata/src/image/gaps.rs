@@ -112,14 +112,56 @@ impl Gaps {
 // === impl PartitionRecord ===
 
 impl PartitionRecord {
+    /// Returns the gaps that are hidden from clients until a record follows: that of a restore, and
+    /// that of the last power cut. A record always lies between the two.
+    #[inline]
+    pub fn hideable_gaps(&self) -> impl Iterator<Item = Range<Offset>> {
+        let restored = self.restored.map(|point| point.records_end..point.base);
+        restored.into_iter().chain(self.power_cut_gap.clone())
+    }
+
     /// Returns the offset that clients see in place of the high watermark or last stable offset
-    /// `end`. A restore's gap is hidden until a record follows it.
+    /// `end`. That offset is the start of the gap if a hidden gap ends at `end`.
     #[inline]
     pub fn shown_end(&self, end: Offset) -> Offset {
-        match &self.restored {
-            Some(restored) if end == restored.base => restored.records_end.min(end),
-            _ => end,
+        let hidden = self.hideable_gaps().find(|gap| gap.end == end);
+        hidden.map_or(end, |gap| gap.start.min(end))
+    }
+
+    /// Returns the offset that a consumer is given in place of its group's `commit`, while the high
+    /// watermark is `committed_end`. No record lies between the two offsets.
+    ///
+    /// Some clients, such as Sarama, reset a commit that lies outside the offsets that ListOffsets
+    /// reports. So a commit in a hidden gap moves back to the shown end, and a commit in a gap
+    /// before the first record moves on to that record.
+    pub fn shown_commit(&self, commit: Offset, committed_end: Offset) -> Offset {
+        let end = self.shown_end(committed_end);
+        if (end..=committed_end).contains(&commit) {
+            return end;
         }
+        let start = self.shown_start(self.log_start);
+        if start < end && self.precedes_first_record(commit) {
+            return start;
+        }
+        commit
+    }
+
+    /// Whether [`Self::shown_commit`] can differ from `commit` at any high watermark.
+    pub fn may_move_commit(&self, commit: Offset) -> bool {
+        let is_inside = |gap: Range<Offset>| gap.start < commit && commit <= gap.end;
+        self.hideable_gaps().any(is_inside) || self.precedes_first_record(commit)
+    }
+
+    /// Whether a reader at `offset` is below the shown start, but has missed no deleted record.
+    fn precedes_first_record(&self, offset: Offset) -> bool {
+        let start = self.shown_start(self.log_start);
+        let mut gaps = self
+            .restore_gaps
+            .iter()
+            .cloned()
+            .chain(self.hideable_gaps());
+        let reaches_start = |gap: Range<Offset>| gap.start <= offset && start <= gap.end;
+        offset < start && (offset >= self.log_start || gaps.any(reaches_start))
     }
 
     /// Returns the offset that consumers see in place of `log_start`. A partition that was restored

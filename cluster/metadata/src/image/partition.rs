@@ -43,6 +43,10 @@ pub struct PartitionRecord {
     /// The place at which a restore has continued the partition. From feature level 5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored: Option<RestorePoint>,
+    /// The offsets that the last power cut has skipped (R51), which clients do not see until a
+    /// record follows. `None` if that gap was visible at once. From feature level 6.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub power_cut_gap: Option<std::ops::Range<Offset>>,
     /// The epoch since which the leader's incarnation has led without a break, even if the segments
     /// of that time are gone. `None` if it began with the last segment. From feature level 5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -363,6 +367,7 @@ mod tests {
             tier: None,
             restore_gaps: Vec::new(),
             restored: None,
+            power_cut_gap: None,
             led_since: None,
             thinned: Vec::new(),
         }
@@ -389,6 +394,29 @@ mod tests {
         partition.log_start = Offset(1 << 32);
         partition.segments = [segment(1 << 32, None, 6)].into_iter().collect();
         assert_eq!(count(&partition, 7, (1 << 32) + 3), 3);
+    }
+
+    #[test]
+    fn commit_in_a_gap_moves_into_the_shown_offsets_and_over_no_record() {
+        let mut partition = partition([segment(10, Some(100), 2), segment(100, None, 3)]);
+        partition.power_cut_gap = Some(Offset(20)..Offset(100));
+        let shown = |partition: &PartitionRecord, end| {
+            [9, 19, 20, 21, 100, 101, 102].map(|commit| {
+                let shown = partition.shown_commit(Offset(commit), Offset(end));
+                assert!(shown.0 == commit || partition.may_move_commit(Offset(commit)));
+                shown.0
+            })
+        };
+        assert_eq!(shown(&partition, 100), [9, 19, 20, 20, 20, 101, 102]);
+        assert_eq!(shown(&partition, 101), [9, 19, 20, 21, 100, 101, 102]);
+
+        // Retention deletes the segment that ends with the gap, and then the first new record.
+        partition.segments = [segment(100, None, 3)].into_iter().collect();
+        partition.log_start = Offset(100);
+        assert_eq!(shown(&partition, 100), [9, 19, 20, 20, 20, 101, 102]);
+        assert_eq!(shown(&partition, 102), [9, 19, 100, 100, 100, 101, 102]);
+        partition.log_start = Offset(101);
+        assert_eq!(shown(&partition, 102), [9, 19, 20, 21, 100, 101, 102]);
     }
 
     /// Asks a partition for the end of epochs -1 and up to 8.

@@ -127,6 +127,7 @@ impl Reader {
     /// Fetches and commits once. Returns whether the reader is at the end.
     async fn poll(&mut self, door: &Door) -> Result<bool, Gone> {
         let mut any = Kafka::connect(door).await?;
+        let is_resuming = self.position.is_none();
         let position = match self.position {
             Some(position) => position,
             None => any
@@ -140,6 +141,11 @@ impl Reader {
             assert!(kafka::is_retriable(code), "error {code} at {position}");
             Gone
         })?;
+        // Some clients reset a commit that lies beyond the end.
+        assert!(
+            !is_resuming || position <= end,
+            "{position} is beyond {end}"
+        );
         for (offset, value) in kafka::records_of(batches.clone()) {
             if offset >= position {
                 let first = self.seen.entry(offset).or_insert_with(|| value.clone());
@@ -150,7 +156,8 @@ impl Reader {
         let next = last.map_or(position, |(header, _)| header.next_offset().0);
         self.position = Some(next);
         any.commit("group", TOPIC, next).await?;
-        Ok(next == end)
+        // A reader that has read lost records stands beyond the end of a hidden gap.
+        Ok(next >= end)
     }
 }
 

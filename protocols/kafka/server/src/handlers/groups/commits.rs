@@ -127,9 +127,9 @@ pub(crate) async fn fetch_offsets(
     let asked = asked(request.topics);
     let group = &request.group_id;
     let require_stable = request.require_stable;
-    let groups = call.broker().groups();
-    let result = groups
-        .fetch_offsets(call.caller, group, None, asked.clone(), require_stable)
+    let result = call
+        .broker()
+        .fetch_shown_offsets(call.caller, group, None, asked.clone(), require_stable)
         .await;
     match result {
         Ok(topics) => {
@@ -207,9 +207,9 @@ async fn fetch_group(
         Some(id) => Some((id.as_str(), group.member_epoch)),
         None => (group.member_epoch >= 0).then_some(("", group.member_epoch)),
     };
-    let groups = call.broker().groups();
-    let result = groups
-        .fetch_offsets(call.caller, &group.group_id, member, asked, require_stable)
+    let result = call
+        .broker()
+        .fetch_shown_offsets(call.caller, &group.group_id, member, asked, require_stable)
         .await;
     let response = OffsetFetchResponseGroup::default().with_group_id(group.group_id);
     match result {
