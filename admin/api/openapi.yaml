@@ -1874,11 +1874,11 @@ components:
       properties: {node: {type: [integer, 'null']}, set: {type: object, additionalProperties: {type: string}},
         unset: {type: array, items: {type: string}}, dry_run: {type: boolean}}
     ConfigsAltered:
-      description: '`configs` are those of the request, as they are now. `warnings` say which records the new values delete.'
+      description: '`configs` are those of the request, as they are now. `warnings` say which records the new values delete. `notes` name each unset retention that keeps its value, or that does not get the default.'
       type: object
       required: [dry_run, configs, warnings]
       properties: {dry_run: {type: boolean}, configs: {type: array, items: {$ref: '#/components/schemas/Config'}},
-        warnings: {type: array, items: {type: string}}}
+        warnings: {type: array, items: {type: string}}, notes: {type: array, items: {type: string}}}
     GrowTopic:
       type: object
       additionalProperties: false

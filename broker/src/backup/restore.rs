@@ -10,7 +10,7 @@ use mainstem_broker_core::{
     Caller, TopicError,
     coordinator::{InternalTopic, KeyValue},
     tier::{Continuation, restored_replicas},
-    topics::{History, OffsetGap},
+    topics::{History, OffsetGap, configs::choices::resolve_restored},
 };
 use mainstem_broker_mqtt::backup as mqtt;
 use mainstem_metadata::{
@@ -306,7 +306,7 @@ impl Broker {
             configs.remove("remote.storage.enable");
             warnings.push(format!("topic {name}: created without tiering"));
         }
-        let here = Retention::of(&self.core.resolve_topic_config(&configs, false));
+        let here = Retention::of(&resolve_restored(&self.core, &configs, layers.as_ref()));
         for (key, value) in topic
             .retention
             .iter()

@@ -83,12 +83,17 @@ pub(super) fn config(entry: ConfigEntry) -> Config {
 }
 
 /// Gives the broker's choices the source `topic`, because unlike defaults they differ between topics.
+/// A reset choice that has yielded to the default does not count, except for `retention.bytes`,
+/// which still exempts the topic from the disk share.
 pub(super) fn count_choices_as_own(entries: &mut [ConfigEntry], topic: &metadata::Topic) {
-    for entry in entries
-        .iter_mut()
-        .filter(|entry| topic.configs.contains_key(&entry.name))
-    {
-        entry.source = ConfigSource::DynamicTopic;
+    for entry in entries {
+        let first = entry.synonyms.first();
+        let has_yielded = first.is_some_and(|(name, ..)| *name != entry.name);
+        if topic.configs.contains_key(&entry.name)
+            && (!has_yielded || entry.name == "retention.bytes")
+        {
+            entry.source = ConfigSource::DynamicTopic;
+        }
     }
 }
 

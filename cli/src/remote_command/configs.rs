@@ -89,12 +89,13 @@ fn broker_names() -> Vec<String> {
     keys.map(|key| key.name.to_owned()).collect()
 }
 
-/// Prints the new values, and warns about records that the change deletes.
+/// Prints the new values, and warns about records that the change deletes and about retentions that
+/// stay.
 pub(super) fn show_altered(
     options: &ConnectionOptions,
     altered: &ConfigsAltered,
 ) -> Result<ExitCode, CommandError> {
-    for warning in &altered.warnings {
+    for warning in altered.warnings.iter().chain(&altered.notes) {
         output::warn(warning);
     }
     output::show(options, altered, |altered| {

@@ -40,7 +40,7 @@ function Edit({ config, own, alter }: Layer & { config: Config }) {
       body={body}
       send={alter}
       preview={preview}
-      done={() => `Changed ${name}.`}
+      done={({ notes = [] }) => (notes.length === 0 ? `Changed ${name}.` : `${notes.join("; ")}.`)}
     >
       <p>
         <Code of={name} />

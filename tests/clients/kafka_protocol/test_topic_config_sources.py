@@ -6,6 +6,7 @@ from differential.cases.configs import APPEND, DELETE, SET
 from differential.cases.shapes import TOPIC, named, pairs
 from harness import tier
 from harness.api import Api
+from harness.command_line import CommandLine
 from harness.kafka_connection import KafkaConnection, errors
 from harness.mqtt_link import publish_all
 from harness.operations import LIMIT_S, ask
@@ -14,7 +15,7 @@ from suites.brokers import apache_kafka
 from tiering.test_tier_restore import manifests, restore
 
 OWN, DEFAULT = 1, 5
-WEEK, MONTH = str(7 * 86_400_000), str(30 * 86_400_000)
+DAY, WEEK, MONTH, YEAR = (str(days * 86_400_000) for days in (1, 7, 30, 365))
 CHANGES = [
     [(SET, "retention.ms", MONTH)],
     {"segment.ms": "3600000"},
@@ -144,3 +145,97 @@ def test_both_restores_keep_a_users_value_that_equals_the_brokers(make_broker, m
         change(node, "t", {})
         assert described(node, "t")["remote.storage.enable"] == (is_tiered, DEFAULT)
         node.stop()
+
+
+UNSETS = {
+    "command": lambda node, topic, key: ask(node, "topic", "alter", topic, "--unset", key),
+    "incremental": lambda node, topic, key: change(node, topic, [(DELETE, key, None)]),
+    "legacy": lambda node, topic, key: change(node, topic, {}),
+}
+
+
+def set_default(node, setting):
+    ask(node, "cluster", "config", setting)
+
+
+def test_an_unset_retention_has_the_longer_of_the_choice_and_the_default(make_broker, tmp_path):
+    node = make_broker("unset", {"log.retention.ms": MONTH}, restartable=True)
+    for topic, unset in UNSETS.items():
+        publish_all(node, f"{topic}/1", ["21"])
+        change(node, topic, [(SET, "retention.ms", YEAR)])
+        unset(node, topic, "retention.ms")
+        assert described(node, topic)["retention.ms"][0] == MONTH and not own(node, topic), topic
+    publish_all(node, "omitted/1", ["21"])
+    change(node, "omitted", {})
+    ask(node, "backup", tmp_path / "backup")
+    restored = make_broker("unset-restored", {"log.retention.ms": MONTH})
+    ask(restored, "restore", tmp_path / "backup")
+    node.restart()
+    for target in (node, restored):
+        for default, expected in ((YEAR, YEAR), (DAY, WEEK), ("-1", "-1")):
+            set_default(target, f"log.retention.ms={default}")
+            assert {described(target, topic)["retention.ms"][0] for topic in UNSETS} == {expected}
+            assert described(target, "omitted")["retention.ms"] == (WEEK, DEFAULT)
+        target.stop()
+
+
+def test_an_unset_retention_keeps_the_records_that_the_choice_would_delete(make_broker):
+    node = make_broker("unset-records", {"mqtt.created.topic.retention.ms": 1, "log.retention.check.interval.ms": 100})
+    for topic in ("kept", "control"):
+        publish_all(node, f"{topic}/1", ["first"])
+    ask(node, "topic", "alter", "kept", "--unset", "retention.ms")
+    for topic in ("kept", "control", "control"):
+        publish_all(node, f"{topic}/1", ["second"])
+        until(lambda: Api(node).get("/topics/show", name="control")["records"] == 0, "the choice deletes", LIMIT_S)
+    assert CommandLine(node).text("topic", "consume", "kept").endswith("second\n")
+    node.stop()
+
+
+def test_an_unset_size_gets_a_larger_default_and_stays_out_of_the_disk_share(make_broker):
+    node = make_broker("unset-size", {"log.retention.bytes": "1000000"})
+    publish_all(node, "t/1", ["21"])
+    change(node, "t", [(SET, "retention.ms", MONTH)])
+    change(node, "t", [(SET, "retention.ms", DAY)])
+    set_default(node, "log.retention.bytes=-1")
+    assert described(node, "t")["retention.bytes"] == ("1000000", DEFAULT)
+    unset = CommandLine(node).text("topic", "alter", "t", "--unset", "retention.bytes")
+    assert (unset, shown(node, "t")[1]) == ("config=retention.bytes value=unlimited source=topic\n", None)
+    node.stop()
+
+
+def test_unsetting_a_retention_says_what_stays_and_what_is_lost(make_broker):
+    node = make_broker("unset-notes", {"log.retention.ms": DAY})
+    api, cli = Api(node), CommandLine(node)
+    publish_all(node, "t/1", ["21"])
+    chosen = "7d, which the broker has chosen for this topic, because the default of 1d would keep less"
+    assert f"retention.ms stays at {chosen}" in cli.run("topic", "alter", "t", "--unset", "retention.ms").stderr.decode()
+    until(lambda: "a deleted retention has the broker's choice" in node.log_tail(50), "the log says it too")
+    change(node, "t", [(SET, "retention.ms", YEAR)])
+
+    def planned(key):
+        found = api.post("/topics/alter", name="t", unset=[key], dry_run=True)
+        return found["warnings"], found.get("notes")
+
+    lost = "this retention.ms deletes records that are older than"
+    assert planned("retention.ms") == ([f"{lost} 7d"], [f"retention.ms returns to {chosen}"])
+    set_default(node, f"log.retention.ms={MONTH}")
+    assert planned("retention.ms") == ([f"{lost} 30d"], None)
+    assert planned("retention.bytes") == ([], ["retention.bytes stays at unlimited, which is the default"])
+    assert cli.text("topic", "alter", "t", "--unset", "retention.ms") == "config=retention.ms value=30d source=cluster\n"
+    node.stop()
+
+
+def test_below_level_6_an_unset_retention_stores_a_longer_default(make_broker, monkeypatch, tmp_path):
+    node = make_broker("unset-held", {"log.retention.ms": MONTH}, restartable=True)
+    node.stop()
+    node.data_dir, command = tmp_path / "data", node.command
+    with monkeypatch.context() as patch:
+        patch.setattr(node, "command", lambda: ["env", "MAINSTEM_FEATURE_LEVEL_MAX=5", *command()])
+        node.start()
+    publish_all(node, "t/1", ["21"])
+    change(node, "t", [(DELETE, "retention.ms", None)])
+    assert own(node, "t") == {"retention.ms": MONTH}
+    set_default(node, f"log.retention.ms={DAY}")
+    change(node, "t", [(DELETE, "retention.ms", None)])
+    assert described(node, "t")["retention.ms"] == (WEEK, DEFAULT)
+    node.stop()

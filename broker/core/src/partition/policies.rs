@@ -10,6 +10,8 @@ use mainstem_record::{BrokerId, Codec, TopicId};
 use mainstem_replication::Policies;
 use rustc_hash::FxBuildHasher;
 
+use crate::topics::configs::choices;
+
 /// A segment of an internal topic takes at most the disk size divided by this number. The internal
 /// topics have some 30 partitions.
 const INTERNAL_SEGMENT_PART: u64 = 256;
@@ -62,10 +64,14 @@ impl TopicConfigs {
                 return config.clone();
             }
         }
-        let config = Arc::new(
-            self.resolve(topic.configs.iter(), topic.internal)
-                .enforced(),
-        );
+        let config = match &topic.layers {
+            Some(layers) if !layers.reset.is_empty() => {
+                let overrides = choices::in_force(layers, &self.defaults()).merged();
+                self.resolve(overrides.iter(), topic.internal)
+            }
+            _ => self.resolve(topic.configs.iter(), topic.internal),
+        };
+        let config = Arc::new(config.enforced());
         // A caller with an older image must not leave an older config under a newer version.
         let newest = image.topic_by_id(topic.id);
         if newest.is_some_and(|newest| std::ptr::eq(&**newest, topic)) {

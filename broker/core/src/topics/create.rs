@@ -199,7 +199,7 @@ impl TopicAdmin {
             }
             let factor = self.replication_factor(&image, &new.replicas, new.origin);
             let flush = flush_of(config.flush_policy(usize::try_from(factor).unwrap_or(1)));
-            let ConfigLayers { own, chosen } = self.first_configs(&image, &new, factor);
+            let ConfigLayers { own, chosen, .. } = self.first_configs(&image, &new, factor);
             let command = Command::CreateTopic {
                 id,
                 name: new.name.clone(),

@@ -153,6 +153,11 @@ impl TopicAdmin {
         let count = i32::try_from(histories.len()).unwrap_or(i32::MAX);
         let has_level_5 = self.node.image().feature_level >= FeatureLevel::V5;
         topic.layers.take_if(|_| !has_level_5);
+        if self.node.image().feature_level < FeatureLevel::V6
+            && let Some(layers) = &mut topic.layers
+        {
+            layers.reset.clear();
+        }
         for attempt in 1.. {
             let segments = self.first_segments(count, factor, &Replicas::Count(factor), flush)?;
             let placed = segments.into_iter().zip(&histories);

@@ -17,7 +17,9 @@ pub fn warn_if_short(core: &Core) {
     let image = core.image();
     let mut short = image.topics_by_id.values().filter(|topic| {
         let retention_ms = topic.configs.get("retention.ms");
-        topic.origin == TopicOrigin::Mqtt && retention_ms.is_some_and(|ms| ms.parse() == Ok(DAY_MS))
+        topic.origin == TopicOrigin::Mqtt
+            && retention_ms.is_some()
+            && core.topic_config(topic).retention_ms == DAY_MS
     });
     if let Some(first) = short.next() {
         tracing::warn!(

@@ -49,6 +49,9 @@ pub struct ConfigsAltered {
     /// Warnings that describe the records that the new config values delete, as after lowering the
     /// retention.
     pub warnings: Vec<String>,
+    /// A note for each unset retention that keeps its value, or that does not get the default.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
 }
 
 /// A request to add partitions to a topic.

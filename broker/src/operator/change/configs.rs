@@ -7,9 +7,11 @@ use mainstem_broker_core::{
     AlterOp, Caller, ConfigEntry, ConfigResource, ConfigSource, TopicError,
     query::common::Error,
     rights::{UNCHECKED, op},
+    topics::configs::choices::keeps_more,
 };
 use mainstem_broker_security::{Operation, Resource};
 use mainstem_config::{broker_key, plain_value, readable_value, topic_key};
+use mainstem_metadata::ConfigLayers;
 use mainstem_record::BrokerId;
 use serde::{Deserialize, Serialize};
 
@@ -72,6 +74,47 @@ fn inherited(entry: &ConfigEntry, layer: ConfigSource) -> (Option<String>, Confi
         Some((_, value, source)) => (value.clone(), *source),
         None => (None, ConfigSource::Default),
     }
+}
+
+/// Returns the broker's choice for a topic's retention and the default, if the choice keeps more.
+fn longer_choice(entry: &ConfigEntry) -> Option<(&str, &str)> {
+    let mut below = entry.synonyms.iter();
+    let (name, choice, _) = below.find(|(_, _, source)| *source != ConfigSource::DynamicTopic)?;
+    let (_, default, _) = below.next().filter(|_| *name == entry.name)?;
+    let (choice, default) = choice.as_deref().zip(default.as_deref())?;
+    let is_retention = ConfigLayers::RETENTIONS.contains(&name.as_str());
+    (is_retention && keeps_more(choice, default)).then_some((choice, default))
+}
+
+/// Returns the value that a config `entry` has once it is unset in `layer`.
+fn value_once_unset(entry: &ConfigEntry, layer: ConfigSource) -> Option<String> {
+    if !ConfigLayers::RETENTIONS.contains(&entry.name.as_str()) {
+        return inherited(entry, layer).0;
+    }
+    if let Some((choice, _)) = longer_choice(entry) {
+        return Some(choice.to_owned());
+    }
+    let mut synonyms = entry.synonyms.iter();
+    let (_, default, _) = synonyms.find(|(name, ..)| *name != entry.name)?;
+    default.clone()
+}
+
+/// Explains an unset retention of a topic that keeps its value, or that does not get the default.
+fn unset_note(entry: &ConfigEntry) -> Option<String> {
+    let name = &entry.name;
+    let shown = |value: &str| readable_value(name, value).unwrap_or_else(|| value.to_owned());
+    let new = value_once_unset(entry, ConfigSource::DynamicTopic)?;
+    let stays = entry.value.as_ref() == Some(&new);
+    let new = shown(&new);
+    let Some((_, default)) = longer_choice(entry) else {
+        return stays.then(|| format!("{name} stays at {new}, which is the default"));
+    };
+    let verb = if stays { "stays at" } else { "returns to" };
+    let default = shown(default);
+    Some(format!(
+        "{name} {verb} {new}, which the broker has chosen for this topic, because the default of \
+         {default} would keep less"
+    ))
 }
 
 /// Describes the records that are deleted when a config changes from `old` to `new`, if any.
@@ -284,7 +327,7 @@ impl Operator {
         let before = self.config_entries(&resource)?;
         let warnings = before.iter().filter_map(|entry| {
             let new = values.get(&entry.name)?.clone();
-            let new = new.or_else(|| inherited(entry, layer).0);
+            let new = new.or_else(|| value_once_unset(entry, layer));
             loss(
                 &entry.name,
                 entry.value.as_deref()?,
@@ -292,6 +335,13 @@ impl Operator {
             )
         });
         let warnings = warnings.collect();
+        let is_unset_retention = |entry: &&ConfigEntry| {
+            matches!(resource, ConfigResource::Topic(_))
+                && entry.name.contains("retention.")
+                && values.get(&entry.name) == Some(&None)
+        };
+        let unset = before.iter().filter(is_unset_retention);
+        let notes = unset.filter_map(unset_note).collect();
         let ops = values.iter().map(|(name, value)| match value {
             Some(_) => (name.clone(), AlterOp::Set, value.clone()),
             None => (name.clone(), AlterOp::Delete, None),
@@ -306,6 +356,7 @@ impl Operator {
             dry_run,
             configs: after.into_iter().map(config).collect(),
             warnings,
+            notes,
         })
     }
 }

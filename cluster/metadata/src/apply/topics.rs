@@ -190,6 +190,7 @@ pub(super) fn with_choices(
             topic_mut(image, *id)?.layers = Some(Arc::new(ConfigLayers {
                 own: configs.clone(),
                 chosen: chosen.clone(),
+                ..ConfigLayers::default()
             }));
             Ok(created)
         }
@@ -220,8 +221,7 @@ pub(super) fn alter_configs(
         for (name, value) in chosen.cloned().unwrap_or_default() {
             layers.chosen.entry(name).or_insert(value);
         }
-        layers.own.retain(|name, _| !delete.contains(name));
-        layers.own.extend(set.clone());
+        layers.alter(set, delete, image.feature_level);
         configs = altered(&OrdMap::new(), &layers.merged(), &[])?;
     }
     let ends_tiering = tier::check_configs(image, &topic.configs, &configs)?;

@@ -82,6 +82,11 @@ pub struct RestoredSegment {
 }
 
 impl RestoredTopic {
+    pub(super) fn has_reset_retention(&self) -> bool {
+        let layers = self.layers.as_ref();
+        layers.is_some_and(|layers| !layers.reset.is_empty())
+    }
+
     pub(super) fn needs_level_5(&self) -> bool {
         let mut partitions = self.partitions.iter();
         self.layers.is_some()

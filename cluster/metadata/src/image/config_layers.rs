@@ -1,8 +1,10 @@
 //! Keeps the configs that users have set on a topic apart from those that the broker has chosen.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+
+use crate::FeatureLevel;
 
 /// The two layers of which [`Topic::configs`](super::Topic::configs) is made.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -14,9 +16,17 @@ pub struct ConfigLayers {
     /// The broker's choices, which apply where `own` has no value. Nothing changes or removes one.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub chosen: BTreeMap<String, String>,
+    /// The chosen retentions that a user has deleted. Such a choice applies only while the broker's
+    /// default would keep less. Empty below feature level 6.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub reset: BTreeSet<String>,
 }
 
 impl ConfigLayers {
+    /// The retentions that the broker may choose.
+    pub const RETENTIONS: [&'static str; 3] =
+        ["retention.ms", "retention.bytes", "delete.retention.ms"];
+
     /// Splits `configs` into those that the broker has chosen, and the others.
     pub fn split(
         configs: impl IntoIterator<Item = (String, String)>,
@@ -24,10 +34,30 @@ impl ConfigLayers {
     ) -> Self {
         let configs = configs.into_iter();
         let (chosen, own) = configs.partition(|(name, value)| is_chosen(name, value));
-        Self { own, chosen }
+        let reset = BTreeSet::new();
+        Self { own, chosen, reset }
     }
 
-    /// Returns the configs that are in effect.
+    /// Applies a user's change in a cluster at `level`: first `delete`, and then `set`.
+    pub fn alter(
+        &mut self,
+        set: &BTreeMap<String, String>,
+        delete: &[String],
+        level: FeatureLevel,
+    ) {
+        for name in delete {
+            self.own.remove(name);
+            if level >= FeatureLevel::V6
+                && Self::RETENTIONS.contains(&name.as_str())
+                && self.chosen.contains_key(name)
+            {
+                self.reset.insert(name.clone());
+            }
+        }
+        self.own.extend(set.clone());
+    }
+
+    /// Returns the user's configs over the broker's choices.
     pub fn merged(&self) -> BTreeMap<String, String> {
         let mut merged = self.chosen.clone();
         merged.extend(self.own.clone());
@@ -42,6 +72,7 @@ impl ConfigLayers {
         });
         let mut chosen = self.chosen.clone();
         chosen.retain(|name, _| configs.contains_key(name));
-        Self { own, chosen }
+        let reset = self.reset.clone();
+        Self { own, chosen, reset }
     }
 }

@@ -21,7 +21,7 @@ use super::{
 use crate::{
     cluster::brokers::data_brokers,
     tier::describe,
-    topics::{History, OffsetGap},
+    topics::{History, OffsetGap, configs::choices::resolve_restored},
 };
 
 fn outcome(topic: &Topic, restored: bool) -> TopicOutcome {
@@ -298,7 +298,8 @@ impl Restore {
     /// defaults are shorter. The shorter defaults would delete the topic's history at once.
     fn keep_retention(&self, topic: &mut TopicDescription, details: &mut describe::Details) {
         let Some(old) = details.retention else { return };
-        let new = RetentionLimits::of(&self.core.resolve_topic_config(&topic.configs, false));
+        let here = resolve_restored(&self.core, &topic.configs, details.layers.as_ref());
+        let new = RetentionLimits::of(&here);
         for LoweredLimit { name, old, new } in old.lowered_by(new) {
             topic.configs.insert(name.to_owned(), old.to_string());
             if let Some(layers) = &mut details.layers {

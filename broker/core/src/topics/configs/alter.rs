@@ -7,9 +7,10 @@ use std::{
 };
 
 use mainstem_config::{
-    ConfigKind, RUN_TIME_KEYS, THROTTLE_KEYS, TopicKey, topic_key, topic_key_of_synonym,
+    ConfigKind, RUN_TIME_KEYS, THROTTLE_KEYS, TopicConfig, TopicKey, topic_key,
+    topic_key_of_synonym,
 };
-use mainstem_metadata::{Command, Image, MIN_INSYNC_CONFIG};
+use mainstem_metadata::{Command, ConfigLayers, FeatureLevel, Image, MIN_INSYNC_CONFIG};
 
 use super::{
     AlterOp, ConfigAdmin, ConfigResource, Scope, choices, derived, run_time, static_keys,
@@ -50,6 +51,8 @@ impl ConfigAdmin {
     ) -> Result<(), TopicError> {
         check_ops(&ops)?;
         let image = self.node.image();
+        let deleted = ops.iter().filter(|(_, op, _)| *op == AlterOp::Delete);
+        let deleted: Vec<String> = deleted.map(|(name, ..)| name.clone()).collect();
         let command = match permit.get() {
             ConfigResource::Topic(name) => Some(self.topic_command(&image, name, ops)?),
             ConfigResource::Broker(name) => self.broker_command(&image, self.scope(name)?, ops)?,
@@ -60,9 +63,33 @@ impl ConfigAdmin {
                 return Err(TopicError::new(ErrorCode::InvalidRequest, message));
             }
         };
-        match command {
-            Some(command) if !validate_only => self.commit(command).await,
-            _ => Ok(()),
+        if let Some(command) = command.filter(|_| !validate_only) {
+            self.commit(command).await?;
+            if let ConfigResource::Topic(name) = permit.get() {
+                self.log_kept_choices(name, &deleted);
+            }
+        }
+        Ok(())
+    }
+
+    /// Logs the `deleted` retentions that do not get the default, because Kafka's responses have no
+    /// place for a note.
+    fn log_kept_choices(&self, name: &str, deleted: &[String]) {
+        let image = self.node.image();
+        let Some(layers) = image.topic(name).and_then(|topic| topic.layers.as_ref()) else {
+            return;
+        };
+        let defaults = self.partitions.topic_defaults();
+        for (config, choice, default) in chosen_retentions(layers, deleted, &defaults) {
+            if choices::keeps_more(choice, &default) {
+                tracing::info!(
+                    topic = %name,
+                    %config,
+                    %choice,
+                    %default,
+                    "a deleted retention has the broker's choice, because the default would keep less"
+                );
+            }
         }
     }
 
@@ -76,8 +103,13 @@ impl ConfigAdmin {
     ) -> Result<(), TopicError> {
         let image = self.node.image();
         let resource = permit.get();
+        // A client sees the broker's choices as defaults, so omitting one deletes nothing.
+        let mut own = None;
         let layer = match resource {
-            ConfigResource::Topic(name) => image.topic(name).map(|topic| &topic.configs),
+            ConfigResource::Topic(name) => image.topic(name).map(|topic| {
+                own = Some(choices::layers_of(&self.partitions, &image, topic).own);
+                &topic.configs
+            }),
             ConfigResource::Broker(name) => match self.scope(name)? {
                 Scope::Cluster => Some(&image.broker_configs),
                 Scope::Broker(id) => image.per_broker_configs.get(&id),
@@ -88,6 +120,7 @@ impl ConfigAdmin {
         let mut omitted: BTreeSet<&String> = layer
             .into_iter()
             .flat_map(|configs| configs.keys())
+            .filter(|name| own.as_ref().is_none_or(|own| own.contains_key(*name)))
             .collect();
         for (name, _) in &configs {
             omitted.remove(name);
@@ -125,15 +158,20 @@ impl ConfigAdmin {
             .map(|topic| choices::layers_of(&self.partitions, image, topic));
         let mut layers = layers.unwrap_or_default();
         let defaults = self.partitions.topic_defaults();
-        let Changes { set, delete } = Changes::of(ops, topic_key, |key| {
+        let Changes { mut set, delete } = Changes::of(ops, topic_key, |key| {
             let present = layers.merged().remove(key.name);
             present.or_else(|| defaults.value_of(key.name))
         })?;
-        for name in &delete {
-            layers.own.remove(name);
+        if image.feature_level < FeatureLevel::V6 {
+            // The metadata cannot record a reset yet, so a longer default becomes the topic's own.
+            for (name, choice, default) in chosen_retentions(&layers, &delete, &defaults) {
+                if choices::keeps_more(&default, choice) {
+                    set.insert(name.clone(), default);
+                }
+            }
         }
-        layers.own.extend(set.clone());
-        let after = layers.merged();
+        layers.alter(&set, &delete, image.feature_level);
+        let after = choices::in_force(&layers, &defaults).merged();
         // Kafka reports an invalid value before an unknown topic.
         check_values(&after)?;
         check_feature_level(image, &set)?;
@@ -149,12 +187,9 @@ impl ConfigAdmin {
             );
             return Err(TopicError::new(ErrorCode::InvalidConfig, message));
         }
-        layers.chosen.extend(disk_share::exemption(
-            &self.partitions,
-            &topic,
-            &set,
-            &after,
-        ));
+        if let Some((name, value)) = disk_share::exemption(&self.partitions, &topic, &set, &after) {
+            layers.chosen.entry(name).or_insert(value);
+        }
         let topic = topic.id;
         let command = Command::AlterTopicConfigs { topic, set, delete };
         Ok(command.with_choices(layers.chosen, image.feature_level))
@@ -297,6 +332,18 @@ impl Changes {
     }
 }
 
+/// Returns the name, the broker's choice and the default of each chosen retention among `names`.
+fn chosen_retentions<'a>(
+    layers: &'a ConfigLayers,
+    names: &'a [String],
+    defaults: &'a TopicConfig,
+) -> impl Iterator<Item = (&'a String, &'a String, String)> {
+    let names = names.iter();
+    names
+        .filter(|name| ConfigLayers::RETENTIONS.contains(&name.as_str()))
+        .filter_map(|name| Some((name, layers.chosen.get(name)?, defaults.value_of(name)?)))
+}
+
 /// Checks that no key appears twice, and that every operation except a deletion has a value.
 fn check_ops(ops: &[Op]) -> Result<(), TopicError> {
     let mut seen = BTreeSet::new();
@@ -319,7 +366,7 @@ fn check_broker_value(image: &Image, name: &str, value: &str) -> Result<(), Topi
     let invalid = |message| TopicError::new(ErrorCode::InvalidRequest, message);
     if THROTTLE_KEYS.contains(&name) {
         return match value.trim().parse::<i64>() {
-            Ok(1..) if image.feature_level >= mainstem_metadata::FeatureLevel::V2 => Ok(()),
+            Ok(1..) if image.feature_level >= FeatureLevel::V2 => Ok(()),
             Ok(1..) => Err(invalid(format!(
                 "{name} cannot be updated dynamically until all nodes are upgraded"
             ))),

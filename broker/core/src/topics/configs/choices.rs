@@ -1,9 +1,12 @@
 //! The configs that the broker chooses for a topic. They outrank every default of the brokers, but
 //! Kafka's tools see them as defaults, and so neither copy nor remove them.
+//!
+//! A user who deletes a retention may expect the choice or the default, and the shorter of the two
+//! would delete records. So from then on the topic has the longer one.
 
 use std::collections::BTreeMap;
 
-use mainstem_config::{HISTORY_COMPRESSION_CONFIG, MqttConfig};
+use mainstem_config::{HISTORY_COMPRESSION_CONFIG, MqttConfig, TopicConfig};
 use mainstem_metadata::{ConfigLayers, FeatureLevel, Image, MIN_INSYNC_CONFIG, Topic, TopicOrigin};
 
 use super::tier::REMOTE_STORAGE;
@@ -18,6 +21,39 @@ pub fn for_mqtt(config: &MqttConfig, image: &Image) -> BTreeMap<String, String> 
         configs.insert(HISTORY_COMPRESSION_CONFIG.to_owned(), "gzip".to_owned());
     }
     configs
+}
+
+/// Whether the retention `value` keeps more than `other`. A negative retention is unlimited.
+pub fn keeps_more(value: &str, other: &str) -> bool {
+    let limit = |text: &str| text.trim().parse().unwrap_or(u64::MAX);
+    limit(value) > limit(other)
+}
+
+/// Returns `layers` without the reset choices that keep no more than `defaults`.
+pub(crate) fn in_force(layers: &ConfigLayers, defaults: &TopicConfig) -> ConfigLayers {
+    let mut in_force = layers.clone();
+    in_force.chosen.retain(|name, choice| {
+        !layers.reset.contains(name)
+            || (defaults.value_of(name)).is_none_or(|default| keeps_more(choice, &default))
+    });
+    in_force
+}
+
+/// Returns the configs that a topic would have if it were restored to this cluster.
+pub fn resolve_restored(
+    core: &Core,
+    configs: &BTreeMap<String, String>,
+    layers: Option<&ConfigLayers>,
+) -> TopicConfig {
+    match layers {
+        Some(layers)
+            if !layers.reset.is_empty() && core.image().feature_level >= FeatureLevel::V6 =>
+        {
+            let layers = in_force(layers, &core.partitions.topic_defaults());
+            core.resolve_topic_config(&layers.merged(), false)
+        }
+        _ => core.resolve_topic_config(configs, false),
+    }
 }
 
 /// Returns the layers of a topic's configs, for a backup. There are none below feature level 5.

@@ -78,6 +78,7 @@ impl ConfigAdmin {
         is_internal: bool,
     ) -> Vec<ConfigEntry> {
         let image = self.node.image();
+        let layers = choices::in_force(layers, &self.partitions.topic_defaults());
         let overrides = layers.merged();
         let resolved = self
             .partitions
