@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
+use mainstem_broker_core::partition::maintenance::disk_share;
 use mainstem_record::{
     BrokerId, LeaderEpoch, Offset, PartitionId, PartitionIndex, ProducerEpoch, ProducerId, TopicId,
 };
@@ -275,7 +276,7 @@ impl KafkaBroker {
             .await
     }
 
-    /// See [`Core::describe_configs`].
+    /// See [`Core::describe_configs`] and [`disk_share::show_in_configs`].
     pub fn describe_configs(
         &self,
         caller: &Caller,
@@ -286,7 +287,13 @@ impl KafkaBroker {
             .core
             .rights(caller)
             .configs(op::DescribeConfigs, resource)?;
-        self.core.describe_configs(permit, keys)
+        let mut entries = self.core.describe_configs(permit, keys)?;
+        if let ConfigResource::Topic(name) = resource
+            && let Some(topic) = self.core.image().topic(name)
+        {
+            disk_share::show_in_configs(&self.core, topic, &mut entries);
+        }
+        Ok(entries)
     }
 
     /// See [`Core::create_partitions`].

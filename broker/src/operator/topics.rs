@@ -3,7 +3,8 @@
 use std::{ops::Bound, sync::Arc};
 
 use mainstem_broker_core::{
-    Caller, ConfigEntry, ConfigResource, ConfigSource, NewTopicRequest, TopicRef, leader_of,
+    Caller, ConfigEntry, ConfigResource, ConfigSource, NewTopicRequest, TopicError, TopicRef,
+    leader_of,
     partition::maintenance::disk_share,
     query::{
         common::{Error, Page, Paging},
@@ -239,7 +240,12 @@ impl Operator {
         let resource = Resource::Topic(&topic.name);
         if self.allows(caller, Operation::DescribeConfigs, resource) {
             let resource = ConfigResource::Topic(topic.name.clone());
-            let mut entries = self.0.broker.describe_configs(caller, &resource, None)?;
+            let permit = self
+                .core()
+                .rights(caller)
+                .configs(op::DescribeConfigs, &resource);
+            let permit = permit.map_err(TopicError::from)?;
+            let mut entries = self.core().describe_configs(permit, None)?;
             entries.sort_unstable_by(|one, other| one.name.cmp(&other.name));
             count_choices_as_own(&mut entries, topic);
             configs = Some(entries.into_iter().map(config).collect());

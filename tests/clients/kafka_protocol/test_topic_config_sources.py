@@ -16,6 +16,8 @@ from tiering.test_tier_restore import manifests, restore
 
 OWN, DEFAULT = 1, 5
 DAY, WEEK, MONTH, YEAR = (str(days * 86_400_000) for days in (1, 7, 30, 365))
+# The unlimited `retention.bytes` of a topic in the disk share.
+SHARED = str(2**53 - 1)
 CHANGES = [
     [(SET, "retention.ms", MONTH)],
     {"segment.ms": "3600000"},
@@ -65,6 +67,8 @@ def wait_alike(kafka, node, topic):
 
     def view(target):
         configs = described(target, topic)
+        if configs.get("retention.bytes") == (SHARED, DEFAULT) and topic == "published":
+            configs["retention.bytes"] = ("-1", DEFAULT)
         return own(target, topic), [configs.get(key) for key in ("retention.ms", "retention.bytes", "cleanup.policy")]
 
     until(lambda: described(node, topic) and view(node) == view(kafka), lambda: f"{view(node)} {view(kafka)}", LIMIT_S)
@@ -85,7 +89,7 @@ def test_configs_and_sources_are_kafkas_after_each_way_to_create_and_alter(make_
         ask(node, "topic", "create", "typed")
         for topic in ("usual", "single", "set", *others):
             wait_alike(kafka, node, topic)
-            before = described(node, topic) | {"retention.ms": (WEEK, DEFAULT)}
+            before = described(node, topic) | {"retention.ms": (WEEK, DEFAULT), "retention.bytes": ("-1", DEFAULT)}
             assert before["min.insync.replicas"] == ("1" if topic == "single" else "2", DEFAULT)
             for changes in CHANGES:
                 change(kafka, topic, changes)
@@ -238,4 +242,23 @@ def test_below_level_6_an_unset_retention_stores_a_longer_default(make_broker, m
     set_default(node, f"log.retention.ms={DAY}")
     change(node, "t", [(DELETE, "retention.ms", None)])
     assert described(node, "t")["retention.ms"] == (WEEK, DEFAULT)
+    node.stop()
+
+
+def test_a_tool_that_sends_only_differences_takes_a_topic_out_of_the_disk_share(make_broker):
+    node = make_broker("declared")
+    api = Api(node)
+    create(node, "plain", 1, {})
+    for topic in ("declared", "copied"):
+        publish_all(node, f"{topic}/1", ["21"])
+        assert described(node, topic)["retention.bytes"] == (SHARED, DEFAULT)
+        configs, percent = shown(node, topic)
+        (size,) = (config for config in configs if config["name"] == "retention.bytes")
+        assert (size["value"], size["source"], percent) == ("-1", "default", 20)
+    assert described(node, "plain")["retention.bytes"] == ("-1", DEFAULT)
+    change(node, "declared", [(SET, "retention.bytes", "-1")])
+    assert (described(node, "declared")["retention.bytes"], shown(node, "declared")[1]) == (("-1", OWN), None)
+    for topic in ("copied", "plain"):
+        assert not api.post("/topics/alter", name=topic, set={"retention.bytes": SHARED})["warnings"]
+        assert shown(node, topic)[1] is None
     node.stop()

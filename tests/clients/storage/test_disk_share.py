@@ -27,6 +27,7 @@ EXEMPT = {
     "raised": [{"retention.ms": str(DAY_MS)}, {"retention.ms": str(2 * DAY_MS)}],
     "unlimited": [{"retention.bytes": "-1"}],
     "sized": [{"retention.bytes": "1000000000"}],
+    "copied": [{"retention.bytes": str(2**53 - 1)}],
     "compacted": [{"cleanup.policy": "compact"}],
 }
 SHARING = {"untouched": [], "shorter": [{"retention.ms": str(DAY_MS)}], "other": [{"segment.ms": str(DAY_MS)}]}

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use mainstem_broker_core::{
     AlterOp, Caller, ConfigEntry, ConfigResource, ConfigSource, TopicError,
+    partition::maintenance::disk_share::SHARED_RETENTION_BYTES,
     query::common::Error,
     rights::{UNCHECKED, op},
     topics::configs::choices::keeps_more,
@@ -119,7 +120,10 @@ fn unset_note(entry: &ConfigEntry) -> Option<String> {
 
 /// Describes the records that are deleted when a config changes from `old` to `new`, if any.
 fn loss(name: &str, old: &str, new: &str) -> Option<String> {
-    let limit = |text: &str| text.trim().parse::<u64>().ok();
+    let limit = |text: &str| {
+        let limit = text.trim().parse::<u64>().ok();
+        limit.filter(|limit| *limit < SHARED_RETENTION_BYTES)
+    };
     let is_lower = limit(new).is_some_and(|new| limit(old).is_none_or(|old| new < old));
     let gains = |policy: &str| new.contains(policy) && !old.contains(policy);
     let shown = |unit: &str| readable_value(name, new).unwrap_or_else(|| format!("{new} {unit}"));

@@ -19,9 +19,12 @@ use super::{
     spans::{self, Span},
     thin::Thinner,
 };
-use crate::{core::Core, partition::Partitions};
+use crate::{ConfigEntry, ConfigSource, core::Core, partition::Partitions};
 
 const RETENTION_BYTES: &str = "retention.bytes";
+/// The `retention.bytes` that Kafka clients see in place of -1 while the share applies. No partition
+/// reaches these 8 PiB, and a tool that holds numbers as doubles still copies the value exactly.
+pub const SHARED_RETENTION_BYTES: u64 = (1 << 53) - 1;
 
 /// A topic over the limit is cut to the limit minus the limit divided by this number, so that the
 /// topic is not rewritten at each check.
@@ -96,6 +99,23 @@ pub(super) fn shared_percent(partitions: &Partitions, topic: &Topic) -> Option<u
         && !topic.configs.contains_key(RETENTION_BYTES)
         && !is_longer(config.retention_ms, mqtt.created_topic_retention_ms);
     applies.then_some(mqtt.created_topics_disk_percent)
+}
+
+/// Replaces an unlimited `retention.bytes` in the `entries` that DescribeConfigs reports for `topic`,
+/// if the share applies. Declarative tools send only the values that differ, so they would never
+/// send the -1 that exempts the topic.
+pub fn show_in_configs(core: &Core, topic: &Topic, entries: &mut [ConfigEntry]) {
+    let is_unlimited = |entry: &&mut ConfigEntry| {
+        entry.name == RETENTION_BYTES && entry.value.as_deref() == Some("-1")
+    };
+    if let Some(entry) = entries.iter_mut().find(is_unlimited)
+        && percent_of(core, topic).is_some()
+    {
+        entry.value = Some(SHARED_RETENTION_BYTES.to_string());
+        entry.source = ConfigSource::Default;
+        let synonym = (entry.name.clone(), entry.value.clone(), entry.source);
+        entry.synonyms.insert(0, synonym);
+    }
 }
 
 /// Returns the config that takes or keeps `topic` out of the share. `after` holds the topic's
