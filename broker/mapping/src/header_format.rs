@@ -1,7 +1,8 @@
 //! The binary and the text forms of the headers that the broker writes.
 //!
 //! Some Kafka frameworks decode every header as UTF-8, and drop a record if that fails. So each binary header
-//! has a text form too. No text form can be taken for a binary one, and readers accept both.
+//! has a text form too. No text form that the broker writes can be taken for a binary one, and readers
+//! accept both.
 
 use std::borrow::Cow;
 
@@ -71,15 +72,20 @@ impl HeaderFormat {
     }
 }
 
-/// Reads either form of a number whose binary form has `N` bytes.
+/// Reads either form of a number that the broker has written, whose binary form has `N` bytes.
 pub(crate) fn read_number<T: std::str::FromStr, const N: usize>(
     value: &[u8],
     from_binary: fn([u8; N]) -> T,
 ) -> Option<T> {
     match value.try_into() {
         Ok(binary) => Some(from_binary(binary)),
-        Err(_) => std::str::from_utf8(value).ok()?.parse().ok(),
+        Err(_) => read_decimal(value),
     }
+}
+
+/// Reads the text form of a number, whatever its length.
+pub(crate) fn read_decimal<T: std::str::FromStr>(value: &[u8]) -> Option<T> {
+    std::str::from_utf8(value).ok()?.parse().ok()
 }
 
 #[cfg(test)]

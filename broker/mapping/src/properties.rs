@@ -5,7 +5,7 @@ use mainstem_record::Headers;
 
 use crate::{
     HeaderFormat, MessageProperties, RESERVED_PREFIX,
-    header_format::{ShortValue, read_number},
+    header_format::{ShortValue, read_decimal, read_number},
     limits::USER_PROPERTIES_MAX,
     topic,
 };
@@ -94,9 +94,10 @@ impl Numbers {
 
 /// Reads properties from headers. Also returns the number of dropped headers: malformed headers of
 /// the broker, and headers that MQTT cannot carry (not UTF-8, a control character, too long, too
-/// many).
+/// many). `is_mqtt` says whether the broker has written the headers, and not a Kafka producer.
 pub(super) fn read(
     headers: &Headers<'_>,
+    is_mqtt: bool,
     payload: &[u8],
     share: impl Fn(&[u8]) -> Bytes,
 ) -> (MessageProperties, usize) {
@@ -108,11 +109,24 @@ pub(super) fn read(
         .filter(|(name, _)| *name != CLIENT.as_bytes())
     {
         let value = value.unwrap_or_default();
-        if !take(&mut properties, name, value, payload, &share) {
+        let is_taken = if name == EXPIRY.as_bytes() {
+            properties.expiry_s = read_expiry(value, is_mqtt);
+            properties.expiry_s.is_some()
+        } else {
+            take(&mut properties, name, value, payload, &share)
+        };
+        if !is_taken {
             dropped += 1;
         }
     }
     (properties, dropped)
+}
+
+/// Reads an expiry in seconds. A producer's four digits are decimal, since they would be at least 25
+/// years in the binary form. The broker never writes four digits as text.
+fn read_expiry(value: &[u8], is_mqtt: bool) -> Option<u32> {
+    let decimal = if is_mqtt { None } else { read_decimal(value) };
+    decimal.or_else(|| read_number(value, u32::from_be_bytes))
 }
 
 fn take(
@@ -172,10 +186,6 @@ fn take_reserved(
         CORRELATION_DATA if value.len() <= VALUE_BYTES_MAX => {
             properties.correlation_data = Some(share(value));
             true
-        }
-        EXPIRY => {
-            properties.expiry_s = read_number(value, u32::from_be_bytes);
-            properties.expiry_s.is_some()
         }
         // The broker's other headers are not for subscribers: the publisher, the QoS 2 identity and
         // the topic.

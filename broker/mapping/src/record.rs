@@ -365,7 +365,8 @@ impl<'a> View<'a> {
         payload: Bytes,
     ) -> (Message, usize) {
         let share = |part: &[u8]| share(source.batch, part);
-        let (properties, dropped) = properties::read(&self.record.headers, &payload, share);
+        let (properties, dropped) =
+            properties::read(&self.record.headers, self.is_mqtt, &payload, share);
         let message = Message::new(
             topic.to_owned(),
             payload,

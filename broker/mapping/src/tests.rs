@@ -254,6 +254,20 @@ fn kafka_headers_become_properties_and_bad_ones_are_counted() {
 }
 
 #[test]
+fn four_digits_of_an_expiry_are_decimal_only_from_a_producer() {
+    let expiry = |value: &[u8], is_mqtt| {
+        let record = EncodedRecord::new(None, None, [(&b"mqtt.expiry"[..], Some(value))]);
+        decode(&record, 0, is_mqtt).0.properties.expiry_s
+    };
+    assert_eq!(expiry(b"3600", false), Some(3600));
+    assert_eq!(expiry(b"3600", true), Some(0x3336_3030));
+    for is_mqtt in [false, true] {
+        assert_eq!(expiry(b"03600", is_mqtt), Some(3600));
+        assert_eq!(expiry(&3600_u32.to_be_bytes(), is_mqtt), Some(3600));
+    }
+}
+
+#[test]
 fn kafka_key_names_an_applications_dollar_topic_but_not_the_brokers() {
     assert_eq!(topic_of(OVERFLOW_TOPIC, Some("$aws/x")), "$aws/x");
     assert_eq!(

@@ -80,6 +80,21 @@ def test_opaque_headers_are_text_and_numbers_follow_the_config(make_broker, form
     node.stop()
 
 
+def test_four_digits_of_an_expiry_are_decimal_only_from_a_producer(make_broker):
+    node, digits = make_broker("expiry-digits"), int.from_bytes(b"3600")
+    device = Device(node, "device").start()
+    device.subscribe("lock/#")
+    device.publish("lock/1", b"own", expiry=digits)
+    assert digits - 100 < device.expect(1)[0].expiry <= digits
+    producer = Producer(node.librdkafka())
+    for value in (b"3600", b"03600", (3600).to_bytes(4)):
+        producer.produce("lock", b"open", b"1", headers={"mqtt.expiry": value})
+    assert producer.flush(30) == 0
+    assert [3500 < message.expiry <= 3600 for message in device.expect(3)] == [True] * 3
+    device.stop()
+    node.stop()
+
+
 def test_a_will_precedes_the_birth_message_of_the_same_program_under_a_new_id(make_broker):
     # A long period lets a few quiet clients keep the pacer in its passes, as a fleet does.
     node, count = make_broker("reborn", {"mqtt.linger.ms": 50}), 30
