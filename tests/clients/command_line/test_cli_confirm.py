@@ -10,16 +10,18 @@ import pytest
 from harness.command_line import CommandLine, converse
 from harness.mqtt_link import mosquitto, wait_link
 from harness.secured import ADMIN
-from harness.wait import until
+from harness.wait import let_pass, until
 
 SETTINGS = {"mqtt.emqx.topics": "true"}
 QUESTION = "Continue? [y/N] "
 PAUSE = "to cancel; --yes skips this pause.\n"
+OFFER = f"Press Ctrl-C or enter n {PAUSE}"
 BASH = ["bash", "--norc"]
 SCRIPTS = {
     "plain": "COMMAND\ntrue\n",
     "exec": "exec COMMAND\n",
     "monitor": "set -m\nCOMMAND\ntrue\n",
+    "reads": 'COMMAND\nread -r line\necho "later: $line"\n',
     "Makefile": "all:\n\t@COMMAND\n",
 }
 
@@ -118,14 +120,43 @@ def test_a_typed_command_asks(deletion, shell, line):
     ],
 )
 def test_a_script_pauses_and_can_be_interrupted(deletion, line):
-    assert f"Press Ctrl-C {PAUSE}" in deletion.cancelled(BASH, line)
+    assert OFFER in deletion.cancelled(BASH, line)
+
+
+@pytest.mark.parametrize("answer", ["n", "N", "no", "\nn"])
+def test_a_no_during_the_pause_cancels_as_under_ssh(deletion, answer):
+    code, shown = converse(deletion.words, {PAUSE: f"{answer}\n"})
+    assert code == 1 and shown.endswith("nothing was changed\n") and not deletion.is_done(), shown
+
+
+def test_a_no_behind_another_line_cancels(deletion):
+    def echoed():
+        let_pass(0.5, "the command sees the first line alone")
+
+    code, shown = converse(deletion.words, {PAUSE: "wait\n", "wait\n": "n\n"}, meanwhile=echoed)
+    assert code == 1 and not deletion.is_done(), shown
+
+
+@pytest.mark.parametrize(("before", "during"), [("n\n", ""), ("", "next command\n")], ids=["before", "during"])
+def test_a_script_continues_and_keeps_its_later_input(deletion, before, during):
+    code, shown = converse(["dash", str(deletion.directory / "reads")], {PAUSE: during}, typed=before)
+    assert code == 0 and shown.endswith(f"later: {before}{during}") and deletion.is_done(), shown
+    assert (OFFER in shown) == (not before)
+
+
+def test_a_job_that_moves_to_the_background_during_the_pause_is_not_stopped(deletion):
+    replies = {PAUSE: "\x1a", "moved\n": "n\n"}
+    shown = deletion.typed(BASH, "bash plain; bg; sleep 0.5; echo moved; wait", replies, end="; exit")
+    assert OFFER in shown and "moved\nn\n" in shown and deletion.is_done(), shown
 
 
 @pytest.mark.skipif(not shutil.which("sudo"), reason="sudo is not installed")
-def test_sudo_pauses_and_can_be_interrupted(deletion):
+def test_sudo_pauses_and_can_be_cancelled(deletion):
     if converse(["sudo", "--non-interactive", "true"], {})[0] != 0:
         pytest.skip("sudo needs a password")
-    assert f"Press Ctrl-C {PAUSE}" in deletion.cancelled(BASH, "exec sudo COMMAND")
+    assert OFFER in deletion.cancelled(BASH, "exec sudo COMMAND")
+    shown = deletion.typed(BASH, "exec sudo COMMAND", {PAUSE: "n\n"})
+    assert "nothing was changed" in shown and not deletion.is_done(), shown
 
 
 def test_a_session_leader_as_under_ssh_continues_after_the_pause(deletion):
