@@ -121,6 +121,9 @@ pub fn load_in_detail(sources: Sources) -> Loaded {
     for (key, value) in &sources.flags {
         loader.set(key.trim(), value, Place::CommandLine);
     }
+    if let Some(source) = &sources.file {
+        loader.complete_import(source);
+    }
     let image = ImageStart::of(&sources.env);
     if image == Some(ImageStart::Entrypoint) && !is_file_secured {
         loader.open_image_listeners();
@@ -182,6 +185,34 @@ impl Loader {
             }
         }
         self.errors.sort_by_key(|error| error.place.line());
+    }
+
+    /// Adds Mosquitto's limit on waiting QoS 0 messages to a file that `import mosquitto` of 0.5.0 has
+    /// written. Such a file has only a limit of 10 s, which skips messages that Mosquitto delivers.
+    fn complete_import(&mut self, source: &FileSource) {
+        const KEY: &str = "mqtt.qos0.backlog.messages";
+        const LAG_KEY: &str = "mqtt.qos0.lag.max.ms";
+        let mqtt = &self.config.mqtt;
+        let place = self.place_of(LAG_KEY);
+        if !source.contents.starts_with("# Imported from Mosquitto.")
+            || !matches!(place, Place::File { .. })
+            || mqtt.qos0_lag_ms_max != 10_000
+            || self.places.contains_key(KEY)
+        {
+            return;
+        }
+        // The import has copied `max_queued_messages`, whose default is 1,000 and whose 0 is no limit.
+        let count = match mqtt.backlog_messages_max {
+            0 if !self.places.contains_key("mqtt.max.backlog.messages") => 1000,
+            count @ 1..1_000_000 => count,
+            _ => 1_000_000,
+        };
+        let note = format!(
+            "in a file imported from Mosquitto, this implies {KEY} = {count}; set that key, to 0 if \
+             the time alone is to count"
+        );
+        self.warn(LAG_KEY, place.clone(), Problem::Other(note));
+        self.set(KEY, &count.to_string(), place);
     }
 
     /// Sets a Mainstem or Kafka key. An unknown key or an invalid value is recorded as an error.

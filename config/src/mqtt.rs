@@ -140,6 +140,10 @@ section! {
         /// A slow subscriber skips the messages that were published at QoS 0 and have waited longer
         /// than this for it. Replays are exempt. 0 means no limit.
         "mqtt.qos0.lag.max.ms" => qos0_lag_ms_max: i64 = 0, Long, long_from(0);
+        /// If above 0, `mqtt.qos0.lag.max.ms` skips a message only while more than this many QoS 0
+        /// messages wait for the subscriber, and QoS 0 messages do not count towards
+        /// `mqtt.max.backlog.messages` and `mqtt.max.backlog.bytes`.
+        "mqtt.qos0.backlog.messages" => qos0_backlog_messages: usize = 0, Int, ints(0, 1_000_000);
         /// The maximum number of retained messages across all topics.
         "mqtt.retained.max.messages" => retained_messages_max: usize = 2_000_000, Int, int_from(0);
         /// The maximum payload size of a retained message in bytes. By default only the packet size

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::{
     DATA, Failure, PASSWORD, SUPER_USER, at,
-    conf::Conf,
+    conf::{Conf, Line},
     listeners,
     source::{MosquittoData, USER_EXCEPTION},
 };
@@ -14,6 +14,11 @@ use super::{
 const NEVER: i64 = u32::MAX as i64;
 /// The largest packet that a node stores.
 const PACKET_BYTES_MAX: i64 = 15_000_000;
+/// The largest value of `mqtt.qos0.backlog.messages`.
+const QOS0_BACKLOG_MAX: i64 = 1_000_000;
+const HISTORY_NOTE: &str = "the right to read a topic includes its history: a subscription to \
+    $replay/FROM/FILTER gets messages that were published before it. \
+    mqtt.max.replays.per.client = 0 switches $replay off";
 
 /// Numeric options, each with the corresponding key and the key's range. To Mosquitto, a value that
 /// is below the range and not positive means "no limit".
@@ -110,6 +115,7 @@ impl Settings {
         if settings.has_security {
             settings.security(source, dir)?;
         }
+        settings.notes.push(HISTORY_NOTE.to_owned());
         Ok(settings)
     }
 
@@ -131,11 +137,7 @@ impl Settings {
         self.set("mqtt.max.session.expiry.interval", NEVER);
         self.set("mqtt.persistent.client.expiration", NEVER);
         self.set("mqtt.v3.refusal", "drop");
-        // Mosquitto drops QoS 0 for a subscriber whose queue is full, unless no queue has a limit.
-        let limit = |name| conf.all(&[name]).last().map(|line| line.word() != "0");
-        if limit("max_queued_messages").unwrap_or(true) || limit("max_queued_bytes") == Some(true) {
-            self.set("mqtt.qos0.lag.max.ms", 10_000);
-        }
+        self.qos0_limits(conf)?;
         for (name, key, range) in NUMBERS {
             let Some(line) = conf.take(&[name]) else {
                 continue;
@@ -173,6 +175,23 @@ impl Settings {
                 self.set("mqtt.persistent.client.expiration", seconds);
             }
         }
+        Ok(())
+    }
+
+    /// Mosquitto drops QoS 0 for a subscriber for which `max_queued_messages` wait, unless that option
+    /// or `max_inflight_messages` has no limit. `max_queued_bytes` limits only QoS 1 and 2.
+    fn qos0_limits(&mut self, conf: &Conf) -> Result<(), Failure> {
+        let number = |name, default: i64| {
+            let line = conf.all(&[name]).pop();
+            line.map_or(Ok(default), Line::number)
+        };
+        let mut count = number("max_queued_messages", 1000)?;
+        if count > 0 && (1..65_535).contains(&number("max_inflight_messages", 20)?) {
+            self.set("mqtt.qos0.lag.max.ms", 10_000);
+        } else {
+            count = QOS0_BACKLOG_MAX;
+        }
+        self.set("mqtt.qos0.backlog.messages", count.min(QOS0_BACKLOG_MAX));
         Ok(())
     }
 

@@ -39,6 +39,23 @@ fn nothing_set_is_the_default() {
 }
 
 #[test]
+fn only_an_imported_lag_limit_implies_mosquittos_count() {
+    let head = "# Imported from Mosquitto. `mainstem config show` prints every key.\n";
+    for (head, lag_ms, more, count) in [
+        (head, 10_000, "", 1000),
+        (head, 10_000, "mqtt.max.backlog.messages = 50", 50),
+        (head, 10_000, "mqtt.max.backlog.messages = 0", 1_000_000),
+        (head, 10_000, "mqtt.qos0.backlog.messages = 0", 0),
+        (head, 5000, "", 0),
+        ("", 10_000, "", 0),
+    ] {
+        let text = format!("{head}mqtt.qos0.lag.max.ms = {lag_ms}\n{more}");
+        let config = load(file(&text)).expect("valid");
+        assert_eq!(config.mqtt.qos0_backlog_messages, count, "{text}");
+    }
+}
+
+#[test]
 fn a_node_that_others_can_join_has_more_partitions_unless_their_count_is_set() {
     let settings = [
         ("cluster.listen", "127.0.0.1:9301"),

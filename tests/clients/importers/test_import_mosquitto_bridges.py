@@ -121,3 +121,21 @@ def test_serve_names_the_import_when_it_is_given_mosquittos_file(tmp_path):
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode != 0 and "mainstem import mosquitto" in done.stderr
     assert not (tmp_path / "data").exists()
+
+
+@pytest.mark.parametrize(
+    ("lines", "count", "has_time"),
+    [
+        ("", 1000, True),
+        ("max_queued_messages 50\nmax_queued_bytes 1000", 50, True),
+        ("max_queued_messages 0\nmax_queued_bytes 1000", 1_000_000, False),
+        ("max_inflight_messages 0", 1_000_000, False),
+    ],
+)
+def test_qos_0_is_skipped_no_sooner_than_in_mosquitto_and_the_report_names_replays(tmp_path, lines, count, has_time):
+    (tmp_path / "mosquitto.conf").write_text(f"listener 1 127.0.0.1\nallow_anonymous true\n{lines}\n")
+    report = import_mosquitto(tmp_path / "mosquitto.conf", tmp_path / "node").stdout
+    assert "includes its history" in report and "mqtt.max.replays.per.client = 0 switches $replay off" in report
+    written = (tmp_path / "node/mainstem.toml").read_text()
+    assert f"mqtt.qos0.backlog.messages = {count}\n" in written
+    assert ("mqtt.qos0.lag.max.ms = 10000\n" in written) == has_time

@@ -197,6 +197,27 @@ def test_a_slow_subscriber_skips_only_live_messages_of_qos_0_beyond_the_lag_limi
     assert len(payloads_until(replay, b"last")) == 809
 
 
+# The queue holds fewer messages than may wait, so the session must count in the log.
+COUNTED = {"mqtt.qos0.lag.max.ms": 500, "mqtt.qos0.backlog.messages": 300, "mqtt.max.queued.messages": 40}
+
+
+@pytest.mark.parametrize("node", [COUNTED, {**COUNTED, "mqtt.max.backlog.bytes": 1000}], indirect=True, ids=["", "bytes"])
+@pytest.mark.parametrize("count", [300, 900])
+def test_late_messages_of_qos_0_are_skipped_only_beyond_their_count(node, count):
+    viewer, camera = subscribe(node, "viewer", "cam/door", qos=0, clean=True), connect(node, "camera", clean=True)
+    for number in range(count):
+        camera.send(camera.publish_packet("cam/door", b"%03d" % number + bytes(PICTURE_BYTES), qos=0))
+        camera.send(camera.publish_packet("cam/other", b"for another subscriber", qos=0) * 3)
+    camera.publish("cam/other", b"stored")
+    let_pass(0.6, "the pictures exceed the time")
+    got = []
+    while got[-1:] != [count - 1]:
+        got.append(int(viewer.message().payload[:3]))
+    assert got == sorted(got) and got[-300:] == list(range(count - 300, count))
+    skipped = node.metric(DROPPED, reason="qos0_lag")
+    assert (len(got) + skipped, skipped > 200) == (count, count > 300)
+
+
 @pytest.mark.parametrize("restarts", [False, True])
 def test_a_leading_wildcard_gets_its_commands_from_any_of_many_topics(node, restarts):
     dice, sender, names = random.Random(1), connect(node, "sender", clean=True), [f"d{n}" for n in range(6)]

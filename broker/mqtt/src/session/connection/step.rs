@@ -158,6 +158,13 @@ impl Session {
         let rules = self.connections.rules.as_deref();
         let batch = state.hand_out(window, bytes_max, &env.timeline(), rules);
         let mut deliveries = batch.deliveries;
+        let mqtt = &self.connections.core.config.mqtt;
+        let excess = (mqtt.qos0_lag_ms_max > 0 && mqtt.qos0_backlog_messages > 0).then(|| {
+            let time = env.timeline();
+            let is_late =
+                |one: &Delivery| time.age_ms(one.message.timestamp_ms) > mqtt.qos0_lag_ms_max;
+            state.qos0_excess(&deliveries, mqtt.qos0_backlog_messages, is_late)
+        });
         let has_denied = !batch.denied.is_empty();
         let has_replays = state.inbox().replay_filters().len() > 0;
         let returned = rules.map(|rules| rules.report_denied(state.caller(), batch.denied));
@@ -175,7 +182,7 @@ impl Session {
                 .drops
                 .record(Dropped::Expired, self.client_id(), batch.expired, &"queued");
         }
-        self.skip_stale(&mut deliveries);
+        self.skip_stale(&mut deliveries, excess);
         if deliveries.is_empty() {
             return Step::Again;
         }
@@ -185,7 +192,10 @@ impl Session {
 
     /// Removes the live messages of QoS 0 that have waited longer than `mqtt.qos0.lag.max.ms`. A
     /// present retained value stays, because the client would keep an older one.
-    fn skip_stale(&self, deliveries: &mut Vec<Delivery>) {
+    ///
+    /// With `mqtt.qos0.backlog.messages`, at most `excess` messages are removed, and none of a shared
+    /// subscription, whose backlog the session does not know.
+    fn skip_stale(&self, deliveries: &mut Vec<Delivery>, excess: Option<usize>) {
         let core = &self.connections.core;
         let lag_ms_max = core.config.mqtt.qos0_lag_ms_max;
         if lag_ms_max == 0 {
@@ -195,12 +205,14 @@ impl Session {
         let retained = &self.connections.retained;
         let is_stale = |Delivery { message, token, .. }: &mut Delivery| {
             message.qos == QoS::AtMostOnce
-                && matches!(token.origin, Origin::OwnFollower | Origin::Shared(_))
+                && (matches!(token.origin, Origin::OwnFollower)
+                    || (excess.is_none() && matches!(token.origin, Origin::Shared(_))))
                 && time.age_ms(message.timestamp_ms) > lag_ms_max
                 && (!message.retain
                     || retained.is_replaced(&message.topic, token.partition, token.offset))
         };
-        let count = deliveries.extract_if(.., is_stale).count() as u64;
+        let stale = deliveries.extract_if(.., is_stale);
+        let count = stale.take(excess.unwrap_or(usize::MAX)).count() as u64;
         if count > 0 {
             let drops = &self.connections.metrics.drops;
             drops.record(Dropped::Stale, self.client_id(), count, &"queued");

@@ -5,16 +5,24 @@
 //! each message within the limits. The oldest messages are skipped first, by timestamp across
 //! partitions. A session that keeps up has no backlog: no message of a burst is skipped if the
 //! client takes the burst at once.
+//!
+//! With `mqtt.qos0.backlog.messages`, the QoS 0 messages are counted apart, as in Mosquitto. They
+//! are outside the limits on count and bytes, and only their excess may be skipped for being late.
 
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BinaryHeap, VecDeque},
 };
 
+use mainstem_broker_mapping::QoS;
 use mainstem_env::Timeline;
 use mainstem_record::{Offset, PartitionId};
 
-use super::{Inbox, MatchedRange, delivery::Delivery, stream::DeliveryStream};
+use super::{
+    Inbox, MatchedRange,
+    delivery::{Delivery, Origin},
+    stream::DeliveryStream,
+};
 
 /// The limits on the number, bytes and age of one session's undelivered messages, beyond which the
 /// oldest are dropped. `None` means no limit.
@@ -24,6 +32,9 @@ pub(crate) struct BacklogLimits {
     /// The maximum payload bytes in a session's backlog. `None` means no limit.
     pub(crate) bytes: Option<usize>,
     pub(crate) age_ms: Option<i64>,
+    /// The number of QoS 0 messages that may wait however late they are. `None` if QoS 0 messages
+    /// count like the others.
+    pub(crate) qos0_messages: Option<usize>,
 }
 
 /// The undelivered messages of a session that have been counted by reading the log ahead, in order
@@ -44,6 +55,8 @@ pub(super) struct Backlog {
     /// True if the client has been unable to take messages since it last got some, so that queued
     /// messages count as a backlog.
     is_held: bool,
+    /// True if the client's latest QoS 0 messages were late, so that their number is needed.
+    is_qos0_late: bool,
 }
 
 /// The counted backlog of a session in one partition: the matching records that the session has not
@@ -51,6 +64,8 @@ pub(super) struct Backlog {
 #[derive(Debug)]
 struct Counted {
     entries: VecDeque<BacklogEntry>,
+    /// The offsets of the newest QoS 0 messages that are counted apart, up to their limit.
+    qos0: VecDeque<Offset>,
     /// The offset up to which the session's backlog in this partition has been counted.
     end: Offset,
     /// The offset at which counting the session's backlog stops, however fast the partition grows.
@@ -76,11 +91,20 @@ impl BacklogLimits {
     /// Returns the limits on a session's backlog from the node's MQTT config, where 0 means no
     /// limit.
     pub(crate) fn of(config: &mainstem_config::MqttConfig) -> Self {
+        // Without a limit on the size, a session counts nothing until a QoS 0 message is late.
+        let limits_size = config.backlog_messages_max > 0 || config.backlog_bytes_max > 0;
         Self {
             messages: Some(config.backlog_messages_max).filter(|max| *max > 0),
             bytes: Some(config.backlog_bytes_max).filter(|max| *max > 0),
             age_ms: Some(config.backlog_age_ms_max).filter(|max| *max > 0),
+            qos0_messages: Some(config.qos0_backlog_messages).filter(|max| *max > 0 && limits_size),
         }
+    }
+
+    /// Whether `delivery` counts towards the limits on count and bytes.
+    fn covers(self, delivery: &Delivery) -> bool {
+        (self.messages.is_some() || self.bytes.is_some())
+            && (self.qos0_messages.is_none() || delivery.qos > QoS::AtMostOnce)
     }
 }
 
@@ -123,6 +147,9 @@ impl Backlog {
             for entry in counted.entries.drain(..passed) {
                 size.remove(entry.bytes);
             }
+            let is_read = |offset: &Offset| next.is_none_or(|next| *offset < next);
+            let read = counted.qos0.partition_point(is_read);
+            counted.qos0.drain(..read);
             counted.end = counted.end.max(next.unwrap_or(counted.end));
             next.is_some()
         });
@@ -134,17 +161,27 @@ impl Backlog {
         let ahead = stream.follower.behind();
         let ahead = ahead.map(|(tail, next)| usize::try_from(tail.begun().0 - next.0).unwrap_or(0));
         let at_most = ahead.fold(stream.queue.pinned(), usize::saturating_add);
-        self.limits.bytes.is_some() || self.limits.messages.is_some_and(|max| at_most > max)
+        let lacks_qos0 = |max| self.is_qos0_late && at_most > max && self.counted_qos0() < max;
+        self.limits.bytes.is_some()
+            || self.limits.messages.is_some_and(|max| at_most > max)
+            || self.limits.qos0_messages.is_some_and(lacks_qos0)
+    }
+
+    fn counted_qos0(&self) -> usize {
+        self.counted
+            .values()
+            .map(|counted| counted.qos0.len())
+            .sum()
     }
 
     /// Drops a session's oldest undelivered messages until the backlog is within the limits on
     /// count and bytes. Returns the number dropped.
     fn trim(&mut self, stream: &mut DeliveryStream) -> u64 {
+        let limits = self.limits;
         let queued = || {
-            stream
-                .queue
-                .iter()
-                .filter(|(_, delivery)| delivery.token.is_from_own_follower())
+            stream.queue.iter().filter(|(_, delivery)| {
+                delivery.token.is_from_own_follower() && limits.covers(delivery)
+            })
         };
         let mut size = self.size;
         queued().for_each(|(_, delivery)| size.add(delivery.message.payload.len()));
@@ -186,7 +223,10 @@ impl Backlog {
         stream
             .queue
             .remove(|sequence, _| removed.binary_search(&sequence).is_ok());
-        skipped
+        // The position has also passed the QoS 0 messages between the skipped ones.
+        let qos0 = self.counted_qos0();
+        self.follow(stream);
+        skipped + (qos0 - self.counted_qos0()) as u64
     }
 
     /// Returns the timestamp and partition of a partition's first backlog message, as the key for a
@@ -282,6 +322,7 @@ impl Inbox {
                 .entry(tail.partition())
                 .or_insert_with(|| Counted {
                     entries: VecDeque::new(),
+                    qos0: VecDeque::new(),
                     end: next,
                     target,
                 });
@@ -312,11 +353,50 @@ impl Inbox {
         };
         for delivery in &read.deliveries {
             let is_due = self.own.follower.will_deliver(read.partition, delivery);
-            if is_due && !delivery.message.has_expired(time) {
+            if !is_due || delivery.message.has_expired(time) {
+                continue;
+            }
+            if backlog.limits.covers(delivery) {
                 counted.entries.push_back(BacklogEntry::of(delivery));
                 backlog.size.add(delivery.message.payload.len());
+            } else if let Some(max) = backlog.limits.qos0_messages
+                && delivery.qos == QoS::AtMostOnce
+            {
+                counted.qos0.push_back(delivery.token.offset);
+                if counted.qos0.len() > max {
+                    counted.qos0.pop_front();
+                }
             }
         }
+    }
+
+    /// Returns how many messages of the `batch` that was just taken may be skipped as late, so that
+    /// `kept` QoS 0 messages still wait. Messages in the log are counted only from the first late
+    /// batch on, so the result can be too low, but never too high.
+    pub(crate) fn qos0_excess(
+        &mut self,
+        batch: &[Delivery],
+        kept: usize,
+        is_late: impl Fn(&Delivery) -> bool,
+    ) -> usize {
+        let is_counted = |delivery: &&Delivery| {
+            delivery.qos == QoS::AtMostOnce && matches!(delivery.token.origin, Origin::OwnFollower)
+        };
+        let Some(oldest) = batch.iter().find(is_counted) else {
+            return 0;
+        };
+        if !is_late(oldest) {
+            if let Some(backlog) = &mut self.backlog {
+                backlog.is_qos0_late = false;
+            }
+            return 0;
+        }
+        let backlog = self.backlog.get_or_insert_default();
+        backlog.limits.qos0_messages = Some(kept);
+        backlog.is_qos0_late = true;
+        let queued = self.own.queue.iter().map(|(_, delivery)| delivery);
+        let in_memory = batch.iter().chain(queued).filter(is_counted).count();
+        (in_memory + backlog.counted_qos0()).saturating_sub(kept)
     }
 
     /// Notes that the client cannot take messages now, so that the waiting messages count as a

@@ -242,6 +242,17 @@ impl SessionState {
         }
     }
 
+    /// Returns how many messages of the `batch` that was just handed out may be skipped as late, so
+    /// that `kept` QoS 0 messages still wait.
+    pub(crate) fn qos0_excess(
+        &mut self,
+        batch: &[Delivery],
+        kept: usize,
+        is_late: impl Fn(&Delivery) -> bool,
+    ) -> usize {
+        self.inbox.qos0_excess(batch, kept, is_late)
+    }
+
     /// Treats the messages that the connection with `epoch` was handed and has not sent as done.
     /// After a takeover, the messages that were handed out belong to the next connection.
     pub(crate) fn discard_unsent(&mut self, epoch: u32) {
