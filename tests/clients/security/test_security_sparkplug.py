@@ -5,8 +5,8 @@ from contextlib import closing
 
 import pytest
 
-from differential.cases.share_member import BEAT, FETCH, acknowledging, joining
 from differential.cases.shapes import position
+from differential.cases.share_member import BEAT, FETCH, acknowledging, joining
 from harness.api import Api
 from harness.gateways import Gateways
 from harness.kafka_connection import errors, logged_in
