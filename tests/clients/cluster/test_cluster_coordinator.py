@@ -3,6 +3,7 @@
 import threading
 
 from confluent_kafka import Consumer, ConsumerGroupTopicPartitions, KafkaException, TopicPartition
+from confluent_kafka.admin import AdminClient
 
 from harness.wait import until
 
@@ -41,7 +42,8 @@ class Asker(threading.Thread):
 def test_nobody_is_told_that_a_group_has_no_offsets_while_they_are_read(make_cluster, end_cluster):
     cluster = make_cluster("coordinator", 3)
     cluster.create_topic(TOPIC, PARTITIONS, 1)
-    admin = cluster.admin()
+    # The last of 50 pipelined commits can wait longer than the short socket timeout of `cluster.admin()`.
+    admin = AdminClient({**cluster.librdkafka(), "log_level": 0})
 
     def commit(offset):
         offsets = [TopicPartition(TOPIC, partition, offset) for partition in range(PARTITIONS)]
