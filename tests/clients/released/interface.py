@@ -9,6 +9,7 @@ import tempfile
 import tomllib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import cache
 from pathlib import Path
 from typing import Any, TypedDict
 
@@ -131,7 +132,9 @@ def missing_items(released: Mapping[str, Sequence[str]], found: Mapping[str, Seq
     return [f"{name}: {item}" for name, items in released.items() for item in items if item not in found.get(name, [])]
 
 
+@cache
 def _parses(*words: str) -> bool:
+    """The releases have most command lines in common, so each is tried once."""
     return run(*words, "--help").returncode == 0
 
 

@@ -14,6 +14,7 @@ from . import ROOT
 FORMAT_VERSION = 57
 # The crates in these directories are tools of the project, and promise nothing.
 TOOL_DIRECTORIES = ("tests", "bench")
+FEATURES = "mainstem-features"
 Json = dict[str, Any]
 
 
@@ -107,7 +108,9 @@ def document(root: Path, cargo: str) -> list[Path]:
         for target in package["targets"]
         if "lib" in target["kind"] and Path(package["manifest_path"]).relative_to(root).parts[0] not in TOOL_DIRECTORIES
     }
-    command = [cargo, "doc", "--no-deps", "--lib", *(f"--package={name}" for name in libraries)]
+    # With --examples and the package of features, the dependencies are those that clippy has checked already.
+    selected = [*libraries, *(package["name"] for package in metadata["packages"] if package["name"] == FEATURES)]
+    command = [cargo, "doc", "--no-deps", "--lib", "--examples", *(f"--package={name}" for name in selected)]
     environment = {**os.environ, "RUSTDOC": str(ROOT / "scripts" / "rustdoc-json")}
     if subprocess.run(command, cwd=root, env=environment, check=False).returncode != 0:
         raise SystemExit("mainstem: cargo doc failed")
