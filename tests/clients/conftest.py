@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from harness import disk, matrix, network, tier
+from harness import defaults, disk, matrix, network, tier
 from harness.broker import Broker
 from harness.cluster import Cluster
 from harness.demo import Demo
@@ -33,6 +33,7 @@ def pytest_runtest_makereport(item, call):
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item, nextitem):
     """Records which module each directory belongs to, and kills the nodes that a module leaves running."""
+    defaults.choose({marker.name for marker in item.iter_markers()})
     session = item.session
     failures = session.testsfailed
     result = yield
@@ -50,7 +51,7 @@ def pytest_runtest_protocol(item, nextitem):
 
 
 def remove_logs(directories):
-    """Each node preallocates its journals, so those of a whole run would take about 30 GB."""
+    """The segments and journals of a whole run would take gigabytes."""
     for directory in directories:
         for log in (*directory.glob("data/log"), *directory.glob("*/data/log")):
             shutil.rmtree(log, ignore_errors=True)

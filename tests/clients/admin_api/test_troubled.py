@@ -150,6 +150,7 @@ def test_the_command_line_explains_each_device(fleet):
 
 
 @pytest.mark.parametrize("size", [WIDE, NARROW], ids=["wide", "narrow"])
+@pytest.mark.long
 def test_the_overview_leads_to_each_explanation(fleet, visit, size):
     console = visit(fleet[0], size)
     console.expected.add("404")
@@ -247,6 +248,7 @@ def test_the_clean_sessions_of_a_failed_node_are_lost(nodes):
     assert not counted(api, "lost")[1]
 
 
+@pytest.mark.default_timers
 def test_a_failed_login_gives_no_verdict_while_the_node_of_the_device_is_silent(request):
     cluster = SecuredCluster(request.session.directory / "troubled-silent", 3)
     request.session.clusters.append(cluster)

@@ -229,6 +229,7 @@ def wait_status(node, text, has_failed=False):
     until(is_shown, lambda: f"{text}: {status()}", 15)
 
 
+@pytest.mark.long
 def test_every_node_shows_the_newest_backup_and_a_schedule_that_cannot_start(make_cluster, end_cluster, tmp_path):
     store, other = tmp_path / "store", tmp_path / "other"
     for directory in (store, other):

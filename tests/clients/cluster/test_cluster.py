@@ -16,6 +16,8 @@ from harness.device import Device
 from harness.kafka_clients import Tools
 from harness.wait import until
 
+pytestmark = pytest.mark.default_timers
+
 LIMIT_S = 30
 FAR_MESSAGES = 600
 

@@ -13,6 +13,8 @@ import pytest
 from harness import faults
 from harness.cluster_drill import ClusterDrill
 
+pytestmark = pytest.mark.default_timers
+
 NODES, FAULTS = 5, 300
 SHORT_NODES, SHORT_FAULTS = 3, max(20, len(faults.KINDS))
 

@@ -7,6 +7,8 @@ from harness.device import Device
 from harness.records import Message
 from harness.wait import until
 
+pytestmark = pytest.mark.default_timers
+
 LIMIT_S = 30.0
 # Longer than it takes until a node that does not answer is out of sync.
 REQUEST_LIMIT_MS = 6000

@@ -17,6 +17,8 @@ from harness.packet_client import CONNACK, DISCONNECT, PacketClient, PacketConne
 from harness.read_back import read
 from harness.wait import until
 
+pytestmark = pytest.mark.default_timers
+
 USE_ANOTHER_SERVER, SERVER_REFERENCE = 0x9C, 0x1C
 INVALID_REPLICA_ASSIGNMENT = 39
 HISTORY = range(600)

@@ -8,6 +8,8 @@ from differential.cases.shapes import named, position, records
 from harness.kafka_connection import KafkaConnection, errors, values
 from harness.wait import until
 
+pytestmark = pytest.mark.default_timers
+
 LIMIT_S = 60.0
 PREFERRED, UNCLEAN = 0, 1
 PREFERRED_NOT_AVAILABLE, ELIGIBLE_NOT_AVAILABLE, NOT_NEEDED = 80, 83, 84

@@ -12,6 +12,8 @@ import pytest
 from harness.cluster_drill import EVENTS, GROUP, PROBED, REPLICAS, ClusterDrill
 from harness.wait import let_pass
 
+pytestmark = pytest.mark.default_timers
+
 # Longer than a broker's session.
 STOP_S = 6.0
 # Of ten kills so many hit the node that also leads the metadata and coordinates the group.

@@ -15,7 +15,7 @@ from harness.operations import LIMIT_S
 from harness.wait import let_pass, until
 from storage.test_failed_fsync import tampered
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600), pytest.mark.default_timers]
 
 # Traffic goes on for so long after the fail-over, so that a late pause would show.
 HELD_S = 10.0

@@ -10,6 +10,8 @@ from harness.cluster_drill import EVENTS
 from harness.operations import LIMIT_S
 from harness.wait import let_pass, until
 
+pytestmark = pytest.mark.default_timers
+
 # The least length of the isolation. It lasts at least until all clients have resumed.
 ISOLATION_S = float(os.environ.get("BROKER_ISOLATION_S") or 0)
 

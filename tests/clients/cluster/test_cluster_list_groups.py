@@ -1,8 +1,12 @@
 """ListGroups over a cluster is complete or fails, also while coordinators fail over."""
 
+import pytest
+
 from differential.cases.shapes import committing
 from differential.session import Session
 from harness.wait import until
+
+pytestmark = pytest.mark.default_timers
 
 GROUPS = {f"group-{number}" for number in range(24)}
 

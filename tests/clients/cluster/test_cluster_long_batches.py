@@ -3,10 +3,13 @@
 import random
 import threading
 
+import pytest
 from confluent_kafka import Producer
 
 from harness import kafka_clients
 from harness.wait import until
+
+pytestmark = pytest.mark.default_timers
 
 TOPIC = "long"
 PARTITIONS = 3

@@ -7,6 +7,8 @@ import pytest
 
 from harness.cluster_drill import ClusterDrill
 
+pytestmark = pytest.mark.default_timers
+
 CUTS = 3
 
 

@@ -137,6 +137,7 @@ def test_survivor_that_missed_records_gives_no_offset_twice(make_cluster, end_cl
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.default_timers
 def test_second_survivor_adds_the_records_that_only_it_has(make_cluster, end_cluster):
     cluster = make_cluster("recovery-two", 3, STEADY)
     one, two, three = cluster.brokers()

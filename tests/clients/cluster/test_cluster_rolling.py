@@ -10,7 +10,7 @@ from harness.wait import until
 from released import LATEST_LEVEL
 from upgrades.test_upgrade import level_of, released, run_release  # noqa: F401
 
-pytestmark = pytest.mark.timeout(1200)
+pytestmark = [pytest.mark.timeout(1200), pytest.mark.default_timers]
 
 
 def roll(cluster, prepare=lambda node: None):

@@ -10,6 +10,8 @@ from differential.cases.shapes import position, records
 from harness.kafka_connection import errors, values
 from harness.wait import until
 
+pytestmark = pytest.mark.default_timers
+
 GAP = 1 << 32
 # A node that is paused for a snapshot keeps its session, which a small journal makes quick to copy.
 PATIENT = {"broker.session.timeout.ms": "6000", "replica.stall.max.ms": "30000", "mainstem.journal.bytes": "1048576"}

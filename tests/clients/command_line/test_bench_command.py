@@ -112,6 +112,7 @@ def admin_of(node: Any) -> str:
     return f"{node.host}:{node.ports['admin']}"
 
 
+@pytest.mark.long
 def test_the_cpu_time_is_that_of_the_named_node(broker: Broker) -> None:
     load = (*mqtt_of(broker), "--admin", admin_of(broker), "--devices", 200, "--rate", 4000, "--duration", "8s")
     before = broker.metric("mainstem_process_cpu_seconds_total")

@@ -7,6 +7,7 @@ from harness.wait import until
 
 
 @pytest.mark.long
+@pytest.mark.default_timers
 def test_an_unreadable_partition_fails_a_read_and_delays_a_follower(make_cluster, end_cluster):
     cluster = make_cluster("cli", 3)
     cli = CommandLine(cluster.nodes[1])

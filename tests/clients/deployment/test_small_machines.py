@@ -15,6 +15,8 @@ from harness.broker import Broker
 from harness.packet_client import PacketClient, connect_packet
 from harness.wait import until
 
+pytestmark = pytest.mark.default_journals
+
 MIB = 1 << 20
 BRISK = {"log.retention.check.interval.ms": 200, "log.cleaner.backoff.ms": 200, "log.segment.delete.delay.ms": 200}
 

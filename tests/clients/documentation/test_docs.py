@@ -106,6 +106,8 @@ def test_the_user_pages_stay_short():
     assert words <= USER_WORDS_MAX, "a mechanism belongs in docs/internals, and a corner case in its test"
 
 
+@pytest.mark.default_journals
+@pytest.mark.default_timers
 def test_the_readme_tour_runs_as_written(broker):
     tour = re.search(r"## Tour.*?```sh\n(.*?)```", (ROOT / "README.md").read_text(), re.S).group(1)
     tour = tour.replace("127.0.0.1:9092", broker.bootstrap).replace(":9404", f":{broker.ports['admin']}")

@@ -9,6 +9,8 @@ import pytest
 from harness.device import Device
 from harness.wait import until
 
+pytestmark = [pytest.mark.default_journals, pytest.mark.default_timers]
+
 LIMIT_S = 20
 
 

@@ -20,7 +20,7 @@ def page_of(name):
 @pytest.mark.parametrize("name", [name for name in NAMES if shell.runnable(ROOT / name, page_of(name))])
 def test_the_page_runs_as_written(name, tmp_path):
     page = page_of(name)
-    printed = shell.run(shell.script(ROOT / name, page), tmp_path)
+    printed = shell.run(shell.script(ROOT / name, page), tmp_path, is_tour=name == "README.md")
     assert [pattern for pattern in page.prints if not re.search(pattern, printed, re.M)] == [], printed[-3000:]
 
 

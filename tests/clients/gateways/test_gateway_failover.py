@@ -10,7 +10,7 @@ from harness.gateways import Gateways
 from harness.load import Listener, MqttLoad
 from harness.wait import until
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.default_timers]
 
 
 class OnlyGateways(Gateways):

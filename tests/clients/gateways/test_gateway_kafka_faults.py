@@ -16,7 +16,7 @@ from harness.wait import until
 PARTITIONS = 6
 LIMIT_S = 90
 NOT_LEADER, REQUEST_TIMED_OUT, LOAD_IN_PROGRESS, NOT_COORDINATOR = 6, 7, 14, 16
-pytestmark = pytest.mark.timeout(400)
+pytestmark = [pytest.mark.timeout(400), pytest.mark.default_timers]
 
 
 class Load:

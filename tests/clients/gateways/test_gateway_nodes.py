@@ -14,6 +14,8 @@ from harness.device import Device
 from harness.gateways import Gateways, ids
 from harness.wait import let_pass, until
 
+pytestmark = pytest.mark.default_timers
+
 SETTINGS = {"gateway.registration.timeout.ms": "1000"}
 BROKERS = [1, 2, 3]
 LIMIT_S = 60

@@ -12,6 +12,7 @@ import urllib.error
 import urllib.request
 from pathlib import Path
 
+from . import defaults
 from .wait import until
 
 START_LIMIT_S = 60.0
@@ -67,6 +68,7 @@ class Broker:
         self.directory.mkdir(parents=True, exist_ok=True)
         self.data_dir = self.directory / "data"
         self.log_path = self.directory / "broker.log"
+        self.defaults = dict(defaults.current)
         self.settings = {**QUICK, **(settings or {})}
         self.process = None
         self.starts = 0
@@ -117,7 +119,7 @@ class Broker:
             ("--admin-listen", "admin"),
         ):
             command += [flag, f"{self.host}:{self.ports[name]}"]
-        for key, value in self.settings.items():
+        for key, value in {**self.defaults, **self.settings}.items():
             command += ["--set", f"{key}={value}"]
         return command
 

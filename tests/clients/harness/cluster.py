@@ -17,6 +17,7 @@ from confluent_kafka import KafkaException
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from .broker import Broker, binary, free_ports
+from .defaults import require_default_timers
 from .disk import Disk
 from .kafka_connection import Closed, KafkaConnection, values
 from .network import Network
@@ -56,6 +57,7 @@ class Node(Broker):
         if self.disk:
             self.data_dir = self.disk.root / "data"
         if cluster.network:
+            require_default_timers(self.defaults)
             self.host = cluster.network.address(number)
             self.ports = dict(PORTS)
             self.settings["cluster.secret"] = SECRET
@@ -88,6 +90,7 @@ class Node(Broker):
 
     def pause(self):
         """SIGSTOP: its connections stay open, and nothing on them is answered."""
+        require_default_timers(self.defaults)
         self.process.send_signal(signal.SIGSTOP)
         # The signal is asynchronous: on a busy machine other threads go on serving until one has taken it.
         if self.process.returncode is None:

@@ -27,6 +27,7 @@ class Imported(Broker):
 
     def command(self):
         others = ["--kafka-listen", "127.0.0.1:0", "--admin-listen", "127.0.0.1:0"]
+        others += [f"--set={key}={value}" for key, value in self.defaults.items()]
         return [binary(), "serve", "--config", str(self.directory / "mainstem.toml"), *others]
 
     def wait_ready(self):

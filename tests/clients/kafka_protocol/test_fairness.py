@@ -149,11 +149,13 @@ def unread_response(broker, k, topic):
         assert fetched(unread) == 1
 
 
+@pytest.mark.long
 def test_consumers_go_on_while_unread_responses_hold_all_memory_for_records(broker, k):
     with unread_response(broker, k, "unread"):
         assert_small_client_works(k, "beside-unread")
 
 
+@pytest.mark.long
 def test_a_fetch_that_gets_no_memory_for_records_still_waits_for_its_min_bytes(broker, k):
     k.topic("short")
     one = batch(Record(value=bytes(POOL_BYTES // 16)))

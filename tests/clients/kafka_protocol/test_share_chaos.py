@@ -8,6 +8,8 @@ from harness.load import MqttLoad
 from harness.share_workers import SHORT, Pool, configure, lag
 from harness.wait import until
 
+pytestmark = pytest.mark.default_timers
+
 NAME = "jobs"
 STATE_TOPIC = "__share_group_state"
 SETTINGS = SHORT | {"share.coordinator.state.topic.num.partitions": "1", "group.share.record.lock.duration.ms": "15000"}

@@ -17,6 +17,8 @@ from harness.transaction_drill import ABORTED, OFFSET, TORN, Transaction, Transa
 from harness.transaction_worker import LIMIT_S, RECORDS
 from harness.wait import let_pass, until
 
+pytestmark = pytest.mark.default_timers
+
 GROUP_KEY, TRANSACTION_KEY = 0, 1
 # After a fault, so that the next one meets a transaction at any step.
 CALM_S = (0.0, 4.0)

@@ -133,6 +133,7 @@ def test_the_state_topic_holds_1_only_while_the_link_is_connected(make_broker, t
 @pytest.mark.long
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(("kind", "way"), [("mqtt", "in"), ("kafka", "in"), ("mqtt", "out"), ("kafka", "out")])
+@pytest.mark.default_timers
 def test_a_stalled_owner_stores_no_older_value_when_it_wakes(make_cluster, end_cluster, make_broker, kind, way):
     centre = make_broker(f"stalled-{kind}-{way}-centre")
     cluster = make_cluster(f"stalled-{kind}-{way}", 3, {"auto.leader.rebalance.enable": "false"})

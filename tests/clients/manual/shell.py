@@ -13,6 +13,7 @@ from pathlib import Path
 
 from harness import srfake
 from harness.broker import binary, free_ports
+from harness.defaults import SMALL_JOURNALS
 
 LIMIT_S = 150
 FUNCTIONS = Path(__file__).with_name("functions.sh")
@@ -89,8 +90,8 @@ def choose_ports(directory: Path, node: str) -> dict[str, str]:
     return ports
 
 
-def run(text: str, directory: Path) -> str:
-    """The output of the script, which must succeed."""
+def run(text: str, directory: Path, is_tour: bool = False) -> str:
+    """The output of the script, which must succeed. Only the nodes of the tour have journals of the default size."""
     ports = choose_ports(directory, "node")
     remote_ports = choose_ports(directory, "remote")
     (directory / "mainstem.toml").write_text(PORT.sub(lambda port: ports[port[0]], PLAIN_NODE))
@@ -105,6 +106,8 @@ def run(text: str, directory: Path) -> str:
         "REMOTE_KAFKA": f"localhost:{remote_ports['9092']}",
         "SERVICE_PORT": remote_ports["8083"],
     }
+    if not is_tour:
+        environment["MAINSTEM_JOURNAL_BYTES"] = SMALL_JOURNALS["mainstem.journal.bytes"]
     if "$SRFAKE" in text:
         environment["SRFAKE"] = str(srfake.program())
     output = directory / "output"

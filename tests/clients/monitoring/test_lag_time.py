@@ -176,6 +176,7 @@ def test_jobs_wait_for_an_offline_member_until_they_are_acknowledged(broker, vis
         assert [(one["online_members"], one["offline_members"]) for one in device["shared"]] == [(1, 0)]
 
 
+@pytest.mark.long
 def test_a_search_by_topic_finds_rare_subscribers_among_many(make_broker):
     node = make_broker("lag-rare", restartable=True)
     filters = {5: "rare/a", 2000: "rare/+", 2001: "$share/g/rare/#", 2002: "#", 2099: "rare/a"}

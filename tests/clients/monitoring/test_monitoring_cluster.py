@@ -20,7 +20,7 @@ from harness.prometheus import DASHBOARD, LIMIT_S, PANELS, QUERIES, RULES, SELEC
 from harness.secured_cluster import KafkaLogin, SecuredCluster
 from harness.wait import until
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600), pytest.mark.default_timers]
 
 PARTITIONS, UNREAD = 3, 100
 BACKUP_INTERVAL_S = 200

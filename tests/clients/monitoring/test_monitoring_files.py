@@ -84,6 +84,7 @@ def test_promtool_passes_the_rule_tests():
     promtool("test", "rules", "alerts.test.yaml")
 
 
+@pytest.mark.long
 def test_the_manuals_sed_step_moves_every_link_and_keeps_the_rule_tests_passing(tmp_path):
     copy = shutil.copytree(DEPLOY / "prometheus", tmp_path / "prometheus")
     (step,) = re.findall(r"^sed .*", (ROOT / "docs" / "reference" / "alerts.md").read_text(), re.M)

@@ -68,6 +68,7 @@ def test_a_sound_node_is_healthy(broker):
 
 @pytest.mark.long
 @pytest.mark.timeout(400)
+@pytest.mark.default_timers
 def test_health_follows_the_loss_of_nodes(make_cluster, end_cluster):
     cluster = make_cluster("health", 3)
 

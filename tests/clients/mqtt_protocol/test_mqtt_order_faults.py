@@ -10,6 +10,8 @@ from harness.records import Message
 from harness.socket_device import DISCONNECT, SocketDevice, publish
 from harness.wait import let_pass, until
 
+pytestmark = pytest.mark.default_timers
+
 TOPICS = [f"plugs/{number}" for number in range(12)]
 
 

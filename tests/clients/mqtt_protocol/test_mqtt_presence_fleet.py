@@ -132,6 +132,7 @@ def test_the_table_is_true_after_the_only_node_was_killed(make_broker, count):
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
+@pytest.mark.default_timers
 def test_the_table_is_true_after_one_node_was_killed_and_another_frozen(make_cluster, end_cluster):
     cluster, count = make_cluster("presence-fleet", 3, SETTINGS), 1000
     killed, frozen, spared = cluster.nodes.values()
@@ -157,6 +158,7 @@ def test_the_table_is_true_after_one_node_was_killed_and_another_frozen(make_clu
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
+@pytest.mark.default_timers
 def test_events_wait_uncompacted_while_the_topic_is_down(make_cluster, end_cluster):
     cluster = make_cluster("presence-down", 3, SETTINGS | {"log.cleaner.backoff.ms": 100})
     node, _, stopped = cluster.nodes.values()

@@ -14,6 +14,8 @@ from harness.faults import HOLD_S, Fault, Injector
 from harness.qos2_drill import Qos2Drill
 from harness.wait import let_pass
 
+pytestmark = pytest.mark.default_timers
+
 # A node is the leader of some partitions and the owner of some sessions.
 KINDS = (Injector.kill_leader, Injector.kill_follower, Injector.kill_two, Injector.kill_all)
 WEIGHTS = (4, 4, 1, 1)

@@ -115,6 +115,7 @@ def test_the_retained_message_comes_before_later_ones_without_retain(three):
 
 
 @pytest.mark.long
+@pytest.mark.default_timers
 def test_a_subscription_waits_only_for_the_partitions_of_its_filter(make_cluster, end_cluster):
     # The paused node is not fenced, so it keeps leading.
     cluster = make_cluster("retained-join-pause", 3, {"broker.session.timeout.ms": "120000"})

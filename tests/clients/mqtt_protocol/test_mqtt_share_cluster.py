@@ -192,6 +192,7 @@ def test_qos_2_arrives_once_when_the_coordinator_is_killed(cluster, topic, join)
 
 
 @pytest.mark.long
+@pytest.mark.default_timers
 def test_queue_of_a_paused_node_goes_to_another_member_and_not_to_both(make_cluster, end_cluster, join):
     # The node is not fenced, so it keeps its sessions. A sticky member queues more than its window.
     settings = {"broker.session.timeout.ms": "120000", "mqtt.shared.subscription.strategy": "sticky"}

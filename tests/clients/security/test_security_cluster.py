@@ -13,6 +13,8 @@ from harness.secured import ADMIN, basic
 from harness.secured_cluster import KafkaLogin, SecuredCluster
 from harness.wait import let_pass, until
 
+pytestmark = pytest.mark.default_timers
+
 USERS = "__mainstem_users"
 # The specification says 1 s; the rest is slack for a busy machine.
 SPREAD_LIMIT_S = 15.0

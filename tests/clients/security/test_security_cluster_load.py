@@ -10,7 +10,7 @@ from harness.cluster_drill import EVENTS, GROUP, SHARED, ClusterDrill
 from harness.packet_client import PacketClient
 from harness.secured_cluster import KafkaLogin, SecuredCluster, SecuredMember
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900), pytest.mark.default_timers]
 
 USERS = "__mainstem_users"
 TOPIC_AUTHORIZATION_FAILED, NOT_AUTHORIZED = 29, 0x87

@@ -362,6 +362,7 @@ def test_a_node_that_was_away_during_a_removal_and_compaction_never_admits_the_u
 
 
 @pytest.mark.long
+@pytest.mark.default_timers
 def test_a_broker_that_cannot_load_users_is_not_ready_and_admits_only_the_bootstrap_user(request):
     cluster = SecuredCluster(request.session.directory / "login-unloaded", 1, {"process.roles": "controller"})
     holder, newcomer = (cluster.add({"process.roles": "broker"}) for _ in range(2))

@@ -10,7 +10,7 @@ from harness.secured import ADMIN
 from harness.secured_cluster import SecuredCluster
 from harness.wait import let_pass, until
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.default_timers]
 LEVELS = (f"m{number}" for number in itertools.count())
 
 

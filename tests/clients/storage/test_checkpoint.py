@@ -44,6 +44,7 @@ def test_checkpoint_takes_updates_from_level_4_and_shows_a_lost_record(
         node.verify()
 
 
+@pytest.mark.default_journals
 def test_a_small_message_dirties_only_a_few_pages(tmp_path: Path) -> None:
     """The journal's first blocks are small folios in any case, so the first messages fill them."""
     node = Broker(tmp_path, {"mainstem.flush": "always"})

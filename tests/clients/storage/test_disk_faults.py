@@ -12,6 +12,8 @@ from harness.tier import consume, numbered, produce
 from harness.tier_objects import admin_of
 from harness.wait import until
 
+pytestmark = pytest.mark.default_timers
+
 LIMIT_S = 90
 MIB = 1 << 20
 SETTINGS = {"leader.imbalance.check.interval.seconds": 1, "mainstem.journal.bytes": 0}

@@ -84,6 +84,7 @@ def test_lowering_retention_bytes_trims_the_active_segment_on_every_replica(make
 
 
 @pytest.mark.long
+@pytest.mark.default_timers
 def test_too_few_in_sync_replicas_hold_a_trim_back_and_the_log_names_the_remedy(make_cluster, end_cluster):
     cluster = make_cluster("trim-under-min", 3, SETTINGS)
     cluster.create_topic("t", 1, config={"min.insync.replicas": "3"})

@@ -13,6 +13,8 @@ from harness.kafka_connection import Closed, KafkaConnection
 from harness.packet_client import PUBREC, PacketClient
 from harness.wait import until
 
+pytestmark = pytest.mark.default_timers
+
 # Even the active segment is sealed, tiered and dropped as soon as it has a record.
 NOTHING_LOCAL = {"remote.storage.enable": "true", "local.retention.ms": "1", "retention.ms": "-1"}
 # No leader, not the leader, timed out, not enough replicas before and after the append, unknown partition.

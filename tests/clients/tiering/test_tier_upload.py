@@ -13,6 +13,8 @@ from harness.tier_objects import Objects, admin_of, alter, delete_records, seq_o
 from harness.transactional import Librdkafka
 from harness.wait import let_pass, until
 
+pytestmark = pytest.mark.default_timers
+
 DROP_ALL = {"local.retention.bytes": "0"}
 COPY_RATE = "remote.log.manager.copy.max.bytes.per.second"
 

@@ -40,7 +40,7 @@ class Node(Broker):
             self.discard()
 
     def discard(self) -> None:
-        """Keeps only the log: the preallocated journals of a whole run would take 12 GB."""
+        """Keeps only the log, because a whole run starts about a hundred nodes."""
         self.kill()  # type: ignore[no-untyped-call]
         shutil.rmtree(self.data_dir, ignore_errors=True)
 
