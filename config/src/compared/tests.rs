@@ -90,7 +90,8 @@ fn a_node_without_a_role_or_a_listener_lists_nothing_of_it() {
         "{TLS} mqtt.tls.listen=:1 mqtt.ssl.client.auth=required mainstem.ssl.crl.location=c \
          mqtt.allow.anonymous=true"
     );
-    let controller = "process.roles=controller cluster.seeds=localhost:2,localhost:3";
+    let controller = "process.roles=controller cluster.seeds=localhost:2,localhost:3 \
+                      cluster.secret=the-secret-of-a-test";
     assert!(differing(&full, controller).is_empty());
     assert!(differing(&full, "mqtt.listen= mqtt.ws.listen=").is_empty());
     assert_eq!(differing(&full, ""), [ALLOW_ANONYMOUS]);
