@@ -16,7 +16,7 @@ PAGES = sorted(
 MANUAL = [page for page in PAGES if page.parent.name != "decisions"]
 SETTINGS = {"num.partitions": "1"}
 FENCED = re.compile(r"^ *```.*?^ *```", re.S | re.M)
-USER_WORDS_MAX = 56_000
+PAGE_WORDS_MAX = 1_500
 # The headings that the alert rules of the releases link to. Those rules stay installed after an upgrade.
 RELEASED_ANCHORS = {
     "monitoring.md": [
@@ -48,11 +48,19 @@ RELEASED_ANCHORS = {
         "unclean-recovery",
         "under-replicated-partitions",
     ],
-    "reference/failures.md": ["corrupt-or-missing-files", "disk-faults", "failed-fsync", "wrong-clocks"],
+    "reference/failures.md": [
+        "a-node-that-half-works",
+        "corrupt-or-missing-files",
+        "disk-faults",
+        "failed-fsync",
+        "wrong-clocks",
+    ],
     "reference/tiering.md": ["faults", "verify"],
     "tasks/backups.md": ["scheduled-backups"],
+    "tasks/devices.md": ["devices-in-trouble"],
     "tasks/login-service.md": ["when-the-service-fails"],
     "tasks/recovery.md": ["full-or-slow-disk"],
+    "tasks/schemas.md": ["invalid-messages"],
     "tasks/security.md": ["tls"],
 }
 
@@ -99,11 +107,10 @@ def test_the_pages_that_other_files_name_exist():
         assert not anchor or anchor in anchors(ROOT / path), link
 
 
-def test_the_user_pages_stay_short():
-    pages = [ROOT / "README.md", ROOT / "docs" / "README.md"]
-    pages += [page for page in PAGES if page.parent.name in ("start", "concepts", "tasks", "reference")]
-    words = sum(len(page.read_text().split()) for page in pages)
-    assert words <= USER_WORDS_MAX, "a mechanism belongs in docs/internals, and a corner case in its test"
+def test_each_guide_stays_short():
+    guides = [page for page in PAGES if page.parent.name in ("start", "concepts", "tasks")]
+    too_long = {page.name: words for page in guides if (words := len(page.read_text().split())) > PAGE_WORDS_MAX}
+    assert guides and not too_long, "split the page, or move its details to docs/reference; do not compress sentences"
 
 
 @pytest.mark.default_journals

@@ -34,8 +34,8 @@ class Api:
     def __init__(self, node: Broker, headers: Mapping[str, str] | None = None) -> None:
         self.node = node
         self.tls = node.tls_context() if isinstance(node, SecuredNode) else None
-        if headers is None and isinstance(node, SecuredNode):
-            headers = basic(ADMIN, node.admin_password)
+        if headers is None and (password := getattr(node, "admin_password", None)):
+            headers = basic(ADMIN, password)
         self.headers = dict(headers or {})
         self.served: set[str] = set()
 

@@ -6,6 +6,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, TypedDict
 
+from harness.cluster import crc32c
 from harness.records import Message, Record
 
 CONTENTS, STORE, BACKUP = "contents.json", "store", "cluster.backup"
@@ -143,6 +144,29 @@ class Quiet(TypedDict):
     payload: str
 
 
+class Framed(TypedDict):
+    """A topic with a framed schema, one record and one dead letter. The prefix and the bare payload are in hex."""
+
+    topic: str
+    prefix: str
+    payload: str
+
+
+class EdgeNode(TypedDict):
+    """A Sparkplug edge node of the group "plant". Its birth, which is deleted, gives the alias 1 to `metric`."""
+
+    name: str
+    metric: str
+
+
+class Will(TypedDict):
+    """The delayed, retained will of a session that was online at the end."""
+
+    client_id: str
+    topic: str
+    payload: str
+
+
 @dataclass
 class Contents:
     nodes: int
@@ -186,10 +210,25 @@ class Contents:
     quiet: list[Quiet] = field(default_factory=list)
     # An MQTT topic in a segment with a seekable dictionary -> the beginnings of its payloads.
     indexed: dict[str, list[str]] = field(default_factory=dict)
+    # What feature level 5 added.
+    framed: list[Framed] = field(default_factory=list)
+    edge_nodes: list[EdgeNode] = field(default_factory=list)
+    wills: list[Will] = field(default_factory=list)
+    # The values in the topic "stream". On a single node, a power cut has left a gap between them.
+    stream: list[str] = field(default_factory=list)
+    # A paused link -> its options, as `mainstem link show --json` prints them.
+    link_options: dict[str, dict[str, Any]] = field(default_factory=dict)
 
     def settings_in(self, directory: Path) -> dict[str, str]:
         """The settings for a copy of the fixture in `directory`."""
         return {key: value.replace("{directory}", str(directory)) for key, value in self.settings.items()}
+
+
+def set_boot_id(data_dir: Path, boot_id: str) -> None:
+    """A killed node tells a crash from a power cut by the boot id, which must not be left to the test's machine."""
+    path = data_dir / "life.json"
+    life = {**json.loads(path.read_text())["life"], "boot_id": boot_id}
+    path.write_text(json.dumps({"life": life, "crc32c": crc32c(json.dumps(life, separators=(",", ":")).encode())}))
 
 
 def has_snapshot(data_dir: Path) -> bool:

@@ -48,6 +48,8 @@ def json_lines(*arguments: str | Path) -> list[Any]:
 class SecuredBroker(Broker):
     """Security without TLS, since certificates expire. Kafka clients log in at `sasl`, and admin clients always."""
 
+    admin_password = ADMIN_PASSWORD
+
     def __init__(self, directory: Path, settings: Mapping[str, str]) -> None:
         Broker.__init__(self, directory, settings)
         self.sasl = f"{self.host}:{free_ports(1)[0]}"

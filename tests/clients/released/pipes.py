@@ -89,9 +89,21 @@ backup status
 backup list --from file://{directory}/backups
 backup verify --from file://{directory}/backups
 debug bundle {directory}/bundle.tar.gz
+topic create gauges --partitions 1
+topic produce gauges --key 1 --value '{"bar":2}'
+schema check gauges --file {directory}/gauge.json
+schema set gauges --file {directory}/gauge.json --on-invalid count
+schema list
+schema show gauges
+schema remove gauges
+topic search gauges --all-fields --csv
+mqtt troubled --summary
+user import {directory}/devices.csv --role device --passwords {directory}/passwords.csv --dry-run
+user import {directory}/devices.csv --role device --passwords {directory}/passwords.csv
 topic delete orders --dry-run
 topic delete orders
 """.strip().splitlines()
+FILES = {"gauge.json": '{"type": "object", "required": ["bar"]}\n', "devices.csv": "name\npump-2\n"}
 # These commands read files, and call no node.
 LOCAL = ("backup list", "backup verify", "log ")
 # The exit codes other than 0. The node has no schedule of backups.
@@ -115,6 +127,8 @@ def observe(directory: Path) -> dict[str, list[str]]:
     """Command -> the lines that it prints, without the values that differ between runs."""
     for store in ("store", "backups"):
         (directory / store).mkdir(parents=True)
+    for name, text in FILES.items():
+        (directory / name).write_text(text)
     settings = {key: value.replace("{directory}", str(directory)) for key, value in SETTINGS.items()}
     with Deployment(directory, 1, settings) as deployment:
         deployment.start()

@@ -19,7 +19,7 @@ from harness.kafka_clients import CODECS
 from harness.records import Message, Record, kafka_topic_of
 from harness.wait import until
 
-from . import LIMIT_S, wire, write_level_2, write_level_3, write_level_4
+from . import LIMIT_S, wire, write_level_2, write_level_3, write_level_4, write_level_5
 from .contents import NEVER_S, Commit, Contents, LastBatch, Session, Topic, has_snapshot, message_row, pack, record_row
 from .deployment import Deployment, json_lines
 
@@ -39,7 +39,7 @@ KINDS = {
     "metadata-snapshot": Kind(1, killed=True, snapshot=True),
 }
 # The writers of what each feature level from 2 on has added.
-LATER_WRITERS = (write_level_2.Writer, write_level_3.Writer, write_level_4.Writer)
+LATER_WRITERS = (write_level_2.Writer, write_level_3.Writer, write_level_4.Writer, write_level_5.Writer)
 # A node takes a snapshot of the metadata after this many commands.
 SNAPSHOT_COMMANDS = 5000
 # The wall clock of the nodes that write: 2100-01-01. Producer state expires by the broker's clock, after 25 days at
@@ -313,11 +313,14 @@ def write_fixture(archive: Path, kind: Kind, level: int) -> None:
         settings = settings | write_level_3.SETTINGS
     if level >= 4:
         settings = settings | write_level_4.SETTINGS
+    if level >= 5:
+        settings = settings | write_level_5.SETTINGS
     contents = Contents(kind.nodes, killed, settings)
     with (
         tempfile.TemporaryDirectory() as scratch,
+        write_level_5.registry(level) as registry,
         future_clock(),
-        Deployment(Path(scratch), kind.nodes, contents.settings_in(Path(scratch))) as deployment,
+        Deployment(Path(scratch), kind.nodes, contents.settings_in(Path(scratch)) | registry) as deployment,
     ):
         if deployment.cluster:
             # The metadata keeps these addresses, and a copy dials them until it has learnt the new ones. No test
@@ -331,6 +334,8 @@ def write_fixture(archive: Path, kind: Kind, level: int) -> None:
         writer.before_restart()
         for addition in additions:
             addition.before_restart()
+        if level >= 5 and kind.nodes == 1:
+            write_level_5.cut_power(deployment, contents)
         if level >= 4:
             write_level_4.step_clock(deployment)
         if kind.snapshot:

@@ -13,7 +13,7 @@ from harness.operations import ask, rejection
 from harness.records import Message
 from harness.tier_objects import admin_of, alter
 from harness.wait import until
-from released import LATEST_LEVEL, LEVELS, write_data, write_level_3
+from released import LATEST_LEVEL, LEVELS, write_data, write_level_3, write_level_5
 from released.contents import Contents
 from released.deployment import Deployment
 from storage.test_retention_trim import LOWERED, RECORDS, SETTINGS, log_start, wait_freed
@@ -126,6 +126,8 @@ class Clients:
         ("48b3056b", 3, False),
         ("47fa2cc3", 1, True),
         ("47fa2cc3", 3, False),
+        ("261a0db0", 1, True),
+        ("261a0db0", 3, False),
     ],
     indirect=["released"],
 )
@@ -180,8 +182,12 @@ def test_features_from_level_3_on_continue_with_the_other_binary(released, direc
     """One binary writes the first half of a fixture, a mixed cluster writes the rest, and the other binary reads."""
     before, after = (released, binary()) if direction == "upgrade" else (binary(), released)
     level = level_supported_by(released)
-    contents = Contents(nodes=3, killed=False, settings=write_data.SETTINGS | write_level_3.SETTINGS)
-    with Deployment(tmp_path, contents.nodes, contents.settings | checks.PATIENT) as deployment:
+    settings = write_data.SETTINGS | write_level_3.SETTINGS | (write_level_5.SETTINGS if level >= 5 else {})
+    contents = Contents(nodes=3, killed=False, settings=settings)
+    with (
+        write_level_5.registry(level) as registry,
+        Deployment(tmp_path, contents.nodes, settings | registry | checks.PATIENT) as deployment,
+    ):
 
         def replace(node):
             node.stop()
@@ -210,6 +216,7 @@ def test_features_from_level_3_on_continue_with_the_other_binary(released, direc
         checks.replay_indexed(deployment, contents)
         checks.retry_set_aside(deployment, contents)
         checks.resume_quiet(deployment, contents)
+        checks.resume_level_5(deployment, contents)
 
 
 @pytest.mark.long

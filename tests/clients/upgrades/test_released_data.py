@@ -8,12 +8,13 @@ from pathlib import Path
 import pytest
 from confluent_kafka import ConsumerGroupTopicPartitions, ConsumerGroupType, KafkaError, TopicPartition
 
-from harness import backups, presence, share_workers, tier, transactional
+from harness import backups, presence, schemas, share_workers, sparkplug, tier, transactional
 from harness.broker import free_ports
-from harness.cluster import SECRET, crc32c
+from harness.cluster import SECRET
 from harness.device import V311, Device
 from harness.history import Client
 from harness.kafka_connection import errors
+from harness.mqtt_link import wait_retained
 from harness.operations import call
 from harness.packet_client import PUBREC
 from harness.records import Record, kafka_topic_of
@@ -28,11 +29,13 @@ from released.contents import (
     is_repacked,
     message_row,
     record_row,
+    set_boot_id,
     unpack,
 )
 from released.deployment import Deployment
 from released.write_data import KINDS, WRITTEN_AT_S
 from released.write_level_4 import CLOCK_STEP_S
+from released.write_level_5 import STREAM
 
 # No node is fenced, and no replica leaves the ISR, just because the machine is busy.
 PATIENT = {"broker.session.timeout.ms": "30000", "replica.stall.max.ms": "30000"}
@@ -90,6 +93,7 @@ def test_released_data_is_served_and_takes_new_writes(archive, rebooted, tmp_pat
         finish_qos_2(deployment, contents)
         retry_set_aside(deployment, contents)
         resume_quiet(deployment, contents)
+        resume_level_5(deployment, contents)
         cancel_delayed(deployment, contents)
         end_open_transactions(deployment, contents)
         write_as_idempotent_producers(deployment, contents)
@@ -153,6 +157,9 @@ def test_a_released_backup_and_store_are_restored(release, adapt, tmp_path):
         publish_to_routes(deployment, contents, has_records=False)
         check_delayed(deployment, contents)
         check_links_are_paused(deployment, contents)
+        check_certificates(deployment, contents)
+        check_link_options(deployment, contents)
+        publish_framed(deployment, contents, has_records=False)
 
 
 @pytest.mark.parametrize("adapt", [dict, with_default_counts])
@@ -191,17 +198,13 @@ def test_a_released_backup_with_records_is_restored(release, adapt, tmp_path):
         replay_indexed(deployment, contents)
         retry_set_aside(deployment, contents)
         resume_quiet(deployment, contents)
+        check_certificates(deployment, contents)
+        publish_framed(deployment, contents)
+        continue_stream(deployment, contents)
 
 
 def this_boot_id():
     return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-
-
-def set_boot_id(data_dir, boot_id):
-    """A killed node tells a crash from a power cut by the boot id, which must not be left to the test's machine."""
-    path = data_dir / "life.json"
-    life = {**json.loads(path.read_text())["life"], "boot_id": boot_id}
-    path.write_text(json.dumps({"life": life, "crc32c": crc32c(json.dumps(life, separators=(",", ":")).encode())}))
 
 
 # === what was there ===
@@ -516,6 +519,69 @@ def resume_quiet(deployment, contents):
         deployment.publish(quiet["topic"], "new")
         device.expect_payloads(quiet["payload"].encode(), b"new", limit_s=LIMIT_S)
         device.stop()
+
+
+# === what feature level 5 added ===
+
+
+def resume_level_5(deployment, contents):
+    check_certificates(deployment, contents)
+    check_link_options(deployment, contents)
+    name_metrics(deployment, contents)
+    publish_framed(deployment, contents)
+    continue_stream(deployment, contents)
+    end_will_delays(deployment, contents)
+
+
+def check_certificates(deployment, contents):
+    prefix = f"{sparkplug.CERTIFICATES}spBv1.0/plant/NBIRTH/"
+    if births := {prefix + edge["name"]: sparkplug.birth(edge["metric"]).decode() for edge in contents.edge_nodes}:
+        wait_retained(deployment.nodes[-1], f"{prefix}#", births)
+
+
+def check_link_options(deployment, contents):
+    for name, options in contents.link_options.items():
+        assert json.loads(deployment.command("link", "show", name, "--json"))["options"].items() >= options.items()
+
+
+def name_metrics(deployment, contents):
+    """The births are deleted, so the name of an alias can come only from the decoder's stored state."""
+    for edge in contents.edge_nodes:
+        deployment.publish(f"spBv1.0/plant/NDATA/{edge['name']}", sparkplug.data(2).decode())
+        sparkplug.expect_names(deployment.nodes[0], {1: edge["metric"], 2: edge["metric"]}, node=edge["name"])
+
+
+def publish_framed(deployment, contents, has_records=True):
+    """Kafka gets old and new records with the prefix, and MQTT gets them bare. No registry is running."""
+    for framed in contents.framed:
+        topic, prefix = framed["topic"], bytes.fromhex(framed["prefix"])
+        old = [bytes.fromhex(framed["payload"])] if has_records else []
+        device = deployment.device().start()
+        for payload in (schemas.reading(8), schemas.BAD):
+            assert device.publish(f"{topic}/1", payload) == 0
+        assert schemas.values(deployment, topic) == [prefix + bare for bare in (*old, schemas.reading(8))]
+        assert schemas.values(deployment, f"{topic}.invalid") == [schemas.BAD] * (len(old) + 1)
+        device.subscribe(f"$replay/earliest/{topic}/#", qos=1)
+        device.expect_payloads(*old, schemas.reading(8), limit_s=LIMIT_S)
+        device.stop()
+
+
+def continue_stream(deployment, contents):
+    """The records on both sides of a gap are read, and the gap's offsets count as no records."""
+    if contents.stream:
+        assert deployment.values(STREAM) == contents.stream
+        deployment.publish(f"{STREAM}/1", "new")
+        assert deployment.values(STREAM) == [*contents.stream, "new"]
+        described = json.loads(deployment.nodes[0].get(f"/api/v1/topics/show?name={STREAM}")[2])
+        assert described["records"] == len(contents.stream) + 1
+
+
+def end_will_delays(deployment, contents):
+    """A clean start ends the session, and with it the delay of the will."""
+    for will in contents.wills:
+        assert deployment.values("wills") == []
+        deployment.device(will["client_id"]).start().stop()
+        wait_retained(deployment.nodes[0], "wills/#", {will["topic"]: will["payload"]})
 
 
 # === new writes ===
