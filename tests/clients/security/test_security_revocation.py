@@ -102,6 +102,16 @@ def test_a_list_revokes_although_it_spells_its_issuer_differently(start, provide
     assert Api(node).get("/cluster/health") == HEALTHY
 
 
+def test_a_list_with_a_garbled_issuer_belongs_to_the_ca_that_has_signed_it(start):
+    node = start()
+    certificate = node.authority.issue("CN=lost")
+    lost, other = node.tls_context(certificate), node.tls_context(node.authority.issue("CN=other"))
+    replace_crl(node, node.authority.revocation_list([certificate], x509.Name.from_rfc4514_string("CN=Garbled")))
+    until(lambda: not log_in(node, lost), "the device is rejected", LIMIT_S)
+    assert log_in(node, other)
+    assert Api(node).get("/cluster/health") == HEALTHY
+
+
 def test_a_rejected_or_unreadable_list_degrades_the_health_until_it_is_repaired(start):
     node = start()
     good = node.crl.read_bytes()

@@ -2,9 +2,10 @@
 //!
 //! Tools encode one name in different ways, so a CRL may spell its issuer unlike the CA's own
 //! certificate. Two names match if they have the same RDNs in the same order. The order within an
-//! RDN does not count, and neither do a value's string type, case and insignificant spaces. Of the
-//! string preparation of RFC 4518, only Unicode normalization is left out.
+//! RDN does not count, and neither do a value's string type, case, Unicode form and insignificant
+//! spaces (RFC 4518).
 
+use icu_normalizer::ComposingNormalizerBorrowed;
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use x509_parser::{
     asn1_rs::{Any, Tag},
@@ -47,12 +48,15 @@ fn text(value: &Any<'_>) -> Option<String> {
     }
 }
 
-/// Folds the case, and removes invisible characters and insignificant spaces.
+/// Normalizes a value, folds its case, and removes invisible characters and insignificant spaces.
 fn prepare(text: &str) -> String {
-    let visible = text.chars().filter(|c| !is_mapped_to_nothing(*c));
+    let nfkc = ComposingNormalizerBorrowed::new_nfkc();
+    let visible = nfkc.normalize_iter(text.chars().filter(|c| !is_mapped_to_nothing(*c)));
     // Both conversions are needed so that `ẞ`, `ß` and `ss` become the same.
     let lower = visible.flat_map(char::to_lowercase);
-    let folded: String = lower.flat_map(char::to_uppercase).collect();
+    let upper = lower.flat_map(char::to_uppercase);
+    // A conversion of the case can decompose a character.
+    let folded: String = nfkc.normalize_iter(upper).collect();
     folded.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
@@ -102,6 +106,7 @@ mod tests {
             ("é", 20, b"\xc9"),
             ("é", 30, b"\0\xe9"),
             ("é", 28, b"\0\0\0\xe9"),
+            ("Müller fi", 12, "Mu\u{308}ller \u{fb01}".as_bytes()),
             ("Straße 1", 12, "STRAS\u{ad}SE\u{a0}1".as_bytes()),
         ] {
             let other = attribute(CN, tag, encoded);

@@ -8,6 +8,7 @@
 //! an issuer's first list, and rejects the version 1 lists that `openssl ca` writes by default.
 
 use std::{
+    cell::LazyCell,
     collections::{BTreeMap, HashMap, HashSet},
     sync::{
         Arc,
@@ -17,7 +18,6 @@ use std::{
 };
 
 use openssl::{
-    error::ErrorStack,
     pkey::PKey,
     x509::{X509, X509Crl},
 };
@@ -168,10 +168,10 @@ impl Crls {
         let mut issuers = BTreeMap::new();
         for (number, der) in (1..).zip(lists) {
             let (_, list) = parse_x509_crl(der).map_err(|_| FileProblem::InvalidCrl(number))?;
-            check_signature(der, &list, &cas)?;
+            let signer = find_signer(der, &list, &cas)?;
             let issuer = Name::of(list.issuer());
-            issuers.insert(list.issuer().to_string(), issuer);
-            let serials = revoked.entry(issuer).or_default();
+            issuers.insert(list.issuer().to_string(), signer.unwrap_or(issuer));
+            let mut serials = HashSet::new();
             for entry in list.iter_revoked_certificates() {
                 if entry
                     .iter_extensions()
@@ -181,6 +181,10 @@ impl Crls {
                 }
                 serials.insert(serial(entry.raw_serial()));
             }
+            if let Some(signer) = signer.filter(|signer| *signer != issuer) {
+                revoked.entry(signer).or_default().extend(serials.clone());
+            }
+            revoked.entry(issuer).or_default().extend(serials);
         }
         Ok(Self {
             revoked: Arc::new(revoked),
@@ -229,45 +233,50 @@ impl Default for Crls {
     }
 }
 
-/// Verifies a list's signature with OpenSSL, for algorithms that ring lacks, such as P-521. This
-/// parses the whole list again.
-fn is_signed_by_openssl(list: &[u8], ca: &X509Certificate<'_>) -> Result<bool, ErrorStack> {
-    let key = PKey::public_key_from_der(ca.public_key().raw)?;
-    X509Crl::from_der(list)?.verify(&key)
-}
-
-/// Checks that a list whose issuer is in the truststore is signed by that CA.
+/// Returns the name of the truststore's CA that has signed a list. Fails if the list names a CA of
+/// the truststore that has not signed it.
 ///
-/// Any other list may belong to an intermediate CA that only clients present. Such a list is
-/// accepted unverified, because it comes from the operator's file and can only deny access.
-fn check_signature(
+/// A tool may garble the issuer beyond what RFC 5280 matches, for example by reversing the RDNs. So
+/// a list of an unknown issuer is tried against the key of each CA. If no key fits, the list may
+/// belong to an intermediate CA that only clients present. Such a list is accepted unverified,
+/// because it comes from the operator's file and can only deny access.
+fn find_signer(
     der: &[u8],
     list: &CertificateRevocationList<'_>,
     cas: &[X509Certificate<'_>],
-) -> Result<(), FileProblem> {
-    let issuer = list.issuer();
-    let name = Name::of(issuer);
-    let mut issuers = cas
-        .iter()
-        .filter(|ca| Name::of(ca.subject()) == name)
-        .peekable();
-    if issuers.peek().is_none() {
-        tracing::warn!(%issuer, "the issuer of a CRL is not in the truststore; using the list unverified");
-        return Ok(());
-    }
+) -> Result<Option<Name>, FileProblem> {
+    // OpenSSL has algorithms that ring lacks, such as P-521, but must parse the whole list again.
+    let reparsed = LazyCell::new(|| X509Crl::from_der(der).ok());
+    let is_signed_by_openssl = |ca: &X509Certificate<'_>| {
+        let key = PKey::public_key_from_der(ca.public_key().raw).ok()?;
+        reparsed.as_ref()?.verify(&key).ok()
+    };
     let algorithms = super::provider().signature_verification_algorithms;
     let message = list.tbs_cert_list.as_ref();
     let signature = &list.signature_value.data;
-    let is_signed = issuers.any(|ca| {
+    let has_signed = |ca: &X509Certificate<'_>| {
         let key = &ca.public_key().subject_public_key.data;
         algorithms
             .all
             .iter()
             .any(|algorithm| algorithm.verify_signature(key, message, signature).is_ok())
-            || is_signed_by_openssl(der, ca).unwrap_or(false)
-    });
-    if is_signed {
-        Ok(())
+            || is_signed_by_openssl(ca).unwrap_or(false)
+    };
+    let issuer = list.issuer();
+    let name = Name::of(issuer);
+    let mut named = cas
+        .iter()
+        .filter(|ca| Name::of(ca.subject()) == name)
+        .peekable();
+    if named.peek().is_none() {
+        let signer = cas.iter().find(|ca| has_signed(ca));
+        if signer.is_none() {
+            tracing::warn!(%issuer, "the issuer of a CRL is not in the truststore; using the list unverified");
+        }
+        return Ok(signer.map(|ca| Name::of(ca.subject())));
+    }
+    if named.any(has_signed) {
+        Ok(Some(name))
     } else {
         Err(FileProblem::CrlSignature {
             issuer: issuer.to_string(),
