@@ -14,6 +14,8 @@ use super::{
 const NEVER: i64 = u32::MAX as i64;
 /// The largest packet that a node stores.
 const PACKET_BYTES_MAX: i64 = 15_000_000;
+/// The largest value of `mqtt.write.stall.ms`.
+const WRITE_STALL_MS_MAX: i64 = 3_600_000;
 /// The largest value of `mqtt.qos0.backlog.messages`.
 const QOS0_BACKLOG_MAX: i64 = 1_000_000;
 const HISTORY_NOTE: &str = "the right to read a topic includes its history: a subscription to \
@@ -192,6 +194,8 @@ impl Settings {
             count = QOS0_BACKLOG_MAX;
         }
         self.set("mqtt.qos0.backlog.messages", count.min(QOS0_BACKLOG_MAX));
+        // Mosquitto keeps a client that pings but does not read, and so keeps its QoS 0 messages.
+        self.set("mqtt.write.stall.ms", WRITE_STALL_MS_MAX);
         Ok(())
     }
 

@@ -138,4 +138,5 @@ def test_qos_0_is_skipped_no_sooner_than_in_mosquitto_and_the_report_names_repla
     assert "includes its history" in report and "mqtt.max.replays.per.client = 0 switches $replay off" in report
     written = (tmp_path / "node/mainstem.toml").read_text()
     assert f"mqtt.qos0.backlog.messages = {count}\n" in written
+    assert "mqtt.write.stall.ms = 3600000\n" in written
     assert ("mqtt.qos0.lag.max.ms = 10000\n" in written) == has_time
