@@ -68,7 +68,10 @@ fn question() -> Result<bool, CommandError> {
 
 /// Returns whether the pause has ended without being cancelled.
 fn pause() -> bool {
-    let terminal = idle_terminal();
+    let terminal = open_terminal();
+    let mut unread = terminal
+        .as_ref()
+        .map_or(0, |terminal| ioctl_fionread(terminal).unwrap_or(0));
     let remedy = if terminal.is_some() {
         "Press Ctrl-C or enter n"
     } else if job::is_in_foreground() {
@@ -82,7 +85,6 @@ fn pause() -> bool {
         thread::sleep(PAUSE);
         return true;
     };
-    let mut unread = 0;
     for _ in 0..LOOKS {
         thread::sleep(PAUSE / LOOKS);
         let waiting = ioctl_fionread(&terminal).unwrap_or(unread);
@@ -97,25 +99,23 @@ fn pause() -> bool {
     true
 }
 
-/// Opens the terminal, if the command may read lines from it and no input waits there. A read never
-/// blocks, even if another process has taken the line.
-fn idle_terminal() -> Option<OwnedFd> {
+/// Opens the terminal, if the command may read lines from it. A read never blocks, even if another
+/// process has taken the line.
+fn open_terminal() -> Option<OwnedFd> {
     let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let terminal = rustix::fs::open("/dev/tty", flags, Mode::empty()).ok()?;
     let has_lines = tcgetattr(&terminal)
         .ok()?
         .local_modes
         .contains(LocalModes::ICANON);
-    let is_idle = ioctl_fionread(&terminal).ok()? == 0;
-    (job::is_in_foreground() && has_lines && is_idle).then_some(terminal)
+    (job::is_in_foreground() && has_lines).then_some(terminal)
 }
 
-/// Reads a short line, and returns whether the line is `n` or `no`.
+/// Reads a short line, and returns whether the line begins with `n`.
 fn reads_no(terminal: &OwnedFd) -> bool {
     let mut line = [0_u8; 3];
     let length = rustix::io::read(terminal, &mut line[..]).unwrap_or(0);
-    let answer = line[..length].trim_ascii();
-    answer.eq_ignore_ascii_case(b"n") || answer.eq_ignore_ascii_case(b"no")
+    matches!(line[..length].trim_ascii(), [b'n' | b'N', ..])
 }
 
 /// Returns the figures that a lookup has found for a question. A user may have the right to delete

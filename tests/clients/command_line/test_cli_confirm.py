@@ -123,10 +123,15 @@ def test_a_script_pauses_and_can_be_interrupted(deletion, line):
     assert OFFER in deletion.cancelled(BASH, line)
 
 
-@pytest.mark.parametrize("answer", ["n", "N", "no", "\nn"])
+@pytest.mark.parametrize("answer", ["n", "N", "no", "nn", "\nn"])
 def test_a_no_during_the_pause_cancels_as_under_ssh(deletion, answer):
     code, shown = converse(deletion.words, {PAUSE: f"{answer}\n"})
     assert code == 1 and shown.endswith("nothing was changed\n") and not deletion.is_done(), shown
+
+
+def test_a_no_cancels_after_an_enter_that_came_before_the_pause(deletion):
+    code, shown = converse(deletion.words, {OFFER: "n\n"}, typed="\n")
+    assert code == 1 and not deletion.is_done(), shown
 
 
 def test_a_no_behind_another_line_cancels(deletion):
@@ -141,7 +146,6 @@ def test_a_no_behind_another_line_cancels(deletion):
 def test_a_script_continues_and_keeps_its_later_input(deletion, before, during):
     code, shown = converse(["dash", str(deletion.directory / "reads")], {PAUSE: during}, typed=before)
     assert code == 0 and shown.endswith(f"later: {before}{during}") and deletion.is_done(), shown
-    assert (OFFER in shown) == (not before)
 
 
 def test_a_job_that_moves_to_the_background_during_the_pause_is_not_stopped(deletion):
