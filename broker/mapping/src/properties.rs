@@ -122,11 +122,14 @@ pub(super) fn read(
     (properties, dropped)
 }
 
-/// Reads an expiry in seconds. A producer's four digits are decimal, since they would be at least 25
-/// years in the binary form. The broker never writes four digits as text.
+/// Reads an expiry in seconds. A producer's four characters are text, since they would be many years
+/// in the binary form. The broker never writes four digits as text.
 fn read_expiry(value: &[u8], is_mqtt: bool) -> Option<u32> {
-    let decimal = if is_mqtt { None } else { read_decimal(value) };
-    decimal.or_else(|| read_number(value, u32::from_be_bytes))
+    let is_character = |byte: &u8| byte.is_ascii_graphic() || byte.is_ascii_whitespace();
+    if !is_mqtt && value.iter().all(is_character) {
+        return read_decimal(value);
+    }
+    read_number(value, u32::from_be_bytes)
 }
 
 fn take(

@@ -260,6 +260,9 @@ fn four_digits_of_an_expiry_are_decimal_only_from_a_producer() {
         decode(&record, 0, is_mqtt).0.properties.expiry_s
     };
     assert_eq!(expiry(b"3600", false), Some(3600));
+    for malformed in [b"60.0", b"600\n", b"600s", b"-100"] {
+        assert_eq!(expiry(malformed, false), None);
+    }
     assert_eq!(expiry(b"3600", true), Some(0x3336_3030));
     for is_mqtt in [false, true] {
         assert_eq!(expiry(b"03600", is_mqtt), Some(3600));

@@ -94,22 +94,27 @@ pub fn percent_of(core: &Core, topic: &Topic) -> Option<u8> {
 pub(super) fn shared_percent(partitions: &Partitions, topic: &Topic) -> Option<u8> {
     let mqtt = &partitions.node.config.mqtt;
     let config = partitions.topic_config(topic);
-    let applies = matches!(topic.origin, TopicOrigin::Mqtt | TopicOrigin::DeadLetters)
-        && config.cleanup.delete
-        && !topic.configs.contains_key(RETENTION_BYTES)
+    let applies = may_share(partitions, topic)
         && !is_longer(config.retention_ms, mqtt.created_topic_retention_ms);
     applies.then_some(mqtt.created_topics_disk_percent)
 }
 
+/// Whether the share applies to `topic`, or would once a default shortens the topic's retention.
+fn may_share(partitions: &Partitions, topic: &Topic) -> bool {
+    matches!(topic.origin, TopicOrigin::Mqtt | TopicOrigin::DeadLetters)
+        && partitions.topic_config(topic).cleanup.delete
+        && !topic.configs.contains_key(RETENTION_BYTES)
+}
+
 /// Replaces an unlimited `retention.bytes` in the `entries` that DescribeConfigs reports for `topic`,
-/// if the share applies. Declarative tools send only the values that differ, so they would never
-/// send the -1 that exempts the topic.
+/// if the share applies or can return. Declarative tools send only the values that differ, so they
+/// would never send the -1 that exempts the topic.
 pub fn show_in_configs(core: &Core, topic: &Topic, entries: &mut [ConfigEntry]) {
     let is_unlimited = |entry: &&mut ConfigEntry| {
         entry.name == RETENTION_BYTES && entry.value.as_deref() == Some("-1")
     };
     if let Some(entry) = entries.iter_mut().find(is_unlimited)
-        && percent_of(core, topic).is_some()
+        && may_share(&core.partitions, topic)
     {
         entry.value = Some(SHARED_RETENTION_BYTES.to_string());
         entry.source = ConfigSource::Default;
