@@ -180,15 +180,12 @@ impl Settings {
         Ok(())
     }
 
-    /// Mosquitto drops QoS 0 for a subscriber for which `max_queued_messages` wait, unless that option
-    /// or `max_inflight_messages` has no limit. `max_queued_bytes` limits only QoS 1 and 2.
+    /// Mosquitto drops QoS 0 for a subscriber for which `max_queued_messages` wait, unless that is 0.
+    /// `max_queued_bytes` limits only QoS 1 and 2.
     fn qos0_limits(&mut self, conf: &Conf) -> Result<(), Failure> {
-        let number = |name, default: i64| {
-            let line = conf.all(&[name]).pop();
-            line.map_or(Ok(default), Line::number)
-        };
-        let mut count = number("max_queued_messages", 1000)?;
-        if count > 0 && (1..65_535).contains(&number("max_inflight_messages", 20)?) {
+        let line = conf.all(&["max_queued_messages"]).pop();
+        let mut count: i64 = line.map_or(Ok(1000), Line::number)?;
+        if count > 0 {
             self.set("mqtt.qos0.lag.max.ms", 10_000);
         } else {
             count = QOS0_BACKLOG_MAX;

@@ -129,7 +129,6 @@ def test_serve_names_the_import_when_it_is_given_mosquittos_file(tmp_path):
         ("", 1000, True),
         ("max_queued_messages 50\nmax_queued_bytes 1000", 50, True),
         ("max_queued_messages 0\nmax_queued_bytes 1000", 1_000_000, False),
-        ("max_inflight_messages 0", 1_000_000, False),
     ],
 )
 def test_qos_0_is_skipped_no_sooner_than_in_mosquitto_and_the_report_names_replays(tmp_path, lines, count, has_time):
