@@ -212,7 +212,8 @@ def test_unsetting_a_retention_says_what_stays_and_what_is_lost(make_broker):
     api, cli = Api(node), CommandLine(node)
     publish_all(node, "t/1", ["21"])
     chosen = "7d, which the broker has chosen for this topic, because the default of 1d would keep less"
-    assert f"retention.ms stays at {chosen}" in cli.run("topic", "alter", "t", "--unset", "retention.ms").stderr.decode()
+    unset = ("topic", "alter", "t", "--unset", "retention.ms")
+    assert f"retention.ms stays at {chosen}" in cli.run(*unset).stderr.decode()
     until(lambda: "a deleted retention has the broker's choice" in node.log_tail(50), "the log says it too")
     change(node, "t", [(SET, "retention.ms", YEAR)])
 
@@ -225,7 +226,7 @@ def test_unsetting_a_retention_says_what_stays_and_what_is_lost(make_broker):
     set_default(node, f"log.retention.ms={MONTH}")
     assert planned("retention.ms") == ([f"{lost} 30d"], None)
     assert planned("retention.bytes") == ([], ["retention.bytes stays at unlimited, which is the default"])
-    assert cli.text("topic", "alter", "t", "--unset", "retention.ms") == "config=retention.ms value=30d source=cluster\n"
+    assert cli.text(*unset) == "config=retention.ms value=30d source=cluster\n"
     node.stop()
 
 

@@ -199,9 +199,10 @@ def test_a_slow_subscriber_skips_only_live_messages_of_qos_0_beyond_the_lag_limi
 
 # The queue holds fewer messages than may wait, so the session must count in the log.
 COUNTED = {"mqtt.qos0.lag.max.ms": 500, "mqtt.qos0.backlog.messages": 300, "mqtt.max.queued.messages": 40}
+WITH_BYTES = {**COUNTED, "mqtt.max.backlog.bytes": 1000}
 
 
-@pytest.mark.parametrize("node", [COUNTED, {**COUNTED, "mqtt.max.backlog.bytes": 1000}], indirect=True, ids=["", "bytes"])
+@pytest.mark.parametrize("node", [COUNTED, WITH_BYTES], indirect=True, ids=["count", "bytes"])
 @pytest.mark.parametrize("count", [300, 900])
 def test_late_messages_of_qos_0_are_skipped_only_beyond_their_count(node, count):
     viewer, camera = subscribe(node, "viewer", "cam/door", qos=0, clean=True), connect(node, "camera", clean=True)
