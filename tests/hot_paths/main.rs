@@ -36,6 +36,9 @@ const PASSES_MAX: u32 = 40;
 
 #[test]
 fn hot_paths_stay_within_their_budgets() {
+    if !mainstem_tests::trace::has_strace() {
+        return;
+    }
     let mut node = CountedNode::start();
     let mut exceeded = Vec::new();
     for (number, &(load, allocations_max, calls_max)) in BUDGETS.iter().enumerate() {

@@ -86,7 +86,7 @@ impl CountedNode {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
-            .expect("strace, which `scripts/need-tools strace` installs");
+            .expect("strace starts");
         let mut reports = BufReader::new(child.stdout.take().expect("a pipe"));
         Self {
             kafka: report(&mut reports).parse().expect("an address"),

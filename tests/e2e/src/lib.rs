@@ -2,8 +2,8 @@
 //! [`mqtt`] speak the protocols byte by byte over plain sockets, as a hostile peer would, and
 //! [`Bystanders`] are ordinary clients that must not notice any of it.
 //!
-//! Nothing of the product is linked here: these tests know it from outside only. Tests with real
-//! clients are in `tests/clients`.
+//! Nothing of the product is linked here: these tests know it from outside only. They are in
+//! `tests/end_to_end`, and the tests with real clients are in `tests/clients`.
 #![allow(
     clippy::disallowed_methods,
     reason = "tests wait for real processes, in real time; the product injects its clock"

@@ -19,6 +19,8 @@ const STOP_LIMIT: Duration = Duration::from_secs(30);
 const HTTP_LIMIT: Duration = Duration::from_secs(10);
 /// Lines of the log that a failure shows.
 const LOG_LINES: usize = 60;
+/// A node preallocates a journal for each core, which at the default size is most of what a test writes.
+const SMALL_JOURNAL: &str = "mainstem.journal.bytes=2097152";
 
 const LISTENERS: [(&str, &str); 4] = [
     ("kafka", "--kafka-listen"),
@@ -61,26 +63,15 @@ pub struct Ended {
     pub stderr: String,
 }
 
-/// The binary under test: `$BROKER_BINARY`, else the one that `make build` makes.
+/// The binary under test: `$BROKER_BINARY`, else the one that cargo has just built for this test.
 ///
 /// # Panics
-/// If there is none.
+/// If neither is named, because cargo has not started the test or the test is in another package.
 pub fn binary() -> PathBuf {
-    if let Some(path) = std::env::var_os("BROKER_BINARY") {
-        return PathBuf::from(path);
-    }
-    let printed = Command::new("make")
-        .args(["-s", "print-binary"])
-        .current_dir(crate::workspace_root())
-        .output()
-        .expect("make -s print-binary");
-    let path = PathBuf::from(String::from_utf8_lossy(&printed.stdout).trim());
-    assert!(
-        path.exists(),
-        "no binary at {}: run `make build` first",
-        path.display()
-    );
-    path
+    std::env::var_os("BROKER_BINARY")
+        .or_else(|| std::env::var_os("CARGO_BIN_EXE_mainstem"))
+        .expect("no binary: run this test with cargo, or set BROKER_BINARY")
+        .into()
 }
 
 /// A command of the binary without the environment's `MAINSTEM_…`, which would configure it.
@@ -273,6 +264,8 @@ impl Node {
                 .map_or("127.0.0.1:0".to_owned(), ToString::to_string);
             arguments.extend([flag.to_owned(), address]);
         }
+        // The options' settings come later, so they can replace this one.
+        arguments.extend(["--set".to_owned(), SMALL_JOURNAL.to_owned()]);
         for (key, value) in &self.options.settings {
             arguments.extend(["--set".to_owned(), format!("{key}={value}")]);
         }

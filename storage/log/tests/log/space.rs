@@ -27,6 +27,14 @@ struct Lines(Arc<Mutex<Vec<(Level, String)>>>);
 struct Text(String);
 
 impl Lines {
+    /// Keeps the lines that this thread logs during `work`.
+    fn keep_during(&self, work: impl FnOnce()) {
+        // While only one subscriber exists, another test's thread that reaches a log statement first
+        // switches that statement off for the whole process.
+        let _second = tracing::Dispatch::new(self.clone());
+        tracing::subscriber::with_default(self.clone(), work);
+    }
+
     fn take(&self) -> Vec<(Level, String)> {
         std::mem::take(&mut *self.0.lock())
     }
@@ -235,7 +243,7 @@ fn shortage_of_space_is_told_once_when_it_begins_and_once_when_it_ends() {
         }
         assert_eq!(world.refused().await, 0);
     };
-    tracing::subscriber::with_default(lines.clone(), || run(test));
+    lines.keep_during(|| run(test));
 }
 
 #[test]
@@ -263,7 +271,7 @@ fn shortage_that_comes_and_goes_does_not_flood_the_log_and_is_not_forgotten() {
         assert_eq!(told.len(), 1, "{told:?}");
         assert_eq!(told[0].0, Level::WARN);
     };
-    tracing::subscriber::with_default(lines.clone(), || run(test));
+    lines.keep_during(|| run(test));
 }
 
 #[test]

@@ -7,8 +7,20 @@
 mod parse;
 mod rule;
 
+use std::process::Command;
+
 pub use parse::{Call, parse};
 pub use rule::{Acknowledged, Violation, check};
+
+/// Returns whether strace is installed, and prints that the test is skipped if it is not. The make
+/// targets that run such tests check for strace first, so they never skip one.
+pub fn has_strace() -> bool {
+    let version = Command::new("strace").arg("--version").output();
+    if version.is_err() {
+        eprintln!("skipped: strace is not installed; run scripts/need-tools strace");
+    }
+    version.is_ok()
+}
 
 /// The arguments of strace, before the program: everything that [`parse`] needs, written to `out`.
 /// The traced process stays the child (`-D`); buffers are shown whole, up to `buffer_bytes_max`.

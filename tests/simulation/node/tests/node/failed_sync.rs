@@ -119,6 +119,9 @@ fn node_whose_shard_failed_acknowledges_nothing_and_serves_what_it_had() {
 
         disk.set_syncs(Syncs::FailOnce);
         let lines = Errors::default();
+        // While only one subscriber exists, another test's thread that reaches a log statement first
+        // switches that statement off for the whole process.
+        let _second = tracing::Dispatch::new(lines.clone());
         let logged = tracing::subscriber::set_default(lines.clone());
         let error = produce(&mut kafka, "t", -1, "lost").await;
         drop(logged);

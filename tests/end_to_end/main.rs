@@ -1,6 +1,8 @@
 //! Tests of the whole binary, from outside: processes, files and raw sockets.
+//!
+//! These tests belong to the binary's package, because only then does cargo build the binary before
+//! it runs them.
 
-mod arrows;
 mod configuration;
 mod damaged_log;
 mod file_limits;
