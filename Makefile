@@ -15,7 +15,9 @@ CARGO ?= ./scripts/cargo
 # Selects the tests of one crate without changing the features of any dependency.
 only = -p $(if $(filter mainstem,$(1)),mainstem,mainstem-$(patsubst mainstem-%,%,$(1))) -p mainstem-features
 # CRATE=broker means all its layers, and CRATE=broker-groups is one of them. CRATE=kafka includes its server.
-PACKAGES = $(if $(CRATE),$(call only,$(CRATE)$(if $(filter broker kafka,$(CRATE:mainstem-%=%)),*)),--workspace)
+# CRATE=tests includes the end-to-end tests, which belong to the binary's package.
+PACKAGES = $(if $(CRATE),$(call only,$(CRATE)$(if $(filter broker kafka,$(CRATE:mainstem-%=%)),*)),--workspace) \
+	$(if $(filter tests,$(CRATE:mainstem-%=%)),-p mainstem)
 NEXTEST = BROKER_BINARY="$(TEST_BINARY)" $(CARGO) nextest run --locked
 CLIENTS = BROKER_BINARY="$(TEST_BINARY)" ./scripts/client-tests --dist loadfile --verbose
 
@@ -23,7 +25,7 @@ CLIENTS = BROKER_BINARY="$(TEST_BINARY)" ./scripts/client-tests --dist loadfile 
 .NOTPARALLEL:
 .PHONY: help run demo cluster build build-static build-tarball build-profile package package-test image-test print-binary tools test test-durability test-long test-scheduler test-binary \
 	test-properties unit clients clients-install suites chaos chaos-log sim sim-metadata fuzz bench bench-log bench-cluster profile lint fmt \
-	test-extra simulations smoke durability-rust durability-clients
+	test-extra switches quick-rust simulations smoke slow-rust extra-rust extra-clients durability-rust durability-clients
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 18
@@ -86,30 +88,57 @@ print-binary: ## print the path of the binary that `make build` makes
 tools:
 	@./scripts/need-tools
 
+SIMULATIONS = package(mainstem-simulation-*)
 # The Rust tests that need strace, a mount or an S3 server.
-EXTRA_TESTS = package(mainstem-tests) & (test(sync_before_ack::) | test(full_disk::)) | test(hot_paths_stay) | test(s3::s3_conforms)
+EXTRA_TESTS = binary(end_to_end) & (test(sync_before_ack::) | test(full_disk::)) | test(hot_paths_stay) | test(s3::s3_conforms)
+# The slow Rust tests that guard data or access. Each of their features has a quicker test in `make test`.
+SLOW_TESTS = test(hostile_bytes_neither_panic) | test(ranges_behave_as_their_single_records) \
+	| test(selecting_reads_equal_a_full_scan) | test(crashes_at_any_moment_lap_after_lap) \
+	| test(new_subscriber_gets_what_was_acknowledged_last) | test(node_that_catches_up_gives_new_subscribers) \
+	| $(SIMULATIONS) & (test(chaos::nodes_keep) | test(cluster::combined::) | test(tier::power_cuts::) \
+		| test(clusters_keep_records_and_order) | test(clusters_keep_every_record) | test(clusters_keep_delayed) \
+		| test(clusters_keep_the_promise) | test(clusters_keep_their_history) | test(whole_committed_transactions) \
+		| test(qos0::no_offset_is_used_twice) | test(partial_tails::) | test(acknowledged_changes_hold) | test(acls_beyond_one_command) \
+		| test(one_clock_of_three) | test(a_start_with_a_clock_that_is_ahead_deletes) | test(whose_clocks_are_all_set) \
+		| test(cluster::half_working::) & not (test(two_nodes_lose_each_other) | test(node_has_a_slow_disk)))
+# More such tests. `make test-extra` leaves them out too, because `make test-durability` runs their seeds and more.
+DURABILITY_TESTS = test(clusters_keep_what_they_acknowledged) | test(crashes::nothing_acknowledged) | test(promises::cluster::)
+QUICK = not ($(EXTRA_TESTS) | $(SLOW_TESTS) | $(DURABILITY_TESTS))
 
-# `make lint` runs the tests of the dependency arrows.
-# Simulations run in virtual time, so they can use what the client tests leave of the cores.
+# Simulations run in virtual time, so they can use what the other tests leave of the cores.
 test: tools ## every feature once: the Rust tests, short simulations and clients from PyPI; needs Python, and no root
 	@./scripts/install-clients python
 	@$(MAKE) -s test-binary
+	@./scripts/beside 'switches simulations' 'quick-rust smoke'
+
+switches:
 	@./scripts/check-test-switches "$(TEST_BINARY)"
-	@$(NEXTEST) --workspace -E 'not (package(mainstem-simulation-*) | test(arrows::) | $(EXTRA_TESTS))'
-	@./scripts/beside simulations smoke
+
+# `make lint` runs the tests of the dependency arrows.
+quick-rust:
+	@$(NEXTEST) --workspace -E '$(QUICK) & not ($(SIMULATIONS) | binary(arrows))'
 
 simulations:
-	@$(NEXTEST) $(call only,simulation-*) --profile background
+	@$(NEXTEST) $(call only,simulation-*) --profile background -E '$(QUICK)'
 
 smoke:
-	@$(CLIENTS) -n 3 --smoke=only
+	@$(CLIENTS) -n 4 --smoke=only
 
-test-extra: clients-install test-binary ## what `make test` leaves of `make unit` and `make clients`: Java, Node.js, the browser, S3, strace, namespaces
+test-extra: clients-install test-binary ## what `make test` leaves of `make unit` and `make clients`: slow simulations, Java, Node.js, the browser, S3, strace, namespaces
+	@./scripts/beside slow-rust 'extra-rust extra-clients'
+
+slow-rust:
+	@$(NEXTEST) --workspace --profile background -E '$(SLOW_TESTS)'
+
+extra-rust:
 	@./scripts/need-tools strace
 	@$(NEXTEST) --workspace -E '$(EXTRA_TESTS)'
+
+extra-clients:
 	@$(CLIENTS) -n 4 -m 'not chaos and not long' --smoke=skip
 
-# The slowest comes first. These tests load their clusters, so only two run at a time.
+# Unless tests/clients/durations.txt lists their tests, they start in this order.
+# These tests load their clusters, so only two run at a time.
 DURABILITY_FILES = test_cluster_chaos.py test_cluster_drain.py test_cluster_power.py test_cluster_rolling.py \
 	test_tier_upload.py test_transactions_chaos.py test_mqtt_qos2_chaos.py
 DURABILITY_CRATES = $(call only,simulation-node) -p mainstem-log -p mainstem-replication
@@ -120,20 +149,20 @@ durability-rust:
 	@BROKER_LONG=1 $(NEXTEST) $(DURABILITY_CRATES) --profile durability
 
 durability-clients:
-	@BROKER_SEED=$(or $(BROKER_SEED),1) $(CLIENTS) -n 2 --no-loadscope-reorder -m long $(DURABILITY_FILES)
+	@BROKER_SEED=$(or $(BROKER_SEED),1) $(CLIENTS) -n 2 -m long $(DURABILITY_FILES)
 
 # Its client tests run the release binary.
 test-long: test-binary build clients-install test-scheduler ## more seeds, planted bugs, rule switches, the client matrix, 20 faults
 	@./scripts/need-tools strace
 	@./scripts/check-test-switches "$(TEST_BINARY)" "$(BINARY)"
 	@BROKER_LONG=1 $(NEXTEST) --workspace --profile long
-	@for scheduler in mainstem tokio; do BROKER_SCHEDULER=$$scheduler $(NEXTEST) $(call only,tests) || exit; done
+	@for scheduler in mainstem tokio; do BROKER_SCHEDULER=$$scheduler $(NEXTEST) $(call only,mainstem) --test end_to_end || exit; done
 	@BROKER_BINARY="$(BINARY)" ./scripts/client-tests test_matrix.py
 	@BROKER_BINARY="$(BINARY)" BROKER_SEED=$(or $(BROKER_SEED),1) ./scripts/client-tests -m long --ignore test_matrix.py
 
 test-properties: tools ## the property tests, with new cases until one fails or MINUTES (10) have passed
 	@names=$$(git grep -l 'proptest! {' -- '*.rs' | xargs sed -sn '/proptest! {/,/^}/s/^ *fn \(\w*\)(.*/\1/p' | paste -sd '|'); \
-		env -u PROPTEST_RNG_SEED $(NEXTEST) $(PACKAGES) --fail-fast --stress-duration $(or $(MINUTES),10)m -E "test(/\b($$names)$$/)"
+		env -u PROPTEST_RNG_SEED $(NEXTEST) $(PACKAGES) --ignore-default-filter --fail-fast --stress-duration $(or $(MINUTES),10)m -E "test(/\b($$names)$$/)"
 
 test-scheduler: tools ## the model check of the scheduler's wake-ups
 	@RUSTFLAGS="$$RUSTFLAGS --cfg scheduler_model" $(CARGO) test --profile model --locked -p mainstem-env --lib scheduler::model
@@ -142,13 +171,13 @@ test-scheduler: tools ## the model check of the scheduler's wake-ups
 test-binary: tools
 	@$(CARGO) build --locked --workspace --bin mainstem --tests
 
-unit: tools $(if $(filter-out tests mainstem-tests,$(CRATE)),,test-binary) ## the Rust tests; of one crate with CRATE=broker, by name with FILTER=text
+unit: tools ## the Rust tests; of one crate with CRATE=broker, by name with FILTER=text
 	@$(if $(filter-out tests mainstem-tests mainstem,$(CRATE)),,./scripts/need-tools strace)
 	@$(NEXTEST) $(PACKAGES) $(ARGS) $(if $(FILTER),--ignore-default-filter $(FILTER))
 
 clients: clients-install test-binary ## whole-binary tests with real clients; by name with FILTER=text
 	@./scripts/need-tools strace
-	@$(CLIENTS) -n 3 $(if $(FILTER),-m 'not chaos' -k '$(FILTER)',-m 'not chaos and not long') $(ARGS)
+	@$(CLIENTS) -n 4 $(if $(FILTER),-m 'not chaos' -k '$(FILTER)',-m 'not chaos and not long') $(ARGS)
 
 clients-install: ## install the clients and the S3 server that the tests use, in a private environment
 	@./scripts/install-clients
@@ -200,7 +229,7 @@ lint: tools ## rustfmt, clippy, licences and bans, dependency arrows, released R
 	@cargo fmt --all --check
 	@$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
 	@$(CARGO) deny --log-level error check bans licenses sources
-	@$(NEXTEST) $(call only,tests) --status-level fail arrows::
+	@$(NEXTEST) $(call only,tests) --status-level fail --test arrows
 	@./scripts/lint-workflows
 	@./scripts/lint-python
 	@./scripts/check-rust-api

@@ -1,4 +1,4 @@
-//! `mainstem.scheduler`. `make test-long` runs all the other tests of this crate with both values.
+//! `mainstem.scheduler`. `make test-long` runs all end-to-end tests with both values.
 
 use mainstem_tests::{Node, mqtt::Connection, until};
 
