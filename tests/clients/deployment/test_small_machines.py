@@ -79,7 +79,8 @@ def test_the_disk_share_takes_the_oldest_records_of_the_largest_topic(small):
     def start():
         return Api(small).items("/topics/partitions", name="camera")[0]["start_offset"]
 
-    until(lambda: len(pictures) - start() <= 160, "the share deletes", 60)
+    # The node first searches all pictures for records of QoS 0, which takes the debug binary several CPU-seconds.
+    until(lambda: len(pictures) - start() <= 160, "the share deletes", 180, every_s=0.5)
     assert [record[-1] for record in records(small, "cmd")] == [b"close"]
     assert start() < len(pictures) // 2
 
