@@ -109,7 +109,7 @@ QUICK = not ($(EXTRA_TESTS) | $(SLOW_TESTS) | $(DURABILITY_TESTS))
 test: tools ## every feature once: the Rust tests, short simulations and clients from PyPI; needs Python, and no root
 	@./scripts/install-clients python
 	@$(MAKE) -s test-binary
-	@./scripts/beside 'switches simulations' 'quick-rust smoke'
+	@./scripts/beside simulations 'switches quick-rust smoke'
 
 switches:
 	@./scripts/check-test-switches "$(TEST_BINARY)"
@@ -127,8 +127,9 @@ smoke:
 test-extra: clients-install test-binary ## what `make test` leaves of `make unit` and `make clients`: slow simulations, Java, Node.js, the browser, S3, strace, namespaces
 	@./scripts/beside slow-rust 'extra-rust extra-clients'
 
+# With the binary's package, cargo could copy the binary again while the client tests run it.
 slow-rust:
-	@$(NEXTEST) --workspace --profile background -E '$(SLOW_TESTS)'
+	@$(NEXTEST) --workspace --exclude mainstem --profile background -E '$(SLOW_TESTS)'
 
 extra-rust:
 	@./scripts/need-tools strace
