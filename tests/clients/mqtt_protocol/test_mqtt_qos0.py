@@ -219,6 +219,21 @@ def test_late_messages_of_qos_0_are_skipped_only_beyond_their_count(node, count)
     assert (len(got) + skipped, skipped > 200) == (count, count > 300)
 
 
+FEW_OF_EACH = {"mqtt.qos0.backlog.messages": 5, "mqtt.max.backlog.messages": 3, "mqtt.max.queued.messages": 10}
+
+
+@pytest.mark.parametrize("node", [FEW_OF_EACH], indirect=True, ids=["few"])
+def test_qos_0_between_skipped_messages_is_counted_as_dropped(node):
+    viewer, camera = subscribe(node, "viewer", "cam/#", clean=True), connect(node, "camera", clean=True)
+    for _ in range(30):
+        camera.send(camera.publish_packet("cam/door", bytes(PICTURE_BYTES), qos=0) * 19)
+        camera.publish("cam/door", b"event")
+    camera.publish("cam/door", b"last")
+    received = len(payloads_until(viewer, b"last"))
+    assert received < 500
+    node.wait_metric(600 - received, DROPPED, reason="backlog_limit")
+
+
 @pytest.mark.parametrize("restarts", [False, True])
 def test_a_leading_wildcard_gets_its_commands_from_any_of_many_topics(node, restarts):
     dice, sender, names = random.Random(1), connect(node, "sender", clean=True), [f"d{n}" for n in range(6)]

@@ -66,6 +66,10 @@ struct Counted {
     entries: VecDeque<BacklogEntry>,
     /// The offsets of the newest QoS 0 messages that are counted apart, up to their limit.
     qos0: VecDeque<Offset>,
+    /// The number of all QoS 0 messages that were counted apart, also beyond that limit.
+    qos0_total: u64,
+    /// The number of those messages that the session's position has passed.
+    qos0_passed: u64,
     /// The offset up to which the session's backlog in this partition has been counted.
     end: Offset,
     /// The offset at which counting the session's backlog stops, however fast the partition grows.
@@ -77,6 +81,8 @@ struct BacklogEntry {
     offset: Offset,
     timestamp_ms: i64,
     bytes: usize,
+    /// The partition's `qos0_total` when this message was counted, or 0 for a queued message.
+    qos0_before: u64,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -146,6 +152,7 @@ impl Backlog {
             let passed = counted.entries.partition_point(is_passed);
             for entry in counted.entries.drain(..passed) {
                 size.remove(entry.bytes);
+                counted.qos0_passed = counted.qos0_passed.max(entry.qos0_before);
             }
             let is_read = |offset: &Offset| next.is_none_or(|next| *offset < next);
             let read = counted.qos0.partition_point(is_read);
@@ -213,8 +220,9 @@ impl Backlog {
             if let Some((sequence, entry)) = queued.pop_front() {
                 removed.push(sequence);
                 size.remove(entry.bytes);
-            } else if let Some(entry) = self.skip_counted(partition, stream) {
+            } else if let Some((entry, qos0)) = self.skip_counted(partition, stream) {
                 size.remove(entry.bytes);
+                skipped += qos0;
             }
             skipped += 1;
             oldest.extend(self.first(partition, queued));
@@ -223,10 +231,8 @@ impl Backlog {
         stream
             .queue
             .remove(|sequence, _| removed.binary_search(&sequence).is_ok());
-        // The position has also passed the QoS 0 messages between the skipped ones.
-        let qos0 = self.counted_qos0();
         self.follow(stream);
-        skipped + (qos0 - self.counted_qos0()) as u64
+        skipped
     }
 
     /// Returns the timestamp and partition of a partition's first backlog message, as the key for a
@@ -242,16 +248,26 @@ impl Backlog {
     }
 
     /// Drops the first counted backlog message of a partition, by moving the session's read
-    /// position past the record.
+    /// position past the record. Also returns the number of QoS 0 messages that this move drops.
     fn skip_counted(
         &mut self,
         partition: PartitionId,
         stream: &mut DeliveryStream,
-    ) -> Option<BacklogEntry> {
-        let entry = self.counted.get_mut(&partition)?.entries.pop_front()?;
+    ) -> Option<(BacklogEntry, u64)> {
+        let counted = self.counted.get_mut(&partition)?;
+        let entry = counted.entries.pop_front()?;
+        let qos0 = entry.qos0_before.saturating_sub(counted.qos0_passed);
+        counted.qos0_passed += qos0;
         self.size.remove(entry.bytes);
         stream.follower.seek(partition, entry.offset.next());
-        Some(entry)
+        Some((entry, qos0))
+    }
+
+    /// Notes that the session has read the QoS 0 messages at `offsets` in `partition`.
+    pub(super) fn pass_qos0(&mut self, partition: PartitionId, offsets: &[Offset]) {
+        if let Some(counted) = self.counted.get_mut(&partition) {
+            counted.qos0_passed += offsets.partition_point(|offset| *offset < counted.end) as u64;
+        }
     }
 }
 
@@ -263,6 +279,7 @@ impl BacklogEntry {
             offset: delivery.token.offset,
             timestamp_ms: delivery.message.timestamp_ms,
             bytes: delivery.message.payload.len(),
+            qos0_before: 0,
         }
     }
 }
@@ -323,6 +340,8 @@ impl Inbox {
                 .or_insert_with(|| Counted {
                     entries: VecDeque::new(),
                     qos0: VecDeque::new(),
+                    qos0_total: 0,
+                    qos0_passed: 0,
                     end: next,
                     target,
                 });
@@ -357,17 +376,35 @@ impl Inbox {
                 continue;
             }
             if backlog.limits.covers(delivery) {
-                counted.entries.push_back(BacklogEntry::of(delivery));
+                counted.entries.push_back(BacklogEntry {
+                    qos0_before: counted.qos0_total,
+                    ..BacklogEntry::of(delivery)
+                });
                 backlog.size.add(delivery.message.payload.len());
             } else if let Some(max) = backlog.limits.qos0_messages
                 && delivery.qos == QoS::AtMostOnce
             {
+                counted.qos0_total += 1;
                 counted.qos0.push_back(delivery.token.offset);
                 if counted.qos0.len() > max {
                     counted.qos0.pop_front();
                 }
             }
         }
+    }
+
+    /// Returns the offsets of the messages in `read` that the backlog counts apart as QoS 0.
+    pub(super) fn qos0_offsets(&self, read: &MatchedRange, time: &Timeline) -> Vec<Offset> {
+        let backlog = self.backlog.as_ref();
+        if backlog.is_none_or(|backlog| backlog.limits.qos0_messages.is_none()) {
+            return Vec::new();
+        }
+        let counted = read.deliveries.iter().filter(|delivery| {
+            delivery.qos == QoS::AtMostOnce
+                && self.own.follower.will_deliver(read.partition, *delivery)
+                && !delivery.message.has_expired(time)
+        });
+        counted.map(|delivery| delivery.token.offset).collect()
     }
 
     /// Returns how many messages of the `batch` that was just taken may be skipped as late, so that

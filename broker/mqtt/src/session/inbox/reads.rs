@@ -87,8 +87,16 @@ impl Inbox {
         time: &Timeline,
     ) -> Option<ReadCounts> {
         let spare = self.flow.spare();
+        let partition = read.partition;
+        let mut qos0 = self.qos0_offsets(&read, time);
         let (stream, retained) = self.stream_and_retained(id)?;
         let counts = stream.push_read(image, read, time, spare, retained);
+        if id.is_none()
+            && let (Some(backlog), Some(counts)) = (&mut self.backlog, &counts)
+        {
+            qos0.retain(|offset| *offset < counts.reached);
+            backlog.pass_qos0(partition, &qos0);
+        }
         // Messages that a read has queued are a backlog, even if the follower has reached the tail
         // with that read.
         if id.is_none() && counts.as_ref().is_some_and(|counts| counts.queued > 0) {
