@@ -124,8 +124,7 @@ simulations:
 smoke:
 	@$(CLIENTS) -n 4 --smoke=only
 
-test-extra: clients-install test-binary ## what `make test` leaves of `make unit` and `make clients`: slow simulations, Java, Node.js, the browser, S3, strace, namespaces
-	@./scripts/beside slow-rust 'extra-rust extra-clients'
+test-extra: clients-install test-binary slow-rust extra-rust extra-clients ## what `make test` leaves of `make unit` and `make clients`: slow simulations, Java, Node.js, the browser, S3, strace, namespaces
 
 # With the binary's package, cargo could copy the binary again while the client tests run it.
 slow-rust:

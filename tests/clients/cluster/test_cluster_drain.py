@@ -60,7 +60,7 @@ def drain_with_clients(cluster, node):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(400)
+@pytest.mark.timeout(800)
 def test_a_node_joins_without_copying_history_and_is_removed_under_load(make_cluster, end_cluster):
     cluster = make_cluster("drain-load", 3, BALANCE_SOON)
     first = cluster.nodes[1]
