@@ -39,6 +39,8 @@ from released.write_level_5 import STREAM
 
 # No node is fenced, and no replica leaves the ISR, just because the machine is busy.
 PATIENT = {"broker.session.timeout.ms": "30000", "replica.stall.max.ms": "30000"}
+# A slow test outlasts the first round of balancing. A link that moves with its leader may repeat a record.
+UNBALANCED = {"auto.leader.rebalance.enable": "false", "auto.replica.rebalance.enable": "false"}
 BAD_PASSWORD, NOT_AUTHORIZED = 0x86, 0x87
 ARCHIVES = sorted(FIXTURES.glob("*/*.tar.xz"))
 CASES = [pytest.param(path, False, id=f"{path.parent.name}-{path.name.split('.')[0]}") for path in ARCHIVES]
@@ -59,7 +61,7 @@ def test_every_release_has_its_fixtures():
 @pytest.mark.parametrize(("archive", "rebooted"), CASES)
 def test_released_data_is_served_and_takes_new_writes(archive, rebooted, tmp_path):
     contents = unpack(archive, tmp_path)
-    with Deployment(tmp_path, contents.nodes, contents.settings_in(tmp_path) | PATIENT) as deployment:
+    with Deployment(tmp_path, contents.nodes, contents.settings_in(tmp_path) | PATIENT | UNBALANCED) as deployment:
         for node in deployment.nodes:
             assert has_snapshot(node.data_dir) == (archive.name == "metadata-snapshot.tar.xz")
             assert not contents.repacked or is_repacked(node.data_dir)
