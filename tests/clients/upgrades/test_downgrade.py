@@ -184,9 +184,10 @@ def test_features_from_level_3_on_continue_with_the_other_binary(released, direc
     level = level_supported_by(released)
     settings = write_data.SETTINGS | write_level_3.SETTINGS | (write_level_5.SETTINGS if level >= 5 else {})
     contents = Contents(nodes=3, killed=False, settings=settings)
+    steady = checks.PATIENT | checks.UNBALANCED
     with (
         write_level_5.registry(level) as registry,
-        Deployment(tmp_path, contents.nodes, settings | registry | checks.PATIENT) as deployment,
+        Deployment(tmp_path, contents.nodes, settings | registry | steady) as deployment,
     ):
 
         def replace(node):
