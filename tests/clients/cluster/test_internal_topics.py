@@ -65,7 +65,8 @@ def write_state(nodes):
     for offset, device in enumerate(devices):
         device.expect_payloads(b"received")
         device.stop()
-        coordinated(nodes, "OffsetCommit v8", **committing(device.client_id, "cmd", offset))
+        # These offsets lie within the topic's records, so a restore's gap moves none of them.
+        coordinated(nodes, "OffsetCommit v8", **committing(device.client_id, "state", offset))
 
 
 def check_state(nodes, *waiting):
