@@ -1,5 +1,5 @@
-//! A node's interface to the outside world: file system, network, clock, timers, randomness and the
-//! spawning of tasks.
+//! A node's interface to the outside world: file system, network, clock, timers, randomness, the
+//! spawning of tasks and the budget of memory.
 //!
 //! Every higher crate reaches the world only through an [`Env`], so that the binary's own crates
 //! can run in a deterministic simulation that replaces the `Env`. The real implementations
@@ -13,6 +13,7 @@ mod budget;
 mod clock;
 mod fs;
 mod memfs;
+mod memory;
 mod metric;
 mod net;
 mod random;
@@ -31,6 +32,7 @@ pub use budget::{TURN_BYTES, charge_work};
 pub use clock::{Clock, RealClock};
 pub use fs::{DirEntry, DirLock, File, FilePosition, Fs, OpenMode, RealFs, Space};
 pub use memfs::MemFs;
+pub use memory::{Memory, MemoryKind, MemoryLease, MemoryShare, MemoryWait};
 pub use net::{FileSender, Listener, Net, Pacer, RealNet, Stream};
 pub use random::{Random, RealRandom, SeededRandom};
 pub use scheduler::{Scheduler, SchedulerOptions};
@@ -85,6 +87,18 @@ impl Env {
     pub fn with_fs(mut self, fs: Arc<dyn Fs>) -> Self {
         self.fs = fs;
         self
+    }
+
+    /// Returns the same environment with a budget of memory, which all its clones share.
+    pub fn with_memory(mut self, memory: Memory) -> Self {
+        let tasks = self.tasks;
+        self.tasks = Arc::new(memory::BudgetedTasks { tasks, memory });
+        self
+    }
+
+    /// Returns the node's budget of memory, which is unlimited unless [`Env::with_memory`] set one.
+    pub fn memory(&self) -> &Memory {
+        self.tasks.memory().unwrap_or_else(|| Memory::unlimited())
     }
 
     /// Returns the time since an arbitrary origin. The value never decreases.

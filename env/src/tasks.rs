@@ -2,7 +2,7 @@
 
 use std::io;
 
-use crate::BoxFuture;
+use crate::{BoxFuture, Memory};
 
 /// Starts asynchronous tasks and blocking work.
 pub trait Tasks: Send + Sync {
@@ -46,6 +46,12 @@ pub trait Tasks: Send + Sync {
     /// Announces that the calling task is about to block, so that the tasks that the caller has
     /// woken need not wait.
     fn will_block(&self) {}
+
+    /// Returns the budget of memory that the tasks share, if they have one. Users call
+    /// [`Env::memory`](crate::Env::memory).
+    fn memory(&self) -> Option<&Memory> {
+        None
+    }
 }
 
 /// Spawns tasks on the current tokio runtime.
