@@ -146,6 +146,9 @@ pub struct CatalogTopic {
     /// The topic's schema, from feature level 5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     schema: Option<Arc<mainstem_metadata::schemas::TopicSchema>>,
+    /// Whether the Denies on Sparkplug messages apply to the topic. From feature level 6.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    has_sparkplug_metrics: bool,
 }
 
 /// The effective retention of a topic. The retention is recorded because the values may come from
@@ -320,6 +323,7 @@ impl Broker {
                 retention: Some(Retention::of(&self.core.topic_config(topic))),
                 gaps: image.inner_gaps(topic),
                 schema: image.schemas.get(&topic.id).cloned(),
+                has_sparkplug_metrics: image.sparkplug_metrics.contains(&topic.id),
                 shown_ends: gap::shown_ends(topic, &ends),
             });
         let stores = Store::ALL.map(|store| (store, store.partition_count(&self.core)));

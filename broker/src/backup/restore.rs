@@ -347,6 +347,7 @@ impl Broker {
             first_producer_id: continuation.first_producer_id,
             layers,
             offset_floor: gap.map(OffsetGap::floor),
+            has_sparkplug_metrics: topic.has_sparkplug_metrics,
         };
         let created = self.core.restore_topic(restored, histories).await;
         created.map(drop)

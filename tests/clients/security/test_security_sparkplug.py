@@ -170,6 +170,38 @@ def test_acl_add_says_who_loses_metrics(site, node):
     assert deny("read", "--mqtt", "spBv1.0/open/#").stderr == ""
 
 
+@pytest.mark.parametrize("source", ["backup", "tier"])
+def test_a_restored_cluster_without_the_key_keeps_the_deny(make_secured, make_store, tmp_path, source):
+    store = make_store(f"sparkplug-{source}")
+    settings = store.settings() if source == "tier" else {}
+    old = make_secured(f"sparkplug-old-{source}", DECODER | settings)
+    with closing(Site(old, "old")) as site:
+        publish_births(site)
+    if source == "tier":
+        old.cli("topic", "alter", METRICS, "-c", "remote.storage.enable=true", "-c", "segment.ms=1")
+        with closing(Site(old, "later")) as site:
+
+            def is_uploaded():
+                report(site, 1)
+                return any(key.endswith(".manifest") for key in store.objects("topics/"))
+
+            until(is_uploaded, "the metrics are uploaded", LIMIT_S, every_s=0.5)
+    else:
+        old.cli("backup", "--to", str(tmp_path))
+    old.stop()
+    new = make_secured(f"sparkplug-new-{source}", settings)
+    if source == "tier":
+        new.cli("tier", "restore", "--force")
+    else:
+        new.cli("restore", "--from", str(tmp_path))
+        new.admin_password = old.admin_password
+    with closing(Site(new, "new")) as site:
+        user = denied_reader(site)
+        assert fetch_errors(new, user, site.passwords[user]) == {TOPIC_AUTHORIZATION_FAILED}
+        assert site.subscriber(user, f"$replay/earliest/{METRICS}/#").topics_until(OPEN) == []
+    new.stop()
+
+
 def test_a_node_without_the_key_keeps_the_deny(request):
     cluster = SecuredCluster(request.session.directory / "sparkplug-gateway", 1, DECODER)
     request.session.clusters.append(cluster)

@@ -36,6 +36,9 @@ pub(super) struct Details {
     /// The offsets without records, which a restore must not count.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) gaps: Vec<(PartitionId, InnerGaps)>,
+    /// Whether the Denies on Sparkplug messages apply to the topic. From feature level 6.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) has_sparkplug_metrics: bool,
 }
 
 /// Returns the description of a topic. A partition whose manifest has a different description
@@ -55,6 +58,7 @@ pub(crate) fn describe(image: &Image, topic: &Topic, config: &TopicConfig) -> To
         retention: Some(RetentionLimits::of(config)),
         layers: topic.layers.as_deref().cloned(),
         gaps: image.inner_gaps(topic),
+        has_sparkplug_metrics: image.sparkplug_metrics.contains(&topic.id),
     };
     let mut count = 0;
     details.gaps.retain(|(_, gaps)| {

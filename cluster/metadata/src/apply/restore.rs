@@ -56,6 +56,9 @@ pub(super) fn topic(image: &mut Image, topic: &RestoredTopic) -> Result<Applied,
     for (record, restored) in records.zip(&topic.partitions) {
         add_history(Arc::make_mut(record), restored, image.feature_level)?;
     }
+    if topic.has_sparkplug_metrics {
+        next.sparkplug_metrics.insert(id);
+    }
     for level in &topic.overflow_levels {
         // A level that exceeds the route limit gets no decision, like any other level beyond the
         // limit.

@@ -456,7 +456,7 @@ impl Command {
             | Self::SkipReserved { .. }
             | Self::WithChoices { .. }
             | Self::RaiseRestoredBases { .. } => FeatureLevel::V5,
-            Self::RestoreTopic { topic } if topic.has_reset_retention() => FeatureLevel::V6,
+            Self::RestoreTopic { topic } if topic.needs_level_6() => FeatureLevel::V6,
             Self::RestoreTopic { topic } if topic.needs_level_5() => FeatureLevel::V5,
             Self::RecordClock { .. }
             | Self::ClaimBackupStore { .. }

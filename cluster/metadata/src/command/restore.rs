@@ -33,6 +33,10 @@ pub struct RestoredTopic {
     /// begin at this topic's highest base. Used from feature level 5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub offset_floor: Option<Offset>,
+    /// Whether the topic is one of [`Image::sparkplug_metrics`](crate::Image::sparkplug_metrics).
+    /// Used from feature level 6.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_sparkplug_metrics: bool,
 }
 
 /// A partition whose chain begins above its tiered history.
@@ -82,9 +86,9 @@ pub struct RestoredSegment {
 }
 
 impl RestoredTopic {
-    pub(super) fn has_reset_retention(&self) -> bool {
+    pub(super) fn needs_level_6(&self) -> bool {
         let layers = self.layers.as_ref();
-        layers.is_some_and(|layers| !layers.reset.is_empty())
+        self.has_sparkplug_metrics || layers.is_some_and(|layers| !layers.reset.is_empty())
     }
 
     pub(super) fn needs_level_5(&self) -> bool {

@@ -278,6 +278,7 @@ impl Restore {
             first_producer_id,
             layers: topic.details.layers,
             offset_floor: self.gap.map(OffsetGap::floor),
+            has_sparkplug_metrics: topic.details.has_sparkplug_metrics,
         };
         let created = self.core.restore_topic(restored, histories.clone()).await?;
         self.withdraw_unused(&created, &histories).await;
@@ -460,6 +461,7 @@ mod tests {
                 retention: None,
                 layers: None,
                 gaps: Vec::new(),
+                has_sparkplug_metrics: false,
             },
             origin: Origin::default(),
             partitions: vec![manifest.into()],

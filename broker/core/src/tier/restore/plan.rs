@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
-use mainstem_metadata::{Command, Image, apply::PARTITIONS_PER_TOPIC_MAX};
+use mainstem_metadata::{Command, FeatureLevel, Image, apply::PARTITIONS_PER_TOPIC_MAX};
 use mainstem_record::{PartitionId, PartitionIndex, TopicId};
 use mainstem_tier::{
     Key, Listing, Manifest, Marker, MarkerError, Origin, Recovered, TopicDescription,
@@ -179,6 +179,12 @@ impl Restore {
             return Err(RestoreError::UnknownTopic(name.clone()));
         }
         self.check(&image, &topics)?;
+        let guarded = topics
+            .iter()
+            .find(|topic| topic.details.has_sparkplug_metrics);
+        if let Some(topic) = guarded.filter(|_| image.feature_level < FeatureLevel::V6) {
+            return Err(RestoreError::UnguardedMetrics.of_topic(&topic.description.name));
+        }
         Ok(RestorePlan {
             takes_over,
             of_owner,

@@ -65,15 +65,17 @@ fn stop_former(workers: &mut BTreeMap<PartitionId, Arc<UploadHandle>>, image: &I
 /// Returns the partitions that `me` leads, that may have objects, and that have changed between the
 /// two images.
 fn changed(before: &Image, image: &Image, me: Member) -> Vec<PartitionId> {
-    let has_same_routes = Arc::ptr_eq(&before.mqtt_routes, &image.mqtt_routes);
+    // A topic's description also depends on these parts of the image.
+    let has_same_context = Arc::ptr_eq(&before.mqtt_routes, &image.mqtt_routes)
+        && before.sparkplug_metrics == image.sparkplug_metrics;
     let mut changed = Vec::new();
-    let ids = if has_same_routes {
+    let ids = if has_same_context {
         image.changed_topics(before)
     } else {
         image.topics_by_id.keys().copied().collect()
     };
     for topic in ids.into_iter().filter_map(|id| image.topic_by_id(id)) {
-        let old = before.topic_by_id(topic.id).filter(|_| has_same_routes);
+        let old = before.topic_by_id(topic.id).filter(|_| has_same_context);
         if !topic.may_have_objects() {
             continue;
         }

@@ -35,6 +35,7 @@ fn prepared() -> (Log, RestoredTopic) {
     let topic = RestoredTopic {
         layers: None,
         offset_floor: None,
+        has_sparkplug_metrics: false,
         id: TopicId(Uuid::from_u128(1)),
         name: "t1".to_owned(),
         origin: TopicOrigin::Mqtt,
