@@ -172,6 +172,7 @@ pub(crate) async fn start(
     mut deps: NodeDeps,
     admin_config: &Config,
 ) -> Result<Serving, ServeError> {
+    deps.budget_memory(Some(mainstem_process::memory::limit_bytes()));
     let env = deps.env.clone();
     let config = deps.config.clone();
     let began = env.now();

@@ -1789,7 +1789,13 @@ components:
       type: object
       allOf: [{$ref: '#/components/schemas/NodeSample'}]
       required: [version, cpu_percent]
-      properties: {version: {type: string}, cpu_percent: {type: number}}
+      properties: {version: {type: string}, cpu_percent: {type: number},
+        memory: {type: array, items: {$ref: '#/components/schemas/MemoryUse'}}}
+    MemoryUse:
+      description: One share of the node's budget of memory.
+      type: object
+      required: [kind, used_bytes, share_bytes]
+      properties: {kind: {type: string}, used_bytes: {type: integer}, share_bytes: {type: integer}}
     Health:
       type: object
       required: [verdict, reasons]

@@ -39,6 +39,7 @@ mod link;
 mod listeners;
 mod load;
 mod log_level;
+mod memory;
 mod mqtt;
 mod mqtt_listeners;
 mod network;

@@ -94,6 +94,10 @@ section! {
         /// The scheduler of the node's tasks: Mainstem's own, or tokio's work-stealing one.
         "mainstem.scheduler" => scheduler: SchedulerKind = SchedulerKind::Mainstem, String,
             Allowed::OneOf(&["mainstem", "tokio"]);
+        /// The bytes of memory for everything that grows with traffic, such as queues, buffers and
+        /// caches; 0: a share of the container's limit, or else of the machine's memory.
+        "mainstem.memory.bytes" => memory_bytes: u64 = 0, Long,
+            Allowed::Matching(crate::memory::is_budget, "0, or an integer of 1048576 or more");
     }
     also {
         /// The defaults of topic configs, for topics that do not override them.

@@ -577,6 +577,24 @@ tests:
               runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#nodes-that-differ
       - {eval_time: 19m, alertname: MainstemNodesDiffer, exp_alerts: []}
 
+  - name: a short burst is no alert, but pressure that lasts with gaps is
+    interval: 1m
+    input_series:
+      - series: mainstem_memory_pressure{job="mainstem", instance="a", kind="input"}
+        values: 0x4 1x5 0x20
+      - series: mainstem_memory_pressure{job="mainstem", instance="a", kind="delivery"}
+        values: 0x4 1x5 0 1x5 0 1x12
+    alert_rule_test:
+      - {eval_time: 14m, alertname: MainstemMemoryPressure, exp_alerts: []}
+      - eval_time: 20m
+        alertname: MainstemMemoryPressure
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mainstem, instance: a, kind: delivery}
+            exp_annotations:
+              summary: "Node a slows its clients down for lack of memory: delivery."
+              description: See "Memory pressure" in Mainstem's docs/reference/alerts.md.
+              runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#memory-pressure
+
   - name: 31, 29 and 6 days are left; the last is for the critical alert
     interval: 1m
     input_series:

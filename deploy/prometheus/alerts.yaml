@@ -111,6 +111,17 @@ groups:
 
   - name: mainstem-disk
     rules:
+      # Under pressure the gauge flaps, as memory is freed and taken again.
+      - alert: MainstemMemoryPressure
+        expr: avg_over_time(mainstem_memory_pressure[5m]) > 0.5
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Node {{ $labels.instance }} slows its clients down for lack of memory: {{ $labels.kind }}."
+          description: See "Memory pressure" in Mainstem's docs/reference/alerts.md.
+          runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#memory-pressure
+
       - alert: MainstemDiskLow
         expr: mainstem_log_disk_available_bytes / mainstem_log_disk_size_bytes < 0.15
         for: 5m

@@ -9,6 +9,7 @@ pub mod banner;
 pub mod data_dir;
 pub mod escape;
 pub mod logging;
+pub mod memory;
 pub mod metrics;
 pub mod settings;
 pub mod watchdog;

@@ -7,6 +7,8 @@ use parking_lot::Mutex;
 use prometheus::{Counter, Gauge, IntGauge, Registry};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+use crate::memory::MemoryMetrics;
+
 /// The maximum expected size of a file in /proc. A larger file is ignored.
 const PROC_FILE_BYTES_MAX: usize = 4096;
 
@@ -20,6 +22,7 @@ pub struct ProcessMetrics {
     /// The counter is locked so that two readers do not both add the same time.
     cpu: Arc<Mutex<Counter>>,
     resident: IntGauge,
+    memory: MemoryMetrics,
     open_files: IntGauge,
     uptime: Gauge,
     started: std::time::Duration,
@@ -84,6 +87,7 @@ impl ProcessMetrics {
             resident: metric!(registry, IntGauge "mainstem_process_resident_memory_bytes",
                 "Resident memory of the process."
             )?,
+            memory: MemoryMetrics::register(env.memory(), registry)?,
             open_files: metric!(registry, IntGauge "mainstem_process_open_fds",
                 "Open file descriptors of the process."
             )?,
@@ -114,6 +118,7 @@ impl ProcessMetrics {
         if let Some(bytes) = resident_bytes() {
             self.resident.set(bytes);
         }
+        self.memory.refresh(self.resident.get());
     }
 }
 

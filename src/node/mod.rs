@@ -21,7 +21,7 @@ use mainstem_broker::{
 };
 use mainstem_clock::Timekeeper;
 use mainstem_config::Config;
-use mainstem_env::{BoxFuture, Env};
+use mainstem_env::{BoxFuture, Env, Memory};
 use mainstem_kafka::KafkaError;
 use mainstem_log::{Log, LogError};
 use mainstem_metadata::{Identity, Metadata, MetadataError, StoreKind};
@@ -172,6 +172,15 @@ impl NodeDeps {
             })
         })
     }
+
+    /// Gives the environment its budget of memory, unless it has one. `limit_bytes` is what the
+    /// process may use.
+    pub fn budget_memory(&mut self, limit_bytes: Option<u64>) {
+        if self.env.tasks.memory().is_none() {
+            let memory = Memory::new(self.config.memory_budget(limit_bytes));
+            self.env = self.env.clone().with_memory(memory);
+        }
+    }
 }
 
 // === impl Node ===
@@ -183,6 +192,7 @@ impl Node {
     /// A component fails to start.
     pub fn start(mut deps: NodeDeps) -> BoxFuture<'static, Result<Self, StartError>> {
         Box::pin(async move {
+            deps.budget_memory(None);
             private_tmp::warn_of_paths(&deps.env, deps.config.clone());
             let secrets = LoginSecrets::load(&deps.env, &deps.config, https_get(&deps.env)).await?;
             let service = mainstem_http_client::login_service(&deps.env, &deps.config).await?;

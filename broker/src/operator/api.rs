@@ -532,6 +532,18 @@ pub struct NodeUsage {
     pub version: String,
     /// The CPU use of this node's process over about the last minute, where 100 is one core.
     pub cpu_percent: f64,
+    /// The use of the node's budget of memory, by kind. Nodes before 0.6.0 report none.
+    #[serde(default)]
+    pub memory: Vec<MemoryUse>,
+}
+
+/// The use of one share of a node's budget of memory.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct MemoryUse {
+    /// The kind of traffic for which the share is reserved.
+    pub kind: String,
+    pub used_bytes: u64,
+    pub share_bytes: u64,
 }
 
 /// A node's counters of connections, records and bytes for the clients of one protocol, Kafka or

@@ -3,12 +3,13 @@
 
 use std::{collections::VecDeque, sync::OnceLock, time::Duration};
 
+use mainstem_env::MemoryKind;
 use parking_lot::Mutex;
 use prometheus::proto::{Metric, MetricFamily};
 
 use super::{
     Operator,
-    api::{NodeSample, NodeUsage, Reports},
+    api::{MemoryUse, NodeSample, NodeUsage, Reports},
     rpc::{Answer, Request},
 };
 
@@ -109,7 +110,16 @@ impl Operator {
 
     pub(super) fn own_usage(&self) -> NodeUsage {
         let sample = self.sample();
+        let memory = MemoryKind::ALL.map(|kind| {
+            let share = self.core().env.memory().share(kind);
+            MemoryUse {
+                kind: kind.name().to_owned(),
+                used_bytes: share.used() as u64,
+                share_bytes: share.bytes_max() as u64,
+            }
+        });
         NodeUsage {
+            memory: memory.into(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             cpu_percent: self.0.history.cpu_percent(&sample),
             sample,

@@ -55,6 +55,8 @@ brokers:
   tolerations: []
   priorityClassName: ""
   podAnnotations: {}
+  # Add `limits: {memory: 1Gi}`, or more as docs/tasks/sizing.md says. A node derives its budget for traffic from that limit, and
+  # without one from the whole machine. The key mainstem.memory.bytes sets the budget itself.
   resources:
     requests: {cpu: 500m, memory: 1Gi}
   # For clients. Kafka clients only bootstrap here, and then need to resolve the pods' names; see `external` otherwise.
@@ -94,6 +96,7 @@ gateways:
   tolerations: []
   priorityClassName: ""
   podAnnotations: {}
+  # A gateway also derives its budget for traffic from `limits.memory`.
   resources:
     requests: {cpu: 500m, memory: 512Mi}
   service:

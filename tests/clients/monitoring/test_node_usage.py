@@ -29,6 +29,21 @@ def test_a_node_reports_its_usage(broker, visit):
     expect(console.fact("Resident", console.region("Memory"))).to_have_text(re.compile("[MG]iB$"))
 
 
+def test_the_budget_of_memory_is_shown_by_kind(make_broker, visit):
+    node = make_broker("usage-memory", {"mainstem.memory.bytes": str(32 << 20)})
+    assert node.metric("mainstem_memory_budget_bytes") == 32 << 20
+    assert node.metric("mainstem_memory_share_bytes", kind="input") == 6 << 20
+    assert node.metric("mainstem_memory_pressure", kind="input") == 0
+    assert node.metric("mainstem_memory_uncharged_bytes") > 1 << 20
+    console = visit(node)
+    console.open("/")
+    console.main.get_by_role("link", name="Node 1", exact=True).click()
+    rows = console.rows("Memory by kind")
+    expect(cell(rows.filter(has_text="MQTT input"), "Share")).to_have_text(re.compile(r"^6(\.0+)?\sMiB$"))
+    expect(cell(rows.filter(has_text="Stored state"), "Used")).to_have_text(re.compile("[MG]iB$"))
+    node.stop()
+
+
 def test_failed_logins_are_counted(secured):
     assert Api(secured, basic("nobody", "wrong")).get_status("/cluster/usage") == 401
     until(lambda: Api(secured).get("/cluster/usage")["items"][0]["failed_logins"], "the failure is counted")

@@ -44,7 +44,7 @@ Most metrics describe one node and can be summed over nodes. Mind these points i
 """
 # Heading -> prefixes of names, after `mainstem_`. A metric is listed under the first that matches.
 AREAS = {
-    "Process": ("build_", "process_", "uptime_"),
+    "Process": ("build_", "memory_", "process_", "uptime_"),
     "Client connections and traffic": ("connections", "received_", "sent_", "produced_", "fetched_"),
     "Kafka": ("kafka_", "produce_"),
     "Security": ("logins_", "denied_", "narrowed_", "auth_", "certificate_", "tls_"),

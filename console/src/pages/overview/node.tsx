@@ -8,6 +8,7 @@ import { Empty, Failure, Loading, Missing } from "../../ui/notices";
 import { Text } from "../../ui/text";
 import { BINARY, type ChartProps, Charts, DECIMAL } from "./chart";
 import { TRAFFIC_CHARTS } from "./charts";
+import { MemoryByKind } from "./memory";
 import { usageOf, useHistory } from "./traffic";
 
 export const percent = (value: number) => `${compact(value)}%`;
@@ -66,6 +67,7 @@ export function NodePage({ node }: { node: number }) {
             ]}
           />
           <Charts title="History" of={CHARTS} history={history} />
+          <MemoryByKind of={usage} />
         </>
       )}
     </>
