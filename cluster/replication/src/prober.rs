@@ -1,6 +1,8 @@
 //! Probes the other nodes and times this node's disk, and passes the results to the state machines
 //! of [`crate::machine::sideline`].
 
+mod rates;
+
 use std::{
     io::{self, IoSlice},
     path::{Path, PathBuf},
@@ -15,10 +17,11 @@ use mainstem_record::BrokerId;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use self::rates::RatesService;
 use crate::{
     contact::Contact,
     controller::rejection,
-    machine::sideline::{Outcome, OwnState, Probes, ROUND, Standing, Verdict, patience},
+    machine::sideline::{Meter, Outcome, OwnState, Probes, ROUND, Standing, Verdict, patience},
     wire::{Probe, ProbeAnswer},
 };
 
@@ -40,6 +43,7 @@ pub(crate) struct Prober {
     /// The file of timed writes. `None` on a node without segments.
     timed_file: Option<PathBuf>,
     probes: Mutex<Probes>,
+    meter: Mutex<Meter>,
 }
 
 // === impl Prober ===
@@ -59,7 +63,10 @@ impl Prober {
             patience,
             timed_file: log_dir.map(|dir| dir.join(TIMED_FILE)),
             probes: Mutex::new(Probes::new(host.me(), patience)),
+            meter: Mutex::default(),
         });
+        let rates = RatesService(prober.contact.controller.clone());
+        prober.peers.serve(Service::LINE_RATES, Arc::new(rates));
         prober.peers.serve(Service::PROBE, prober.clone());
         host.spawn("prober", prober.run(verdict));
     }
@@ -106,6 +113,7 @@ impl Prober {
             host.spawn("timed write", Arc::clone(self).time_write(path.clone()));
         }
         self.contact.controller.take_reports([report]);
+        self.measure_lines(&image);
     }
 
     fn judge(&self, standing: &mut Standing, is_round: bool) -> Verdict {

@@ -273,6 +273,12 @@ impl Peers {
         self.shared.last_heard(node, opened_by)
     }
 
+    /// Returns the bytes that have arrived from each node on its running connections. A node's total
+    /// therefore falls when one of them ends.
+    pub fn received_bytes(&self) -> BTreeMap<BrokerId, u64> {
+        self.shared.received_bytes()
+    }
+
     /// Returns a watch that changes whenever a dial succeeds or fails or a connection ends. The
     /// result of [`Self::refused`] may then have changed.
     pub fn changes(&self) -> watch::Receiver<u64> {

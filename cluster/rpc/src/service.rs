@@ -95,6 +95,8 @@ impl Service {
     pub const TICKET_KEYS: Self = Self(9);
     /// Reports tags of the settings that nodes compare.
     pub const SETTINGS: Self = Self(10);
+    /// Tells the controller how many bytes a node's lines move.
+    pub const LINE_RATES: Self = Self(11);
     /// Raft: parts of snapshots.
     pub const RAFT_SNAPSHOT: Self = Self(DATA_FIRST + 1);
     /// Streams of batches from leaders to followers.

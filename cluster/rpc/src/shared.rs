@@ -219,6 +219,15 @@ impl PeersState {
         of_node.map(|connection| connection.heard_at()).max()
     }
 
+    pub(crate) fn received_bytes(&self) -> BTreeMap<BrokerId, u64> {
+        let mut totals = BTreeMap::new();
+        let running = self.running.lock();
+        for connection in running.values().filter_map(|(_, weak)| weak.upgrade()) {
+            *totals.entry(connection.identity.node).or_default() += connection.received_bytes();
+        }
+        totals
+    }
+
     pub(crate) fn is_connected(&self, node: BrokerId) -> bool {
         let links = self.links.lock();
         let mut lanes = Lane::ALL.iter();

@@ -70,7 +70,7 @@ pub(crate) use self::{
 };
 use crate::{
     machine::{Timers, sideline::Quorum},
-    wire::{Report, SealQuestion},
+    wire::{LineRates, Report, SealQuestion},
 };
 
 /// The pause between two ticks while seals are in flight.
@@ -231,6 +231,12 @@ impl Controller {
                 term.take_report(report, now);
             }
         });
+    }
+
+    /// Records the rates of a node's lines, if this node is the active controller.
+    pub(crate) fn take_rates(&self, from: BrokerId, rates: LineRates) {
+        self.inner
+            .with_term(|term, now| term.take_rates(from, rates, now));
     }
 
     /// Returns the voters of the metadata quorum.

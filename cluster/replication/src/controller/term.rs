@@ -27,7 +27,7 @@ use crate::{
         liveness::{Liveness, Registered, Transition},
         sideline::{Judge, Quorum, patience},
     },
-    wire::{Heartbeat, HeartbeatAnswer, Report, SealAnswer, SealQuestion, Session},
+    wire::{Heartbeat, HeartbeatAnswer, LineRates, Report, SealAnswer, SealQuestion, Session},
 };
 
 /// The maximum number of seals in one command.
@@ -264,6 +264,11 @@ impl Term {
     /// Records a node's report on its work.
     pub(crate) fn take_report(&mut self, report: Report, now: Duration) {
         self.judge.take_report(report, now);
+    }
+
+    /// Records the rates of a node's lines.
+    pub(crate) fn take_rates(&mut self, from: BrokerId, rates: LineRates, now: Duration) {
+        self.judge.take_rates(from, rates, now);
     }
 
     /// Judges the nodes if that is due, and returns the proposals that sideline nodes or return them

@@ -82,6 +82,21 @@ fn golden_liveness() {
 }
 
 #[test]
+fn golden_line_rates() {
+    let rate = |peer, bytes_per_second| LineRate {
+        peer: BrokerId(peer),
+        bytes_per_second,
+    };
+    let rates = LineRates {
+        received: vec![rate(2, 0x0504)],
+        tried: Some(rate(6, 7)),
+    };
+    let bytes = b"\x01\x03\x01\0\0\0\x02\0\0\0\x04\x05\0\0\0\0\0\0\x01\x06\0\0\0\x07\0\0\0\0\0\0\0";
+    assert_eq!(rates.encode(), &bytes[..]);
+    assert_eq!(LineRates::decode(rates.encode()), Ok(rates));
+}
+
+#[test]
 fn golden_probe() {
     let mut golden = Golden::default();
     let report = |member, stuck, sync_ms: Option<u32>| Report {

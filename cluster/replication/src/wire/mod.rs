@@ -10,6 +10,7 @@
 //!   SEAL         controller -> broker     SealQuestion                    SealAnswer
 //!   COPY         broker -> broker         CopyQuestion                    CopyAnswer
 //!   PROBE        node -> node             Probe                           ProbeAnswer
+//!   LINE_RATES   node -> controller       LineRates                       nothing
 //!   REPLICATION  stream                   FollowerHello, FollowerSays     LeaderSays
 //! ```
 
@@ -26,7 +27,7 @@ mod tests;
 
 pub use copy::{Asked, Compacted, CopyAnswer, CopyQuestion};
 pub use liveness::{Heartbeat, HeartbeatAnswer, RollOrder, Session, Suspect};
-pub(crate) use probe::{Probe, ProbeAnswer, Report};
+pub(crate) use probe::{LineRate, LineRates, Probe, ProbeAnswer, Report};
 pub use seal::{
     CopyOrder, DigestOf, DigestQuestion, FenceOrder, Fenced, SealAnswer, SealQuestion, Unfenced,
 };

@@ -14,6 +14,7 @@ use super::{
 
 const PROBE: u8 = 1;
 const ANSWER: u8 = 2;
+const RATES: u8 = 3;
 
 /// A node's observations of its own work.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -51,7 +52,25 @@ pub(crate) struct ProbeAnswer {
     pub(crate) padding: Bytes,
 }
 
+/// The rates of a node's lines, which it sends to the controller while probes are delayed anywhere.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct LineRates {
+    /// The rate at which bytes have arrived from each peer, in the best of the last rounds.
+    pub(crate) received: Vec<LineRate>,
+    /// The result of the node's last trial, which shows what a line without delays can move.
+    pub(crate) tried: Option<LineRate>,
+}
+
+/// The rate of the line to one peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct LineRate {
+    pub(crate) peer: BrokerId,
+    pub(crate) bytes_per_second: u64,
+}
+
 layout! {
+    struct LineRates { received, tried }
+    struct LineRate { peer, bytes_per_second }
     struct Report { member, stuck, is_slow, sync_ms, delayed }
     struct Probe { reports, padding with Rest }
     struct ProbeAnswer { image, is_sidelined, has_controller, padding with Rest }
@@ -86,6 +105,23 @@ impl ProbeAnswer {
     pub(crate) fn decode(body: Bytes) -> Result<Self, WireError> {
         Reader::whole(&body, |reader| {
             reader.expect_kind(ANSWER)?;
+            reader.get()
+        })
+    }
+}
+
+// === impl LineRates ===
+
+impl LineRates {
+    pub(crate) fn encode(&self) -> Bytes {
+        let mut writer = Writer::new();
+        writer.put(&RATES).put(self);
+        writer.finish()
+    }
+
+    pub(crate) fn decode(body: Bytes) -> Result<Self, WireError> {
+        Reader::whole(&body, |reader| {
+            reader.expect_kind(RATES)?;
             reader.get()
         })
     }

@@ -109,6 +109,8 @@ pub(crate) struct Connection {
     serving: Arc<Semaphore>,
     /// The time at which bytes were last received, in milliseconds of the environment's clock.
     heard_ms: AtomicU64,
+    /// The number of bytes received so far.
+    received: AtomicU64,
     pings: Pings,
     closing: CancellationToken,
     /// Stops the reader and the writer immediately.
@@ -206,6 +208,7 @@ impl Connection {
             table: Mutex::default(),
             serving: Arc::new(Semaphore::new(CALLS_PER_CONNECTION_MAX)),
             heard_ms: AtomicU64::new(0),
+            received: AtomicU64::new(0),
             pings: Pings::default(),
             closing: made.closing,
             abort: CancellationToken::new(),
@@ -281,6 +284,10 @@ impl Connection {
 
     pub(crate) fn heard_at(&self) -> Duration {
         Duration::from_millis(self.heard_ms.load(Ordering::Relaxed))
+    }
+
+    pub(crate) fn received_bytes(&self) -> u64 {
+        self.received.load(Ordering::Relaxed)
     }
 
     /// Sends pings if this side dialled. Returns when nothing was received for [`SILENCE_MAX`].

@@ -1,6 +1,10 @@
 //! Reads the frames of a connection and dispatches them to callers, streams and handlers.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{
+    io,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use mainstem_env::Stream;
@@ -104,6 +108,9 @@ impl FrameReader<'_> {
                 return Err(Ended::Eof);
             }
             self.connection.metrics.received.inc_by(count as u64);
+            self.connection
+                .received
+                .fetch_add(count as u64, Ordering::Relaxed);
             self.connection.heard();
             self.send_receipt_if_due();
         }

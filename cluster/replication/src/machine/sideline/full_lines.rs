@@ -3,7 +3,8 @@
 //! module finds such lines, which then count as cuts.
 //!
 //! One large read also fills a line, and ends by itself. So a line counts only if it costs a
-//! replica its place in the ISR, or if a second line of the same broker is full too.
+//! replica its place in the ISR, or if a second line of the same broker is full too. And a
+//! producer can fill any line, so the full lines must also move far less than the other lines can.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,16 +15,24 @@ use mainstem_metadata::Image;
 use mainstem_record::BrokerId;
 
 use super::{ROUND, choice::Cut};
-use crate::{machine::disk::SAMPLE_INTERVAL, wire::Report};
+use crate::{
+    machine::disk::SAMPLE_INTERVAL,
+    wire::{LineRates, Report},
+};
 
 /// The time for which lasting delays are remembered. A full line counts for so long after its last
 /// delay, because sidelining empties the line without making it any wider.
 const REMEMBERED_FOR: Duration = Duration::from_secs(30);
+/// The factor by which thin lines together move less than another line can. A trial can find twice a
+/// line's lasting rate, because traffic shapers allow bursts.
+const THIN_FACTOR: u64 = 4;
 
 /// The pairs of running brokers between which probes were recently delayed.
 pub(super) struct FullLines {
     patience: Duration,
     lines: BTreeMap<Cut, Delays>,
+    /// The recent rates of each node's lines, with the time of their arrival.
+    rates: BTreeMap<BrokerId, (LineRates, Duration)>,
 }
 
 /// The latest run of delays on one line.
@@ -49,7 +58,12 @@ impl FullLines {
         Self {
             patience,
             lines: BTreeMap::new(),
+            rates: BTreeMap::new(),
         }
+    }
+
+    pub(super) fn take_rates(&mut self, from: BrokerId, rates: LineRates, now: Duration) {
+        self.rates.insert(from, (rates, now));
     }
 
     /// Takes the latest reports, and returns the lines that count as cuts.
@@ -62,6 +76,8 @@ impl FullLines {
         now: Duration,
     ) -> Vec<Cut> {
         self.note_delays(reports.clone(), now);
+        self.rates
+            .retain(|_, (_, at)| now < *at + 2 * self.patience);
         let is_running_broker = |id: &BrokerId| {
             let node = image.brokers.get(id).filter(|_| running.contains(id));
             node.is_some_and(|node| node.roles.broker && super::serves_clients(node))
@@ -114,7 +130,8 @@ impl FullLines {
         }
     }
 
-    /// Returns whether all delays involve one broker, and have lasted long enough to hurt.
+    /// Returns whether all delays involve one broker whose lines are thin, and have lasted long
+    /// enough to hurt.
     fn is_one_broker_overloaded(
         &self,
         image: &Image,
@@ -125,13 +142,43 @@ impl FullLines {
             .lines
             .iter()
             .filter(|(_, delays)| delays.goes_on(now) && delays.lasted >= 2 * self.patience);
-        let mut lasting = lasting.map(|(line, _)| *line);
-        let Some(first) = lasting.next() else {
+        let lasting: Vec<Cut> = lasting.map(|(line, _)| *line).collect();
+        let Some(first) = lasting.first() else {
             return false;
         };
-        let explains_all =
-            |id: &BrokerId| may_blame(*id) && self.lines.keys().all(|line| line.contains(id));
-        first.iter().any(explains_all) && (lasting.next().is_some() || lags_across(image, first))
+        // A node of release 0.5.0 sends no rates, so its lines are judged by their delays alone.
+        let has_rates = lasting
+            .iter()
+            .flatten()
+            .all(|id| self.rates.contains_key(id));
+        let explains_all = |id: &BrokerId| {
+            may_blame(*id)
+                && self.lines.keys().all(|line| line.contains(id))
+                && (!has_rates || self.has_thin_lines(*id, now))
+        };
+        first.iter().any(explains_all) && (lasting.len() > 1 || lags_across(image, *first))
+    }
+
+    /// Compares the bytes that the delayed lines of `broker` move with the median of the trials on
+    /// the lines between other nodes. The delayed lines are added up, because they may share an uplink.
+    fn has_thin_lines(&self, broker: BrokerId, now: Duration) -> bool {
+        let mut moved: u64 = 0;
+        let mut trials = Vec::new();
+        for (id, (rates, _)) in &self.rates {
+            for rate in &rates.received {
+                let line = self.lines.get(&[rate.peer.min(*id), rate.peer.max(*id)]);
+                if line.is_some_and(|delays| delays.goes_on(now)) {
+                    moved = moved.saturating_add(rate.bytes_per_second);
+                }
+            }
+            let tried = rates
+                .tried
+                .filter(|tried| ![*id, tried.peer].contains(&broker));
+            trials.extend(tried.map(|tried| tried.bytes_per_second));
+        }
+        trials.sort_unstable();
+        let median = trials.get(trials.len() / 2);
+        median.is_some_and(|median| moved < median / THIN_FACTOR)
     }
 }
 

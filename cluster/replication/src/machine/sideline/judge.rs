@@ -13,7 +13,10 @@ use super::{
     full_lines::FullLines,
     serves_clients, slow_disk,
 };
-use crate::{machine::quarantine::Quarantine, wire::Report};
+use crate::{
+    machine::quarantine::Quarantine,
+    wire::{LineRates, Report},
+};
 
 /// The time for which a disk must compare as slow before its node is sidelined. The first comparison
 /// takes about as long again.
@@ -75,6 +78,10 @@ impl Judge {
     pub(crate) fn take_report(&mut self, report: Report, now: Duration) {
         let node = self.observed(report.member, now);
         node.report = Some((report, now));
+    }
+
+    pub(crate) fn take_rates(&mut self, from: BrokerId, rates: LineRates, now: Duration) {
+        self.full_lines.take_rates(from, rates, now);
     }
 
     fn observed(&mut self, member: Member, now: Duration) -> &mut Observed {

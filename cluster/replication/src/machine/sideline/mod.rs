@@ -12,6 +12,7 @@
 mod choice;
 mod full_lines;
 mod judge;
+mod meter;
 mod probes;
 mod standing;
 #[cfg(test)]
@@ -23,6 +24,7 @@ use mainstem_metadata::{Broker, Image, Sideline};
 
 pub(crate) use self::{
     judge::{Judge, Quorum},
+    meter::Meter,
     probes::{Outcome, Probes, ROUND},
     standing::{OwnState, Standing, Unable, Verdict},
 };

@@ -236,6 +236,40 @@ impl Probes {
             && peer.is_some_and(|peer| is_late(peer) || !self.reports.contains_key(&id))
     }
 
+    pub(super) fn patience(&self) -> u32 {
+        self.patience
+    }
+
+    /// Returns whether this node and `id` probe each other in every round.
+    pub(super) fn has_line_to(&self, id: BrokerId) -> bool {
+        !self.is_gateway && self.peers.get(&id).is_some_and(|peer| !peer.is_gateway)
+    }
+
+    /// Counts for each node the delays on its lines, in this node's report and in those of its peers.
+    pub(super) fn delays_by_node(&self) -> BTreeMap<BrokerId, usize> {
+        let own = self.report();
+        let others = self.reports.values().map(|(report, _)| report);
+        let mut counts = BTreeMap::new();
+        for report in others.chain([&own]) {
+            for other in &report.delayed {
+                for end in [report.member.broker, *other] {
+                    *counts.entry(end).or_default() += 1;
+                }
+            }
+        }
+        counts
+    }
+
+    /// Returns the peer with the fewest `delays` among those that answer promptly. Of equal peers,
+    /// each node takes the one after itself, so that not all nodes take the same.
+    pub(super) fn least_delayed(&self, delays: &BTreeMap<BrokerId, usize>) -> Option<BrokerId> {
+        let peers = self.peers.iter().filter(|(_, peer)| !peer.has_failed);
+        let prompt = peers
+            .map(|(id, _)| *id)
+            .filter(|id| self.has_line_to(*id) && !self.is_delayed(*id));
+        prompt.min_by_key(|id| (delays.get(id), *id < self.me.broker))
+    }
+
     /// Returns the peers' recent answers.
     pub(super) fn answers(&self) -> impl Iterator<Item = (BrokerId, &ProbeAnswer)> {
         let peers = self.peers.iter();

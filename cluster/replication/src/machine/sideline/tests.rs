@@ -15,11 +15,19 @@ use proptest::prelude::*;
 use uuid::Uuid;
 
 use super::*;
-use crate::{machine::disk::SAMPLE_INTERVAL, wire::ProbeAnswer};
+use crate::{
+    machine::disk::SAMPLE_INTERVAL,
+    wire::{LineRate, LineRates, ProbeAnswer},
+};
+
+/// The bytes per second that a full line moves.
+const FULL_RATE: u64 = 100_000;
 
 struct Node {
     member: Member,
     probes: Probes,
+    /// `None` on a node of release 0.5.0.
+    meter: Option<Meter>,
     standing: Standing,
     verdict: Verdict,
     sync_ms: u64,
@@ -39,6 +47,8 @@ struct Cluster {
     narrow: Vec<(i32, i32)>,
     /// The pairs whose probes are answered only in every fifth second.
     full: Vec<(i32, i32)>,
+    /// The bytes per second that a line moves in a trial.
+    trial_rate: u64,
     stopped: BTreeSet<i32>,
     changes: usize,
 }
@@ -54,6 +64,7 @@ impl Cluster {
             cuts: Vec::new(),
             narrow: Vec::new(),
             full: Vec::new(),
+            trial_rate: 100 * FULL_RATE,
             stopped: BTreeSet::new(),
             changes: 0,
         };
@@ -97,6 +108,7 @@ impl Cluster {
         let node = Node {
             member,
             probes: Probes::new(member, PATIENCE_MIN),
+            meter: Some(Meter::default()),
             standing: Standing::new(member),
             verdict: Verdict::default(),
             sync_ms: 2,
@@ -189,6 +201,27 @@ impl Cluster {
         }
     }
 
+    fn measure(&mut self, id: i32) {
+        let bytes_per_second = self.trial_rate;
+        let total = self.now.as_secs() * FULL_RATE;
+        let senders = self.full.iter().filter(|(_, to)| *to == id);
+        let totals = senders.map(|(from, _)| (BrokerId(*from), total)).collect();
+        let node = self.node(id);
+        let Some(meter) = &mut node.meter else {
+            return;
+        };
+        if let Some(peer) = meter.begin_round(&node.probes, totals) {
+            meter.end_trial(Some(LineRate {
+                peer,
+                bytes_per_second,
+            }));
+        }
+        if let Some(rates) = meter.rates() {
+            let rates = LineRates::decode(rates.encode()).expect("decoded");
+            self.judge.take_rates(BrokerId(id), rates, self.now);
+        }
+    }
+
     fn run(&mut self, seconds: u32) {
         for sample in 0..seconds * 2 {
             self.now += SAMPLE_INTERVAL;
@@ -199,6 +232,7 @@ impl Cluster {
                 }
                 if sample % 2 == 0 && !self.stopped.contains(&id) {
                     self.round(id);
+                    self.measure(id);
                 }
             }
             let quorum = Quorum {
@@ -353,6 +387,60 @@ fn one_full_line_counts_only_while_a_replica_is_out_of_sync() {
     cluster.apply(Command::UnfenceBroker { member });
     cluster.run(1);
     assert_eq!(cluster.sidelined(), [2]);
+}
+
+#[test]
+fn full_lines_are_thin_only_if_together_they_move_far_less_than_another_line() {
+    for (brokers, factor, sidelined) in [(3, 2, &[][..]), (3, 9, &[2]), (5, 9, &[]), (5, 17, &[2])]
+    {
+        let mut cluster = Cluster::new(brokers, 0);
+        cluster.trial_rate = factor * FULL_RATE;
+        let others = (1..=brokers).filter(|id| *id != 2);
+        cluster.full = others.map(|id| (2, id)).collect();
+        cluster.run(40);
+        assert_eq!(cluster.sidelined(), sidelined, "{brokers}, {factor}");
+        assert_eq!(cluster.changes, sidelined.len());
+    }
+}
+
+#[test]
+fn a_node_that_catches_up_on_an_ordinary_line_is_sidelined_only_if_it_sends_no_rates() {
+    let mut cluster = Cluster::new(3, 0);
+    cluster.trial_rate = FULL_RATE;
+    cluster.full = vec![(1, 2)];
+    let member = cluster.nodes[&2].member;
+    cluster.apply(Command::FenceBroker { member });
+    cluster.apply(Command::UnfenceBroker { member });
+    cluster.run(60);
+    assert_eq!(cluster.changes, 0);
+    cluster.node(2).meter = None;
+    cluster.run(10);
+    assert_eq!(cluster.sidelined(), [2]);
+}
+
+#[test]
+fn delays_are_not_compared_with_a_trial_from_before_they_began() {
+    for seconds in 3..12 {
+        let mut cluster = Cluster::new(3, 0);
+        cluster.full = vec![(3, 1)];
+        cluster.run(seconds.min(5));
+        cluster.full.clear();
+        cluster.run(seconds.saturating_sub(5));
+        cluster.judge = Judge::new(PATIENCE_MIN);
+        cluster.trial_rate = FULL_RATE;
+        cluster.full = vec![(2, 1), (2, 3)];
+        cluster.run(15);
+        assert_eq!(cluster.changes, 0, "after {seconds} s");
+    }
+}
+
+#[test]
+fn a_cluster_without_delays_sends_no_rates() {
+    let mut cluster = Cluster::new(3, 1);
+    cluster.run(10);
+    for node in cluster.nodes.values() {
+        assert_eq!(node.meter.as_ref().and_then(Meter::rates), None);
+    }
 }
 
 #[test]

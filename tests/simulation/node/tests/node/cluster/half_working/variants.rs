@@ -151,6 +151,26 @@ fn overloaded_lines_sideline_nobody() {
     });
 }
 
+/// All lines are alike, and a publisher at the leader of one topic fills only that leader's lines.
+#[test]
+fn busy_lines_of_one_leader_sideline_nobody() {
+    run(EVENLY_BAD, async |stage| {
+        let Stage {
+            cluster, traffic, ..
+        } = stage;
+        let topic = &traffic.topics[0];
+        let leader = cluster.replicas(topic)[0];
+        let mut publishers = traffic.publishers.iter();
+        let publisher = publishers.find(|client| client.node.get() == leader);
+        for _ in 0..80 {
+            traffic.send(publisher.expect("each node has one"), topic, 50_000);
+        }
+        stage
+            .hold(&one_way(Thin, &cluster.hosts, &cluster.hosts), FAULT)
+            .await;
+    });
+}
+
 /// Each node runs for a tenth of the time, and waits for up to a second for its next turn.
 #[test]
 fn overloaded_processors_sideline_nobody() {
