@@ -12,6 +12,7 @@ use std::{collections::BTreeSet, time::Duration};
 use mainstem_log::PartitionError;
 use mainstem_metadata::{
     Applied, ApplyError, Command, Image, NextSegment, ProposeError, SealAndOpen, SegmentRecord,
+    Sideline,
 };
 use mainstem_record::{BrokerId, Member, PartitionId, SegmentId};
 use uuid::Uuid;
@@ -267,7 +268,16 @@ impl Host {
         let topic = image.topic_by_id(id.topic)?;
         let record = image.partition(id)?;
         let avoid = &succession.avoid;
+        let me = self.me();
         let mut healthy = self.inner.placer.healthy();
+        // Behind a cut the replicas stay, because a new one may be unable to fetch the producer
+        // state and the earlier segments. The controller moves the partition if that is safe.
+        if image.sidelined(me.broker).is_some_and(Sideline::is_cut) {
+            healthy.retain(|member, load| {
+                load.has_disk_fault = image.disk_fault(member.broker).is_some();
+                open.replicas.contains(&member.broker)
+            });
+        }
         let usable = |healthy: &Healthy| {
             let others = healthy
                 .keys()
@@ -287,19 +297,22 @@ impl Host {
                 &succession.replicas
             },
             prefer: &prefer,
-            leader: Some(self.me().broker),
+            leader: Some(me.broker),
             spread: spread(id),
         };
         let Placed { replicas, leader } = place(&healthy, &ask)?;
         let isr = first_isr(open, &replicas);
-        let warm = isr.iter().filter(|member| open.isr.contains(member));
+        let mut near = isr
+            .iter()
+            .filter(|member| !is_cut_between(image, me.broker, member.broker));
+        let warm = near.clone().filter(|member| open.isr.contains(member));
         let warm: Vec<BrokerId> = warm.map(|member| member.broker).collect();
         let leader = match succession.leader {
             Some(asked) => warm.contains(&asked).then_some(asked)?,
             // Clients notice nothing if the leader stays.
-            None if leader == self.me() => leader.broker,
+            None if leader == me => leader.broker,
             // A replica that was in sync has the producer state, and can lead at once.
-            None => preferred_leader(id, record, &warm).unwrap_or(isr.first()?.broker),
+            None => preferred_leader(id, record, &warm).unwrap_or(near.next()?.broker),
         };
         let leader = *isr.iter().find(|member| member.broker == leader)?;
         Some(NextSegment {
@@ -418,6 +431,13 @@ impl Hosted {
         let planned = state.frozen.as_ref();
         planned.is_some_and(|planned| planned.info.segment == segment)
     }
+}
+
+/// Returns whether one of two brokers is sidelined because no work passes between them.
+fn is_cut_between(image: &Image, one: BrokerId, other: BrokerId) -> bool {
+    [(one, other), (other, one)].iter().any(|(node, peer)| {
+        matches!(image.sidelined(*node), Some(Sideline::Cut { peers }) if peers.contains(peer))
+    })
 }
 
 /// Returns the initial ISR of the next segment. A replica that lags when `open` ends would hold up

@@ -16,6 +16,7 @@ use super::{
 };
 use crate::{
     cluster::until_well,
+    kafka::{Kafka, NONE, batch},
     mqtt::{Mqtt, Packet},
     seeds,
 };
@@ -80,6 +81,40 @@ fn node_loses_only_the_controller() {
 #[test]
 fn two_nodes_lose_each_other() {
     hold(THREE, |nodes| both_ways(Cut, &[nodes[1]], &[nodes[2]]));
+}
+
+/// Each broker leads a topic of one replica, whose segments fill up while one of the brokers is sidelined.
+#[test]
+fn no_roll_hands_a_partition_across_a_cut() {
+    let scene = Scene {
+        rolls_often: true,
+        ..THREE
+    };
+    run(scene, async |stage| {
+        let cluster = &stage.cluster;
+        let topics = cluster.create_topic_at_each_broker("single", 1).await;
+        let nodes = cluster.by_role();
+        let defects = both_ways(Cut, &[nodes[1]], &[nodes[2]]);
+        let fill = async {
+            cluster.clients.sleep(FAULT / 2).await;
+            let image = cluster.image();
+            assert!(image.brokers.values().any(|node| node.sideline.is_some()));
+            for topic in &topics {
+                let replicas = cluster.replicas(topic);
+                let mut kafka = Kafka::connect(&cluster.door(replicas[0])).await.unwrap();
+                for _ in 0..4 {
+                    let records = batch(&["x".repeat(10_000)], None, cluster.clients.wall_ms());
+                    kafka.send_batch(topic, -1, records).await.unwrap();
+                    assert_eq!(kafka.produced().await.unwrap().0, NONE, "{topic}");
+                    cluster.clients.sleep(Duration::from_millis(300)).await;
+                }
+                let image = cluster.image();
+                assert!(image.topic(topic).unwrap().partitions[0].segments.len() > 1);
+                assert_eq!(cluster.replicas(topic), replicas, "{topic}");
+            }
+        };
+        tokio::join!(stage.hold(&defects, FAULT), fill);
+    });
 }
 
 #[test]
