@@ -30,6 +30,7 @@ mod stranded;
 mod stream;
 mod task;
 mod throttle;
+mod window;
 pub mod wire;
 
 pub use controller::{Counts, NewPartitions, PlaceError};

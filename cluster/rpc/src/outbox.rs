@@ -167,6 +167,13 @@ impl Outbox {
         self.replies.close();
         self.ready.notify_one();
     }
+
+    /// Drops the frames that a closed outbox will never write. Their payloads may hold memory for
+    /// which a handler waits, and that handler keeps the connection alive.
+    pub(crate) fn discard(&self) {
+        let unwritten = std::mem::take(&mut self.queue.lock().ordered);
+        drop(unwritten);
+    }
 }
 
 // === impl Queue ===

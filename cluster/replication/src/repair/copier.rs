@@ -1,7 +1,7 @@
 //! Copies one sealed segment from another broker.
 
 use bytes::Bytes;
-use mainstem_log::{Partition, PartitionError, SegmentCopy};
+use mainstem_log::{CHUNK_BYTES, Partition, PartitionError, SegmentCopy};
 use mainstem_record::{BrokerId, PartitionId, SegmentId};
 
 use super::{
@@ -9,7 +9,10 @@ use super::{
     ask::{AskError, CopyClient},
     plan::WantedSegment,
 };
-use crate::wire::{Asked, CopyAnswer, CopyQuestion};
+use crate::{
+    window,
+    wire::{Asked, CopyAnswer, CopyQuestion},
+};
 
 /// The reason why a segment was not copied.
 #[derive(Debug, thiserror::Error)]
@@ -105,18 +108,22 @@ impl<H: RepairHost> RepairInner<H> {
         let Some(mut number) = numbers.next() else {
             return Ok(());
         };
+        let mut memory = window::lease(&self.env);
+        memory.set(CHUNK_BYTES as usize);
         let mut bytes = chunk(number).await.map_err(asked)?;
         loop {
             let count = bytes.len();
             self.copying.take(count).await;
             let put = copy.put(number, bytes);
             let next = numbers.next();
-            // The next chunk is fetched while this one is written.
+            // The next chunk is fetched while this one is written, if the memory has room for both.
             let (put, fetched) = match next {
-                Some(next) => {
+                Some(next) if memory.try_grow(CHUNK_BYTES as usize) => {
                     let (put, fetched) = tokio::join!(put, chunk(next));
+                    memory.set(CHUNK_BYTES as usize);
                     (put, Some(fetched))
                 }
+                Some(next) => (put.await, Some(chunk(next).await)),
                 None => (put.await, None),
             };
             put.map_err(|error| of_source(from, error))?;

@@ -191,7 +191,7 @@ impl<H: RepairHost> Repair<H> {
             let serving = throttle(env, host, SERVE_RATE_CONFIG, options.serve_rate);
             // The reference is weak, because the peers hold the service and repair holds the peers.
             let copies = Arc::downgrade(&repair.inner);
-            let service = CopyService::new(host.clone(), serving, copies);
+            let service = CopyService::new(env, host.clone(), serving, copies);
             peers.serve(Service::COPY, Arc::new(service));
         }
         let worker = Worker::new(repair.clone());

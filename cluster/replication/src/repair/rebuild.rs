@@ -19,7 +19,7 @@ use super::{
     copier::{NotCopied, fetch},
     plan::WantedSegment,
 };
-use crate::wire::Asked;
+use crate::{window, wire::Asked};
 
 /// Access to the copies of sealed segments in the object store. Errors are messages for the log.
 pub trait TieredCopies: Send + Sync + 'static {
@@ -136,6 +136,8 @@ impl<H: RepairHost> Rebuild<'_, H> {
     async fn run(&self, mut sources: Vec<Source<'_>>) -> Result<(), NotCopied> {
         let mut copy = self.begin(&sources).await?;
         let missing: Vec<u32> = copy.missing().collect();
+        let mut memory = window::lease(&self.inner.env);
+        memory.set(CHUNK_BYTES as usize);
         for number in missing {
             self.take_chunk(&mut copy, number, &mut sources).await?;
         }

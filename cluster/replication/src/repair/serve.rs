@@ -1,17 +1,22 @@
 //! Serves the copy requests and the remote reads of other nodes.
 
-use std::sync::Weak;
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Weak},
+};
 
 use bytes::Bytes;
-use mainstem_env::BoxFuture;
-use mainstem_log::{Partition, Read, ReadError, SegmentInfo};
+use mainstem_env::{BoxFuture, Env};
+use mainstem_log::{CHUNK_BYTES, Partition, Read, ReadError, SegmentInfo};
 use mainstem_metadata::FeatureLevel;
 use mainstem_peers::{Handler, PeerIdentity, Rejection};
 use mainstem_record::{BrokerId, Member, Offset, SegmentId};
+use parking_lot::Mutex;
 
 use super::{Repair, RepairHost, RepairInner};
 use crate::{
     throttle::Throttle,
+    window::Window,
     wire::{Asked, CopyAnswer, CopyQuestion, FRAME_BYTES},
 };
 
@@ -29,27 +34,61 @@ const NOT_COPIED: u16 = 4;
 
 /// Serves [`mainstem_peers::Service::COPY`].
 pub(super) struct CopyService<H> {
+    env: Env,
     host: H,
     throttle: Throttle,
     copies: Weak<RepairInner<H>>,
+    /// The memory of the answers to each node.
+    windows: Mutex<BTreeMap<BrokerId, Arc<Window>>>,
 }
 
 // === impl CopyService ===
 
 impl<H: RepairHost> CopyService<H> {
-    pub(super) fn new(host: H, throttle: Throttle, copies: Weak<RepairInner<H>>) -> Self {
+    pub(super) fn new(
+        env: &Env,
+        host: H,
+        throttle: Throttle,
+        copies: Weak<RepairInner<H>>,
+    ) -> Self {
         Self {
+            env: env.clone(),
             host,
             throttle,
             copies,
+            windows: Mutex::default(),
         }
     }
 
-    async fn answer(&self, from: BrokerId, body: Bytes) -> Result<Bytes, Rejection> {
+    /// Answers a call within the caller's window.
+    async fn serve(&self, from: BrokerId, body: Bytes) -> Result<Bytes, Rejection> {
         let question = CopyQuestion::decode(body).map_err(|error| Rejection {
             code: MALFORMED_BODY,
             text: error.to_string(),
         })?;
+        let window = self.window_of(from);
+        // A seal waits for tails and producer state, so those never wait for room.
+        let _reserved = match question.asked {
+            Asked::Chunk { .. } => Some(window.reserve(CHUNK_BYTES as usize).await),
+            Asked::Batches { bytes_max, .. } => Some(window.reserve(bounded(bytes_max)).await),
+            _ => None,
+        };
+        let answer = self.answer(from, question).await?;
+        Ok(window.charge(answer.len()).attach(answer))
+    }
+
+    fn window_of(&self, node: BrokerId) -> Arc<Window> {
+        let mut windows = self.windows.lock();
+        // The windows that nobody uses are dropped, because gateways come and go.
+        windows.retain(|_, window| Arc::strong_count(window) > 1);
+        Arc::clone(
+            windows
+                .entry(node)
+                .or_insert_with(|| Window::new(&self.env)),
+        )
+    }
+
+    async fn answer(&self, from: BrokerId, question: CopyQuestion) -> Result<Bytes, Rejection> {
         let CopyQuestion {
             partition, segment, ..
         } = question;
@@ -181,7 +220,7 @@ impl<H: RepairHost> Handler for CopyService<H> {
         from: &'a PeerIdentity,
         body: Bytes,
     ) -> BoxFuture<'a, Result<Bytes, Rejection>> {
-        Box::pin(self.answer(from.node, body))
+        Box::pin(self.serve(from.node, body))
     }
 }
 

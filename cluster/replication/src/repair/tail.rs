@@ -11,7 +11,10 @@ use super::{
     ask::AskError,
     producer_state::{self, FetchError},
 };
-use crate::wire::{Asked, CopyAnswer, CopyOrder, CopyQuestion, FRAME_BYTES, Fenced, Unfenced};
+use crate::{
+    window,
+    wire::{Asked, CopyAnswer, CopyOrder, CopyQuestion, FRAME_BYTES, Fenced, Unfenced},
+};
 
 /// The time that the answer to an order waits for the copy, and the timeout of one request. A copy
 /// continues after the answer, because one batch may need longer on a thin line.
@@ -109,6 +112,8 @@ async fn copy<H: RepairHost>(inner: &RepairInner<H>, order: CopyOrder) -> Result
         if batches.is_empty() {
             return Ok(());
         }
+        let mut memory = window::lease(&inner.env);
+        memory.set(batches.len());
         let bytes = batches.len() as u64;
         let copied = inner.host.copied(partition, segment, at, batches).await?;
         // The ticket completes when the batches are written, or synced with `flush=always`.

@@ -7,7 +7,8 @@ use std::{
     time::Duration,
 };
 
-use mainstem_log::{DamageKind, Moved, Partition, PartitionError};
+use mainstem_env::MemoryKind;
+use mainstem_log::{CHUNK_BYTES, DamageKind, Moved, Partition, PartitionError};
 use mainstem_metadata::{Image, PartitionRecord, SegmentCopy};
 use mainstem_record::{PartitionId, SegmentId};
 use tokio::sync::mpsc;
@@ -332,9 +333,21 @@ impl<H: RepairHost> Worker<H> {
         })
     }
 
+    /// Returns the number of copies at a time, whose chunks take at most a quarter of the memory for
+    /// replication.
+    fn copies_max(&self) -> usize {
+        let share = self
+            .repair
+            .inner
+            .env
+            .memory()
+            .share(MemoryKind::Replication);
+        (share.bytes_max() / 4 / CHUNK_BYTES as usize).clamp(1, COPIES_MAX)
+    }
+
     /// Returns the time at which the next waiting copy is due, or `None` if no copy can begin.
     fn next_due(&self) -> Option<Duration> {
-        if self.running.len() >= COPIES_MAX {
+        if self.running.len() >= self.copies_max() {
             return None;
         }
         let waiting = self.wanted.values().flatten();
@@ -345,7 +358,7 @@ impl<H: RepairHost> Worker<H> {
     /// Begins the copies that are due, starting with the segments that have the fewest copies.
     fn begin(&mut self) {
         let now = self.repair.inner.env.now();
-        while self.running.len() < COPIES_MAX {
+        while self.running.len() < self.copies_max() {
             let waiting = self.wanted.values().flatten().filter(|wanted| {
                 self.due(wanted) <= now && !self.running.contains(&wanted.segment)
             });

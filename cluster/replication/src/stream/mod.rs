@@ -18,7 +18,8 @@
 //! - The acked offset is read from [`Replicas::written`] after the log has reported a move (R11).
 //!   So the records are written, or synced with `flush=always`, and a fenced replica acks nothing.
 //! - A leader sends Append frames within the follower's credit. The follower returns the credit of
-//!   the frames that its log has written.
+//!   the frames that its log has written, as far as its memory has room. Neither side ever waits
+//!   for the node's budget.
 //! - The tail is sent from memory. A follower that is behind the tail is served from disk, with one
 //!   read at a time per stream. Followers that are not in sync are limited to
 //!   [`StreamOptions::catch_up_rate`].

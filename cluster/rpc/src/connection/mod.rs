@@ -274,6 +274,7 @@ impl Connection {
         }
         self.outbox.close();
         self.abort.cancel();
+        self.outbox.discard();
         ended
     }
 

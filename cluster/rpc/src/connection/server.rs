@@ -1,9 +1,15 @@
 //! The server side of a connection, which runs the handlers of calls and streams.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll, Waker},
+    time::Duration,
+};
 
 use bytes::Bytes;
-use mainstem_env::Env;
+use mainstem_env::{Env, MemoryKind, MemoryLease, MemoryShare};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -23,6 +29,11 @@ pub const CALL_BYTES_PER_NODE_MAX: usize = 128 << 20;
 /// a rejection.
 const STREAM_CONTROL_BYTES: usize = 4 * HEADER_BYTES + REJECTION_TEXT_BYTES_MAX;
 
+/// The approximate memory of a call's task, which is charged in addition to the body.
+const CALL_OVERHEAD_BYTES: usize = 1024;
+/// The longest body that counts as small.
+const SMALL_BODY_BYTES_MAX: usize = 64 << 10;
+
 /// The services of a node, and the limits on the calls that the node serves at a time.
 #[derive(Debug)]
 pub(crate) struct Server {
@@ -30,6 +41,7 @@ pub(crate) struct Server {
     handlers: Mutex<BTreeMap<Service, HandlerBox>>,
     control: Budget,
     data: Budget,
+    memory: MemoryShare,
     /// The running handlers.
     pub(crate) tasks: TaskTracker,
     /// Cancelled to drop the handlers that do not end.
@@ -50,6 +62,7 @@ struct Serving {
     _connection: OwnedSemaphorePermit,
     _calls: OwnedSemaphorePermit,
     _bytes: OwnedSemaphorePermit,
+    _memory: MemoryLease,
 }
 
 // === impl Server ===
@@ -61,6 +74,7 @@ impl Server {
             handlers: Mutex::default(),
             control: Budget::new(),
             data: Budget::new(),
+            memory: env.memory().share(MemoryKind::Forwarded),
             tasks: TaskTracker::new(),
             abort: CancellationToken::new(),
         })
@@ -83,6 +97,30 @@ impl Server {
         let handler = handlers.get(&service).filter(|_| service.lane() == lane);
         let HandlerBox(handler) = handler.ok_or(Failure::NoService)?;
         Ok(Arc::clone(handler))
+    }
+
+    /// Charges a call's body to the node's budget. Returns `None` if the call must be refused. No call
+    /// waits for memory, because the acknowledgements behind it on the connection would wait too.
+    fn charge(&self, service: Service, body_bytes: usize) -> Option<MemoryLease> {
+        let mut lease = self.memory.lease();
+        if service.lane() == Lane::Control
+            || [Service::PROBE, Service::RAFT_SNAPSHOT].contains(&service)
+        {
+            return Some(lease);
+        }
+        let bytes = body_bytes + CALL_OVERHEAD_BYTES;
+        // Reads, seals and logins must go on while appends fill the share. The limit on the number of
+        // calls bounds their small requests.
+        if service != Service::PRODUCE && body_bytes <= SMALL_BODY_BYTES_MAX {
+            lease.set(bytes);
+            return Some(lease);
+        }
+        // Unlike `try_take`, a request may use the share's overdraft, so a call of any size can pass.
+        let mut request = self.memory.take(bytes);
+        match Pin::new(&mut request).poll(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(lease) => Some(lease),
+            Poll::Pending => None,
+        }
     }
 
     fn spawn(&self, name: &'static str, work: impl Future<Output = ()> + Send + 'static) {
@@ -117,18 +155,24 @@ impl Budget {
 
 impl Connection {
     /// Acquires the permits for one more call. Returns `None` if a limit is reached.
-    fn begin_serving(&self, server: &Server, bytes: usize) -> Option<Serving> {
+    fn begin_serving(
+        &self,
+        server: &Server,
+        service: Service,
+        body_bytes: usize,
+    ) -> Option<Serving> {
         let budget = match self.lane {
             Lane::Control => &server.control,
             Lane::Data => &server.data,
         };
-        let bytes = u32::try_from(bytes + HEADER_BYTES).ok()?;
+        let bytes = u32::try_from(body_bytes + HEADER_BYTES).ok()?;
         Some(Serving {
             _connection: Arc::clone(&self.serving).try_acquire_owned().ok()?,
             _calls: Arc::clone(&budget.calls).try_acquire_owned().ok()?,
             _bytes: Arc::clone(&budget.bytes)
                 .try_acquire_many_owned(bytes)
                 .ok()?,
+            _memory: server.charge(service, body_bytes)?,
         })
     }
 
@@ -140,8 +184,14 @@ impl Connection {
     ) -> Result<(), Failure> {
         let handler = server.handler(header.service, self.lane)?;
         let serving = self
-            .begin_serving(server, body.len())
+            .begin_serving(server, header.service, body.len())
             .ok_or(Failure::Busy)?;
+        // A small body is copied, so that a slow handler does not keep a whole read buffer alive.
+        let body = if body.len() <= SMALL_BODY_BYTES_MAX {
+            Bytes::copy_from_slice(&body)
+        } else {
+            body
+        };
         let connection = Arc::clone(self);
         let id = header.id;
         server.spawn("peer-call", async move {

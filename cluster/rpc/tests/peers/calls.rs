@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use mainstem_peers::{BODY_BYTES_MAX, CALLS_PER_CONNECTION_MAX, CallError, Rejection, Unreachable};
+use mainstem_env::{Memory, MemoryKind};
+use mainstem_peers::{
+    BODY_BYTES_MAX, CALLS_PER_CONNECTION_MAX, CallError, Rejection, Service, Unreachable,
+};
 use mainstem_record::BrokerId;
 
 use crate::common::{
@@ -117,6 +120,36 @@ fn calls_beyond_the_limit_are_told_busy_and_those_within_are_answered() {
             let answer = one.await.expect("it ends");
             assert_eq!(answer.as_deref(), Ok(&b"wait"[..]));
         }
+    });
+}
+
+#[test]
+fn appends_beyond_the_memory_are_told_busy_and_other_calls_go_on() {
+    run(|env| async move {
+        let env = env.with_memory(Memory::new(1 << 20));
+        let share = env.memory().share(MemoryKind::Forwarded);
+        let (one, two) = pair(&env).await;
+        let echo = echo(&two);
+        for service in [Service::PRODUCE, Service::PROBE] {
+            two.peers.serve(service, echo.clone());
+        }
+        let call = |service, bytes: usize| {
+            let body = Bytes::from(vec![0; bytes]);
+            one.peers.call(two.id, service, body, LONG)
+        };
+        // One call may be larger than the whole budget.
+        assert!(call(Service::PRODUCE, 2 << 20).await.is_ok());
+        until(&env, || share.used() == 0).await;
+
+        let taken = (share.take(share.bytes_max()).await, share.take(1).await);
+        assert_eq!(call(Service::PRODUCE, 10).await, Err(CallError::Busy));
+        assert_eq!(call(DATA, 100_000).await, Err(CallError::Busy));
+        for (service, bytes) in [(DATA, 10), (CONTROL, 100_000), (Service::PROBE, 100_000)] {
+            assert!(call(service, bytes).await.is_ok(), "{service:?}");
+        }
+        drop(taken);
+        assert!(call(Service::PRODUCE, 10).await.is_ok());
+        until(&env, || share.used() == 0).await;
     });
 }
 

@@ -17,14 +17,11 @@ use mainstem_log::{
 use mainstem_peers::{StreamEnd, StreamReceiver, StreamSender};
 use mainstem_record::{LeaderEpoch, Offset, PartitionId, SegmentId};
 
-use super::session::Session;
+use super::{credit::Credit, session::Session};
 use crate::{
-    stream::{CREDIT_BYTES, REJECTED_RETRY, Replicas, StreamError, until, when},
+    stream::{REJECTED_RETRY, Replicas, StreamError, until, when},
     wire::{AckOf, FollowOf, FollowerSays, ReadersOf, SEGMENTS_MAX, WantOf},
 };
-
-/// The amount of credit that is returned without waiting for an ack.
-const CREDIT_PART_BYTES: u32 = CREDIT_BYTES / 4;
 
 /// The follower's state of one stream.
 pub(super) struct FollowerStream<'a, R> {
@@ -37,8 +34,7 @@ pub(super) struct FollowerStream<'a, R> {
     /// The appends that were passed to the log, in order, and the credit to return after each
     /// frame.
     given: VecDeque<InFlightItem>,
-    /// The bytes of Append frames whose credit was not yet returned.
-    outstanding: u64,
+    credit: Credit,
     /// The partitions that the leader or the log has rejected, which are retried at the next image
     /// or at `retry_at`.
     stalled: BTreeSet<PartitionId>,
@@ -52,7 +48,6 @@ pub(super) struct FollowerStream<'a, R> {
     unfollows: Vec<SegmentId>,
     readers: Vec<ReadersOf>,
     acks: Vec<AckOf>,
-    credit: u32,
     want: Option<WantOf>,
 }
 
@@ -86,7 +81,7 @@ enum InFlightItem {
         id: PartitionId,
         segment: SegmentId,
     },
-    Frame(u32),
+    Frame(usize),
 }
 
 /// The producer state at the base offset of a segment, while the state is being received.
@@ -104,7 +99,7 @@ struct Installed {
 // === impl FollowerStream ===
 
 impl<'a, R: Replicas> FollowerStream<'a, R> {
-    pub(super) fn new(session: &'a Session<R>, sender: &'a StreamSender) -> Self {
+    pub(super) fn new(session: &'a Session<R>, sender: &'a StreamSender, credit: Credit) -> Self {
         Self {
             session,
             sender,
@@ -112,7 +107,7 @@ impl<'a, R: Replicas> FollowerStream<'a, R> {
             followed: BTreeMap::new(),
             by_segment: BTreeMap::new(),
             given: VecDeque::new(),
-            outstanding: 0,
+            credit,
             stalled: BTreeSet::new(),
             retry_at: None,
             without_producer_state: VecDeque::new(),
@@ -122,7 +117,6 @@ impl<'a, R: Replicas> FollowerStream<'a, R> {
             unfollows: Vec::new(),
             readers: Vec::new(),
             acks: Vec::new(),
-            credit: 0,
             want: None,
         }
     }
@@ -137,10 +131,10 @@ impl<'a, R: Replicas> FollowerStream<'a, R> {
         self.look_again(ids);
         loop {
             self.request_producer_state();
+            self.pass_frames();
             if let Err(end) = self.send_pending().await {
                 return (end != StreamEnd::Finished).then_some(StreamError::NotSent(end));
             }
-            self.pass_frames();
             tokio::select! {
                 biased;
                 moved = self.moved.next() => self.have_moved(&moved),
@@ -326,11 +320,10 @@ impl<'a, R: Replicas> FollowerStream<'a, R> {
         }
     }
 
-    /// Returns the credit of the frames whose appends have all completed.
+    /// Releases the frames whose appends have all completed.
     fn pass_frames(&mut self) {
         while let Some(InFlightItem::Frame(bytes)) = self.given.front() {
-            self.credit += bytes;
-            self.outstanding -= u64::from(*bytes);
+            self.credit.release(*bytes);
             self.given.pop_front();
         }
     }
@@ -357,10 +350,9 @@ impl<'a, R: Replicas> FollowerStream<'a, R> {
             let want = FollowerSays::Want(vec![want]);
             self.sender.send(want.encode()).await?;
         }
-        while !self.acks.is_empty() || self.credit >= CREDIT_PART_BYTES {
+        while let Some(credit) = self.credit.take(!self.acks.is_empty()) {
             let rest = self.acks.split_off(self.acks.len().min(SEGMENTS_MAX));
             let acks = std::mem::replace(&mut self.acks, rest);
-            let credit = std::mem::take(&mut self.credit);
             let ack = FollowerSays::Ack { credit, acks };
             self.sender.send(ack.encode()).await?;
         }

@@ -1,6 +1,7 @@
 //! The follower's side of replication, with one session per leader.
 
 pub(super) mod batches;
+mod credit;
 mod link;
 mod session;
 

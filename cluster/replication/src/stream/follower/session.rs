@@ -7,9 +7,9 @@ use mainstem_log::Moved;
 use mainstem_peers::{CallError, PeerStream, Peers, Service, StreamEnd};
 use mainstem_record::{Member, PartitionId};
 
-use super::link::FollowerStream;
+use super::{credit::Credit, link::FollowerStream};
 use crate::{
-    stream::{BACKOFF_MAX, BACKOFF_MIN, CREDIT_BYTES, Replicas, leader, metrics::Metrics},
+    stream::{BACKOFF_MAX, BACKOFF_MIN, Replicas, leader, metrics::Metrics},
     wire::FollowerHello,
 };
 
@@ -36,10 +36,11 @@ impl<R: Replicas> Session<R> {
         let mut backoff = BACKOFF_MIN;
         loop {
             ids.extend(self.changed.take());
-            match self.open().await {
+            let credit = Credit::new(&self.env);
+            match self.open(credit.initial()).await {
                 Ok(stream) => {
                     let began = self.env.now();
-                    let end = self.follow(stream, &mut ids).await;
+                    let end = self.follow(stream, credit, &mut ids).await;
                     if self.env.now() >= began + BACKOFF_MAX {
                         backoff = BACKOFF_MIN;
                     }
@@ -57,23 +58,28 @@ impl<R: Replicas> Session<R> {
         }
     }
 
-    async fn open(&self) -> Result<PeerStream, CallError> {
+    async fn open(&self, credit: u32) -> Result<PeerStream, CallError> {
         let hello = FollowerHello {
             follower: self.replicas.me(),
             leader: self.leader,
-            credit: CREDIT_BYTES,
+            credit,
         };
         let to = self.leader.broker;
         let opening = self.peers.open(to, Service::REPLICATION, hello.encode());
         opening.await
     }
 
-    async fn follow(&self, stream: PeerStream, ids: &mut BTreeSet<PartitionId>) -> String {
+    async fn follow(
+        &self,
+        stream: PeerStream,
+        credit: Credit,
+        ids: &mut BTreeSet<PartitionId>,
+    ) -> String {
         self.metrics.following.inc();
         let _counted = OpenStreamGauge(&self.metrics);
         tracing::debug!(leader = %self.leader, "opened replication stream to leader");
         let (sender, mut receiver) = stream.split();
-        let mut link = FollowerStream::new(self, &sender);
+        let mut link = FollowerStream::new(self, &sender, credit);
         let failed = link.run(&mut receiver, ids).await;
         match (failed, receiver.end()) {
             (Some(violation), _) => violation.to_string(),

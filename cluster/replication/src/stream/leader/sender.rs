@@ -21,7 +21,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use mainstem_env::BoxFuture;
+use mainstem_env::{BoxFuture, MemoryLease};
 use mainstem_log::{Chunk, Moved, Partition, PartitionError, ReadError, Subscription};
 use mainstem_peers::{Message, StreamEnd, StreamSender};
 use mainstem_record::{LeaderEpoch, Member, Offset, PartitionId, SegmentId};
@@ -33,7 +33,11 @@ use super::{
 use crate::{
     machine::leader::FollowRejection,
     stream::{EXPOSED_DELAY, Replicas, until, when},
-    wire::{ExposedOf, FollowOf, LeaderSays, ProducerStateOf, RejectedOf, SEGMENTS_MAX, WantOf},
+    window::Window,
+    wire::{
+        ExposedOf, FRAME_BYTES, FollowOf, LeaderSays, ProducerStateOf, RejectedOf, SEGMENTS_MAX,
+        WantOf,
+    },
 };
 
 /// The overhead of one segment's batches in a frame.
@@ -58,6 +62,10 @@ pub(super) struct Sender<'a, R> {
     reading: Option<BoxFuture<'static, DiskRead>>,
     fetched: Option<DiskRead>,
     tail_frames: u32,
+    /// The memory of the frames that are not written to the connection yet.
+    window: Arc<Window>,
+    /// True if the window had no room for the next frame.
+    is_window_full: bool,
     /// The partitions with an unsent high watermark. `expose_at` is the time at which to send them.
     unexposed: BTreeSet<PartitionId>,
     expose_at: Option<Duration>,
@@ -97,6 +105,7 @@ struct DiskRead {
     id: PartitionId,
     turn: u64,
     chunk: Result<Chunk, ReadError>,
+    _memory: MemoryLease,
 }
 
 /// The producer state at the base offset of a segment, as the log returned it.
@@ -128,6 +137,8 @@ impl<'a, R: Replicas> Sender<'a, R> {
             reading: None,
             fetched: None,
             tail_frames: 0,
+            window: Window::new(&leaders.env),
+            is_window_full: false,
             unexposed: BTreeSet::new(),
             expose_at: None,
             rejected: Vec::new(),
@@ -186,6 +197,7 @@ impl<'a, R: Replicas> Sender<'a, R> {
                 self.loading = None;
                 self.enqueue_producer_state(loaded);
             }
+            () = self.window.shrunk(), if self.is_window_full => {}
             () = until(env, self.expose_at) => {}
             end = stream.closed() => return Some(end),
         }
@@ -344,10 +356,16 @@ impl<'a, R: Replicas> Sender<'a, R> {
         if let Some(part) = self.producer_state.pop_front() {
             return Some(LeaderSays::ProducerState(part).encode().into());
         }
+        let room = self.window.room();
+        self.is_window_full = room.is_none();
         if self.inbox.has_credit()
-            && let Some(frame) = self.next_frame()
+            && let Some(room) = room
+            && let Some(mut frame) = self.next_frame(room.min(FRAME_BYTES))
         {
             self.inbox.spend(frame.len());
+            // The batches are shared with the log, so an empty last part carries their charge.
+            let charge = self.window.charge(frame.len());
+            frame.push_checked(charge.attach(Bytes::new()), None);
             return Some(frame);
         }
         let due = self

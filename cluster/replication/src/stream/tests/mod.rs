@@ -4,6 +4,7 @@ mod node;
 
 mod faults;
 mod hostile;
+mod memory;
 
 use std::time::Duration;
 

@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use mainstem_env::{BoxFuture, Tasks};
+use mainstem_env::{BoxFuture, Memory, Tasks};
 use mainstem_log::{
     Ack, Append, AppendTicket, Commit, Flush, Log, LogEvent, LogOptions, Moved, Partition,
     PartitionSettings, PartitionSpec, ReplicaAppend, Role, SegmentSpec, Subscription,
@@ -78,6 +78,7 @@ pub(super) struct Start {
     pub(super) catch_up_rate: u64,
     /// Syncs wait until they are let go.
     pub(super) hold_syncs: bool,
+    pub(super) memory_bytes: usize,
 }
 
 type Job = Box<dyn FnOnce() + Send>;
@@ -94,6 +95,7 @@ impl Default for Start {
             tail_cache_bytes: 16 << 20,
             catch_up_rate: u64::MAX,
             hold_syncs: false,
+            memory_bytes: 4 << 30,
         }
     }
 }
@@ -181,6 +183,10 @@ impl Node {
             jobs: Mutex::new(start.hold_syncs.then(Vec::new)),
         });
         process.env.tasks = held.clone();
+        process.env = process
+            .env
+            .clone()
+            .with_memory(Memory::new(start.memory_bytes));
         let registry = Registry::new();
         let options = LogOptions {
             tail_cache_bytes: start.tail_cache_bytes,

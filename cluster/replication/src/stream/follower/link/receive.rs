@@ -7,9 +7,7 @@ use mainstem_record::{Offset, PartitionId, SegmentId};
 use super::{FollowerStream, InFlightItem};
 use crate::{
     host::NotAppended,
-    stream::{
-        CREDIT_BYTES, REJECTED_RETRY, ROLE_RETRY, Replicas, StreamError, follower::batches::end_of,
-    },
+    stream::{REJECTED_RETRY, ROLE_RETRY, Replicas, StreamError, follower::batches::end_of},
     wire::{AppendOf, LeaderSays, RejectedOf},
 };
 
@@ -37,17 +35,11 @@ impl<R: Replicas> FollowerStream<'_, R> {
     }
 
     async fn appends(&mut self, bytes: usize, appends: Vec<AppendOf>) -> Result<(), StreamError> {
-        if self.outstanding >= u64::from(CREDIT_BYTES) {
-            return Err(StreamError::CreditExceeded);
-        }
-        self.outstanding += bytes as u64;
+        self.credit.receive(bytes)?;
         for append in appends {
             self.append(append).await?;
         }
-        // The maximum message size bounds `bytes`.
-        self.given.push_back(InFlightItem::Frame(
-            u32::try_from(bytes).unwrap_or(u32::MAX),
-        ));
+        self.given.push_back(InFlightItem::Frame(bytes));
         Ok(())
     }
 

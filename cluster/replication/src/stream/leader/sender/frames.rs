@@ -10,7 +10,7 @@ use super::{AROUND_BYTES, DiskRead, SendQueue, Sender, SentSegment};
 use crate::{
     machine::leader::FollowRejection,
     stream::Replicas,
-    wire::{AppendFrame, BATCHES_BYTES_MAX, FRAME_BYTES, SEGMENTS_MAX},
+    wire::{AppendFrame, BATCHES_BYTES_MAX, SEGMENTS_MAX},
 };
 
 /// The maximum bytes of one segment in a frame while other segments wait.
@@ -41,7 +41,8 @@ enum TailRead {
 // === impl Sender ===
 
 impl<R: Replicas> Sender<'_, R> {
-    pub(super) fn next_frame(&mut self) -> Option<Message> {
+    /// Builds the next frame. One from the tail cache is filled up to `frame_bytes`.
+    pub(super) fn next_frame(&mut self, frame_bytes: usize) -> Option<Message> {
         let turn_of_disk = self.ready.is_empty() || self.tail_frames >= TAIL_FRAMES;
         if turn_of_disk && let Some(fetched) = self.fetched.take() {
             self.tail_frames = 0;
@@ -49,7 +50,7 @@ impl<R: Replicas> Sender<'_, R> {
                 return Some(frame);
             }
         }
-        if let Some(frame) = self.tail_frame() {
+        if let Some(frame) = self.tail_frame(frame_bytes) {
             self.tail_frames = self.tail_frames.saturating_add(1);
             return Some(frame);
         }
@@ -60,10 +61,10 @@ impl<R: Replicas> Sender<'_, R> {
     }
 
     /// Builds a frame from the tail cache, with as many segments as fit.
-    fn tail_frame(&mut self) -> Option<Message> {
+    fn tail_frame(&mut self, frame_bytes: usize) -> Option<Message> {
         let mut parts = Vec::new();
         let mut bytes = 0;
-        while bytes + AROUND_BYTES < FRAME_BYTES
+        while bytes + AROUND_BYTES < frame_bytes
             && parts.len() < SEGMENTS_MAX
             && let Some(id) = self.ready.pop_front()
         {
@@ -72,7 +73,7 @@ impl<R: Replicas> Sender<'_, R> {
             let Some(sent) = sent.filter(|sent| sent.place == SendQueue::Ready) else {
                 continue;
             };
-            let room = FRAME_BYTES - bytes - AROUND_BYTES;
+            let room = frame_bytes - bytes - AROUND_BYTES;
             let room = if self.ready.is_empty() {
                 room
             } else {
@@ -100,7 +101,9 @@ impl<R: Replicas> Sender<'_, R> {
 
     /// Builds a frame from a read from disk.
     fn fetched_frame(&mut self, fetched: DiskRead) -> Option<Message> {
-        let DiskRead { id, turn, chunk } = fetched;
+        let DiskRead {
+            id, turn, chunk, ..
+        } = fetched;
         let sent = self.sent.get_mut(&id);
         let sent = sent.filter(|sent| sent.turn == turn && sent.place == SendQueue::Behind)?;
         match chunk {

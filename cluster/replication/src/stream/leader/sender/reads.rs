@@ -4,6 +4,7 @@ use super::{AROUND_BYTES, DiskRead, LoadedProducerState, SendQueue, Sender};
 use crate::{
     machine::leader::FollowRejection,
     stream::{PRODUCER_STATE_BYTES_MAX, Replicas},
+    window::{self, WINDOW_BYTES_MIN},
     wire::{FRAME_BYTES, ProducerStateOf},
 };
 
@@ -27,12 +28,21 @@ impl<R: Replicas> Sender<'_, R> {
             // An in-sync follower holds back the high watermark, so its reads must not be
             // throttled.
             let is_throttled = !replicas.is_in_sync(id, sent.segment, self.follower);
+            let mut memory = window::lease(&self.leaders.env);
+            let frame_bytes = memory.room().clamp(WINDOW_BYTES_MIN, FRAME_BYTES);
+            memory.set(frame_bytes);
             self.reading = Some(Box::pin(async move {
-                let chunk = log.read_tail(from, FRAME_BYTES - AROUND_BYTES).await;
+                let chunk = log.read_tail(from, frame_bytes - AROUND_BYTES).await;
+                memory.set(chunk.as_ref().map_or(0, |chunk| chunk.bytes));
                 if let (Ok(chunk), true) = (&chunk, is_throttled) {
                     throttle.take(chunk.bytes).await;
                 }
-                DiskRead { id, turn, chunk }
+                DiskRead {
+                    id,
+                    turn,
+                    chunk,
+                    _memory: memory,
+                }
             }));
         }
     }
