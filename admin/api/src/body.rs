@@ -1,14 +1,14 @@
 //! Request bodies, within bounds of size, time and memory.
 //!
 //! A parsed value can take far more memory than its JSON. So a body is limited in values as well as
-//! in bytes. Before a body is read, a budget is charged for the memory that the parsed body may
-//! take.
+//! in bytes. Before a body is read, the node's share for requests is charged for the memory that the
+//! parsed body may take.
 
 use std::{ops::Range, time::Duration};
 
 use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Incoming};
-use mainstem_env::Env;
+use mainstem_env::{Env, MemoryKind, MemoryLease};
 use mainstem_net::{ByteBudget, ByteLease};
 use serde::de::DeserializeOwned;
 
@@ -28,8 +28,17 @@ const QUOTED_BYTES_MAX: usize = 8 << 10;
 const MASK: &[u8] = br#""VeryLongText""#;
 /// The timeout for acquiring the budget, and again for receiving the body.
 const WAIT_MAX: Duration = Duration::from_secs(60);
+/// A body with at most this charge never waits for the node's share, so that an operator can log in
+/// and give commands while clients hold all of it.
+const COMMAND_BYTES_MAX: usize = 64 << 10;
 
-/// The budgets for the bodies in flight. Large bodies have a separate budget, so that they delay no
+/// The memory of one body, which is released on drop.
+pub(super) struct BodyLease {
+    _budget: ByteLease,
+    _share: MemoryLease,
+}
+
+/// The further caps on the bodies in flight. Large bodies have a separate budget, so that they delay no
 /// login.
 pub(super) struct Budgets {
     small: ByteBudget,
@@ -91,6 +100,22 @@ fn invalid(error: impl std::fmt::Display) -> Rejection {
     Rejection::Invalid(format!("invalid body: {error}"))
 }
 
+async fn reserve(env: &Env, budget: &ByteBudget, charge: usize) -> BodyLease {
+    let capped = budget.acquire(charge).await;
+    let share = env.memory().share(MemoryKind::Request);
+    let mut lease = share.lease();
+    if charge <= COMMAND_BYTES_MAX {
+        lease.set(charge);
+    } else {
+        // Kafka's requests never use the share's overdraft, so one body always proceeds.
+        lease = share.take(charge).await;
+    }
+    BodyLease {
+        _budget: capped,
+        _share: lease,
+    }
+}
+
 async fn collect(body: &mut Incoming, bytes_max: usize) -> Result<Vec<u8>, Rejection> {
     let announced = usize::try_from(body.size_hint().lower()).unwrap_or(bytes_max);
     let mut bytes = Vec::with_capacity(announced);
@@ -121,7 +146,7 @@ impl Budgets {
         env: &Env,
         body: &mut Incoming,
         bytes_max: usize,
-    ) -> Result<(Vec<u8>, ByteLease), Rejection> {
+    ) -> Result<(Vec<u8>, BodyLease), Rejection> {
         let announced = body.size_hint().exact().map(usize::try_from);
         let bytes = announced.map_or(bytes_max, |size| size.unwrap_or(usize::MAX));
         if bytes > bytes_max {
@@ -133,7 +158,7 @@ impl Budgets {
         } else {
             &self.small
         };
-        let lease = env.timeout(WAIT_MAX, budget.acquire(charge)).await;
+        let lease = env.timeout(WAIT_MAX, reserve(env, budget, charge)).await;
         let lease = lease.map_err(|_| Rejection::Busy)?;
         let bytes = env.timeout(WAIT_MAX, collect(body, bytes_max)).await;
         Ok((bytes.map_err(|_| Rejection::SlowBody(WAIT_MAX))??, lease))

@@ -9,13 +9,12 @@ use mainstem_broker::{
     security::{Operation, Rate, Resource, Security},
 };
 use mainstem_env::Env;
-use mainstem_net::ByteLease;
 use serde::de::DeserializeOwned;
 
 pub(super) use super::body::{BODY_BYTES_MAX, LIST_BODY_BYTES_MAX};
 use super::{
     Admin,
-    body::{self, VALUE_BYTES},
+    body::{self, BodyLease, VALUE_BYTES},
     connection::AdminConnection,
     login::{self, Grant},
     query,
@@ -38,7 +37,7 @@ pub(super) struct Call {
     /// The body, which is not read until the handler asks for it.
     body: Incoming,
     /// The body's part of the budget, held while the handler runs.
-    lease: Option<ByteLease>,
+    lease: Option<BodyLease>,
     /// The size of the body, once it is read.
     body_bytes: usize,
     session: Arc<AdminConnection>,

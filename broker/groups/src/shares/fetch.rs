@@ -306,6 +306,12 @@ impl ShareExchange<'_> {
                 return Ok(None);
             }
             bytes = bytes.min(SMALL_READ_BYTES);
+            if !(self.call.reserve)(bytes.max(1)) {
+                // The response is empty, and the records stay available for the next fetch.
+                budget.is_answered = true;
+                budget.records_left = 0;
+                return Ok(None);
+            }
         }
         let chunk = match source.read(from, LeaderEpoch::NONE, bytes, true).await {
             Ok(None) if budget.is_answered => return Ok(None),

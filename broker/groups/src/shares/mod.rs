@@ -71,7 +71,7 @@ pub struct ShareCall<'a> {
     /// Cancelling this token ends the wait for records.
     pub hurry: &'a CancellationToken,
     /// Sets the bytes of memory reserved for the response's records. Returns false if that much is
-    /// not available.
+    /// not available. A fetch that gets no memory at all is answered without records.
     pub reserve: &'a mut (dyn FnMut(usize) -> bool + Send + Sync),
 }
 

@@ -8,7 +8,6 @@ use mainstem_broker_kafka::{
 };
 use mainstem_config::Config;
 use mainstem_env::Env;
-use mainstem_net::ByteBudget;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -16,6 +15,7 @@ use crate::{
     fetch::{kept::KeptLookups, session::FetchSessions},
     memory::MemoryPool,
     metrics::Metrics,
+    record_memory::RecordPool,
     rejections::{ErrorLog, Rejection},
     throttle::Throttle,
 };
@@ -30,7 +30,7 @@ pub(crate) struct Context {
     /// The memory of requests that are being read or served.
     pub(crate) requests: MemoryPool,
     /// The memory of records that are read for fetches and not yet written to the socket.
-    pub(crate) responses: ByteBudget,
+    pub(crate) responses: RecordPool,
     /// Held while a client's regular expression runs.
     pub(crate) matching: Arc<tokio::sync::Mutex<()>>,
     /// At a gateway, the tunnels to the brokers.

@@ -7,10 +7,10 @@ use std::{io, time::Duration};
 
 use bytes::{BufMut, Bytes};
 use mainstem_broker_kafka::charge_work;
-use mainstem_env::{Env, Timer};
+use mainstem_env::{Env, MemoryKind, MemoryLease, Timer};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-use crate::memory::{ConnectionMemory, MemoryPool, RequestMemory};
+use crate::memory::{ConnectionMemory, MemoryPool, OWN_BYTES, RequestMemory};
 
 /// Bytes of the length before each frame.
 pub(crate) const LENGTH_BYTES: usize = 4;
@@ -19,13 +19,17 @@ const FRAME_BYTES_MIN: usize = 8;
 /// The size of a read before the next frame's length is known. Smaller requests arrive together
 /// with their length in one system call, often several at a time.
 const AHEAD_BYTES: usize = 4096;
-/// The first allocation for a frame, made before any of the frame's bytes is seen.
-const STEP_BYTES: usize = 64 << 10;
+/// The first allocation for a frame, made before any of the frame's bytes is seen. A connection
+/// has that much of its own, so a mere claim takes no shared memory.
+const STEP_BYTES: usize = OWN_BYTES;
 /// Each further allocation is at most this many times the bytes that have arrived.
 const STEP_FACTOR: usize = 3;
 /// The most bytes of the previous frame that count as having arrived. So a producer's requests of 1
 /// MiB are read into one allocation, instead of being moved twice as they grow.
 const EARNED_BYTES_MAX: usize = 384 << 10;
+/// The earned bytes are also at most one part in this many of the pool, so that a few claims cannot
+/// fill a small pool.
+const EARNED_POOL_DIVISOR: usize = 64;
 /// The longest pause within a frame, whose memory is held meanwhile.
 const STALL_MAX: Duration = Duration::from_secs(30);
 
@@ -83,8 +87,13 @@ pub(crate) struct FrameReader<R> {
     ahead: Box<[u8; AHEAD_BYTES]>,
     start: usize,
     end: usize,
-    /// See [`EARNED_BYTES_MAX`].
+    /// See [`EARNED_BYTES_MAX`]. The value is 0 until the first request after the login.
     earned: usize,
+    earned_max: usize,
+    /// The memory of the last frame of a first login, held until the next frame is asked for.
+    login: MemoryLease,
+    /// The same for a re-authentication.
+    renewal: Option<RequestMemory>,
 }
 
 // === impl FrameReader ===
@@ -93,6 +102,8 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     /// Creates a reader that takes the memory of frames from `pool`.
     pub(crate) fn new(env: Env, stream: R, limits: FrameLimits, pool: &MemoryPool) -> Self {
         Self {
+            login: env.memory().share(MemoryKind::Login).lease(),
+            renewal: None,
             env,
             stream,
             timer: Timer::default(),
@@ -102,23 +113,25 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             start: 0,
             end: 0,
             earned: 0,
+            earned_max: (pool.bytes_max() / EARNED_POOL_DIVISOR).clamp(1, EARNED_BYTES_MAX),
         }
     }
 
     /// Returns an empty memory reservation.
     pub(crate) fn empty_memory(&self) -> RequestMemory {
-        self.memory.request()
+        self.memory.request(0)
     }
 
     /// Reads the next frame. Not cancel-safe within a frame: after a cancelled call the connection
     /// must be closed.
     pub(crate) async fn next(&mut self) -> Result<Frame, FrameError> {
+        self.release_login_frame();
         let claimed = self.length().await?;
         let length = usize::try_from(claimed)
             .ok()
             .filter(|length| (FRAME_BYTES_MIN..=self.limits.frame_bytes_max).contains(length))
             .ok_or(FrameError::Length(claimed))?;
-        let mut memory = self.memory.request();
+        let mut memory = self.memory.request(length);
         let mut body: Vec<u8> = Vec::new();
         while body.len() < length {
             if body.len() == body.capacity() {
@@ -130,16 +143,18 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             let room = body.capacity().min(length) - body.len();
             self.fill(&mut body, room).await?;
         }
-        self.earned = length.min(EARNED_BYTES_MAX);
+        self.earned = length.min(self.earned_max);
         Ok(Frame {
             bytes: Bytes::from(body),
             memory,
         })
     }
 
-    /// Reads the next frame of a login: a request, or a raw SASL token, which may be empty. Takes
-    /// no memory from the pool, so that unauthenticated clients cannot hold up authenticated ones.
+    /// Reads the next frame of a login: a request, or a raw SASL token, which may be empty. A first
+    /// login takes no memory from the pool, so that unauthenticated clients cannot hold up
+    /// authenticated ones.
     pub(crate) async fn next_of_login(&mut self, bytes_max: usize) -> Result<Bytes, FrameError> {
+        self.release_login_frame();
         let claimed = self.length().await?;
         let length = usize::try_from(claimed)
             .ok()
@@ -148,12 +163,38 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         let mut body: Vec<u8> = Vec::new();
         while body.len() < length {
             if body.len() == body.capacity() {
-                body.reserve_exact(body.len().max(AHEAD_BYTES).min(length - body.len()));
+                // The rest is asked for only when the first step has arrived.
+                let capacity = if body.is_empty() {
+                    length.min(STEP_BYTES)
+                } else {
+                    length
+                };
+                self.reserve_login_frame(capacity).await;
+                body.reserve_exact(capacity - body.len());
             }
             let room = body.capacity().min(length) - body.len();
             self.fill(&mut body, room).await?;
         }
         Ok(Bytes::from(body))
+    }
+
+    /// Replaces the memory of the login's frame by `bytes`. The first step never waits.
+    async fn reserve_login_frame(&mut self, bytes: usize) {
+        self.release_login_frame();
+        if self.earned > 0 {
+            let memory = self.renewal.insert(self.memory.request(bytes));
+            memory.grow(bytes).await;
+        } else if bytes <= STEP_BYTES {
+            self.login.set(bytes);
+        } else {
+            let granted = self.login.share().take(bytes);
+            self.login = granted.await;
+        }
+    }
+
+    fn release_login_frame(&mut self) {
+        self.login.set(0);
+        self.renewal = None;
     }
 
     /// Returns when the client has closed the connection with no further request. Cancel-safe.
@@ -239,10 +280,10 @@ fn step_bytes(missing: usize, arrived: usize) -> usize {
 mod tests {
     use std::sync::Arc;
 
+    use mainstem_env::Memory;
     use tokio::io::AsyncWriteExt;
 
     use super::*;
-    use crate::memory::RESERVE_BYTES;
 
     const LIMITS: FrameLimits = FrameLimits {
         frame_bytes_max: 100 << 20,
@@ -250,7 +291,12 @@ mod tests {
     };
 
     fn reader<R: AsyncRead + Unpin>(stream: R, bytes_max: usize) -> FrameReader<R> {
-        FrameReader::new(Env::real(), stream, LIMITS, &MemoryPool::new(bytes_max))
+        FrameReader::new(
+            Env::real(),
+            stream,
+            LIMITS,
+            &MemoryPool::new(&Env::real(), bytes_max),
+        )
     }
 
     fn framed(body: &[u8]) -> Vec<u8> {
@@ -310,9 +356,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_claimed_length_takes_no_more_than_a_step() {
-        // The first step of a new connection fits its reserve.
-        for (before, step) in [(8, 0), (900_000, STEP_FACTOR * EARNED_BYTES_MAX)] {
-            let pool = MemoryPool::new(256 << 20);
+        for (before, step) in [(8, STEP_BYTES), (900_000, STEP_FACTOR * EARNED_BYTES_MAX)] {
+            let env = Env::real().with_memory(Memory::new(2 << 30));
+            let pool = MemoryPool::new(&env, 256 << 20);
             let (mut client, server) = tokio::io::duplex(1 << 20);
             let mut frames = FrameReader::new(Env::real(), server, LIMITS, &pool);
             client
@@ -333,15 +379,15 @@ mod tests {
                 _ = &mut next => panic!("the frame is not there"),
                 () = tokio::task::yield_now() => {}
             }
-            assert_eq!(pool.in_use(), step);
+            assert!((step..step + step / 8).contains(&env.memory().used()));
             drop(next);
-            assert_eq!(pool.in_use(), 0);
+            assert_eq!(env.memory().used(), 0);
         }
     }
 
     #[tokio::test]
     async fn frames_that_wait_for_each_other_still_come_through() {
-        let pool = MemoryPool::new(300_000);
+        let pool = MemoryPool::new(&Env::real(), 300_000);
         let body = vec![7; 250_000];
         let bytes = framed(&body);
         // Each takes a part of the budget; together they need more than there is.
@@ -354,7 +400,7 @@ mod tests {
         }
         let mut held = Vec::new();
         for _ in 0..3 {
-            let mut memory = pool.connection().request();
+            let mut memory = pool.connection().request(90_000);
             memory.grow(90_000).await;
             held.push(memory);
         }
@@ -365,15 +411,17 @@ mod tests {
 
     #[tokio::test]
     async fn frames_of_a_login_are_bounded_and_need_no_memory_of_the_pool() {
-        let pool = MemoryPool::new(100);
-        let (mut all, mut overdraft) = (pool.connection().request(), pool.connection().request());
-        all.grow(RESERVE_BYTES + 1).await;
-        overdraft.grow(RESERVE_BYTES + 1).await;
+        let env = Env::real().with_memory(Memory::new(1 << 20));
+        let pool = MemoryPool::new(&env, 100);
+        let mut overdraft = pool.connection().request(1 << 20);
+        overdraft.grow(1 << 20).await;
+        let logins = env.memory().share(MemoryKind::Login);
         let bodies = [vec![], vec![1], vec![7; 10_000], vec![7; 10_001]];
         let bytes: Vec<u8> = bodies.iter().flat_map(|body| framed(body)).collect();
-        let mut frames = FrameReader::new(Env::real(), &bytes[..], LIMITS, &pool);
+        let mut frames = FrameReader::new(env, &bytes[..], LIMITS, &pool);
         for body in &bodies[..3] {
             assert_eq!(frames.next_of_login(10_000).await.expect("frame"), body[..]);
+            assert_eq!(logins.used(), body.len());
         }
         let error = frames.next_of_login(10_000).await.err();
         assert!(matches!(error, Some(FrameError::LoginLength(10_001))));
@@ -398,7 +446,7 @@ mod tests {
 
     #[tokio::test]
     async fn silence_between_frames_and_within_them_has_its_end() {
-        let pool = MemoryPool::new(1 << 20);
+        let pool = MemoryPool::new(&Env::real(), 1 << 20);
         let bytes = framed(&[1; 20]);
         for sent in [0, 2, 4, 23, 24] {
             let (mut client, server) = tokio::io::duplex(1 << 10);

@@ -13,8 +13,8 @@
 //! - A response leaves only after the responses to all earlier requests of the connection.
 //! - Data that outlives a request never keeps the frame alive.
 //! - Nothing waits by polling: long polls sleep on the partitions' own wake-ups.
-//! - Before the login, only ApiVersions and SASL are decoded, and no shared memory is used.
-//! - A connection yields after a bounded amount of work, and small requests wait for no shared
+//! - Before the login, only ApiVersions and SASL are decoded, in the node's memory for logins.
+//! - A connection yields after a bounded amount of work, and a heartbeat waits for no shared
 //!   memory.
 //! - Only APIs and versions that work are advertised.
 //!
@@ -36,6 +36,7 @@ mod header;
 mod memory;
 mod metrics;
 mod produce;
+mod record_memory;
 mod rejections;
 mod share;
 mod throttle;
@@ -47,10 +48,11 @@ use bytes::Bytes;
 use mainstem_broker_kafka::KafkaBroker;
 use mainstem_config::Config;
 use mainstem_env::Env;
-use mainstem_net::{ByteBudget, Handler};
+use mainstem_net::Handler;
 
 use crate::{
     context::Context, fetch::session::FetchSessions, memory::MemoryPool, metrics::Metrics,
+    record_memory::RecordPool,
 };
 
 pub use crate::wire::DecodeError;
@@ -87,9 +89,9 @@ impl KafkaServer {
                 kafka.fetch_sessions_max,
                 metrics.fetch_sessions.clone(),
             ),
-            requests: MemoryPool::new(kafka.inflight_bytes_max),
+            requests: MemoryPool::new(&env, kafka.inflight_bytes_max),
             matching: Arc::default(),
-            responses: ByteBudget::new(kafka.inflight_bytes_max),
+            responses: RecordPool::new(&env, kafka.inflight_bytes_max),
             tunnels: broker.tunnels(),
             env,
             broker,

@@ -1,75 +1,132 @@
-//! The memory of requests. No connection can take all of the node's request memory, and small
-//! requests need no shared memory.
+//! The memory of requests, which is the node's share [`MemoryKind::Request`].
+//!
+//! A request grows as the frame arrives, and so waits for memory while holding some, which the
+//! share's own queue forbids. This module therefore divides the share, and only charges the share
+//! with the result. A request takes the first of these that it can get:
+//!
+//! 1. Its connection's own [`OWN_BYTES`], so that a heartbeat never waits for another client.
+//! 2. The pool, which is most of the share.
+//! 3. The reserve, which large and pipelined requests cannot use up.
+//! 4. The overdraft, which carries one request of any size.
 
 use std::sync::Arc;
 
+use mainstem_env::{Env, MemoryKind, MemoryLease, MemoryShare};
 use mainstem_net::{ByteBudget, ByteLease};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// The bytes that each connection may hold outside the node's budgets, once for requests and once
-/// for fetched records. So heartbeats and small batches pass however much other clients hold.
-pub(crate) const RESERVE_BYTES: usize = 64 << 10;
+/// The bytes that one request of each connection may hold without asking for shared memory. Like the
+/// connection's read buffer of the same size, these bytes are a fixed cost of a connection.
+pub(crate) const OWN_BYTES: usize = 4 << 10;
+/// The largest request that may use the reserve, and the least size of the reserve.
+const SMALL_BYTES_MAX: usize = 64 << 10;
+/// The reserve is one part in this many of the share.
+const RESERVE_DIVISOR: usize = 8;
+/// A request takes one part in this many, and [`SPARE_BYTES`], more than it needs. That usually pays
+/// for decoding, so that a complete frame does not queue again behind frames that have not begun.
+const SPARE_DIVISOR: usize = 16;
+const SPARE_BYTES: usize = 512;
 
-/// The pool of request memory, shared by all connections of a node.
+/// The request memory that all connections of a node share.
 #[derive(Clone)]
 pub(crate) struct MemoryPool {
-    budget: ByteBudget,
-    /// The half of the budget that fetches may hold while they wait for records.
-    parked: ByteBudget,
-    /// The holder of this permit may exceed the budget. Without the permit, connections that each
-    /// hold part of a frame could deadlock. With the permit, one connection always proceeds. The
-    /// node uses at most the budget, one frame and the reserves.
+    share: MemoryShare,
+    pool: Portion,
+    reserve: Portion,
+    /// The holder of this permit may exceed the share. Without the permit, connections that each
+    /// hold part of a frame could deadlock. With the permit, one connection always proceeds.
     overdraft: Arc<Semaphore>,
 }
 
-/// One connection's access to the pool, with the connection's reserve.
+/// The pool or the reserve.
 #[derive(Clone)]
-pub(crate) struct ConnectionMemory(Arc<(MemoryPool, ByteBudget)>);
+struct Portion {
+    budget: ByteBudget,
+    /// The half of the budget that fetches may hold while they wait for records.
+    parked: ByteBudget,
+}
+
+/// One connection's access to the pool, with the permit for the connection's [`OWN_BYTES`].
+#[derive(Clone)]
+pub(crate) struct ConnectionMemory(Arc<(MemoryPool, Arc<Semaphore>)>);
 
 /// The memory of one request, which is released on drop.
 pub(crate) struct RequestMemory {
     source: ConnectionMemory,
+    /// The length that the request's frame claims.
+    frame_bytes: usize,
     /// The total bytes requested.
     bytes: usize,
-    /// The part of `bytes` that comes from the pool.
+    /// The bytes that come from the pool, and those that come from the reserve.
     pooled_bytes: usize,
+    reserved_bytes: usize,
+    /// The share's record of the request. The field is dropped before the leases, so that the next
+    /// request is not charged on top of this one.
+    charge: MemoryLease,
     leases: Vec<ByteLease>,
+    own: Option<OwnedSemaphorePermit>,
     overdraft: Option<OwnedSemaphorePermit>,
 }
 
 // === impl MemoryPool ===
 
 impl MemoryPool {
-    /// Creates a pool of `bytes_max` for all requests that are being read or served.
-    pub(crate) fn new(bytes_max: usize) -> Self {
+    /// Divides the node's share for requests. The pool has at most `bytes_max`.
+    pub(crate) fn new(env: &Env, bytes_max: usize) -> Self {
+        let share = env.memory().share(MemoryKind::Request);
+        let reserve_bytes = share.bytes_max().min(bytes_max) / RESERVE_DIVISOR;
+        let reserve_bytes = reserve_bytes.max(SMALL_BYTES_MAX);
+        let pool_bytes = share.bytes_max().saturating_sub(reserve_bytes);
         Self {
-            budget: ByteBudget::new(bytes_max),
-            parked: ByteBudget::new(bytes_max / 2),
+            share,
+            pool: Portion::new(pool_bytes.min(bytes_max)),
+            reserve: Portion::new(reserve_bytes),
             overdraft: Arc::new(Semaphore::new(1)),
         }
     }
 
     /// Creates the memory of a new connection.
     pub(crate) fn connection(&self) -> ConnectionMemory {
-        ConnectionMemory(Arc::new((self.clone(), ByteBudget::new(RESERVE_BYTES))))
+        ConnectionMemory(Arc::new((self.clone(), Arc::new(Semaphore::new(1)))))
     }
 
-    #[cfg(test)]
-    pub(crate) fn in_use(&self) -> usize {
-        self.budget.in_use()
+    /// The size of the pool, without the reserve.
+    pub(crate) fn bytes_max(&self) -> usize {
+        self.pool.budget.bytes_max()
+    }
+}
+
+// === impl Portion ===
+
+impl Portion {
+    fn new(bytes_max: usize) -> Self {
+        Self {
+            budget: ByteBudget::new(bytes_max),
+            parked: ByteBudget::new(bytes_max / 2),
+        }
+    }
+
+    fn try_park(&self, bytes: usize) -> Option<ByteLease> {
+        let fits = bytes <= self.parked.bytes_max();
+        fits.then(|| self.parked.try_acquire(bytes))?
     }
 }
 
 // === impl ConnectionMemory ===
 
 impl ConnectionMemory {
-    /// Creates the memory of a new request, which starts empty.
-    pub(crate) fn request(&self) -> RequestMemory {
+    /// Creates the memory of a new request whose frame claims `frame_bytes`. The memory starts empty.
+    pub(crate) fn request(&self, frame_bytes: usize) -> RequestMemory {
+        let (shared, _) = &*self.0;
         RequestMemory {
             source: self.clone(),
+            frame_bytes,
             bytes: 0,
             pooled_bytes: 0,
+            reserved_bytes: 0,
+            charge: shared.share.lease(),
             leases: Vec::new(),
+            own: None,
             overdraft: None,
         }
     }
@@ -86,32 +143,58 @@ impl RequestMemory {
     /// Waits until the request may take `bytes` more.
     pub(crate) async fn grow(&mut self, bytes: usize) {
         self.bytes += bytes;
-        if self.overdraft.is_some() || bytes == 0 {
-            return;
+        if self.own.is_none() && self.bytes <= OWN_BYTES {
+            let (_, own) = &*self.source.0;
+            self.own = own.clone().try_acquire_owned().ok();
         }
-        let (pool, reserve) = &*self.source.0;
-        let is_small = self.bytes <= RESERVE_BYTES;
-        if is_small && let Some(lease) = reserve.try_acquire(bytes) {
-            self.leases.push(lease);
-            return;
+        let missing = self.missing_bytes();
+        if missing > 0 && self.overdraft.is_none() {
+            let wanted = missing + missing / SPARE_DIVISOR + SPARE_BYTES;
+            self.acquire(wanted).await;
         }
-        let lease = match pool.budget.try_acquire(bytes) {
-            Some(lease) => lease,
-            None => tokio::select! {
-                biased;
-                // A small request waits only for earlier requests of its own connection.
-                lease = reserve.acquire(bytes), if is_small => return self.leases.push(lease),
-                lease = pool.budget.acquire(bytes) => lease,
-                // The semaphore is never closed. If it were, continuing would be better than
-                // blocking.
-                permit = pool.overdraft.clone().acquire_owned() => {
-                    self.overdraft = permit.ok();
-                    return;
-                }
-            },
+        let shared_bytes = self.pooled_bytes + self.reserved_bytes;
+        self.charge.set(self.bytes.max(shared_bytes));
+    }
+
+    /// The requested bytes that neither the connection nor a lease covers.
+    fn missing_bytes(&self) -> usize {
+        let own_bytes = self.own.as_ref().map_or(0, |_| OWN_BYTES);
+        let covered = own_bytes + self.pooled_bytes + self.reserved_bytes;
+        self.bytes.saturating_sub(covered)
+    }
+
+    /// Takes `wanted` bytes from the source that has them first.
+    async fn acquire(&mut self, wanted: usize) {
+        let (shared, own) = &*self.source.0;
+        let pool = &shared.pool.budget;
+        let fits_pool = wanted <= pool.bytes_max();
+        let is_tiny = self.bytes <= OWN_BYTES;
+        let is_small = self.bytes.max(self.frame_bytes) <= SMALL_BYTES_MAX;
+        let held = &mut self.own;
+        // The semaphores are never closed. If one were, continuing would be better than blocking.
+        let as_first_request = async move {
+            if held.is_none() {
+                *held = own.clone().acquire_owned().await.ok();
+            }
+            if is_tiny {
+                return None;
+            }
+            Some(shared.reserve.budget.acquire(wanted).await)
         };
-        self.pooled_bytes += bytes;
-        self.leases.push(lease);
+        tokio::select! {
+            biased;
+            lease = pool.acquire(wanted), if fits_pool => {
+                self.pooled_bytes += wanted;
+                self.leases.push(lease);
+            }
+            lease = as_first_request, if is_tiny || is_small => {
+                self.reserved_bytes += lease.as_ref().map_or(0, |_| wanted);
+                self.leases.extend(lease);
+            }
+            permit = async { shared.overdraft.clone().acquire_owned().await } => {
+                self.overdraft = permit.ok();
+            }
+        }
     }
 
     /// Tries to count the request's memory as parked. Returns whether the request may wait for
@@ -120,13 +203,14 @@ impl RequestMemory {
         if self.overdraft.is_some() {
             return false;
         }
-        if self.pooled_bytes == 0 {
-            return true;
-        }
-        let (pool, _) = &*self.source.0;
-        let fits = self.pooled_bytes <= pool.parked.bytes_max();
-        let lease = pool.parked.try_acquire(self.pooled_bytes).filter(|_| fits);
-        lease.map(|lease| self.leases.push(lease)).is_some()
+        let (shared, _) = &*self.source.0;
+        let held = [
+            (&shared.pool, self.pooled_bytes),
+            (&shared.reserve, self.reserved_bytes),
+        ];
+        let held = held.into_iter().filter(|(_, bytes)| *bytes > 0);
+        let parked: Option<Vec<_>> = held.map(|(from, bytes)| from.try_park(bytes)).collect();
+        parked.map(|leases| self.leases.extend(leases)).is_some()
     }
 }
 
@@ -137,40 +221,63 @@ mod tests {
         task::{Context, Waker},
     };
 
+    use mainstem_env::Memory;
+
     use super::*;
 
-    const POOL_BYTES: usize = 1 << 20;
+    const SHARE_BYTES: usize = 1 << 20;
 
-    /// `None` if it would have to wait.
+    fn pool() -> MemoryPool {
+        let env = Env::real().with_memory(Memory::new(8 * SHARE_BYTES));
+        MemoryPool::new(&env, usize::MAX)
+    }
+
+    /// Returns `None` if the request would have to wait.
     fn take(connection: &ConnectionMemory, bytes: usize) -> Option<RequestMemory> {
-        let mut memory = connection.request();
+        let mut memory = connection.request(bytes);
         let polled = pin!(memory.grow(bytes)).poll(&mut Context::from_waker(Waker::noop()));
         polled.is_ready().then_some(memory)
     }
 
     #[test]
     fn small_requests_pass_while_another_connection_holds_the_pool_and_the_overdraft() {
-        let pool = MemoryPool::new(POOL_BYTES);
+        let pool = pool();
         let (greedy, modest) = (pool.connection(), pool.connection());
-        let held = [take(&greedy, POOL_BYTES), take(&greedy, POOL_BYTES)];
-        assert!(held.iter().all(Option::is_some));
-        assert!(take(&modest, RESERVE_BYTES + 1).is_none());
-        let first = take(&modest, RESERVE_BYTES).expect("its reserve");
-        assert!(take(&modest, 1).is_none());
+        let held = Vec::from_iter(std::iter::from_fn(|| take(&greedy, 20_000)));
+        assert!(held.iter().any(|request| request.overdraft.is_some()));
+        assert!(take(&modest, SMALL_BYTES_MAX + 1).is_none());
+        let first = take(&modest, SMALL_BYTES_MAX).expect("the reserve");
+        assert!(take(&modest, 20_000).is_none());
         drop(first);
-        assert!(take(&modest, 1).is_some());
+        assert!(take(&modest, 20_000).is_some());
+    }
+
+    #[test]
+    fn many_connections_stay_within_the_share_and_heartbeats_still_pass() {
+        let pool = pool();
+        let mut held = Vec::new();
+        for bytes in [50_000, OWN_BYTES + 1] {
+            held.extend((0..1000).filter_map(|_| take(&pool.connection(), bytes)));
+        }
+        assert!(pool.share.is_pressed());
+        assert!(pool.share.used() <= SHARE_BYTES + 50_000);
+        assert!(take(&pool.connection(), OWN_BYTES).is_some());
+        drop(held);
+        assert_eq!(pool.share.used(), 0);
+        assert!(take(&pool.connection(), 100 * SHARE_BYTES).is_some());
     }
 
     #[test]
     fn parked_requests_hold_at_most_half_of_the_pool_and_never_the_overdraft() {
-        let pool = MemoryPool::new(POOL_BYTES);
+        let pool = pool();
+        let third = pool.bytes_max() / 3;
         let take = |bytes| take(&pool.connection(), bytes).expect("memory");
-        assert!(!take(POOL_BYTES / 2 + 1).try_park());
-        let (mut first, mut second) = (take(POOL_BYTES / 2), take(POOL_BYTES / 2));
+        assert!(!take(pool.bytes_max() / 2 + 1).try_park());
+        let (mut first, mut second) = (take(third), take(third));
         assert!(first.try_park());
         assert!(!second.try_park());
-        assert!(!take(POOL_BYTES / 2).try_park());
-        assert!(take(RESERVE_BYTES).try_park());
+        assert!(!take(third).try_park());
+        assert!(take(OWN_BYTES).try_park());
         drop(first);
         assert!(second.try_park());
     }

@@ -9,9 +9,9 @@
 //!                                       └──────── re-authentication (KIP-368) ─────┘
 //! ```
 //!
-//! Any other request closes the connection before its body is decoded. Frames are small, and take
-//! nothing from the request memory that logged-in clients share. Each response is written before
-//! the next frame is read, so a login holds one frame and one response at most.
+//! Any other request closes the connection before its body is decoded. Frames are small, and those
+//! of a first login take nothing from the request memory that logged-in clients share. Each response
+//! is written before the next frame is read, so a login holds one frame and one response at most.
 
 use std::time::Duration;
 

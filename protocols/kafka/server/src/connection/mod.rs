@@ -34,7 +34,7 @@ use mainstem_broker_kafka::{
 };
 use mainstem_config::SaslMechanism;
 use mainstem_env::BoxFuture;
-use mainstem_net::{ByteLease, Connection, PendingLogin};
+use mainstem_net::{Connection, PendingLogin};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     sync::mpsc,
@@ -55,6 +55,7 @@ use crate::{
     handlers,
     header::{Header, Prefix},
     memory::RequestMemory,
+    record_memory::RecordMemory,
     rejections::{self, ErrorLog},
     throttle::Throttle,
     wire::DecodeError,
@@ -64,6 +65,9 @@ use crate::{
 const RESPONSES_WAITING_MAX: usize = 128;
 /// The most bytes of a client id that a connection keeps.
 const CLIENT_ID_BYTES_MAX: usize = 1024;
+/// The pause after a fetch that found no records and had no memory to wait for any. The client would
+/// otherwise fetch in a tight loop.
+const UNPARKED_PAUSE: Duration = Duration::from_millis(100);
 
 /// The final result of a request.
 #[derive(Debug)]
@@ -85,8 +89,9 @@ pub(crate) enum Answer {
 /// The return value of a handler.
 pub(crate) struct Served {
     pub(crate) answer: Answer,
-    /// The memory of the response, held until the response is written.
-    pub(crate) lease: Option<ByteLease>,
+    /// The memory of the response's records, held until the response is written. `None` without
+    /// records.
+    pub(crate) lease: Option<RecordMemory>,
 }
 
 /// The reason why a connection reads no further request.
@@ -402,9 +407,16 @@ impl<R: AsyncRead + Unpin> RequestReader<'_, R> {
                 Box::pin(handlers::serve(&call, correlation, body)).await?
             }
         };
+        let has_records = served.lease.is_some();
         shared.in_flight.add(memory.bytes());
         place.send(QueuedResponse::new(request, served, memory));
-        let pause = call.throttle.time();
+        let mut pause = call.throttle.time();
+        if has_records {
+            // The next request of a consumer that does not read must hold no request memory.
+            shared.in_flight.idle().await;
+        } else if is_fetch(key) && !call.may_park {
+            pause = pause.max(UNPARKED_PAUSE);
+        }
         self.client.has_fetched |= is_fetch(key);
         Ok(pause)
     }

@@ -3,14 +3,13 @@
 use std::time::Duration;
 
 use mainstem_env::{BoxFuture, Timer};
-use mainstem_net::ByteLease;
 use tokio::{
     io::{AsyncWrite, AsyncWriteExt},
     sync::mpsc,
 };
 
 use super::{Answer, ConnectionState, End, Outcome, QueuedResponse};
-use crate::{chain::Chain, frame::FrameError, memory::RequestMemory};
+use crate::{chain::Chain, frame::FrameError, memory::RequestMemory, record_memory::RecordMemory};
 
 /// Responses are gathered up to this size before they are written.
 const GATHER_BYTES_MAX: usize = 256 << 10;
@@ -68,7 +67,7 @@ pub(super) async fn write_responses<W: AsyncWrite + Unpin>(
 struct Gathered {
     chain: Chain,
     timer: Timer,
-    held: Vec<(RequestMemory, Option<ByteLease>)>,
+    held: Vec<(RequestMemory, Option<RecordMemory>)>,
 }
 
 impl Gathered {

@@ -31,8 +31,8 @@ use crate::{
     api,
     connection::{End, Served},
     context::Call,
-    handlers::share::{RecordMemory, read, respond},
-    memory::RESERVE_BYTES,
+    handlers::share::{read, respond},
+    record_memory::RecordMemory,
     share::{RENEWALS_FROM, decode_response, encode_fetch},
 };
 
@@ -93,7 +93,7 @@ pub(crate) fn serve<'a>(job: &'a Job<'a>, body: Bytes) -> BoxFuture<'a, Result<S
     Box::pin(async move {
         let call = job.call;
         let request = read(job.call, &body)?;
-        let mut memory = RecordMemory::default();
+        let mut memory = call.context.responses.response();
         let result = {
             let work = pin!(relay(job, &request, &mut memory));
             call.throttle.timed(&job.context.env, work).await
@@ -346,11 +346,14 @@ impl Relay<'_> {
         (limits.wait_ms, limits.bytes_min) = (0, 0);
         limits.bytes_max = limits.bytes_max.min(BYTES_MAX);
         let call = self.job.call;
-        if !self
-            .memory
-            .resize(call, limits.bytes_max.unsigned_abs() as usize)
-        {
-            limits.bytes_max = RESERVE_BYTES as i32;
+        if limits.records_max > 0 && limits.bytes_max > 0 {
+            let bytes = limits.bytes_max.unsigned_abs() as usize;
+            let pool = &call.context.responses;
+            match pool.reserve(self.memory, bytes, call.drain).await {
+                // The leaders still get the acknowledgements.
+                0 => limits.records_max = 0,
+                granted => limits.bytes_max = granted as i32,
+            }
         }
         let wanted: BTreeSet<_> = self.wanted.iter().copied().collect();
         let mut is_full = false;
@@ -369,7 +372,7 @@ impl Relay<'_> {
                 return Ok(true);
             }
         }
-        self.memory.resize(call, 0);
+        self.memory.release();
         self.drop_failed();
         // If other leaders remain, the client's session continues, because it may hold records of
         // those leaders.

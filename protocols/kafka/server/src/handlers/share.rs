@@ -7,23 +7,18 @@ use mainstem_broker_kafka::{
     ErrorCode, ShareCall, ShareLimits, ShareOutcome, ShareRequest, ShareResponse, ShareSession,
     TopicRef, security::Rate,
 };
-use mainstem_net::ByteLease;
 use tokio_util::sync::CancellationToken;
 
 use super::hints::Hints;
 use crate::{
     connection::{End, Served},
     context::Call,
-    memory::RESERVE_BYTES,
+    record_memory::{BATCH_BYTES, RecordMemory},
     share::{Envelope, decode_request},
 };
 
 /// The longest wait for records, as for Fetch.
 const WAIT_MS_MAX: i32 = 60_000;
-
-/// The memory of a response's records.
-#[derive(Default)]
-pub(crate) struct RecordMemory(Option<ByteLease>);
 
 /// Serves a ShareFetch or ShareAcknowledge. Cancelling `hurry` ends the wait for records.
 pub(crate) async fn handle(
@@ -33,8 +28,15 @@ pub(crate) async fn handle(
     body: Bytes,
 ) -> Result<Served, End> {
     let request = read(call, &body)?;
-    let mut memory = RecordMemory::default();
-    let mut reserve = |bytes| memory.resize(call, bytes);
+    let pool = &call.context.responses;
+    let mut memory = pool.response();
+    // The reads cannot wait for memory, so the fetch waits here. If memory is short after a wait for
+    // records, the response is empty, and the client's next fetch waits here again.
+    if let Some(limits) = request.limits().filter(|limits| limits.records_max > 0) {
+        let wanted = BATCH_BYTES.min(limits.bytes_max.unsigned_abs() as usize);
+        pool.reserve(&mut memory, wanted, call.drain).await;
+    }
+    let mut reserve = |bytes| pool.try_reserve(&mut memory, bytes);
     let share_call = ShareCall {
         caller: call.caller,
         connection: call.share,
@@ -89,7 +91,7 @@ pub(crate) async fn respond(
     correlation: i32,
     request: &ShareRequest,
     result: Result<ShareResponse, ErrorCode>,
-    memory: RecordMemory,
+    mut memory: RecordMemory,
 ) -> Served {
     let mut envelope = Envelope::default();
     match result {
@@ -99,6 +101,10 @@ pub(crate) async fn respond(
             envelope.error = Some(code);
         }
     }
+    let outcomes = envelope.response.partitions.values();
+    let bytes = outcomes.map(ShareOutcome::bytes).sum();
+    memory.settle(bytes);
+    let lease = memory.if_used();
     // As in Kafka, this error is delayed, because the client would retry at once.
     if let (Some(ErrorCode::ShareSessionLimitReached), Some(limits)) =
         (envelope.error, request.fetch)
@@ -118,9 +124,7 @@ pub(crate) async fn respond(
             || *outcome != ShareOutcome::default()
     });
     let mut hints = Hints::new(call.listener.clone());
-    let mut bytes = 0;
     for (id, outcome) in &envelope.response.partitions {
-        bytes += outcome.bytes();
         for code in outcome.error.into_iter().chain(outcome.acknowledge_error) {
             let code = call.code_for(&request.group, code);
             let leader = hints.leader(call.broker(), &TopicRef::Id(id.topic), id.index.0, code);
@@ -134,25 +138,7 @@ pub(crate) async fn respond(
     envelope.throttle_time_ms = call.throttle.time_ms();
     let chain = envelope.encode(call.api().key, call.version, correlation);
     Served {
-        lease: memory.0,
+        lease,
         ..Served::send(chain)
-    }
-}
-
-// === impl RecordMemory ===
-
-impl RecordMemory {
-    /// Reserves about `bytes` of the node's memory for records. Returns false, and keeps the
-    /// present lease, if that much is not available.
-    pub(crate) fn resize(&mut self, call: &Call<'_>, bytes: usize) -> bool {
-        if bytes <= RESERVE_BYTES {
-            self.0 = None;
-        } else if self.0.as_ref().is_none_or(|lease| lease.bytes() < bytes) {
-            let Some(lease) = call.context.responses.try_acquire(bytes) else {
-                return false;
-            };
-            self.0 = Some(lease);
-        }
-        true
     }
 }

@@ -10,7 +10,6 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use kafka_protocol::messages::{FetchRequest, TopicName};
 use mainstem_broker_kafka::{Checked, ErrorCode, Isolation, NamesTopic, op, security::Rate};
-use mainstem_net::ByteLease;
 use mainstem_record::{BATCH_HEADER_BYTES, BatchHeader};
 use uuid::Uuid;
 
@@ -22,6 +21,7 @@ use crate::{
         encode::{FetchResponse, PartitionResponse, TopicResponse},
         session::{SessionRequest, TopicKey, Wanted},
     },
+    record_memory::RecordMemory,
 };
 
 /// The first version that names topics by id.
@@ -43,7 +43,7 @@ struct ReadCheck<'a> {
 pub(crate) async fn handle(
     call: &Call<'_>,
     request: FetchRequest,
-) -> (FetchResponse, Option<ByteLease>) {
+) -> (FetchResponse, Option<RecordMemory>) {
     // A connection is muted after the response that exceeds the quota. Reconnecting must not escape
     // that pause.
     if !call.has_fetched && call.throttle.is_exceeded(Rate::ConsumedBytes) {

@@ -6,7 +6,6 @@ use futures_util::future::join_all;
 use mainstem_broker_kafka::{
     ErrorCode, FetchError, FetchSubscription, Isolation, Progress, charge_work,
 };
-use mainstem_net::ByteLease;
 use mainstem_record::Offset;
 use tokio::sync::Notify;
 
@@ -21,7 +20,7 @@ use crate::{
         kept::{Source, Sources},
         session::{Checkout, TopicKey},
     },
-    memory::RESERVE_BYTES,
+    record_memory::{BATCH_BYTES, RecordMemory},
 };
 
 /// Reading [`PARTITIONS_PER_CHARGE`] partitions counts as [`CHARGE_BYTES`] of work, in addition to
@@ -46,14 +45,23 @@ pub(super) struct Limits {
     pub(super) rack: Option<Arc<str>>,
 }
 
+/// The part of the wanted memory that a read has got.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Grant {
+    All,
+    Part,
+    /// The read returns only offsets, and no first batch.
+    Nothing,
+}
+
 /// The state of one fetch.
 pub(super) struct Poll<'a> {
     call: &'a Call<'a>,
     limits: Limits,
     readings: Vec<Reading>,
-    lease: Option<ByteLease>,
-    /// True if the last read got no lease, and so was limited to the connection's reserve.
-    is_short_of_memory: bool,
+    memory: RecordMemory,
+    /// The memory that the last read got.
+    grant: Grant,
     /// The lookups that the connection had kept. `None` if this fetch is to keep nothing.
     kept: Option<Sources>,
     /// One entry for each reading. Empty while the fetch waits.
@@ -97,8 +105,8 @@ impl<'a> Poll<'a> {
             call,
             limits,
             readings,
-            lease: None,
-            is_short_of_memory: false,
+            memory: call.context.responses.response(),
+            grant: Grant::All,
             kept,
             subscriptions,
         }
@@ -121,10 +129,12 @@ impl<'a> Poll<'a> {
             look = true;
             // A parked fetch must not withhold the node's record memory from fetches that can be
             // answered.
-            if self.lease.take().is_some() || self.is_short_of_memory {
+            if self.memory.bytes() > 0 || self.grant != Grant::All {
                 self.readings.iter_mut().for_each(Reading::discard);
                 self.kept = None;
             }
+            self.memory.release();
+            self.settle_memory();
             let metrics = &self.call.context.metrics;
             let _parked = metrics.park();
             tokio::select! {
@@ -268,9 +278,13 @@ impl<'a> Poll<'a> {
         if readings().any(|reading| reading.remote == RemoteRead::Late) {
             return true;
         }
+        // The client has waited for memory, and the next fetch queues again.
+        if self.grant == Grant::Nothing {
+            return true;
+        }
         // A read that was limited for lack of memory does not show that a partition's limit is
         // reached.
-        let count = if self.is_short_of_memory {
+        let count = if self.grant == Grant::Part {
             Reading::available
         } else {
             Reading::counted
@@ -287,12 +301,13 @@ impl<'a> Poll<'a> {
         for reading in &mut self.readings {
             reading.answer_if_caught_up(aborted_list);
         }
-        let bytes_max = self.lease_memory();
+        let bytes_max = self.reserve_memory().await;
         self.read_here(bytes_max, true).await;
         if self.read_remote(bytes_max).await {
             // The room that was reserved for failed remote reads goes to the partitions after them.
             self.read_here(bytes_max, false).await;
         }
+        self.settle_memory();
     }
 
     /// Reads the local records. If `keeps_room`, a partition that needs a remote read reserves room
@@ -304,7 +319,7 @@ impl<'a> Poll<'a> {
         let call = self.call;
         let aborted_list = self.limits.isolation == Isolation::ReadCommitted;
         let mut remaining = bytes_max;
-        let mut first = true;
+        let mut first = self.grant != Grant::Nothing;
         let mut concurrent = Vec::new();
         let mut reserved = 0;
         for (done, reading) in self.readings.iter_mut().enumerate() {
@@ -377,30 +392,46 @@ impl<'a> Poll<'a> {
         is_in_vain
     }
 
-    /// Leases memory for the estimated size of the read, and returns the bytes that may be read. If
-    /// slow readers hold the node's memory, other fetches continue in steps of the connection's
-    /// reserve.
-    fn lease_memory(&mut self) -> usize {
-        (self.lease, self.is_short_of_memory) = (None, false);
-        let unread = self.readings.iter().filter(|reading| !reading.is_caught_up);
-        let wanted = unread
-            .map(Reading::available)
-            .fold(0, usize::saturating_add)
-            .min(self.limits.bytes_max);
-        if wanted <= RESERVE_BYTES {
-            return self.limits.bytes_max;
+    /// Reserves memory for the estimated size of the read, and returns the bytes that may be read.
+    async fn reserve_memory(&mut self) -> usize {
+        let mut wanted = 0_usize;
+        let mut first_batch = 0;
+        for reading in self.readings.iter().filter(|reading| !reading.is_caught_up) {
+            let backlog = reading.backlog();
+            wanted = wanted.saturating_add(backlog.min(reading.partition_bytes_max()));
+            first_batch = first_batch.max(backlog.min(BATCH_BYTES));
         }
-        self.lease = self.call.context.responses.try_acquire(wanted);
-        self.is_short_of_memory = self.lease.is_none();
-        match self.lease {
-            Some(_) => self.limits.bytes_max,
-            None => RESERVE_BYTES,
+        let wanted = wanted.min(self.limits.bytes_max);
+        let needed = wanted.max(first_batch);
+        let pool = &self.call.context.responses;
+        let granted = pool
+            .reserve(&mut self.memory, needed, self.call.drain)
+            .await;
+        self.grant = if granted == 0 && needed > 0 {
+            Grant::Nothing
+        } else if granted < wanted {
+            Grant::Part
+        } else {
+            Grant::All
+        };
+        match self.grant {
+            Grant::All => self.limits.bytes_max,
+            Grant::Part | Grant::Nothing => granted,
         }
+    }
+
+    /// Charges the records that the readings hold.
+    fn settle_memory(&mut self) {
+        let held = self.readings.iter().map(|reading| reading.response.bytes());
+        self.memory.settle(held.sum());
     }
 
     pub(super) fn into_responses(
         self,
-    ) -> (Vec<(u64, TopicKey, PartitionResponse)>, Option<ByteLease>) {
+    ) -> (
+        Vec<(u64, TopicKey, PartitionResponse)>,
+        Option<RecordMemory>,
+    ) {
         let mut responses = Vec::with_capacity(self.readings.len());
         let readings = self.readings.into_iter().zip(self.subscriptions);
         let sources = readings.filter_map(|(reading, subscription)| {
@@ -417,6 +448,6 @@ impl<'a> Poll<'a> {
             Some(taken) => self.call.kept.put(taken, sources),
             None => sources.for_each(drop),
         }
-        (responses, self.lease)
+        (responses, self.memory.if_used())
     }
 }

@@ -108,15 +108,22 @@ impl Reading {
 
     /// Estimates the bytes that a read would return.
     pub(super) fn available(&self) -> usize {
+        match self.remote {
+            RemoteRead::Read => self.backlog(),
+            _ => self.backlog().min(self.partition_bytes_max()),
+        }
+    }
+
+    /// Like [`Reading::available`], but without the partition's limit, which a first batch may
+    /// exceed.
+    pub(super) fn backlog(&self) -> usize {
         let source = match (&self.source, self.remote) {
             (_, RemoteRead::Read) => return self.response.bytes(),
             (Ok(source), RemoteRead::No | RemoteRead::Wanted { .. }) => source,
             (Err(_), _) | (_, RemoteRead::Late | RemoteRead::Failed) => return 0,
         };
         let bytes = source.available_bytes(Offset(self.wanted.offset));
-        usize::try_from(bytes)
-            .unwrap_or(usize::MAX)
-            .min(self.partition_bytes_max())
+        usize::try_from(bytes).unwrap_or(usize::MAX)
     }
 
     /// An upper bound on the bytes that a read would return if all written records were readable.
