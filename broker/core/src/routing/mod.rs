@@ -15,6 +15,7 @@
 //! The messages between nodes are in [`wire`], and the handlers are in [`serve_reads`],
 //! [`serve_tails`] and [`serve_appends`].
 
+mod charged;
 mod evicted_qos2;
 mod forward;
 #[cfg(test)]

@@ -13,13 +13,18 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use mainstem_env::MemoryKind;
 use mainstem_log::{Chunk, LabelFilters, Read};
 use mainstem_metadata::{FeatureLevel, Image, SegmentState};
 use mainstem_peers::{CallError, Service};
 use mainstem_record::{BrokerId, Offset, PartitionId};
 
 use super::{
-    CALL_TIMEOUT, Reader, Routing, read_wire::Answer, serve_reads::READ_BYTES_MAX, wire::VERSION,
+    CALL_TIMEOUT, Reader, Routing,
+    charged::{charged, reserve_read},
+    read_wire::Answer,
+    serve_reads::READ_BYTES_MAX,
+    wire::VERSION,
 };
 use crate::{
     Isolation,
@@ -100,9 +105,18 @@ impl SelectRequest {
         }
         let view = reader.readable_view(self.read.from).await;
         let view = view.ok().flatten().ok_or_else(not_here)?;
-        let selecting = reader.select(view, &self.filters, self.read, self.isolation);
+        let env = &routing.node.env;
+        let memory = reserve_read(env, self.read.bytes_max);
+        let read = Read {
+            bytes_max: memory.bytes(),
+            ..self.read
+        };
+        let selecting = reader.select(view, &self.filters, read, self.isolation);
         match selecting.await {
-            Ok(chunk) => Ok(Answer::of_chunk(reader.ends(), chunk).encode()),
+            Ok(chunk) => {
+                let answer = Answer::of_chunk(reader.ends(), chunk);
+                Ok(charged(env, MemoryKind::Fetch, answer.encode()))
+            }
             Err(error) => Err(Code::ReadFailed.with(&error.to_string())),
         }
     }

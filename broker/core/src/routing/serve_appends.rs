@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use dashmap::DashMap;
-use mainstem_env::BoxFuture;
+use mainstem_env::{BoxFuture, MemoryKind};
 use mainstem_log::Ack;
 use mainstem_peers::{Handler, PeerIdentity, Rejection, Service};
 use mainstem_record::{BrokerId, PartitionId};
@@ -19,7 +19,7 @@ use tokio::sync::{Mutex, Notify, oneshot};
 use super::{
     AccessTicket, Appender, Enqueued, Outcome, Routing,
     sequence::{BatchSequencer, OutOfTurn},
-    wire::{ForwardedBatch, encode_outcomes},
+    wire::{ForwardedBatch, Item, encode_outcomes},
 };
 use crate::calls::{Code, Reply, malformed, stopping};
 
@@ -28,6 +28,9 @@ const PREDECESSOR_TIMEOUT: Duration = Duration::from_millis(500);
 /// The longest period of passes by which forwarding is timed. A PUBACK can then take four periods.
 /// If that reached 100 ms, a busy client that awaits each PUBACK would count as quiet forever.
 const PACED_PERIOD_MAX: Duration = Duration::from_millis(10);
+/// The memory of one append besides its records, which stay slices of the call's body: the decoded
+/// item, and an estimate for the ticket and the place in the log's queue.
+const APPEND_BYTES: usize = size_of::<Item>() + size_of::<Enqueued>() + 256;
 
 /// The batches of one sender for one partition.
 #[derive(Default)]
@@ -117,6 +120,10 @@ impl AppendService {
             // sender retries QoS 0 publishes too.
             return Err(Code::NotLeader.with("this node does not lead the partition"));
         }
+        // The call's body holds a part of this share already, so the rest is charged without a wait.
+        let memory = routing.node.env.memory();
+        let mut lease = memory.share(MemoryKind::Forwarded).lease();
+        lease.set(batch.items.len() * APPEND_BYTES);
         let is_deferrable = batch.items.iter().all(|item| item.ack == Ack::Deferrable);
         let pipeline = self.pipelines.entry((id, from)).or_default().clone();
         let urgent_before = pipeline.urgent_batches.load(Relaxed);

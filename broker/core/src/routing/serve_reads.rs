@@ -2,13 +2,16 @@
 
 use std::sync::{Arc, Weak};
 
+use mainstem_env::MemoryKind;
 use mainstem_log::{Partition, Read, ReadError};
 use mainstem_metadata::FeatureLevel;
 use mainstem_peers::{Rejection, Service};
 use mainstem_record::Offset;
 
 use super::{
-    Leader, Routing, is_missing_locally, open_transactions,
+    Leader, Routing,
+    charged::{charged, reserve_read},
+    is_missing_locally, open_transactions,
     read_wire::{Answer, ReadRequest},
     remote_read::shorter_damage,
     remote_select, serve_tails,
@@ -85,7 +88,11 @@ async fn reply(routing: Weak<Routing>, call: Incoming) -> Reply {
             )
             .await;
             match answer {
-                Ok(answer) => Ok(answer.encode()),
+                Ok(answer) => Ok(charged(
+                    &routing.node.env,
+                    MemoryKind::Fetch,
+                    answer.encode(),
+                )),
                 Err(error @ ReadError::Damaged { .. }) => {
                     Err(Code::Corrupt.with(&error.to_string()))
                 }
@@ -96,7 +103,7 @@ async fn reply(routing: Weak<Routing>, call: Incoming) -> Reply {
 }
 
 /// Reads the local replica for another node. With `reads_remotely`, locally missing records are read from
-/// other brokers or the store.
+/// other brokers or the store. The answer is smaller while this node is short of memory.
 pub(super) async fn read(
     routing: &Routing,
     partition: &Partition,
@@ -111,9 +118,10 @@ pub(super) async fn read(
         // transactions.
         ends.stable_end = ends.committed_end;
     }
+    let memory = reserve_read(&routing.node.env, bytes_max as usize);
     let read = Read {
         from: from.max(ends.log_start),
-        bytes_max: bytes_max as usize,
+        bytes_max: memory.bytes(),
         at_least_one_batch: true,
         end: isolation.end_of(&ends),
     };

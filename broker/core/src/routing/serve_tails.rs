@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use mainstem_env::{Timer, charge_work};
+use mainstem_env::{MemoryKind, Timer, charge_work};
 use mainstem_log::{Ends, Partition, ReadError, Subscription};
 use mainstem_peers::{PeerStream, StreamSender};
 use mainstem_record::{Offset, PartitionId};
@@ -19,6 +19,7 @@ use tokio::sync::Notify;
 
 use super::{
     Leader, Routing,
+    charged::charged,
     interest::{Selection, TailAnswer, TailFilter, TailMessage},
     read_wire::{Answer, TailResponse},
     serve_reads::{READ_BYTES_MAX, read},
@@ -206,7 +207,9 @@ impl TailServer {
     }
 
     async fn send(&self, partition: PartitionId, answer: TailAnswer) -> Option<()> {
-        self.sender.send(answer.encode(partition)).await.ok()
+        let env = &self.routing.node.env;
+        let message = charged(env, MemoryKind::Fetch, answer.encode(partition));
+        self.sender.send(message).await.ok()
     }
 
     /// Reports that this node cannot serve a partition.

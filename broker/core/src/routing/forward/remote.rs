@@ -12,7 +12,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::{MaybeDone, maybe_done};
-use mainstem_env::BoxFuture;
+use mainstem_env::{BoxFuture, MemoryKind};
 use mainstem_log::{Ack, AppendError};
 use mainstem_metadata::FeatureLevel;
 use mainstem_peers::{CallError, Service};
@@ -25,6 +25,7 @@ use super::{
 };
 use crate::routing::{
     Access, FORWARDED_CALLS_MAX, Leader,
+    charged::charged,
     sequence::BatchPosition,
     wire::{ITEMS_MAX, decode_outcomes, encode_batch},
 };
@@ -190,6 +191,9 @@ impl ForwardWorker {
         };
         let items = appends.iter().map(|waiting| &waiting.item);
         let body = encode_batch(self.forwarder.id, position, items);
+        // The copy counts as input, like the publishes. In the share for forwarded appends, it would
+        // keep this node from serving the leader that it waits for.
+        let body = charged(&self.routing.node.env, MemoryKind::Input, body);
         let peers = access.peers.clone();
         let response: BoxFuture<'static, Response> = Box::pin(async move {
             let _credit = credit;

@@ -106,9 +106,11 @@ impl Tail {
         self.state.lock().detached_since = None;
     }
 
-    /// Drops the oldest chunks until the rest fits, even if none is left.
-    pub(super) fn trim(&self, bytes_max: usize) {
-        self.state.lock().trim(bytes_max, 0);
+    /// Drops the oldest chunks until the rest fits, even if none is left. Returns the size of the rest.
+    pub(super) fn trim(&self, bytes_max: usize) -> usize {
+        let mut state = self.state.lock();
+        state.trim(bytes_max, 0);
+        state.bytes
     }
 
     /// Asks the leader for all records until the time `until`, for a reader without a subscription.

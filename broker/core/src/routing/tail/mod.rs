@@ -16,6 +16,7 @@ use std::{
     time::Duration,
 };
 
+use mainstem_env::{MemoryKind, MemoryShare};
 use mainstem_metadata::FeatureLevel;
 use mainstem_record::{BrokerId, PartitionId};
 use parking_lot::Mutex;
@@ -74,6 +75,15 @@ impl Tails {
             && image.feature_level >= FeatureLevel::V4
             && !tail.needs_all(routing.node.env.now())
             && self.interest.is_selective(&topic.name)
+    }
+
+    /// Returns the bytes that each tail may keep now. While the node's caches exceed their share, the
+    /// tails together keep half of that share.
+    fn tail_bytes_max(&self, routing: &Routing, caches: &MemoryShare) -> usize {
+        let at_gateway = routing.node.is_gateway().then_some(GATEWAY_TAILS_BYTES_MAX);
+        let pressed = (caches.excess() > 0).then(|| caches.bytes_max() / 2);
+        let total = at_gateway.into_iter().chain(pressed).min();
+        total.map_or(usize::MAX, |total| total / self.tails.lock().len().max(1))
     }
 
     /// Removes a tail without readers, and returns true if so. The check holds the lock under which
@@ -141,6 +151,7 @@ async fn run(routing: Arc<Routing>, tails: Arc<Tails>, tail: Arc<Tail>) {
         Some((open.leader, open.epoch, open.state))
     };
     let mut looked = routing.node.env.now();
+    let mut memory = routing.node.env.memory().share(MemoryKind::Cache).lease();
     let mut asked_under = leadership();
     let mut step = pin!(next_answer(&routing, &tails, &tail));
     loop {
@@ -176,10 +187,8 @@ async fn run(routing: Arc<Routing>, tails: Arc<Tails>, tail: Arc<Tail>) {
             asked_under = leadership();
             step.set(next_answer(&routing, &tails, &tail));
         }
-        if routing.node.is_gateway() {
-            let share = GATEWAY_TAILS_BYTES_MAX / tails.tails.lock().len().max(1);
-            tail.trim(share);
-        }
+        let bytes_max = tails.tail_bytes_max(&routing, memory.share());
+        memory.set(tail.trim(bytes_max));
         // The first reader may still wait for the leader's answer without holding the tail, so the
         // check waits for `IDLE`.
         if routing.node.env.now().saturating_sub(looked) >= IDLE {
