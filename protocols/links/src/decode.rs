@@ -31,6 +31,7 @@ pub(crate) struct Decoder<'a> {
     left: Range<Offset>,
     items: Vec<Item>,
     bytes: usize,
+    bytes_max: usize,
     /// The MQTT topic of the present record.
     mqtt_topic: String,
     /// Whether each record is a retained message, as in a topic of last values and in presence.
@@ -59,6 +60,7 @@ impl<'a> Decoder<'a> {
             left: from.offset..end,
             items: Vec::new(),
             bytes: 0,
+            bytes_max: DECODED_BYTES_MAX,
             mqtt_topic: String::new(),
         }
     }
@@ -66,6 +68,12 @@ impl<'a> Decoder<'a> {
     /// Also returns the MQTT messages that the link itself has stored, as [`Item::Retained`].
     pub(crate) fn with_inbound(mut self) -> Self {
         self.has_inbound = true;
+        self
+    }
+
+    /// Stops at `bytes_max` of records, if that is below the usual limit.
+    pub(crate) fn within(mut self, bytes_max: usize) -> Self {
+        self.bytes_max = self.bytes_max.min(bytes_max);
         self
     }
 
@@ -126,7 +134,7 @@ impl<'a> Decoder<'a> {
                     .push(Item::Record(source, record.timestamp.0, body));
             }
             self.left.start = record.offset.next();
-            if self.bytes >= DECODED_BYTES_MAX {
+            if self.bytes >= self.bytes_max {
                 self.left.end = self.left.start;
                 break;
             }

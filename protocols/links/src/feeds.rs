@@ -443,9 +443,10 @@ impl Feeds {
     async fn read(&self, image: &Image, Fetch { from, end, reader }: Fetch, link: &Running) {
         let id = from.partition;
         let offset = from.offset;
+        let bytes_max = link.outbox.read_bytes_max();
         let read = Read {
             from: offset,
-            bytes_max: READ_BYTES,
+            bytes_max: READ_BYTES.min(bytes_max),
             at_least_one_batch: true,
             end,
         };
@@ -461,11 +462,13 @@ impl Feeds {
             None => true,
         };
         let lost = |next: Offset, why| Some((vec![lose(image, from.clone(), next, why)], next));
+        // Other links may have filled the memory during the read.
+        let bytes_max = link.outbox.read_bytes_max();
         let decoded = match found {
             Ok(chunk) if chunk.next > offset && knows_routes => {
                 let decoder =
                     Decoder::new(&self.selection, image, from.clone(), chunk.next.min(end));
-                let (mut items, next) = decoder.decode(&chunk);
+                let (mut items, next) = decoder.within(bytes_max).decode(&chunk);
                 let record = image
                     .partition(id)
                     .filter(|record| record.is_thinned_from(offset));

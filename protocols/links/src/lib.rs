@@ -10,6 +10,7 @@
 //!   running.rs     one link: attempts and checkpoints       condition.rs  its state for operators
 //!   ownership.rs   whether this node may still act for it   loops.rs   what keeps links from copying in a circle
 //!   client.rs      the same clients, for `mainstem demo` and `mainstem bench`
+//!   memory.rs      each link's part of the node's memory
 //!
 //!   log ─► feeds.rs, decode.rs ─► outbox.rs ─► mqtt/ or kafka/ ─► remote
 //!                                  ▲ ▲ ▲ acknowledgements ◄────────────┘
@@ -37,6 +38,7 @@ mod failure;
 mod feeds;
 mod kafka;
 mod loops;
+mod memory;
 mod metrics;
 mod mqtt;
 mod outbox;

@@ -34,6 +34,7 @@ use super::{
 use crate::{
     failure::Failure,
     loops::Passed,
+    memory::{LinkMemory, STEP_BYTES_MIN},
     metrics::Skip,
     running::{RemotePosition, Running, Start},
 };
@@ -50,6 +51,8 @@ const ALL_FETCHES_BYTES_MAX: usize = 16 << 20;
 struct Consumer<'a> {
     link: &'a Running,
     cluster: Cluster,
+    /// The memory of the responses that are arriving, and of the one that is being copied.
+    memory: LinkMemory,
     /// The number of fetches sent to each leader. The count rotates the partitions, so that none
     /// starves.
     turns: BTreeMap<i32, usize>,
@@ -109,6 +112,17 @@ pub(super) async fn run(
     }
 }
 
+fn record_bytes(response: &FetchResponse) -> usize {
+    let partitions = response
+        .responses
+        .iter()
+        .flat_map(|topic| &topic.partitions);
+    partitions
+        .filter_map(|data| data.records.as_ref())
+        .map(Bytes::len)
+        .sum()
+}
+
 // === impl Consumer ===
 
 impl<'a> Consumer<'a> {
@@ -122,6 +136,7 @@ impl<'a> Consumer<'a> {
             has_ids: cluster.settle_fetch_version(),
             unverified: BTreeSet::new(),
             cluster,
+            memory: LinkMemory::new(&link.selection.node),
             turns: BTreeMap::new(),
             lags: BTreeMap::new(),
             measured: BTreeSet::new(),
@@ -238,8 +253,12 @@ impl<'a> Consumer<'a> {
             let (leader, response) = self.next_response().await?;
             // The lag is also reported before the copy, which may block the link.
             self.report_lag(leader, &response);
+            self.memory
+                .set(self.buffered_bytes() + record_bytes(&response));
             let has_advanced = self.take(leader, &response).await?;
             self.report_lag(leader, &response);
+            drop(response);
+            self.memory.set(self.buffered_bytes());
             if !has_advanced {
                 self.link.remote.env.sleep(IDLE_PAUSE).await;
             }
@@ -261,12 +280,18 @@ impl<'a> Consumer<'a> {
             if let Ok(response) = env.timeout(TRANSIT_LOOK, next).await {
                 return response;
             }
-            let connections = self.cluster.leaders.values();
-            let bytes: usize = connections.map(Connection::buffered_bytes).sum();
+            let bytes = self.buffered_bytes();
+            self.memory.set(bytes);
             if bytes > std::mem::replace(&mut known_bytes, bytes) {
                 self.link.note_inbound_bytes();
             }
         }
+    }
+
+    /// The bytes of the responses that are not complete.
+    fn buffered_bytes(&self) -> usize {
+        let connections = self.cluster.leaders.values();
+        connections.map(Connection::buffered_bytes).sum()
     }
 
     /// Compares the positions with the ends in `response`.
@@ -301,7 +326,8 @@ impl<'a> Consumer<'a> {
     }
 
     fn fetch(&mut self, leader: i32, wait_ms: i32) -> Result<(), Failure> {
-        let bytes = FETCH_BYTES_MAX.min(ALL_FETCHES_BYTES_MAX / self.cluster.leaders.len());
+        let all_bytes = ALL_FETCHES_BYTES_MAX.min(self.memory.room_to_request());
+        let bytes = (all_bytes / self.cluster.leaders.len()).clamp(STEP_BYTES_MIN, FETCH_BYTES_MAX);
         let bytes = self.link.pace.fetch_bytes(bytes) as i32;
         let mut topics = Vec::new();
         for (name, topic) in &self.cluster.topics {
@@ -501,6 +527,9 @@ impl Copier<'_> {
             Ok(records) => records,
             Err(error) => return Ok(Err(error)),
         };
+        // A decompressed batch may be far larger than the response, which is charged already.
+        let mut memory = LinkMemory::new(&self.link.selection.node);
+        memory.set(records.body_bytes().saturating_sub(batch.len()));
         charge_work(records.body_bytes()).await;
         for record in &records {
             let record = match record {

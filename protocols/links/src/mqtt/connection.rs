@@ -29,6 +29,7 @@ use super::{
 use crate::{
     condition::{TRANSIT_BYTES_MIN, Transit},
     failure::Failure,
+    memory::LinkMemory,
     ownership::Ownership,
     remote::{Io, slow_line_time},
     running::Running,
@@ -37,6 +38,8 @@ use crate::{
 
 /// Reading pauses while this many bytes of inbound messages wait to be stored.
 const ARRIVED_BYTES_MAX: usize = 8 << 20;
+/// The memory of an inbound message besides its content.
+const ARRIVAL_BYTES: usize = size_of::<Arrival>();
 /// Reading pauses while this many bytes of answers wait for a remote that does not read.
 const ANSWER_BYTES_MAX: usize = 256 << 10;
 /// The remote may be silent for this many halves of the keep alive, besides the oldest publish's [`slow_line_time`].
@@ -64,6 +67,8 @@ pub(super) struct Connection<'a> {
     receipts: mpsc::Receiver<Receipt>,
     /// The number and the bytes of the arrivals that have no receipt yet.
     storing: (usize, usize),
+    /// The memory of those arrivals, and of the bytes that are not decoded yet.
+    inbound_memory: LinkMemory,
     subscriptions: Subscriptions<'a>,
     /// The filters of `--in`, with the remote's prefix.
     filters: Vec<String>,
@@ -160,6 +165,7 @@ impl<'a> Connection<'a> {
             arrived,
             receipts,
             storing: (0, 0),
+            inbound_memory: LinkMemory::new(&link.selection.node),
             subscriptions: Subscriptions::new(link, &mut memory.subscribe_closes),
             filters: prefixed(&remote.spec.remote_prefix, &remote.spec.inbound),
             echoes: &mut memory.echoes,
@@ -198,7 +204,8 @@ impl<'a> Connection<'a> {
             let may_publish = self.is_set_up && !self.is_writing;
             let room = if may_publish { self.outbound.room() } else { 0 };
             alarm.set(link, self.due_at(may_publish), now);
-            may_read = self.may_read();
+            self.charge_inbound();
+            may_read = self.may_read() && !self.is_short_of_memory();
             self.frames.buffer.reserve(READ_BYTES);
             tokio::select! {
                 biased;
@@ -254,6 +261,17 @@ impl<'a> Connection<'a> {
 
     fn is_storage_full(&self) -> bool {
         self.storing.0 >= QUEUE_MAX || self.storing.1 >= ARRIVED_BYTES_MAX
+    }
+
+    fn charge_inbound(&mut self) {
+        let (count, bytes) = self.storing;
+        let arrived = bytes + count * ARRIVAL_BYTES;
+        self.inbound_memory.set(arrived + self.frames.buffer.len());
+    }
+
+    /// Whether reading pauses until the link has stored some of its own messages.
+    fn is_short_of_memory(&self) -> bool {
+        self.storing.0 > 0 && self.inbound_memory.room() < READ_BYTES
     }
 
     fn may_read(&self) -> bool {
@@ -382,7 +400,7 @@ impl<'a> Connection<'a> {
     /// alive.
     fn keep_alive(&mut self) -> Result<(), Failure> {
         // While this node does not read, the remote cannot be heard.
-        self.silent_ticks += u32::from(!self.is_storage_full());
+        self.silent_ticks += u32::from(!self.is_storage_full() && !self.is_short_of_memory());
         let oldest = self.outbound.flights.iter().next();
         let slow_ms = oldest.map_or(0, |flight| slow_line_time(flight.bytes).as_millis());
         let slow_ticks = slow_ms / (self.terms.keep_alive / 2).as_millis();

@@ -30,6 +30,7 @@ use crate::{
     LinkSpec,
     checkpoint::{Backlog, Sent},
     failure::Failure,
+    memory::{LinkMemory, STEP_BYTES_MIN},
     metrics::{Counters, Skip},
     pace::Rates,
     planted,
@@ -42,6 +43,9 @@ const OPEN_MAX: u64 = 65_536;
 const BYTES_MAX: usize = 16 << 20;
 /// Reading pauses while the queue has this many bytes of records that the transport has not taken.
 const READ_AHEAD_BYTES: usize = 512 << 10;
+/// Below this many bytes of unacknowledged records, reading goes on however full the node's memory is.
+/// So one small message that the remote throttles does not stop the other topics.
+const FEW_BYTES: usize = STEP_BYTES_MIN / 2;
 /// The bytes after which one call stops taking records.
 const TAKE_BYTES: usize = 1 << 20;
 /// The longest time for which the end of a retry holds up other records.
@@ -53,6 +57,8 @@ pub(crate) struct Outbox {
     rates: Rates,
     pub(crate) freshness: Freshness,
     queue: Mutex<Queue>,
+    /// The memory of the open records. Locked after `queue`.
+    memory: Mutex<LinkMemory>,
     filled: Notify,
     emptied: Notify,
     /// Wakes the task that sets records aside.
@@ -70,6 +76,7 @@ impl Outbox {
     ) -> Self {
         Self {
             freshness: Freshness::new(selection.clone(), spec),
+            memory: Mutex::new(LinkMemory::new(&selection.node)),
             selection,
             counters,
             rates: Rates::of(spec),
@@ -87,6 +94,7 @@ impl Outbox {
         let mut queue = self.queue.lock();
         let result = change(&mut queue);
         queue.advance(&self.counters);
+        self.memory.lock().set(queue.open_bytes);
         if !queue.parked.is_empty() || !queue.retries.is_empty() {
             self.set_aside_work.notify_one();
         }
@@ -99,6 +107,12 @@ impl Outbox {
         queue.open < OPEN_MAX
             && queue.open_bytes < BYTES_MAX
             && queue.untaken_bytes < READ_AHEAD_BYTES
+            && (queue.open_bytes < FEW_BYTES || self.memory.lock().room() >= STEP_BYTES_MIN)
+    }
+
+    /// The bytes of records that the node's memory allows for the next read.
+    pub(crate) fn read_bytes_max(&self) -> usize {
+        self.memory.lock().room().max(STEP_BYTES_MIN)
     }
 
     /// Waits until [`Outbox::has_room`].
@@ -389,6 +403,7 @@ impl Outbox {
                 queue.park(record, None);
             }
         });
+        self.emptied.notify_one();
     }
 
     /// The outcomes of retried records since the last call.
