@@ -33,7 +33,7 @@ pub use clock::{Clock, RealClock};
 pub use fs::{DirEntry, DirLock, File, FilePosition, Fs, OpenMode, RealFs, Space};
 pub use memfs::MemFs;
 pub use memory::{Memory, MemoryKind, MemoryLease, MemoryShare, MemoryWait};
-pub use net::{FileSender, Listener, Net, Pacer, RealNet, Stream};
+pub use net::{FileSender, Listener, Net, Pacer, RealNet, Stream, TcpControl};
 pub use random::{Random, RealRandom, SeededRandom};
 pub use scheduler::{Scheduler, SchedulerOptions};
 pub use seldom::Seldom;

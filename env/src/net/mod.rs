@@ -3,6 +3,7 @@
 mod pacer;
 mod pass_schedule;
 mod socket;
+mod tcp;
 
 use std::{
     io,
@@ -13,8 +14,8 @@ use std::{
 
 use tokio::io::{AsyncRead, AsyncWrite};
 
-pub use self::pacer::Pacer;
 use self::socket::Socket;
+pub use self::{pacer::Pacer, tcp::TcpControl};
 use crate::{BoxFuture, Env, FilePosition};
 
 /// The maximum number of connections that wait in the kernel to be accepted.
@@ -36,6 +37,11 @@ pub trait Stream: AsyncRead + AsyncWrite + Send + Sync + Unpin {
     /// until the runtime has noticed those bytes.
     fn has_unread(&self) -> bool {
         false
+    }
+
+    /// Returns the accepted TCP socket below this stream, if there is one.
+    fn tcp(&self) -> Option<TcpControl<'_>> {
+        None
     }
 }
 

@@ -13,7 +13,7 @@ use rustix::net::RecvFlags;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::{
-    FileSender, Stream,
+    FileSender, Stream, TcpControl,
     pacer::{Pacer, PacerRegistration, Readiness},
 };
 
@@ -164,6 +164,14 @@ impl Stream for Socket {
             SocketMode::Lost => return false,
         };
         unread.is_ok_and(|bytes| bytes > 0)
+    }
+
+    fn tcp(&self) -> Option<TcpControl<'_>> {
+        match &self.state {
+            SocketMode::Prompt(stream) => Some(TcpControl::new(stream)),
+            SocketMode::Paced(stream, _) => Some(TcpControl::new(stream)),
+            SocketMode::Lost => None,
+        }
     }
 }
 

@@ -8,7 +8,7 @@ use std::{
     task::{Context, Poll, ready},
 };
 
-use mainstem_env::Stream;
+use mainstem_env::{Stream, TcpControl};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::listening::ListenerShared;
@@ -76,6 +76,10 @@ impl Counted {
 impl Stream for Counted {
     fn has_unread(&self) -> bool {
         self.inner.has_unread()
+    }
+
+    fn tcp(&self) -> Option<TcpControl<'_>> {
+        self.inner.tcp()
     }
 }
 

@@ -7,7 +7,7 @@ use std::{
     task::{Context, Poll, Waker, ready},
 };
 
-use mainstem_env::Stream;
+use mainstem_env::{Stream, TcpControl};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
 use super::revocation::{Half, Registration};
@@ -15,15 +15,25 @@ use super::revocation::{Half, Registration};
 /// The size of one read from the socket while a client sends in bulk.
 const READ_AHEAD_BYTES: usize = 32 << 10;
 
+/// The smallest read of plain text for which the socket is read ahead. A caller that asks for less
+/// may be short of memory.
+const BULK_READ_BYTES_MIN: usize = 16 << 10;
+
 /// A provider's connection after its handshake.
 pub(super) trait Session: AsyncRead + AsyncWrite + Send + Sync + Unpin {
-    /// Returns [`Stream::has_unread`] of the socket.
-    fn has_unread(&self) -> bool;
+    fn socket(&self) -> &dyn Stream;
+
+    /// Sets whether reads may take more from the socket than the provider needs.
+    fn allow_read_ahead(&mut self, _is_allowed: bool) {}
 }
 
 impl Session for tokio_rustls::server::TlsStream<ReadAhead> {
-    fn has_unread(&self) -> bool {
-        self.get_ref().0.socket.has_unread()
+    fn socket(&self) -> &dyn Stream {
+        &*self.get_ref().0.socket
+    }
+
+    fn allow_read_ahead(&mut self, is_allowed: bool) {
+        self.get_mut().0.is_allowed = is_allowed;
     }
 }
 
@@ -39,6 +49,7 @@ pub(super) struct TlsStream<S: Session> {
 /// buffer, this wrapper reads more at once, into a buffer that exists only while it holds bytes.
 pub(super) struct ReadAhead {
     socket: Box<dyn Stream>,
+    is_allowed: bool,
     is_bulk: bool,
     buffer: Vec<u8>,
     /// The number of bytes of `buffer` that were passed to rustls.
@@ -83,7 +94,12 @@ impl<S: Session> TlsStream<S> {
 
 impl<S: Session> Stream for TlsStream<S> {
     fn has_unread(&self) -> bool {
-        self.session.as_ref().is_some_and(S::has_unread)
+        let socket = self.session.as_ref().map(S::socket);
+        socket.is_some_and(Stream::has_unread)
+    }
+
+    fn tcp(&self) -> Option<TcpControl<'_>> {
+        self.session.as_ref()?.socket().tcp()
     }
 }
 
@@ -93,6 +109,9 @@ impl<S: Session> AsyncRead for TlsStream<S> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        if let Some(session) = &mut self.session {
+            session.allow_read_ahead(buffer.remaining() >= BULK_READ_BYTES_MIN);
+        }
         match ready!(self.poll(Half::Read, context, |session, context| {
             session.poll_read(context, buffer)
         })) {
@@ -154,6 +173,7 @@ impl ReadAhead {
     pub(super) fn new(socket: Box<dyn Stream>) -> Self {
         Self {
             socket,
+            is_allowed: true,
             is_bulk: false,
             buffer: Vec::new(),
             taken: 0,
@@ -169,7 +189,7 @@ impl AsyncRead for ReadAhead {
     ) -> Poll<io::Result<()>> {
         let this = &mut *self;
         if this.buffer.is_empty() {
-            if !std::mem::take(&mut this.is_bulk) {
+            if !std::mem::take(&mut this.is_bulk) || !this.is_allowed {
                 ready!(Pin::new(&mut this.socket).poll_read(context, output))?;
                 this.is_bulk = output.remaining() == 0;
                 return Poll::Ready(Ok(()));

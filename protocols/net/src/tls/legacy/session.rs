@@ -127,8 +127,8 @@ impl Session {
 }
 
 impl crate::tls::stream::Session for Session {
-    fn has_unread(&self) -> bool {
-        self.stream.get_ref().socket.has_unread()
+    fn socket(&self) -> &dyn Stream {
+        &*self.stream.get_ref().socket
     }
 }
 
