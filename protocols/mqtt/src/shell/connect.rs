@@ -23,7 +23,7 @@ use mainstem_broker::{
     Arrival, Caller, ConnectRequest, Connected, ConnectionInfo, Disconnect, Protocol, Session,
     security::Meter,
 };
-use mainstem_env::Stream;
+use mainstem_env::{MemoryKind, Stream};
 use mainstem_net::{Connection, PendingLogin};
 use tokio::io::AsyncWriteExt as _;
 use tokio_util::sync::CancellationToken;
@@ -196,6 +196,7 @@ pub(crate) async fn open(
             .inspect_err(|rejected| rejected.report(context, address))
             .ok()?,
         input: Input::default(),
+        lease: context.env.memory().share(MemoryKind::Login).lease(),
         address,
         client_id: String::new(),
     };
@@ -220,7 +221,7 @@ pub(crate) async fn open(
         }
     };
     match entered.await {
-        Ok((connect, entered)) => Some(begin(handshake, &connect, entered)),
+        Ok((connect, entered)) => Some(begin(handshake, &connect, entered, transport)),
         Err(rejected) => {
             rejected.report(context, address);
             Box::pin(rejected.answer(handshake, transport)).await;
@@ -248,7 +249,9 @@ async fn accept(
         return Ok(stream);
     }
     let mqtt = &context.config.mqtt;
-    let upgraded = websocket::upgrade(stream, mqtt.ws_path.as_deref(), mqtt.ws_frame_bytes_max);
+    let share = context.env.memory().share(MemoryKind::Login);
+    let path = mqtt.ws_path.as_deref();
+    let upgraded = websocket::upgrade(stream, path, mqtt.ws_frame_bytes_max, &share);
     let upgraded = Box::pin(upgraded).await;
     upgraded.map_err(|error| Rejected::of_stream(&error))
 }
@@ -424,10 +427,15 @@ fn grant(context: &Context, connect: &Connect) -> Granted {
     }
 }
 
-fn begin(handshake: Handshake<'_>, connect: &Connect, entered: OpenedSession) -> Opened {
+fn begin(
+    handshake: Handshake<'_>,
+    connect: &Connect,
+    entered: OpenedSession,
+    transport: Transport,
+) -> Opened {
     let context = handshake.context;
     let peer = connect.peer();
-    let mut output = Output::default();
+    let mut output = Output::new(transport.has_tls());
     // If no CONNACK is small enough for the client, the output stays empty, and the loop ends at
     // once.
     for explicit in [true, false] {
@@ -446,6 +454,11 @@ fn begin(handshake: Handshake<'_>, connect: &Connect, entered: OpenedSession) ->
         connected, granted, ..
     } = entered;
     let keep_alive = u64::from(granted.keep_alive_s) * 1500;
+    if keep_alive == 0
+        && let Some(tcp) = handshake.stream.tcp()
+    {
+        tcp.keep_alive();
+    }
     Opened {
         peer,
         session: connected.session,

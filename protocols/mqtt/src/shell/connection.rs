@@ -13,6 +13,7 @@
 
 mod answers;
 mod effects;
+mod memory;
 mod packets;
 mod takeover;
 
@@ -28,7 +29,7 @@ use mainstem_broker::{
     Delivery, OutboundPhase, QOS2_UNANSWERED_MAX, Session, SessionEvent, security::Rate,
 };
 use mainstem_config::V3Rejection as ConfiguredRejection;
-use mainstem_env::{Seldom, Stream};
+use mainstem_env::{MemoryKind, MemoryLease, Seldom, Stream, TcpControl};
 use tokio_util::sync::CancellationToken;
 
 use self::takeover::Takeover;
@@ -43,6 +44,7 @@ use super::{
     guard::Guard,
     inbound::Inbound,
     input::Input,
+    input_budget::InputBudget,
     outbound::Outbound,
     output::{OUTPUT_BYTES_MAX, Output},
     throttle::{Tally, Throttle},
@@ -50,7 +52,7 @@ use super::{
     unacked::Unacked,
 };
 use crate::{
-    codec::{PacketId, Peer, packet::PacketType},
+    codec::{DecodeError, PacketId, Peer, ReasonCode, packet::PacketType},
     machine::{
         Effect, Machine, Options, Outbound as Deliverable, Resume, ResumePhase, V3Rejection,
     },
@@ -59,6 +61,15 @@ use crate::{
 /// The interval at which a connection checks for a lost controller, once its client has waited a
 /// session timeout for the broker.
 const CUT_OFF_CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_millis(250);
+
+/// The unsent bytes that the kernel keeps for a subscriber. Replies cannot overtake those bytes.
+const UNSENT_BYTES_MAX: u32 = 16 << 10;
+
+/// The end of a client that keeps memory from others with a packet that it does not finish.
+const DRIBBLED: DecodeError = DecodeError::new(
+    ReasonCode::QUOTA_EXCEEDED,
+    "a large packet arrives too slowly while the node is short of memory",
+);
 
 /// The capacity that a thread keeps in [`SPARE_EFFECTS`].
 const SPARE_EFFECTS_MAX: usize = 256;
@@ -79,12 +90,15 @@ pub(crate) struct Shell<'s> {
     machine: Machine<Delivery>,
     effects: Vec<Effect<Delivery>>,
     input: Input,
+    budget: Box<InputBudget>,
     inbound: Inbound<'s>,
     unacked: Unacked,
     outbound: Outbound<'s>,
     /// `None` if the client accepts no topic aliases.
     aliases: Option<Box<Aliases>>,
     output: Output,
+    /// The memory of `outbound` and `output`, as of the last time that the task went to sleep.
+    delivery: MemoryLease,
     /// The output size at which reading pauses: the size after the last message, plus a full output
     /// of replies.
     reply_limit: usize,
@@ -126,6 +140,7 @@ impl<'s> Shell<'s> {
         let machine = Machine::new(options, unreleased_ids, resumed, &mut effects);
         let stall = std::time::Duration::from_millis(mqtt.write_stall_ms);
         let now = context.env.now();
+        let memory = context.env.memory();
         let mut shell = Self {
             context,
             session,
@@ -136,6 +151,8 @@ impl<'s> Shell<'s> {
             machine,
             effects,
             input: start.input,
+            budget: Box::new(InputBudget::new(&memory.share(MemoryKind::Input))),
+            delivery: memory.share(MemoryKind::Delivery).lease(),
             takeover: Takeover::None,
             inbound: Inbound::default(),
             unacked: Unacked::default(),
@@ -163,7 +180,8 @@ impl<'s> Shell<'s> {
         let mut seldom = Seldom::default();
         while self.end.is_none() {
             let wanted = self.wanted();
-            let bytes_max = self.throttle.step(Rate::ConsumedBytes);
+            let quota_step = self.throttle.step(Rate::ConsumedBytes);
+            let bytes_max = quota_step.min(self.output.batch_bytes());
             let mut next = pin!(async move {
                 match wanted {
                     Some(window) => session.next_within(window, bytes_max).await,
@@ -220,19 +238,14 @@ impl<'s> Shell<'s> {
     /// all.
     fn wanted(&self) -> Option<usize> {
         let asks = self.outbound.has_no_messages()
-            && !self.is_stalled()
+            && self.may_feed()
             && !self.inbound.is_subscribing()
             && !self.deadlines.is_draining();
         asks.then(|| self.machine.window_free())
     }
 
-    /// Whether further messages would have to queue in this connection. They wait more cheaply in
-    /// the broker.
-    fn is_stalled(&self) -> bool {
-        self.output.is_blocked() || !self.may_feed()
-    }
-
-    /// Whether another message may be put into the output.
+    /// Whether another message may be put into the output. If not, further messages wait more
+    /// cheaply in the broker than in this connection.
     fn may_feed(&self) -> bool {
         self.output.has_room() && !self.throttle.is_feeding_paused()
     }
@@ -280,7 +293,8 @@ impl<'s> Shell<'s> {
         }
     }
 
-    /// Frees temporary buffers, so that a connection does not hold them while idle for hours.
+    /// Frees temporary buffers, so that a connection does not hold them while idle for hours, and
+    /// charges the remaining ones.
     fn free_idle_buffers(&mut self) {
         if self.effects.is_empty() {
             self.effects.shrink_to(SPARE_EFFECTS_MAX);
@@ -289,7 +303,10 @@ impl<'s> Shell<'s> {
         self.unacked.check(self.context, self.session.client_id());
         self.inbound.free_idle_buffers();
         self.outbound.free_idle_buffers();
-        if self.is_stalled() {
+        self.input.compact();
+        self.charge_input();
+        self.charge_delivery();
+        if !self.may_feed() {
             self.session.stalled();
         }
     }
@@ -399,6 +416,13 @@ impl<'s> Shell<'s> {
             self.throttle.count(&mut bytes, written, now);
         }
         self.throttle.settle(&mut bytes, now);
+        if progress
+            && !self.deadlines.is_probing()
+            && let Some(tcp) = self.stream.tcp()
+        {
+            tcp.limit_unsent(Some(UNSENT_BYTES_MAX));
+            self.deadlines.start_probing();
+        }
         progress
     }
 
@@ -408,15 +432,22 @@ impl<'s> Shell<'s> {
             return false;
         }
         let was_full = !self.output.has_room();
+        let was_blocked = self.output.is_blocked();
+        self.output.age(self.deadlines.now);
         match self.output.poll_write(&mut *self.stream, task) {
             Ok(written) => {
+                if was_blocked && written.bytes > 0 {
+                    // The client works through a backlog, which may hold the answer to its ping.
+                    self.deadlines.heard();
+                }
                 self.deadlines.wrote(written.bytes > 0, !written.all);
                 (was_full && self.output.has_room())
                     || (self.outbound.has_ready() && self.may_feed())
             }
-            // The client is gone, but packets that it sent may still wait for a quota. Reading
-            // continues until the end of the stream.
-            Err(_) if self.throttle.lift() => {
+            // The client is gone, but packets that it sent may still wait for a quota or for
+            // memory. Reading continues until the end of the stream.
+            Err(_) if self.throttle.lift() || self.budget.has_met_pressure() => {
+                self.deadlines.wrote(false, false);
                 self.output = Output::default();
                 true
             }
@@ -431,14 +462,17 @@ impl<'s> Shell<'s> {
         if self.deadlines.is_draining() && self.inbound.is_idle() && self.outbound.is_settled() {
             self.end(End::Shutdown);
         }
-        // A client may hold its next ping until it has the answer that waits in a full output.
-        let is_listening = self.takes_input()
-            && self.output.has_room()
+        let is_reading = self.takes_input()
+            && !self.budget.is_paused()
             && !self.input.has_frame(self.context.packet_bytes_max);
+        let is_listening = is_reading && !self.output.is_awaited();
         self.deadlines.paused(!is_listening);
-        if self.is_throttled() {
-            self.deadlines.throttled();
+        if self.is_throttled() || self.budget.is_paused() || self.is_publish_paused() {
+            // The client may be blocked in sending, and so unable to read.
+            self.deadlines.restart_stall();
         }
+        let holds_much = is_reading && self.budget.holds_much(&self.input);
+        self.deadlines.expect_more(holds_much);
         if let Some(quota) = self.throttle.take_report(self.deadlines.now) {
             self.session.note_throttled(quota);
         }
@@ -452,6 +486,17 @@ impl<'s> Shell<'s> {
                 PassedDeadline::KeepAlive if is_listening => self.end(End::KeepAlive),
                 PassedDeadline::KeepAlive => self.deadlines.heard(),
                 PassedDeadline::WriteStall => self.end(End::WriteStall),
+                PassedDeadline::WriteProbe => {
+                    let unsent = self.stream.tcp().map_or(0, TcpControl::unsent_bytes);
+                    self.deadlines.probed(unsent);
+                }
+                PassedDeadline::Dribble if self.budget.is_pressed() => {
+                    self.end(End::Protocol(DRIBBLED));
+                }
+                PassedDeadline::Dribble => {
+                    self.deadlines.expect_more(false);
+                    self.deadlines.expect_more(true);
+                }
                 PassedDeadline::Unanswered
                     if self.context.broker.has_lost_controller()
                         || self.context.broker.is_isolated() =>

@@ -1,4 +1,5 @@
-//! The deadlines of a connection: keep alive, write stall, the broker's answer, and drain.
+//! The deadlines of a connection: keep alive, write stall, the rest of a large packet, the broker's
+//! answer, and drain.
 //!
 //! All deadlines share one timer, which is reset only when it has fired or an earlier deadline
 //! appears. So activity costs only a timestamp.
@@ -16,11 +17,22 @@ use mainstem_env::{Env, Timer};
 /// still be acknowledged. A drained node waits as long for each step of a handshake.
 pub(super) const DRAIN_MAX: Duration = Duration::from_secs(2);
 
+/// The number of times within the write stall timeout that the kernel is asked for progress.
+const PROBES_PER_STALL: u8 = 8;
+
+/// A client that holds memory for an incomplete packet must send [`DRIBBLE_BYTES`] in this time.
+const DRIBBLE_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const DRIBBLE_BYTES: usize = 4 << 10;
+
 /// A deadline that has passed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PassedDeadline {
     KeepAlive,
     WriteStall,
+    /// The kernel must be asked whether the peer takes bytes. See [`Deadlines::probed`].
+    WriteProbe,
+    /// An incomplete packet has hardly grown.
+    Dribble,
     /// The broker has answered none of the requests that the client waits for.
     Unanswered,
     Drain,
@@ -38,6 +50,14 @@ pub(crate) struct Deadlines {
     stall: Duration,
     /// The time since which the stream has accepted no bytes. `None` if no bytes are waiting.
     stalled_since: Option<Duration>,
+    /// Whether the kernel can report its unsent bytes.
+    is_probing: bool,
+    /// The number of probes since `stalled_since`.
+    probes: u8,
+    /// The result of the last probe since the stream accepted bytes.
+    unsent: Option<u32>,
+    /// The deadline for more of an incomplete packet. `None` if no such packet holds much memory.
+    more_by: Option<Duration>,
     /// The deadline for the broker's next answer. `None` if the client waits for none.
     answer_by: Option<Duration>,
     drain_until: Option<Duration>,
@@ -79,6 +99,10 @@ impl Deadlines {
             was_paused: false,
             stall,
             stalled_since: None,
+            is_probing: false,
+            probes: 0,
+            unsent: None,
+            more_by: None,
             answer_by: None,
             drain_until: None,
             timer: Timer::default(),
@@ -106,12 +130,38 @@ impl Deadlines {
             self.stalled_since = None;
         } else if took || self.stalled_since.is_none() {
             self.stalled_since = Some(self.now);
+            self.probes = 0;
+            self.unsent = None;
         }
     }
 
-    /// Restarts the write stall timeout while a quota holds up the client's packets. The client may
-    /// be blocked in sending, and so unable to read.
-    pub(crate) fn throttled(&mut self) {
+    pub(crate) fn is_probing(&self) -> bool {
+        self.is_probing
+    }
+
+    /// Asks for probes during each later stall. A socket becomes writable only after the peer has
+    /// taken many bytes, which can take a slow line longer than the timeout.
+    pub(crate) fn start_probing(&mut self) {
+        self.is_probing = true;
+    }
+
+    /// Records the kernel's unsent bytes. A change restarts the write stall timeout, and so does
+    /// the first probe, before which the peer may have taken bytes.
+    pub(crate) fn probed(&mut self, unsent: u32) {
+        self.probes += 1;
+        if self.unsent.replace(unsent) != Some(unsent) {
+            self.restart_stall();
+        }
+    }
+
+    /// Sets the deadline for more of an incomplete packet, unless it is set already, or clears it.
+    pub(crate) fn expect_more(&mut self, is_expected: bool) {
+        self.more_by = is_expected.then(|| self.more_by.unwrap_or(self.now + DRIBBLE_TIMEOUT));
+    }
+
+    /// Restarts the write stall timeout, if it runs.
+    pub(crate) fn restart_stall(&mut self) {
+        self.probes = 0;
         if let Some(since) = &mut self.stalled_since {
             *since = self.now;
         }
@@ -134,10 +184,18 @@ impl Deadlines {
 
     fn earliest(&self) -> Option<(Duration, PassedDeadline)> {
         let keep_alive = self.keep_alive.map(|period| self.last_packet + period);
-        let stall = self.stalled_since.map(|since| since + self.stall);
+        let stall = self.stalled_since.map(|since| {
+            if self.is_probing && self.probes < PROBES_PER_STALL {
+                let waited = self.stall * u32::from(self.probes + 1) / u32::from(PROBES_PER_STALL);
+                (since + waited, PassedDeadline::WriteProbe)
+            } else {
+                (since + self.stall, PassedDeadline::WriteStall)
+            }
+        });
         [
             keep_alive.map(|at| (at, PassedDeadline::KeepAlive)),
-            stall.map(|at| (at, PassedDeadline::WriteStall)),
+            stall,
+            self.more_by.map(|at| (at, PassedDeadline::Dribble)),
             self.answer_by.map(|at| (at, PassedDeadline::Unanswered)),
             self.drain_until.map(|at| (at, PassedDeadline::Drain)),
         ]
@@ -286,12 +344,29 @@ mod tests {
         let mut deadlines = Deadlines::new(seconds(0), None, seconds(30));
         deadlines.wrote(false, true);
         assert_eq!(poll_at(&mut deadlines, &env, &clock, 29), None);
-        deadlines.throttled();
+        deadlines.restart_stall();
         assert_eq!(poll_at(&mut deadlines, &env, &clock, 58), None);
         assert_eq!(
             poll_at(&mut deadlines, &env, &clock, 59),
             Some(PassedDeadline::WriteStall)
         );
+    }
+
+    #[test]
+    fn a_stall_counts_from_the_last_byte_that_the_kernel_has_sent() {
+        let (env, clock) = world();
+        let mut deadlines = Deadlines::new(seconds(0), None, seconds(32));
+        deadlines.start_probing();
+        deadlines.wrote(true, true);
+        let stalled_at = (1..200).find(|&at| {
+            loop {
+                match poll_at(&mut deadlines, &env, &clock, at) {
+                    Some(PassedDeadline::WriteProbe) => deadlines.probed(500 - at.min(100) as u32),
+                    passed => return passed == Some(PassedDeadline::WriteStall),
+                }
+            }
+        });
+        assert_eq!(stalled_at, Some(132));
     }
 
     #[test]

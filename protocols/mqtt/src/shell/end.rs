@@ -319,6 +319,10 @@ pub(crate) async fn finish(
     }
     tap.closed(end.label(), cause.as_deref().or_else(|| end.what()));
     if writable && !matches!(end, End::Client { .. }) {
+        if let Some(tcp) = stream.tcp() {
+            // The kernel can deliver the rest to a slow client after the socket is closed.
+            tcp.limit_unsent(None);
+        }
         // The output may also hold acknowledgements.
         writable = write_out(context, &mut *stream, &mut output).await;
     }

@@ -44,6 +44,10 @@ const RELEASES_MAX: usize = 256;
 /// The total size of unanswered publishes at which the reading of QoS 1 and 2 publishes pauses.
 const UNANSWERED_BYTES_MAX: usize = 8 << 20;
 
+/// The memory of an unanswered publish besides its bytes: its entries in the queues of this module,
+/// and the header of its record.
+const PUBLISH_OVERHEAD_BYTES: usize = 384;
+
 thread_local! {
     static SPARE_TICKETS: SpareSlots<Ticket> = const { SpareSlots::new() };
 }
@@ -80,6 +84,11 @@ pub(crate) struct Inbound<'s> {
     burst: Burst,
     tickets: VecDeque<Ticket>,
     ticket_bytes: usize,
+    /// The number and the size of the publishes in the burst, even while a step owns it.
+    burst_count: usize,
+    burst_bytes: usize,
+    /// The bytes of other packets that share a buffer with the unanswered publishes.
+    pinned_bytes: usize,
     retry_state: RetryState,
     /// The retry of the oldest ticket.
     retry: Option<Retry<'s>>,
@@ -102,6 +111,24 @@ impl<'s> Inbound<'s> {
         self.ticket_bytes < UNANSWERED_BYTES_MAX
     }
 
+    /// The size of the unanswered publishes.
+    pub(crate) fn bytes(&self) -> usize {
+        self.burst_bytes + self.ticket_bytes
+    }
+
+    /// The memory that the unanswered publishes take, including their copies in the log's queues.
+    pub(crate) fn charge(&self) -> usize {
+        match self.burst_count + self.tickets.len() {
+            0 => 0,
+            count => 2 * self.bytes() + count * PUBLISH_OVERHEAD_BYTES + self.pinned_bytes,
+        }
+    }
+
+    /// Notes that the latest publishes keep `bytes` of other packets in memory.
+    pub(crate) fn pin(&mut self, bytes: usize) {
+        self.pinned_bytes += bytes;
+    }
+
     /// Whether a SUBSCRIBE is in flight. The new subscription's messages should not be sent before
     /// the SUBACK.
     pub(crate) fn is_subscribing(&self) -> bool {
@@ -119,6 +146,11 @@ impl<'s> Inbound<'s> {
     /// Queues a PUBLISH that was decoded at `now`.
     pub(crate) fn publish(&mut self, publish: InboundPublish, now: Duration) {
         debug_assert!(self.step.is_none());
+        if self.bytes() == 0 {
+            self.pinned_bytes = 0;
+        }
+        self.burst_count += 1;
+        self.burst_bytes += publish_bytes(&publish);
         self.burst.push(publish, now);
     }
 
@@ -151,7 +183,10 @@ impl<'s> Inbound<'s> {
     /// Removes the first PUBLISH of the burst, and returns it with the time at which it was
     /// decoded.
     pub(crate) fn pop_publish(&mut self) -> Option<(InboundPublish, Duration)> {
-        self.burst.pop()
+        let (publish, decoded_at) = self.burst.pop()?;
+        self.burst_count -= 1;
+        self.burst_bytes -= publish_bytes(&publish);
+        Some((publish, decoded_at))
     }
 
     pub(crate) fn subscribe(
@@ -196,13 +231,14 @@ impl<'s> Inbound<'s> {
             self.tickets = SPARE_TICKETS.with(SpareSlots::lend);
         }
         self.tickets.reserve(self.burst.len() + 1);
-        self.ticket_bytes += ticket.bytes();
+        self.ticket_bytes += publish_bytes(&ticket.publish);
         self.tickets.push_back(ticket);
     }
 
     fn pop_ticket(&mut self) -> Option<Ticket> {
         let ticket = self.tickets.pop_front()?;
-        self.ticket_bytes -= ticket.bytes();
+        self.ticket_bytes -= publish_bytes(&ticket.publish);
+        self.pinned_bytes -= self.pinned_bytes / (self.tickets.len() + 1);
         Some(ticket)
     }
 
@@ -261,6 +297,10 @@ impl<'s> Inbound<'s> {
             self.releases = Vec::new();
         }
     }
+}
+
+fn publish_bytes(publish: &InboundPublish) -> usize {
+    publish.topic.text().len() + publish.properties.raw().len() + publish.payload.len()
 }
 
 fn to_broker_publish(publish: &InboundPublish) -> broker::Publish {

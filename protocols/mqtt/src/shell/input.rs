@@ -29,6 +29,8 @@ pub(crate) struct Input {
     buffer: BytesMut,
     /// The length of the prefix of complete packets that [`Input::extract`] has left in place.
     scanned: usize,
+    /// The size of the allocation of which `buffer` is the end.
+    allocated: usize,
 }
 
 // === impl Input ===
@@ -46,17 +48,52 @@ impl Input {
         let scratch = scratch.get_mut(..bytes_max.min(READ_BYTES_MAX));
         let mut read = ReadBuf::uninit(scratch.unwrap_or_default());
         ready!(Pin::new(stream).poll_read(task, &mut read))?;
-        if self.buffer.capacity() == 0 {
-            self.buffer = BytesMut::from(read.filled());
-            return Poll::Ready(Ok(read.filled().len()));
-        }
-        if self.buffer.capacity() - self.buffer.len() < read.filled().len() {
-            // Without this reserve, every read would copy the whole backlog, because frames still
-            // share the memory.
-            self.buffer.reserve(self.scanned);
+        let count = read.filled().len();
+        if self.capacity() - self.len() < count {
+            self.reallocate(count.max(self.growth()));
         }
         self.buffer.extend_from_slice(read.filled());
-        Poll::Ready(Ok(read.filled().len()))
+        Poll::Ready(Ok(count))
+    }
+
+    /// The bytes by which a full buffer grows, unless a read needs more. The buffer doubles up to
+    /// the end of its packet, so that not every read copies it.
+    pub(crate) fn growth(&self) -> usize {
+        self.len().min(self.missing().max(self.scanned))
+    }
+
+    /// Grows the buffer if it is full.
+    pub(crate) fn make_room(&mut self) {
+        if self.capacity() == self.len() {
+            self.reallocate(self.growth());
+        }
+    }
+
+    /// Moves a small rest out of the large allocation that it keeps alive.
+    pub(crate) fn compact(&mut self) {
+        if self.capacity() < self.allocated / 2 {
+            self.reallocate(0);
+        }
+    }
+
+    fn reallocate(&mut self, room: usize) {
+        self.allocated = self.len() + room;
+        let mut buffer = BytesMut::with_capacity(self.allocated);
+        buffer.extend_from_slice(&self.buffer);
+        self.buffer = buffer;
+    }
+
+    /// The bytes that the next packet is known to lack.
+    pub(crate) fn missing(&self) -> usize {
+        match frame::check(&self.buffer, u32::MAX) {
+            Ok(Check::NeedMore { buffer_bytes }) => buffer_bytes - self.len(),
+            _ => 0,
+        }
+    }
+
+    /// The buffered bytes and the room behind them.
+    pub(crate) fn capacity(&self) -> usize {
+        self.buffer.capacity()
     }
 
     /// The number of buffered bytes.
@@ -66,11 +103,9 @@ impl Input {
 
     /// Copies the buffered bytes into memory that no earlier frame shares, because the CONNECT
     /// frame holds a password.
-    pub(crate) fn detached(self) -> Self {
-        Self {
-            buffer: BytesMut::from(&self.buffer[..]),
-            ..self
-        }
+    pub(crate) fn detached(mut self) -> Self {
+        self.reallocate(0);
+        self
     }
 
     /// The first byte of the next packet.
@@ -160,6 +195,7 @@ impl Input {
     fn free_idle_buffers(&mut self) {
         if self.buffer.is_empty() {
             self.buffer = BytesMut::new();
+            self.allocated = 0;
         }
     }
 }

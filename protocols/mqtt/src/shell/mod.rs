@@ -12,7 +12,8 @@
 //! - `connection` is the loop of one connection. `inbound` and `outbound` are the two directions,
 //!   `deadlines` has the timers, `guard` watches the login, and `throttle` applies the quotas.
 //! - `input` and `output` buffer bytes, and hold no memory while a connection is idle. `spare` lends
-//!   queues to a connection that is awake.
+//!   queues to a connection that is awake. `input_budget` pauses reading when the node's memory for
+//!   input is short.
 //! - `deliver` encodes a PUBLISH, sharing the parts that all receivers get. `aliases` shortens the
 //!   topic.
 //! - `unacked` tracks QoS 0 publishes, whose failures the client never learns.
@@ -43,6 +44,7 @@ mod end;
 mod guard;
 mod inbound;
 mod input;
+mod input_budget;
 mod metrics;
 mod outbound;
 mod output;
@@ -134,6 +136,10 @@ fn start_pacer(env: &Env, linger_ms: u64) -> Option<Pacer> {
 impl Transport {
     fn is_websocket(self) -> bool {
         matches!(self, Self::WebSocket | Self::SecureWebSocket)
+    }
+
+    fn has_tls(self) -> bool {
+        matches!(self, Self::Tls | Self::SecureWebSocket)
     }
 
     /// The transport's name as shown to operators.

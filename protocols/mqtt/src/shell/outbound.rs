@@ -55,6 +55,8 @@ struct Queues<'s> {
     round: Option<BoxFuture<'s, Result<Round, PublishError>>>,
     /// Whether the round has messages.
     round_has_messages: bool,
+    /// The memory of the messages. Withdrawn ones count until no message is left.
+    message_bytes: usize,
 }
 
 // === impl Outbound ===
@@ -72,7 +74,16 @@ impl<'s> Outbound<'s> {
     }
 
     pub(crate) fn deliver(&mut self, message: SendPublish<Delivery>) {
-        self.queues().unannounced.push_back(message);
+        let held = self.charge();
+        let queues = self.queues();
+        queues.message_bytes = held + message_bytes(&message);
+        queues.unannounced.push_back(message);
+    }
+
+    /// The memory that the waiting messages take.
+    pub(crate) fn charge(&self) -> usize {
+        let queues = self.0.as_ref().filter(|_| !self.has_no_messages());
+        queues.map_or(0, |queues| queues.message_bytes)
     }
 
     pub(crate) fn received(&mut self, id: PacketId) {
@@ -107,7 +118,10 @@ impl<'s> Outbound<'s> {
 
     /// The next message to write.
     pub(crate) fn pop_ready(&mut self) -> Option<SendPublish<Delivery>> {
-        self.0.as_mut()?.ready.pop_front()
+        let queues = self.0.as_mut()?;
+        let message = queues.ready.pop_front()?;
+        queues.message_bytes -= message_bytes(&message);
+        Some(message)
     }
 
     /// Whether a message waits to be written.
@@ -191,6 +205,11 @@ impl<'s> Queues<'s> {
         }
         Ok(())
     }
+}
+
+fn message_bytes(send: &SendPublish<Delivery>) -> usize {
+    let message = &*send.delivery.message;
+    size_of_val(send) + size_of_val(message) + message.topic.len() + message.payload.len()
 }
 
 /// Appends `more` to `messages`, without a copy if `messages` is empty.

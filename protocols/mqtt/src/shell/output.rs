@@ -1,19 +1,34 @@
 //! Buffers the bytes for a client until the stream accepts them.
+//!
+//! Bytes in the output cannot be overtaken. So the output takes only as many messages as the line
+//! has lately carried in a fraction of a second, and none while the stream is blocked. The other
+//! messages wait outside, where replies pass them.
 
 use std::{
     cell::Cell,
     collections::VecDeque,
     io::{self, IoSlice},
     pin::Pin,
-    task::{Context as TaskContext, Poll},
+    task::{Context as TaskContext, Poll, ready},
+    time::Duration,
 };
 
 use bytes::{Buf, Bytes, BytesMut};
 use tokio::io::AsyncWrite;
 
-/// The buffered size at which the output is full. A packet that starts below this limit is added
-/// whole.
+/// The size of the replies that may wait in the output. A packet that starts below this limit is
+/// added whole.
 pub(crate) const OUTPUT_BYTES_MAX: usize = 256 << 10;
+
+/// The size of a batch of messages on a slow line, and on a fast one.
+const BATCH_BYTES_MIN: usize = 16 << 10;
+const BATCH_BYTES_MAX: usize = 1 << 20;
+
+/// A batch is this part of the bytes that the line has lately taken.
+const BATCH_PART: usize = 8;
+
+/// The buffered size at which the output of a fast line takes no further message.
+const FEED_BYTES_MAX: usize = 64 << 10;
 
 /// The size from which a payload is not copied. The socket then reads the memory that all receivers
 /// of the message share.
@@ -44,8 +59,17 @@ pub(crate) struct Output {
     chunk_bytes: usize,
     /// Small packets after the last chunk.
     tail: BytesMut,
-    /// Whether bytes were written to the stream since the last flush.
-    unflushed: bool,
+    /// The written bytes of the first chunk, which stay in memory with its rest.
+    chunk_written: usize,
+    /// The bytes that were written to the stream since the last flush.
+    unflushed: usize,
+    /// The bytes that the stream has taken, halved for each second up to `aged_at_s`.
+    recent_bytes: usize,
+    aged_at_s: u64,
+    /// Whether the stream copies the bytes that it is offered before the line takes them.
+    is_copied: bool,
+    /// Whether a reply was added since the output was last idle.
+    has_reply: bool,
     /// Whether the stream did not take everything at the last write.
     is_blocked: bool,
 }
@@ -62,13 +86,54 @@ pub(crate) struct Written {
 // === impl Output ===
 
 impl Output {
+    /// Creates the output for a stream. TLS encrypts into a buffer of its own, so a stream with TLS
+    /// is offered only as much at a time as the line takes.
+    pub(crate) fn new(has_tls: bool) -> Self {
+        Self {
+            is_copied: has_tls,
+            ..Self::default()
+        }
+    }
+
     /// The number of buffered bytes.
     pub(crate) fn len(&self) -> usize {
         self.chunk_bytes + self.tail.len()
     }
 
+    /// The memory that the output and the stream hold for the client.
+    pub(crate) fn charge(&self) -> usize {
+        self.chunk_written + self.chunk_bytes + self.tail.capacity() + self.unflushed
+    }
+
+    /// The size of the next batch of messages, which the line is expected to take soon.
+    pub(crate) fn batch_bytes(&self) -> usize {
+        (self.recent_bytes / BATCH_PART).clamp(BATCH_BYTES_MIN, BATCH_BYTES_MAX)
+    }
+
+    fn feed_bytes(&self) -> usize {
+        self.batch_bytes().min(FEED_BYTES_MAX)
+    }
+
+    /// Lets earlier writes count less for the size of a batch.
+    pub(crate) fn age(&mut self, now: Duration) {
+        let seconds = now.as_secs().saturating_sub(self.aged_at_s);
+        self.recent_bytes >>= seconds.min(u64::from(usize::BITS - 1));
+        self.aged_at_s = now.as_secs();
+    }
+
+    /// Whether another message may be added.
     pub(crate) fn has_room(&self) -> bool {
-        self.len() < OUTPUT_BYTES_MAX
+        !self.is_blocked && self.len() < self.feed_bytes()
+    }
+
+    pub(crate) fn note_reply(&mut self) {
+        self.has_reply = true;
+    }
+
+    /// Whether the client may hold back its next ping, because it waits for a reply or for the end
+    /// of a large message.
+    pub(crate) fn is_awaited(&self) -> bool {
+        (self.is_blocked && self.has_reply) || self.len() >= OUTPUT_BYTES_MAX
     }
 
     /// Whether the stream has left bytes unwritten at the last write.
@@ -78,7 +143,7 @@ impl Output {
 
     /// Whether everything is written and flushed.
     pub(crate) fn is_idle(&self) -> bool {
-        !self.unflushed && self.len() == 0
+        self.unflushed == 0 && self.len() == 0
     }
 
     /// The buffer to which small packets are appended.
@@ -112,7 +177,8 @@ impl Output {
         self.chunks.push_back(tail);
     }
 
-    /// Writes until the stream takes no more, and flushes it when all is written.
+    /// Writes until the stream takes no more. Each write is flushed before the next, so that the
+    /// stream's own buffer stays small.
     ///
     /// # Errors
     /// The stream's errors, and `WriteZero` if the stream is ready but accepts no bytes.
@@ -122,22 +188,15 @@ impl Output {
         task: &mut TaskContext<'_>,
     ) -> io::Result<Written> {
         let mut bytes = 0;
-        while self.len() > 0 {
-            match self.poll_write_once(Pin::new(&mut *stream), task) {
-                Poll::Ready(Ok(0)) => return Err(io::ErrorKind::WriteZero.into()),
-                Poll::Ready(Ok(count)) => {
-                    self.advance(count);
-                    self.unflushed = true;
-                    bytes += count;
-                }
-                Poll::Ready(Err(error)) => return Err(error),
-                Poll::Pending => {
-                    self.block();
-                    return Ok(Written { bytes, all: false });
-                }
-            }
+        while !self.is_idle() {
+            let Poll::Ready(count) = self.poll_step(Pin::new(&mut *stream), task)? else {
+                self.block();
+                return Ok(Written { bytes, all: false });
+            };
+            bytes += count;
         }
         self.is_blocked = false;
+        self.has_reply = false;
         let mut tail = std::mem::take(&mut self.tail);
         // Only a request beyond the room that is left recovers the room of the written bytes.
         let wanted = TAIL_BYTES.max(tail.capacity() + 1);
@@ -145,14 +204,28 @@ impl Output {
             SPARE_TAIL.set(tail);
         }
         self.chunks = VecDeque::new();
-        if self.unflushed {
-            match Pin::new(stream).poll_flush(task) {
-                Poll::Ready(result) => result?,
-                Poll::Pending => return Ok(Written { bytes, all: false }),
-            }
-            self.unflushed = false;
-        }
         Ok(Written { bytes, all: true })
+    }
+
+    /// Flushes the last write, or else writes once. Returns the number of bytes written.
+    fn poll_step<S: AsyncWrite + ?Sized>(
+        &mut self,
+        stream: Pin<&mut S>,
+        task: &mut TaskContext<'_>,
+    ) -> Poll<io::Result<usize>> {
+        if self.unflushed > 0 {
+            ready!(stream.poll_flush(task))?;
+            self.unflushed = 0;
+            return Poll::Ready(Ok(0));
+        }
+        let count = ready!(self.poll_write_once(stream, task))?;
+        if count == 0 {
+            return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
+        }
+        self.advance(count);
+        self.unflushed = count;
+        self.recent_bytes = self.recent_bytes.saturating_add(count);
+        Poll::Ready(Ok(count))
     }
 
     /// Marks the output as blocked, and compacts the small packets. The client may never read the
@@ -190,16 +263,25 @@ impl Output {
         stream: Pin<&mut S>,
         task: &mut TaskContext<'_>,
     ) -> Poll<io::Result<usize>> {
+        let mut left = if self.is_copied {
+            self.feed_bytes()
+        } else {
+            usize::MAX
+        };
         if self.chunks.is_empty() {
-            return stream.poll_write(task, &self.tail);
+            return stream.poll_write(task, &self.tail[..self.tail.len().min(left)]);
         }
         let mut slices = [IoSlice::new(&[]); SLICES_MAX];
         let waiting = self.chunks.iter().map(|chunk| &chunk[..]);
         let waiting = waiting.chain((!self.tail.is_empty()).then_some(&self.tail[..]));
         let mut count = 0;
         for (slice, chunk) in slices.iter_mut().zip(waiting) {
-            *slice = IoSlice::new(chunk);
+            *slice = IoSlice::new(&chunk[..chunk.len().min(left)]);
             count += 1;
+            left -= slice.len();
+            if left == 0 {
+                break;
+            }
         }
         stream.poll_write_vectored(task, slices.get(..count).unwrap_or_default())
     }
@@ -213,8 +295,10 @@ impl Output {
             let taken = count.min(chunk.len());
             chunk.advance(taken);
             self.chunk_bytes -= taken;
+            self.chunk_written += taken;
             count -= taken;
             if chunk.is_empty() {
+                self.chunk_written = 0;
                 self.chunks.pop_front();
             }
         }
@@ -267,8 +351,9 @@ mod tests {
         fn bytes_come_out_as_they_were_put_in(
             sizes in proptest::collection::vec((0usize..6000, any::<bool>()), 0..20),
             piece in 1usize..9000,
+            has_tls in any::<bool>(),
         ) {
-            let mut output = Output::default();
+            let mut output = Output::new(has_tls);
             let mut slow = Slow { taken: Vec::new(), piece, ready: false };
             let mut expected = Vec::new();
             let mut task = TaskContext::from_waker(Waker::noop());
@@ -286,7 +371,7 @@ mod tests {
             while !output.poll_write(&mut slow, &mut task).expect("writes").all {}
             prop_assert_eq!(slow.taken, expected);
             prop_assert!(output.is_idle());
-            prop_assert_eq!(output.tail.capacity() + output.chunks.capacity(), 0);
+            prop_assert_eq!(output.charge() + output.chunks.capacity(), 0);
         }
     }
 
@@ -306,6 +391,21 @@ mod tests {
         output.block();
         assert_eq!(output.chunks[0], header);
         assert!(header.is_unique());
+    }
+
+    #[test]
+    fn a_batch_follows_what_the_line_has_lately_taken() {
+        let mut task = TaskContext::from_waker(Waker::noop());
+        let mut output = Output::default();
+        assert_eq!(output.batch_bytes(), BATCH_BYTES_MIN);
+        output.put_payload(&Bytes::from(vec![7; 4 << 20]));
+        let written = output.poll_write(&mut tokio::io::sink(), &mut task);
+        assert!(written.expect("writes").all);
+        assert_eq!(output.batch_bytes(), 512 << 10);
+        output.age(Duration::from_secs(2));
+        assert_eq!(output.batch_bytes(), 128 << 10);
+        output.age(Duration::from_secs(1000));
+        assert_eq!(output.batch_bytes(), BATCH_BYTES_MIN);
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! Reads and writes the packets before CONNACK.
 //!
-//! An unauthenticated peer must not be able to make the server allocate much. So each read takes at
-//! most [`FIRST_READ_BYTES_MAX`], and no memory is reserved for a claimed length. Only CONNECT,
-//! AUTH and DISCONNECT are decoded, and later bytes stay in the input for the connection's loop.
+//! An unauthenticated peer must not be able to make the server allocate much. So bytes beyond
+//! [`OWN_BYTES`] draw on the node's share of memory for logins, as they arrive. Only CONNECT, AUTH
+//! and DISCONNECT are decoded, and later bytes stay in the input for the connection's loop.
 
 use std::{
     future::{pending, poll_fn},
@@ -11,7 +11,7 @@ use std::{
 };
 
 use mainstem_broker::mqtt_api::EventKind;
-use mainstem_env::Stream;
+use mainstem_env::{MemoryLease, Stream};
 
 use super::rejection::Rejected;
 use crate::{
@@ -28,8 +28,9 @@ use crate::{
     },
 };
 
-/// The maximum size of one read before the login.
-const FIRST_READ_BYTES_MAX: usize = 4 << 10;
+/// The buffer that belongs to the fixed cost of a connection before its login. An ordinary CONNECT
+/// fits, so other peers cannot keep it waiting.
+const OWN_BYTES: usize = 4 << 10;
 
 /// The maximum size of an AUTH or a DISCONNECT before the login. A SCRAM message has about 200
 /// bytes.
@@ -43,6 +44,8 @@ pub(super) struct Handshake<'c> {
     pub(super) context: &'c Context,
     pub(super) stream: Box<dyn Stream>,
     pub(super) input: Input,
+    /// The memory for packets beyond [`OWN_BYTES`].
+    pub(super) lease: MemoryLease,
     pub(super) address: SocketAddr,
     /// The client id that CONNECT claims. Empty until CONNECT is read.
     pub(super) client_id: String,
@@ -145,9 +148,26 @@ impl Handshake<'_> {
         pending().await
     }
 
+    /// Grows the full buffer of a large packet. Under pressure this waits for the whole rest of the
+    /// packet, so that a login waits only once.
+    async fn make_room(&mut self) {
+        let share = self.lease.share().clone();
+        let covered = OWN_BYTES + self.lease.bytes();
+        let step = (self.input.len() + self.input.growth()).saturating_sub(covered);
+        if step > 0 && (share.is_pressed() || !self.lease.try_grow(step)) {
+            let rest = self.input.len() + self.input.missing() - covered;
+            self.lease.merge(share.take(rest).await);
+        }
+        self.input.make_room();
+    }
+
     async fn fill(&mut self) -> Result<(), Rejected> {
+        if self.input.len() == self.input.capacity().max(OWN_BYTES) {
+            self.make_room().await;
+        }
+        let room = self.input.capacity().max(OWN_BYTES) - self.input.len();
         let Self { stream, input, .. } = self;
-        let read = poll_fn(|task| input.poll_fill(&mut **stream, task, FIRST_READ_BYTES_MAX));
+        let read = poll_fn(|task| input.poll_fill(&mut **stream, task, room));
         match read.await {
             Ok(0) => Err(Rejected::Ended("connection_lost")),
             Ok(_) => Ok(()),

@@ -106,7 +106,7 @@ impl Rejected {
     pub(super) async fn answer(self, handshake: Handshake<'_>, transport: crate::shell::Transport) {
         let context = handshake.context;
         let mut stream = handshake.stream;
-        drop(handshake.input);
+        drop((handshake.input, handshake.lease));
         let tap = Tap::new(context, &handshake.client_id, handshake.address);
         let (peer, error) = match self {
             Self::Ended(label) => return tap.closed(label, None),

@@ -111,6 +111,7 @@ impl Shell<'_> {
     ) {
         match encoded {
             Ok(()) => {
+                self.output.note_reply();
                 self.context.metrics.sent(kind);
                 self.tap().sent(packet);
             }

@@ -1,4 +1,4 @@
-//! Reads and decodes packets, as fast as the broker and the quotas allow.
+//! Reads and decodes packets, as fast as the broker, the quotas and the node's memory allow.
 
 use std::{
     io,
@@ -10,7 +10,7 @@ use mainstem_broker::{mqtt_api::EventKind, security::Rate};
 use super::{Shell, takeover::Takeover};
 use crate::{
     codec::{Frame, Packet, packet::PacketType},
-    shell::{end::End, input::READ_BYTES_MAX, throttle::Tally, trace, websocket},
+    shell::{deadlines::DRIBBLE_BYTES, end::End, throttle::Tally, trace, websocket},
 };
 
 /// The maximum number of bytes that are buffered behind a throttled PUBLISH, to find packets that
@@ -34,6 +34,7 @@ impl Shell<'_> {
         self.may_answer()
             && (has_window || !self.input.starts_with_acknowledged_publish())
             && !self.is_throttled()
+            && !self.is_publish_paused()
     }
 
     /// Whether the next packet waits for a quota.
@@ -41,7 +42,7 @@ impl Shell<'_> {
         self.throttle.is_reading_paused() && self.input.next_type() == Some(PacketType::Publish)
     }
 
-    fn may_answer(&self) -> bool {
+    pub(super) fn may_answer(&self) -> bool {
         self.end.is_none()
             && self.takeover != Takeover::Finishing
             && self.output.len() < self.reply_limit
@@ -65,6 +66,9 @@ impl Shell<'_> {
     pub(super) fn poll_input(&mut self, task: &mut TaskContext<'_>) -> bool {
         let mut progress = false;
         let mut tallies = [Rate::MqttMessages, Rate::ProducedBytes].map(Tally::new);
+        self.charge_input();
+        let buffered = self.input.len();
+        let unanswered = self.inbound.bytes();
         loop {
             if let Some(stepped) = self.inbound.poll_step(task) {
                 progress = true;
@@ -91,6 +95,10 @@ impl Shell<'_> {
         }
         for tally in &mut tallies {
             self.throttle.settle(tally, self.deadlines.now);
+        }
+        if let Some(kept @ 1..) = self.inbound.bytes().checked_sub(unanswered) {
+            let decoded = buffered - self.input.len();
+            self.inbound.pin(decoded.saturating_sub(kept));
         }
         progress
     }
@@ -156,8 +164,20 @@ impl Shell<'_> {
         if !self.takes_input() || self.input.has_frame(self.context.packet_bytes_max) {
             return false;
         }
-        match self.poll_fill(task) {
-            Poll::Pending => return false,
+        let publishes = self.inbound.charge();
+        // The new connection waits only briefly for this one's last packets.
+        let is_urgent = self.takeover != Takeover::None;
+        let size = self
+            .budget
+            .poll_read_size(task, &self.input, publishes, is_urgent);
+        let Poll::Ready(size) = size else {
+            return false;
+        };
+        match self.poll_fill(task, size) {
+            Poll::Pending => {
+                self.budget.note_drained(&mut self.input);
+                return false;
+            }
             Poll::Ready(true) => {}
             Poll::Ready(false) => self.end(End::Lost),
         }
@@ -175,18 +195,25 @@ impl Shell<'_> {
         for frame in frames {
             self.packet(frame);
         }
-        progress
-            || (self.input.len() < LOOK_AHEAD_BYTES_MAX
-                && self.poll_fill(task) == Poll::Ready(true))
+        if progress || self.input.len() >= LOOK_AHEAD_BYTES_MAX {
+            return progress;
+        }
+        self.budget.stand_back();
+        let publishes = self.inbound.charge();
+        let size = self.budget.read_size(&self.input, publishes, true);
+        size.is_some_and(|size| self.poll_fill(task, size) == Poll::Ready(true))
     }
 
     /// Reads once, and returns whether any bytes arrived.
-    fn poll_fill(&mut self, task: &mut TaskContext<'_>) -> Poll<bool> {
-        let read = self
-            .input
-            .poll_fill(&mut *self.stream, task, READ_BYTES_MAX);
+    fn poll_fill(&mut self, task: &mut TaskContext<'_>, bytes_max: usize) -> Poll<bool> {
+        let read = self.input.poll_fill(&mut *self.stream, task, bytes_max);
         read.map(|read| match read {
-            Ok(1..) => {
+            Ok(count @ 1..) => {
+                self.budget.note_read(count);
+                if self.input.len() % DRIBBLE_BYTES < count {
+                    // The input has passed a multiple of that size.
+                    self.deadlines.expect_more(false);
+                }
                 self.deadlines.heard();
                 true
             }

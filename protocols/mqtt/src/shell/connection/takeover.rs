@@ -45,8 +45,8 @@ impl Shell<'_> {
             return Poll::Pending;
         }
         if self.takes_input() {
-            if self.stream.has_unread() {
-                // The pending read wakes this task once the runtime has noticed the bytes.
+            if self.budget.is_paused() || self.stream.has_unread() {
+                // The task is woken once there is memory, or the runtime has noticed the bytes.
                 return Poll::Pending;
             }
             self.takeover = Takeover::Finishing;

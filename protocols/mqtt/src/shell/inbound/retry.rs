@@ -173,16 +173,6 @@ impl<'s> Inbound<'s> {
     }
 }
 
-// === impl Ticket ===
-
-impl Ticket {
-    /// The number of bytes that the ticket keeps in memory.
-    pub(super) fn bytes(&self) -> usize {
-        let publish = &self.publish;
-        publish.topic.text().len() + publish.properties.raw().len() + publish.payload.len()
-    }
-}
-
 // === impl Status ===
 
 /// The result of a PUBLISH, as far as it affects ordering.

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use mainstem_env::Stream;
+use mainstem_env::{MemoryShare, Stream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_tungstenite::tungstenite::{
     handshake::{
@@ -16,6 +16,8 @@ use super::WebSocket;
 
 /// The maximum size of the upgrade request with its headers, which may include a browser's cookies.
 const REQUEST_BYTES_MAX: usize = 16 << 10;
+/// The size beyond which a request draws on the node's share of memory for logins.
+const OWN_BYTES: usize = 4 << 10;
 /// The size of one read of the request.
 const READ_BYTES: usize = 1024;
 
@@ -47,8 +49,9 @@ pub(crate) async fn upgrade(
     mut stream: Box<dyn Stream>,
     path: Option<&str>,
     frame_bytes_max: usize,
+    share: &MemoryShare,
 ) -> io::Result<Box<dyn Stream>> {
-    match read_request(&mut *stream, path).await? {
+    match read_request(&mut *stream, path, share).await? {
         Ok((response, ahead)) => {
             let mut bytes = Vec::new();
             write_response(&mut bytes, &response).map_err(io::Error::other)?;
@@ -68,13 +71,18 @@ pub(crate) async fn upgrade(
 async fn read_request(
     stream: &mut dyn Stream,
     path: Option<&str>,
+    share: &MemoryShare,
 ) -> io::Result<Result<(Response, Vec<u8>), Rejection>> {
+    let mut lease = share.lease();
     let mut bytes = Vec::new();
     let mut scratch = [0; READ_BYTES];
     loop {
         let count = stream.read(&mut scratch).await?;
         if count == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        if bytes.len() + count > OWN_BYTES && lease.bytes() == 0 {
+            lease.merge(share.take(REQUEST_BYTES_MAX).await);
         }
         bytes.extend_from_slice(scratch.get(..count).unwrap_or_default());
         match Request::try_parse(&bytes) {

@@ -14,7 +14,7 @@ use std::{
     task::{Context as TaskContext, Poll, ready},
 };
 
-use mainstem_env::Stream;
+use mainstem_env::{Stream, TcpControl};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use decoder::{Decoder, FrameError, Reply};
@@ -225,6 +225,10 @@ impl WebSocket {
 impl Stream for WebSocket {
     fn has_unread(&self) -> bool {
         self.inner.has_unread()
+    }
+
+    fn tcp(&self) -> Option<TcpControl<'_>> {
+        self.inner.tcp()
     }
 }
 
