@@ -178,7 +178,11 @@ pub(crate) async fn start(
     let began = env.now();
     let explain = |error| naming_its_setting(error, &config);
     let mut listeners = Listeners::bind(&env, &config).await.map_err(explain)?;
-    deps.open_files_max = metrics::open_files_max(config.storage.open_files_max);
+    let segment_files = match config.configured_value_of("mainstem.open.files.max") {
+        Some(_) => config.storage.open_files_max,
+        None => (config.storage.open_files_max).max(metrics::spare_segment_files()),
+    };
+    deps.open_files_max = metrics::open_files_max(segment_files);
     if let Some(files) = metrics::files_left(deps.open_files_max) {
         listeners.limit_files(files);
     }

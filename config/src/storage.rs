@@ -61,7 +61,7 @@ section! {
         /// Hours from the end of one scrub pass to the start of the next.
         "mainstem.scrub.interval.hours" => scrub_interval_hours: u64 = 168, Long, long_from(1);
         /// The maximum number of open segment files, capped at half of the process's open file
-        /// limit.
+        /// limit. Unless it is set, it grows to a 16th of a high limit, and at most to 65536.
         "mainstem.open.files.max" => open_files_max: usize = 4096, Int, ints(64, 1_048_576);
         /// The maximum decompressed size of a record batch in bytes. Larger batches are rejected.
         "mainstem.decompressed.batch.max.bytes" => decompressed_batch_bytes_max: usize = 134_217_728,

@@ -32,6 +32,17 @@ pub struct ProcessMetrics {
 /// rest.
 const SEGMENTS_PART: u64 = 2;
 
+/// Connections can spare the hard limit of open files divided by this number, up to the next one.
+const SPARE_PART: u64 = 16;
+const SPARE_FILES_MAX: u64 = 65_536;
+
+/// Returns how many segment files may stay open without taking much from connections. A node with
+/// more busy partitions than open files pays for each reopened file with a sync.
+pub fn spare_segment_files() -> usize {
+    let limit = getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX);
+    (limit / SPARE_PART).min(SPARE_FILES_MAX) as usize
+}
+
 /// Returns how many segment files may be open at a time, which is at most `wanted`. First raises
 /// the process's soft limit of open files to the hard limit.
 pub fn open_files_max(wanted: usize) -> usize {

@@ -196,6 +196,8 @@ async fn check(what: Stalled, tail_cache_bytes: usize) {
     let options = LogOptions {
         shards: SHARDS,
         tail_cache_bytes,
+        // With a full pool, one shard would sync the file of another in order to close it.
+        open_files_max: 64,
         ..options()
     };
     let env = Env::real().with_fs(Arc::new(fs));

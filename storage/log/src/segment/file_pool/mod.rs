@@ -1,9 +1,13 @@
 //! Bounds the number of file descriptors that active segments hold.
 //!
-//! A [`Pooled`] file is opened on use, and closed when too many files are open and this file has
-//! been idle. Closing must not lose an error that a sync would have reported, so a file with
-//! unsynced writes is synced first. If that sync fails, every later sync of the file fails too, and
-//! the shard is notified as for a sync of its own.
+//! A [`Pooled`] file is opened on use. A thread that finds the pool full first closes another file,
+//! so appends slow down to the pace at which files can be closed. Closing must not lose an error
+//! that a sync would have reported, so a file with unsynced writes is synced first. If that sync
+//! fails, every later sync of the file fails too, and the shard is notified as for a sync of its
+//! own.
+//!
+//! No thread waits for a file that another thread is writing or syncing. So a pool with fewer
+//! places than there are such threads holds one file for each of them.
 
 use std::{
     collections::BTreeMap,
@@ -25,26 +29,36 @@ use crate::{
     shard::inbox::Health,
 };
 
-/// When the limit is exceeded, the limit divided by this number of files are closed at once.
-const CLOSED_PART: usize = 8;
+/// A full pool frees its limit divided by this number of places in the background, and at most
+/// [`HEADROOM_MAX`].
+const HEADROOM_PART: usize = 8;
+const HEADROOM_MAX: usize = 32;
 
-/// The most files that one pass syncs in order to close. Appends that wait for a sync share the
-/// disk.
-const SYNCS_MAX: usize = 8;
+/// The most threads that close files in the background. Appends that wait for a sync share the
+/// disk with them.
+const CLOSERS_MAX: usize = 4;
+
+/// The most open files that are compared in order to choose one to close.
+const CANDIDATES_MAX: usize = 128;
 
 /// The files of the active segments of a node.
 pub(crate) struct Pool {
     env: Env,
     open_max: usize,
+    /// The number of files that are open or are being opened.
     open: AtomicUsize,
-    /// The number of open files above which some are closed. Exceeds the limit only while no file
-    /// can be closed.
-    close_at: AtomicUsize,
-    closing: AtomicBool,
+    /// The number of threads that close files in the background.
+    closers: AtomicUsize,
     next_key: AtomicU64,
-    /// The files, ordered by key for determinism. A file removes its entry when dropped.
+    /// The key at which the next search for a file to close begins.
+    hand: AtomicU64,
+    /// The open files, ordered by key for determinism. An entry changes only while its file's state
+    /// is locked.
     files: Mutex<BTreeMap<u64, Weak<Pooled>>>,
 }
+
+/// One place in the pool, which is freed when dropped.
+struct Place(Arc<Pool>);
 
 /// The pool, for the files of one shard.
 #[derive(Clone)]
@@ -57,16 +71,19 @@ pub(crate) struct ShardPool {
 pub(crate) struct Pooled {
     owner: ShardPool,
     key: u64,
+    this: Weak<Self>,
     path: PathBuf,
-    /// True if the file was used since the last closing pass.
+    /// True if the file was used since the last search for a file to close has passed it.
     used: AtomicBool,
+    /// True while a thread has chosen to close the file.
+    is_closing: AtomicBool,
     state: Mutex<PooledFileState>,
     /// Serialises syncs, since only one of two concurrent syncs would see an error.
     syncing: Mutex<()>,
 }
 
 struct PooledFileState {
-    file: Option<Arc<dyn File>>,
+    file: Option<(Arc<dyn File>, Place)>,
     /// The number of changes in flight. The file is not closed until all have finished.
     changing: u32,
     /// The number of finished changes. `synced_changes` is the count that the last sync covered.
@@ -78,29 +95,26 @@ struct PooledFileState {
     failed: Option<io::ErrorKind>,
 }
 
-/// The files that one stage of a closing pass may close.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum CloseEffort {
-    /// Synced files that were not used recently.
-    Idle,
-    /// Any synced file, since reopening costs less than a sync.
-    Synced,
-    /// Files that were not used recently, even if a sync is needed.
-    IdleUnsynced,
+/// The cost of closing a file. The order of the fields matters, since reopening a file costs less
+/// than a sync.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct CloseCost {
+    needs_sync: bool,
+    was_used: bool,
 }
 
 // === impl Pool ===
 
 impl Pool {
-    /// Creates a pool that keeps at most about `open_max` files open.
+    /// Creates a pool that keeps at most `open_max` files open.
     pub(crate) fn new(env: Env, open_max: usize) -> Arc<Self> {
         let open_max = open_max.max(1);
         Arc::new(Self {
             env,
             open_max,
             open: AtomicUsize::new(0),
-            close_at: AtomicUsize::new(open_max),
-            closing: AtomicBool::new(false),
+            closers: AtomicUsize::new(0),
+            hand: AtomicU64::new(0),
             next_key: AtomicU64::new(0),
             files: Mutex::default(),
         })
@@ -113,60 +127,87 @@ impl Pool {
         ShardPool { pool, health }
     }
 
-    /// Counts an opened file, and starts a closing pass if needed. Must not be called with a file's
-    /// state locked.
-    fn opened(self: &Arc<Self>) {
-        let open = self.open.fetch_add(1, Ordering::AcqRel) + 1;
-        if open <= self.close_at.load(Ordering::Acquire)
-            || self.closing.swap(true, Ordering::AcqRel)
-        {
-            return;
+    /// Opens a file in a place of the pool. Must not be called with a file's state locked. Blocks.
+    fn open_file(
+        self: &Arc<Self>,
+        path: &Path,
+        mode: OpenMode,
+    ) -> io::Result<(Arc<dyn File>, Place)> {
+        while !increment_below(&self.open, self.open_max) {
+            if !self.close_one() {
+                self.open.fetch_add(1, Ordering::AcqRel);
+                break;
+            }
+            self.make_headroom();
         }
-        let this = self.clone();
-        let work = move || {
-            this.close_some();
-            this.closing.store(false, Ordering::Release);
-        };
-        self.env.tasks.blocking("log-files", Box::new(work));
+        let place = Place(self.clone());
+        Ok((self.env.fs.open(path, mode)?, place))
     }
 
-    fn close_some(&self) {
-        let files: Vec<(Arc<Pooled>, bool)> = {
+    /// Closes more files in the background, so that their syncs overlap.
+    fn make_headroom(self: &Arc<Self>) {
+        let headroom = (self.open_max / HEADROOM_PART).min(HEADROOM_MAX);
+        for _ in 0..CLOSERS_MAX.min(headroom) {
+            if !self.lacks(headroom) || !increment_below(&self.closers, CLOSERS_MAX) {
+                return;
+            }
+            let this = self.clone();
+            let work = move || {
+                while this.lacks(headroom) && this.close_one() {}
+                this.closers.fetch_sub(1, Ordering::AcqRel);
+            };
+            self.env.tasks.blocking("log-files", Box::new(work));
+        }
+    }
+
+    fn lacks(&self, headroom: usize) -> bool {
+        self.open.load(Ordering::Acquire) + headroom > self.open_max
+    }
+
+    /// Tries to close the cheapest of the next few open files. Returns false if other threads are
+    /// working on all of them. Blocks.
+    pub(crate) fn close_one(&self) -> bool {
+        let candidates: Vec<Arc<Pooled>> = {
             let files = self.files.lock();
-            let files = files.values().filter_map(Weak::upgrade);
-            let with_use = |file: Arc<Pooled>| {
-                let used = file.used.swap(false, Ordering::Relaxed);
-                (file, used)
-            };
-            files.map(with_use).collect()
+            let hand = self.hand.load(Ordering::Relaxed);
+            let next = files.range(hand..).chain(files.range(..hand));
+            let next = next.take(CANDIDATES_MAX);
+            next.filter_map(|(_, file)| file.upgrade()).collect()
         };
-        let step = self.open_max.div_ceil(CLOSED_PART);
-        let with_room = self.open_max.saturating_sub(step);
-        let mut syncs_left = SYNCS_MAX;
-        for effort in [
-            CloseEffort::Idle,
-            CloseEffort::Synced,
-            CloseEffort::IdleUnsynced,
-        ] {
-            // Headroom is made only where closing is cheap. A sync is spent only on files above the
-            // limit.
-            let enough = match effort {
-                CloseEffort::Idle | CloseEffort::Synced => with_room,
-                CloseEffort::IdleUnsynced => self.open_max,
+        let mut cheapest: Option<(CloseCost, &Arc<Pooled>)> = None;
+        for file in &candidates {
+            let Some(cost) = file.close_cost() else {
+                continue;
             };
-            for (file, used) in &files {
-                if self.open.load(Ordering::Acquire) <= enough || syncs_left == 0 {
-                    break;
-                }
-                if (effort == CloseEffort::Synced || !used) && file.try_close(effort) {
-                    syncs_left -= 1;
-                }
+            if cheapest.is_none_or(|(lowest, _)| cost < lowest) {
+                cheapest = Some((cost, file));
+            }
+            if !cost.needs_sync && !cost.was_used {
+                break;
             }
         }
-        let open = self.open.load(Ordering::Acquire);
-        // The next pass starts before more files are opened than that pass can close.
-        let close_at = self.open_max.max(open + step.min(SYNCS_MAX / 2));
-        self.close_at.store(close_at, Ordering::Release);
+        let Some((_, file)) = cheapest else {
+            return false;
+        };
+        self.hand.store(file.key + 1, Ordering::Relaxed);
+        if !file.is_closing.swap(true, Ordering::AcqRel) {
+            file.close();
+            file.is_closing.store(false, Ordering::Release);
+        }
+        true
+    }
+}
+
+/// Adds one to `count` unless it has reached `max`. Returns true if it was added.
+fn increment_below(count: &AtomicUsize, max: usize) -> bool {
+    let next = |count: usize| (count < max).then_some(count + 1);
+    let updated = count.fetch_update(Ordering::AcqRel, Ordering::Acquire, next);
+    updated.is_ok()
+}
+
+impl Drop for Place {
+    fn drop(&mut self) {
+        self.0.open.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
@@ -176,16 +217,18 @@ impl ShardPool {
     /// Opens a file. Blocks.
     pub(crate) fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>> {
         let pool = &self.pool;
-        let file = pool.env.fs.open(path, mode)?;
+        let (file, place) = pool.open_file(path, mode)?;
         let len = file.len()?;
         let key = pool.next_key.fetch_add(1, Ordering::Relaxed);
-        let pooled = Arc::new(Pooled {
+        let pooled = Arc::new_cyclic(|this| Pooled {
             owner: self.clone(),
             key,
+            this: this.clone(),
             path: path.to_owned(),
             used: AtomicBool::new(true),
+            is_closing: AtomicBool::new(false),
             state: Mutex::new(PooledFileState {
-                file: Some(file),
+                file: Some((file, place)),
                 changing: 0,
                 changes: 0,
                 synced_changes: 0,
@@ -195,7 +238,6 @@ impl ShardPool {
             syncing: Mutex::new(()),
         });
         pool.files.lock().insert(key, Arc::downgrade(&pooled));
-        pool.opened();
         Ok(pooled)
     }
 }
@@ -214,7 +256,7 @@ impl Pooled {
         self.used.store(true, Ordering::Relaxed);
         {
             let mut state = self.state.lock();
-            if let Some(file) = state.file.clone() {
+            if let Some(file) = state.open_file() {
                 look(&mut state);
                 return Ok(file);
             }
@@ -222,15 +264,11 @@ impl Pooled {
         // The lock is not held during a slow open. If two threads open the file, the second uses
         // the first thread's descriptor.
         let pool = &self.owner.pool;
-        let opened = pool.env.fs.open(&self.path, OpenMode::ReadWrite)?;
+        let opened = pool.open_file(&self.path, OpenMode::ReadWrite)?;
         let mut state = self.state.lock();
-        let is_first = state.file.is_none();
-        let file = state.file.get_or_insert_with(|| opened.clone()).clone();
+        let file = state.file.get_or_insert(opened).0.clone();
+        pool.files.lock().insert(self.key, self.this.clone());
         look(&mut state);
-        drop(state);
-        if is_first {
-            pool.opened();
-        }
         Ok(file)
     }
 
@@ -262,10 +300,10 @@ impl Pooled {
             if let Some(kind) = state.failed.filter(|_| !planted(Bug::RetriedSync)) {
                 return Err(kind.into());
             }
-            match &state.file {
+            match state.open_file() {
                 // A closed file was synced before closing.
                 None => return Ok(()),
-                Some(file) => (file.clone(), state.changes),
+                Some(file) => (file, state.changes),
             }
         };
         let result = sync(&*file);
@@ -277,53 +315,55 @@ impl Pooled {
         result
     }
 
-    /// Closes the file if `effort` allows. Returns true if a sync was needed.
-    fn try_close(&self, effort: CloseEffort) -> bool {
-        let is_synced = {
-            let state = self.state.lock();
-            if state.file.is_none() || state.failed.is_some() || state.changing > 0 {
-                return false;
-            }
-            state.is_synced()
-        };
-        if !is_synced {
-            if effort != CloseEffort::IdleUnsynced {
-                return false;
-            }
-            if let Err(error) = self.sync(|file| file.sync_data()) {
-                self.owner.health.report_failure(ShardFailure {
-                    path: self.path.clone(),
-                    error: Arc::from(error.to_string()),
-                });
-                return true;
-            }
+    /// Returns the cost of closing the file, and forgets its last use. Returns `None` if the file is
+    /// closed, or if another thread is working on it.
+    fn close_cost(&self) -> Option<CloseCost> {
+        let state = self.state.lock();
+        let is_busy = state.changing > 0
+            || self.syncing.is_locked()
+            || self.is_closing.load(Ordering::Acquire);
+        (state.file.is_some() && !is_busy).then(|| CloseCost {
+            needs_sync: state.needs_sync(),
+            was_used: self.used.swap(false, Ordering::Relaxed),
+        })
+    }
+
+    /// Syncs the file if necessary, and closes it unless it was changed meanwhile.
+    fn close(&self) {
+        let needs_sync = self.state.lock().needs_sync();
+        if needs_sync && let Err(error) = self.sync_data() {
+            self.owner.health.report_failure(ShardFailure {
+                path: self.path.clone(),
+                error: Arc::from(error.to_string()),
+            });
         }
-        let closed = {
-            let mut state = self.state.lock();
-            let can_close = state.is_synced() && state.failed.is_none() && state.changing == 0;
-            can_close.then(|| state.file.take()).flatten()
-        };
-        if closed.is_some() {
-            self.owner.pool.open.fetch_sub(1, Ordering::AcqRel);
+        // The descriptor is closed after the lock is released.
+        let _closed;
+        let mut state = self.state.lock();
+        if !state.needs_sync() && state.changing == 0 {
+            _closed = state.file.take();
+            self.owner.pool.files.lock().remove(&self.key);
         }
-        !is_synced
     }
 }
 
 // === impl PooledFileState ===
 
 impl PooledFileState {
-    fn is_synced(&self) -> bool {
-        self.changes == self.synced_changes
+    fn open_file(&self) -> Option<Arc<dyn File>> {
+        self.file.as_ref().map(|(file, _)| file.clone())
+    }
+
+    /// Returns true if closing the file could lose an error. A failure is remembered without a
+    /// descriptor.
+    fn needs_sync(&self) -> bool {
+        self.changes != self.synced_changes && self.failed.is_none()
     }
 }
 
 impl Drop for Pooled {
     fn drop(&mut self) {
         self.owner.pool.files.lock().remove(&self.key);
-        if self.state.get_mut().file.is_some() {
-            self.owner.pool.open.fetch_sub(1, Ordering::AcqRel);
-        }
     }
 }
 
@@ -339,7 +379,7 @@ impl File for Pooled {
     fn read_cached_at(&self, buffer: &mut [u8], offset: u64) -> bool {
         self.used.store(true, Ordering::Relaxed);
         // A closed file is not reopened, since that could block.
-        let file = self.state.lock().file.clone();
+        let file = self.state.lock().open_file();
         file.is_some_and(|file| file.read_cached_at(buffer, offset))
     }
 
@@ -363,14 +403,16 @@ impl File for Pooled {
     }
 
     fn let_go(&self, offset: u64, len: u64) {
-        if let Ok(file) = self.file() {
+        // A closed file is not reopened, since that could cost the sync of another file.
+        let file = self.state.lock().open_file();
+        if let Some(file) = file {
             file.let_go(offset, len);
         }
     }
 
     fn send_to(&self, socket: BorrowedFd<'_>, offset: u64, len: usize) -> io::Result<usize> {
         // A closed file is not reopened, since the sender must not block.
-        let file = self.state.lock().file.clone();
+        let file = self.state.lock().open_file();
         file.ok_or(io::ErrorKind::Unsupported)?
             .send_to(socket, offset, len)
     }

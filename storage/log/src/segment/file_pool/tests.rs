@@ -1,6 +1,7 @@
 use std::sync::Barrier;
 
 use mainstem_env::{DirEntry, DirLock, Fs, MemFs, Space};
+use mainstem_simulation::{Faults, SimFs};
 
 use super::*;
 
@@ -29,13 +30,13 @@ fn few_are_open_and_all_can_be_used() {
         })
         .collect();
     let open = || pool.pool.open.load(Ordering::Acquire);
-    assert!(open() <= 9, "{}", open());
+    assert!(open() <= 8, "{}", open());
     for round in 0..3_u8 {
         for (n, file) in files.iter().enumerate() {
             let at = u64::from(round);
             file.write_all_vectored_at(&[IoSlice::new(&[n as u8])], at)
                 .expect("written");
-            assert!(open() <= 10, "{}", open());
+            assert!(open() <= 8, "{}", open());
         }
     }
     for (n, file) in files.iter().enumerate() {
@@ -110,20 +111,33 @@ fn what_is_synced_is_closed_before_what_would_need_a_sync() {
     // Synced ones come and go, and the others stay.
     files.extend((32..300).map(open));
     assert!((0..32).all(is_open));
-    // Where all need a sync, no more are closed than there are too many.
+    // Where all need a sync, the bound holds too, and no file is closed without its sync.
     for file in &files[32..] {
-        let before = pool.pool.open.load(Ordering::Acquire);
         file.write_all_vectored_at(&[IoSlice::new(b"x")], 0)
             .expect("written");
-        let after = pool.pool.open.load(Ordering::Acquire);
-        assert!(
-            after + SYNCS_MAX >= before || after >= 56,
-            "{before} {after}"
-        );
-        assert!(after <= 64 + 2 * SYNCS_MAX, "{after}");
+        let open = pool.pool.open.load(Ordering::Acquire);
+        assert!((56..=64).contains(&open), "{open}");
     }
-    let unsynced = files.iter().zip(0..).filter(|(_, key)| is_open(*key));
-    assert!(unsynced.count() >= 56);
+}
+
+#[test]
+fn failed_sync_is_remembered_after_the_file_is_closed() {
+    let fs = SimFs::new();
+    fs.create_dir_all(Path::new("/p")).expect("directory");
+    let pool = pool(&fs, 1);
+    let file = pool.open(Path::new("/p/a"), OpenMode::Create).expect("a");
+    file.write_all_vectored_at(&[IoSlice::new(b"x")], 0)
+        .expect("written");
+    fs.set_faults(Faults {
+        sync: true,
+        ..Faults::default()
+    });
+    let _other = pool.open(Path::new("/p/b"), OpenMode::Create).expect("b");
+    assert_eq!(pool.pool.open.load(Ordering::Acquire), 1);
+    fs.set_faults(Faults::default());
+    assert!(file.sync_data().is_err());
+    assert_eq!(file.len().expect("reopened"), 1);
+    assert!(file.sync_data().is_err());
 }
 
 /// Holds the next open back, between the two meetings at its gate.
