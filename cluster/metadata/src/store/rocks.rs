@@ -8,8 +8,14 @@
 //! synced write with bit rot. To distinguish the two cases, synced writes are counted twice: in
 //! their own batch, and afterwards in the [`SyncPoint`]. Recovery stops at the first bad record,
 //! and must have reached that count.
+//!
+//! RocksDB takes no more writes once it has failed to create a file, even if it only lacked a
+//! descriptor. The store then opens the database again, as after a crash, and repeats the call.
 
-use std::path::Path;
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use parking_lot::{Mutex, RwLock};
 use rocksdb::{
@@ -38,12 +44,19 @@ const WRITE_BUFFER_PART: u64 = 4;
 const INFO_LOGS_MAX: usize = 3;
 const INFO_LOG_BYTES_MAX: usize = 1024 * 1024;
 
+/// The texts of `EMFILE` and `ENFILE` in glibc and musl, since RocksDB reports no error numbers.
+const NO_DESCRIPTOR_TEXTS: [&str; 2] = ["Too many open files", "No file descriptors available"];
+/// The pause before the database is opened again for lack of descriptors.
+const REOPEN_PAUSE: Duration = Duration::from_millis(100);
+
 /// A key that sorts after every index.
 const AFTER_ALL: [u8; 9] = [0xff; 9];
 
 /// A RocksDB database, until it is closed.
 pub(crate) struct RocksStore {
     db: RwLock<Option<DB>>,
+    path: PathBuf,
+    wal_bytes: u64,
     /// The count of synced writes. The lock is held for a whole synced write, so that counts reach
     /// the write-ahead log in order. `None` in a read-only store.
     sync_point: Option<Mutex<SyncPoint>>,
@@ -60,15 +73,12 @@ impl RocksStore {
     pub(crate) fn open(path: &Path, create: bool, disk_bytes: u64) -> Result<Self, StoreError> {
         let synced = SyncPoint::read(path)?;
         let wal_bytes = (disk_bytes / WAL_PART).clamp(*WAL_BYTES.start(), *WAL_BYTES.end());
-        let mut options = options(synced);
-        options.set_max_total_wal_size(wal_bytes);
-        options.set_manifest_preallocation_size((wal_bytes / 16) as usize);
-        options.create_if_missing(create);
-        options.create_missing_column_families(create);
-        let db = DB::open_cf_descriptors(&options, path, families(wal_bytes)).map_err(engine)?;
+        let db = open_database(path, create, wal_bytes, synced)?;
         let sync_point = SyncPoint::open(path, recovered_writes(&db, synced)?, synced)?;
         Ok(Self {
             db: RwLock::new(Some(db)),
+            path: path.to_owned(),
+            wal_bytes,
             sync_point: Some(Mutex::new(sync_point)),
         })
     }
@@ -94,20 +104,54 @@ impl RocksStore {
         recovered_writes(&db, synced)?;
         Ok(Self {
             db: RwLock::new(Some(db)),
+            path: path.to_owned(),
+            wal_bytes: *WAL_BYTES.end(),
             sync_point: None,
         })
     }
 
-    fn with<T>(&self, work: impl FnOnce(&DB) -> Result<T, StoreError>) -> Result<T, StoreError> {
-        // Calls share the lock. Only closing takes the lock exclusively, and so waits for running
-        // calls.
-        work(self.db.read().as_ref().ok_or(StoreError::Closed)?)
+    /// Runs `work`, which must be safe to repeat.
+    fn with<T>(&self, work: impl Fn(&DB) -> Result<T, StoreError>) -> Result<T, StoreError> {
+        loop {
+            // Calls share the lock. Closing and reopening take the lock exclusively, and so wait for
+            // running calls.
+            let result = work(self.db.read().as_ref().ok_or(StoreError::Closed)?);
+            match (result, &self.sync_point) {
+                (Err(error), Some(sync_point)) if is_out_of_descriptors(&error) => {
+                    tracing::warn!(
+                        %error,
+                        "out of file descriptors: the metadata store waits; raise the open file limit (ulimit -n)"
+                    );
+                    self.reopen(sync_point)?;
+                }
+                (result, _) => return result,
+            }
+        }
+    }
+
+    /// Closes the database, and opens it as soon as there are enough descriptors. After any other
+    /// error, the store stays closed.
+    fn reopen(&self, sync_point: &Mutex<SyncPoint>) -> Result<(), StoreError> {
+        let mut slot = self.db.write();
+        drop(slot.take().ok_or(StoreError::Closed)?);
+        let synced = Some(sync_point.lock().count());
+        loop {
+            match open_database(&self.path, false, self.wal_bytes, synced) {
+                Err(error) if is_out_of_descriptors(&error) => std::thread::sleep(REOPEN_PAUSE),
+                opened => {
+                    let db = opened?;
+                    recovered_writes(&db, synced)?;
+                    *slot = Some(db);
+                    return Ok(());
+                }
+            }
+        }
     }
 
     fn write(
         &self,
         durability: Durability,
-        fill: impl FnOnce(&DB, &mut WriteBatch) -> Result<(), StoreError>,
+        fill: impl Fn(&DB, &mut WriteBatch) -> Result<(), StoreError>,
     ) -> Result<(), StoreError> {
         self.with(|db| {
             let mut batch = WriteBatch::default();
@@ -124,6 +168,29 @@ impl RocksStore {
             sync_point.advance(count)
         })
     }
+}
+
+fn open_database(
+    path: &Path,
+    create: bool,
+    wal_bytes: u64,
+    synced: Option<u64>,
+) -> Result<DB, StoreError> {
+    let mut options = options(synced);
+    options.set_max_total_wal_size(wal_bytes);
+    options.set_manifest_preallocation_size((wal_bytes / 16) as usize);
+    options.create_if_missing(create);
+    options.create_missing_column_families(create);
+    DB::open_cf_descriptors(&options, path, families(wal_bytes)).map_err(engine)
+}
+
+fn is_out_of_descriptors(error: &StoreError) -> bool {
+    let StoreError::Engine(message) = error else {
+        return false;
+    };
+    NO_DESCRIPTOR_TEXTS
+        .iter()
+        .any(|text| message.contains(text))
 }
 
 /// Returns the number of synced writes that the database holds.

@@ -42,6 +42,29 @@ fn crashed(last: Writes, damage: Damage) -> tempfile::TempDir {
 }
 
 #[test]
+fn only_a_lack_of_descriptors_reopens_the_store_and_repeats_the_write() {
+    for (reason, is_repeated) in [("Too many open files", true), ("Input/output error", false)] {
+        let dir = tempfile::tempdir().expect("dir");
+        let store = RocksStore::open(dir.path(), true, u64::MAX).expect("create");
+        store.put(Key::Vote, b"v", Durability::Synced).expect("put");
+        UNSYNCED(&store);
+        let has_failed = std::cell::Cell::new(false);
+        let written = store.write(Durability::Synced, |db, batch| {
+            if !has_failed.replace(true) {
+                return Err(StoreError::Engine(format!("IO error: 9.log: {reason}")));
+            }
+            batch.put_cf(family(db, LOG)?, 1_u64.to_be_bytes(), b"entry");
+            Ok(())
+        });
+        assert_eq!(written.is_ok(), is_repeated);
+        assert_eq!(store.last().expect("last").is_some(), is_repeated);
+        assert_eq!(store.get(Key::Vote).expect("get"), Some(b"v".to_vec()));
+        let committed = store.get(Key::Committed).expect("get");
+        assert_eq!(committed.as_deref(), Some(VALUE));
+    }
+}
+
+#[test]
 fn a_torn_unsynced_tail_is_dropped_and_the_store_goes_on() {
     for (name, damage) in TAIL_DAMAGE {
         let dir = crashed(UNSYNCED, damage);
