@@ -36,7 +36,9 @@
 //! empties the journals. Then the recovery points of the active segments and the checkpoint are
 //! written, and finally the clean-shutdown mark.
 
+mod cache_lease;
 mod compaction;
+mod descriptors;
 mod directory;
 mod error;
 mod event;
@@ -57,7 +59,9 @@ mod select;
 mod shard;
 pub mod verify;
 
+pub use cache_lease::{CacheKind, CacheLease};
 pub use compaction::{CompactError, CompactOptions, Compaction, Replacement, Thinned};
+pub use descriptors::is_out_of_descriptors;
 pub use error::{AppendError, FormatDamage, JournalDamage, LogError, PartitionError, ReadError};
 pub use event::{EVENTS_MAX, LogEvent, PartitionFailure, RollReason, ShardFailure, ShardHealth};
 pub use integrity::damage::{Damage, DamageKind};

@@ -19,7 +19,7 @@ def test_a_partition_that_fails_to_open_is_a_disk_fault_until_it_opens(make_brok
     node.stop()
     (file,) = (path for path in node.data_dir.glob("log/partitions/*/*/*.log") if VALUES[0] in path.read_bytes())
     aside = file.rename(node.directory / "aside")
-    # ELOOP stands in for EIO and EMFILE.
+    # ELOOP stands in for EIO.
     file.symlink_to(file)
     try:
         node.start()
@@ -39,7 +39,7 @@ def test_a_partition_that_fails_to_roll_is_a_disk_fault_until_it_rolls(make_brok
     produce(node, "t", values[:5])
     (file,) = (path for path in node.data_dir.glob("log/partitions/*/*/*.log") if values[0] in path.read_bytes())
     index = file.with_suffix(".idx.tmp")
-    # ENAMETOOLONG stands in for EIO and EMFILE.
+    # ENAMETOOLONG stands in for EIO.
     index.symlink_to("x" * 300)
     with ThreadPoolExecutor(1) as pool:
         producing = pool.submit(produce, node, "t", values[5:])

@@ -94,6 +94,11 @@ impl StoreReads {
         }
     }
 
+    /// Frees the part of the cache for which the node's memory has no room any more.
+    pub(super) fn trim_cache(&self) {
+        self.reader.trim_cache();
+    }
+
     /// Whether exactly this fault is confirmed. The fault must match, because a corrupt pack may
     /// also seem missing in an outage.
     fn is_confirmed(&self, failure: &Failure, now: Duration) -> bool {

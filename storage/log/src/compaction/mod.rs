@@ -61,6 +61,11 @@ use crate::{
     },
 };
 
+/// The offset map takes at most the node's memory budget divided by this number, but may always
+/// take [`MAP_BYTES_MIN`].
+const MAP_PART: usize = 8;
+const MAP_BYTES_MIN: usize = 1 << 20;
+
 /// The bytes that one step reads. Between steps, a compaction throttles and checks whether to stop.
 const STEP_BYTES: u64 = 8 << 20;
 
@@ -190,7 +195,9 @@ impl Compaction {
             .map(|s| s.end.0 - s.spec.base.0.max(from.0))
             .sum();
         let secrets = [tools.env.random_u64(), tools.env.random_u64()];
-        let map = OffsetMap::new(options.map_bytes_max, keys_max.unsigned_abs(), secrets);
+        let map_bytes_max = (tools.env.memory().bytes_max() / MAP_PART).max(MAP_BYTES_MIN);
+        let map_bytes_max = options.map_bytes_max.min(map_bytes_max);
+        let map = OffsetMap::new(map_bytes_max, keys_max.unsigned_abs(), secrets);
         let unpack = tools.options.decompressed_bytes_max;
         let fs = tools.env.fs.clone();
         let mut survey = Survey::new(fs, dirty, from, limit, map, aborted, unpack);

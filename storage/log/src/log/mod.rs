@@ -13,11 +13,12 @@ use std::{
 
 use mainstem_env::{BoxFuture, Env};
 use mainstem_record::PartitionId;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Semaphore, mpsc};
 use twox_hash::XxHash3_64;
 
 use crate::{
+    descriptors::PatientFs,
     directory::{leave_mark, paths, prepare, space::SpaceAlarm, trash},
     error::LogError,
     event::{EVENTS_MAX, LogEvent, ShardHealth},
@@ -37,7 +38,7 @@ use crate::{
     recovery::{
         RecoverOptions, Recovered, checkpoint::Checkpoint, progress::Progress, recover, salvage,
     },
-    segment::{file_pool::Pool, labels::Labels, open_files::Files},
+    segment::{file_pool::Pool, labels::Labels, open_files::Files, tail_cache::ShardCache},
     select::Selector,
     shard::{
         Shard, ShardCore,
@@ -61,6 +62,10 @@ pub(crate) struct WeakLog(Weak<LogInner>);
 struct LogInner {
     tools: Tools,
     shards: Vec<Inbox>,
+    /// The tail cache of each shard.
+    tail_caches: Vec<Arc<Mutex<ShardCache>>>,
+    /// The file system of `tools`.
+    fs: Arc<PatientFs>,
     partitions: RwLock<HashMap<PartitionId, Entry>>,
     /// As in [`RecoverOptions`].
     dirs: Arc<RwLock<()>>,
@@ -133,18 +138,20 @@ impl Log {
         }
         let metrics = Metrics::register(metrics_registry)?;
         let options = Arc::new(options);
+        let fs = PatientFs::new(&env);
+        let env = env.with_fs(fs.clone());
         let (clean_run, checkpoint) = prepare(&env, options.dir.clone(), must_exist).await?;
         let checkpoint = Arc::new(checkpoint);
         replay(&env, &options, &checkpoint).await?;
         let files = Arc::new(Files::new(
-            env.fs.clone(),
-            env.clock.clone(),
+            &env,
             // The other half is for active segments.
             options.open_files_max / 2,
             options.index_interval_bytes,
             expiry_ms(&options),
         ));
         let pool = Pool::new(env.clone(), options.open_files_max.div_ceil(2));
+        fs.reclaim_from(&files, &pool);
         let alarm = SpaceAlarm::new(&options, metrics.out_of_space.clone());
         let tools = Tools {
             alarm: Arc::new(alarm),
@@ -166,10 +173,12 @@ impl Log {
         let scrub = ScrubState::load(&*env.fs, paths::scrub(&options.dir));
         let scrub = Arc::new(scrub);
         let mut shards = Vec::with_capacity(options.shards);
+        let mut tail_caches = Vec::with_capacity(options.shards);
         for shard in 0..options.shards {
             let (health, reports) = Health::new(shard);
             let (inbox, messages) = Inbox::new(env, options, health.clone());
             let core = ShardCore::new(&tools, health, events.clone(), checkpoint.clone());
+            tail_caches.push(core.cache.clone());
             let run = Shard::new(core, messages, reports, inbox.hw_updates().clone()).run();
             env.tasks
                 .may_block("log-shard", shard, Box::pin(run))
@@ -180,6 +189,8 @@ impl Log {
         let inner = LogInner {
             tools,
             shards,
+            tail_caches,
+            fs,
             partitions: RwLock::default(),
             dirs: Arc::default(),
             checkpoint,
@@ -232,6 +243,17 @@ impl Log {
         let env = &self.inner.tools.env;
         let newly_sealed = self.inner.tools.newly_sealed.clone();
         env.spawn("log-upkeep", upkeep::run(env.clone(), log, newly_sealed));
+    }
+
+    /// Frees the idle entries of the caches, and the entries for which the node's memory has no
+    /// room any more.
+    pub(crate) fn trim_caches(&self) {
+        let tools = self.tools();
+        self.inner.selector.expire();
+        tools.files.trim();
+        for cache in &self.inner.tail_caches {
+            cache.lock().trim(&tools.metrics);
+        }
     }
 
     pub(crate) fn tools(&self) -> &Tools {
@@ -418,12 +440,19 @@ impl Log {
         shards.map(|inbox| inbox.health().report()).collect()
     }
 
-    /// Returns the I/O activity of each shard so far.
+    /// Returns the I/O activity of each shard so far. While the log waits for a file descriptor, no
+    /// operation counts as in flight, because the disk is not what holds it up.
     pub fn activity(&self) -> Vec<ShardActivity> {
         let shards = self.inner.shards.iter();
-        shards
+        let mut activity: Vec<_> = shards
             .map(|inbox| inbox.health().activity.report())
-            .collect()
+            .collect();
+        if self.inner.fs.is_waiting() {
+            for counts in activity.iter_mut().flat_map(|shard| &mut shard.io) {
+                counts.begun = counts.ended;
+            }
+        }
+        activity
     }
 
     /// Stops accepting appends, writes and syncs the accepted appends, and leaves a mark that lets

@@ -83,7 +83,7 @@ fn read_batches(
         return None;
     }
     segment.read_ahead.ended(position, position + length as u64);
-    Some(Chunk::of_file(bytes.slice(..length), next))
+    Some(Chunk::of_file(&bytes, length, next))
 }
 
 /// Returns the position and header of the batch that holds `from`, if that batch is near `located`

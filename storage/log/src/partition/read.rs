@@ -8,6 +8,9 @@ use crate::producer_state::{
     transactions::is_transactional_data,
 };
 
+/// Batches are copied if their buffer has more than one unused byte for this many used ones.
+const USED_PER_UNUSED_MIN: usize = 4;
+
 /// A read request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Read {
@@ -52,8 +55,14 @@ impl Chunk {
         }
     }
 
-    /// One run of batches that was read from a file.
-    pub(crate) fn of_file(batches: Bytes, next: Offset) -> Self {
+    /// One run of batches, which are the first `length` bytes that were read from a file. The run is
+    /// copied if it would hold a much larger buffer in memory, since readers count only its length.
+    pub(crate) fn of_file(read: &Bytes, length: usize, next: Offset) -> Self {
+        let batches = if read.len() - length > length / USED_PER_UNUSED_MIN {
+            Bytes::copy_from_slice(&read[..length])
+        } else {
+            read.slice(..length)
+        };
         Self {
             bytes: batches.len(),
             batches: vec![batches],

@@ -383,7 +383,7 @@ fn read_segment(
         return Err(damaged(position, Some(first.next_offset())));
     }
     segment.read_ahead.ended(position, position + length as u64);
-    let chunk = Chunk::of_file(bytes.slice(..length), next);
+    let chunk = Chunk::of_file(&bytes, length, next);
     Ok((chunk, sealed_end.filter(|_| reaches_end)))
 }
 

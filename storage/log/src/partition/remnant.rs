@@ -183,7 +183,7 @@ impl Prefix {
         if length == 0 {
             return Err(io::ErrorKind::InvalidData.into());
         }
-        let mut chunk = Chunk::of_file(bytes.slice(..length), next);
+        let mut chunk = Chunk::of_file(&bytes, length, next);
         chunk.aborted.clone_from(&self.aborted);
         retain_in(&mut chunk.aborted, &chunk.batches);
         Ok(chunk)

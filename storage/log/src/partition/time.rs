@@ -2,7 +2,8 @@
 
 use std::{io, sync::Arc};
 
-use mainstem_record::{BatchHeader, Offset, SegmentId, TimestampMs, records};
+use mainstem_record::{BatchError, BatchHeader, Offset, Records, SegmentId, TimestampMs, records};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::{
     Tools,
@@ -18,6 +19,12 @@ use crate::{
         scan::{BatchReader, WINDOW_BYTES},
     },
 };
+
+/// The size to which any number of lookups may decompress a batch at the same time.
+const SMALL_BYTES_MAX: usize = 1 << 20;
+
+/// Is held by the one lookup of the process that has decompressed a larger batch.
+static LARGE_BATCH: Mutex<()> = Mutex::new(());
 
 /// The offset and timestamp of a record that was found. `None` if no record matches.
 pub type TimeFound = Option<(Offset, TimestampMs)>;
@@ -317,9 +324,23 @@ pub fn find_in_batch(
     }
 }
 
+/// Opens the records of a batch. A large compressed batch waits for its turn, which lasts until the
+/// first part of the result is dropped.
+fn unpack(
+    batch: &[u8],
+    range: Range,
+) -> Result<(Option<MutexGuard<'static, ()>>, Records<'_>), BadBatch> {
+    let bytes_max = range.decompressed_bytes_max;
+    let (turn, opened) = match records(batch, bytes_max.min(SMALL_BYTES_MAX)) {
+        Err(BatchError::TooLarge { .. }) => (Some(LARGE_BATCH.lock()), records(batch, bytes_max)),
+        opened => (None, opened),
+    };
+    Ok((turn, opened.map_err(|_| BadBatch)?))
+}
+
 /// The first record of a batch that is in the range and new enough.
 fn first_in(batch: &[u8], at_least: TimestampMs, range: Range) -> Result<TimeFound, BadBatch> {
-    let records = records(batch, range.decompressed_bytes_max).map_err(|_| BadBatch)?;
+    let (_turn, records) = unpack(batch, range)?;
     for record in records.iter() {
         let record = record.map_err(|_| BadBatch)?;
         if record.timestamp >= at_least && range.holds(record.offset) {
@@ -331,7 +352,7 @@ fn first_in(batch: &[u8], at_least: TimestampMs, range: Range) -> Result<TimeFou
 
 /// The first record of a batch that is in the range and has the highest timestamp.
 fn max_of(batch: &[u8], range: Range) -> Result<TimeFound, BadBatch> {
-    let records = records(batch, range.decompressed_bytes_max).map_err(|_| BadBatch)?;
+    let (_turn, records) = unpack(batch, range)?;
     let mut top: TimeFound = None;
     for record in records.iter() {
         let record = record.map_err(|_| BadBatch)?;

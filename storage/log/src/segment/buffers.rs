@@ -6,7 +6,10 @@
 use std::{collections::VecDeque, mem::take, sync::Arc};
 
 use bytes::Bytes;
+use mainstem_env::Memory;
 use parking_lot::Mutex;
+
+use crate::cache_lease::{CacheKind, CacheLease};
 
 /// The most bytes in the idle buffers of a node.
 const IDLE_BYTES_MAX: usize = 16 << 20;
@@ -18,14 +21,14 @@ const KEPT_BYTES_MIN: usize = 64 << 10;
 const EXCESS_PART: usize = 8;
 
 /// The idle buffers of a node. Clones share the buffers.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub(crate) struct Buffers(Arc<Mutex<IdleBuffers>>);
 
-#[derive(Default)]
 struct IdleBuffers {
     /// The idle buffers, with the most recently used last.
     buffers: VecDeque<Vec<u8>>,
     bytes: usize,
+    lease: CacheLease,
 }
 
 /// A borrowed buffer, which returns to the pool when dropped.
@@ -37,6 +40,19 @@ struct LentBuffer {
 // === impl Buffers ===
 
 impl Buffers {
+    pub(crate) fn new(memory: &Memory) -> Self {
+        Self(Arc::new(Mutex::new(IdleBuffers {
+            buffers: VecDeque::new(),
+            bytes: 0,
+            lease: CacheLease::new(memory, CacheKind::Buffers, IDLE_BYTES_MAX),
+        })))
+    }
+
+    /// Frees the idle buffers for which the node's memory has no room any more.
+    pub(crate) fn trim(&self) {
+        self.0.lock().trim();
+    }
+
     /// Returns `len` bytes that `fill` has written, or `None` if `fill` returns false. `fill` must
     /// overwrite every byte, since the buffer holds the records of another read.
     pub(crate) fn filled(&self, len: usize, fill: impl FnOnce(&mut [u8]) -> bool) -> Option<Bytes> {
@@ -56,17 +72,24 @@ impl IdleBuffers {
         let fits = |buffer: &Vec<u8>| (len..=len + len / EXCESS_PART).contains(&buffer.len());
         let buffer = self.buffers.remove(self.buffers.iter().rposition(fits)?)?;
         self.bytes -= buffer.len();
+        self.lease.set(self.bytes);
         Some(buffer)
     }
 
     fn put(&mut self, buffer: Vec<u8>) {
         self.bytes += buffer.len();
         self.buffers.push_back(buffer);
-        while self.bytes > IDLE_BYTES_MAX
+        self.trim();
+    }
+
+    fn trim(&mut self) {
+        let bytes_max = self.lease.limit();
+        while self.bytes > bytes_max
             && let Some(oldest) = self.buffers.pop_front()
         {
             self.bytes -= oldest.len();
         }
+        self.lease.set(self.bytes);
     }
 }
 
@@ -105,7 +128,7 @@ mod tests {
 
     #[test]
     fn buffer_is_reused_after_its_last_slice_and_only_for_a_similar_length() {
-        let buffers = Buffers::default();
+        let buffers = Buffers::new(Memory::unlimited());
         let slice = fill(&buffers, MIB, 1).0.slice(..10);
         let (_other, before) = fill(&buffers, MIB, 2);
         assert_eq!((before, &slice[..]), (0, &[1; 10][..]));
@@ -117,7 +140,7 @@ mod tests {
 
     #[test]
     fn idle_buffers_are_bounded() {
-        let buffers = Buffers::default();
+        let buffers = Buffers::new(Memory::unlimited());
         let lent: Vec<_> = (0..20).map(|_| fill(&buffers, MIB, 1)).collect();
         drop(lent);
         let idle = buffers.0.lock();

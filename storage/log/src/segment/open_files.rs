@@ -8,11 +8,12 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
-use mainstem_env::{Clock, File, Fs, OpenMode};
+use mainstem_env::{Clock, Env, File, Fs, OpenMode};
 use mainstem_record::SegmentId;
 use parking_lot::Mutex;
 
 use crate::{
+    cache_lease::{CacheKind, CacheLease},
     directory::paths,
     integrity::{bad_sectors, checked::Checks, digest::Digest},
     segment::{
@@ -46,12 +47,12 @@ pub(crate) struct Files {
     lru: Mutex<Lru>,
 }
 
-#[derive(Default)]
 struct Lru {
     open: HashMap<SegmentId, (Arc<OpenSegment>, u64)>,
     by_use: BTreeMap<u64, SegmentId>,
     uses: u64,
     index_bytes: usize,
+    lease: CacheLease,
 }
 
 // === impl OpenSegment ===
@@ -83,21 +84,22 @@ impl OpenSegment {
 // === impl Files ===
 
 impl Files {
-    pub(crate) fn new(
-        fs: Arc<dyn Fs>,
-        clock: Arc<dyn Clock>,
-        files_max: usize,
-        index_interval: u32,
-        expiry_ms: i64,
-    ) -> Self {
+    pub(crate) fn new(env: &Env, files_max: usize, index_interval: u32, expiry_ms: i64) -> Self {
+        let lru = Lru {
+            open: HashMap::new(),
+            by_use: BTreeMap::new(),
+            uses: 0,
+            index_bytes: 0,
+            lease: CacheLease::new(env.memory(), CacheKind::Indexes, INDEX_BYTES_MAX),
+        };
         Self {
-            fs,
-            buffers: Buffers::default(),
-            clock,
+            fs: env.fs.clone(),
+            buffers: Buffers::new(env.memory()),
+            clock: env.clock.clone(),
             files_max: files_max.max(1),
             index_interval,
             expiry_ms,
-            lru: Mutex::new(Lru::default()),
+            lru: Mutex::new(lru),
         }
     }
 
@@ -191,15 +193,18 @@ impl Files {
         lru.index_bytes += open.index.size_bytes();
         lru.by_use.insert(uses, id);
         lru.open.insert(id, (open, uses));
-        while lru.open.len() > self.files_max
-            || (lru.index_bytes > INDEX_BYTES_MAX && lru.open.len() > 1)
-        {
-            let Some((_, oldest)) = lru.by_use.first_key_value() else {
-                break;
-            };
-            let oldest = *oldest;
-            lru.remove(oldest);
-        }
+        lru.trim(self.files_max);
+    }
+
+    /// Frees the indexes and buffers for which the node's memory has no room any more.
+    pub(crate) fn trim(&self) {
+        self.lru.lock().trim(self.files_max);
+        self.buffers.trim();
+    }
+
+    /// Closes the least recently used segment. Returns false if none is open.
+    pub(crate) fn close_oldest(&self) -> bool {
+        self.lru.lock().remove_oldest()
     }
 
     /// Closes a segment. The next reader reopens the segment.
@@ -323,13 +328,29 @@ impl Lru {
         if let Some((open, used)) = self.open.remove(&id) {
             self.by_use.remove(&used);
             self.index_bytes -= open.index.size_bytes();
+            self.lease.set(self.index_bytes);
         }
+    }
+
+    /// Closes the least recently used segment. Returns false if none is open.
+    fn remove_oldest(&mut self) -> bool {
+        let oldest = self.by_use.first_key_value().map(|(_, id)| *id);
+        oldest.inspect(|id| self.remove(*id)).is_some()
+    }
+
+    /// Closes segments until the files and the indexes are within their limits. The newest stays.
+    fn trim(&mut self, files_max: usize) {
+        let bytes_max = self.lease.limit();
+        while self.open.len() > files_max || (self.index_bytes > bytes_max && self.open.len() > 1) {
+            self.remove_oldest();
+        }
+        self.lease.set(self.index_bytes);
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use mainstem_env::{Env, MemFs};
+    use mainstem_env::MemFs;
     use mainstem_record::{LeaderEpoch, Offset, TimestampMs};
 
     use super::*;
@@ -357,7 +378,7 @@ mod tests {
             mainstem_record::PartitionName::new("p", mainstem_record::PartitionIndex(0));
         let segment = Arc::new(Segment::new(&partition, Path::new("/p"), &spec, 0, state));
         fs.open(&segment.path, OpenMode::Create).expect("file");
-        let files = Files::new(fs, Env::real().clock, 10, 4096, 0);
+        let files = Files::new(&Env::real().with_fs(fs), 10, 4096, 0);
         let open = files.get(&segment, 0).expect("opens");
         assert!(files.cached(segment.id).is_some());
         let gone = [segment.clone()];

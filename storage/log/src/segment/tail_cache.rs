@@ -2,10 +2,11 @@
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use mainstem_record::Offset;
 
 use crate::{
+    cache_lease::CacheLease,
     metrics::Metrics,
     partition::{
         read::{Chunk, Read},
@@ -13,8 +14,8 @@ use crate::{
     },
 };
 
-/// Bookkeeping per cached batch, in bytes.
-const ENTRY_BYTES: usize = 64;
+/// Bookkeeping per cached batch, in bytes: the entry, its run, and the buffer's reference count.
+const ENTRY_BYTES: usize = 128;
 
 /// The most batches that one read returns, since the shard waits for the cache lock during a read.
 const READ_BATCHES_MAX: usize = 4096;
@@ -26,6 +27,9 @@ const LASTING_PART: usize = 4;
 
 /// The most runs that the removal of a partition visits, on average.
 const RUNS_PER_REMOVAL: usize = 64;
+
+/// A batch is copied if its buffer has more than one unused byte for this many used ones.
+const USED_PER_UNUSED_MIN: usize = 8;
 
 /// The cached batches of one partition: contiguous, the newest last.
 #[derive(Debug, Default)]
@@ -42,7 +46,7 @@ struct Cached {
 
 /// The eviction queue of all batches that a shard has cached.
 pub(crate) struct ShardCache {
-    bytes_max: usize,
+    lease: CacheLease,
     bytes: usize,
     queue: VecDeque<Run>,
     /// The partitions that were removed since the queue was last searched for their runs.
@@ -58,6 +62,18 @@ struct Run {
     end: Offset,
     bytes: usize,
     cached_at: Duration,
+}
+
+/// Returns a batch in memory of about its size. The cache counts only a batch's length, but holds
+/// its whole buffer, such as the request that it came in.
+pub(crate) fn fitted(mut batch: BytesMut) -> BytesMut {
+    let unused = batch.capacity() - batch.len();
+    // More room can be reclaimed only if at least the batch's length is unused before the batch.
+    if unused > batch.len() / USED_PER_UNUSED_MIN || batch.try_reclaim(unused + 1) {
+        BytesMut::from(&batch[..])
+    } else {
+        batch
+    }
 }
 
 // === impl TailCache ===
@@ -78,6 +94,8 @@ impl TailCache {
         // Idle partitions must cost nothing.
         if self.batches.is_empty() {
             self.batches = VecDeque::new();
+        } else if self.batches.len() < self.batches.capacity() / 4 {
+            self.batches.shrink_to(2 * self.batches.len());
         }
     }
 
@@ -120,9 +138,9 @@ impl TailCache {
 // === impl ShardCache ===
 
 impl ShardCache {
-    pub(crate) fn new(bytes_max: usize) -> Self {
+    pub(crate) fn new(lease: CacheLease) -> Self {
         Self {
-            bytes_max,
+            lease,
             bytes: 0,
             queue: VecDeque::new(),
             removals: 0,
@@ -138,10 +156,10 @@ impl ShardCache {
         now: Duration,
         metrics: &Metrics,
     ) {
-        if self.bytes_max == 0 {
-            return;
+        let bytes_max = self.lease.limit();
+        if bytes_max == 0 {
+            return self.trim(metrics);
         }
-        let before = self.bytes;
         let mut run = Run {
             shared: shared.clone(),
             end: Offset::ZERO,
@@ -156,15 +174,32 @@ impl ShardCache {
         }
         drop(cache);
         self.bytes += run.bytes;
+        metrics.cache_bytes.add(run.bytes as i64);
         self.queue.push_back(run);
-        while self.is_too_full(now) {
-            let Some(oldest) = self.queue.pop_front() else {
-                break;
-            };
+        let is_old = |run: &Run| now.saturating_sub(run.cached_at) > RECENT;
+        self.evict_while(metrics, |bytes, oldest| {
+            bytes > bytes_max || (bytes > bytes_max / LASTING_PART && is_old(oldest))
+        });
+    }
+
+    /// Evicts the batches for which the node's memory has no room any more.
+    pub(crate) fn trim(&mut self, metrics: &Metrics) {
+        let bytes_max = self.lease.limit();
+        self.evict_while(metrics, |bytes, _| bytes > bytes_max);
+        self.queue.shrink_to(2 * self.queue.len());
+    }
+
+    /// Evicts the oldest run for as long as `is_surplus` holds for the cache's size and that run.
+    fn evict_while(&mut self, metrics: &Metrics, is_surplus: impl Fn(usize, &Run) -> bool) {
+        let before = self.bytes;
+        while (self.queue.front()).is_some_and(|oldest| is_surplus(self.bytes, oldest))
+            && let Some(oldest) = self.queue.pop_front()
+        {
             self.bytes -= oldest.bytes;
             oldest.shared.cache.lock().pop(oldest.end);
         }
-        metrics.cache_bytes.add(self.bytes as i64 - before as i64);
+        self.lease.set(self.bytes);
+        metrics.cache_bytes.sub((before - self.bytes) as i64);
     }
 
     /// Evicts the batches of a removed partition. The partition's runs keep its state in memory, and
@@ -180,14 +215,8 @@ impl ShardCache {
         self.queue
             .retain(|run| run.shared.status() != Status::Removed);
         self.bytes = self.queue.iter().map(|run| run.bytes).sum();
+        self.lease.set(self.bytes);
         metrics.cache_bytes.sub((before - self.bytes) as i64);
-    }
-
-    fn is_too_full(&self, now: Duration) -> bool {
-        let is_old = |run: &Run| now.saturating_sub(run.cached_at) > RECENT;
-        self.bytes > self.bytes_max
-            || (self.bytes > self.bytes_max / LASTING_PART
-                && self.queue.front().is_some_and(is_old))
     }
 }
 
@@ -201,6 +230,19 @@ mod tests {
             bytes_max,
             at_least_one_batch,
             end: Offset(i64::MAX),
+        }
+    }
+
+    #[test]
+    fn batch_is_copied_only_out_of_a_much_larger_buffer() {
+        for (part, is_copied) in [(100..10_000, false), (0..100, true), (9_900..10_000, true)] {
+            let request = Bytes::from((0..10_000).map(|at| at as u8).collect::<Vec<u8>>());
+            let (buffer, expected) = (request.as_ptr_range(), request[part.clone()].to_vec());
+            let batch = request.slice(part);
+            drop(request);
+            let batch = fitted(batch.try_into_mut().expect("unique"));
+            assert_eq!(batch, expected);
+            assert_eq!(!buffer.contains(&batch.as_ptr()), is_copied);
         }
     }
 

@@ -14,6 +14,8 @@ use mainstem_record::{PartitionId, SegmentId};
 use parking_lot::Mutex;
 use prometheus::IntGauge;
 
+use crate::cache_lease::CacheLease;
+
 /// The bookkeeping of one entry, in bytes.
 const ENTRY_BYTES: usize = 256;
 
@@ -30,7 +32,6 @@ pub(super) struct Scope {
 type Key = (Scope, i64);
 
 pub(super) struct RangeCache<V> {
-    bytes_max: usize,
     idle_max: Duration,
     gauge: IntGauge,
     state: Mutex<CacheState<V>>,
@@ -39,6 +40,7 @@ pub(super) struct RangeCache<V> {
 struct CacheState<V> {
     entries: BTreeMap<Key, Entry<V>>,
     bytes: usize,
+    lease: CacheLease,
     /// The clock hand: eviction cycles through the entries downwards, and continues below this key.
     /// Readers move upwards, so an upward hand would evict each entry just before the next reader
     /// needs the entry.
@@ -58,7 +60,7 @@ struct Entry<V> {
 
 impl<V> RangeCache<V> {
     pub(super) fn new(
-        bytes_max: usize,
+        lease: CacheLease,
         idle_max: Duration,
         gauge: IntGauge,
         now: Duration,
@@ -66,19 +68,20 @@ impl<V> RangeCache<V> {
         let state = CacheState {
             entries: BTreeMap::new(),
             bytes: 0,
+            lease,
             hand: None,
             now,
         };
         Self {
-            bytes_max,
             idle_max,
             gauge,
             state: Mutex::new(state),
         }
     }
 
+    /// The bytes that the cache may hold now.
     pub(super) fn bytes_max(&self) -> usize {
-        self.bytes_max
+        self.state.lock().lease.limit()
     }
 
     /// The value of the first range that ends above `at`, if that range holds `at`.
@@ -119,11 +122,7 @@ impl<V> RangeCache<V> {
         let mut evicted = Vec::new();
         let mut state = self.state.lock();
         evicted.extend(state.remove(&key));
-        while state.bytes + bytes > self.bytes_max
-            && let Some(victim) = state.victim()
-        {
-            evicted.extend(state.remove(&victim));
-        }
+        state.make_room(bytes, &mut evicted);
         let entry = Entry {
             start: range.start,
             value,
@@ -133,17 +132,17 @@ impl<V> RangeCache<V> {
         };
         state.entries.insert(key, entry);
         state.bytes += bytes;
-        self.gauge.set(state.bytes as i64);
+        self.report_size(&mut state);
     }
 
     /// Removes the range that ends at `end`.
     pub(super) fn remove(&self, scope: Scope, end: i64) {
         let mut state = self.state.lock();
         state.remove(&(scope, end));
-        self.gauge.set(state.bytes as i64);
+        self.report_size(&mut state);
     }
 
-    /// Removes the entries that have been idle for too long.
+    /// Removes the entries that have been idle for too long, or that exceed the limit.
     pub(super) fn expire(&self, now: Duration) {
         let mut expired = Vec::new();
         let mut state = self.state.lock();
@@ -152,11 +151,27 @@ impl<V> RangeCache<V> {
         let idle = entries.filter(|(_, entry)| now.saturating_sub(entry.used_at) > self.idle_max);
         let idle: Vec<Key> = idle.map(|(key, _)| *key).collect();
         expired.extend(idle.iter().filter_map(|key| state.remove(key)));
+        state.make_room(0, &mut expired);
+        self.report_size(&mut state);
+    }
+
+    fn report_size(&self, state: &mut CacheState<V>) {
+        state.lease.set(state.bytes);
         self.gauge.set(state.bytes as i64);
     }
 }
 
 impl<V> CacheState<V> {
+    /// Moves values to `evicted` until `bytes` more fit, or the cache is empty.
+    fn make_room(&mut self, bytes: usize, evicted: &mut Vec<Arc<V>>) {
+        let bytes_max = self.lease.limit();
+        while self.bytes + bytes > bytes_max
+            && let Some(victim) = self.victim()
+        {
+            evicted.extend(self.remove(&victim));
+        }
+    }
+
     fn remove(&mut self, key: &Key) -> Option<Arc<V>> {
         let entry = self.entries.remove(key)?;
         self.bytes -= entry.bytes;

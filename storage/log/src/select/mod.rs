@@ -59,6 +59,7 @@ pub use self::{
     source::{BatchSource, DictionarySource, SegmentView},
 };
 use crate::{
+    cache_lease::{CacheKind, CacheLease},
     error::ReadError,
     metrics::LabelMetrics,
     options::LogOptions,
@@ -86,6 +87,9 @@ const NEAR_BYTES: usize = 16 << 10;
 /// The most runs that one call traverses.
 const RUNS_MAX: usize = 16;
 
+/// A shortage of memory can leave the runs less than this, but must not lead to tiny segments.
+const CROWDING_BYTES_MIN: usize = 16 << 20;
+
 /// The time for which unused indexes, and unused batches and plans, stay in memory.
 const INDEX_IDLE_MAX: Duration = Duration::from_secs(10 * 60);
 const BATCH_IDLE_MAX: Duration = Duration::from_secs(30);
@@ -97,6 +101,8 @@ pub struct Selector {
     decompressed_bytes_max: usize,
     labels: OnceLock<Arc<dyn Labels>>,
     runs: RangeCache<Run>,
+    /// The lowest limit of `runs` for which segments are sealed early.
+    crowding_bytes_min: usize,
     directories: RangeCache<Directory>,
     blocks: RangeCache<Table>,
     plans: RangeCache<Plan>,
@@ -116,15 +122,19 @@ enum Part {
 
 impl Selector {
     pub(crate) fn new(env: Env, options: &LogOptions, metrics: LabelMetrics) -> Self {
-        let sixteenth = options.label_cache_bytes / 16;
+        let one_of = |count| {
+            CacheLease::new(env.memory(), CacheKind::Labels, options.label_cache_bytes)
+                .one_of(count)
+        };
         let now = env.now();
         let gauge = |name: &str| metrics.cache_bytes.with_label_values(&[name]);
         Self {
-            runs: RangeCache::new(8 * sixteenth, INDEX_IDLE_MAX, gauge("index"), now),
-            directories: RangeCache::new(sixteenth, INDEX_IDLE_MAX, gauge("directories"), now),
-            blocks: RangeCache::new(2 * sixteenth, INDEX_IDLE_MAX, gauge("blocks"), now),
-            plans: RangeCache::new(sixteenth, BATCH_IDLE_MAX, gauge("plans"), now),
-            batches: RangeCache::new(4 * sixteenth, BATCH_IDLE_MAX, gauge("batches"), now),
+            runs: RangeCache::new(one_of(2), INDEX_IDLE_MAX, gauge("index"), now),
+            directories: RangeCache::new(one_of(16), INDEX_IDLE_MAX, gauge("directories"), now),
+            blocks: RangeCache::new(one_of(8), INDEX_IDLE_MAX, gauge("blocks"), now),
+            plans: RangeCache::new(one_of(16), BATCH_IDLE_MAX, gauge("plans"), now),
+            batches: RangeCache::new(one_of(4), BATCH_IDLE_MAX, gauge("batches"), now),
+            crowding_bytes_min: CROWDING_BYTES_MIN.min(options.label_cache_bytes / 2),
             env,
             metrics,
             decompressed_bytes_max: options.decompressed_bytes_max,
@@ -143,7 +153,7 @@ impl Selector {
         self.labels.get()
     }
 
-    /// Frees the entries of the caches that have not been used for a while.
+    /// Frees the entries of the caches that have not been used for a while, or exceed the limits.
     pub(crate) fn expire(&self) {
         let now = self.env.now();
         self.runs.expire(now);

@@ -69,7 +69,7 @@ impl Selector {
         });
         let mut active: Vec<_> = active.collect();
         let total: usize = active.iter().map(|(_, bytes)| bytes).sum();
-        let budget = self.runs.bytes_max();
+        let budget = self.runs.bytes_max().max(self.crowding_bytes_min);
         active.retain(|(_, bytes)| total >= budget / 2 && *bytes >= budget / ROLL_PART);
         let scopes = active.into_iter().map(|(scope, _)| scope);
         scopes

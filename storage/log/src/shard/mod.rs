@@ -18,13 +18,15 @@ use std::{future::pending, sync::Arc, sync::atomic::Ordering, time::Duration};
 
 use mainstem_env::Env;
 use mainstem_record::PartitionId;
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::{
+    cache_lease::{CacheKind, CacheLease},
     directory::{paths, space::SpaceGuard},
     error::{LogError, PartitionError},
     event::{LogEvent, ShardFailure},
-    journal::Journal,
+    journal::{ENTRY_PAYLOAD_BYTES_MAX, Journal},
     metrics::Metrics,
     options::LogOptions,
     partition::{
@@ -59,6 +61,13 @@ const YIELD_BYTES: usize = 4 << 20;
 /// The approximate memory limit for recovery point drafts at a clean stop.
 const POINT_BYTES_MAX: usize = 32 << 20;
 
+/// The most bytes of batches that a shard retains for the journal. Beyond this, partitions are
+/// synced in place. Producers that do not wait for durability are not slowed by the disk, and must
+/// not fill the memory.
+const KEPT_BYTES_MAX: usize = 16 << 20;
+/// All shards together retain at most the node's memory budget divided by this number.
+const KEPT_PART: usize = 16;
+
 /// The state that the writers of a shard share.
 pub(crate) struct ShardCore {
     pub(crate) env: Env,
@@ -69,7 +78,8 @@ pub(crate) struct ShardCore {
     pub(crate) health: Arc<Health>,
     pub(crate) events: mpsc::Sender<LogEvent>,
     pub(crate) space: SpaceGuard,
-    pub(crate) cache: ShardCache,
+    /// The tail cache, which the log's tick also trims.
+    pub(crate) cache: Arc<Mutex<ShardCache>>,
     pub(crate) syncs: SyncQueue,
     pub(crate) points: RecoveryPoints,
     pub(crate) checkpoint: Arc<Checkpoint>,
@@ -80,6 +90,7 @@ pub(crate) struct ShardCore {
     pub(crate) journal_wanted: bool,
     /// The bytes of batches that the partitions retain for the journal.
     pub(crate) kept_bytes: usize,
+    pub(crate) kept_bytes_max: usize,
     /// The bytes of appends that wait at the partitions' gates.
     pub(crate) held_bytes: usize,
     /// The acknowledgements to deliver at the end of the turn.
@@ -136,7 +147,10 @@ impl ShardCore {
             ..
         } = tools.clone();
         let space = SpaceGuard::new(alarm);
-        let cache = ShardCache::new(options.tail_cache_bytes / options.shards);
+        let lease = CacheLease::new(env.memory(), CacheKind::Tail, options.tail_cache_bytes);
+        let cache = Arc::new(Mutex::new(ShardCache::new(lease.one_of(options.shards))));
+        let kept_bytes_max = (env.memory().bytes_max() / KEPT_PART / options.shards)
+            .clamp(ENTRY_PAYLOAD_BYTES_MAX, KEPT_BYTES_MAX);
         let points = RecoveryPoints::new(&options);
         let linger = Linger::new(options.journal_linger);
         let now = env.now();
@@ -158,6 +172,7 @@ impl ShardCore {
             linger,
             journal_wanted: false,
             kept_bytes: 0,
+            kept_bytes_max,
             held_bytes: 0,
             acks: Acks::default(),
             unsynced_ack_at: None,
@@ -412,7 +427,7 @@ impl Shard {
                 shared.set_status(Status::Removed);
                 writer.fail_all(core, PartitionError::Removed);
                 writer.leave_journal(core);
-                core.cache.remove(&shared, &core.metrics);
+                core.cache.lock().remove(&shared, &core.metrics);
                 core.checkpoint_due = Some(core.checkpoint.remove(shared.id, core.now));
                 core.points.track(slot, 0);
                 if let Some(place) = self.writers.get_mut(slot) {

@@ -14,6 +14,7 @@ use std::{
 
 use bytes::Bytes;
 use mainstem_env::{Env, OpenMode};
+use mainstem_log::is_out_of_descriptors;
 use parking_lot::Mutex;
 use prometheus::IntGauge;
 use tokio::sync::Semaphore;
@@ -23,9 +24,6 @@ use super::{
     lru::{Lru, ObjectPosition},
 };
 
-/// The maximum number of bytes that wait for the writer. A download beyond this limit is not
-/// written.
-const BACKLOG_BYTES_MAX: usize = 64 << 20;
 /// The maximum write rate. The cache shares a disk with the log, and the write is the largest cost
 /// of a download. Downloads beyond this rate are not written.
 const WRITE_BYTES_PER_SECOND: u64 = 128 << 20;
@@ -46,6 +44,9 @@ pub(super) struct Disk {
     env: Env,
     dir: PathBuf,
     free_bytes_min: u64,
+    /// The maximum number of bytes that wait for the writer. A download beyond this limit is not
+    /// written.
+    backlog_bytes_max: usize,
     size: IntGauge,
     state: Mutex<DiskCacheState>,
     reads: Arc<Semaphore>,
@@ -109,7 +110,12 @@ impl WritePace {
 
 impl Disk {
     /// Creates the disk cache, and empties the directory in the background.
-    pub(super) fn start(env: Env, options: &CacheOptions, size: IntGauge) -> Arc<Self> {
+    pub(super) fn start(
+        env: Env,
+        options: &CacheOptions,
+        backlog_bytes_max: usize,
+        size: IntGauge,
+    ) -> Arc<Self> {
         let state = DiskCacheState {
             files: Lru::new(options.bytes_max),
             last_number: 0,
@@ -123,6 +129,7 @@ impl Disk {
             env,
             dir: options.dir.clone(),
             free_bytes_min: options.free_bytes_min,
+            backlog_bytes_max,
             size,
             state: Mutex::new(state),
             reads: Arc::new(Semaphore::new(READS_MAX)),
@@ -157,7 +164,7 @@ impl Disk {
             }
             let fits = state.accepts_writes(now)
                 && cost <= state.files.capacity()
-                && state.backlog_bytes + content.len() <= BACKLOG_BYTES_MAX;
+                && state.backlog_bytes + content.len() <= self.backlog_bytes_max;
             if fits {
                 state.pace.charge(bytes, now);
                 state.last_number += 1;
@@ -274,7 +281,18 @@ impl Disk {
         if fs.space(&self.dir)?.available < needed {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        let file = fs.open(&self.path(number), OpenMode::Truncate)?;
+        let file = match fs.open(&self.path(number), OpenMode::Truncate) {
+            // The disk is sound, so only this download is not kept.
+            Err(error) if is_out_of_descriptors(&error) => {
+                let mut state = self.state.lock();
+                if (state.files.peek_mut(start)).is_some_and(|cached| cached.number == number) {
+                    state.files.remove(start);
+                    self.report_size(&state);
+                }
+                return Ok(());
+            }
+            opened => opened?,
+        };
         file.write_all_vectored_at(&[IoSlice::new(content)], 0)?;
         let mut state = self.state.lock();
         if let Some(file) = state

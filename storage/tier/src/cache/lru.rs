@@ -98,11 +98,7 @@ impl<V> Lru<V> {
         value: V,
     ) -> Vec<V> {
         let mut evicted = Vec::from_iter(self.remove(start));
-        while self.used.saturating_add(cost) > self.capacity
-            && let Some((_, oldest)) = self.order.pop_first()
-        {
-            evicted.extend(self.remove(oldest));
-        }
+        self.make_room(cost, &mut evicted);
         self.ticks += 1;
         let rank = (true, self.ticks);
         let slot = Slot {
@@ -115,6 +111,24 @@ impl<V> Lru<V> {
         self.order.insert(rank, start);
         self.slots.insert(start, slot);
         evicted
+    }
+
+    /// Changes the capacity, and returns the values that no longer fit. A range that is alone stays.
+    pub(super) fn resize(&mut self, capacity: u64) -> Vec<V> {
+        let mut evicted = Vec::new();
+        self.capacity = capacity;
+        if self.slots.len() > 1 {
+            self.make_room(0, &mut evicted);
+        }
+        evicted
+    }
+
+    fn make_room(&mut self, cost: u64, evicted: &mut Vec<V>) {
+        while self.used.saturating_add(cost) > self.capacity
+            && let Some((_, oldest)) = self.order.pop_first()
+        {
+            evicted.extend(self.remove(oldest));
+        }
     }
 
     pub(super) fn remove(&mut self, start: ObjectPosition) -> Option<V> {

@@ -16,7 +16,7 @@ use std::{any::Any, collections::BTreeMap, ops::Range, path::PathBuf, sync::Arc,
 use bytes::Bytes;
 use futures_util::{FutureExt, future::Shared};
 use mainstem_env::Env;
-use mainstem_log::CHUNK_BYTES;
+use mainstem_log::{CHUNK_BYTES, CacheKind, CacheLease};
 use parking_lot::Mutex;
 use prometheus::IntGauge;
 use tokio::sync::{Semaphore, oneshot};
@@ -31,19 +31,21 @@ use crate::{Key, Store};
 /// The maximum number of chunks in one request.
 pub(crate) const REQUEST_CHUNKS_MAX: usize = 8;
 /// The bounds on the size of the chunks in memory. Within these bounds, the size equals the limit
-/// of the cache's files.
+/// of the cache's files. The node's memory budget can lower this limit and the next.
 const CHUNKS_BYTES: Range<u64> = 32 << 20..128 << 20;
 /// The maximum total size of the parsed manifests, pages, indexes and dictionaries in memory. A
 /// larger item is kept alone.
-const PARSED_BYTES_MAX: u64 = 64 << 20;
+const PARSED_BYTES_MAX: usize = 64 << 20;
 /// The cost of the bookkeeping of one item in memory.
 const ITEM_BYTES: u64 = 1 << 10;
-/// The maximum number of chunks in download. A smaller request counts as one chunk, and further
-/// requests wait.
-const DOWNLOAD_CHUNKS_MAX: u32 = 64;
-/// The number of loading chunks at which read-ahead stops. The remaining capacity is for waiting
-/// readers.
-const READ_AHEAD_CHUNKS_MAX: u32 = 48;
+/// The bounds on the number of chunks in download. A smaller request counts as one chunk, and
+/// further requests wait.
+const DOWNLOAD_CHUNKS: Range<u64> = 4..64;
+/// Within those bounds, downloads take the node's memory budget divided by this number. So do the
+/// downloads that wait to be written to the cache's files.
+const DOWNLOAD_PART: u64 = 16;
+/// Read-ahead leaves the capacity for downloads divided by this number to waiting readers.
+const WAITING_READERS_PART: u32 = 4;
 /// The maximum number of loads that are in flight or queued. A reader that needs another load
 /// fails.
 const LOADS_MAX: usize = 4096;
@@ -95,11 +97,15 @@ pub(crate) struct Cache {
     /// Locked before the state of `disk`.
     state: Mutex<CacheState>,
     downloads: Semaphore,
+    /// The number of permits of `downloads`.
+    download_chunks_max: u32,
 }
 
 struct CacheState {
     chunks: Lru<Bytes>,
+    chunks_lease: CacheLease,
     parsed: Lru<Parsed>,
+    parsed_lease: CacheLease,
     loads: BTreeMap<ObjectPosition, InFlight>,
     /// The sum of [`Load::weight`] of `loads`.
     loading_chunks: u32,
@@ -157,20 +163,35 @@ impl Cache {
         let chunks_bytes = options
             .bytes_max
             .clamp(CHUNKS_BYTES.start, CHUNKS_BYTES.end);
+        let memory = env.memory();
+        let chunks_lease = CacheLease::new(memory, CacheKind::TierChunks, chunks_bytes as usize);
+        let parsed_lease = CacheLease::new(memory, CacheKind::TierIndexes, PARSED_BYTES_MAX);
+        let download_chunks_max = (memory.bytes_max() as u64 / DOWNLOAD_PART / CHUNK_BYTES)
+            .clamp(DOWNLOAD_CHUNKS.start, DOWNLOAD_CHUNKS.end);
+        let backlog_bytes_max = (download_chunks_max * CHUNK_BYTES) as usize;
         let state = CacheState {
-            chunks: Lru::new(chunks_bytes),
-            parsed: Lru::new(PARSED_BYTES_MAX),
+            chunks: Lru::new(chunks_lease.limit() as u64),
+            chunks_lease,
+            parsed: Lru::new(parsed_lease.limit() as u64),
+            parsed_lease,
             loads: BTreeMap::new(),
             loading_chunks: 0,
             corrupt: BTreeMap::new(),
         };
         Arc::new(Self {
-            disk: Disk::start(env.clone(), options, size),
+            disk: Disk::start(env.clone(), options, backlog_bytes_max, size),
             env,
             store,
             state: Mutex::new(state),
-            downloads: Semaphore::new(DOWNLOAD_CHUNKS_MAX as usize),
+            downloads: Semaphore::new(download_chunks_max as usize),
+            download_chunks_max: download_chunks_max as u32,
         })
+    }
+
+    /// Frees the entries for which the node's memory has no room any more.
+    pub(crate) fn trim(&self) {
+        // The evicted values are freed after the lock is released.
+        let _evicted = self.state.lock().trim();
     }
 
     /// Returns the number of chunks that the cache can hold at present.
@@ -231,7 +252,8 @@ impl Cache {
                 if self.is_known(&state, place) {
                     continue;
                 }
-                if state.loading_chunks >= READ_AHEAD_CHUNKS_MAX {
+                let left_to_readers = self.download_chunks_max / WAITING_READERS_PART;
+                if state.loading_chunks + left_to_readers >= self.download_chunks_max {
                     return;
                 }
                 let plan = |state: &CacheState| self.plan(state, of, number, window);
@@ -283,7 +305,8 @@ impl Cache {
         let limit = if self.disk.contains(of.place(number)) {
             number + 1
         } else {
-            of.count().min(number + window.clamp(1, REQUEST_CHUNKS_MAX))
+            let window_max = REQUEST_CHUNKS_MAX.min(self.download_chunks_max as usize);
+            of.count().min(number + window.clamp(1, window_max))
         };
         let known = (number + 1..limit).find(|later| self.is_known(state, of.place(*later)));
         Load::chunks(of, number..known.unwrap_or(limit))
@@ -349,7 +372,7 @@ impl Cache {
     fn finish(&self, load: &Load, outcome: &Result<VerifiedRange, Fault>) {
         let start = load.start();
         // The evicted values are freed after the lock is released.
-        let (_chunks, _parsed);
+        let (_chunks, _parsed, _surplus);
         let mut state = self.state.lock();
         state.loads.remove(&start);
         state.loading_chunks -= load.weight;
@@ -363,6 +386,7 @@ impl Cache {
                     let cost = len + ITEM_BYTES;
                     _chunks = state.chunks.insert(start, len, cost, bytes.clone());
                 }
+                _surplus = state.trim();
             }
             Err(Fault::Corrupt) => {
                 let now = self.env.now();
@@ -373,6 +397,19 @@ impl Cache {
             }
             Err(Fault::Unavailable(_) | Fault::Missing) => {}
         }
+    }
+}
+
+// === impl CacheState ===
+
+impl CacheState {
+    /// Follows the present limits, and charges the node's budget. Returns the evicted values.
+    fn trim(&mut self) -> (Vec<Bytes>, Vec<Parsed>) {
+        let chunks = self.chunks.resize(self.chunks_lease.limit() as u64);
+        self.chunks_lease.set(self.chunks.used() as usize);
+        let parsed = self.parsed.resize(self.parsed_lease.limit() as u64);
+        self.parsed_lease.set(self.parsed.used() as usize);
+        (chunks, parsed)
     }
 }
 

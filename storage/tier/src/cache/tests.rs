@@ -11,14 +11,14 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{FutureExt, future::join_all};
-use mainstem_env::{BoxFuture, Env, MemFs, Tasks};
+use mainstem_env::{BoxFuture, Env, MemFs, Memory, MemoryKind, Tasks};
 use mainstem_record::{PartitionId, PartitionIndex, TopicId};
 use parking_lot::Mutex;
 use prometheus::IntGauge;
 use tokio::sync::watch;
 use uuid::Uuid;
 
-use super::{Cache, CacheOptions, Chunked, DOWNLOAD_CHUNKS_MAX, Digests, Fault};
+use super::{Cache, CacheOptions, Chunked, DOWNLOAD_CHUNKS, Digests, Fault};
 use crate::{DirectoryStore, Key, Kind, Page, Store, StoreError, Upload};
 
 pub(crate) const MIB: u64 = 1 << 20;
@@ -282,8 +282,28 @@ async fn downloads_in_flight_are_bounded_and_read_ahead_leaves_room() {
         assert!(cache.chunks(&pack, number, 1).now_or_never().is_none());
     }
     settle().await;
-    assert_eq!(world.requests().len(), DOWNLOAD_CHUNKS_MAX as usize - 48);
+    assert_eq!(world.requests().len(), DOWNLOAD_CHUNKS.end as usize - 48);
     assert_eq!(cache.downloads.available_permits(), 0);
+}
+
+#[tokio::test]
+async fn chunks_follow_the_memory_budget_and_any_budget_serves_reads() {
+    for (budget_mib, full_mib) in [(1, 7), (96, 15)] {
+        let memory = Memory::new((budget_mib * MIB) as usize);
+        let mut world = World::new();
+        world.env = world.env.clone().with_memory(memory.clone());
+        let (cache, pack) = (world.cache(&World::options(0)), world.pack(20).await);
+        for number in 0..20 {
+            assert_eq!(first_byte(&cache, &pack, number, 1).await, number as u8);
+        }
+        let held_mib = || memory.share(MemoryKind::Cache).used() as u64 / MIB;
+        assert_eq!(held_mib(), full_mib);
+        let mut delivery = memory.share(MemoryKind::Delivery).lease();
+        delivery.set(memory.bytes_max());
+        cache.trim();
+        assert_eq!(held_mib(), 7);
+        assert_eq!(first_byte(&cache, &pack, 0, 8).await, 0);
+    }
 }
 
 #[tokio::test]

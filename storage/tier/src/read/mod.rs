@@ -107,6 +107,12 @@ impl Reader {
         }
     }
 
+    /// Frees the cached chunks and indexes for which the node's memory has no room any more. The
+    /// owner calls this periodically, since the cache otherwise shrinks only when it loads.
+    pub fn trim_cache(&self) {
+        self.cache.trim();
+    }
+
     /// Reads whole batches of the segment that holds `read.from`, or else of the next segment, with
     /// all aborted transactions. If no tiered record follows, the chunk is empty and leads past the
     /// gap.

@@ -14,9 +14,6 @@ use crate::cache::{Cache, Chunked, Digests, Fault};
 
 /// The maximum size of one read, regardless of the request. A single batch may be larger.
 const READ_BYTES_MAX: usize = 16 << 20;
-/// A smaller result is copied out of the download, so that the result does not keep the whole
-/// download in memory.
-const SHARED_BYTES_MIN: usize = 512 << 10;
 /// The number of chunks with later hits that are requested along with the current chunk.
 const HIT_CHUNKS_AHEAD: usize = 2;
 
@@ -99,7 +96,7 @@ impl<'a> Cursor<'a> {
                 Err(failure) => return Err(failure),
             };
             let (len, next) = whole_batches(&run, wanted - chunk.bytes, read.end);
-            push(&mut chunk, run.slice(..len), next);
+            push(&mut chunk, &run[..len], next);
             position += len as u64;
             let Some(following) = self.header_at_hand(position).await else {
                 break;
@@ -140,7 +137,7 @@ impl<'a> Cursor<'a> {
             let Some(header) = header else { break };
             if header.last_offset() >= from {
                 match self.batch(position, &header).await {
-                    Ok(batch) => push(&mut chunk, batch, header.next_offset()),
+                    Ok(batch) => push(&mut chunk, &batch, header.next_offset()),
                     Err(_) if chunk.bytes > 0 => break,
                     Err(failure) => return Err(failure),
                 }
@@ -280,12 +277,9 @@ fn whole_batches(bytes: &[u8], bytes_max: usize, bound: Offset) -> (usize, Offse
     (len, next)
 }
 
-fn push(chunk: &mut Chunk, run: Bytes, next: Offset) {
+/// Adds a copy of `run`, since a slice would keep its whole download in memory for a slow reader.
+fn push(chunk: &mut Chunk, run: &[u8], next: Offset) {
     (chunk.next, chunk.from_cache) = (next, false);
     chunk.bytes += run.len();
-    chunk.batches.push(if run.len() < SHARED_BYTES_MIN {
-        Bytes::copy_from_slice(&run)
-    } else {
-        run
-    });
+    chunk.batches.push(Bytes::copy_from_slice(run));
 }

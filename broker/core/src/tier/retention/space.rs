@@ -16,7 +16,7 @@ const MARGIN: u64 = 2;
 
 /// Requests a drop of the oldest sealed segments of the tiered partitions on this node's disk,
 /// whether this node leads or follows. The leader first uploads any segment that the store lacks,
-/// and then all replicas drop the segments.
+/// and then all replicas drop the segments. The read cache is trimmed on the same tick.
 pub(in crate::tier) async fn watch_space(tiering: Arc<Tiering>) {
     let node = &tiering.node;
     let wanted = node.config.storage.low_space_bytes.saturating_mul(MARGIN);
@@ -24,6 +24,9 @@ pub(in crate::tier) async fn watch_space(tiering: Arc<Tiering>) {
         node.env
             .sleep_until_tick(INTERVAL.min(round(&node.config)))
             .await;
+        if let Some(tier) = tiering.tier() {
+            tier.reads.trim_cache();
+        }
         let space = node.env.fs.space(&node.config.data_dir);
         let lacking = space.map_or(0, |space| wanted.saturating_sub(space.available));
         if lacking > 0 {

@@ -61,6 +61,9 @@ const PACKS_IN_FLIGHT_MAX: usize = 6;
 /// The maximum number of packs that a node verifies concurrently before dropping segments. Each
 /// verification holds one response in memory.
 const VERIFIES_IN_FLIGHT_MAX: usize = 4;
+/// A node uploads one pack at a time, and verifies one, for each part of its memory budget of this
+/// size, and for the remainder.
+const BUDGET_BYTES_PER_PACK: usize = 192 << 20;
 /// The maximum number of a node's partitions that do any other work in the store concurrently.
 const OTHERS_IN_FLIGHT_MAX: usize = 32;
 /// The maximum number of a partition's objects that are reported as corrupt and not yet handled. A
@@ -74,6 +77,8 @@ pub struct Uploads {
     /// The permits for pack uploads. The semaphore is fair and is acquired again for each commit,
     /// so one partition's backlog starves no other partition.
     packs: Semaphore,
+    /// The number of permits of `packs`.
+    packs_max: usize,
     verifies: Semaphore,
     others: Semaphore,
     throttle: Throttle,
@@ -170,7 +175,7 @@ pub(super) fn round(config: &Config) -> Duration {
 impl Uploads {
     /// Whether a pack is being uploaded, read back or committed.
     pub(super) fn is_busy(&self) -> bool {
-        self.packs.available_permits() < PACKS_IN_FLIGHT_MAX
+        self.packs.available_permits() < self.packs_max
     }
 
     pub(super) fn new(env: &Env, config: &Config, metadata: Metadata) -> Self {
@@ -180,9 +185,13 @@ impl Uploads {
             let name = "remote.log.manager.copy.max.bytes.per.second";
             crate::node::in_force(&metadata.image(), node, name, configured)
         };
+        let packs_max = (env.memory().bytes_max())
+            .div_ceil(BUDGET_BYTES_PER_PACK)
+            .clamp(1, PACKS_IN_FLIGHT_MAX);
         Self {
-            packs: Semaphore::new(PACKS_IN_FLIGHT_MAX),
-            verifies: Semaphore::new(VERIFIES_IN_FLIGHT_MAX),
+            packs: Semaphore::new(packs_max),
+            packs_max,
+            verifies: Semaphore::new(packs_max.min(VERIFIES_IN_FLIGHT_MAX)),
             others: Semaphore::new(OTHERS_IN_FLIGHT_MAX),
             throttle: Throttle::changing(env, rate),
             workers: Mutex::default(),

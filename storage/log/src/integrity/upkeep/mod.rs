@@ -28,8 +28,8 @@ use crate::log::{Log, WeakLog};
 /// serves many seals.
 const SEALED_DELAY: Duration = Duration::from_secs(2);
 
-/// The interval of the only timer of an idle log. At each tick the caches of selecting reads drop
-/// idle entries, and the other work checks whether anything is due.
+/// The interval of the only timer of an idle log. At each tick the caches drop idle and surplus
+/// entries, and the other work checks whether anything is due.
 const TICK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The interval between searches for missing files.
@@ -64,7 +64,7 @@ async fn tick(env: &Env, log: &WeakLog, listeners: [&Notify; 2]) {
         let Some(log) = log.upgrade().filter(Log::is_open) else {
             return;
         };
-        log.selector().expire();
+        log.trim_caches();
     }
 }
 

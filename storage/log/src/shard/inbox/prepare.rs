@@ -15,6 +15,7 @@ use crate::{
     partition::append::{Ack, Append, BURST_BYTES_MAX, ReplicaAppend, VerificationGuard},
     planted::{Bug, planted},
     producer_state::{Fencing, qos2_of},
+    segment::tail_cache::fitted,
 };
 
 /// The largest record of an [`Append::Record`], which leaves room for the batch's overhead.
@@ -239,9 +240,9 @@ fn batch_header(batch: &[u8]) -> Result<BatchHeader, AppendError> {
     Ok(header)
 }
 
-/// Returns a buffer that can be stamped, copying only if the buffer is shared.
+/// Returns a buffer that can be stamped, copying only if the buffer is shared or much larger.
 fn owned(batch: Bytes) -> BytesMut {
     batch
         .try_into_mut()
-        .unwrap_or_else(|shared| BytesMut::from(&shared[..]))
+        .map_or_else(|shared| BytesMut::from(&shared[..]), fitted)
 }

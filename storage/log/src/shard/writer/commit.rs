@@ -212,10 +212,15 @@ impl Writer {
         core.metrics.append_bytes.inc_by(self.staged.bytes as u64);
         core.metrics.append_batches.inc_by(batches.len() as u64);
         core.points.grew(self.slot, self.staged.bytes as u64);
-        // A follower without readers skips the cache. Caching would evict the batches of partitions
-        // led here, and hold the buffers into which the leader's next frames are read.
+        // A follower without readers skips the cache, where it would evict the batches of partitions
+        // led here.
         if self.role != Role::Follower || self.shared.has_readers() {
-            cache(core, &self.shared, batches);
+            // A replica's batch is part of a larger frame, all of which it would keep in memory.
+            let keep: fn(&Bytes) -> Bytes = match self.role {
+                Role::Leader(_) => Bytes::clone,
+                Role::Follower | Role::Fenced => |batch| Bytes::copy_from_slice(batch),
+            };
+            cache(core, &self.shared, batches, keep);
         }
         let log_end = active.next;
         let readable = {
@@ -329,12 +334,14 @@ impl Writer {
 }
 
 /// Puts batches into the tail cache in runs of about one write, which are also the units of
-/// eviction.
+/// eviction. `keep` returns the bytes that are cached for a batch.
 fn cache(
-    core: &mut ShardCore,
+    core: &ShardCore,
     shared: &Arc<crate::partition::shared::SharedPartition>,
     batches: &[(BatchHeader, Bytes)],
+    keep: fn(&Bytes) -> Bytes,
 ) {
+    let mut cache = core.cache.lock();
     let mut rest = batches;
     while !rest.is_empty() {
         let mut bytes = 0;
@@ -349,8 +356,8 @@ fn cache(
         let (run, later) = rest.split_at(count);
         let cached = run
             .iter()
-            .map(|(header, batch)| (header.base_offset, header.next_offset(), batch.clone()));
-        core.cache.push(shared, cached, core.now, &core.metrics);
+            .map(|(header, batch)| (header.base_offset, header.next_offset(), keep(batch)));
+        cache.push(shared, cached, core.now, &core.metrics);
         rest = later;
     }
 }

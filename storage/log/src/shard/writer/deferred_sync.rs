@@ -8,7 +8,7 @@ use std::{io, time::Duration};
 
 use mainstem_record::{BatchHeader, Offset, RetainedBatch, SegmentId};
 
-use super::{Writer, durable::KEPT_BYTES_MAX};
+use super::Writer;
 use crate::{
     error::PartitionError,
     event::LogEvent,
@@ -119,7 +119,7 @@ impl Writer {
 
     pub(super) fn arm_deferred_sync(&mut self, core: &mut ShardCore) {
         // The other half of the memory is left to the appends that wait for the journal.
-        if core.kept_bytes > KEPT_BYTES_MAX / 2 {
+        if core.kept_bytes > core.kept_bytes_max / 2 {
             self.drop_journal_batches(core);
         }
         if !std::mem::replace(&mut self.interval_armed, true) {
@@ -157,7 +157,7 @@ impl Writer {
             return Err(PartitionError::Io(io::ErrorKind::WriteZero));
         }
         // Readers expect records in each cached batch.
-        core.cache.remove(&self.shared, &core.metrics);
+        core.cache.lock().remove(&self.shared, &core.metrics);
         Ok(())
     }
 }

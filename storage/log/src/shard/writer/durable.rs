@@ -17,11 +17,6 @@ use crate::{
     },
 };
 
-/// The most bytes of batches that a shard retains for the journal. Beyond this, partitions are
-/// synced in place. Producers that do not wait for durability are not slowed by the disk, and must
-/// not fill the memory.
-pub(super) const KEPT_BYTES_MAX: usize = 16 << 20;
-
 /// The state of a partition's sync. A partition has one sync at a time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Syncing {
@@ -79,7 +74,7 @@ impl Writer {
             self.kept
                 .get_or_insert_with(|| JournalBatches::new(position));
         }
-        let room = core.kept_bytes + bytes <= KEPT_BYTES_MAX;
+        let room = core.kept_bytes + bytes <= core.kept_bytes_max;
         match &mut self.kept {
             Some(kept) if room && kept.bytes + bytes < ENTRY_PAYLOAD_BYTES_MAX => {
                 let batches = self.staged.batches.iter();

@@ -40,7 +40,10 @@ use crate::{
         spec::{PartitionSettings, Role},
     },
     producer_state::{ProducerState, ProducerUndo, Qos2Undo, aborted::AbortedTransaction},
-    segment::active::{Active, Frozen},
+    segment::{
+        active::{Active, Frozen},
+        tail_cache::fitted,
+    },
     shard::{
         ShardCore,
         inbox::{FlushSender, finish},
@@ -64,9 +67,6 @@ const SPARE_CAPACITY_MAX: usize = 64;
 
 /// The largest buffer that is kept to build the next batch of MQTT records.
 const SCRATCH_BYTES_MAX: usize = 16 << 10;
-
-/// A larger batch is copied if its buffer has more than one unused byte for this many used ones.
-const USED_PER_UNUSED_MIN: usize = 8;
 
 /// The writing side of one partition.
 pub(crate) struct Writer {
@@ -168,10 +168,8 @@ impl Staged {
         if built.capacity() <= SCRATCH_BYTES_MAX {
             self.scratch = built;
             BytesMut::from(&self.scratch[..])
-        } else if built.capacity() - built.len() > built.len() / USED_PER_UNUSED_MIN {
-            BytesMut::from(&built[..])
         } else {
-            built
+            fitted(built)
         }
     }
 

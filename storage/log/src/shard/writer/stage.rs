@@ -16,7 +16,10 @@ use crate::{
     },
     planted::{Bug, planted},
     producer_state::{BatchMark, Fencing, Verdict},
-    segment::index::{SEGMENT_BYTES_MAX, SEGMENT_OFFSETS_MAX},
+    segment::{
+        index::{SEGMENT_BYTES_MAX, SEGMENT_OFFSETS_MAX},
+        tail_cache::fitted,
+    },
     shard::{
         ShardCore,
         inbox::{AppendMessage, MqttRecords, MqttWork, Work, finish},
@@ -330,7 +333,7 @@ impl Writer {
             return plain;
         }
         match recompress(&plain, target, core.options.decompressed_bytes_max) {
-            Ok(batch) if batch.len() <= plain.len().max(MQTT_BATCH_BYTES_MAX) => batch,
+            Ok(batch) if batch.len() <= plain.len().max(MQTT_BATCH_BYTES_MAX) => fitted(batch),
             _ => plain,
         }
     }
