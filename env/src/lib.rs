@@ -9,6 +9,7 @@
 //! All instants are a [`Duration`] since an arbitrary origin ([`Clock::now`]). Wall-clock time is
 //! used only for stored timestamps ([`Clock::wall_ms`]), whose ages come from a [`Timeline`].
 
+mod admission;
 mod budget;
 mod clock;
 mod fs;
@@ -28,6 +29,7 @@ mod workers;
 
 use std::{future::Future, pin::Pin, sync::Arc, time::Duration};
 
+pub use admission::{AdmissionClass, AdmissionLoad, AdmissionQueue};
 pub use budget::{TURN_BYTES, charge_work};
 pub use clock::{Clock, RealClock};
 pub use fs::{DirEntry, DirLock, File, FilePosition, Fs, OpenMode, RealFs, Space};

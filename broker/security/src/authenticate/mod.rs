@@ -37,7 +37,7 @@ use mainstem_broker_core::{
 };
 use mainstem_broker_mapping::UserId;
 use mainstem_config::SaslMechanism;
-use mainstem_env::{BoxFuture, metric};
+use mainstem_env::{AdmissionLoad, BoxFuture, metric};
 
 pub use self::{
     external::LoginTest,
@@ -107,7 +107,7 @@ pub enum LoginError {
 /// The `caller` passed to each method is still anonymous, or the current user at a
 /// re-authentication. Every failure is audited here, and is returned no sooner than
 /// `connection.failed.authentication.delay.ms` after the call or step began. After a success, call
-/// `Admission::admit`. Dropping a future cancels the hashing.
+/// `Admission::admit`. Dropping a future cancels a hash that has not begun.
 #[derive(Clone)]
 pub struct Authenticator(Arc<AuthenticatorShared>);
 
@@ -277,6 +277,11 @@ impl Authenticator {
         })
     }
 
+    /// The failed addresses and the running hashes, for the queue of TLS handshakes.
+    pub fn admission_load(&self) -> AdmissionLoad {
+        self.0.queue.load().clone()
+    }
+
     /// Begins a SASL exchange. The caller must have checked that the mechanism is offered.
     pub fn sasl(&self, caller: &Caller, mechanism: SaslMechanism) -> SaslExchange {
         SaslExchange::new(self.clone(), caller.clone(), mechanism)
@@ -395,7 +400,9 @@ impl Authenticator {
 
     fn record_failure(&self, claimed: &Caller, method: &'static str, failure: Failure) {
         self.0.audit.login_failed(claimed, method, failure.label());
-        if failure.error() == LoginError::BadCredentials {
+        // Under overload, clients with the right password give up too. If an abandoned password is
+        // hashed and wrong, the hashing thread notes the failure.
+        if failure.error() == LoginError::BadCredentials && failure != Failure::Abandoned {
             self.0.queue.note_failure(claimed.address.ip());
         }
     }

@@ -2,11 +2,15 @@
 //!
 //! Every wrong password goes through the queue, even for an unknown user, so that neither the
 //! timing nor a full queue reveals which users exist.
+//!
+//! The hashing thread itself remembers a right password, as a keyed tag that is bound to the user's
+//! present record. So a hash that finishes after its client has left still serves the next attempt.
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
-use mainstem_broker_core::{Caller, Core, Principal};
+use mainstem_broker_core::{Caller, Core, Principal, Protocol};
 use mainstem_broker_mapping::UserId;
+use mainstem_env::AdmissionClass;
 use ring::hmac;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use zeroize::Zeroizing;
@@ -17,6 +21,7 @@ use crate::{
     users::{
         credential::{Credentials, ScramCredential, Tag, are_equal, stable_salt, tag},
         record::Record,
+        table::Stored,
     },
 };
 
@@ -36,6 +41,16 @@ pub(super) struct Passwords {
     bootstrap_tag: Tag,
     pub(super) bootstrap_credentials: Credentials,
     upgrades: Arc<Semaphore>,
+}
+
+/// A password that waits for its slow check.
+#[derive(Clone, Copy)]
+struct Check<'a> {
+    class: AdmissionClass,
+    address: IpAddr,
+    name: &'a str,
+    password: &'a [u8],
+    tag: Tag,
 }
 
 /// The result of a slow check.
@@ -69,6 +84,17 @@ impl Passwords {
             upgrades: Arc::new(Semaphore::new(UPGRADES_MAX)),
         }
     }
+
+    /// Returns the permit to replace `credentials`, if they are an imported hash and a permit is free.
+    fn upgrade_permit(&self, credentials: &Credentials) -> Option<OwnedSemaphorePermit> {
+        credentials.imported.as_ref()?;
+        self.upgrades.clone().try_acquire_owned().ok()
+    }
+}
+
+/// Whether the password with this tag has matched the user's present record.
+fn remembers(user: &Stored, tag: &Tag) -> bool {
+    user.remembered.is_some_and(|known| are_equal(&known, tag))
 }
 
 /// Computes a password's tag. The name is included, so that two users with the same password have
@@ -123,97 +149,144 @@ impl Authenticator {
         };
         let login = match self.service_of(claimed, name) {
             Some(service) => Box::pin(self.ask(service, attempt)).await,
-            None => self.verify(claimed.address.ip(), name, password).await,
+            None => self.verify(claimed, name, password).await,
         };
         std::mem::forget(abandoned);
         login
     }
 
-    async fn verify(&self, address: IpAddr, name: &str, password: &[u8]) -> Result<Login, Failure> {
+    async fn verify(&self, caller: &Caller, name: &str, password: &[u8]) -> Result<Login, Failure> {
         if password.is_empty() || password.len() > PASSWORD_BYTES_MAX {
             return Err(Failure::BadPassword);
         }
         let users = &self.0.users;
         let passwords = &self.0.passwords;
-        let tag = tag_of(&passwords.key, name, password);
+        let mut check = Check {
+            class: match caller.protocol {
+                Protocol::Admin => AdmissionClass::Admin,
+                Protocol::Kafka | Protocol::Mqtt => AdmissionClass::Client,
+            },
+            address: caller.address.ip(),
+            name,
+            password,
+            tag: tag_of(&passwords.key, name, password),
+        };
         if self.is_bootstrap(name) {
-            if are_equal(&tag, &passwords.bootstrap_tag) {
+            if are_equal(&check.tag, &passwords.bootstrap_tag) {
                 return Ok(login_of(name, None));
             }
-            self.hash(address, Credentials::default(), password).await?;
+            self.hash(check, None).await?;
             return Err(Failure::BadPassword);
         }
         self.check_loaded()?;
         for _ in 0..CHECKS_MAX {
             let Some(user) = users.stored(name) else {
-                self.hash(address, Credentials::default(), password).await?;
+                self.hash(check, None).await?;
                 return Err(Failure::UnknownUser);
             };
-            let credentials = &user.record.credentials;
             let login = login_of(name, user.record.id);
-            let is_remembered = user.remembered.is_some_and(|known| are_equal(&known, &tag));
-            if is_remembered || credentials.matches_fast(password) {
+            if remembers(&user, &check.tag) || user.record.credentials.matches_fast(password) {
+                self.upgrade_remembered(check, user).await;
                 return Ok(login);
             }
-            let hashed = self.hash(address, credentials.clone(), password).await?;
+            let hashed = self.hash(check, Some(&user)).await?;
             if users
                 .stored(name)
                 .is_none_or(|present| present.offset != user.offset)
             {
+                check.class = AdmissionClass::Begun;
                 continue;
             }
             match hashed {
                 Hashed::Wrong => return Err(Failure::BadPassword),
-                // The password is not remembered, so that the next login tries the upgrade.
-                Hashed::Right if credentials.imported.is_some() => {}
-                Hashed::Right => users.remember(name, user.offset, tag),
-                Hashed::Upgrade(new, permit) => self.upgrade(name, user.record, new, permit).await,
+                Hashed::Right => {}
+                Hashed::Upgrade(new, permit) => {
+                    let new = std::future::ready(Some(new));
+                    self.upgrade(name, user.record, new, permit).await;
+                }
             }
             return Ok(login);
         }
         Err(Failure::CredentialChanged)
     }
 
-    async fn hash(
-        &self,
-        address: IpAddr,
-        credentials: Credentials,
-        password: &[u8],
-    ) -> Result<Hashed, Failure> {
-        let bytes = password.len();
-        let password = Zeroizing::new(password.to_vec());
-        let random = self.0.core.env.random.clone();
-        let upgrades = self.0.passwords.upgrades.clone();
+    /// Checks a password in the queue. Without a `user`, the check takes its usual time and fails.
+    async fn hash(&self, check: Check<'_>, user: Option<&Stored>) -> Result<Hashed, Failure> {
+        let Check { address, tag, .. } = check;
+        let name = check.name.to_owned();
+        let password = Zeroizing::new(check.password.to_vec());
+        let offset = user.map(|user| user.offset);
+        let credentials = user.map(|user| user.record.credentials.clone());
+        let credentials = credentials.unwrap_or_default();
+        let logins = self.0.clone();
         let work = move || {
-            if !credentials.matches(&password) {
+            let present = offset.and_then(|_| logins.users.stored(&name));
+            if present.as_ref().map(|user| user.offset) != offset {
+                // The user has changed, so the caller checks the password again.
                 return Hashed::Wrong;
             }
-            match credentials
-                .imported
-                .and_then(|_| upgrades.try_acquire_owned().ok())
-            {
-                Some(permit) => Hashed::Upgrade(Credentials::derive(&password, &*random), permit),
+            // An earlier attempt may have been hashed while this one waited.
+            let is_known = present.is_some_and(|user| remembers(&user, &tag));
+            let is_right = is_known || credentials.matches(&password);
+            let Some(offset) = offset.filter(|_| is_right) else {
+                logins.queue.note_failure(address);
+                return Hashed::Wrong;
+            };
+            logins.users.remember(&name, offset, tag);
+            match logins.passwords.upgrade_permit(&credentials) {
+                Some(permit) => {
+                    let random = &*logins.core.env.random;
+                    Hashed::Upgrade(Credentials::derive(&password, random), permit)
+                }
                 None => Hashed::Right,
             }
         };
-        let hashed = self.0.queue.run(address, bytes, work).await;
+        let bytes = check.password.len() + check.name.len();
+        let hashed = self.0.queue.run(check.class, address, bytes, work).await;
         hashed.ok_or(Failure::QueueFull)
     }
 
-    /// Replaces an imported hash with `credentials`. The write continues in the background if the
-    /// users topic is slow or unavailable.
+    /// Replaces the imported hash, if any, of a user whose password is remembered. The login that
+    /// was hashed has then left early, or its replacement has failed.
+    async fn upgrade_remembered(&self, check: Check<'_>, user: Stored) {
+        let Some(permit) = self.0.passwords.upgrade_permit(&user.record.credentials) else {
+            return;
+        };
+        let (address, bytes) = (check.address, check.password.len());
+        let name = check.name.to_owned();
+        let password = Zeroizing::new(check.password.to_vec());
+        let offset = user.offset;
+        let logins = self.0.clone();
+        let derive = move || {
+            // Many devices may share the user, and only one of them needs to replace its hash.
+            let is_unchanged = logins.users.stored(&name)?.offset == offset;
+            is_unchanged.then(|| Credentials::derive(&password, &*logins.core.env.random))
+        };
+        let queue = self.0.queue.clone();
+        let new = async move {
+            queue
+                .run(AdmissionClass::Begun, address, bytes, derive)
+                .await?
+        };
+        self.upgrade(check.name, user.record, new, permit).await;
+    }
+
+    /// Replaces an imported hash with `credentials`. The work continues in the background if the
+    /// queue or the users topic is slow.
     async fn upgrade(
         &self,
         name: &str,
         verified: Record,
-        credentials: Credentials,
+        credentials: impl Future<Output = Option<Credentials>> + Send + 'static,
         permit: OwnedSemaphorePermit,
     ) {
         let core = &self.0.core;
         let users = self.0.users.clone();
         let name = name.to_owned();
         let upgrading = core.tasks.track_future(async move {
-            if let Err(error) = users.upgrade(&name, &verified, &credentials).await {
+            if let Some(credentials) = credentials.await
+                && let Err(error) = users.upgrade(&name, &verified, &credentials).await
+            {
                 tracing::debug!(user = %name, %error, "did not replace the imported hash");
             }
             drop(permit);

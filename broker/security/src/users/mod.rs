@@ -20,7 +20,7 @@ mod local;
 mod provision;
 pub(super) mod record;
 mod store;
-mod table;
+pub(super) mod table;
 #[cfg(test)]
 pub(super) mod tests;
 mod validate;

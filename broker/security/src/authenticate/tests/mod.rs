@@ -161,6 +161,37 @@ async fn an_imported_hash_becomes_scram_credentials_at_the_first_login() {
 }
 
 #[tokio::test]
+async fn a_hash_whose_client_has_left_serves_the_same_password_until_the_user_changes() {
+    let ((logins, users), caller) = (start(None).await, caller());
+    let env = &logins.0.core.env;
+    let imports = vec![imported("a"), imported("b")];
+    users.import(&caller, imports).await.expect("imported");
+    // The first poll queues the hash, and no later poll takes its result.
+    let mut late = Box::pin(log_in(&logins, "a", "correct horse"));
+    let mut task = std::task::Context::from_waker(std::task::Waker::noop());
+    let _ = late.as_mut().poll(&mut task);
+    while users.stored("a").expect("stored").remembered.is_none() {
+        env.sleep(Duration::from_millis(1)).await;
+    }
+    drop(late);
+    assert!(
+        !logins
+            .admission_load()
+            .has_failed(caller.address.ip(), env.now())
+    );
+    assert!(users.stored("b").expect("stored").remembered.is_none());
+    assert_eq!(log_in(&logins, "a", "wrong").await, Err(DENIED));
+    assert!(log_in(&logins, "a", "correct horse").await.is_ok());
+    while users.get("a").expect("stored").is_imported {
+        env.sleep(Duration::from_millis(1)).await;
+    }
+    assert!(log_in(&logins, "a", "correct horse").await.is_ok());
+    let changed = users.set_password(&caller, "a", chosen("new"), None);
+    changed.await.expect("changed");
+    assert_eq!(log_in(&logins, "a", "correct horse").await, Err(DENIED));
+}
+
+#[tokio::test]
 async fn scram_hides_unknown_users_and_fails_if_the_password_changes_midway() {
     let ((logins, users), caller) = (start(None).await, caller());
     users
