@@ -10,7 +10,7 @@ use mainstem_config::Config;
 use mainstem_demo::demo::ClientError;
 use mainstem_env::Env;
 use mainstem_metadata::{MetadataError, StoreKind};
-use mainstem_net::{Listening, NetError, Tls};
+use mainstem_net::{FileLimit, Listening, NetError, Tls};
 use mainstem_peers::PeersError;
 use mainstem_process::{
     addresses::Addresses,
@@ -186,6 +186,10 @@ pub(crate) async fn start(
     if let Some(files) = metrics::files_left(deps.open_files_max) {
         listeners.limit_files(files);
     }
+    if let Some(workers) = crate::workers() {
+        listeners.set_workers(workers);
+    }
+    let device_files = listeners.device_files().cloned();
     let tls = listeners.tls().to_vec();
     let admin = Arc::new(Admin::new(deps.registry.clone()));
     let handler = mainstem_admin_api::handler(&env, admin_config, admin.clone());
@@ -214,7 +218,13 @@ pub(crate) async fn start(
         mainstem_admin_api::debug::serve(&env, peers, &admin);
         mainstem_admin_api::comparison::serve(&env, peers, &admin)?;
     }
-    admin.started(started(&node, addresses.clone(), process, tls.clone()));
+    admin.started(started(
+        &node,
+        addresses.clone(),
+        process,
+        tls.clone(),
+        device_files,
+    ));
     let took_ms = (env.now() - began).as_millis();
     tracing::info!(took_ms, "ready");
     Ok(Serving {
@@ -254,7 +264,13 @@ fn naming_its_setting(error: StartError, config: &Config) -> ServeError {
 }
 
 /// Returns the parts of `node` that the admin API reads.
-fn started(node: &Node, addresses: Addresses, process: ProcessMetrics, tls: Vec<Tls>) -> Started {
+fn started(
+    node: &Node,
+    addresses: Addresses,
+    process: ProcessMetrics,
+    tls: Vec<Tls>,
+    device_files: Option<FileLimit>,
+) -> Started {
     Started {
         config: node.config.clone(),
         addresses,
@@ -269,6 +285,7 @@ fn started(node: &Node, addresses: Addresses, process: ProcessMetrics, tls: Vec<
         operator: node.operator.clone(),
         links: node.links.clone(),
         tls,
+        device_files,
     }
 }
 

@@ -2,14 +2,14 @@
 //! certificate fails the start before any recovery. Connections are accepted last, when the node is
 //! ready.
 
-use std::{collections::BTreeMap, net::SocketAddr};
+use std::{collections::BTreeMap, net::SocketAddr, num::NonZeroUsize};
 
 use mainstem_broker::{Broker, Caller, KAFKA_LISTENER, Protocol};
 use mainstem_config::{Config, HostPort, MqttListener, MqttTransport};
-use mainstem_env::Env;
+use mainstem_env::{AdmissionClass, Env};
 use mainstem_kafka::{KafkaDeps, KafkaProtocol};
 use mainstem_mqtt::{MqttDeps, MqttProtocol, Transport};
-use mainstem_net::{Bound, FileLimit, Handler, Listening, NetMetrics, Tls};
+use mainstem_net::{Bound, FileLimit, Handler, HandshakeQueue, Listening, NetMetrics, Tls};
 use mainstem_process::addresses::{ClientAddresses, KafkaAddress, MqttAddress};
 use prometheus::Registry;
 
@@ -20,7 +20,9 @@ pub struct Listeners {
     /// `None` if the node serves no clients.
     clients: Option<ClientListeners>,
     guards: Guards,
+    handshakes: HandshakeQueue,
     admin_files: Option<FileLimit>,
+    device_files: Option<FileLimit>,
 }
 
 /// The divisor for the reserve of file descriptors, taken from those that segments leave. The
@@ -31,6 +33,10 @@ const RESERVED_FILES_PART: usize = 4;
 const RESERVED_FILES: std::ops::RangeInclusive<usize> = 64..=2048;
 /// The admin listener may use the reserve divided by this number.
 const ADMIN_FILES_PART: usize = 4;
+/// Of the descriptors for clients, devices leave one part in this many to Kafka clients.
+const KAFKA_FILES_PART: usize = 8;
+/// The maximum number of descriptors that devices leave to Kafka clients.
+const KAFKA_FILES_MAX: usize = 256;
 
 struct ClientListeners {
     /// The Kafka listeners by name, each with the advertised address.
@@ -65,15 +71,24 @@ impl Listeners {
         } else {
             None
         };
+        let cores = std::thread::available_parallelism().map_or(1, NonZeroUsize::get);
         Ok(Self {
             clients,
             guards,
+            handshakes: HandshakeQueue::new(cores),
             admin_files: None,
+            device_files: None,
         })
     }
 
+    /// Sets the number of the node's workers, of which TLS handshakes get a share. The default is
+    /// one worker for each core.
+    pub fn set_workers(&mut self, workers: NonZeroUsize) {
+        self.handshakes.set_workers(workers.get());
+    }
+
     /// Limits connections so that the node keeps a reserve of the `files` available descriptors for
-    /// internal work.
+    /// internal work, and so that devices leave some of the rest to Kafka clients.
     pub fn limit_files(&mut self, files: usize) {
         let reserved =
             (files / RESERVED_FILES_PART).clamp(*RESERVED_FILES.start(), *RESERVED_FILES.end());
@@ -81,11 +96,25 @@ impl Listeners {
         let Some(clients) = &mut self.clients else {
             return;
         };
-        let limit = FileLimit::new(files.saturating_sub(reserved).max(1));
-        let kafka = clients.kafka.values_mut().map(|(bound, _)| bound);
-        for bound in kafka.chain(clients.mqtt.iter_mut().map(|(bound, _)| bound)) {
+        let max = files.saturating_sub(reserved).max(1);
+        let limit = FileLimit::new(max);
+        for (bound, _) in clients.kafka.values_mut() {
             bound.limit_files(Some(&limit));
         }
+        let devices = if clients.kafka.is_empty() {
+            limit
+        } else {
+            limit.part(max - (max / KAFKA_FILES_PART).min(KAFKA_FILES_MAX))
+        };
+        for (bound, _) in &mut clients.mqtt {
+            bound.limit_files(Some(&devices));
+        }
+        self.device_files = Some(devices);
+    }
+
+    /// Returns the limit on the descriptors of MQTT clients, if [`Self::limit_files`] has set one.
+    pub fn device_files(&self) -> Option<&FileLimit> {
+        self.device_files.as_ref()
     }
 
     /// Returns the loaded TLS files of the listeners. Empty if no listener uses TLS.
@@ -112,6 +141,7 @@ impl Listeners {
         let options = self.guards.admin(config, address)?;
         let mut bound = Bound::bind(env, options).await?;
         bound.limit_files(self.admin_files.as_ref());
+        bound.queue_handshakes(&self.handshakes, AdmissionClass::Admin);
         Ok(Some(bound.serve(env, &metrics, handler)))
     }
 
@@ -180,8 +210,13 @@ impl Listeners {
 
     pub(super) fn serve(self, node: &Node) -> Result<RunningListeners, StartError> {
         Tls::register_all(self.tls(), &node.registry)?;
+        self.handshakes.register(&node.registry)?;
+        if let Some(security) = &node.security {
+            let load = security.authenticator().admission_load();
+            self.handshakes.share_load(load);
+        }
         match (self.clients, &node.broker) {
-            (Some(clients), Some(broker)) => clients.serve(node, broker),
+            (Some(clients), Some(broker)) => clients.serve(node, broker, &self.handshakes),
             _ => Ok(RunningListeners::default()),
         }
     }
@@ -225,7 +260,12 @@ impl ClientListeners {
         found.map(|(bound, _)| bound.local_addr)
     }
 
-    fn serve(self, node: &Node, broker: &Broker) -> Result<RunningListeners, StartError> {
+    fn serve(
+        self,
+        node: &Node,
+        broker: &Broker,
+        handshakes: &HandshakeQueue,
+    ) -> Result<RunningListeners, StartError> {
         let env = &node.env;
         let config = &node.config;
         let registry = &node.registry;
@@ -250,12 +290,14 @@ impl ClientListeners {
         for (bound, listener) in self.mqtt {
             let mut bound = audited(bound, broker, Protocol::Mqtt);
             bound.pace(mqtt.pacer());
+            bound.queue_handshakes(handshakes, AdmissionClass::Client);
             serving
                 .mqtt
                 .push(bound.serve(env, &net, mqtt.handler_of(&listener)));
         }
         for (name, (bound, _)) in self.kafka {
-            let bound = audited(bound, broker, Protocol::Kafka);
+            let mut bound = audited(bound, broker, Protocol::Kafka);
+            bound.queue_handshakes(handshakes, AdmissionClass::Client);
             serving
                 .kafka
                 .push(bound.serve(env, &net, kafka.handler(&name)));

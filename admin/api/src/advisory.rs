@@ -39,5 +39,13 @@ pub(super) fn of_node(node: &Started) -> BTreeSet<Advisory> {
             ),
         }));
     }
+    if let Some(files) = &node.device_files
+        && files.is_turning_away(node.core.env.now())
+    {
+        found.insert(Advisory {
+            severity: Severity::Degraded,
+            text: "turns devices away at its limit of open files; raise it (ulimit -Hn)".to_owned(),
+        });
+    }
     found
 }

@@ -58,7 +58,7 @@ use mainstem_broker::{
 use mainstem_config::Config;
 use mainstem_log::Log;
 use mainstem_metadata::Metadata;
-use mainstem_net::Tls;
+use mainstem_net::{FileLimit, Tls};
 use mainstem_peers::Peers;
 use mainstem_process::{addresses::Addresses, metrics::ProcessMetrics};
 use parking_lot::Mutex;
@@ -99,6 +99,8 @@ pub struct Started {
     pub links: Option<mainstem_links::Links>,
     /// The loaded TLS files of the listeners.
     pub tls: Vec<Tls>,
+    /// The limit on the descriptors of MQTT clients. `None` if there is no such limit.
+    pub device_files: Option<FileLimit>,
 }
 
 // === impl Admin ===

@@ -231,6 +231,7 @@ mod tests {
             operator: node.operator,
             links: node.links,
             tls: Vec::new(),
+            device_files: None,
         });
         admin
     }

@@ -11,10 +11,12 @@ use std::{
 use mainstem_env::{Stream, TcpControl};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::listening::ListenerShared;
+use crate::{handshakes::HandshakeGate, listening::ListenerShared};
 
 /// The first byte of a TLS connection: the type of a handshake record.
 const TLS_HANDSHAKE: u8 = 22;
+/// The bytes that are read and discarded after a first read of the wrong protocol.
+const DISCARDED_BYTES_MAX: usize = 4 << 10;
 
 /// A socket that counts the bytes read and written.
 ///
@@ -25,6 +27,8 @@ pub(crate) struct Counted {
     listener: Arc<ListenerShared>,
     peer: SocketAddr,
     state: FirstReadState,
+    /// The gate through which a TLS handshake reads. `None` after the handshake.
+    gate: Option<HandshakeGate>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -41,12 +45,14 @@ impl Counted {
         inner: Box<dyn Stream>,
         listener: Arc<ListenerShared>,
         peer: SocketAddr,
+        gate: Option<HandshakeGate>,
     ) -> Self {
         Self {
             inner,
             listener,
             peer,
             state: FirstReadState::Unread,
+            gate,
         }
     }
 
@@ -65,9 +71,37 @@ impl Counted {
         FirstReadState::Mismatched
     }
 
+    fn poll_socket(
+        &mut self,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if self.state == FirstReadState::Mismatched {
+            return Poll::Ready(Ok(()));
+        }
+        let before = buffer.filled().len();
+        let result = ready!(Pin::new(&mut self.inner).poll_read(context, buffer));
+        let count = buffer.filled().len().saturating_sub(before);
+        self.listener.metrics.received.inc_by(count as u64);
+        if self.state == FirstReadState::Unread && count > 0 {
+            self.state = self.check_first(&buffer.filled()[before..]);
+            if self.state == FirstReadState::Mismatched {
+                buffer.set_filled(before);
+                // The rest is discarded, because closing with unread bytes would reset the peer.
+                let mut rest = [std::mem::MaybeUninit::uninit(); DISCARDED_BYTES_MAX];
+                let _ =
+                    Pin::new(&mut self.inner).poll_read(context, &mut ReadBuf::uninit(&mut rest));
+            }
+        }
+        Poll::Ready(result)
+    }
+
     fn count_sent(&self, result: io::Result<usize>) -> Poll<io::Result<usize>> {
         if let Ok(count) = result {
             self.listener.metrics.sent.inc_by(count as u64);
+            if let Some(gate) = &self.gate {
+                gate.note_sent();
+            }
         }
         Poll::Ready(result)
     }
@@ -89,20 +123,12 @@ impl AsyncRead for Counted {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.state == FirstReadState::Mismatched {
-            return Poll::Ready(Ok(()));
-        }
-        let before = buffer.filled().len();
-        let result = ready!(Pin::new(&mut self.inner).poll_read(context, buffer));
-        let count = buffer.filled().len().saturating_sub(before);
-        self.listener.metrics.received.inc_by(count as u64);
-        if self.state == FirstReadState::Unread && count > 0 {
-            self.state = self.check_first(&buffer.filled()[before..]);
-            if self.state == FirstReadState::Mismatched {
-                buffer.set_filled(before);
-            }
-        }
-        Poll::Ready(result)
+        let Some(gate) = self.gate.take().filter(|gate| !gate.is_spent()) else {
+            return self.poll_socket(context, buffer);
+        };
+        let read = gate.poll_read(|buffer| self.poll_socket(context, buffer), buffer);
+        self.gate = Some(gate);
+        read
     }
 }
 

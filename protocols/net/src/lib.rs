@@ -15,6 +15,7 @@
 //! - A listener with a [`TlsAcceptor`] does the handshake in the connection's task, before the handler
 //!   runs. [`Tls`] has the node's certificate and reloads it. Plain text on a TLS listener, and TLS on a
 //!   plain one, are logged and closed here.
+//! - The handshakes of all listeners take their turns on the CPU from one [`HandshakeQueue`].
 //! - A listener with a [`ProxyProtocol`] first reads a PROXY header, also in the connection's task. Limits,
 //!   logs and the handler see the address that it names.
 //! - [`PendingLimit`] bounds the connections that have not logged in, and [`IpLimit`] those of one
@@ -27,6 +28,7 @@
 mod budget;
 mod counted;
 mod file_limit;
+mod handshakes;
 mod listening;
 mod metrics;
 mod pattern;
@@ -37,6 +39,7 @@ mod tls;
 
 pub use budget::{ByteBudget, ByteLease};
 pub use file_limit::FileLimit;
+pub use handshakes::HandshakeQueue;
 pub use listening::{Bound, COHORTS, Connection, Handler, ListenerOptions, Listening};
 pub use metrics::{NetMetrics, Traffic};
 pub use pattern::Pattern;

@@ -6,15 +6,17 @@ use std::{
     fmt, future::poll_fn, io, net::SocketAddr, pin::pin, sync::Arc, task::Poll, time::Duration,
 };
 
-use mainstem_env::{BoxFuture, Env, Listener, Pacer, Seldom, Stream};
+use mainstem_env::{AdmissionClass, BoxFuture, Env, Listener, Pacer, Seldom, Stream};
 use tokio_util::{
     sync::CancellationToken,
     task::{TaskTracker, task_tracker::TaskTrackerToken},
 };
 
 use crate::{
-    FileLimit, IpLimit, NetError, PendingLimit, PendingLogin, ProxyProtocol, TlsAcceptor,
+    FileLimit, HandshakeQueue, IpLimit, NetError, PendingLimit, PendingLogin, ProxyProtocol,
+    TlsAcceptor,
     counted::Counted,
+    handshakes::HandshakeGate,
     metrics::{ListenerMetrics, NetMetrics},
     pending::PendingQueue,
     per_ip::IpPermit,
@@ -32,6 +34,8 @@ const ABORT_GRACE: Duration = Duration::from_secs(1);
 const EVICTED_MAX: usize = 256;
 /// Like [`EVICTED_MAX`], for the file limit, whose reserve may be small.
 const EVICTED_FILES_MAX: usize = 16;
+/// The error numbers `ENFILE` and `EMFILE`: the system or the process has no free descriptor.
+const OUT_OF_FILES: [Option<i32>; 2] = [Some(23), Some(24)];
 
 /// The number of groups into which a listener's connections are divided, so that they can be closed
 /// one group at a time.
@@ -90,6 +94,7 @@ pub struct Bound {
     on_rejected_certificate: CertificateCallback,
     pacer: Option<Pacer>,
     file_limit: Option<FileLimit>,
+    handshakes: Option<(HandshakeQueue, AdmissionClass)>,
 }
 
 /// A running listener. Cheap to clone. It accepts connections until [`Self::stop_accepting`], even
@@ -108,6 +113,8 @@ pub(crate) struct ListenerShared {
     port: u16,
     pub(crate) metrics: ListenerMetrics,
     pending: Option<PendingQueue>,
+    /// The queue of TLS handshakes, and the listener's class in it. `None` if they do not wait.
+    handshakes: Option<(HandshakeQueue, AdmissionClass)>,
     /// The live connections.
     connections: TaskTracker,
     /// The accept loop, tracked apart so that `drained` cannot miss a connection it just accepted.
@@ -190,6 +197,7 @@ impl Bound {
                 on_rejected_certificate: Box::new(|_, _| {}),
                 pacer: None,
                 file_limit: None,
+                handshakes: None,
             })
         })
     }
@@ -213,6 +221,11 @@ impl Bound {
         self.file_limit = limit.cloned();
     }
 
+    /// Makes the listener's TLS handshakes wait in `queue`, with the claim of `class`.
+    pub fn queue_handshakes(&mut self, queue: &HandshakeQueue, class: AdmissionClass) {
+        self.handshakes = Some((queue.clone(), class));
+    }
+
     /// Starts to accept connections. Each is served by a task that runs `handler`.
     pub fn serve(self, env: &Env, metrics: &NetMetrics, handler: Handler) -> Listening {
         let Self {
@@ -222,6 +235,7 @@ impl Bound {
             on_rejected_certificate,
             pacer,
             file_limit,
+            handshakes,
         } = self;
         let name = options.name;
         let drain = CancellationToken::new();
@@ -232,6 +246,7 @@ impl Bound {
                 .pending_limit
                 .as_ref()
                 .map(PendingLimit::add_listener),
+            handshakes,
             options,
             on_rejected_certificate,
             port: local_addr.port(),
@@ -244,6 +259,9 @@ impl Bound {
             drain,
             abort: CancellationToken::new(),
         });
+        if let (Some(pending), Some(files)) = (&shared.pending, &file_limit) {
+            pending.count_against(files);
+        }
         let acceptor = Acceptor {
             env: env.clone(),
             listener,
@@ -361,8 +379,8 @@ impl fmt::Debug for Listening {
 // === impl Connection ===
 
 impl Connection {
-    fn counted(mut self, listener: &Arc<ListenerShared>) -> Self {
-        self.stream = Box::new(Counted::new(self.stream, listener.clone(), self.peer));
+    fn counted(mut self, listener: &Arc<ListenerShared>, gate: Option<HandshakeGate>) -> Self {
+        self.stream = Box::new(Counted::new(self.stream, listener.clone(), self.peer, gate));
         self
     }
 }
@@ -415,7 +433,7 @@ impl ListenerShared {
         let evicts = || {
             self.pending
                 .as_ref()
-                .is_some_and(PendingQueue::evict_oldest_of_all)
+                .is_some_and(|pending| pending.evict_oldest_within(files))
         };
         files
             .excess()
@@ -458,6 +476,9 @@ impl Acceptor {
                 }
                 Err(error) => {
                     shared.metrics.count_rejected("error");
+                    if OUT_OF_FILES.contains(&error.raw_os_error()) {
+                        self.note_lack_of_files();
+                    }
                     if !concerns_one_connection(&error) {
                         self.pause(&error).await;
                     }
@@ -497,6 +518,7 @@ impl Acceptor {
         if let Some(files) = &self.file_limit
             && !shared.make_room_among(files)
         {
+            self.note_lack_of_files();
             let max = files.max();
             let why =
                 format_args!("the open file limit allows {max} connections; raise it (ulimit -Hn)");
@@ -525,7 +547,7 @@ impl Acceptor {
         let mut served = if is_guarded {
             self.serve_guarded(connection, eviction)
         } else {
-            (self.handler)(connection.counted(shared))
+            (self.handler)(connection.counted(shared, None))
         };
         let task = shared.connections.track_future(async move {
             let mut aborted = pin!(abort.cancelled());
@@ -542,6 +564,13 @@ impl Acceptor {
             drop((live, admitted, cohort, file));
         });
         self.env.spawn(listener, task);
+    }
+
+    fn note_lack_of_files(&self) {
+        self.shared.metrics.without_files.inc();
+        if let Some(files) = &self.file_limit {
+            files.note_rejection(self.env.now());
+        }
     }
 
     /// Waits before the next accept, longer each time. Returns at once when accepting stops.

@@ -20,6 +20,7 @@ pub struct NetMetrics {
     connections: IntGaugeVec,
     accepted: IntCounterVec,
     refused: IntCounterVec,
+    without_files: IntCounterVec,
     received: IntCounterVec,
     sent: IntCounterVec,
     last_id: Arc<AtomicU64>,
@@ -43,6 +44,7 @@ pub(crate) struct ListenerMetrics {
     pub(crate) connections: IntGauge,
     pub(crate) accepted: IntCounter,
     refused: IntCounterVec,
+    pub(crate) without_files: IntCounter,
     pub(crate) received: IntCounter,
     pub(crate) sent: IntCounter,
     last_id: Arc<AtomicU64>,
@@ -71,6 +73,10 @@ impl NetMetrics {
                 IntCounterVec "mainstem_connections_refused_total" ["listener", "reason"],
                 "Connections rejected at a limit, for their PROXY header, in the TLS handshake, \
                  or because accept failed."
+            )?,
+            without_files: metric!(registry,
+                IntCounterVec "mainstem_connections_out_of_files_total" ["listener"],
+                "Connections rejected, and accepts that failed, at the limit of open files."
             )?,
             received: metric!(registry, IntCounterVec "mainstem_received_bytes_total" ["listener"],
                 "Bytes read from connections."
@@ -110,6 +116,7 @@ impl NetMetrics {
             connections: self.connections.with_label_values(&[name]),
             accepted: self.accepted.with_label_values(&[name]),
             refused: self.refused.clone(),
+            without_files: self.without_files.with_label_values(&[name]),
             received: self.received.with_label_values(&[name]),
             sent: self.sent.with_label_values(&[name]),
             last_id: Arc::clone(&self.last_id),

@@ -13,7 +13,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::CertificateSubject;
+use crate::{CertificateSubject, FileLimit};
 
 /// A connection's entry among the connections that have not logged in, of which the oldest is
 /// closed when there are too many.
@@ -100,7 +100,7 @@ impl PendingQueue {
         let (evict, evicted) = oneshot::channel();
         let mut queues = self.limit.queues.lock();
         if queues.len() >= self.limit.max
-            && let Some(index) = queues.listener_of_oldest()
+            && let Some(index) = queues.listener_of_oldest(|_| true)
         {
             queues.evict_oldest(index);
         }
@@ -129,10 +129,15 @@ impl PendingQueue {
         self.limit.queues.lock().evict_oldest(self.index)
     }
 
-    /// Evicts the oldest connection of any listener; `false` if all have logged in.
-    pub(crate) fn evict_oldest_of_all(&self) -> bool {
+    /// Lets [`Self::evict_oldest_within`] evict this listener's connections for `files`.
+    pub(crate) fn count_against(&self, files: &FileLimit) {
+        files.add_pending_queue(self.index);
+    }
+
+    /// Evicts the oldest connection that counts against `files`; `false` if all have logged in.
+    pub(crate) fn evict_oldest_within(&self, files: &FileLimit) -> bool {
         let mut queues = self.limit.queues.lock();
-        let index = queues.listener_of_oldest();
+        let index = queues.listener_of_oldest(|index| files.covers(index));
         index.is_some_and(|index| queues.evict_oldest(index))
     }
 }
@@ -144,8 +149,9 @@ impl Queues {
         self.by_listener.iter().map(BTreeMap::len).sum()
     }
 
-    fn listener_of_oldest(&self) -> Option<usize> {
+    fn listener_of_oldest(&self, is_eligible: impl Fn(usize) -> bool) -> Option<usize> {
         let queues = self.by_listener.iter().enumerate();
+        let queues = queues.filter(|(index, _)| is_eligible(*index));
         let firsts = queues.filter_map(|(index, queue)| Some((queue.keys().next()?, index)));
         firsts.min().map(|(_, index)| index)
     }
@@ -201,6 +207,23 @@ mod tests {
         let (_second, second) = kafka.push();
         let (_third, third) = kafka.push();
         assert_eq!([first, second, third].map(is_evicted), [true, false, false]);
+    }
+
+    #[test]
+    fn a_file_limit_evicts_only_connections_that_count_against_it() {
+        let limit = PendingLimit::new(10);
+        let clients = FileLimit::new(2);
+        let devices = clients.part(1);
+        let [admin, kafka, mqtt] = [(); 3].map(|()| limit.add_listener());
+        kafka.count_against(&clients);
+        mqtt.count_against(&devices);
+        let pending = [admin.push(), kafka.push(), mqtt.push()];
+        assert!(mqtt.evict_oldest_within(&devices));
+        assert!(!mqtt.evict_oldest_within(&devices));
+        assert!(kafka.evict_oldest_within(&clients));
+        assert!(!kafka.evict_oldest_within(&clients));
+        let evicted = pending.map(|(_login, eviction)| is_evicted(eviction));
+        assert_eq!(evicted, [false, true, true]);
     }
 
     #[test]

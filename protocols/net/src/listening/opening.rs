@@ -1,13 +1,14 @@
 //! The steps before the handler in a connection's own task: the PROXY header, then the TLS
 //! handshake.
 
-use std::{io, net::SocketAddr, sync::Arc};
+use std::{io, net::SocketAddr, pin::pin, sync::Arc};
 
 use mainstem_env::{BoxFuture, Env};
 
 use super::{Acceptor, Admitted, Connection, Handler, ListenerShared};
 use crate::{
     ProxyProtocol, TlsAcceptor,
+    handshakes::HandshakeGate,
     pending::Eviction,
     proxy::{HeaderError, read_header},
     tls::CertificateRejection,
@@ -69,10 +70,10 @@ impl ListenerShared {
             *peer = connection.peer;
             admitted = self.admit(*peer)?;
         }
-        let mut connection = connection.counted(self);
-        if let Some(tls) = &self.options.tls {
-            connection = self.handshake(&env, tls, connection).await?;
-        }
+        let connection = match &self.options.tls {
+            Some(tls) => self.handshake(&env, tls, *connection).await?,
+            None => connection.counted(self, None),
+        };
         Some((handler(connection), admitted))
     }
 
@@ -105,15 +106,25 @@ impl ListenerShared {
     /// Does the TLS handshake, and returns the secured connection. Returns `None` if the handshake
     /// fails or the node drains.
     async fn handshake(
-        &self,
+        self: &Arc<Self>,
         env: &Env,
         tls: &TlsAcceptor,
-        mut connection: Connection,
+        connection: Connection,
     ) -> Option<Connection> {
+        let gate = self.handshakes.as_ref().map(|_| HandshakeGate::default());
+        let mut connection = connection.counted(self, gate.clone());
         let began = env.now();
         let peer = connection.peer;
         let tls = tls.after(connection.pending.elapsed);
-        let handshake = tls.accept(connection.stream);
+        let accept = pin!(tls.accept(connection.stream));
+        let handshake = async {
+            match (&gate, &self.handshakes) {
+                (Some(gate), Some((queue, class))) => {
+                    gate.run(queue, env, *class, peer.ip(), accept).await
+                }
+                _ => accept.await,
+            }
+        };
         match connection.drain.run_until_cancelled(handshake).await? {
             Ok(secured) => {
                 connection.stream = secured.stream;
@@ -125,6 +136,10 @@ impl ListenerShared {
             Err(error) => match error.kind() {
                 io::ErrorKind::TimedOut => {
                     self.reject(peer, "tls_timeout", "the TLS handshake timed out")
+                }
+                io::ErrorKind::OutOfMemory => {
+                    let why = "the TLS handshake is large, and the memory for logins is short";
+                    self.reject(peer, "tls_memory", why);
                 }
                 io::ErrorKind::InvalidData => {
                     let mut why = error.to_string();

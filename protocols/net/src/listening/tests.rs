@@ -257,6 +257,26 @@ async fn accept_errors_back_off_by_the_clock_and_never_end_the_listener() {
 }
 
 #[tokio::test]
+async fn an_accept_without_a_descriptor_is_reported_and_tried_again() {
+    let mut world = World::new();
+    let files = FileLimit::new(10);
+    let options = ListenerOptions::new("mqtt", address(), 10);
+    let mut bound = Bound::bind(&world.env, options).await.expect("bound");
+    bound.limit_files(Some(&files));
+    let _listening = bound.serve(&world.env, &world.metrics, echo());
+    world.accept_result(Err(io::Error::from_raw_os_error(24)));
+    let (_, wake) = world.sleep().await;
+    assert!(files.is_turning_away(world.env.now()));
+    assert_eq!(
+        world.metric("mainstem_connections_out_of_files_total", None),
+        1
+    );
+    wake.send(()).expect("the listener waits");
+    echoes(&mut world.connect()).await;
+    assert!(!files.is_turning_away(Duration::from_secs(60)));
+}
+
+#[tokio::test]
 async fn resets_of_single_connections_delay_nobody() {
     let mut world = World::new();
     let listening = world.listen(10, echo()).await;
