@@ -276,6 +276,11 @@ impl ForwardWorker {
         self.requeue(call.appends.into(), unknown);
         match error {
             CallError::Closed => WorkerStep::End,
+            CallError::Busy => {
+                // A leader that is short of memory pauses the queue, and never makes it fail.
+                self.progressed_at = self.routing.node.env.now();
+                WorkerStep::Pause
+            }
             _ => WorkerStep::Pause,
         }
     }
