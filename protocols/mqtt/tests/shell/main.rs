@@ -12,6 +12,7 @@ mod client;
 mod connecting;
 mod ending;
 mod full_disk;
+mod memory;
 mod messages;
 mod quotas;
 mod web;

@@ -4,7 +4,7 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use mainstem_broker::Broker;
 use mainstem_config::Config;
-use mainstem_env::{BoxFuture, Clock, Env, Fs, MemFs, Stream};
+use mainstem_env::{BoxFuture, Clock, Env, Fs, MemFs, Memory, Stream};
 use mainstem_mqtt::{MqttDeps, MqttProtocol, Transport};
 use mainstem_net::Connection;
 use mainstem_simulation::metric_sum;
@@ -64,12 +64,26 @@ impl World {
         Self::start(HASTE, change).await
     }
 
+    /// With a clock that runs ahead, and the smallest budget of memory for the connections.
+    pub(super) async fn short_of_memory(change: impl FnOnce(&mut Config)) -> Self {
+        Self::within(Memory::new(1 << 20), Arc::new(MemFs::new()), HASTE, change).await
+    }
+
     async fn start(faster: u32, change: impl FnOnce(&mut Config)) -> Self {
         Self::on(Arc::new(MemFs::new()), faster, change).await
     }
 
     /// On a disk of its own, with a clock that runs so much faster.
     pub(super) async fn on(
+        disk: Arc<dyn Fs>,
+        faster: u32,
+        change: impl FnOnce(&mut Config),
+    ) -> Self {
+        Self::within(Memory::unlimited().clone(), disk, faster, change).await
+    }
+
+    async fn within(
+        memory: Memory,
         disk: Arc<dyn Fs>,
         faster: u32,
         change: impl FnOnce(&mut Config),
@@ -88,7 +102,7 @@ impl World {
         let real = env.clock.clone();
         let env = Env {
             clock: Arc::new(Hasty { real, faster }),
-            ..env
+            ..env.with_memory(memory)
         };
         let deps = MqttDeps {
             env: env.clone(),
