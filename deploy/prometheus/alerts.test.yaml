@@ -537,6 +537,23 @@ tests:
               description: See "When the service fails" in Mainstem's docs/tasks/login-service.md.
               runbook_url: file:///usr/share/doc/mainstem/docs/tasks/login-service.md#when-the-service-fails
 
+  - name: Connections that find no descriptor fire an alert, which ends by itself
+    interval: 1m
+    input_series:
+      - series: mainstem_connections_out_of_files_total{job="mainstem", instance="a", listener="mqtt"}
+        values: 0 0 5x15
+    alert_rule_test:
+      - {eval_time: 1m, alertname: MainstemOutOfOpenFiles, exp_alerts: []}
+      - eval_time: 3m
+        alertname: MainstemOutOfOpenFiles
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mainstem, instance: a}
+            exp_annotations:
+              summary: Node a turns connections away at its limit of open files.
+              description: See "Open files" in Mainstem's docs/reference/overload.md.
+              runbook_url: file:///usr/share/doc/mainstem/docs/reference/overload.md#open-files
+      - {eval_time: 14m, alertname: MainstemOutOfOpenFiles, exp_alerts: []}
+
   - name: A file that is rejected while it is copied is quiet, and one that stays rejected fires
     interval: 1m
     input_series:

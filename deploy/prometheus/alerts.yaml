@@ -313,6 +313,15 @@ groups:
           description: See "When the service fails" in Mainstem's docs/tasks/login-service.md.
           runbook_url: file:///usr/share/doc/mainstem/docs/tasks/login-service.md#when-the-service-fails
 
+      - alert: MainstemOutOfOpenFiles
+        expr: sum without (listener) (increase(mainstem_connections_out_of_files_total[10m])) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "Node {{ $labels.instance }} turns connections away at its limit of open files."
+          description: See "Open files" in Mainstem's docs/reference/overload.md.
+          runbook_url: file:///usr/share/doc/mainstem/docs/reference/overload.md#open-files
+
       - alert: MainstemCrlOrTrustFileRejected
         expr: mainstem_tls_file_rejected == 1
         for: 1m
