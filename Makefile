@@ -201,10 +201,11 @@ SIM_ = cluster::clusters_keep
 SIM_transactions = whole_committed_transactions
 SIM_combined = features_keep_their_promises_together
 SIM_half-working = clients_are_served_under_random_defects
+SIM_overload = overload::
 SIM_tier = tiered_clusters_keep_their_history
-sim: tools ## whole clusters under random faults in virtual time, everything checked: SEEDS (200, or 5000..6000), with counts; CASE=transactions, tier, half-working or combined
+sim: tools ## whole clusters under random faults in virtual time, everything checked: SEEDS (200, or 5000..6000), with counts; CASE=transactions, tier, half-working, overload or combined
 	@BROKER_SEEDS=$(or $(SEEDS),200) $(CARGO) test --profile sim --locked -p mainstem-simulation-node \
-		$(or $(SIM_$(CASE)),$(error CASE must be empty or one of transactions tier half-working combined)) -- --nocapture
+		$(or $(SIM_$(CASE)),$(error CASE must be empty or one of transactions tier half-working overload combined)) -- --nocapture
 
 sim-metadata: tools ## the same for metadata quorums: SEEDS (200; a second each)
 	@BROKER_SEEDS=$(or $(SEEDS),200) $(CARGO) test --profile sim --locked -p mainstem-simulation-cluster proposals -- --nocapture

@@ -34,6 +34,8 @@ struct Shared(Mutex<State>);
 struct State {
     dice: Dice,
     ended: bool,
+    /// True if the tasks are dropped without waiting for their wake-ups.
+    is_reaped: bool,
     stopped: bool,
     /// Tasks that may run; they are numbered as they were started.
     ready: BTreeSet<u64>,
@@ -79,6 +81,7 @@ impl SimTasks {
         let state = State {
             dice,
             ended: false,
+            is_reaped: false,
             stopped: false,
             ready: BTreeSet::new(),
             started: 0,
@@ -94,6 +97,14 @@ impl SimTasks {
     pub fn end(&self) {
         self.shared.0.lock().ended = true;
         self.resume();
+    }
+
+    /// Drops all tasks of a process that has ended, and with them what they hold. Otherwise each is
+    /// dropped only when it is woken. Does nothing to a process that lives.
+    pub(crate) fn reap(&self) {
+        let mut state = self.shared.0.lock();
+        state.is_reaped = state.ended;
+        state.wake_runner();
     }
 
     /// Stops the process as SIGSTOP does: none of its tasks goes on until it is resumed.
@@ -189,6 +200,11 @@ impl Future for Runner {
             let shared = shared.clone();
             let waker = Waker::from(Arc::new(TaskWaker { id, shared }));
             tasks.insert(id, Task { future, waker });
+        }
+        if state.is_reaped {
+            drop(state);
+            tasks.clear();
+            return Poll::Pending;
         }
         if state.stopped || state.ready.is_empty() {
             return Poll::Pending;

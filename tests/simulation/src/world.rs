@@ -186,6 +186,11 @@ impl Process {
         self.net.end();
     }
 
+    /// Drops the tasks that are left of a process that has ended. Does nothing to one that lives.
+    pub fn reap(&self) {
+        self.tasks.reap();
+    }
+
     /// Stops it as SIGSTOP does: no task goes on until it is resumed, and all stays open. The
     /// [`HostClock`] decides whether the host's clocks stop too.
     pub fn pause(&self) {

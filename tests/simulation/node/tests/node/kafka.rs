@@ -321,6 +321,18 @@ impl Kafka {
         offset: i64,
         isolation_level: i8,
     ) -> Result<PartitionData, Gone> {
+        self.send_fetch(topic, offset, isolation_level).await?;
+        let mut response = self.receiver.receive::<FetchRequest>(12).await?;
+        Ok(response.responses[0].partitions.remove(0))
+    }
+
+    /// Sends a Fetch of partition 0, and does not wait for the answer.
+    pub(crate) async fn send_fetch(
+        &mut self,
+        topic: &str,
+        offset: i64,
+        isolation_level: i8,
+    ) -> Result<(), Gone> {
         let partition = FetchPartition::default()
             .with_partition(0)
             .with_current_leader_epoch(self.epoch)
@@ -337,8 +349,7 @@ impl Kafka {
             .with_isolation_level(isolation_level)
             .with_session_epoch(-1)
             .with_topics(vec![topic]);
-        let mut response = self.call(12, &request).await?;
-        Ok(response.responses[0].partitions.remove(0))
+        self.sender.send(12, &request).await
     }
 
     /// Every record of partition 0: offset and value.

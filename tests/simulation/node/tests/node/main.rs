@@ -27,6 +27,7 @@ mod logs;
 mod mqtt;
 mod node;
 mod nodes;
+mod overload;
 mod promises;
 mod qos0;
 mod seeds;

@@ -4,12 +4,15 @@ use std::time::Duration;
 
 use mainstem_env::{Env, Stream};
 use mainstem_tests::mqtt::{RemainingLength, connect_with, packet, publish, subscribe};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 
 use crate::{kafka::Gone, node::Door};
 
 /// The protocol level of MQTT 3.1.1.
-const LEVEL: u8 = 4;
+pub(crate) const LEVEL: u8 = 4;
+
+pub(crate) type Incoming = ReadHalf<Box<dyn Stream>>;
+pub(crate) type Outgoing = WriteHalf<Box<dyn Stream>>;
 
 /// A packet from the server.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -188,20 +191,34 @@ impl Mqtt {
     }
 
     async fn receive_rest(&mut self, first: u8) -> Result<Packet, Gone> {
-        let mut length = RemainingLength::default();
-        let length = loop {
-            let digit = self.stream.read_u8().await.map_err(|_| Gone)?;
-            if let Some(length) = length.push(digit) {
-                break length;
-            }
-        };
-        let mut body = vec![0; length];
-        let read = self.stream.read_exact(&mut body).await;
-        read.map_err(|_| Gone)?;
-        let packet = decode(first, &body)?;
+        let packet = read_rest(&mut self.stream, first).await?;
         tracing::debug!(client = self.client, ?packet, "received");
         Ok(packet)
     }
+
+    /// Splits the connection, for a client that reads while it writes.
+    pub(crate) fn split(self) -> (Incoming, Outgoing) {
+        tokio::io::split(self.stream)
+    }
+}
+
+/// Reads the next packet of a split connection.
+pub(crate) async fn read_packet(stream: &mut Incoming) -> Result<Packet, Gone> {
+    let first = stream.read_u8().await.map_err(|_| Gone)?;
+    read_rest(stream, first).await
+}
+
+async fn read_rest(stream: &mut (impl AsyncRead + Unpin), first: u8) -> Result<Packet, Gone> {
+    let mut length = RemainingLength::default();
+    let length = loop {
+        let digit = stream.read_u8().await.map_err(|_| Gone)?;
+        if let Some(length) = length.push(digit) {
+            break length;
+        }
+    };
+    let mut body = vec![0; length];
+    stream.read_exact(&mut body).await.map_err(|_| Gone)?;
+    decode(first, &body)
 }
 
 fn decode(first: u8, body: &[u8]) -> Result<Packet, Gone> {

@@ -7,7 +7,7 @@ use std::{path::Path, sync::Arc, time::Duration};
 use mainstem_config::Config;
 use mainstem_env::{Clock as _, Env, Fs as _};
 use mainstem_metadata::{Command, MemoryDisk};
-use mainstem_simulation::{Dice, Fault, HostId, SimFs, Step, World};
+use mainstem_simulation::{Dice, Fault, HostId, Process, SimFs, Step, World};
 use parking_lot::Mutex;
 
 use crate::{
@@ -276,6 +276,12 @@ impl Nodes {
                 self.start(host);
             }
         }
+    }
+
+    /// The process of a node that lives.
+    pub(crate) fn process(&self, host: HostId) -> Option<Process> {
+        let running = self.nodes[usize::from(host.0 - 1)].running.as_ref()?;
+        Some(running.place.process.clone())
     }
 
     /// The disk of a node that lives.

@@ -84,6 +84,9 @@ const FLAGS: &[(&str, &str)] = &[
     ("replica.away.max.ms", "5000"),
 ];
 
+/// The memory budget of the nodes in every seventh seed.
+const SMALLEST_BUDGET: (&str, &str) = ("mainstem.memory.bytes", "1048576");
+
 /// The racks of the nodes in turn, in every third seed.
 const RACKS: [&str; 3] = ["a", "b", "c"];
 
@@ -253,7 +256,10 @@ impl Run {
         } else {
             "interval"
         };
-        let flags = [FLAGS, &[("mainstem.flush", flush)]].concat();
+        let mut flags = [FLAGS, &[("mainstem.flush", flush)]].concat();
+        if seed % 7 == 5 {
+            flags.push(SMALLEST_BUDGET);
+        }
         Self {
             nodes: RefCell::new(Nodes::new(world, configs(count, &flags))),
             stops: Cell::new(false),
