@@ -1,0 +1,1 @@
+"""A node under connects, publishers and slow readers beyond its capacity."""
