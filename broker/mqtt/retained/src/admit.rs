@@ -14,6 +14,7 @@ use std::{collections::HashMap, sync::Arc};
 use mainstem_broker_mqtt_base::{
     Publish, PublishError, Rejection, drops::Dropped, limits::APPLY_WAIT,
 };
+use mainstem_env::{Memory, MemoryKind};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedRwLockReadGuard, OwnedSemaphorePermit, RwLock, Semaphore};
 
@@ -30,6 +31,7 @@ pub(super) struct Admitted {
     clearing: Arc<RwLock<()>>,
     /// Room for publishes in flight, in bytes.
     room: Arc<Semaphore>,
+    room_bytes: usize,
 }
 
 /// The topics that admitted publishes set.
@@ -65,12 +67,15 @@ pub struct Candidate {
     pub turn: Option<OwnedRwLockReadGuard<()>>,
 }
 
-impl Default for Admitted {
-    fn default() -> Self {
+impl Admitted {
+    pub(super) fn new(memory: &Memory) -> Self {
+        let input = memory.share(MemoryKind::Input);
+        let room_bytes = RETAINED_IN_FLIGHT_BYTES_MAX.min(input.bytes_max());
         Self {
             claims: Mutex::default(),
             clearing: Arc::default(),
-            room: Arc::new(Semaphore::new(RETAINED_IN_FLIGHT_BYTES_MAX)),
+            room: Arc::new(Semaphore::new(room_bytes)),
+            room_bytes,
         }
     }
 }
@@ -172,7 +177,7 @@ impl Retained {
     /// durable.
     pub async fn room_for(&self, candidate: &Candidate) -> Option<OwnedSemaphorePermit> {
         let bytes = candidate.bytes + RETAINED_IN_FLIGHT_OVERHEAD_BYTES;
-        let bytes = u32::try_from(bytes.min(RETAINED_IN_FLIGHT_BYTES_MAX)).unwrap_or(u32::MAX);
+        let bytes = u32::try_from(bytes.min(self.admitted.room_bytes)).unwrap_or(u32::MAX);
         // The semaphore is never closed.
         let room = self.admitted.room.clone();
         room.acquire_many_owned(bytes).await.ok()

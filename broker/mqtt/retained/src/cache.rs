@@ -2,6 +2,7 @@
 
 use std::collections::{HashMap, VecDeque};
 
+use mainstem_env::{MemoryLease, MemoryShare};
 use mainstem_record::{Offset, PartitionIndex};
 
 use super::RetainedEntry;
@@ -20,6 +21,7 @@ pub(super) struct Cache {
     order: VecDeque<Location>,
     bytes: usize,
     bytes_max: usize,
+    lease: MemoryLease,
 }
 
 #[derive(Debug)]
@@ -37,18 +39,23 @@ fn cost(entry: &RetainedEntry) -> usize {
 // === impl Cache ===
 
 impl Cache {
-    pub(super) fn new(bytes_max: usize) -> Self {
+    pub(super) fn new(bytes_max: usize, share: &MemoryShare) -> Self {
         Self {
             cached: HashMap::new(),
             order: VecDeque::new(),
             bytes: 0,
             bytes_max,
+            lease: share.lease(),
         }
     }
 
     /// Whether there is room for `count` messages whose entries have `stored_bytes` in all.
     pub(super) fn could_hold(&self, count: usize, stored_bytes: u64) -> bool {
-        2 * stored_bytes + (count * OVERHEAD_BYTES) as u64 <= self.bytes_max as u64
+        2 * stored_bytes + (count * OVERHEAD_BYTES) as u64 <= self.capacity() as u64
+    }
+
+    fn capacity(&self) -> usize {
+        self.bytes_max.min(self.lease.share().bytes_max())
     }
 
     pub(super) fn get(&mut self, location: Location) -> Option<RetainedEntry> {
@@ -60,11 +67,25 @@ impl Cache {
     /// Caches an entry, unless the entry is larger than the cache.
     pub(super) fn insert(&mut self, location: Location, entry: &RetainedEntry) {
         let bytes = cost(entry);
-        if bytes > self.bytes_max || self.cached.contains_key(&location) {
+        if bytes > self.capacity() || self.cached.contains_key(&location) {
             return;
         }
         self.bytes += bytes;
-        while self.bytes > self.bytes_max
+        self.trim();
+        let entry = entry.clone();
+        let is_used = false;
+        self.cached.insert(location, Cached { entry, is_used });
+        self.order.push_back(location);
+    }
+
+    /// Evicts what exceeds the cache's limit or the node's share for caches. The cache may keep an
+    /// eighth of that share, so that the caches that were filled first do not keep it empty.
+    pub(super) fn trim(&mut self) {
+        self.lease.set(self.bytes);
+        let share = self.lease.share();
+        let within_share = self.bytes.saturating_sub(share.excess());
+        let bytes_max = within_share.max(share.bytes_max() / 8).min(self.bytes_max);
+        while self.bytes > bytes_max
             && let Some(oldest) = self.order.pop_front()
         {
             let cached = self.cached.get_mut(&oldest);
@@ -74,15 +95,13 @@ impl Cache {
                 self.bytes -= cost(&evicted.entry);
             }
         }
-        let entry = entry.clone();
-        let is_used = false;
-        self.cached.insert(location, Cached { entry, is_used });
-        self.order.push_back(location);
+        self.lease.set(self.bytes);
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use mainstem_env::{Memory, MemoryKind};
     use mainstem_record::{PartitionId, TimestampMs, TopicId};
 
     use super::*;
@@ -109,7 +128,8 @@ mod tests {
     fn stays_within_its_bytes_and_keeps_what_is_used() {
         let at = |offset| (PartitionIndex(0), Offset(offset));
         let small = entry(b"x");
-        let mut cache = Cache::new(3 * cost(&small));
+        let share = Memory::unlimited().share(MemoryKind::Cache);
+        let mut cache = Cache::new(3 * cost(&small), &share);
         for offset in 0..100 {
             cache.insert(at(offset), &small);
             assert!(cache.get(at(0)).is_some());
@@ -118,5 +138,23 @@ mod tests {
         assert!(cache.get(at(99)).is_some() && cache.get(at(1)).is_none());
         cache.insert(at(100), &entry(&[0; 10_000]));
         assert!(cache.get(at(100)).is_none() && cache.cached.len() == 3);
+    }
+
+    #[test]
+    fn gives_back_what_other_kinds_need() {
+        let memory = Memory::new(1 << 20);
+        let share = memory.share(MemoryKind::Cache);
+        let mut cache = Cache::new(usize::MAX, &share);
+        for offset in 0..200 {
+            cache.insert((PartitionIndex(0), Offset(offset)), &entry(&[0; 10_000]));
+            assert_eq!((share.used(), share.excess()), (cache.bytes, 0));
+        }
+        assert!(share.used() > 900_000);
+        let mut other = memory.share(MemoryKind::Input).lease();
+        other.set(600_000);
+        cache.trim();
+        assert!(memory.used() <= memory.bytes_max());
+        drop(cache);
+        assert_eq!(share.used(), 0);
     }
 }

@@ -35,6 +35,7 @@ pub(super) struct DeferredEntries<'a> {
     latest: Latest,
     /// The memory of the entries of all sources.
     node_bytes: &'a AtomicUsize,
+    node_bytes_max: usize,
 }
 
 /// The topics of a source's deferred entries, each with the offset of its record.
@@ -83,6 +84,8 @@ impl<'a> DeferredEntries<'a> {
         Self {
             latest: Latest::new(),
             node_bytes: &retained.deferred_bytes,
+            node_bytes_max: RETAINED_DEFERRED_BYTES_MAX
+                .min(retained.core.env.memory().bytes_max() / 16),
         }
     }
 
@@ -91,7 +94,7 @@ impl<'a> DeferredEntries<'a> {
     }
 
     pub(super) fn is_over_budget(&self) -> bool {
-        self.node_bytes.load(Ordering::Relaxed) > RETAINED_DEFERRED_BYTES_MAX
+        self.node_bytes.load(Ordering::Relaxed) > self.node_bytes_max
     }
 
     /// Forgets the entries that `newer` replaces, and takes those of `newer` that may wait. A new

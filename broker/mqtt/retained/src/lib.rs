@@ -50,16 +50,20 @@ mod walk;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, atomic::AtomicUsize},
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
 };
 
 use mainstem_broker_core::{BrokerError, Core, coordinator::InternalTopic};
 use mainstem_broker_mapping::Message;
 use mainstem_broker_mqtt_base::drops::DropMetrics;
+use mainstem_env::{MemoryKind, MemoryLease};
 use mainstem_record::{Offset, PartitionId, TimestampMs};
 use parking_lot::{Mutex, RwLock};
 use prometheus::IntGauge;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, Semaphore};
 
 use self::{
     admit::Admitted,
@@ -69,6 +73,7 @@ use self::{
     deferred::UnmarkedRecords,
     derive::LastValueTopics,
     index::Index,
+    limits::RETAINED_LOADS_AT_ONCE,
     source::Source,
     store::RetainedStore,
 };
@@ -92,11 +97,15 @@ pub struct Retained {
     store: RetainedStore,
     index: RwLock<Index>,
     cache: Mutex<Cache>,
+    /// The turns of the loads for which the node has no memory free.
+    load_turns: Semaphore,
     admitted: Admitted,
     new_certificates: NewCertificates,
     sources: RwLock<BTreeMap<PartitionId, Arc<Source>>>,
     /// The memory that the deferred entries of all sources take.
     deferred_bytes: AtomicUsize,
+    /// The charge of the deferred entries to the node's share for caches.
+    deferred_lease: Mutex<MemoryLease>,
     unmarked: Arc<UnmarkedRecords>,
     last_value_topics: Mutex<LastValueTopics>,
     deleted_topics: Mutex<DeletedTopics>,
@@ -189,17 +198,20 @@ impl Retained {
             IntGauge "mainstem_mqtt_retained_messages", "Retained MQTT messages.")?;
         let config = &core.config.mqtt;
         let topic = InternalTopic::open(core, RETAINED_TOPIC, config.retained_partitions).await?;
+        let caches = core.env.memory().share(MemoryKind::Cache);
         Ok(Arc::new_cyclic(|retained| Self {
             core: core.clone(),
             drops,
             messages,
             store: RetainedStore::new(topic),
             index: RwLock::default(),
-            cache: Mutex::new(Cache::new(config.retained_cache_bytes)),
-            admitted: Admitted::default(),
+            cache: Mutex::new(Cache::new(config.retained_cache_bytes, &caches)),
+            load_turns: Semaphore::new(RETAINED_LOADS_AT_ONCE),
+            admitted: Admitted::new(core.env.memory()),
             new_certificates: NewCertificates::default(),
             sources: RwLock::default(),
             deferred_bytes: AtomicUsize::new(0),
+            deferred_lease: Mutex::new(caches.lease()),
             unmarked: Arc::new(UnmarkedRecords(retained.clone())),
             last_value_topics: Mutex::default(),
             deleted_topics: Mutex::default(),
@@ -222,6 +234,14 @@ impl Retained {
         }
         self.spawn_until_stop(self.clone().watch_metadata());
         self.spawn_until_stop(self.clone().keep_sweeping());
+    }
+
+    /// Charges the deferred entries to the node's share for caches, and evicts the cached messages
+    /// that exceed this share. Call this periodically.
+    pub fn trim_cache(&self) {
+        let deferred = self.deferred_bytes.load(Ordering::Relaxed);
+        self.deferred_lease.lock().set(deferred);
+        self.cache.lock().trim();
     }
 
     fn spawn_until_stop(&self, task: impl Future<Output = ()> + Send + 'static) {

@@ -6,6 +6,9 @@ use std::time::Duration;
 /// limit.
 pub(crate) const RETAINED_PAGE_BYTES: usize = 1 << 20;
 
+/// The number of loads of retained messages that may run while the node has no memory free for them.
+pub(crate) const RETAINED_LOADS_AT_ONCE: usize = 8;
+
 /// The bytes of retained entries that are appended as one batch. Reading one entry reads the whole
 /// batch.
 pub(crate) const RETAINED_BATCH_BYTES: usize = 8 << 10;
@@ -22,15 +25,16 @@ pub(crate) const RETAINED_MARGIN: usize = 64;
 /// topics.
 pub(crate) const RETAINED_UNAPPLIED_MAX: u64 = 16_384;
 
-/// The maximum bytes of retained publishes whose entries are not stored yet. Further publishes
-/// wait.
+/// The maximum bytes of retained publishes whose entries are not stored yet, unless the node's
+/// share for input is smaller. Further publishes wait.
 pub(crate) const RETAINED_IN_FLIGHT_BYTES_MAX: usize = 64 << 20;
 
 /// The bytes that each retained publish in flight counts besides topic and payload. This overhead
 /// bounds the number of such publishes.
 pub(crate) const RETAINED_IN_FLIGHT_OVERHEAD_BYTES: usize = 4096;
 
-/// The memory of a node's deferred entries. A source that exceeds the limit stores its entries.
+/// The memory of a node's deferred entries, unless a sixteenth of the node's budget is less. A
+/// source that exceeds the limit stores its entries.
 pub(crate) const RETAINED_DEFERRED_BYTES_MAX: usize = 32 << 20;
 
 /// The number of deletions that are remembered, so that a late, older publish cannot bring a

@@ -16,9 +16,10 @@ use mainstem_broker_mqtt_base::{
     limits::RETAINED_SCAN_STEP,
 };
 use mainstem_broker_mqtt_routes::RetainedTopics;
-use mainstem_env::BoxFuture;
+use mainstem_env::{BoxFuture, MemoryKind, MemoryLease};
 use mainstem_log::Chunk;
 use mainstem_record::{Batches, Offset, PartitionId, PartitionIndex, TimestampMs, records};
+use tokio::sync::SemaphorePermit;
 
 use super::{
     Retained, RetainedEntry,
@@ -249,8 +250,17 @@ impl Retained {
         };
         let mut wanted: Vec<PendingLoad> = found.into_iter().map(want).collect();
         let mut reads = 0;
+        let mut room = None;
         for _ in 0..LOAD_ROUNDS_MAX {
-            let misses = self.look_up(&mut wanted);
+            let mut misses = self.look_up(&mut wanted);
+            if room.is_none() && !misses.is_empty() {
+                let bytes = misses.values().map(|(_, bytes)| bytes).sum();
+                let (_, turn) = room.insert(Box::pin(self.room_to_load(bytes)).await);
+                // The loads that had earlier turns may have filled the cache.
+                if turn.is_some() {
+                    misses = self.look_up(&mut wanted);
+                }
+            }
             if misses.is_empty() {
                 break;
             }
@@ -258,6 +268,24 @@ impl Retained {
         }
         let entries = wanted.into_iter().filter_map(|load| load.entry).collect();
         Ok(Loaded { entries, reads })
+    }
+
+    /// Charges a load of entries of `bytes` to the node's share for delivery. If the share lacks
+    /// room, waits for one of a few turns first. The load holds the result until it ends.
+    pub(super) async fn room_to_load(
+        &self,
+        bytes: usize,
+    ) -> (MemoryLease, Option<SemaphorePermit<'_>>) {
+        let mut lease = self.core.env.memory().share(MemoryKind::Delivery).lease();
+        // The read and the decoded messages are in memory together.
+        let bytes = 2 * bytes;
+        let mut turn = None;
+        if bytes > lease.room() / 4 {
+            // The semaphore is never closed.
+            turn = self.load_turns.acquire().await.ok();
+        }
+        lease.set(bytes);
+        (lease, turn)
     }
 
     /// Brings `wanted` up to date with the index as far as the cache allows.

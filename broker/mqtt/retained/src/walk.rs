@@ -251,6 +251,7 @@ impl Retained {
             let from = Offset::ZERO;
             return Ok((entries, WalkPhase::Log { ends, index, from }));
         }
+        let _room = Box::pin(self.room_to_load(SCAN_READ_BYTES)).await;
         let (chunk, is_corrupt) = self.store.read(index, from, SCAN_READ_BYTES).await?;
         if is_corrupt {
             self.report_corrupt(&self.store.topic.partition_name(index));
