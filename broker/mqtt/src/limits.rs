@@ -25,11 +25,37 @@ pub(crate) const WAKEUP_WAIT: Duration = Duration::from_secs(2);
 pub(crate) const FIRST_BATCH_BYTES: usize = 16 << 10;
 
 /// Messages that may be in flight before a client's first acknowledgement, even if the node's budget
-/// for stalled sessions is used up. Mosquitto never has more than 20 by default.
+/// for stalled sessions is used up. Any client may have as many while the node lacks memory.
+/// Mosquitto never has more than 20 by default.
 pub(crate) const UNACKNOWLEDGED_WINDOW_MIN: usize = 32;
 
 /// The estimated memory of a message in flight, in bytes. The payload is not kept.
 pub(crate) const FLIGHT_BYTES: usize = 256;
+
+/// The estimated memory of a queue entry and of its message's own structure, in bytes, beyond what
+/// the limits of a queue count.
+pub(crate) const QUEUE_ENTRY_BYTES: usize = 256;
+
+/// The queued bytes up to which a session reads ahead, however slow its client is.
+pub(crate) const READ_AHEAD_BYTES_MIN: usize = 128 << 10;
+
+/// The bytes of messages that a client which can take them gets at once, however little memory is
+/// free. The amount grows with what the client takes, up to [`SMALL_DELIVERY_BYTES`].
+pub(crate) const DELIVERY_FLOOR_BYTES: usize = 4 << 10;
+
+/// The memory of the largest message that never waits for the node's budget.
+pub(crate) const SMALL_DELIVERY_BYTES: usize = 32 << 10;
+
+/// The bytes of messages after which a batch for a connection ends. A message that the connection
+/// holds can no longer be evicted.
+pub(crate) const BATCH_BYTES_MAX: usize = 1 << 20;
+
+/// The interval at which memory is taken back from idle holders, and at which those that wait for
+/// memory look for it again.
+pub(crate) const RELIEF_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The longest time that a CONNECT waits for the memory of the messages that it must resend.
+pub(crate) const RESEND_MEMORY_WAIT: Duration = Duration::from_secs(20);
 
 /// The maximum bytes of messages that are queued in memory for one `$replay` subscription.
 pub(crate) const REPLAY_QUEUE_BYTES: usize = 1 << 20;

@@ -242,6 +242,7 @@ impl Mqtt {
             sessions.stalls.watch(&sessions.core).await;
         });
         core.spawn("mqtt keeper", keeper.clone().keep_sessions());
+        core.spawn("mqtt memory", connections.clone().relieve_memory());
         core.spawn("mqtt timers", lifecycle.run_timers());
         core.spawn(
             "mqtt checkpoints",

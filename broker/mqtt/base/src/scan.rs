@@ -23,6 +23,9 @@ use crate::{
 const SMALL_PAYLOAD_BYTES: usize = 256;
 const PAYLOADS_PER_BLOCK_MAX: usize = 32;
 
+/// The bytes that a run of batches may have beyond twice a payload, and still be shared by it.
+const SHARED_SLACK_BYTES: usize = 256;
+
 /// The context that is needed to decode the records of one partition.
 pub struct Scan<'a> {
     pub kafka_topic: &'a str,
@@ -95,7 +98,7 @@ impl Scanned<'_> {
     /// the first receiver.
     #[inline]
     pub fn message(&self, subscriber: &str) -> Message {
-        let (message, dropped) = self.view.message(self.topic, &Source { batch: self.batch });
+        let (message, dropped) = self.view.message(self.topic, &self.source(&Bytes::new()));
         self.counted(message, dropped, subscriber)
     }
 
@@ -105,10 +108,20 @@ impl Scanned<'_> {
         if !(1..=SMALL_PAYLOAD_BYTES).contains(&self.payload.len()) {
             return self.message(subscriber);
         }
-        let source = Source { batch: self.batch };
+        let nothing = Bytes::new();
+        let source = self.source(&nothing);
         let payload = payloads.copy(self.payload);
         let (message, dropped) = self.view.message_with(self.topic, &source, payload);
         self.counted(message, dropped, subscriber)
+    }
+
+    /// Returns the memory that the message may share, which is `nothing` if the message would keep
+    /// much more in memory than a queue is charged for it.
+    #[inline]
+    fn source<'b>(&'b self, nothing: &'b Bytes) -> Source<'b> {
+        let is_worth = self.batch.len() <= 2 * self.payload.len() + SHARED_SLACK_BYTES;
+        let batch = if is_worth { self.batch } else { nothing };
+        Source { batch }
     }
 
     #[inline]

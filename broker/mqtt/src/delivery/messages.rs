@@ -8,7 +8,6 @@ use mainstem_broker_mqtt_base::{drops::Lost, scan::inspect};
 use mainstem_record::{Offset, PartitionId};
 
 use super::{Deliverer, Reading};
-use crate::limits::CATCH_UP_READ_BYTES;
 
 /// The longest time that a node may take to learn of a record that another node has delivered.
 const KNOWN_AFTER: Duration = Duration::from_secs(3);
@@ -29,6 +28,7 @@ impl Deliverer {
         client_id: &str,
         id: PartitionId,
         offsets: &[Offset],
+        bytes_max: usize,
     ) -> Option<Vec<Reread>> {
         let first = *offsets.first()?;
         let lost_below = |end: Offset, why| {
@@ -39,7 +39,7 @@ impl Deliverer {
             loop {
                 let reading = match self.reader(id).await {
                     Ok(reader) => {
-                        let found = reader.read_records(offsets, CATCH_UP_READ_BYTES);
+                        let found = reader.read_records(offsets, bytes_max);
                         Reading::of(found.await, first)
                     }
                     Err(reading) => reading,

@@ -21,6 +21,7 @@ use std::sync::Arc;
 
 use mainstem_broker_core::Core;
 use mainstem_broker_mqtt_routes::Router;
+use mainstem_env::{MemoryKind, MemoryShare};
 
 use self::{all_tails::KeptTails, closed::ClosedLevels, read::CatchUpTurns, tails::Dispatchers};
 pub(crate) use self::{
@@ -44,6 +45,8 @@ pub(crate) struct Deliverer {
     pub(crate) kept_tails: KeptTails,
     pub(crate) closed: ClosedLevels,
     pub(crate) router: Arc<Router>,
+    /// The node's share of memory for messages on their way to clients.
+    pub(crate) memory: MemoryShare,
     fanout: Box<dyn Fanout>,
     turns: CatchUpTurns,
 }
@@ -64,6 +67,7 @@ impl Deliverer {
             kept_tails: KeptTails::default(),
             closed: ClosedLevels::default(),
             router,
+            memory: core.env.memory().share(MemoryKind::Delivery),
             fanout,
             turns: CatchUpTurns::default(),
         }

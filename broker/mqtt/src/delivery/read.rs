@@ -172,8 +172,9 @@ impl Deliverer {
         &self,
         request: &ReadRequest,
         filters: &ReadFilters,
+        bytes_max: usize,
     ) -> Reading {
-        let reading = self.read_unmetered(request, filters).await;
+        let reading = self.read_within(request, filters, bytes_max).await;
         if let Reading::Chunk(chunk) = &reading {
             self.metrics.catch_up_scanned.inc_by(record_count(chunk));
         }
@@ -187,6 +188,16 @@ impl Deliverer {
         request: &ReadRequest,
         filters: &ReadFilters,
     ) -> Reading {
+        self.read_within(request, filters, CATCH_UP_READ_BYTES)
+            .await
+    }
+
+    async fn read_within(
+        &self,
+        request: &ReadRequest,
+        filters: &ReadFilters,
+        bytes_max: usize,
+    ) -> Reading {
         let id = request.partition;
         let from = request.from;
         let reader = match self.reader(id).await {
@@ -197,7 +208,7 @@ impl Deliverer {
         let isolation = self.isolation_of(id);
         let read = Read {
             from,
-            bytes_max: CATCH_UP_READ_BYTES,
+            bytes_max,
             at_least_one_batch: true,
             end: isolation.end_of(&reader.ends()).min(request.end),
         };

@@ -283,6 +283,7 @@ impl Assignor {
             let member = &mut self.members[at];
             let records = std::mem::take(&mut member.batch);
             let sequence = member.sent.messages - records.len() as u64;
+            member.peer.charge();
             member.send(Event::Deliver { sequence, records });
         }
     }

@@ -15,6 +15,7 @@ use mainstem_broker_core::{
     share::MemberId,
 };
 use mainstem_broker_follower::StartAt;
+use mainstem_env::{MemoryLease, MemoryShare};
 use mainstem_metadata::{Image, Topic};
 use mainstem_record::{LeaderEpoch, Member as Node, PartitionIndex, TopicId};
 use parking_lot::Mutex;
@@ -34,7 +35,7 @@ use crate::{
     delivery::Deliverer,
     limits::{SHARE_PEER_BYTES_MAX, SHARE_SWEEP_INTERVAL, SHARED_SUBSCRIPTIONS_MAX},
     rules::Rules,
-    session::store::Sessions,
+    session::{inbox::budget::is_tight, store::Sessions},
     starts::StartFinder,
 };
 
@@ -81,6 +82,8 @@ pub(super) struct Peer {
     /// The bytes of the shared subscription records that this coordinator has assigned to members
     /// at one node, and has not yet sent to that node.
     queued_bytes: AtomicUsize,
+    queued_bytes_max: usize,
+    lease: Mutex<MemoryLease>,
     members: Mutex<BTreeMap<JoinId, (Arc<Group>, MemberId)>>,
 }
 
@@ -103,7 +106,7 @@ impl Coordinator {
             registry: GroupRegistry::new(sessions.store.clone()),
             metrics: ShareMetrics::new(&core.registry)?,
             groups: Mutex::default(),
-            local: Arc::new(Peer::new(core.me())),
+            local: Arc::new(Peer::new(core.me(), &starts.delivery.memory)),
         })
     }
 
@@ -235,6 +238,11 @@ impl Coordinator {
                 self.core.env.sleep_until_tick(SHARE_SWEEP_INTERVAL).await;
                 self.load_abandoned();
                 self.measure();
+                if is_tight(&self.delivery.memory) {
+                    for group in self.all() {
+                        group.state.lock().prefetched = None;
+                    }
+                }
                 self.metrics.joining.set(joining() as i64);
             }
         };
@@ -335,11 +343,13 @@ impl CoordinatorTerm {
 // === impl Peer ===
 
 impl Peer {
-    pub(super) fn new(node: Node) -> Self {
+    pub(super) fn new(node: Node, share: &MemoryShare) -> Self {
         Self {
             node,
             outbox: Outbox::new(),
             queued_bytes: AtomicUsize::new(0),
+            queued_bytes_max: (share.bytes_max() / 8).clamp(1, SHARE_PEER_BYTES_MAX),
+            lease: Mutex::new(share.lease()),
             members: Mutex::default(),
         }
     }
@@ -347,7 +357,7 @@ impl Peer {
     /// Whether more shared subscription records may be assigned to this node's members, because the
     /// bytes waiting to be sent there are below the limit.
     pub(super) fn has_room(&self) -> bool {
-        self.queued_bytes.load(Ordering::SeqCst) < SHARE_PEER_BYTES_MAX
+        self.queued_bytes.load(Ordering::SeqCst) < self.queued_bytes_max
     }
 
     /// Adds the `bytes` of a newly assigned shared subscription record to the total that waits to
@@ -356,10 +366,18 @@ impl Peer {
         self.queued_bytes.fetch_add(bytes, Ordering::SeqCst);
     }
 
+    /// Charges the records that wait to be sent to the node's budget of memory.
+    pub(super) fn charge(&self) {
+        let mut lease = self.lease.lock();
+        lease.set(self.queued_bytes.load(Ordering::SeqCst));
+    }
+
     /// Notes that shared subscription records of `bytes` have been sent to the members' node, and
     /// resumes the groups if that node's queue was full.
     pub(super) fn sent(&self, bytes: usize) {
-        if self.queued_bytes.fetch_sub(bytes, Ordering::SeqCst) >= SHARE_PEER_BYTES_MAX {
+        let former = self.queued_bytes.fetch_sub(bytes, Ordering::SeqCst);
+        self.charge();
+        if former >= self.queued_bytes_max {
             let members: Vec<_> = self.members.lock().values().cloned().collect();
             for (group, _) in members {
                 group.resume(&mut group.state.lock());

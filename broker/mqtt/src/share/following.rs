@@ -18,11 +18,12 @@ use super::{
     assign::{Assignment, Candidate},
     group::{Group, GroupState},
     name::filter_of,
-    prefetch::Prefetched,
+    prefetch::{Prefetched, prefetch_bytes},
 };
 use crate::{
     delivery::{Deliverer, MatchedRecord, ReadFilters, Reading},
     limits::RETRY_PAUSE,
+    session::inbox::budget::is_tight,
     trie::Trie,
 };
 
@@ -220,12 +221,16 @@ impl Group {
         let reading = if skipped_to > from {
             Reading::Chunk(Chunk::empty(skipped_to))
         } else {
-            deliverer.read_behind(request, filters).await
+            deliverer
+                .read_behind(request, filters, prefetch_bytes(&deliverer.memory))
+                .await
         };
         let client_id = self.state.lock().client_id();
         let (found, lost) = match reading {
             Reading::Chunk(chunk) => (self.candidates(request, &chunk, &client_id), None),
-            Reading::Gap(end, why) => (Some(Prefetched::new(id, end)), Some(why)),
+            Reading::Gap(end, why) => {
+                (Some(Prefetched::new(id, end, &deliverer.memory)), Some(why))
+            }
             // The group stops following a deleted topic when the node has seen the deletion.
             Reading::Gone | Reading::Retry => (None, None),
         };
@@ -251,7 +256,7 @@ impl Group {
         let image = self.deliverer.core.image();
         let how = self.deliverer.scan_in(&image, request.partition)?;
         let filter = filter_of(&self.name);
-        let mut found = Prefetched::new(request.partition, chunk.next);
+        let mut found = Prefetched::new(request.partition, chunk.next, &self.deliverer.memory);
         scan(&how, chunk, request.from, &mut String::new(), |scanned| {
             let alias = scanned.alias().filter(|_| !presence::is_name(filter));
             let aliased = alias.as_deref().map(|alias| scanned.named(alias));
@@ -271,13 +276,13 @@ impl Group {
         &self,
         state: &mut GroupState,
         from: Offset,
-        mut read: Prefetched,
+        read: Prefetched,
     ) -> Option<Advance> {
         let image = self.deliverer.core.image();
         let source = OfferSource::Read(read.partition, from..read.end);
         let advance = self.offer(state, &image, source, &read.candidates)?;
-        read.drop_below(advance.reached);
-        state.prefetched = advance.is_blocked.then_some(read);
+        let rest = advance.is_blocked.then_some(read);
+        state.prefetched = rest.and_then(|rest| rest.keep_from(advance.reached));
         Some(advance)
     }
 
@@ -297,6 +302,9 @@ impl Group {
             OfferSource::Tail(tail) => tail.partition(),
             OfferSource::Read(id, _) => *id,
         };
+        state.is_excused =
+            is_tight(&deliverer.memory) || (state.is_excused && !state.follower.is_caught_up());
+        let may_shed = !state.is_excused;
         let mut assigned = 0;
         let mut shed = 0;
         let mut expired = 0;
@@ -311,7 +319,7 @@ impl Group {
             let offset = candidate.offset;
             let is_due = ledger.available(id, offset).is_some()
                 && !in_progress.excludes(id, offset, candidate.transaction);
-            if is_due && fate == Fate::Shed {
+            if is_due && may_shed && fate == Fate::Shed {
                 shed += 1;
             } else if is_due && candidate.message.has_expired(&time) {
                 expired += 1;

@@ -79,6 +79,9 @@ pub(super) struct GroupState {
     /// The records of the shared subscription's last log read that are still unassigned, because no
     /// member had credit.
     pub(super) prefetched: Option<Prefetched>,
+    /// True from when the node has lacked memory for delivery until the group has caught up. No
+    /// QoS 0 message is shed meanwhile.
+    pub(super) is_excused: bool,
     /// True if the shared subscription's position or members have changed since the group's last
     /// checkpoint, so that another checkpoint is needed.
     pub(super) is_dirty: bool,
@@ -114,6 +117,7 @@ impl Group {
                 follower: LogFollower::new(coordinator.core.config.mqtt.subscriber_lag_max),
                 rewound: BTreeSet::new(),
                 prefetched: None,
+                is_excused: false,
                 is_dirty: false,
             }),
             changed: Notify::new(),

@@ -119,10 +119,10 @@ impl Member {
         self.window.filter(|_| options.qos > QoS::AtMostOnce)
     }
 
-    /// Tells the shared subscription that the member can take `room` more messages, within the
-    /// `free` slots of the client's in-flight window. Returns whether more credit is due when the
-    /// window opens further.
-    pub(crate) fn renew(&self, room: u64, free: u64) -> bool {
+    /// Tells the shared subscription that the member can take `room` more messages of `bytes` in
+    /// all, within the `free` slots of the client's in-flight window. Returns whether more credit is
+    /// due when the window opens further.
+    pub(crate) fn renew(&self, room: u64, bytes: u64, free: u64) -> bool {
         let mut state = self.state.lock();
         let window = self.window(state.options);
         let Some(route) = &mut state.route else {
@@ -133,7 +133,7 @@ impl Member {
             route.credit = messages;
             let room = Amount {
                 messages,
-                ..self.queue
+                bytes: bytes.min(self.queue.bytes),
             };
             let received = route.received;
             route.send(Request::Credit { received, room });

@@ -4,10 +4,14 @@
 
 use std::{collections::VecDeque, ops::ControlFlow};
 
+use mainstem_env::{MemoryLease, MemoryShare};
 use mainstem_record::{Offset, PartitionId};
 
 use super::assign::Candidate;
-use crate::limits::SHARE_PREFETCH_BYTES;
+use crate::{
+    limits::{SHARE_PREFETCH_BYTES, SMALL_DELIVERY_BYTES},
+    session::inbox::budget::{cost_of, is_tight},
+};
 
 /// The buffered result of a shared subscription's log read: all matching records of a partition,
 /// from the first candidate up to `end`. Records that members hold are included, because those
@@ -17,17 +21,31 @@ pub(super) struct Prefetched {
     pub(super) candidates: VecDeque<Candidate>,
     pub(super) end: Offset,
     bytes: usize,
+    bytes_max: usize,
+    /// The memory of the records, from when the group keeps them.
+    lease: MemoryLease,
+}
+
+/// Returns the bytes that a group may read at once, given the node's `share` for delivery.
+pub(super) fn prefetch_bytes(share: &MemoryShare) -> usize {
+    if is_tight(share) {
+        SMALL_DELIVERY_BYTES
+    } else {
+        SHARE_PREFETCH_BYTES
+    }
 }
 
 impl Prefetched {
     /// Creates an empty buffer for a shared subscription's read of `partition` up to the offset
     /// `end`.
-    pub(super) fn new(partition: PartitionId, end: Offset) -> Self {
+    pub(super) fn new(partition: PartitionId, end: Offset, share: &MemoryShare) -> Self {
         Self {
             partition,
             candidates: VecDeque::new(),
             end,
             bytes: 0,
+            bytes_max: prefetch_bytes(share),
+            lease: share.lease(),
         }
     }
 
@@ -35,7 +53,7 @@ impl Prefetched {
     /// breaks and ends the read before that record.
     pub(super) fn push(&mut self, candidate: Candidate) -> ControlFlow<()> {
         self.bytes += candidate.message.queued_bytes();
-        if self.bytes > SHARE_PREFETCH_BYTES && !self.candidates.is_empty() {
+        if self.bytes > self.bytes_max && !self.candidates.is_empty() {
             self.end = candidate.offset;
             return ControlFlow::Break(());
         }
@@ -43,10 +61,25 @@ impl Prefetched {
         ControlFlow::Continue(())
     }
 
-    /// Drops the buffered records below `offset`, which the shared subscription has passed.
-    pub(super) fn drop_below(&mut self, offset: Offset) {
+    /// Keeps the records from `offset` on, which the shared subscription has not passed. Returns
+    /// `None` if the node's share for delivery has no room for them.
+    pub(super) fn keep_from(mut self, offset: Offset) -> Option<Self> {
         let passed = self.candidates.partition_point(|one| one.offset < offset);
-        self.candidates.drain(..passed);
+        let dropped: usize = self
+            .candidates
+            .drain(..passed)
+            .map(|one| cost_of(&one.message))
+            .sum();
+        if self.lease.bytes() > 0 {
+            self.lease.set(self.lease.bytes().saturating_sub(dropped));
+            return Some(self);
+        }
+        let cost = self
+            .candidates
+            .iter()
+            .map(|one| cost_of(&one.message))
+            .sum();
+        self.lease.try_grow(cost).then_some(self)
     }
 
     /// Whether the shared subscription's first buffered record is the one at `from` in `partition`.

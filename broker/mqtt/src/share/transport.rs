@@ -69,7 +69,7 @@ async fn accept(coordinator: Weak<Coordinator>, hello: Incoming, stream: PeerStr
     let Some(coordinator) = coordinator.upgrade() else {
         return;
     };
-    let peer = Arc::new(Peer::new(node));
+    let peer = Arc::new(Peer::new(node, &coordinator.delivery.memory));
     run_peer(&coordinator, &peer, stream).await;
     peer.lose(&coordinator);
 }

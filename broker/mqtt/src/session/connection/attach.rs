@@ -159,8 +159,8 @@ impl Connections {
             Ok(()) => self.resume(entry).await,
             Err(error) => Err(error),
         };
-        let outbound = match outbound {
-            Ok(outbound) => outbound,
+        let (outbound, memory) = match outbound {
+            Ok(resumed) => resumed,
             Err(error) => {
                 let quietly = Disconnect {
                     publish_will: false,
@@ -201,8 +201,13 @@ impl Connections {
         }
         self.members.resumed(entry).await;
         self.metrics.inflight.add(outbound.len() as i64);
+        let session = Session::new(self.clone(), entry.clone(), epoch, request.v5);
+        if !outbound.is_empty() {
+            let bytes = memory.lease.bytes();
+            entry.state.lock().hold_resends(epoch, bytes, memory.grant);
+        }
         Ok(Connected {
-            session: Session::new(self.clone(), entry.clone(), epoch, request.v5),
+            session,
             session_present,
             client_id: entry.client_id.to_string(),
             session_expiry_s: expiry_s,

@@ -142,10 +142,11 @@ impl CatchUp<'_> {
     /// Reads the log for a session, in order to catch up, count the backlog or reload evicted
     /// messages. Returns `None` if the read fails.
     async fn read(&self, job: &mut ReadJob) -> Option<ReadOutcome> {
+        let bytes_max = job.matcher.bytes_max.min(CATCH_UP_READ_BYTES);
         let (request, room) = match &job.purpose {
             ReadPurpose::CatchUp(request, room) => (*request, *room),
             ReadPurpose::Count(request) => (*request, usize::MAX),
-            ReadPurpose::Reload(records) => return Box::pin(self.reload(records)).await,
+            ReadPurpose::Reload(records) => return Box::pin(self.reload(records, bytes_max)).await,
         };
         let deliverer = self.deliverer;
         let is_replay = job.stream.is_some();
@@ -158,7 +159,10 @@ impl CatchUp<'_> {
         let unread = matcher.unread.take(id, request.from);
         let chunk = match unread.filter(|_| log_start().is_some_and(|at| at <= request.from)) {
             Some(chunk) => chunk,
-            None => match deliverer.read_behind(&request, &matcher.filters).await {
+            None => match deliverer
+                .read_behind(&request, &matcher.filters, bytes_max)
+                .await
+            {
                 Reading::Chunk(chunk) => chunk,
                 Reading::Gap(end, why) => {
                     return Some(ReadOutcome::nothing(&request, end, Some(why)));
@@ -167,8 +171,8 @@ impl CatchUp<'_> {
                 Reading::Gone | Reading::Retry => return None,
             },
         };
-        let matched =
-            matcher.match_chunk(deliverer, &self.entry.client_id, &request, &chunk, room)?;
+        let client_id = &self.entry.client_id;
+        let matched = matcher.match_chunk(deliverer, client_id, &request, &chunk, room)?;
         if matched.range.end < chunk.next && !self.is_compacted(id) {
             matcher.unread.keep(id, request.from, chunk);
         }
@@ -206,8 +210,12 @@ impl CatchUp<'_> {
     }
 
     /// Reads the messages of evicted queue entries from the log again. Covers a non-empty prefix of
-    /// `records`, up to about the size of one read.
-    async fn reload(&self, records: &[(PartitionId, Offset)]) -> Option<ReadOutcome> {
+    /// `records`, up to about `bytes_max`.
+    async fn reload(
+        &self,
+        records: &[(PartitionId, Offset)],
+        bytes_max: usize,
+    ) -> Option<ReadOutcome> {
         let deliverer = self.deliverer;
         let entry = self.entry;
         let mut known = BTreeMap::new();
@@ -215,14 +223,14 @@ impl CatchUp<'_> {
         let mut bytes = 0;
         for (place, record) in records.iter().enumerate() {
             let id = record.0;
-            if !known.contains_key(record) && bytes < CATCH_UP_READ_BYTES {
+            if !known.contains_key(record) && bytes < bytes_max {
                 let later = records[place..].iter().filter(|later| later.0 == id);
                 let mut offsets: Vec<Offset> = later.map(|later| later.1).collect();
                 offsets.retain(|offset| *offset >= record.1);
                 offsets.sort_unstable();
                 offsets.dedup();
                 let messages = deliverer
-                    .read_messages(&entry.client_id, id, &offsets)
+                    .read_messages(&entry.client_id, id, &offsets, bytes_max)
                     .await?;
                 for (offset, message) in offsets.into_iter().zip(messages) {
                     bytes += message.as_ref().map_or(0, |message| message.queued_bytes());

@@ -87,7 +87,7 @@ impl Session {
         let (earlier, user, has_login_rights) = {
             let mut state = entry.state.lock();
             let limits = BacklogLimits::of(&connections.core.config.mqtt);
-            state.limit_delivery(connections.sessions.stalled.clone(), limits);
+            state.limit_delivery(connections.sessions.budget.clone(), limits);
             let has_login_rights = state.caller().login_rights.is_some();
             (state.pending(), state.user().cloned(), has_login_rights)
         };

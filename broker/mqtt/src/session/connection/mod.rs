@@ -9,6 +9,7 @@ pub(crate) mod events;
 pub(crate) mod handle;
 pub(crate) mod import;
 mod inbound;
+mod relief;
 mod reports;
 mod resume;
 mod route_memo;

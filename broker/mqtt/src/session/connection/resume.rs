@@ -3,8 +3,10 @@
 
 use std::sync::Arc;
 
+use mainstem_broker_follower::ReadRequest;
 use mainstem_broker_mapping::{Message, QoS, presence, topic};
 use mainstem_broker_mqtt_base::drops::{Dropped, Lost};
+use mainstem_env::MemoryLease;
 use mainstem_record::PartitionId;
 
 use super::{
@@ -12,10 +14,12 @@ use super::{
     events::{OutboundPhase, Resume},
 };
 use crate::{
-    delivery::Deliverer,
+    delivery::{Deliverer, ReadFilters},
+    limits::{CATCH_UP_READ_BYTES, RELIEF_INTERVAL, RESEND_MEMORY_WAIT, SMALL_DELIVERY_BYTES},
     rules::Offer,
     session::{
         inbox::{
+            budget::{cost_of, spare_of},
             delivery::{Delivery, Origin, Token},
             inflight::{InflightMessage, InflightSource},
         },
@@ -23,6 +27,16 @@ use crate::{
     },
     types::ConnectError,
 };
+
+/// The memory of the messages that a new connection resends.
+pub(crate) struct ResendMemory {
+    pub(crate) lease: MemoryLease,
+    /// The messages' place in a lane, if the share had no room for them.
+    pub(crate) grant: Option<MemoryLease>,
+}
+
+/// The message of each flight that has one to resend, or the bytes for which memory is lacking.
+type Loaded = Result<Vec<Option<Arc<Message>>>, usize>;
 
 // === impl Connections ===
 
@@ -32,7 +46,7 @@ impl Connections {
     pub(crate) async fn resume(
         self: &Arc<Self>,
         entry: &SessionEntry,
-    ) -> Result<Vec<Resume>, ConnectError> {
+    ) -> Result<(Vec<Resume>, ResendMemory), ConnectError> {
         self.resolve_takes(entry).await?;
         let flights: Vec<(u16, InflightMessage)> = {
             let state = entry.state.lock();
@@ -43,8 +57,19 @@ impl Connections {
                 .map(|(id, flight)| (id, flight.clone()))
                 .collect()
         };
+        let mut memory = ResendMemory {
+            lease: self.sessions.budget.share.lease(),
+            grant: None,
+        };
+        let mut messages = Vec::new();
+        while messages.len() < flights.len() {
+            match Box::pin(self.load(entry, &flights, &mut memory)).await? {
+                Ok(loaded) => messages = loaded,
+                Err(bytes) => Box::pin(self.await_memory(bytes, &mut memory)).await?,
+            }
+        }
         let mut resumed = Vec::with_capacity(flights.len());
-        for (packet_id, flight) in flights {
+        for ((packet_id, flight), message) in flights.into_iter().zip(messages) {
             if flight.released {
                 resumed.push(Resume {
                     packet_id,
@@ -52,7 +77,6 @@ impl Connections {
                 });
                 continue;
             }
-            let message = self.message_of(entry, &flight).await?;
             if message.is_none() {
                 let why = Dropped::Lost(Lost::Retention);
                 self.delivery
@@ -77,7 +101,66 @@ impl Connections {
             };
             resumed.push(Resume { packet_id, phase });
         }
-        Ok(resumed)
+        Ok((resumed, memory))
+    }
+
+    /// Reads the messages of `flights`, and charges them to `memory`. Gives up as soon as the
+    /// messages that are read suggest that the whole will not fit, unless `memory` has a grant.
+    async fn load(
+        &self,
+        entry: &SessionEntry,
+        flights: &[(u16, InflightMessage)],
+        memory: &mut ResendMemory,
+    ) -> Result<Loaded, ConnectError> {
+        let mut messages = Vec::with_capacity(flights.len());
+        let mut turn = None;
+        let mut bytes = 0;
+        let filters = ReadFilters::default();
+        for (_, flight) in flights {
+            if flight.released {
+                messages.push(None);
+                continue;
+            }
+            // A whole fleet returns after a restart, and each read holds a batch.
+            turn = if matches!(flight.source, InflightSource::Retained(_)) {
+                None
+            } else {
+                let request = ReadRequest::unbounded(flight.partition, flight.offset);
+                Some(self.delivery.turn(turn, &request, &filters, false).await)
+            };
+            let message = self.message_of(entry, flight).await?;
+            bytes += message.as_deref().map_or(0, cost_of);
+            messages.push(message);
+            let expected = bytes * flights.len() / messages.len();
+            let allowed = memory.lease.bytes() + spare_of(&memory.lease);
+            if memory.grant.is_none() && expected > allowed.max(SMALL_DELIVERY_BYTES) {
+                return Ok(Err(expected));
+            }
+            memory.lease.set(expected);
+        }
+        memory.lease.set(bytes);
+        Ok(Ok(messages))
+    }
+
+    /// Gives back what `memory` holds, and waits until a lane grants `bytes` or the share has them
+    /// to spare.
+    async fn await_memory(
+        &self,
+        bytes: usize,
+        memory: &mut ResendMemory,
+    ) -> Result<(), ConnectError> {
+        let env = &self.core.env;
+        memory.lease.set(0);
+        let deadline = env.now() + RESEND_MEMORY_WAIT;
+        let mut lane = self.sessions.budget.enter_lane(false, bytes);
+        while env.now() < deadline && !self.sessions.is_closing() {
+            memory.grant = env.timeout(RELIEF_INTERVAL, &mut lane).await.ok();
+            if memory.grant.is_some() || spare_of(&memory.lease) >= bytes {
+                memory.lease.set(bytes);
+                return Ok(());
+            }
+        }
+        Err(ConnectError::Unavailable)
     }
 
     /// Whether the ACLs still allow resending a message that was in flight when the last connection
@@ -122,7 +205,9 @@ impl Connections {
                 let delivery = &self.delivery;
                 let id = flight.partition;
                 let offsets = [flight.offset];
-                let found = delivery.read_messages(client_id, id, &offsets).await;
+                let found = delivery
+                    .read_messages(client_id, id, &offsets, CATCH_UP_READ_BYTES)
+                    .await;
                 let mut found = found.ok_or(ConnectError::Unavailable)?;
                 let message = found.pop().and_then(Result::ok);
                 Ok(message.map(|message| as_subscribed(delivery, entry, id, message)))

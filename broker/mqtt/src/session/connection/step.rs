@@ -1,7 +1,7 @@
 //! The loop behind [`Session::next`]. Each step is chosen under the session's lock and carried out
 //! without the lock, until there is an event for the connection.
 
-use std::{ops::ControlFlow, time::Duration};
+use std::{future::poll_fn, ops::ControlFlow, time::Duration};
 
 use mainstem_broker_mapping::QoS;
 use mainstem_broker_mqtt_base::drops::Dropped;
@@ -29,6 +29,8 @@ enum Step {
     /// Repeat the delivery step, because all messages that were taken from the queue have expired,
     /// or are stale or denied.
     Again,
+    /// Wait until the session is woken, or has got the memory for a large message.
+    AwaitLane,
 }
 
 /// A guard that marks the connection as no longer waiting for messages when dropped, even if the
@@ -77,6 +79,7 @@ impl Session {
                         .subscriptions
                         .drop_passed_starts(&self.entry),
                     Step::Again => {}
+                    Step::AwaitLane => Box::pin(self.await_lane()).await,
                     Step::Chore(Chore::Wait(until)) => {
                         let _waiting = WaitingGuard(&self.entry);
                         match until {
@@ -123,6 +126,18 @@ impl Session {
         let _ = env.timeout(limit, self.entry.notify.notified()).await;
     }
 
+    /// Waits in a lane of the node's budget. No timer is needed, because each round of relief wakes
+    /// the session.
+    async fn await_lane(&self) {
+        let _waiting = WaitingGuard(&self.entry);
+        let granted = poll_fn(|task| self.entry.state.lock().poll_lane(self.epoch, task));
+        tokio::select! {
+            biased;
+            () = granted => {}
+            () = self.entry.notify.notified() => {}
+        }
+    }
+
     fn step(&self, window: usize, bytes_max: usize) -> Step {
         let env = &self.connections.core.env;
         let mut guard = self.entry.state.lock();
@@ -152,7 +167,9 @@ impl Session {
             if state.may_drop_starts() && self.entry.control.try_lock().is_ok() {
                 return Step::DropStarts;
             }
-            state.begin_wait();
+            if state.begin_wait() {
+                return Step::AwaitLane;
+            }
             return Step::Chore(Chore::Wait(until));
         }
         let rules = self.connections.rules.as_deref();
@@ -165,6 +182,7 @@ impl Session {
                 |one: &Delivery| time.age_ms(one.message.timestamp_ms) > mqtt.qos0_lag_ms_max;
             state.qos0_excess(&deliveries, mqtt.qos0_backlog_messages, is_late)
         });
+        let is_excused = state.inbox().is_excused();
         let has_denied = !batch.denied.is_empty();
         let has_replays = state.inbox().replay_filters().len() > 0;
         let returned = rules.map(|rules| rules.report_denied(state.caller(), batch.denied));
@@ -182,7 +200,9 @@ impl Session {
                 .drops
                 .record(Dropped::Expired, self.client_id(), batch.expired, &"queued");
         }
-        self.skip_stale(&mut deliveries, excess);
+        if !is_excused {
+            self.skip_stale(&mut deliveries, excess);
+        }
         if deliveries.is_empty() {
             return Step::Again;
         }

@@ -57,6 +57,9 @@ pub(super) struct Backlog {
     is_held: bool,
     /// True if the client's latest QoS 0 messages were late, so that their number is needed.
     is_qos0_late: bool,
+    /// The timestamp below which messages were last skipped for their age. It stands still while
+    /// the session is excused.
+    oldest_ms: Option<i64>,
 }
 
 /// The counted backlog of a session in one partition: the matching records that the session has not
@@ -300,6 +303,7 @@ impl Inbox {
     /// Drops the oldest undelivered messages that are known to exceed the session's backlog limits,
     /// and returns the number dropped. `version` is the version of the session's subscriptions.
     pub(crate) fn trim_backlog(&mut self, version: u64, time: impl FnOnce() -> Timeline) -> u64 {
+        let is_excused = self.is_excused();
         let Some(backlog) = &mut self.backlog else {
             return 0;
         };
@@ -313,13 +317,18 @@ impl Inbox {
         }
         let mut skipped = 0;
         if let Some(age_ms) = backlog.limits.age_ms {
-            let oldest_ms = time().cutoff_ms(age_ms);
+            let kept = backlog.oldest_ms.filter(|_| is_excused);
+            let oldest_ms = kept.unwrap_or_else(|| time().cutoff_ms(age_ms));
+            backlog.oldest_ms = Some(oldest_ms);
             self.own.queue.remove(|_, delivery| {
                 let is_old = delivery.token.is_from_own_follower()
                     && delivery.message.timestamp_ms < oldest_ms;
                 skipped += u64::from(is_old);
                 is_old
             });
+        }
+        if is_excused {
+            return skipped;
         }
         skipped + backlog.trim(&mut self.own)
     }

@@ -38,6 +38,12 @@ impl EvictedMessages {
         self.references.is_empty()
     }
 
+    /// Returns the bytes of memory that the references take.
+    pub(super) fn bytes(&self) -> usize {
+        self.references.capacity() * size_of::<(Offset, usize)>()
+            + self.grants.capacity() * size_of::<Grant>()
+    }
+
     /// Stores references to the queued deliveries `entries`, ahead of the deliveries that were
     /// evicted before.
     pub(super) fn prepend<'a>(&mut self, entries: impl DoubleEndedIterator<Item = &'a Delivery>) {

@@ -1,46 +1,75 @@
-//! Bounds the memory that clients which do not read can cost.
+//! Bounds the memory that a connected session holds, by what its client takes and by the node's
+//! [budget](super::budget).
 //!
 //! A session is *stalled* while the socket accepts nothing, and also while the window is closed and
-//! the client has not acknowledged anything on this connection. One budget per node covers the
-//! queues of all stalled sessions, and the messages in flight to clients that have acknowledged
-//! none. A session that does not fit evicts its queued messages and reads them again later. Clients
-//! that read are bound only by the limits of their own queues.
+//! the client has not acknowledged anything on this connection. A further cap covers the queues of
+//! all stalled sessions, and the messages in flight to clients that have acknowledged none. A
+//! session that does not fit evicts its queued messages and reads them again later.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicUsize, Ordering},
+use std::{cell::Cell, sync::Arc};
+
+use mainstem_broker_mapping::QUEUED_OVERHEAD_BYTES;
+use mainstem_env::MemoryLease;
+
+use super::{
+    Inbox,
+    budget::{Allowance, DeliveryBudget, is_tight, spare_of},
+    delivery::Origin,
+    pressure::Reservation,
+    queue::DeliveryBatch,
+    stream::DeliveryStream,
 };
-
-use super::{Inbox, delivery::Origin};
 use crate::{
     delivery::Wakeup,
-    limits::{FIRST_BATCH_BYTES, FLIGHT_BYTES, UNACKNOWLEDGED_WINDOW_MIN},
+    limits::{
+        BATCH_BYTES_MAX, DELIVERY_FLOOR_BYTES, FIRST_BATCH_BYTES, FLIGHT_BYTES, QUEUE_ENTRY_BYTES,
+        READ_AHEAD_BYTES_MIN, SMALL_DELIVERY_BYTES, UNACKNOWLEDGED_WINDOW_MIN,
+    },
 };
+
+/// The bytes that a connection must have taken to show that its client reads, if the client
+/// acknowledges nothing.
+const READER_BYTES_MIN: usize = 1 << 20;
 
 /// The divisor that limits each batch of messages, for a client that has acknowledged nothing yet,
 /// to a fraction of the bytes that the connection has taken before. Socket buffers accept a few
 /// megabytes even for a client that does not read.
 const BATCH_PART: usize = 256;
 
-/// The node-wide limit on the memory that is held for MQTT clients that do not read their socket or
-/// acknowledge messages.
-#[derive(Debug)]
-pub(crate) struct StallBudget {
-    bytes_max: usize,
-    used: AtomicUsize,
-}
-
 /// The flow control of a session's current connection: the in-flight window, whether the client
-/// reads and acknowledges, and the memory charged to the node's budget for clients that do not.
+/// reads and acknowledges, and the memory that is charged to the node's budget.
 #[derive(Debug, Default)]
 pub(super) struct Flow {
-    /// The node-wide memory budget for clients that do not read. `None` while the session has no
-    /// connection.
-    budget: Option<Arc<StallBudget>>,
-    /// The bytes that this session has charged to the node's memory budget for clients that do not
-    /// read.
+    /// The node's budget. `None` while the session has no connection.
+    pub(super) budget: Option<Arc<DeliveryBudget>>,
+    /// The memory that the session holds. `None` while the session has no connection.
+    lease: Option<MemoryLease>,
+    /// The bytes that this session has charged under the cap on clients that do not read.
     charged: usize,
-    pub(super) taken_bytes: usize,
+    /// The memory of the messages that the connection has got to resend, until it first reports.
+    pub(super) resend_bytes: usize,
+    taken_bytes: usize,
+    /// The cost of the largest recent batch, which fades with each smaller one.
+    recent_batch: usize,
+    /// The mean cost of a message in the last batch.
+    recent_message: usize,
+    /// The cost of the large message for which the queues had no memory, or 0.
+    pub(super) wanted: usize,
+    pub(super) reservation: Option<Box<Reservation>>,
+    /// The session's lag when it last lacked memory. `None` unless it is still excused for that.
+    pub(super) excused_lag: Option<i64>,
+    /// True if the connection's last request had an open window, and it has not stalled since.
+    pub(super) can_take: bool,
+    /// True if the client has taken messages since the last round of relief.
+    pub(super) has_progress: bool,
+    /// True if the session has had to give memory back, and reads nothing ahead while the share
+    /// stays tight. It would otherwise read and evict the same messages in every round.
+    pub(super) is_frugal: bool,
+    /// True if the share has had nothing to spare at some look since the connection's last request.
+    /// A later look could find memory, and so hide that the session needs to be woken.
+    is_short: Cell<bool>,
+    /// True if the last request was granted less than its window for lack of memory.
+    is_window_cut: bool,
     pub(super) is_stalled: bool,
     has_acknowledged: bool,
     /// The maximum number of unacknowledged QoS 1 and 2 messages on this connection: the client's
@@ -50,47 +79,110 @@ pub(super) struct Flow {
     /// Maximum allows at once. QoS 0 must not pass those messages.
     pub(super) is_resending: bool,
     /// True while the connection waits for messages, and so runs as soon as it is woken.
-    is_waiting: bool,
+    pub(super) is_waiting: bool,
     /// The token by which a dispatcher waits for this connection. Set from when the dispatcher
     /// wakes the connection until the connection runs.
     wakeup: Option<Wakeup>,
 }
 
-// === impl StallBudget ===
-
-impl StallBudget {
-    pub(crate) fn new(bytes_max: usize) -> Self {
-        Self {
-            bytes_max,
-            used: AtomicUsize::new(0),
-        }
-    }
-}
-
 // === impl Flow ===
 
 impl Flow {
-    fn free(&self) -> usize {
-        self.budget.as_ref().map_or(usize::MAX, |budget| {
-            let used = budget.used.load(Ordering::Relaxed);
-            budget.bytes_max.saturating_sub(used)
-        })
+    fn under_cap(&self) -> usize {
+        let budget = self.budget.as_deref();
+        budget.map_or(usize::MAX, DeliveryBudget::under_cap)
     }
 
-    /// Returns the bytes that the session may add to its delivery queues: the free part of the
-    /// node's budget if the client is stalled, and otherwise no limit.
-    pub(super) fn spare(&self) -> usize {
-        if self.is_stalled {
-            self.free()
-        } else {
-            usize::MAX
+    fn spare(&self) -> usize {
+        self.lease.as_ref().map_or(usize::MAX, spare_of)
+    }
+
+    pub(super) fn is_tight(&self) -> bool {
+        (self.lease.as_ref()).is_some_and(|lease| is_tight(lease.share()))
+    }
+
+    /// Whether the session can go on only once it gets memory.
+    pub(super) fn is_starved(&self) -> bool {
+        self.wanted > 0 || (self.is_short.get() && !self.can_take)
+    }
+
+    /// Whether the client has shown that it reads.
+    pub(super) fn has_read(&self) -> bool {
+        self.has_acknowledged || self.taken_bytes >= READER_BYTES_MIN
+    }
+
+    /// Returns the queued bytes up to which the session reads ahead: two of the client's batches.
+    pub(super) fn read_ahead(&self) -> usize {
+        READ_AHEAD_BYTES_MIN.max(2 * self.recent_batch)
+    }
+
+    /// Returns what the session may add to its queues from the log.
+    pub(super) fn allowance(&self) -> Allowance {
+        self.allowance_within(self.spare())
+    }
+
+    /// Returns what the session may add in messages that cannot be evicted. Such messages keep to
+    /// the first half of the share.
+    pub(super) fn lasting_allowance(&self) -> Allowance {
+        let share = self.lease.as_ref().map(MemoryLease::share);
+        let second_quarter = share.map_or(0, |share| share.bytes_max() / 8);
+        self.allowance_within(self.spare().saturating_sub(second_quarter))
+    }
+
+    fn allowance_within(&self, spare: usize) -> Allowance {
+        let spare = if self.is_frugal { 0 } else { spare };
+        if spare < SMALL_DELIVERY_BYTES {
+            self.is_short.set(true);
         }
+        let floor = (2 * self.recent_batch).clamp(DELIVERY_FLOOR_BYTES, SMALL_DELIVERY_BYTES);
+        Allowance {
+            under_cap: if self.is_stalled {
+                self.under_cap()
+            } else {
+                usize::MAX
+            },
+            spare,
+            floor: if self.can_take { floor } else { 0 },
+            granted: match self.reservation.as_deref() {
+                Some(Reservation::Granted(grant)) => grant.bytes(),
+                _ => 0,
+            },
+            wanted: self.wanted,
+            read_ahead: self.read_ahead(),
+            is_excused: self.excused_lag.is_some(),
+            ..Allowance::default()
+        }
+    }
+
+    /// Returns how many messages like the recent ones fit into `bytes`, and at least 1.
+    pub(super) fn messages_in(&self, bytes: usize) -> usize {
+        (bytes / self.recent_message.max(QUEUE_ENTRY_BYTES)).max(1)
+    }
+
+    /// Returns the bytes after which the next batch for the connection ends.
+    pub(super) fn next_batch_bytes(&self) -> usize {
+        let Allowance { spare, floor, .. } = self.allowance();
+        let allowed = spare.max(floor).min(BATCH_BYTES_MAX);
+        allowed.min(self.batch_bytes_max())
+    }
+
+    /// Notes that the connection has taken `batch`.
+    pub(super) fn note_taken(&mut self, batch: &DeliveryBatch) {
+        let count = batch.taken.len();
+        if count == 0 {
+            return;
+        }
+        let cost = batch.bytes + count * (QUEUED_OVERHEAD_BYTES + QUEUE_ENTRY_BYTES);
+        self.taken_bytes = self.taken_bytes.saturating_add(batch.bytes);
+        self.recent_batch = cost.max(self.recent_batch / 4 * 3);
+        self.recent_message = cost / count;
+        self.has_progress = true;
     }
 
     /// Returns the maximum bytes of messages to give the connection in one batch. The limit applies
     /// until the client acknowledges a message, because bytes that the socket does not accept stay
     /// in memory.
-    pub(super) fn batch_bytes_max(&self) -> usize {
+    fn batch_bytes_max(&self) -> usize {
         if self.budget.is_none() || self.has_acknowledged {
             usize::MAX
         } else {
@@ -102,9 +194,7 @@ impl Flow {
         let Some(budget) = self.budget.as_ref().filter(|_| bytes != self.charged) else {
             return;
         };
-        // If `bytes` is smaller, the addition wraps around to a subtraction.
-        let change = bytes.wrapping_sub(self.charged);
-        budget.used.fetch_add(change, Ordering::Relaxed);
+        budget.charge_stalled(self.charged, bytes);
         self.charged = bytes;
     }
 }
@@ -118,10 +208,10 @@ impl Drop for Flow {
 // === impl Inbox ===
 
 impl Inbox {
-    /// Makes the present connection subject to the node's memory budget for clients that do not
-    /// read.
-    pub(crate) fn set_budget(&mut self, budget: Arc<StallBudget>) {
+    /// Makes the present connection subject to the node's memory budget.
+    pub(crate) fn set_budget(&mut self, budget: Arc<DeliveryBudget>) {
         self.flow.charge(0);
+        self.flow.lease = Some(budget.share.lease());
         self.flow.budget = Some(budget);
     }
 
@@ -149,39 +239,56 @@ impl Inbox {
     }
 
     /// Handles the connection's request for up to `window` messages of QoS 1 and 2, and returns the
-    /// number that is granted. A client that has acknowledged nothing yet may get fewer, to stay
-    /// within the node's memory budget.
+    /// number that is granted, which may be lower to stay within the node's memory budget.
     pub(crate) fn ask(&mut self, mut window: usize) -> usize {
+        self.flow.resend_bytes = 0;
+        let granted = UNACKNOWLEDGED_WINDOW_MIN.saturating_sub(self.inflight.len());
         if !self.flow.has_acknowledged {
-            let granted = UNACKNOWLEDGED_WINDOW_MIN.saturating_sub(self.inflight.len());
-            window = window.min(granted.max(self.flow.free() / FLIGHT_BYTES));
+            window = window.min(granted.max(self.flow.under_cap() / FLIGHT_BYTES));
         }
+        let affordable = granted.max(self.flow.spare() / FLIGHT_BYTES);
+        self.flow.is_window_cut = window > affordable;
+        self.flow.is_short.set(self.flow.is_window_cut);
+        window = window.min(affordable);
+        self.flow.can_take = window > 0;
+        self.review_pressure();
         if window == 0 {
             self.hold_backlog();
+        }
+        if window == 0 && self.flow.is_window_cut {
+            self.excuse();
         }
         if window == 0 && !self.flow.has_acknowledged {
             self.stall();
         } else {
             self.flow.is_stalled = false;
-            self.settle();
         }
+        self.settle();
         window
     }
 
     /// Marks the client as not reading until the next [`Inbox::ask`], and evicts the queued
-    /// messages from memory if they exceed the node's budget for such clients.
+    /// messages from memory if they exceed the cap on such clients.
     pub(crate) fn stall(&mut self) {
         self.hold_backlog();
         if std::mem::replace(&mut self.flow.is_stalled, true) {
             return;
         }
-        if self.queued_bytes() > self.flow.free() {
-            self.own.queue.evict();
-            for replay in &mut self.replays {
-                replay.stream.queue.evict();
-            }
+        (self.flow.can_take, self.flow.resend_bytes) = (false, 0);
+        let is_unused = |place: &mut Box<Reservation>| !matches!(**place, Reservation::Used(_));
+        self.flow.reservation.take_if(is_unused);
+        if self.queued_bytes() > self.flow.under_cap() {
+            self.evict();
         }
         self.settle();
+    }
+
+    /// Frees the memory of all that can be read from the log again.
+    pub(super) fn evict(&mut self) {
+        self.own.evict();
+        for replay in &mut self.replays {
+            replay.stream.evict();
+        }
     }
 
     /// Notes that the client has acknowledged a message. Returns whether that releases messages
@@ -189,7 +296,9 @@ impl Inbox {
     pub(crate) fn acknowledge(&mut self) -> bool {
         let is_resent = self.flow.is_resending && self.inflight.len() <= self.flow.window;
         self.flow.is_resending &= !is_resent;
-        !std::mem::replace(&mut self.flow.has_acknowledged, true) || is_resent
+        let is_first = !std::mem::replace(&mut self.flow.has_acknowledged, true);
+        self.settle();
+        is_first || is_resent || self.flow.is_window_cut
     }
 
     /// Whether a whole batch waits for a client that has not shown that it reads. Nothing more is
@@ -213,19 +322,28 @@ impl Inbox {
         }
     }
 
-    fn queued_bytes(&self) -> usize {
+    pub(super) fn queued_bytes(&self) -> usize {
         self.streams().map(|stream| stream.queue.bytes()).sum()
     }
 
-    /// Recomputes the bytes that this session charges to the node's memory budget for clients that
-    /// do not read or acknowledge.
+    /// Returns the memory that the queued messages cost.
+    pub(super) fn queued_cost(&self) -> usize {
+        self.streams().map(|stream| stream.queue.cost()).sum()
+    }
+
+    /// Recomputes the bytes that this session charges to the node's memory budget.
     pub(super) fn settle(&mut self) {
+        let flights = (self.inflight.len() + self.handed.len()) * FLIGHT_BYTES;
+        let streams: usize = self.streams().map(DeliveryStream::held).sum();
+        if let Some(lease) = &mut self.flow.lease {
+            lease.set(streams + flights + self.flow.resend_bytes);
+        }
         let mut bytes = 0;
         if self.flow.is_stalled {
             bytes += self.queued_bytes();
         }
         if !self.flow.has_acknowledged {
-            bytes += (self.inflight.len() + self.handed.len()) * FLIGHT_BYTES;
+            bytes += flights;
         }
         self.flow.charge(bytes);
     }

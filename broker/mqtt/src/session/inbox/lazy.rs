@@ -11,15 +11,15 @@ use std::{
 
 use mainstem_record::{Offset, PartitionId};
 
-use super::{BacklogLimits, Inbox, QueueLimits, StallBudget, inflight::InflightMessage};
+use super::{BacklogLimits, DeliveryBudget, Inbox, QueueLimits, inflight::InflightMessage};
 
 #[derive(Debug)]
 pub(crate) struct LazyInbox {
     inbox: OnceCell<Box<Inbox>>,
     limits: QueueLimits,
-    /// The node's memory budget for clients that do not read, kept here with the connection's
-    /// window until the session's inbox is created.
-    budget: Option<Arc<StallBudget>>,
+    /// The node's memory budget, kept here with the connection's window until the session's inbox
+    /// is created.
+    budget: Option<Arc<DeliveryBudget>>,
     window: Option<u16>,
 }
 
@@ -43,7 +43,7 @@ impl LazyInbox {
         self.inbox.get_mut().map(|inbox| &mut **inbox)
     }
 
-    pub(crate) fn set_budget(&mut self, budget: Arc<StallBudget>) {
+    pub(crate) fn set_budget(&mut self, budget: Arc<DeliveryBudget>) {
         match self.used() {
             Some(inbox) => inbox.set_budget(budget),
             None => self.budget = Some(budget),

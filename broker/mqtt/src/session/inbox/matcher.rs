@@ -7,7 +7,7 @@ use mainstem_broker_mqtt_base::scan::{Payloads, Scanned, scan_below};
 use mainstem_log::Chunk;
 use mainstem_record::PartitionId;
 
-use super::{MatchedRange, delivery::Delivery, unread::Unread};
+use super::{MatchedRange, budget::cost_of, delivery::Delivery, unread::Unread};
 use crate::{
     delivery::{Deliverer, ReadFilters},
     limits::CATCH_UP_READ_BYTES,
@@ -29,6 +29,8 @@ pub(crate) struct Matcher {
     pub(crate) trie: Trie<Arc<Subscription>>,
     pub(crate) filters: ReadFilters,
     pub(crate) unread: Unread,
+    /// The cost of the messages after which the present read ends.
+    pub(crate) bytes_max: usize,
     /// The `$replay` subscription that this matcher serves. `None` for the session's plain
     /// subscriptions.
     pub(crate) replay: Option<Arc<Subscription>>,
@@ -45,8 +47,8 @@ impl Matcher {
     }
 
     /// Matches the records of `chunk` against the client's subscriptions, and returns the
-    /// deliveries, stopping after `room` unexpired ones. Returns `None` if the Kafka topic is
-    /// deleted.
+    /// deliveries, stopping after `room` unexpired ones, or once those cost `bytes_max`. Returns
+    /// `None` if the Kafka topic is deleted.
     pub(crate) fn match_chunk(
         &self,
         deliverer: &Deliverer,
@@ -80,16 +82,20 @@ impl Matcher {
         };
         let mut deliveries = Vec::new();
         let mut end = chunk.next;
+        let mut bytes = self.bytes_max;
         let prefix = self.trie.common_prefix();
         let start = (request.from, prefix.as_str());
         scan_below(&how, chunk, start, &mut String::new(), |scanned| {
-            if room == 0 || scanned.unpacked >= CATCH_UP_READ_BYTES {
+            if room == 0 || bytes == 0 || scanned.unpacked >= CATCH_UP_READ_BYTES {
                 end = scanned.offset;
                 return ControlFlow::Break(());
             }
             let found = deliver(scanned).or_else(|| deliver(&scanned.named(&scanned.alias()?)));
             if let Some(delivery) = found {
-                room -= usize::from(!delivery.message.has_expired(&time));
+                if !delivery.message.has_expired(&time) {
+                    room -= 1;
+                    bytes = bytes.saturating_sub(cost_of(&delivery.message));
+                }
                 deliveries.push(delivery);
             }
             ControlFlow::Continue(())

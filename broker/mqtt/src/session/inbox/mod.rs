@@ -12,10 +12,12 @@
 //! - [`reads`]: the choice of the next read of the log. Each of the [`replays`] has a separate
 //!   stream.
 //! - [`topics`]: the QoS 0 messages that have to wait for the window.
-//! - [`flow`]: the node's budget for clients that do not read, whose messages are [`evicted`].
+//! - [`flow`]: what a session may hold of the node's [`budget`]. Under [`pressure`], and for a client
+//!   that does not read, messages are [`evicted`].
 //! - [`backlog`]: the optional limits on the backlog.
 
 mod backlog;
+pub(crate) mod budget;
 pub(crate) mod delivery;
 mod evicted;
 mod flow;
@@ -23,6 +25,7 @@ pub(crate) mod inflight;
 mod lazy;
 pub(crate) mod matcher;
 mod notes;
+mod pressure;
 mod queue;
 mod reads;
 mod replays;
@@ -55,13 +58,16 @@ use self::{
 };
 pub(crate) use self::{
     backlog::BacklogLimits,
-    flow::StallBudget,
+    budget::DeliveryBudget,
     lazy::LazyInbox,
     replays::{ReplayGate, ReplaySlot},
     stream::{MatchedRange, ReadCounts, ReadJob, ReadPurpose, StreamId},
 };
 use super::retained::PendingRetained;
-use crate::{limits::BROADCAST_RESERVE, share::member::Member};
+use crate::{
+    limits::{BATCH_BYTES_MAX, BROADCAST_RESERVE},
+    share::member::Member,
+};
 
 /// The capacity of [`Inbox::handed`] that is kept between batches, so that single messages need no
 /// allocation.
@@ -174,9 +180,12 @@ impl Inbox {
         if self.uncredited.is_empty() {
             return;
         }
-        let room = self.room() as u64;
+        let allowance = self.flow.lasting_allowance();
+        let room = self.own.queue.room(&allowance) as u64;
+        let bytes = allowance.spare.max(allowance.floor);
+        let bytes = bytes.min(allowance.read_ahead.max(BATCH_BYTES_MAX)) as u64;
         let free = self.left_for_groups(free) as u64;
-        let renew = |member: Arc<Member>| member.renew(room, free);
+        let renew = |member: Arc<Member>| member.renew(room, bytes, free);
         self.uncredited
             .retain(|member| member.upgrade().is_some_and(renew));
     }
@@ -239,17 +248,22 @@ impl Inbox {
     /// Returns how many more messages may be queued for the plain subscriptions. The result is 0
     /// until half of the queue is free.
     pub(crate) fn room(&self) -> usize {
-        self.own.queue.room(self.flow.spare())
+        self.own.queue.room(&self.flow.lasting_allowance())
+    }
+
+    /// Returns how many retained messages are worth reading now, and at least 1.
+    pub(crate) fn room_for_retained(&self) -> usize {
+        let bytes = self.flow.lasting_allowance().read_bytes();
+        self.room().clamp(1, self.flow.messages_in(bytes))
     }
 
     /// Queues a retained message or a message of a shared subscription. Returns the delivery if it
     /// does not fit.
     pub(crate) fn push(&mut self, delivery: Delivery) -> Result<(), Delivery> {
-        self.own
-            .queue
-            .push(delivery, &mut self.flow.spare(), None)?;
-        self.settle();
-        Ok(())
+        let mut allowance = self.flow.lasting_allowance();
+        let pushed = self.own.queue.push(delivery, &mut allowance, None);
+        self.spend(&allowance);
+        pushed
     }
 
     /// Queues a `$SYS` message for the client. Such a QoS 0 message is not in the log, so it may
@@ -273,12 +287,12 @@ impl Inbox {
     ) -> bool {
         let id = deliveries.first().and_then(|first| first.token.replay());
         let deliveries = deliveries.drain(..);
-        let spare = self.flow.spare();
+        let mut allowance = self.flow.allowance();
         let stream = self.stream_and_retained(id);
         let is_pushed = stream.is_some_and(|(stream, retained)| {
-            stream.push_live(image, tail, deliveries, spare, retained)
+            stream.push_live(image, tail, deliveries, &mut allowance, retained)
         });
-        self.settle();
+        self.spend(&allowance);
         is_pushed
     }
 
@@ -295,6 +309,7 @@ impl Inbox {
             stream.follower.forget(|id| is_open(id) || exists(id));
             stream.queue.retain_partitions(|id| is_open(id.topic));
         }
+        self.settle();
     }
 
     /// Whether the session has a retained message that is not sent yet, either in the queue or
@@ -322,6 +337,7 @@ impl Inbox {
         let queue = &self.own.queue;
         let waiting = queue.windowed().len();
         waiting == queue.pinned()
+            && !self.is_excused()
             && (waiting > 0 || self.flow.is_stalled)
             && self.own.follower.lag() > queue.limits.lag
     }
@@ -336,7 +352,7 @@ impl Inbox {
         time: &Timeline,
     ) -> (Vec<Delivery>, u64) {
         let mut batch =
-            DeliveryBatch::new(window, bytes_max.min(self.flow.batch_bytes_max()), time);
+            DeliveryBatch::new(window, bytes_max.min(self.flow.next_batch_bytes()), time);
         if !self.is_replays_turn {
             self.own.queue.take(&mut batch);
         }
@@ -361,7 +377,7 @@ impl Inbox {
             .iter()
             .filter(|taken| taken.qos > QoS::AtMostOnce);
         self.handed.extend(acked.map(|taken| taken.token.clone()));
-        self.flow.taken_bytes = self.flow.taken_bytes.saturating_add(batch.bytes);
+        self.flow.note_taken(&batch);
         self.pause_backlog(true);
         self.settle();
         (batch.taken, batch.expired.len() as u64)

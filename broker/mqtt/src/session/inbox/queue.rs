@@ -14,11 +14,15 @@ use mainstem_record::{Offset, PartitionId};
 
 use super::{
     QueueLimits,
+    budget::Allowance,
     delivery::{Delivery, Origin, Token},
     evicted::EvictedMessages,
     topics::WaitingTopics,
 };
-use crate::{limits::DELIVERIES_PER_CALL_MAX, session::retained::PendingRetained};
+use crate::{
+    limits::{DELIVERIES_PER_CALL_MAX, QUEUE_ENTRY_BYTES},
+    session::retained::PendingRetained,
+};
 
 /// The queue of messages that wait to be sent to a client, for the session's plain subscriptions or
 /// for one `$replay` subscription.
@@ -112,6 +116,16 @@ impl DeliveryQueue {
         self.bytes
     }
 
+    /// Returns the memory that the queued messages cost the node, with their entries.
+    pub(super) fn cost(&self) -> usize {
+        self.bytes + self.pinned() * QUEUE_ENTRY_BYTES
+    }
+
+    /// Returns the memory that the queue holds, with its references to evicted messages.
+    pub(super) fn held(&self) -> usize {
+        self.cost() + self.evicted.as_ref().map_or(0, |evicted| evicted.bytes())
+    }
+
     /// Iterates over the queued deliveries that are in memory, with their sequence numbers: first
     /// those that wait for the in-flight window, and then the other QoS 0 messages, each in order.
     pub(super) fn iter(&self) -> impl Iterator<Item = &(u64, Delivery)> + Clone {
@@ -129,23 +143,23 @@ impl DeliveryQueue {
     }
 
     /// Returns how many new messages may be read from the log into the delivery queue, which is 0
-    /// while messages are evicted. `spare` is the bytes that the node's budget allows the queue to
-    /// add.
-    pub(super) fn room(&self, spare: usize) -> usize {
+    /// while messages are evicted.
+    pub(super) fn room(&self, allowance: &Allowance) -> usize {
         if self.has_evicted() {
             return 0;
         }
-        self.room_to_pin(spare)
+        self.room_to_pin(allowance)
     }
 
-    /// Returns how many more messages the delivery queue may hold in memory. `spare` is the bytes
-    /// that the node's budget allows. The result is 0 until half of the queue is free, so that
-    /// reads of the log are worth their cost.
-    pub(super) fn room_to_pin(&self, spare: usize) -> usize {
-        if spare == 0 || (self.is_full && self.pinned() > 0) {
+    /// Returns how many more messages the delivery queue may hold in memory. The result is 0 until
+    /// half of the queue is free, so that reads of the log are worth their cost. It is also 0 while
+    /// the queue holds all that the session reads ahead.
+    pub(super) fn room_to_pin(&self, allowance: &Allowance) -> usize {
+        if !allowance.has_room(self.cost()) || (self.is_full && self.pinned() > 0) {
             return 0;
         }
-        if self.bytes > self.limits.bytes / 2 || self.pinned() > self.limits.messages / 2 {
+        let bytes_max = allowance.read_ahead.min(self.limits.bytes / 2);
+        if self.bytes > bytes_max || self.pinned() > self.limits.messages / 2 {
             return 0;
         }
         (self.limits.messages - self.pinned()).max(1)
@@ -155,7 +169,7 @@ impl DeliveryQueue {
     pub(super) fn push(
         &mut self,
         delivery: Delivery,
-        spare: &mut usize,
+        allowance: &mut Allowance,
         retained: Option<&mut PendingRetained>,
     ) -> Result<(), Delivery> {
         if self.has_evicted() {
@@ -165,11 +179,10 @@ impl DeliveryQueue {
         // An empty queue accepts one message of any size.
         let fits = self.pinned() == 0
             || (self.pinned() < self.limits.messages && self.bytes + bytes <= self.limits.bytes);
-        if *spare == 0 || !fits {
+        if !fits || !allowance.admit(&delivery.message, self.cost()) {
             self.is_full = true;
             return Err(delivery);
         }
-        *spare = spare.saturating_sub(bytes);
         if let Some(retained) = retained {
             retained.on_queued(&delivery);
         }
@@ -248,12 +261,17 @@ impl DeliveryQueue {
 
     /// Puts a message that was read again from the log back into the first evicted queue entry, or
     /// drops the entry if `message` is `None`. Returns `false`, and does nothing, if that entry
-    /// does not refer to `record`.
+    /// does not refer to `record`, or if `allowance` does not admit the message.
     pub(super) fn reload(
         &mut self,
         record: (PartitionId, Offset),
         message: Option<Arc<Message>>,
+        allowance: &mut Allowance,
     ) -> bool {
+        if (message.as_ref()).is_some_and(|message| !allowance.admit(message, self.cost())) {
+            self.is_full = true;
+            return false;
+        }
         let evicted = self.evicted.as_mut();
         let Some(complete) = evicted.and_then(|evicted| evicted.pop(record)) else {
             return false;

@@ -12,6 +12,7 @@ use super::{
     Inbox, MatchedRange, ReadJob, ReadPurpose, ReplayGate, StreamId,
     stream::{DeliveryStream, ReadCounts},
 };
+use crate::limits::CATCH_UP_READ_BYTES;
 
 /// A session's next read of the log. If there is none, the error is the node's monotonic time at
 /// which to ask again, or `None` if something else will wake the session.
@@ -40,10 +41,10 @@ impl Inbox {
         gate: &ReplayGate,
         may_follow: bool,
     ) -> NextJob {
-        let spare = self.flow.spare();
+        let allowance = self.flow.allowance();
         let mut earliest = None;
         for replay in &mut self.replays {
-            let next = replay.stream.next_read(image, now, spare, true);
+            let next = replay.stream.next_read(image, now, &allowance, true);
             if replay.stream.is_caught_up() {
                 replay.slot = None;
             } else if next.is_ok() {
@@ -57,14 +58,17 @@ impl Inbox {
         if self.has_first_batch() {
             return Err(earliest);
         }
-        let next = self.own.next_read(image, now, spare, may_follow);
+        let next = self.own.next_read(image, now, &allowance, may_follow);
+        if (next.as_ref()).is_ok_and(|job| job.matcher.bytes_max < CATCH_UP_READ_BYTES) {
+            self.excuse();
+        }
         next.map_err(|until| earliest.into_iter().chain(until).min())
     }
 
     /// Returns the read that must finish before any message is handed out, because the session's
     /// backlog has limits and is not counted yet. Call this after [`Inbox::trim_backlog`].
     pub(crate) fn read_for_backlog(&mut self, now: impl FnOnce() -> Duration) -> Option<NextJob> {
-        self.backlog.as_ref()?;
+        self.backlog.as_ref().filter(|_| !self.is_excused())?;
         let purpose = if !self.own.queue.has_evicted() {
             let (partition, from) = self.next_to_count()?;
             ReadPurpose::Count(ReadRequest::unbounded(partition, from))
@@ -73,7 +77,7 @@ impl Inbox {
         } else {
             ReadPurpose::Reload(self.own.queue.first_evicted(usize::MAX))
         };
-        Some(self.own.start_read(purpose, now()))
+        Some(self.own.start_read(purpose, usize::MAX, now()))
     }
 
     /// Queues the messages that a catch-up read of the log has found for the delivery stream `id`,
@@ -86,11 +90,11 @@ impl Inbox {
         read: MatchedRange,
         time: &Timeline,
     ) -> Option<ReadCounts> {
-        let spare = self.flow.spare();
+        let mut allowance = self.flow.allowance();
         let partition = read.partition;
         let mut qos0 = self.qos0_offsets(&read, time);
         let (stream, retained) = self.stream_and_retained(id)?;
-        let counts = stream.push_read(image, read, time, spare, retained);
+        let counts = stream.push_read(image, read, time, &mut allowance, retained);
         if id.is_none()
             && let (Some(backlog), Some(counts)) = (&mut self.backlog, &counts)
         {
@@ -102,7 +106,7 @@ impl Inbox {
         if id.is_none() && counts.as_ref().is_some_and(|counts| counts.queued > 0) {
             self.hold_backlog();
         }
-        self.settle();
+        self.spend(&allowance);
         counts
     }
 
@@ -115,10 +119,11 @@ impl Inbox {
         record: (PartitionId, Offset),
         message: Option<Arc<Message>>,
     ) -> bool {
-        let has_spare = self.flow.spare() > 0;
-        let stream = self.stream_mut(id).filter(|_| has_spare);
-        let is_reloaded = stream.is_some_and(|stream| stream.queue.reload(record, message));
-        self.settle();
+        let mut allowance = self.flow.allowance();
+        let reload =
+            |stream: &mut DeliveryStream| stream.queue.reload(record, message, &mut allowance);
+        let is_reloaded = self.stream_mut(id).is_some_and(reload);
+        self.spend(&allowance);
         is_reloaded
     }
 
@@ -130,18 +135,21 @@ impl Inbox {
         image: &Image,
         now: Duration,
     ) -> Option<ReadJob> {
-        let spare = self.flow.spare();
-        let stream = self.stream_mut(job.stream)?;
-        stream.end_read(job, None);
+        let id = job.stream;
+        self.end_read(job, None);
+        let allowance = self.flow.allowance();
+        let stream = self.stream_mut(id)?;
         let may_go_on = !stream.queue.has_evicted();
-        may_go_on.then(|| stream.next_read(image, now, spare, true).ok())?
+        may_go_on.then(|| stream.next_read(image, now, &allowance, true).ok())?
     }
 
     /// Notes that the session's read of the log has ended, so that the next may start. A failed
     /// read is not repeated before `retry_at`.
     pub(crate) fn end_read(&mut self, job: ReadJob, retry_at: Option<Duration>) {
+        let spare = self.flow.allowance().spare;
         if let Some(stream) = self.stream_mut(job.stream) {
-            stream.end_read(job, retry_at);
+            stream.end_read(job, retry_at, spare);
         }
+        self.settle();
     }
 }

@@ -119,6 +119,7 @@ impl Inbox {
     /// Ends the replay with this filter, if there is one, and drops the replay's queued messages.
     pub(crate) fn remove_replay(&mut self, filter: &str) {
         self.replays.retain(|replay| &*replay.filter != filter);
+        self.settle();
     }
 
     /// Returns the filters of the session's `$replay` subscriptions, as the client wrote them.

@@ -10,9 +10,11 @@ use mainstem_record::{Offset, PartitionId, TopicId};
 
 use super::{
     QueueLimits,
+    budget::Allowance,
     delivery::{Delivery, Token},
     matcher::Matcher,
     queue::DeliveryQueue,
+    unread::Unread,
 };
 use crate::session::retained::PendingRetained;
 
@@ -35,6 +37,8 @@ pub(super) struct DeliveryStream {
     /// The copy of the subscriptions that the last catch-up read matched records against, kept
     /// while more reads are likely.
     matcher: Option<Box<Matcher>>,
+    /// The bytes of the partly consumed reads in the matcher, also while a read has the matcher.
+    unread_bytes: usize,
 }
 
 /// One read of the log for a session's delivery stream, with the subscriptions to match. A stream
@@ -101,6 +105,25 @@ impl DeliveryStream {
             is_reading: false,
             retry_at: Duration::ZERO,
             matcher: None,
+            unread_bytes: 0,
+        }
+    }
+
+    /// Returns the memory that the stream holds.
+    pub(super) fn held(&self) -> usize {
+        self.queue.held() + self.unread_bytes
+    }
+
+    /// Frees the memory of all that the stream can read from the log again.
+    pub(super) fn evict(&mut self) {
+        self.queue.evict();
+        self.forget_unread();
+    }
+
+    fn forget_unread(&mut self) {
+        if let Some(matcher) = &mut self.matcher {
+            matcher.unread = Unread::default();
+            self.unread_bytes = 0;
         }
     }
 
@@ -116,13 +139,13 @@ impl DeliveryStream {
         image: &Image,
         tail: &TailPosition,
         deliveries: impl IntoIterator<Item = Delivery>,
-        mut spare: usize,
+        allowance: &mut Allowance,
         mut retained: Option<&mut PendingRetained>,
     ) -> bool {
         let queue = &mut self.queue;
         let enqueue = |delivery, _| {
             queue
-                .push(delivery, &mut spare, retained.as_deref_mut())
+                .push(delivery, allowance, retained.as_deref_mut())
                 .is_ok()
         };
         let advance = self.follower.push(image, tail, deliveries, enqueue);
@@ -136,7 +159,7 @@ impl DeliveryStream {
         image: &Image,
         read: MatchedRange,
         time: &Timeline,
-        mut spare: usize,
+        allowance: &mut Allowance,
         mut retained: Option<&mut PendingRetained>,
     ) -> Option<ReadCounts> {
         let mut counts = ReadCounts {
@@ -148,11 +171,11 @@ impl DeliveryStream {
         let enqueue = |delivery: Delivery, fate| {
             if delivery.message.has_expired(time) {
                 counts.expired += 1;
-            } else if fate == Fate::Shed {
+            } else if fate == Fate::Shed && !allowance.is_excused {
                 counts.shed += 1;
             } else if self
                 .queue
-                .push(delivery, &mut spare, retained.as_deref_mut())
+                .push(delivery, allowance, retained.as_deref_mut())
                 .is_ok()
             {
                 counts.queued += 1;
@@ -174,21 +197,23 @@ impl DeliveryStream {
         &mut self,
         image: &Image,
         now: Duration,
-        spare: usize,
+        allowance: &Allowance,
         may_follow: bool,
     ) -> Result<ReadJob, Option<Duration>> {
-        let room = self.queue.room_to_pin(spare);
+        let room = self.queue.room_to_pin(allowance);
+        let bytes_max = allowance.read_bytes();
         if self.is_reading || room == 0 {
             return Err(None);
         }
         if self.queue.has_evicted() {
-            return self.start_read(ReadPurpose::Reload(self.queue.first_evicted(room)), now);
+            let purpose = ReadPurpose::Reload(self.queue.first_evicted(room));
+            return self.start_read(purpose, bytes_max, now);
         }
         if !may_follow {
             return Err(None);
         }
         match self.follower.next_read(image, now) {
-            NextRead::Read(request) => Ok(self.job(ReadPurpose::CatchUp(request, room))),
+            NextRead::Read(request) => Ok(self.job(ReadPurpose::CatchUp(request, room), bytes_max)),
             NextRead::Wait(until) => {
                 self.drop_idle_matcher();
                 Err(until)
@@ -201,6 +226,7 @@ impl DeliveryStream {
     pub(super) fn start_read(
         &mut self,
         purpose: ReadPurpose,
+        bytes_max: usize,
         now: Duration,
     ) -> Result<ReadJob, Option<Duration>> {
         if self.is_reading {
@@ -209,21 +235,24 @@ impl DeliveryStream {
         if now < self.retry_at {
             return Err(Some(self.retry_at));
         }
-        Ok(self.job(purpose))
+        Ok(self.job(purpose, bytes_max))
     }
 
-    fn job(&mut self, purpose: ReadPurpose) -> ReadJob {
+    fn job(&mut self, purpose: ReadPurpose, bytes_max: usize) -> ReadJob {
         self.is_reading = true;
+        let mut matcher = self.matcher.take().unwrap_or_default();
+        matcher.bytes_max = bytes_max;
         ReadJob {
             stream: self.id,
             purpose,
-            matcher: self.matcher.take().unwrap_or_default(),
+            matcher,
         }
     }
 
     /// Notes that the delivery stream's read of the log has ended, so that the next may start. A
-    /// failed read is not repeated before `retry_at`.
-    pub(super) fn end_read(&mut self, job: ReadJob, retry_at: Option<Duration>) {
+    /// failed read is not repeated before `retry_at`. The rest of the read is kept if it fits into
+    /// `spare` bytes.
+    pub(super) fn end_read(&mut self, job: ReadJob, retry_at: Option<Duration>, spare: usize) {
         match (job.purpose, retry_at) {
             (ReadPurpose::CatchUp(request, _), Some(at)) => {
                 self.follower.pause(request.partition, at);
@@ -232,13 +261,20 @@ impl DeliveryStream {
             (_, None) => {}
         }
         self.is_reading = false;
+        self.unread_bytes = job.matcher.unread.bytes();
         self.matcher = Some(job.matcher);
+        if self.unread_bytes > spare {
+            self.forget_unread();
+        }
         self.drop_idle_matcher();
         self.follower.shrink();
     }
 
     fn drop_idle_matcher(&mut self) {
         let is_idle = self.follower.is_caught_up();
+        if is_idle {
+            self.forget_unread();
+        }
         self.matcher
             .take_if(|matcher| is_idle && matcher.is_cheap_to_rebuild());
     }
@@ -289,6 +325,7 @@ impl DeliveryStream {
         self.is_reading = false;
         self.retry_at = Duration::ZERO;
         self.matcher = None;
+        self.unread_bytes = 0;
         self.queue.clear()
     }
 }

@@ -28,6 +28,12 @@ impl Unread {
         }
     }
 
+    /// Returns the bytes of the cached reads.
+    pub(crate) fn bytes(&self) -> usize {
+        let runs = self.0.iter().flat_map(|(.., chunk)| &chunk.batches);
+        runs.map(|run| run.len()).sum()
+    }
+
     /// Removes the cached log read of a partition, and returns the read if it contains the offset
     /// `from`.
     pub(crate) fn take(&mut self, id: PartitionId, from: Offset) -> Option<Chunk> {

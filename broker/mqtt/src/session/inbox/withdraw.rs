@@ -53,6 +53,7 @@ impl Inbox {
                 }
                 _ => false,
             });
+        self.settle();
         returned
     }
 }

@@ -38,7 +38,7 @@ impl Walker<'_> {
         let index = self.index;
         let client_id = &*self.entry.client_id;
         let filters = phase.subscription.filters();
-        let room = self.entry.state.lock().inbox().room().max(1);
+        let room = self.entry.state.lock().inbox().room_for_retained();
         let is_in_order = phase.walk_id().is_some();
         let stride = if is_in_order {
             index.stride_in_order(filters, &phase.next, room).await

@@ -34,7 +34,7 @@ use self::{
     timers::Timers,
 };
 use super::{
-    inbox::{QueueLimits, ReplayGate, StallBudget},
+    inbox::{DeliveryBudget, QueueLimits, ReplayGate},
     state::SessionEntry,
 };
 use crate::{
@@ -76,7 +76,7 @@ pub(crate) struct Sessions {
     pub(crate) devices: Devices,
     pub(crate) incidents: Incidents,
     pub(crate) replays: ReplayGate,
-    pub(crate) stalled: Arc<StallBudget>,
+    pub(crate) budget: Arc<DeliveryBudget>,
     /// The background tasks that publish wills and delete sessions after a connection has ended. A
     /// stopping node waits for these tasks.
     endings: TaskTracker,
@@ -109,7 +109,10 @@ impl Sessions {
             devices: Devices::default(),
             incidents: Incidents::default(),
             replays: ReplayGate::new(metrics.replays.clone(), core.config.mqtt.replays_max),
-            stalled: Arc::new(StallBudget::new(core.config.mqtt.stalled_bytes_max)),
+            budget: Arc::new(DeliveryBudget::new(
+                core.env.memory(),
+                core.config.mqtt.stalled_bytes_max,
+            )),
             endings: TaskTracker::new(),
             stalls: Stalls::default(),
             fences: Fences::default(),

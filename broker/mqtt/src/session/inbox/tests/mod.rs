@@ -9,7 +9,7 @@ use std::{
 use bytes::Bytes;
 use mainstem_broker_follower::{Begin, NextRead, StartAt, TopicTails};
 use mainstem_broker_mapping::{Message, MessageProperties};
-use mainstem_env::Timeline;
+use mainstem_env::{Memory, Timeline};
 use mainstem_record::{PartitionIndex, TopicId};
 use proptest::prelude::*;
 use uuid::Uuid;
@@ -161,7 +161,8 @@ impl World {
     fn attach(&mut self, at: Offset) {
         follow(&mut self.inbox, &self.position, at.0, self.log_end);
         // Without a budget, every stall evicts the queue.
-        self.inbox.set_budget(Arc::new(StallBudget::new(0)));
+        self.inbox
+            .set_budget(Arc::new(DeliveryBudget::new(Memory::unlimited(), 0)));
     }
 
     fn checkpoint(&mut self) {

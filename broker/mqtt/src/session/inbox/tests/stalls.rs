@@ -136,7 +136,7 @@ fn what_was_read_ahead_is_not_expected_live() {
 
 #[test]
 fn stalled_sessions_share_the_budget_and_give_it_back() {
-    let fill = |budget: &Arc<StallBudget>| {
+    let fill = |budget: &Arc<DeliveryBudget>| {
         let mut world = World::new();
         world.inbox.set_budget(budget.clone());
         for step in QUEUED.into_iter().chain([Stall]) {
@@ -144,7 +144,10 @@ fn stalled_sessions_share_the_budget_and_give_it_back() {
         }
         world
     };
-    let budget = Arc::new(StallBudget::new(4 * delivery(0).message.queued_bytes()));
+    let budget = Arc::new(DeliveryBudget::new(
+        Memory::unlimited(),
+        4 * delivery(0).message.queued_bytes(),
+    ));
     let (first, second) = (fill(&budget), fill(&budget));
     assert_eq!((first.inbox.queued(), second.inbox.queued()), (3, 0));
     drop(first);

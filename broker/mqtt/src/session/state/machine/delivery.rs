@@ -1,12 +1,17 @@
 //! The inputs that carry a message to the client. The message is queued, handed out to the
 //! connection, put in flight under a packet id, and completed (I-MQTT-1).
 
-use std::{ops::ControlFlow, sync::Arc, time::Duration};
+use std::{
+    ops::ControlFlow,
+    sync::Arc,
+    task::{Context, Poll},
+    time::Duration,
+};
 
 use mainstem_broker_follower::TailPosition;
 use mainstem_broker_mapping::{Message, QoS};
 use mainstem_broker_mqtt_base::PublishError;
-use mainstem_env::Timeline;
+use mainstem_env::{MemoryLease, Timeline};
 use mainstem_metadata::Image;
 use mainstem_record::{Offset, PartitionId};
 
@@ -16,7 +21,7 @@ use crate::{
     rules::{Offer, Rules},
     session::{
         inbox::{
-            BacklogLimits, MatchedRange, ReadCounts, ReadJob, ReplayGate, StallBudget, StreamId,
+            BacklogLimits, DeliveryBudget, MatchedRange, ReadCounts, ReadJob, ReplayGate, StreamId,
             delivery::Delivery, inflight::InflightMessage,
         },
         records::Take,
@@ -137,7 +142,7 @@ impl SessionState {
 // === Handing out ===
 
 impl SessionState {
-    pub(crate) fn limit_delivery(&mut self, budget: Arc<StallBudget>, limits: BacklogLimits) {
+    pub(crate) fn limit_delivery(&mut self, budget: Arc<DeliveryBudget>, limits: BacklogLimits) {
         self.inbox.set_budget(budget);
         self.inbox.limit_backlog(limits);
     }
@@ -263,12 +268,34 @@ impl SessionState {
         }
     }
 
-    /// Notes that the connection has nothing to send, and waits to be woken.
-    pub(crate) fn begin_wait(&mut self) {
+    /// Notes that the connection has nothing to send, and waits to be woken. Returns whether it
+    /// must also wait for [`Self::poll_lane`].
+    pub(crate) fn begin_wait(&mut self) -> bool {
         if !self.inbox.is_reading() {
             self.inbox.pause_backlog(false);
         }
         self.inbox.set_waiting(true);
+        self.inbox.await_memory()
+    }
+
+    /// Completes once the connection with `epoch` no longer waits for the memory of a large message.
+    pub(crate) fn poll_lane(&mut self, epoch: u32, task: &mut Context<'_>) -> Poll<()> {
+        if !self.is_connected(epoch) {
+            return Poll::Ready(());
+        }
+        self.inbox.poll_lane(task)
+    }
+
+    /// Charges the messages that the connection with `epoch` is about to resend.
+    pub(crate) fn hold_resends(&mut self, epoch: u32, bytes: usize, grant: Option<MemoryLease>) {
+        if self.is_connected(epoch) {
+            self.inbox.hold_resends(bytes, grant);
+        }
+    }
+
+    /// Gives back the memory that the client does not use. Returns whether to wake the connection.
+    pub(crate) fn relieve(&mut self) -> bool {
+        self.inbox.used().is_some_and(|inbox| inbox.relieve())
     }
 
     pub(crate) fn end_wait(&mut self) {
