@@ -17,6 +17,11 @@ use super::StartError;
 
 /// The maximum number of concurrent admin HTTP connections.
 const ADMIN_CONNECTIONS_MAX: usize = 1024;
+/// The budget of memory that a node with the provider `openssl` needs for each pending login. This
+/// is over twice the memory that OpenSSL holds during a handshake.
+const OPENSSL_PENDING_BYTES: usize = 128 << 10;
+/// The number of pending logins that even the smallest budget of memory allows.
+const OPENSSL_PENDING_MIN: usize = 1024;
 
 /// Builds the options of each listener from the shared TLS state and limits.
 pub(super) struct Guards {
@@ -82,6 +87,17 @@ fn setups(config: &Config) -> Vec<TlsSetup> {
         }
     }
     all
+}
+
+/// Returns the limit on connections that have not logged in, which also bounds the memory of their
+/// handshakes.
+fn pending_logins_max(env: &Env, config: &Config, setups: &[TlsSetup]) -> usize {
+    let configured = config.security.pending_logins_max;
+    if setups.iter().all(|setup| setup.files.openssl.is_none()) {
+        return configured;
+    }
+    let affordable = env.memory().bytes_max() / OPENSSL_PENDING_BYTES;
+    configured.min(affordable.max(OPENSSL_PENDING_MIN))
 }
 
 /// Returns the name of an MQTT listener in metrics and logs.
@@ -155,10 +171,11 @@ impl Guards {
             let mapper = PrincipalMapper::parse(&setup.mapping_rules)?;
             tls.push(Tls::start(env, setup.files.clone(), mapper).await?);
         }
+        let pending_limit = PendingLimit::new(pending_logins_max(env, config, &setups));
         Ok(Self {
             setups,
             tls,
-            pending_limit: PendingLimit::new(config.security.pending_logins_max),
+            pending_limit,
             ip_limit: IpLimit::new(config.security.connections_per_ip_max),
             has_logins: config.security.enable,
         })

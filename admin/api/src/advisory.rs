@@ -44,7 +44,8 @@ pub(super) fn of_node(node: &Started) -> BTreeSet<Advisory> {
     {
         found.insert(Advisory {
             severity: Severity::Degraded,
-            text: "turns devices away at its limit of open files; raise it (ulimit -Hn)".to_owned(),
+            text: "devices are turned away at the limit of open files; raise it (ulimit -Hn)"
+                .to_owned(),
         });
     }
     found

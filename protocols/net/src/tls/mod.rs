@@ -42,7 +42,7 @@ use arc_swap::ArcSwap;
 use mainstem_env::{BoxFuture, Env, Stream};
 use prometheus::{IntGauge, Registry};
 use rustls::{crypto::CryptoProvider, pki_types::CertificateDer};
-use tokio::sync::Notify;
+use tokio::{io::AsyncReadExt as _, sync::Notify};
 
 pub(crate) use self::rejection::CertificateRejection;
 pub use self::{
@@ -438,7 +438,10 @@ impl TlsAcceptor {
         Ok(provider)
     }
 
-    async fn handshake(&self, stream: Box<dyn Stream>) -> io::Result<Secured> {
+    async fn handshake(&self, mut stream: Box<dyn Stream>) -> io::Result<Secured> {
+        // In a queue of handshakes, an empty read waits for the first turn. So a peer that is silent
+        // or waits costs none of the provider's memory.
+        let _nothing = stream.read(&mut []).await?;
         let shared = &self.tls.0;
         let invalid = |error| io::Error::new(io::ErrorKind::InvalidData, error);
         let configs = shared.configs.load_full();
