@@ -97,6 +97,8 @@ pub(crate) struct Shell<'s> {
     /// `None` if the client accepts no topic aliases.
     aliases: Option<Box<Aliases>>,
     output: Output,
+    /// True once a write has succeeded. The first write has the CONNACK.
+    has_written: bool,
     /// The memory of `outbound` and `output`, as of the last time that the task went to sleep.
     delivery: MemoryLease,
     /// The output size at which reading pauses: the size after the last message, plus a full output
@@ -163,6 +165,7 @@ impl<'s> Shell<'s> {
             end_after_burst: None,
             cause: None,
             output: start.output,
+            has_written: false,
             reply_limit: OUTPUT_BYTES_MAX,
             deadlines: Deadlines::new(now, start.keep_alive, stall),
             throttle: Throttle::new(start.meter, now),
@@ -436,6 +439,7 @@ impl<'s> Shell<'s> {
         self.output.age(self.deadlines.now);
         match self.output.poll_write(&mut *self.stream, task) {
             Ok(written) => {
+                self.has_written = true;
                 if was_blocked && written.bytes > 0 {
                     // The client works through a backlog, which may hold the answer to its ping.
                     self.deadlines.heard();
@@ -445,8 +449,11 @@ impl<'s> Shell<'s> {
                     || (self.outbound.has_ready() && self.may_feed())
             }
             // The client is gone, but packets that it sent may still wait for a quota or for
-            // memory. Reading continues until the end of the stream.
-            Err(_) if self.throttle.lift() || self.budget.has_met_pressure() => {
+            // memory, or be unread: if a client publishes and closes at once, its TLS session ticket
+            // makes even the CONNACK fail. Reading continues until the end of the stream.
+            Err(_)
+                if self.throttle.lift() || self.budget.has_met_pressure() || !self.has_written =>
+            {
                 self.deadlines.wrote(false, false);
                 self.output = Output::default();
                 true
