@@ -3,13 +3,14 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    task::{Context, Waker},
     time::Duration,
 };
 
 use bytes::Bytes;
 use mainstem_broker_follower::{Begin, NextRead, StartAt, TopicTails};
 use mainstem_broker_mapping::{Message, MessageProperties};
-use mainstem_env::{Memory, Timeline};
+use mainstem_env::{Memory, MemoryLease, Timeline};
 use mainstem_record::{PartitionIndex, TopicId};
 use proptest::prelude::*;
 use uuid::Uuid;
@@ -17,6 +18,7 @@ use uuid::Uuid;
 use super::*;
 use crate::session::records::{Options, OutboundRecord};
 
+mod pressure;
 mod stalls;
 
 const LIMITS: QueueLimits = QueueLimits {
@@ -103,6 +105,11 @@ struct World {
     received: BTreeMap<i64, u32>,
     /// What has survived so far.
     durable: OutboundRecord,
+    budget: Arc<DeliveryBudget>,
+    /// What other sessions hold of the budget.
+    others: MemoryLease,
+    /// The size to which the payload at an offset is padded.
+    size_of: fn(i64) -> usize,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -118,6 +125,11 @@ enum Step {
     Checkpoint,
     Stall,
     Resubscribe(QoS),
+    /// Other sessions hold so many eighths of the node's share.
+    Press(u8),
+    Relieve,
+    /// The connection has nothing to send.
+    Wait,
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -132,6 +144,9 @@ fn step() -> impl Strategy<Value = Step> {
         1 => Just(Step::Crash),
         1 => Just(Step::Checkpoint),
         2 => Just(Step::Stall),
+        2 => (0u8..10).prop_map(Step::Press),
+        2 => Just(Step::Relieve),
+        2 => Just(Step::Wait),
     ]
 }
 
@@ -141,6 +156,25 @@ impl World {
     }
 
     fn with(limits: QueueLimits) -> Self {
+        // Without room under the cap, every stall evicts the queue.
+        let budget = DeliveryBudget::new(Memory::unlimited(), 0);
+        Self::within(limits, Arc::new(budget), |_| 0)
+    }
+
+    /// A node with the smallest budget, some of whose messages exceed the share for delivery.
+    fn tiny() -> Self {
+        let limits = QueueLimits {
+            bytes: 1 << 20,
+            lag: i64::MAX,
+            ..LIMITS
+        };
+        let budget = DeliveryBudget::new(&Memory::new(1 << 20), usize::MAX);
+        let size_of =
+            |offset: i64| [10, 20_000, 10, 50_000, 3000, 10, 300_000][offset as usize % 7];
+        Self::within(limits, Arc::new(budget), size_of)
+    }
+
+    fn within(limits: QueueLimits, budget: Arc<DeliveryBudget>, size_of: fn(i64) -> usize) -> Self {
         let mut world = Self {
             log_end: 0,
             granted: QoS::ExactlyOnce,
@@ -152,6 +186,9 @@ impl World {
             client: BTreeMap::new(),
             received: BTreeMap::new(),
             durable: OutboundRecord::default(),
+            others: budget.share.lease(),
+            budget,
+            size_of,
         };
         world.attach(Offset::ZERO);
         world.checkpoint();
@@ -160,9 +197,7 @@ impl World {
 
     fn attach(&mut self, at: Offset) {
         follow(&mut self.inbox, &self.position, at.0, self.log_end);
-        // Without a budget, every stall evicts the queue.
-        self.inbox
-            .set_budget(Arc::new(DeliveryBudget::new(Memory::unlimited(), 0)));
+        self.inbox.set_budget(self.budget.clone());
     }
 
     fn checkpoint(&mut self) {
@@ -211,9 +246,27 @@ impl World {
         self.attach(at);
     }
 
+    fn message(&self, offset: i64) -> Arc<Message> {
+        static ZEROS: [u8; 300_000] = [0; 300_000];
+        let plain = delivery(offset).message;
+        let payload = match (self.size_of)(offset) {
+            0 => return plain,
+            size => Bytes::from_static(&ZEROS[..size]),
+        };
+        let (topic, flags) = (plain.topic.clone(), (plain.qos, false));
+        Arc::new(Message::new(
+            topic,
+            payload,
+            flags,
+            MessageProperties::default(),
+            0,
+        ))
+    }
+
     fn found(&self, offsets: std::ops::Range<i64>) -> Vec<Delivery> {
         let granted = |offset| Delivery {
             qos: qos_of(offset).min(self.granted),
+            message: self.message(offset),
             ..delivery(offset)
         };
         offsets.map(granted).collect()
@@ -281,13 +334,28 @@ impl World {
                 });
             }
             Step::Crash => {
-                self.inbox = Inbox::new(LIMITS);
+                self.inbox = Inbox::new(self.inbox.own.queue.limits);
                 self.position = tail_at(self.log_end);
                 self.resume(self.durable.clone());
             }
             Step::Checkpoint => self.checkpoint(),
             Step::Stall => self.inbox.stall(),
             Step::Resubscribe(qos) => self.granted = qos,
+            Step::Press(eighths) => {
+                // The unlimited budget is shared with other tests.
+                if self.budget.share.bytes_max() < 1 << 30 {
+                    let eighth = self.budget.share.bytes_max() / 8;
+                    self.others.set(eighth * usize::from(eighths));
+                }
+            }
+            Step::Relieve => _ = self.inbox.relieve(),
+            Step::Wait => {
+                if self.inbox.await_memory() {
+                    _ = self
+                        .inbox
+                        .poll_lane(&mut Context::from_waker(Waker::noop()));
+                }
+            }
         }
     }
 
@@ -319,8 +387,10 @@ impl World {
             }
             ReadPurpose::Reload(records) => {
                 for record in records.iter().take(count.into()) {
-                    let message = delivery(record.1.0).message;
-                    self.inbox.reload(None, *record, Some(message));
+                    let message = self.message(record.1.0);
+                    if !self.inbox.reload(None, *record, Some(message)) {
+                        break;
+                    }
                 }
             }
             ReadPurpose::Count(_) => panic!("the backlog has no limits"),
@@ -357,6 +427,7 @@ impl World {
         for _ in 0..10_000 {
             for step in [
                 Step::Follow(5),
+                Step::Wait,
                 Step::Read(5),
                 Step::Take(3),
                 Step::Send,
@@ -384,9 +455,10 @@ proptest! {
     /// packet id (I-MQTT-3).
     #[test]
     fn qos_1_is_never_missed_and_qos_2_comes_exactly_once(
-        steps in prop::collection::vec(step(), 1..150)
+        steps in prop::collection::vec(step(), 1..150),
+        is_tiny: bool,
     ) {
-        let mut world = World::new();
+        let mut world = if is_tiny { World::tiny() } else { World::new() };
         for step in &steps {
             world.apply(*step);
             prop_assert!(world.inbox.queued() <= LIMITS.messages);
@@ -408,6 +480,9 @@ proptest! {
         }
         // At rest the cursor is at the end: nothing comes again.
         prop_assert_eq!(world.inbox.positions(), vec![(partition(), Offset(world.log_end))]);
+        if is_tiny {
+            prop_assert_eq!(world.budget.share.used(), world.others.bytes());
+        }
     }
 
     /// The messages of a topic leave in the order of their partition (I-MQTT-7).
@@ -416,9 +491,11 @@ proptest! {
         steps in prop::collection::vec(
             prop_oneof![20 => step(), 1 => (0i64..3).prop_map(qos_of).prop_map(Step::Resubscribe)],
             1..100,
-        )
+        ),
+        is_tiny: bool,
     ) {
-        let mut world = World::with(QueueLimits { lag: i64::MAX, ..LIMITS });
+        let limits = QueueLimits { lag: i64::MAX, ..LIMITS };
+        let mut world = if is_tiny { World::tiny() } else { World::with(limits) };
         for step in steps {
             if !matches!(step, Step::Crash | Step::Reconnect) {
                 world.apply(step);

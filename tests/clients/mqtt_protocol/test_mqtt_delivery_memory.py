@@ -1,0 +1,75 @@
+"""What subscribers hold of the node's memory, and what they get while it is short."""
+
+import contextlib
+import time
+from pathlib import Path
+
+import pytest
+
+from harness.history import Client, create_topic, numbered, produce
+from harness.wait import until
+
+MIB = 1 << 20
+
+
+@pytest.fixture(scope="module")
+def tiny(make_broker):
+    """A node with the smallest budget."""
+    settings = {"mainstem.memory.bytes": MIB}
+    node = make_broker("delivery-tiny", settings)
+    yield node
+    node.stop()
+
+
+def anonymous_mib(node):
+    lines = Path(f"/proc/{node.process.pid}/status").read_text().splitlines()
+    return next(int(line.split()[1]) for line in lines if line.startswith("RssAnon:")) / 1024
+
+
+def until_returned(node):
+    until(lambda: node.metric("mainstem_memory_used_bytes", kind="delivery") == 0, "the share is free again")
+
+
+def test_slow_devices_hold_little_of_an_image(make_broker):
+    node = make_broker("delivery-image")
+    create_topic(node, "firmware", 1)
+    names, chunks = [f"device-{number}" for number in range(40)], numbered(0, 250, 16_000)
+    for name in names:
+        device = Client(node, name, clean=False)
+        assert device.subscribe("firmware/0") == [1]
+        device.leave()
+    produce(node, "firmware", [(0, chunk, int(time.time() * 1000)) for chunk in chunks])
+    node.restart()
+    before = anonymous_mib(node)
+    devices = [Client(node, name, clean=False, window=2) for name in names]
+    for chunk in chunks[:20]:
+        assert all(device.payloads(1) == [chunk] for device in devices)
+    assert anonymous_mib(node) - before < 60
+    node.stop()
+
+
+@pytest.mark.parametrize("name", ["{}/a", "$replay/1h/{}/a", "$share/g/{}/a"], ids=["plain", "replay", "shared"])
+def test_messages_of_any_size_arrive_in_order_within_the_smallest_budget(tiny, name):
+    level = f"any{len(name)}"
+    sizes = [10, 20_000, 10, 50_000, 3000, 900_000]
+    payloads = [str(number).encode().ljust(sizes[number % len(sizes)]) for number in range(30)]
+    publisher, client = Client(tiny), Client(tiny, window=3)
+    publisher.store(f"{level}/b", [b"creates the topic"])
+    assert client.subscribe(name.format(level)) == [1]
+    publisher.store(f"{level}/a", payloads)
+    assert client.payloads(len(payloads)) == payloads
+    client.leave()
+    until_returned(tiny)
+
+
+def test_large_retained_messages_and_resends_arrive_within_the_smallest_budget(tiny):
+    publisher, payloads = Client(tiny), numbered(0, 4, 200_000)
+    for number, payload in enumerate(payloads):
+        assert publisher.publish(f"kept/{number}", payload, retain=True) == 0
+    with contextlib.closing(Client(tiny, "keeper", clean=False)) as client:
+        assert client.subscribe("kept/#") == [1]
+        assert [client.hold()[1] for _ in payloads] == payloads
+    client = Client(tiny, "keeper", clean=False)
+    assert client.payloads(len(payloads)) == payloads
+    client.leave()
+    until_returned(tiny)
