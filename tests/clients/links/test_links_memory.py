@@ -1,11 +1,11 @@
 """Links of a node with the smallest budget of memory, beside links whose remote is dead."""
 
+import socket
 from contextlib import ExitStack
 
 import pytest
 
 from harness import tier
-from harness.broker import free_ports
 from harness.kafka_link import linked
 from harness.kafka_remote import Side
 from harness.mqtt_link import publish_all, stored
@@ -29,8 +29,12 @@ def dead_links(broker):
     local = Side(broker.librdkafka())
     local.create("stuck")
     local.write("stuck", tier.numbered(2000))
-    options = "--url", f"kafka://127.0.0.1:{free_ports(1)[0]}", "--out", "stuck", "--from", "earliest"
     with ExitStack() as stack:
+        # The port is taken, and nothing listens on it.
+        dead = stack.enter_context(socket.socket())
+        dead.bind(("127.0.0.1", 0))
+        url = f"kafka://127.0.0.1:{dead.getsockname()[1]}"
+        options = "--url", url, "--out", "stuck", "--from", "earliest", "--no-check"
         for number in range(3):
             stack.enter_context(linked(broker, f"dead-{number}", *options))
         until(lambda: used(broker) > SHARE_BYTES // 2, "the dead links have read ahead")
