@@ -3,6 +3,7 @@
 import base64
 import contextlib
 import hashlib
+import os
 import signal
 import socket
 import ssl
@@ -50,6 +51,7 @@ def paused(node):
     """Makes the node find a peer's bytes and its close together, as an overloaded node does."""
     node.process.send_signal(signal.SIGSTOP)
     try:
+        os.waitid(os.P_PID, node.process.pid, os.WSTOPPED)
         yield
     finally:
         node.process.send_signal(signal.SIGCONT)
@@ -86,7 +88,7 @@ def test_a_device_that_publishes_and_closes_at_once_is_served(node, version):
 
 def test_a_hash_that_outlasts_the_timeout_serves_only_the_same_login(make_secured, tmp_path):
     node = make_secured("admission-late", {"mqtt.connect.timeout.ms": 200, "mainstem.auth.threads": 1})
-    salt, iterations = bytes(12), 1_000_000
+    salt, iterations = bytes(12), 500_000
     digest = hashlib.pbkdf2_hmac("sha512", b"right", salt, iterations)
     stored = "$".join(base64.b64encode(part).decode() for part in (salt, digest))
     (tmp_path / "passwords").write_text(f"slow:$7${iterations}${stored}\n")
