@@ -323,7 +323,7 @@ impl<'a, R: Replicas> FollowerStream<'a, R> {
     /// Releases the frames whose appends have all completed.
     fn pass_frames(&mut self) {
         while let Some(InFlightItem::Frame(bytes)) = self.given.front() {
-            self.credit.release(*bytes);
+            self.credit.release(*bytes, self.session.env.now());
             self.given.pop_front();
         }
     }

@@ -1,4 +1,4 @@
-//! Streams between nodes that have little memory.
+//! Streams between nodes that have little memory or a full line.
 
 use std::time::Duration;
 
@@ -115,5 +115,25 @@ fn a_follower_with_a_stalled_disk_takes_only_what_its_share_allows() {
         follower.held.let_go();
         equal(&world, &log, &copy).await;
         until(&world, || share(&follower).used() == 0).await;
+    });
+}
+
+#[test]
+fn a_backlog_on_a_full_line_delays_another_partition_by_about_two_frames() {
+    run(43, |world| async move {
+        let (leader, _follower) = super::pair(&world, 2, Flush::Os).await;
+        let net = world.net();
+        net.set_bandwidth(HostId(1), HostId(2), Some(1 << 20));
+        for _ in 0..30 {
+            let appended = produce(&leader.part(0), 500_000, Ack::Written).await;
+            appended.await.unwrap();
+        }
+        let env = &leader.process.env;
+        env.sleep(Duration::from_secs(9)).await;
+        let began = env.now();
+        let appended = produce(&leader.part(1), 10, Ack::Durable).await;
+        appended.await.unwrap();
+        let took = env.now() - began;
+        assert!(took < Duration::from_millis(3500), "{took:?}");
     });
 }
