@@ -56,6 +56,12 @@ pub trait Handler: Send + Sync + 'static {
         self.call(from, body)
     }
 
+    /// Whether the call with this body is admitted however full the node's memory is. That must hold
+    /// for every call that the handler of another call waits for, or two nodes could deadlock.
+    fn is_essential(&self, _body: &[u8]) -> bool {
+        false
+    }
+
     /// Serves a stream, and should return when the peer ends the stream. Dropping `stream` closes
     /// the stream, and [`PeerStream::reject`] also reports a reason.
     ///

@@ -19,9 +19,12 @@ use tokio::sync::{Mutex, Notify, oneshot};
 use super::{
     AccessTicket, Appender, Enqueued, Outcome, Routing,
     sequence::{BatchSequencer, OutOfTurn},
-    wire::{ForwardedBatch, Item, encode_outcomes},
+    wire::{ForwardedBatch, Item, VERSION, encode_outcomes},
 };
-use crate::calls::{Code, Reply, malformed, stopping};
+use crate::{
+    calls::{Code, Reply, malformed, stopping},
+    codec::{Input, Reader},
+};
 
 /// The time that a batch waits for its predecessor, which was sent earlier on the same connection.
 const PREDECESSOR_TIMEOUT: Duration = Duration::from_millis(500);
@@ -99,6 +102,17 @@ impl Handler for AppendService {
         linger: &'a mut Duration,
     ) -> BoxFuture<'a, Reply> {
         Box::pin(self.append(from.node, body, linger))
+    }
+
+    /// The broker's own writes must not starve behind publishes. A retained publish even waits for
+    /// such a write while it holds memory.
+    fn is_essential(&self, body: &[u8]) -> bool {
+        let is_own = || {
+            let id: PartitionId = Reader::versioned(body, VERSION)?.get()?;
+            let image = self.routing.upgrade()?.node.image();
+            Some(image.topic_by_id(id.topic)?.is_brokers_own())
+        };
+        is_own() == Some(true)
     }
 }
 

@@ -101,7 +101,12 @@ impl Server {
 
     /// Charges a call's body to the node's budget. Returns `None` if the call must be refused. No call
     /// waits for memory, because the acknowledgements behind it on the connection would wait too.
-    fn charge(&self, service: Service, body_bytes: usize) -> Option<MemoryLease> {
+    fn charge(
+        &self,
+        service: Service,
+        body_bytes: usize,
+        is_essential: bool,
+    ) -> Option<MemoryLease> {
         let mut lease = self.memory.lease();
         if service.lane() == Lane::Control
             || [Service::PROBE, Service::RAFT_SNAPSHOT].contains(&service)
@@ -111,7 +116,7 @@ impl Server {
         let bytes = body_bytes + CALL_OVERHEAD_BYTES;
         // Reads, seals and logins must go on while appends fill the share. The limit on the number of
         // calls bounds their small requests.
-        if service != Service::PRODUCE && body_bytes <= SMALL_BODY_BYTES_MAX {
+        if is_essential || (service != Service::PRODUCE && body_bytes <= SMALL_BODY_BYTES_MAX) {
             lease.set(bytes);
             return Some(lease);
         }
@@ -160,6 +165,7 @@ impl Connection {
         server: &Server,
         service: Service,
         body_bytes: usize,
+        is_essential: bool,
     ) -> Option<Serving> {
         let budget = match self.lane {
             Lane::Control => &server.control,
@@ -172,7 +178,7 @@ impl Connection {
             _bytes: Arc::clone(&budget.bytes)
                 .try_acquire_many_owned(bytes)
                 .ok()?,
-            _memory: server.charge(service, body_bytes)?,
+            _memory: server.charge(service, body_bytes, is_essential)?,
         })
     }
 
@@ -183,8 +189,9 @@ impl Connection {
         body: Bytes,
     ) -> Result<(), Failure> {
         let handler = server.handler(header.service, self.lane)?;
+        let is_essential = handler.is_essential(&body);
         let serving = self
-            .begin_serving(server, header.service, body.len())
+            .begin_serving(server, header.service, body.len(), is_essential)
             .ok_or(Failure::Busy)?;
         // A small body is copied, so that a slow handler does not keep a whole read buffer alive.
         let body = if body.len() <= SMALL_BODY_BYTES_MAX {
