@@ -67,12 +67,14 @@ impl LogStore {
         }
     }
 
+    /// Each failed reopening counts as a write that has begun and ended. A store that waits for
+    /// descriptors thus shows progress, and its disk does not count as stalled.
     pub(super) fn writes_begun(&self) -> u64 {
-        self.writes.begun.load(Ordering::Relaxed)
+        self.writes.begun.load(Ordering::Relaxed) + self.store.failed_reopenings()
     }
 
     pub(super) fn writes_ended(&self) -> u64 {
-        self.writes.ended.load(Ordering::Relaxed)
+        self.writes.ended.load(Ordering::Relaxed) + self.store.failed_reopenings()
     }
 
     /// Keeps openraft from resuming a term that `node` has led, and returns whether the node has

@@ -74,6 +74,10 @@ pub(crate) trait Store: Send + Sync + 'static {
     fn put_snapshot(&self, meta: &[u8], data: &[u8]) -> Result<(), StoreError>;
     /// Writes out everything and releases the files; every later call fails.
     fn close(&self) -> Result<(), StoreError>;
+    /// The number of attempts to reopen the store that have failed for lack of descriptors.
+    fn failed_reopenings(&self) -> u64 {
+        0
+    }
 }
 
 // === impl Key ===

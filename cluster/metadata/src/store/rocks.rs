@@ -14,6 +14,7 @@
 
 use std::{
     path::{Path, PathBuf},
+    sync::atomic::{AtomicU64, Ordering},
     time::Duration,
 };
 
@@ -57,6 +58,7 @@ pub(crate) struct RocksStore {
     db: RwLock<Option<DB>>,
     path: PathBuf,
     wal_bytes: u64,
+    failed_reopenings: AtomicU64,
     /// The count of synced writes. The lock is held for a whole synced write, so that counts reach
     /// the write-ahead log in order. `None` in a read-only store.
     sync_point: Option<Mutex<SyncPoint>>,
@@ -78,6 +80,7 @@ impl RocksStore {
         Ok(Self {
             db: RwLock::new(Some(db)),
             path: path.to_owned(),
+            failed_reopenings: AtomicU64::new(0),
             wal_bytes,
             sync_point: Some(Mutex::new(sync_point)),
         })
@@ -105,6 +108,7 @@ impl RocksStore {
         Ok(Self {
             db: RwLock::new(Some(db)),
             path: path.to_owned(),
+            failed_reopenings: AtomicU64::new(0),
             wal_bytes: *WAL_BYTES.end(),
             sync_point: None,
         })
@@ -137,7 +141,10 @@ impl RocksStore {
         let synced = Some(sync_point.lock().count());
         loop {
             match open_database(&self.path, false, self.wal_bytes, synced) {
-                Err(error) if is_out_of_descriptors(&error) => std::thread::sleep(REOPEN_PAUSE),
+                Err(error) if is_out_of_descriptors(&error) => {
+                    self.failed_reopenings.fetch_add(1, Ordering::Relaxed);
+                    std::thread::sleep(REOPEN_PAUSE);
+                }
                 opened => {
                     let db = opened?;
                     recovered_writes(&db, synced)?;
@@ -236,6 +243,10 @@ fn families(wal_bytes: u64) -> [ColumnFamilyDescriptor; 3] {
 }
 
 impl Store for RocksStore {
+    fn failed_reopenings(&self) -> u64 {
+        self.failed_reopenings.load(Ordering::Relaxed)
+    }
+
     fn append(&self, entries: &[(u64, Vec<u8>)]) -> Result<(), StoreError> {
         self.write(Durability::Synced, |db, batch| {
             let log = family(db, LOG)?;
