@@ -68,7 +68,7 @@ impl MemoryMetrics {
         Ok(Self {
             memory: memory.clone(),
             used: metric!(registry, IntGaugeVec "mainstem_memory_used_bytes" ["kind"],
-                "Memory that a kind of traffic holds of the budget."
+                "Bytes charged to a kind of traffic. A message counts once for each client that holds it."
             )?,
             share: metric!(registry, IntGaugeVec "mainstem_memory_share_bytes" ["kind"],
                 "The share of the budget that a kind of traffic may hold."
@@ -77,7 +77,7 @@ impl MemoryMetrics {
                 "1 while a kind of traffic waits for its share, or has used up most of it."
             )?,
             uncharged: metric!(registry, IntGauge "mainstem_memory_uncharged_bytes",
-                "Resident memory outside the budget, such as sessions, users, schemas and the program."
+                "The least resident memory outside the budget, such as sessions, users and the program."
             )?,
         })
     }

@@ -542,6 +542,7 @@ pub struct NodeUsage {
 pub struct MemoryUse {
     /// The kind of traffic for which the share is reserved.
     pub kind: String,
+    /// The bytes that are charged. A message counts once for each client that holds it.
     pub used_bytes: u64,
     pub share_bytes: u64,
 }

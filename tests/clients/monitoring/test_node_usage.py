@@ -40,7 +40,7 @@ def test_the_budget_of_memory_is_shown_by_kind(make_broker, visit):
     console.main.get_by_role("link", name="Node 1", exact=True).click()
     rows = console.rows("Memory by kind")
     expect(cell(rows.filter(has_text="MQTT input"), "Share")).to_have_text(re.compile(r"^6(\.0+)?\sMiB$"))
-    expect(cell(rows.filter(has_text="Stored state"), "Used")).to_have_text(re.compile("[MG]iB$"))
+    expect(cell(rows.filter(has_text="Stored state"), "Counted")).to_have_text(re.compile("[MG]iB$"))
     node.stop()
 
 

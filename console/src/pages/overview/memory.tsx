@@ -21,7 +21,10 @@ interface Row {
   share: number | null;
 }
 
-/** What each kind of traffic holds of a node's budget, and what the node holds outside of it. */
+/**
+ * What each kind of traffic is charged, and what the node holds outside of its budget. A message is charged
+ * for each client that holds it, so the rest is a lower bound.
+ */
 export function MemoryByKind({ of: usage }: { of: Read<"/cluster/usage">["items"][number] }) {
   if (!usage.memory?.length) return null;
   const rows: Row[] = usage.memory.map((one) => ({
@@ -39,7 +42,7 @@ export function MemoryByKind({ of: usage }: { of: Read<"/cluster/usage">["items"
         id={(row) => row.name}
         columns={[
           ["Kind", (row) => row.name],
-          ["Used", (row) => size(row.used), "number"],
+          ["Counted", (row) => (row === rest ? `at least ${size(row.used)}` : size(row.used)), "number"],
           ["Share", (row) => size(row.share), "number"],
         ]}
       />
