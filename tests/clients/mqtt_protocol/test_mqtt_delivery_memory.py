@@ -2,12 +2,13 @@
 
 import contextlib
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
 from harness.history import Client, create_topic, numbered, produce
-from harness.wait import until
+from harness.wait import let_pass, until
 
 MIB = 1 << 20
 
@@ -73,3 +74,35 @@ def test_large_retained_messages_and_resends_arrive_within_the_smallest_budget(t
     assert client.payloads(len(payloads)) == payloads
     client.leave()
     until_returned(tiny)
+
+
+def test_a_busy_member_gives_up_its_turn_for_a_message_that_another_has_got(tiny):
+    publisher, members, device = Client(tiny), [Client(tiny), Client(tiny)], Client(tiny)
+    large = bytes(200_000)
+    for topic in ("jobs/b", "image/b"):
+        publisher.store(topic, [b"creates the topic"])
+    for member in members:
+        assert member.subscribe("$share/g/jobs/a") == [1]
+    assert device.subscribe("image/a") == [1]
+    publisher.store("image/a", [b"small"])
+    assert device.payloads(1) == [b"small"]
+    with ThreadPoolExecutor() as pool:
+        jobs = [pool.submit(member.payloads_until, b"end") for member in members]
+        try:
+            publisher.store("jobs/a", [b"small"] * 8)
+            let_pass(0.3, "the members acknowledge and get new credit")
+            publisher.store("jobs/a", [large])
+            let_pass(0.3, "both members ask for a turn")
+            publisher.store("image/a", [large])
+            image = pool.submit(device.payloads, 1)
+
+            def has_image():
+                publisher.store("jobs/a", [b"small"] * 4)
+                return image.done()
+
+            until(has_image, "the device has its message while the members stay busy")
+        finally:
+            until(lambda: publisher.store("jobs/a", [b"end"]) or all(job.done() for job in jobs), "the members end")
+    assert image.result() == [large]
+    for client in (*members, device):
+        client.leave()

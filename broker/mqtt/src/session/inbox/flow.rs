@@ -56,6 +56,8 @@ pub(super) struct Flow {
     /// The cost of the large message for which the queues had no memory, or 0.
     pub(super) wanted: usize,
     pub(super) reservation: Option<Box<Reservation>>,
+    /// True if a lane has granted memory since the last round of relief.
+    pub(super) is_grant_new: bool,
     /// The session's lag when it last lacked memory. `None` unless it is still excused for that.
     pub(super) excused_lag: Option<i64>,
     /// True if the connection's last request had an open window, and it has not stalled since.

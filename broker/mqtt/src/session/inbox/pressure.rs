@@ -107,6 +107,7 @@ impl Inbox {
         {
             **reservation = Reservation::Granted(ready!(Pin::new(wait).poll(task)));
             self.flow.has_progress = true;
+            self.flow.is_grant_new = true;
         }
         Poll::Ready(())
     }
@@ -123,10 +124,13 @@ impl Inbox {
     /// than it takes. Returns whether to wake the connection.
     pub(crate) fn relieve(&mut self) -> bool {
         let is_idle = !std::mem::take(&mut self.flow.has_progress);
+        let is_grant_new = std::mem::take(&mut self.flow.is_grant_new);
         let is_reading = self.streams().any(|stream| stream.is_reading);
         let is_unused = match self.flow.reservation.as_deref() {
             Some(Reservation::Waiting(_)) => !self.flow.is_waiting,
-            Some(Reservation::Granted(_)) => is_idle && !is_reading,
+            // Small messages do not prolong a grant, because the large one may never come. It may
+            // have expired, or have gone to another member of a shared subscription.
+            Some(Reservation::Granted(_)) => !is_grant_new && !is_reading,
             Some(Reservation::Used(_)) | None => false,
         };
         if is_unused {
