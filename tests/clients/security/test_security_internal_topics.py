@@ -141,7 +141,9 @@ def test_no_listing_or_status_names_a_denied_topic(make_secured, make_store, rem
     node.deny("User:viewer", "all", "--topic", "*")
     paths = {route["path"] for route in admin.get("/") if route["method"] == "GET"} - NAMING_ROUTES
     paths = (paths - {"/openapi.yaml"}) | {"/links/show?name=aside"}
-    assert {path for path in paths if b"ward" in node.get(f"/api/v1{path}", viewer)[2]} == set()
+    # The name of a kind of memory contains the topic's name.
+    bodies = {path: node.get(f"/api/v1{path}", viewer)[2].replace(b'"forwarded"', b"") for path in paths}
+    assert {path for path, body in bodies.items() if b"ward" in body} == set()
     assert "the topic (hidden) was deleted" in Api(node, viewer).get("/links/show", name="aside")["last_error"]
 
 
