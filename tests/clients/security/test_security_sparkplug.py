@@ -7,6 +7,7 @@ import pytest
 
 from differential.cases.shapes import position
 from differential.cases.share_member import BEAT, FETCH, acknowledging, joining
+from harness import tier
 from harness.api import Api
 from harness.gateways import Gateways
 from harness.kafka_connection import errors, logged_in
@@ -183,7 +184,7 @@ def test_a_restored_cluster_without_the_key_keeps_the_deny(make_secured, make_st
 
             def is_uploaded():
                 report(site, 1)
-                return any(key.endswith(".manifest") for key in store.objects("topics/"))
+                return any(status.tier_end >= 2 for status in tier.status(old, METRICS))
 
             until(is_uploaded, "the metrics are uploaded", LIMIT_S, every_s=0.5)
     else:
