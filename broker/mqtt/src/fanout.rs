@@ -4,7 +4,7 @@ use std::{ops::ControlFlow, sync::Arc};
 
 use mainstem_broker_core::routing::Omitted;
 use mainstem_broker_follower::TailPosition;
-use mainstem_broker_mqtt_base::scan::{Scan, Scanned, scan};
+use mainstem_broker_mqtt_base::scan::{Payloads, Scan, Scanned, scan};
 use mainstem_log::Chunk;
 use mainstem_metadata::Image;
 use mainstem_record::Offset;
@@ -63,6 +63,7 @@ impl Round for Plans {
         }
         let mut reached = chunk.next;
         let mut records = 0;
+        let mut payloads = Payloads::scattered();
         scan(how, chunk, from, &mut self.topic, |scanned| {
             if records >= ROUND_RECORDS_MIN && self.sessions.is_full() {
                 reached = scanned.offset;
@@ -70,7 +71,7 @@ impl Round for Plans {
             }
             records += 1;
             let mut add = |scanned: &Scanned<'_>| {
-                let mut record = MatchedRecord::new(scanned);
+                let mut record = MatchedRecord::new(scanned, &mut payloads);
                 sessions.for_each_match(scanned.topic, &mut self.scratch, |subscriber| {
                     self.sessions.add(subscriber, how.partition, &mut record);
                 });

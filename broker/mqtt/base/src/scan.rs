@@ -23,8 +23,9 @@ use crate::{
 const SMALL_PAYLOAD_BYTES: usize = 256;
 const PAYLOADS_PER_BLOCK_MAX: usize = 32;
 
-/// The bytes that a run of batches may have beyond twice a payload, and still be shared by it.
-const SHARED_SLACK_BYTES: usize = 256;
+/// The bytes that a payload may keep in memory beyond twice its size, when it shares a run of batches
+/// or a block with payloads for other clients. A queue charges half as much for each entry.
+const SHARED_SLACK_BYTES: usize = 768;
 
 /// The context that is needed to decode the records of one partition.
 pub struct Scan<'a> {
@@ -63,6 +64,8 @@ pub struct Scanned<'a> {
 pub struct Payloads {
     block: BytesMut,
     count: usize,
+    /// True if the messages may go to different clients, each of which keeps the whole block.
+    is_scattered: bool,
 }
 
 /// The running totals of a scan.
@@ -105,7 +108,8 @@ impl Scanned<'_> {
     /// Like [`Scanned::message`], but copies a small payload into `payloads`.
     #[inline]
     pub fn message_in(&self, payloads: &mut Payloads, subscriber: &str) -> Message {
-        if !(1..=SMALL_PAYLOAD_BYTES).contains(&self.payload.len()) {
+        let is_small = (1..=SMALL_PAYLOAD_BYTES).contains(&self.payload.len());
+        if !is_small || (payloads.is_scattered && self.may_share_batch()) {
             return self.message(subscriber);
         }
         let nothing = Bytes::new();
@@ -119,9 +123,17 @@ impl Scanned<'_> {
     /// much more in memory than a queue is charged for it.
     #[inline]
     fn source<'b>(&'b self, nothing: &'b Bytes) -> Source<'b> {
-        let is_worth = self.batch.len() <= 2 * self.payload.len() + SHARED_SLACK_BYTES;
-        let batch = if is_worth { self.batch } else { nothing };
+        let batch = if self.may_share_batch() {
+            self.batch
+        } else {
+            nothing
+        };
         Source { batch }
+    }
+
+    #[inline]
+    fn may_share_batch(&self) -> bool {
+        self.batch.len() <= 2 * self.payload.len() + SHARED_SLACK_BYTES
     }
 
     #[inline]
@@ -137,11 +149,22 @@ impl Scanned<'_> {
 // === impl Payloads ===
 
 impl Payloads {
+    /// Creates an allocator for messages that may go to different clients. Its blocks are small.
+    pub fn scattered() -> Self {
+        Self {
+            is_scattered: true,
+            ..Self::default()
+        }
+    }
+
     #[inline]
     fn copy(&mut self, payload: &[u8]) -> Bytes {
         if self.block.capacity() < payload.len() {
-            let count = self.count.clamp(1, PAYLOADS_PER_BLOCK_MAX);
-            self.block = BytesMut::with_capacity(count * payload.len());
+            self.block = BytesMut::with_capacity(if self.is_scattered {
+                2 * payload.len() + SHARED_SLACK_BYTES
+            } else {
+                self.count.clamp(1, PAYLOADS_PER_BLOCK_MAX) * payload.len()
+            });
         }
         self.count += 1;
         self.block.extend_from_slice(payload);

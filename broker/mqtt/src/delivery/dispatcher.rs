@@ -14,7 +14,7 @@ use mainstem_broker_follower::TailPosition;
 use mainstem_broker_mapping::Message;
 use mainstem_broker_mqtt_base::{
     drops::Lost,
-    scan::{Scan, Scanned},
+    scan::{Payloads, Scan, Scanned},
 };
 use mainstem_log::{Chunk, Read, ReadError};
 use mainstem_metadata::{Image, Topic};
@@ -62,6 +62,7 @@ pub(crate) type Wakeup = mpsc::Sender<()>;
 /// first matching subscriber, and shared by all.
 pub(crate) struct MatchedRecord<'a> {
     pub(crate) scanned: &'a Scanned<'a>,
+    payloads: &'a mut Payloads,
     message: Option<Arc<Message>>,
 }
 
@@ -107,9 +108,10 @@ enum FollowEnd {
 // === impl MatchedRecord ===
 
 impl<'a> MatchedRecord<'a> {
-    pub(crate) fn new(scanned: &'a Scanned<'a>) -> Self {
+    pub(crate) fn new(scanned: &'a Scanned<'a>, payloads: &'a mut Payloads) -> Self {
         Self {
             scanned,
+            payloads,
             message: None,
         }
     }
@@ -117,8 +119,7 @@ impl<'a> MatchedRecord<'a> {
     /// Returns the record's message. Headers that MQTT cannot carry are counted as dropped for
     /// `subscriber`, the first receiver.
     pub(crate) fn message(&mut self, subscriber: &str) -> Arc<Message> {
-        let scanned = self.scanned;
-        let create = || Arc::new(scanned.message(subscriber));
+        let create = || Arc::new(self.scanned.message_in(self.payloads, subscriber));
         self.message.get_or_insert_with(create).clone()
     }
 }
