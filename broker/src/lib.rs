@@ -61,9 +61,9 @@ pub use mainstem_broker_mapping::{
 pub use mainstem_broker_mqtt::{
     AppendOrder, Arrival, ConnectError, ConnectRequest, Connected, ConnectionInfo, Delivery,
     Disconnect, Follower, ImportedSession, LINK_CLIENT_PREFIX, LinkStore, LinkView, Location,
-    MessageTicket, Mqtt, MqttAdmin, MqttStats, MqttTotals, NewRoute, OutboundPhase, Publish,
-    PublishError, PublishTicket, Publisher, QOS2_UNANSWERED_MAX, Queued, Rejection, Resume,
-    RetainedPage, RetainedRecord, RouteDecision, RouteInfo, RouteRule, Routes,
+    MessageTicket, Mqtt, MqttAdmin, MqttStats, MqttTotals, NewRoute, OutboundPhase, PayloadCharge,
+    Publish, PublishError, PublishTicket, Publisher, QOS2_UNANSWERED_MAX, Queued, Rejection,
+    Resume, RetainedPage, RetainedRecord, RouteDecision, RouteInfo, RouteRule, Routes,
     SET_ASIDE_PARTITIONS, SET_ASIDE_TOPIC, STORED_PACKET_BYTES_MAX, Sender, Session, SessionEvent,
     SubscribeFilter, SubscriptionIds, Traced, Tracer, Will, mqtt_api,
 };

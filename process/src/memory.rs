@@ -68,7 +68,7 @@ impl MemoryMetrics {
         Ok(Self {
             memory: memory.clone(),
             used: metric!(registry, IntGaugeVec "mainstem_memory_used_bytes" ["kind"],
-                "Bytes charged to a kind of traffic. A message counts once for each client that holds it."
+                "Bytes charged to a kind of traffic."
             )?,
             share: metric!(registry, IntGaugeVec "mainstem_memory_share_bytes" ["kind"],
                 "The share of the budget that a kind of traffic may hold."

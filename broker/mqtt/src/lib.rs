@@ -94,7 +94,7 @@ pub use session::{
         handle::Session,
         import::ImportedSession,
     },
-    inbox::delivery::Delivery,
+    inbox::{delivery::Delivery, payloads::PayloadCharge},
     state::{
         connection::{Arrival, ConnectionInfo},
         ticket::PublishTicket,

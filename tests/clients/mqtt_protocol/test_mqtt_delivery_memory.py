@@ -1,6 +1,8 @@
 """What subscribers hold of the node's memory, and what they get while it is short."""
 
 import contextlib
+import select
+import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -46,6 +48,24 @@ def test_slow_devices_hold_little_of_an_image(make_broker):
     for chunk in chunks[:20]:
         assert all(device.payloads(1) == [chunk] for device in devices)
     assert anonymous_mib(node) - before < 60
+    node.stop()
+
+
+@pytest.mark.parametrize("is_retained", [False, True], ids=["live", "retained"])
+def test_an_image_that_many_devices_wait_for_is_charged_once(make_broker, is_retained):
+    node = make_broker(f"delivery-once-{is_retained}")
+    publisher, image = Client(node), bytes(900_000)
+    devices = [Client(node) for _ in range(40)]
+    assert publisher.publish("image/a", image, retain=is_retained) == 0
+    for device in devices:
+        device.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 64 << 10)
+        assert device.subscribe("image/a") == [1]
+    if not is_retained:
+        assert publisher.publish("image/a", image) == 0
+    until(lambda: all(select.select([it.socket], [], [], 0)[0] for it in devices), "each device has begun the image")
+    until(lambda: MIB / 2 < node.metric("mainstem_memory_used_bytes", kind="delivery") < 4 * MIB, "it counts once")
+    assert all(device.payloads(1) == [image] for device in devices)
+    until_returned(node)
     node.stop()
 
 

@@ -22,8 +22,8 @@ interface Row {
 }
 
 /**
- * What each kind of traffic is charged, and what the node holds outside of its budget. A message is charged
- * for each client that holds it, so the rest is a lower bound.
+ * What each kind of traffic is charged, and what the node holds outside of its budget. A record that two
+ * kinds hold counts for both, so the rest is a lower bound.
  */
 export function MemoryByKind({ of: usage }: { of: Read<"/cluster/usage">["items"][number] }) {
   if (!usage.memory?.length) return null;

@@ -74,6 +74,6 @@ pub(crate) fn write(
         let encoded = publish.encode_head(peer, output.tail());
         encoded.map_err(|_: EncodeError| Unsent::TooLarge)?;
     }
-    output.put_payload(&message.payload);
+    output.put_payload(&message.payload, send.delivery.payload_charge());
     Ok(())
 }

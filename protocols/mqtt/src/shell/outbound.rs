@@ -80,7 +80,7 @@ impl<'s> Outbound<'s> {
         queues.unannounced.push_back(message);
     }
 
-    /// The memory that the waiting messages take.
+    /// The memory that the waiting messages take, without the payloads that are charged already.
     pub(crate) fn charge(&self) -> usize {
         let queues = self.0.as_ref().filter(|_| !self.has_no_messages());
         queues.map_or(0, |queues| queues.message_bytes)
@@ -209,7 +209,11 @@ impl<'s> Queues<'s> {
 
 fn message_bytes(send: &SendPublish<Delivery>) -> usize {
     let message = &*send.delivery.message;
-    size_of_val(send) + size_of_val(message) + message.topic.len() + message.payload.len()
+    let payload = match send.delivery.payload_charge() {
+        Some(_) => 0,
+        None => message.payload.len(),
+    };
+    size_of_val(send) + size_of_val(message) + message.topic.len() + payload
 }
 
 /// Appends `more` to `messages`, without a copy if `messages` is empty.

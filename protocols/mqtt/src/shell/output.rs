@@ -14,6 +14,7 @@ use std::{
 };
 
 use bytes::{Buf, Bytes, BytesMut};
+use mainstem_broker::PayloadCharge;
 use tokio::io::AsyncWrite;
 
 /// The size of the replies that may wait in the output. A packet that starts below this limit is
@@ -54,9 +55,12 @@ thread_local! {
 /// The packets to write, complete and in order.
 #[derive(Debug, Default)]
 pub(crate) struct Output {
-    /// The bytes to write before `tail`. No chunk is empty.
-    chunks: VecDeque<Bytes>,
+    /// The bytes to write before `tail`, each with the charge that its receivers share. No chunk is
+    /// empty.
+    chunks: VecDeque<(Bytes, Option<PayloadCharge>)>,
     chunk_bytes: usize,
+    /// The original size of the chunks that have a charge.
+    charged_bytes: usize,
     /// Small packets after the last chunk.
     tail: BytesMut,
     /// The written bytes of the first chunk, which stay in memory with its rest.
@@ -100,9 +104,11 @@ impl Output {
         self.chunk_bytes + self.tail.len()
     }
 
-    /// The memory that the output and the stream hold for the client.
+    /// The memory that the output and the stream hold for the client, without the payloads that are
+    /// charged already.
     pub(crate) fn charge(&self) -> usize {
-        self.chunk_written + self.chunk_bytes + self.tail.capacity() + self.unflushed
+        let chunks = self.chunk_written + self.chunk_bytes - self.charged_bytes;
+        chunks + self.tail.capacity() + self.unflushed
     }
 
     /// The size of the next batch of messages, which the line is expected to take soon.
@@ -159,7 +165,7 @@ impl Output {
     }
 
     /// Appends a payload: copied if it is small, shared if it is large.
-    pub(crate) fn put_payload(&mut self, payload: &Bytes) {
+    pub(crate) fn put_payload(&mut self, payload: &Bytes, charge: Option<&PayloadCharge>) {
         if payload.len() < SHARED_BYTES_MIN {
             self.tail().extend_from_slice(payload);
             return;
@@ -168,13 +174,14 @@ impl Output {
             self.push_chunk_of_tail();
         }
         self.chunk_bytes += payload.len();
-        self.chunks.push_back(payload.clone());
+        self.charged_bytes += charge.map_or(0, |_| payload.len());
+        self.chunks.push_back((payload.clone(), charge.cloned()));
     }
 
     fn push_chunk_of_tail(&mut self) {
         let tail = self.tail.split().freeze();
         self.chunk_bytes += tail.len();
-        self.chunks.push_back(tail);
+        self.chunks.push_back((tail, None));
     }
 
     /// Writes until the stream takes no more. Each write is flushed before the next, so that the
@@ -237,7 +244,7 @@ impl Output {
         if self.tail.len() <= COMPACTED_BYTES_MAX {
             self.tail = BytesMut::from(&self.tail[..]);
         }
-        for chunk in &mut self.chunks {
+        for (chunk, _) in &mut self.chunks {
             if chunk.len() < SHARED_BYTES_MIN {
                 *chunk = Bytes::copy_from_slice(&chunk[..]);
             }
@@ -272,7 +279,7 @@ impl Output {
             return stream.poll_write(task, &self.tail[..self.tail.len().min(left)]);
         }
         let mut slices = [IoSlice::new(&[]); SLICES_MAX];
-        let waiting = self.chunks.iter().map(|chunk| &chunk[..]);
+        let waiting = self.chunks.iter().map(|(chunk, _)| &chunk[..]);
         let waiting = waiting.chain((!self.tail.is_empty()).then_some(&self.tail[..]));
         let mut count = 0;
         for (slice, chunk) in slices.iter_mut().zip(waiting) {
@@ -288,7 +295,7 @@ impl Output {
 
     fn advance(&mut self, mut count: usize) {
         while count > 0 {
-            let Some(chunk) = self.chunks.front_mut() else {
+            let Some((chunk, charge)) = self.chunks.front_mut() else {
                 self.tail.advance(count.min(self.tail.len()));
                 return;
             };
@@ -298,6 +305,7 @@ impl Output {
             self.chunk_written += taken;
             count -= taken;
             if chunk.is_empty() {
+                self.charged_bytes -= charge.as_ref().map_or(0, |_| self.chunk_written);
                 self.chunk_written = 0;
                 self.chunks.pop_front();
             }
@@ -360,7 +368,7 @@ mod tests {
             for (at, &(size, write)) in sizes.iter().enumerate() {
                 let payload = Bytes::from(vec![at as u8; size]);
                 output.tail().extend_from_slice(&[0xAA, at as u8]);
-                output.put_payload(&payload);
+                output.put_payload(&payload, None);
                 expected.extend_from_slice(&[0xAA, at as u8]);
                 expected.extend_from_slice(&payload);
                 if write {
@@ -386,10 +394,10 @@ mod tests {
         assert!(output.tail().capacity() >= 8 * TAIL_BYTES);
 
         output.tail().extend_from_slice(&[2; 10]);
-        output.put_payload(&Bytes::from(vec![3; SHARED_BYTES_MIN]));
-        let header = output.chunks[0].clone();
+        output.put_payload(&Bytes::from(vec![3; SHARED_BYTES_MIN]), None);
+        let header = output.chunks[0].0.clone();
         output.block();
-        assert_eq!(output.chunks[0], header);
+        assert_eq!(output.chunks[0].0, header);
         assert!(header.is_unique());
     }
 
@@ -398,7 +406,7 @@ mod tests {
         let mut task = TaskContext::from_waker(Waker::noop());
         let mut output = Output::default();
         assert_eq!(output.batch_bytes(), BATCH_BYTES_MIN);
-        output.put_payload(&Bytes::from(vec![7; 4 << 20]));
+        output.put_payload(&Bytes::from(vec![7; 4 << 20]), None);
         let written = output.poll_write(&mut tokio::io::sink(), &mut task);
         assert!(written.expect("writes").all);
         assert_eq!(output.batch_bytes(), 512 << 10);
@@ -412,8 +420,8 @@ mod tests {
     fn a_large_payload_is_not_copied() {
         let mut output = Output::default();
         let payload = Bytes::from(vec![7; SHARED_BYTES_MIN]);
-        output.put_payload(&payload);
-        assert_eq!(output.chunks[0].as_ptr(), payload.as_ptr());
+        output.put_payload(&payload, None);
+        assert_eq!(output.chunks[0].0.as_ptr(), payload.as_ptr());
         assert_eq!(output.len(), SHARED_BYTES_MIN);
     }
 }

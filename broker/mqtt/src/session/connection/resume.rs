@@ -271,5 +271,6 @@ fn redelivery(flight: InflightMessage, message: Arc<Message>) -> Delivery {
             offset: flight.offset,
         },
         duplicate: true,
+        charge: None,
     }
 }

@@ -13,12 +13,14 @@ use std::sync::{
 use mainstem_broker_mapping::Message;
 use mainstem_env::{Memory, MemoryKind, MemoryLease, MemoryShare, MemoryWait};
 
+use super::payloads::SharedPayloads;
 use crate::limits::{CATCH_UP_READ_BYTES, QUEUE_ENTRY_BYTES, SMALL_DELIVERY_BYTES};
 
 /// The memory that all sessions of a node may hold for their clients.
 #[derive(Debug)]
 pub(crate) struct DeliveryBudget {
     pub(crate) share: MemoryShare,
+    pub(super) payloads: SharedPayloads,
     /// The lanes of the clients that have not shown that they read, and of those that have. A lane
     /// only limits how much is in flight. The messages themselves are charged to `share`.
     lanes: [MemoryShare; 2],
@@ -74,6 +76,7 @@ impl DeliveryBudget {
         let lane = || Memory::new(memory.bytes_max() / 8).share(MemoryKind::Delivery);
         Self {
             share: memory.share(MemoryKind::Delivery),
+            payloads: SharedPayloads::default(),
             lanes: [lane(), lane()],
             stalled_max,
             stalled: AtomicUsize::new(0),

@@ -7,6 +7,7 @@ use mainstem_broker_follower::Record;
 use mainstem_broker_mapping::{Message, QoS};
 use mainstem_record::{Offset, PartitionId};
 
+use super::payloads::PayloadCharge;
 use crate::{session::records::Options, share::member::Member, types::SubscriptionIds};
 
 /// Identifies a delivery to a session: the partition and offset of the record, and the kind of
@@ -79,11 +80,18 @@ impl Delivery {
             retain: options.retain_as_published && message.retain,
             subscription_ids: SubscriptionIds::None,
             duplicate: false,
+            charge: None,
             message,
             token,
         };
         delivery.subscription_ids.add(options.subscription_id);
         delivery
+    }
+
+    /// Returns the node's charge for the payload, if other clients may share it. The holder of such
+    /// a payload keeps the charge with it, and does not charge the payload again.
+    pub fn payload_charge(&self) -> Option<&PayloadCharge> {
+        self.charge.as_ref()
     }
 }
 
@@ -119,4 +127,5 @@ pub struct Delivery {
     pub(crate) token: Token,
     /// True if the message may have been sent before, so that DUP must be set.
     pub duplicate: bool,
+    pub(crate) charge: Option<PayloadCharge>,
 }

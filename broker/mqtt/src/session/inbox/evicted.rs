@@ -95,6 +95,7 @@ impl EvictedMessages {
                 offset,
             },
             duplicate: false,
+            charge: None,
         })
     }
 

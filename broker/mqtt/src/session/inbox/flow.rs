@@ -44,6 +44,8 @@ pub(super) struct Flow {
     pub(super) budget: Option<Arc<DeliveryBudget>>,
     /// The memory that the session holds. `None` while the session has no connection.
     lease: Option<MemoryLease>,
+    /// The bytes of the queued payloads that have a charge of their own, and are not in `lease`.
+    shared_bytes: usize,
     /// The bytes that this session has charged under the cap on clients that do not read.
     charged: usize,
     /// The memory of the messages that the connection has got to resend, until it first reports.
@@ -96,7 +98,9 @@ impl Flow {
     }
 
     fn spare(&self) -> usize {
-        self.lease.as_ref().map_or(usize::MAX, spare_of)
+        // Shared payloads reduce the session's room as much as if they were in its lease.
+        let spare = |lease| spare_of(lease).saturating_sub(self.shared_bytes / 2);
+        self.lease.as_ref().map_or(usize::MAX, spare)
     }
 
     pub(super) fn is_tight(&self) -> bool {
@@ -337,8 +341,13 @@ impl Inbox {
     pub(super) fn settle(&mut self) {
         let flights = (self.inflight.len() + self.handed.len()) * FLIGHT_BYTES;
         let streams: usize = self.streams().map(DeliveryStream::held).sum();
-        if let Some(lease) = &mut self.flow.lease {
-            lease.set(streams + flights + self.flow.resend_bytes);
+        let flow = &mut self.flow;
+        if let (Some(budget), Some(lease)) = (&flow.budget, &mut flow.lease) {
+            flow.shared_bytes = self.own.queue.share_payloads(budget);
+            for replay in &mut self.replays {
+                flow.shared_bytes += replay.stream.queue.share_payloads(budget);
+            }
+            lease.set(streams - flow.shared_bytes + flights + flow.resend_bytes);
         }
         let mut bytes = 0;
         if self.flow.is_stalled {

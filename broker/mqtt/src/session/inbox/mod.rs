@@ -13,7 +13,7 @@
 //!   stream.
 //! - [`topics`]: the QoS 0 messages that have to wait for the window.
 //! - [`flow`]: what a session may hold of the node's [`budget`]. Under [`pressure`], and for a client
-//!   that does not read, messages are [`evicted`].
+//!   that does not read, messages are [`evicted`]. Shared [`payloads`] are charged once.
 //! - [`backlog`]: the optional limits on the backlog.
 
 mod backlog;
@@ -25,6 +25,7 @@ pub(crate) mod inflight;
 mod lazy;
 pub(crate) mod matcher;
 mod notes;
+pub(crate) mod payloads;
 mod pressure;
 mod queue;
 mod reads;

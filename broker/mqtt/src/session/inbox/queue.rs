@@ -14,9 +14,10 @@ use mainstem_record::{Offset, PartitionId};
 
 use super::{
     QueueLimits,
-    budget::Allowance,
+    budget::{Allowance, DeliveryBudget},
     delivery::{Delivery, Origin, Token},
     evicted::EvictedMessages,
+    payloads::SHARED_PAYLOAD_BYTES_MIN,
     topics::WaitingTopics,
 };
 use crate::{
@@ -49,12 +50,21 @@ pub(super) struct DeliveryQueue {
     /// window.
     may_hold_retained: bool,
     sequence: u64,
-    /// The bytes of memory that the messages in this delivery queue take. Evicted messages do not
-    /// count.
-    bytes: usize,
+    bytes: PinnedBytes,
+    /// The sequence number of the first message whose large payload the queue has not tried to
+    /// share yet.
+    first_unshared: Option<u64>,
     /// True from when a message did not fit the delivery queue until the connection takes some
     /// messages.
     is_full: bool,
+}
+
+/// The bytes of memory that the messages in a delivery queue take. Evicted messages do not count.
+#[derive(Debug, Default)]
+struct PinnedBytes {
+    all: usize,
+    /// The part of `all` that lies in payloads with a charge of their own.
+    shared: usize,
 }
 
 /// The batch of messages that one call collects for the connection, from all delivery queues of a
@@ -100,7 +110,8 @@ impl DeliveryQueue {
             waiting_topics: None,
             may_hold_retained: false,
             sequence: 0,
-            bytes: 0,
+            bytes: PinnedBytes::default(),
+            first_unshared: None,
             is_full: false,
         }
     }
@@ -113,12 +124,27 @@ impl DeliveryQueue {
 
     /// Returns the bytes of memory that the queued messages take. Evicted messages do not count.
     pub(super) fn bytes(&self) -> usize {
-        self.bytes
+        self.bytes.all
+    }
+
+    /// Gives the new messages' payloads the node's charge, if other sessions may share them. Returns
+    /// the bytes of all such payloads in the queue.
+    pub(super) fn share_payloads(&mut self, budget: &DeliveryBudget) -> usize {
+        let Some(first) = self.first_unshared.take() else {
+            return self.bytes.shared;
+        };
+        for list in [&mut self.passing, &mut self.windowed] {
+            for (_, new) in list.iter_mut().rev().take_while(|(at, _)| *at >= first) {
+                new.charge = budget.payloads.charge(&new.message, &budget.share);
+                self.bytes.shared += shared_bytes(new);
+            }
+        }
+        self.bytes.shared
     }
 
     /// Returns the memory that the queued messages cost the node, with their entries.
     pub(super) fn cost(&self) -> usize {
-        self.bytes + self.pinned() * QUEUE_ENTRY_BYTES
+        self.bytes() + self.pinned() * QUEUE_ENTRY_BYTES
     }
 
     /// Returns the memory that the queue holds, with its references to evicted messages.
@@ -159,7 +185,7 @@ impl DeliveryQueue {
             return 0;
         }
         let bytes_max = allowance.read_ahead.min(self.limits.bytes / 2);
-        if self.bytes > bytes_max || self.pinned() > self.limits.messages / 2 {
+        if self.bytes() > bytes_max || self.pinned() > self.limits.messages / 2 {
             return 0;
         }
         (self.limits.messages - self.pinned()).max(1)
@@ -178,7 +204,7 @@ impl DeliveryQueue {
         let bytes = delivery.message.queued_bytes();
         // An empty queue accepts one message of any size.
         let fits = self.pinned() == 0
-            || (self.pinned() < self.limits.messages && self.bytes + bytes <= self.limits.bytes);
+            || (self.pinned() < self.limits.messages && self.bytes() + bytes <= self.limits.bytes);
         if !fits || !allowance.admit(&delivery.message, self.cost()) {
             self.is_full = true;
             return Err(delivery);
@@ -192,10 +218,15 @@ impl DeliveryQueue {
 
     /// Adds a message to the session's delivery queue, even if the queue's limits on messages and
     /// bytes are exceeded.
-    pub(super) fn enqueue(&mut self, delivery: Delivery) {
+    pub(super) fn enqueue(&mut self, mut delivery: Delivery) {
         self.withdraw_replaced(&delivery);
-        self.bytes += delivery.message.queued_bytes();
+        self.bytes.all += delivery.message.queued_bytes();
         self.sequence += 1;
+        if delivery.message.payload.len() >= SHARED_PAYLOAD_BYTES_MIN {
+            // A message that waits for an offline client holds nothing of the budget.
+            delivery.charge = None;
+            self.first_unshared.get_or_insert(self.sequence);
+        }
         if delivery.qos == QoS::AtMostOnce && self.may_pass(&delivery.message) {
             self.passing.push_back((self.sequence, delivery));
         } else {
@@ -368,7 +399,7 @@ impl DeliveryQueue {
     /// ever.
     fn give_back_memory(&mut self) {
         assert!(
-            self.pinned() > 0 || self.bytes == 0,
+            self.pinned() > 0 || self.bytes() == 0,
             "an empty queue has no bytes"
         );
         self.waiting_topics.take_if(|_| self.windowed.is_empty());
@@ -399,8 +430,13 @@ impl DeliveryQueue {
 }
 
 /// Subtracts a message from the byte count of a queue.
-fn unpin(bytes: &mut usize, delivery: &Delivery) {
+fn unpin(bytes: &mut PinnedBytes, delivery: &Delivery) {
     let own = delivery.message.queued_bytes();
-    assert!(*bytes >= own, "a queue has counted each of its messages");
-    *bytes -= own;
+    assert!(bytes.all >= own, "a queue has counted each of its messages");
+    bytes.all -= own;
+    bytes.shared -= shared_bytes(delivery);
+}
+
+fn shared_bytes(delivery: &Delivery) -> usize {
+    (delivery.charge.as_ref()).map_or(0, |_| delivery.message.payload.len())
 }

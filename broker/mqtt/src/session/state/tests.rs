@@ -140,6 +140,7 @@ fn delivery() -> Delivery {
             offset: Offset::ZERO,
         },
         duplicate: false,
+        charge: None,
     }
 }
 
