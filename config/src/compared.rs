@@ -6,8 +6,8 @@
 
 use crate::{
     ClientAuth, Config, ConfigKind, MQTT_LISTENERS_PREFIX, MqttListener, SecurityProtocol,
-    TlsProvider, broker_key, check::kafka_listeners, mqtt_listeners::SETTINGS, tls::PROTOCOL_MAP,
-    value::Setting as _,
+    TlsProvider, broker_key, check::kafka_listeners, mount_point::KEY as MOUNT_POINT,
+    mqtt_listeners::SETTINGS, tls::PROTOCOL_MAP, value::Setting as _,
 };
 
 /// A key, and the condition under which the key has an effect on a node or a listener.
@@ -62,6 +62,7 @@ const NODE_KEYS: &[Row<Config>] = &[
 /// The keys that a named MQTT listener sets for itself, and those of the other MQTT listeners.
 const MQTT_LISTENER_KEYS: &[Row<MqttListener>] = &[
     (ALLOW_ANONYMOUS, |_| true),
+    (MOUNT_POINT, |_| true),
     ("mqtt.proxy.protocol", |_| true),
     ("mqtt.proxy.trusted.addresses", |mqtt| mqtt.proxy_protocol),
     ("mqtt.ssl.client.auth", has_tls),
@@ -278,6 +279,7 @@ impl Config {
         let mut own = Self::default();
         own.tls.clone_from(&listener.tls);
         own.security.mqtt_allow_anonymous = listener.allow_anonymous;
+        own.mqtt.mount_point.clone_from(&listener.mount_point);
         own.mqtt.proxy_protocol = listener.proxy_protocol;
         own.mqtt.proxy_trusted.clone_from(&listener.proxy_trusted);
         let mut all = Vec::new();
@@ -292,7 +294,7 @@ impl Config {
             if let Some((name, suffix)) = listener.name.as_ref().zip(listener_setting(key)) {
                 // An inherited value also counts as the node's, because other nodes may use that
                 // value on listeners with other names.
-                let may_inherit = [TRUSTSTORE, CRL, MAPPING_RULES].contains(&key);
+                let may_inherit = [TRUSTSTORE, CRL, MAPPING_RULES, MOUNT_POINT].contains(&key);
                 if may_inherit && own.value_of(key) == self.value_of(key) {
                     all.push(setting.clone());
                 }

@@ -40,6 +40,7 @@ mod listeners;
 mod load;
 mod log_level;
 mod memory;
+mod mount_point;
 mod mqtt;
 mod mqtt_listeners;
 mod network;

@@ -165,6 +165,10 @@ section! {
         /// whatever reaches the listener can claim any source address.
         "mqtt.proxy.trusted.addresses" => proxy_trusted: Vec<IpNetwork> = Vec::new(), List,
             NETWORKS;
+        /// A prefix such as `fleet/%u/` that is added to the topics that MQTT clients send, and removed
+        /// from those that they get; empty: none. `%u` is the user's name, and `%c` the client id.
+        "mqtt.mount.point" => mount_point: Option<String> = None, String,
+            crate::mount_point::TEMPLATE;
         /// The maximum number of Kafka topics that MQTT publishes may auto-create. Beyond it,
         /// messages for new topics go to `mqtt.messages`.
         "mqtt.created.topics.max" => created_topics_max: usize = 100, Int, ints(0, 100_000);

@@ -26,11 +26,12 @@ const IPV6_ONLY: &str = "ipv6.only";
 
 /// The settings other than `transport` and `ipv6.only`, each with the broker key that defines the
 /// syntax.
-pub(crate) const SETTINGS: [(&str, &str); 20] = [
+pub(crate) const SETTINGS: [(&str, &str); 21] = [
     ("listen", "mqtt.listen"),
     ("allow.anonymous", "mqtt.allow.anonymous"),
     ("allow.plaintext", "insecure"),
     ("max.connections", "mqtt.max.connections"),
+    ("mount.point", "mqtt.mount.point"),
     ("proxy.protocol", "mqtt.proxy.protocol"),
     ("proxy.trusted.addresses", "mqtt.proxy.trusted.addresses"),
     ("provider", "mqtt.tls.provider"),
@@ -49,7 +50,7 @@ pub(crate) const SETTINGS: [(&str, &str); 20] = [
     ("principal.mapping.rules", "ssl.principal.mapping.rules"),
 ];
 /// The number of leading [`SETTINGS`] that apply without TLS.
-const SETTINGS_WITHOUT_TLS: usize = 6;
+const SETTINGS_WITHOUT_TLS: usize = 7;
 
 /// The transport of an MQTT listener.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -85,6 +86,8 @@ pub struct MqttListener {
     pub allow_plaintext: bool,
     /// The maximum number of concurrent connections.
     pub connections_max: usize,
+    /// The template of the prefix of the clients' topics. `None` if clients use the full topics.
+    pub mount_point: Option<String>,
     /// Whether connections begin with a PROXY header.
     pub proxy_protocol: bool,
     /// The proxies that may connect. Empty means any address.
@@ -127,6 +130,8 @@ pub(crate) fn key_of_variable(variable: &str) -> Option<String> {
 fn inherited(node: &Config, settings: &ListenerSettings) -> Config {
     let mut config = Config::default();
     config.mqtt.connections_max = node.mqtt.connections_max;
+    // The mount point confines clients, so a listener has to opt out of it.
+    config.mqtt.mount_point.clone_from(&node.mqtt.mount_point);
     let own = &mut config.tls;
     let node = node.tls.clone();
     // A listener with pre-shared keys inherits no certificate, because a certificate would admit
@@ -166,6 +171,7 @@ impl MqttListener {
             allow_anonymous: config.security.mqtt_allow_anonymous,
             allow_plaintext: config.insecure,
             connections_max: config.mqtt.connections_max,
+            mount_point: config.mqtt.mount_point.clone(),
             proxy_protocol: config.mqtt.proxy_protocol,
             proxy_trusted: config.mqtt.proxy_trusted.clone(),
         }

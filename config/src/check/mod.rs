@@ -9,7 +9,9 @@ mod tier;
 
 use std::net::SocketAddr;
 
-use crate::{address::is_loopback_text, error::Problem, node::Config, tls::ClusterTls};
+use crate::{
+    address::is_loopback_text, error::Problem, mount_point, node::Config, tls::ClusterTls,
+};
 
 pub(crate) use self::mqtt_listeners::of_named_listener;
 pub(crate) use self::security::{is_default_protocol_entry, security_warnings};
@@ -33,6 +35,9 @@ pub(crate) fn contradictions(config: &Config) -> Vec<(&'static str, Problem)> {
     let listeners = listeners(config);
     check_addresses(config, &listeners, &mut fail);
     check_proxies(config, &mut fail);
+    if let Some(problem) = mount_point::lacks_users(config, config.mqtt.mount_point.as_deref()) {
+        fail(mount_point::KEY, problem);
+    }
     security::check(config, &listeners, &mut fail);
     tier::check(config, &mut fail);
     for (key, value, other, bound) in bounds(config).into_iter().chain(group_bounds(config)) {

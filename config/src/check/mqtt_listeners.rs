@@ -3,6 +3,7 @@
 use super::{collide, is_loopback, listeners};
 use crate::{
     error::Problem,
+    mount_point,
     mqtt_listeners::MqttListener,
     node::Config,
     tls::{ClientAuth, TlsProvider},
@@ -49,6 +50,10 @@ pub(crate) fn of_named_listener(
     }
     if has_tls && tls.keystore.is_none() && tls.mqtt_psk_file.is_none() {
         found.push(("listen", Problem::NoKeystore { address }));
+    }
+    if listener.mount_point != config.mqtt.mount_point {
+        let problem = mount_point::lacks_users(config, listener.mount_point.as_deref());
+        found.extend(problem.map(|problem| ("mount.point", problem)));
     }
     let is_rustls = tls.mqtt_provider == TlsProvider::Rustls;
     let needs = [

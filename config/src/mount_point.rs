@@ -1,0 +1,101 @@
+//! The syntax of `mqtt.mount.point`.
+//!
+//! A level has at most one placeholder, and a template with placeholders ends in `/`. Two clients
+//! with different names then never have the same prefix, and neither prefix begins with the other.
+
+use crate::{error::Problem, node::Config, value::Allowed};
+
+pub(crate) const KEY: &str = "mqtt.mount.point";
+const USER: &str = "%u";
+const CLIENT: &str = "%c";
+
+pub(crate) const TEMPLATE: Allowed = Allowed::Matching(
+    is_template,
+    "empty, or the start of a topic name without a leading $ and without ${; with %u or %c it \
+     has at most one of them in each level, and ends in /",
+);
+
+fn placeholders(text: &str) -> usize {
+    text.matches(USER).count() + text.matches(CLIENT).count()
+}
+
+fn is_template(text: &str) -> bool {
+    !text.starts_with('$')
+        && !text.contains(['+', '#'])
+        && !text.contains(char::is_control)
+        // EMQX writes `${username}`, which would put all users under the same prefix here.
+        && !text.contains("${")
+        && text.split('/').all(|level| placeholders(level) <= 1)
+        && (placeholders(text) == 0 || text.ends_with('/'))
+}
+
+/// Returns the problem of a `template` that names the user on a node without logins.
+pub(crate) fn lacks_users(config: &Config, template: Option<&str>) -> Option<Problem> {
+    let is_lacking = config.cluster.roles.serves_clients()
+        && !config.security.enable
+        && template.is_some_and(|template| template.contains(USER));
+    is_lacking.then_some(Problem::Needs("mainstem.security.enable for its %u"))
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{Config, Sources, load};
+
+    const SECURED: &str = "mainstem.security.enable=true mainstem.bootstrap.password.file=p";
+
+    /// `keys` has words of the form `KEY=VALUE`, where `@` stands for the prefix of named listeners.
+    fn loaded(keys: &str) -> Result<Config, String> {
+        let keys = keys.replace('@', "mqtt.listeners.");
+        let pairs = keys.split(' ').filter_map(|word| word.split_once('='));
+        let flags = pairs.map(|(key, value)| (key.into(), value.into()));
+        let sources = Sources {
+            flags: flags.collect(),
+            ..Sources::default()
+        };
+        load(sources).map_err(|errors| errors.to_string())
+    }
+
+    #[test]
+    fn a_template_that_could_mix_up_clients_is_rejected() {
+        for template in ["", "site", "/", "A/b/", "%c/", "a-%u/%c-b/", "50%/a$/"] {
+            let config = loaded(&format!("{SECURED} mqtt.mount.point={template}"));
+            let mount_point = config.expect(template).mqtt.mount_point;
+            assert_eq!(mount_point.unwrap_or_default(), template);
+        }
+        for template in "$a/ a/+/ a/# a\tb/ a/%u %u/a %u%c/ %c-%c/ a/${username}/".split(' ') {
+            let error = loaded(&format!("{SECURED} mqtt.mount.point={template}"));
+            assert!(error.expect_err(template).contains("mqtt.mount.point: "));
+        }
+    }
+
+    #[test]
+    fn the_user_needs_security() {
+        loaded("mqtt.mount.point=%c/").expect("valid");
+        for key in ["mqtt.mount.point", "mqtt.listeners.a.mount.point"] {
+            let error = loaded(&format!("@a.listen=localhost:1 {key}=%u/")).expect_err(key);
+            assert!(error.contains(&format!("{key}: ")), "{error}");
+            assert_eq!(error.matches("mainstem.security.enable").count(), 1);
+        }
+    }
+
+    #[test]
+    fn a_listener_has_the_mount_point_of_the_node_unless_it_sets_one() {
+        let config = loaded(
+            "mqtt.mount.point=node/ @a.listen=localhost:1 @b.listen=localhost:2 \
+             @b.mount.point=own/ @c.listen=localhost:3 @c.mount.point=",
+        );
+        let config = config.expect("valid");
+        let listeners = config.named_mqtt_listeners.iter();
+        let mount_points: Vec<_> = listeners.map(|one| one.mount_point.as_deref()).collect();
+        assert_eq!(mount_points, [Some("node/"), Some("own/"), None]);
+        let compared = config.compared_settings();
+        for (name, value) in [
+            ("mqtt.mount.point", "node/"),
+            ("mqtt.listeners.b.mount.point", "own/"),
+            ("mqtt.listeners.c.mount.point", ""),
+        ] {
+            let mut settings = compared.iter();
+            assert!(settings.any(|one| one.name == name && one.value == value));
+        }
+    }
+}
