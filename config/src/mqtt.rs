@@ -251,7 +251,8 @@ section! {
         /// The only URL path on which WebSocket connections are accepted; empty: any path.
         "mqtt.ws.path" => ws_path: Option<String> = None, String,
             Allowed::Matching(is_url_path, "empty, or a URL path such as /mqtt");
-        /// MQTT clients that `mainstem cluster drain` disconnects from this node in a second.
+        /// MQTT clients that a stop, `mainstem cluster drain` or `mainstem mqtt rebalance` disconnects
+        /// from this node in a second. A stop is faster if it must be, to end within `mainstem.drain.ms`.
         "mqtt.drain.clients.per.second" => drain_clients_per_s: u32 = 500, Int, ints(1, 1_000_000);
         /// The Server Reference that a drained node gives to MQTT 5 clients, such as a load balancer.
         /// Empty: the address of another broker.

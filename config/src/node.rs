@@ -88,8 +88,8 @@ section! {
         /// (`info,mainstem_log=debug`).
         "mainstem.log.level" => log_level: String = "info".to_owned(), String,
             Allowed::Matching(log_level::is_valid, "off, error, warn, info, debug or trace, and MODULE=LEVEL entries, separated by commas");
-        /// Milliseconds that connections get to finish in-flight requests during a graceful
-        /// shutdown.
+        /// Milliseconds that a stopping node has to move its MQTT clients to other nodes, and to let
+        /// connections finish their requests.
         "mainstem.drain.ms" => drain_ms: u64 = 10_000, Long, ints(0, 3_600_000);
         /// The scheduler of the node's tasks: Mainstem's own, or tokio's work-stealing one.
         "mainstem.scheduler" => scheduler: SchedulerKind = SchedulerKind::Mainstem, String,

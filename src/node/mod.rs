@@ -1,8 +1,9 @@
 //! Starts and drains a node.
 //!
 //! The start order is: inter-node connections, metadata, log, broker, clients. A drain first hands
-//! over the partitions, stops accepting connections and lets the protocols finish requests in
-//! flight. The drain then closes the broker, the log, the metadata and the inter-node connections.
+//! over the partitions, and moves the MQTT clients gradually if other nodes serve. It then stops
+//! accepting connections and lets the protocols finish requests in flight. At last it closes the
+//! broker, the log, the metadata and the inter-node connections.
 
 mod cluster;
 mod evacuation;
@@ -312,7 +313,15 @@ impl Node {
     /// # Errors
     /// The log or the metadata store did not close cleanly. The node has stopped regardless.
     pub async fn try_drain(&self) -> Result<(), String> {
-        self.timekeeper.close().await;
+        let has_devices = self.serving.mqtt_connections() > 0;
+        let paced_with = self
+            .peers()
+            .filter(|peers| has_devices && evacuation::others_serve(&self.core, peers));
+        // The timekeeper closes early, while a majority can record a step of the clock. A paced stop
+        // still needs it, because work waits for a comparison whenever a node connects.
+        if paced_with.is_none() {
+            self.timekeeper.close().await;
+        }
         // The links close first, while this node still leads the partitions that hold the
         // checkpoints.
         if let Some(links) = &self.links {
@@ -320,6 +329,11 @@ impl Node {
         }
         self.core.announce_stop().await;
         self.stop.cancel();
+        let deadline = self.env.now() + Duration::from_millis(self.config.drain_ms);
+        if let Some(peers) = paced_with {
+            self.serving.pace_stop(&self.core, peers, deadline).await;
+            self.timekeeper.close().await;
+        }
         if let Some(ticket_keys) = &self.ticket_keys {
             ticket_keys.close();
         }
@@ -330,7 +344,6 @@ impl Node {
             listening.begin_drain();
         }
         let mut aborted = 0;
-        let deadline = self.env.now() + Duration::from_millis(self.config.drain_ms);
         for listening in self.serving.all() {
             let left = deadline.saturating_sub(self.env.now());
             aborted += listening.drained(&self.env, left).await;

@@ -290,7 +290,8 @@ impl Core {
         if self.is_loading_sessions.load(Ordering::SeqCst) {
             reasons.push("loading sessions from __mqtt_sessions".to_owned());
         }
-        if self.stop.is_cancelled() && !reasons.iter().any(|reason| reason == "stopping") {
+        let is_stopping = self.is_stopping.load(Ordering::SeqCst) || self.stop.is_cancelled();
+        if is_stopping && !reasons.iter().any(|reason| reason == "stopping") {
             reasons.push("stopping".to_owned());
         }
         reasons
