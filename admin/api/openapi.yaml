@@ -703,6 +703,20 @@ paths:
         '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/Ended'}}}}
         '404': {$ref: '#/components/responses/Rejected', description: It is not connected.}
         default: *rejected
+  /mqtt/rebalance:
+    post:
+      operationId: rebalanceClients
+      summary: One step of `mainstem mqtt rebalance`
+      description: >-
+        It disconnects the clients of `disconnect`, which publishes their wills and ends their clean sessions. It then
+        counts the clients of each node. An empty object only counts. It needs feature level 6.
+      x-needs: alter
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/RebalanceStep'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/ClientCounts'}}}}
+        '404': {$ref: '#/components/responses/Rejected', description: No such broker or gateway.}
+        '409': {$ref: '#/components/responses/Rejected', description: A step of another `run` has begun within 5 s.}
+        default: *rejected
   /mqtt/sessions:
     get:
       operationId: listSessions
@@ -1635,6 +1649,37 @@ components:
         offline: {type: integer}
         waiting: {oneOf: [{$ref: '#/components/schemas/FleetWaiting'}, {type: 'null'}]}
         unreachable: {type: array, items: {$ref: '#/components/schemas/Unreachable'}}
+    RebalanceStep:
+      description: '`run` is a random number that all steps of one rebalance share. `disconnect` needs it.'
+      type: object
+      additionalProperties: false
+      properties:
+        run: {type: [integer, 'null'], minimum: 0, maximum: 4294967295}
+        disconnect: {oneOf: [{$ref: '#/components/schemas/MoveClients'}, {type: 'null'}]}
+    MoveClients:
+      description: >-
+        `node` disconnects one client for each entry of `to`, and refers it to that node. It takes only clients that have
+        connected by `connected_by_ms`, and only as many as `mqtt.drain.clients.per.second` allows in half a second.
+      type: object
+      additionalProperties: false
+      required: [node, connected_by_ms, to]
+      properties:
+        node: {type: integer}
+        connected_by_ms: {type: integer}
+        to: {type: array, maxItems: 10000, items: {type: integer}}
+    ClientCounts:
+      description: '`moved` counts the clients of this step. `unreachable` also lists the nodes that are not ready.'
+      type: object
+      required: [time_ms, moved, nodes, unreachable]
+      properties:
+        time_ms: {type: integer}
+        moved: {type: integer}
+        nodes: {type: array, items: {$ref: '#/components/schemas/NodeClients'}}
+        unreachable: {type: array, items: {$ref: '#/components/schemas/Unreachable'}}
+    NodeClients:
+      type: object
+      required: [node, gateway, clients]
+      properties: {node: {type: integer}, gateway: {type: boolean}, clients: {type: integer}}
     FleetWaiting:
       description: >-
         The offline `devices` for which messages wait, and those `messages`. Nodes count in the background, and the oldest

@@ -128,6 +128,7 @@ const VERSIONED: &[Route] = &[
     change("/links/retry", |call| Box::pin(links::retry(call))),
     change("/links/remove", |call| Box::pin(links::remove(call))),
     read("/backups", |call| Box::pin(backup::list(call))),
+    change("/mqtt/rebalance", |call| Box::pin(act::rebalance(call))),
     read("/mqtt/fleet", |call| Box::pin(mqtt::device::fleet(call))),
     lookup("/mqtt/devices", |call| Box::pin(mqtt::device::list(call))),
     lookup("/mqtt/retained/count", |call| {

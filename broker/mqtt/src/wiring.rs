@@ -20,7 +20,7 @@ use crate::{
     metrics::MqttMetrics,
     operator::{
         AdminParts, MqttAdmin, Tracer, backlog_gauge, busiest::RankingGate, fleet::WaitingTotals,
-        sessions::SessionAdmin, shared::ShareLagSampler,
+        rebalance::RebalanceLease, sessions::SessionAdmin, shared::ShareLagSampler,
     },
     presence::Reporter,
     publish::{DuePublisher, Publisher},
@@ -264,6 +264,7 @@ impl Mqtt {
         sparkplug::start_decoder(&starts)?;
         let admin = MqttAdmin::start(AdminParts {
             rankings: RankingGate::default(),
+            rebalance: RebalanceLease::default(),
             core: core.clone(),
             rules,
             router,

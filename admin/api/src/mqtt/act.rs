@@ -1,4 +1,4 @@
-//! The routes that kick, delete, publish, and start or stop a trace.
+//! The routes that kick, rebalance, delete, publish, and start or stop a trace.
 
 use mainstem_broker::{
     mqtt_api::{PublishReport, TRACE_SECONDS_DEFAULT},
@@ -26,6 +26,12 @@ pub(crate) async fn kick(mut call: Call) -> Reply {
     let mqtt = call.mqtt()?;
     let OfClient { client_id } = call.json(BODY_BYTES_MAX).await?;
     Ok(as_json(&mqtt.admin().kick(&call.caller, &client_id).await?))
+}
+
+pub(crate) async fn rebalance(mut call: Call) -> Reply {
+    let mqtt = call.mqtt()?;
+    let step = call.json(BODY_BYTES_MAX).await?;
+    Ok(as_json(&mqtt.admin().rebalance(&call.caller, step).await?))
 }
 
 pub(crate) async fn delete_session(mut call: Call) -> Reply {

@@ -5,6 +5,7 @@
 mod busiest;
 mod fleet;
 mod login;
+mod rebalance;
 mod recipients;
 mod shared;
 mod trouble;
@@ -22,6 +23,7 @@ pub use self::{
     busiest::{DeviceRate, MqttTopicRate, Ranking, check_ranking_limit},
     fleet::{CountedBranch, Fleet, FleetWaiting, ListedDevice, MessageCount, RetainedValue},
     login::{ShownRights, ShownRule},
+    rebalance::{ClientCounts, MOVED_CLIENTS_MAX, MoveClients, NodeClients, RebalanceStep},
     recipients::{PublishReport, Recipients},
     shared::SharedSubscription,
     trouble::{

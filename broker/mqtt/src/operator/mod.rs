@@ -21,6 +21,7 @@ mod offline;
 mod pacer;
 mod presence;
 mod publish;
+pub(crate) mod rebalance;
 mod recipients;
 mod retained;
 mod retained_values;
@@ -88,6 +89,7 @@ pub(crate) struct AdminParts {
     /// off.
     pub(crate) rules: Option<Arc<Rules>>,
     pub(crate) rankings: busiest::RankingGate,
+    pub(crate) rebalance: rebalance::RebalanceLease,
     pub(crate) router: Arc<Router>,
     pub(crate) retained: Arc<Retained>,
     pub(crate) delayed: Arc<Delayed>,
@@ -413,6 +415,14 @@ impl MqttAdmin {
                 Answer::Devices(Box::pin(device_list::here(sessions, search, Some(address))).await)
             }
             Request::Shared(filters) => Answer::Shared(self.own_shared(&filters).await),
+            Request::CountClients => rebalance::count_here(&self.0)?,
+            Request::RenewRebalance(run) => {
+                self.0.rebalance.renew(run, core.env.now())?;
+                Answer::Done
+            }
+            Request::MoveClients(moves) => {
+                Answer::Moved(Box::pin(rebalance::move_here(&self.0, &moves)).await)
+            }
             Request::StopTrace(id) => done(tracer.stop(&id)),
         })
     }

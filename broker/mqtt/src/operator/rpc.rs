@@ -25,8 +25,8 @@ use super::{
     trouble::node::{TroubleAnswer, TroubleRequest},
 };
 use crate::mqtt_api::{
-    Client, Device, DeviceRate, LastDisconnect, ListedDevice, Selection, Session,
-    SharedSubscription, Subscription,
+    Client, Device, DeviceRate, LastDisconnect, ListedDevice, MoveClients, NodeClients, Selection,
+    Session, SharedSubscription, Subscription,
 };
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -74,6 +74,12 @@ pub(crate) enum Request {
     /// Asks a node for its numbers of online and offline MQTT sessions and of waiting messages.
     /// From feature level 4.
     Fleet,
+    /// Asks a node for its number of connected clients, for a rebalance. From feature level 6.
+    CountClients,
+    /// Takes or renews the lease of the rebalance with this number. From feature level 6.
+    RenewRebalance(u32),
+    /// From feature level 6.
+    MoveClients(MoveClients),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -95,6 +101,9 @@ pub(crate) enum Answer {
     Cancelled(usize, usize),
     Recipients(NodeRecipients),
     Busiest(Vec<DeviceRate>),
+    ClientCount(NodeClients),
+    /// The number of clients that a step of a rebalance has disconnected.
+    Moved(usize),
     Done,
     /// The answering node does not have the session, connection or trace that the operator's
     /// request names.

@@ -3,6 +3,7 @@
 mod delayed;
 mod device;
 mod publish;
+mod rebalance;
 mod retained;
 mod route;
 mod sessions;
@@ -58,6 +59,12 @@ pub(crate) enum MqttAction {
         /// The client id.
         client_id: String,
     },
+    /// Move just enough clients to even out the nodes, for example after a rolling restart.
+    ///
+    /// A move disconnects a client, which publishes its will and ends a clean session. Clients move
+    /// at mqtt.drain.clients.per.second, and none moves twice. Gateways are balanced apart from
+    /// brokers. Fails if the clients keep returning to the same nodes. Needs Alter on Cluster.
+    Rebalance(rebalance::RebalanceArguments),
     /// Publish one message, and wait until it is durable. Needs Write on its topic.
     ///
     /// With Describe on Cluster, it says how many sessions will get the message, and warns on
@@ -94,6 +101,7 @@ impl Action for MqttAction {
             Self::Retained(arguments) => arguments.run(options),
             Self::Delayed(arguments) => arguments.run(options),
             Self::Kick { client_id } => sessions::kick(client_id, options),
+            Self::Rebalance(arguments) => arguments.run(options),
             Self::Publish(arguments) => arguments.run(options),
             Self::Subscribe(arguments) => arguments.run(options),
             Self::Top(arguments) => arguments.run(options),

@@ -13,6 +13,7 @@ use std::{
 
 use mainstem_broker::{Disconnect as Leave, Session, security::Revocation};
 use mainstem_env::Stream;
+use mainstem_record::BrokerId;
 use tokio::io::{AsyncWriteExt, ReadBuf};
 
 use super::{
@@ -69,6 +70,8 @@ pub(crate) enum End {
     Shutdown,
     /// An operator drains the node.
     Moved,
+    /// A rebalance refers the client to this node.
+    Rebalanced(BrokerId),
     /// The node has lost the cluster.
     CutOff,
     /// The client is too far behind.
@@ -95,12 +98,17 @@ pub(crate) struct EndedConnection {
 
 impl EndedConnection {
     /// Refines [`End::Shutdown`]: the listener also closes connections when the node keeps running
-    /// but is isolated or being drained.
-    pub(crate) fn explain_drain(&mut self, context: &Context) {
-        if self.end == End::Shutdown && context.broker.is_isolated() {
+    /// but is isolated or being drained, and a rebalance ends a connection in the same way.
+    pub(crate) fn explain_drain(&mut self, context: &Context, session: &Session) {
+        if self.end != End::Shutdown {
+            return;
+        }
+        if context.broker.is_isolated() {
             self.end = End::CutOff;
-        } else if self.end == End::Shutdown && context.broker.is_decommissioning() {
+        } else if context.broker.is_decommissioning() {
             self.end = End::Moved;
+        } else if let Some(node) = session.moved_to() {
+            self.end = End::Rebalanced(node);
         }
     }
 
@@ -110,7 +118,9 @@ impl EndedConnection {
         let end = &self.end;
         let peer = self.address;
         let is_quiet = match end {
-            End::Client { .. } | End::Lost | End::Shutdown | End::Moved => true,
+            End::Client { .. } | End::Lost | End::Shutdown | End::Moved | End::Rebalanced(_) => {
+                true
+            }
             End::Protocol(error) => error.what == PUBLISH_REJECTED,
             _ => false,
         };
@@ -151,6 +161,7 @@ impl End {
             Self::TokenExpired => "token_expired",
             Self::Shutdown => "shutdown",
             Self::Moved => "moved",
+            Self::Rebalanced(_) => "rebalanced",
             Self::CutOff => "cut_off",
             Self::SlowConsumer => "slow_consumer",
             Self::Unavailable => "unavailable",
@@ -172,7 +183,7 @@ impl End {
             Self::Shutdown => ReasonCode::SERVER_SHUTTING_DOWN,
             // DISCONNECT does not allow 0x88 (table 3-13).
             Self::Unavailable => ReasonCode::SERVER_BUSY,
-            Self::Moved | Self::CutOff => ReasonCode::USE_ANOTHER_SERVER,
+            Self::Moved | Self::Rebalanced(_) | Self::CutOff => ReasonCode::USE_ANOTHER_SERVER,
             Self::Internal => ReasonCode::UNSPECIFIED_ERROR,
         })
     }
@@ -187,9 +198,22 @@ impl End {
             Self::TokenExpired => Some("the token has expired"),
             Self::SlowConsumer => Some("slow consumer: client is too far behind"),
             Self::Moved => Some(DRAINED),
+            Self::Rebalanced(_) => Some("an operator is rebalancing the clients"),
             Self::CutOff => Some("this node has lost contact with the cluster"),
             Self::Unavailable => Some("message storage is temporarily unavailable"),
             _ => None,
+        }
+    }
+
+    /// Returns the Server Reference of the DISCONNECT, if it has one.
+    fn reference(&self, context: &Context, transport: Transport) -> Option<String> {
+        match self {
+            Self::Rebalanced(node) if context.config.mqtt.server_reference.is_none() => {
+                let image = context.broker.image();
+                let addresses = &image.brokers.get(node)?.attributes.mqtt;
+                addresses.get(transport.name()).cloned()
+            }
+            _ => reference(context, transport, self.reason()),
         }
     }
 
@@ -306,12 +330,12 @@ pub(crate) async fn finish(
     session.note_end_from(address.ip(), end.label());
     session.note_loss(matches!(
         end,
-        End::Shutdown | End::Moved | End::CutOff | End::Unavailable
+        End::Shutdown | End::Moved | End::Rebalanced(_) | End::CutOff | End::Unavailable
     ));
     let mut writable = !matches!(end, End::Lost | End::WebSocket | End::WriteStall);
     let tap = Tap::new(context, &client_id, address);
     if writable
-        && let Some(packet) = end.packet(reference(context, transport, end.reason()).as_deref())
+        && let Some(packet) = end.packet(end.reference(context, transport).as_deref())
         && packet.encode(&peer, output.tail()).is_ok()
     {
         context.metrics.sent(PacketType::Disconnect);

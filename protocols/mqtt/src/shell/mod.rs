@@ -291,7 +291,7 @@ async fn serve(
         shell.settle();
         Box::new(shell.into_ended())
     };
-    remains.explain_drain(&context);
+    remains.explain_drain(&context, &session);
     remains.log(session.client_id(), id);
     Box::pin(end::finish(&context, session, remains, transport)).await;
     drop(live);

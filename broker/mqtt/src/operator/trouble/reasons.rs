@@ -14,6 +14,7 @@ pub(super) fn of_disconnect(reason: &str) -> String {
         "token_expired" => "its token expired",
         "shutdown" => "its node stopped",
         "moved" => "its node was drained",
+        "rebalanced" => "an operator rebalanced the clients of the nodes",
         "cut_off" => "its node lost contact with the cluster",
         "node_lost" => "its node failed",
         "slow_consumer" => "the client was too far behind",

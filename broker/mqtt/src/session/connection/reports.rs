@@ -33,6 +33,7 @@ impl Session {
             arrival: None,
             listener_port: None,
             is_kicked: false,
+            moved_to: None,
             counters: self.counters.clone(),
         });
         self.entry.state.lock().note_details(self.epoch, details);

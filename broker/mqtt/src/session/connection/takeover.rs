@@ -5,7 +5,7 @@
 use std::sync::atomic::Ordering;
 
 use mainstem_broker_mqtt_base::PublishError;
-use mainstem_record::PartitionId;
+use mainstem_record::{BrokerId, PartitionId};
 
 use super::handle::Session;
 use crate::session::state::{SessionState, order::Pending};
@@ -14,8 +14,9 @@ use crate::session::state::{SessionState, order::Pending};
 
 impl Session {
     /// Completes when a new connection wants the session, or when this connection [is
-    /// kicked](Session::is_kicked). The connection should then process the packets that it has
-    /// received, and call [`Session::hand_over`] unless a packet ends the connection.
+    /// kicked](Session::is_kicked) or [moved](Session::moved_to). The connection should then process
+    /// the packets that it has received, and call [`Session::hand_over`] unless a packet ends the
+    /// connection.
     pub async fn superseded(&self) {
         let is_asked = |state: &SessionState| state.is_superseded(self.epoch);
         self.entry.until(is_asked).await;
@@ -35,6 +36,13 @@ impl Session {
     pub fn is_kicked(&self) -> bool {
         let state = self.entry.state.lock();
         state.epoch() == self.epoch && state.is_kicked()
+    }
+
+    /// Returns the node to which a rebalance moves this client (v5 0x9C), if it does. Ask after
+    /// [`Session::superseded`].
+    pub fn moved_to(&self) -> Option<BrokerId> {
+        let state = self.entry.state.lock();
+        state.moved_to().filter(|_| state.epoch() == self.epoch)
     }
 
     /// Whether a publish may have to wait in [`Session::follow`] or [`Session::confirm_after_stall`].

@@ -5,6 +5,8 @@ use std::sync::{
     atomic::{AtomicU64, Ordering},
 };
 
+use mainstem_record::BrokerId;
+
 use crate::mqtt_api::Counters;
 
 /// The protocol version, transport and keep alive of an MQTT connection, which the protocol crate
@@ -30,6 +32,8 @@ pub(crate) struct OnlineConnection {
     pub(crate) arrival: Option<Arrival>,
     pub(crate) listener_port: Option<u16>,
     pub(crate) is_kicked: bool,
+    /// The node to which a rebalance refers the client. `None` unless the client is being moved.
+    pub(crate) moved_to: Option<BrokerId>,
     pub(crate) counters: Arc<ConnectionCounters>,
 }
 

@@ -18,6 +18,8 @@ pub(super) enum Takeover {
     Reading,
     /// Reading has stopped, and the connection waits for the broker's results.
     Finishing,
+    /// A rebalance moves the client, so the connection ends as in a drain.
+    Moving,
 }
 
 impl Shell<'_> {
@@ -30,13 +32,16 @@ impl Shell<'_> {
         }
         if self.session.is_kicked() {
             self.end(End::Kicked);
+        } else if self.session.moved_to().is_some() {
+            self.takeover = Takeover::Moving;
+            self.deadlines.drain();
         }
     }
 
     /// Advances the takeover after a pass without progress. Returns `Ready` once the session is
     /// handed over.
     pub(super) fn poll_takeover(&mut self, task: &mut TaskContext<'_>) -> Poll<()> {
-        if self.takeover == Takeover::None {
+        if matches!(self.takeover, Takeover::None | Takeover::Moving) {
             return Poll::Pending;
         }
         if !tokio::task::coop::has_budget_remaining() {

@@ -1,6 +1,8 @@
 //! The inputs that concern a session's present connection: its handover to the next connection,
 //! and its reports to operators and to presence.
 
+use mainstem_record::BrokerId;
+
 use super::{SessionState, life::Life};
 use crate::{
     presence::records::{ConnectionId, Event},
@@ -81,6 +83,16 @@ impl SessionState {
         self.details().is_some_and(|details| details.is_kicked)
     }
 
+    pub(crate) fn moved_to(&self) -> Option<BrokerId> {
+        self.details()?.moved_to
+    }
+
+    /// Whether a rebalance that began at `began_ms` may move the client.
+    pub(crate) fn is_movable(&self, began_ms: i64) -> bool {
+        let is_old = |details: &OnlineConnection| details.connected_at_ms <= began_ms;
+        self.is_online() && self.details().is_some_and(is_old) && self.moved_to().is_none()
+    }
+
     /// Whether a takeover has to let the connection finish its received packets.
     pub(crate) fn needs_handover(&self) -> bool {
         matches!(self.connection(), Some(own) if own.handover != Handover::Ready)
@@ -89,7 +101,10 @@ impl SessionState {
     /// Whether a new connection or an operator wants the connection with `epoch` to end.
     pub(crate) fn is_superseded(&self, epoch: u32) -> bool {
         let is_asked = |own: &Connection| own.handover == Handover::Asked;
-        self.epoch != epoch || self.connection().is_some_and(is_asked) || self.is_kicked()
+        self.epoch != epoch
+            || self.connection().is_some_and(is_asked)
+            || self.is_kicked()
+            || self.moved_to().is_some()
     }
 
     pub(crate) fn note_resumed(&mut self) {
@@ -113,6 +128,13 @@ impl SessionState {
     /// Asks the connection to close, if operators can see one, and returns its epoch.
     pub(crate) fn kick(&mut self) -> Option<u32> {
         self.connection_at(self.epoch)?.details.as_mut()?.is_kicked = true;
+        Some(self.epoch)
+    }
+
+    /// Asks the connection to finish its work and to refer its client to `node`. Returns the
+    /// connection's epoch, if operators can see a connection.
+    pub(crate) fn move_to(&mut self, node: BrokerId) -> Option<u32> {
+        self.connection_at(self.epoch)?.details.as_mut()?.moved_to = Some(node);
         Some(self.epoch)
     }
 
