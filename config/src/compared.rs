@@ -6,7 +6,7 @@
 
 use crate::{
     ClientAuth, Config, ConfigKind, MQTT_LISTENERS_PREFIX, MqttListener, SecurityProtocol,
-    TlsProvider, broker_key, check::kafka_listeners, mount_point::KEY as MOUNT_POINT,
+    TlsProvider, broker_key, check::kafka_listeners, identity, mount_point::KEY as MOUNT_POINT,
     mqtt_listeners::SETTINGS, tls::PROTOCOL_MAP, value::Setting as _,
 };
 
@@ -56,6 +56,7 @@ const NODE_KEYS: &[Row<Config>] = &[
     ("delete.topic.enable", serves_clients),
     ("mqtt.access", serves_clients),
     ("mqtt.max.replays.per.client", has_mqtt),
+    ("mqtt.header.user", has_client_logins),
     ("mqtt.sparkplug.metrics.topic", has_client_logins),
 ];
 
@@ -63,7 +64,9 @@ const NODE_KEYS: &[Row<Config>] = &[
 const MQTT_LISTENER_KEYS: &[Row<MqttListener>] = &[
     (ALLOW_ANONYMOUS, |_| true),
     (MOUNT_POINT, |_| true),
+    (identity::OVERRIDE_KEY, |_| true),
     ("mqtt.proxy.protocol", |_| true),
+    (identity::PROXY_KEY, |mqtt| mqtt.proxy_protocol),
     ("mqtt.proxy.trusted.addresses", |mqtt| mqtt.proxy_protocol),
     ("mqtt.ssl.client.auth", has_tls),
     ("mqtt.tls.user.from", has_tls),
@@ -281,6 +284,9 @@ impl Config {
         own.security.mqtt_allow_anonymous = listener.allow_anonymous;
         own.mqtt.mount_point.clone_from(&listener.mount_point);
         own.mqtt.proxy_protocol = listener.proxy_protocol;
+        own.mqtt.proxy_identity = listener.proxy_identity;
+        let id_override = &listener.client_id_override;
+        own.security.mqtt_client_id_override.clone_from(id_override);
         own.mqtt.proxy_trusted.clone_from(&listener.proxy_trusted);
         let mut all = Vec::new();
         for &(key, has_effect) in MQTT_LISTENER_KEYS {
@@ -294,7 +300,8 @@ impl Config {
             if let Some((name, suffix)) = listener.name.as_ref().zip(listener_setting(key)) {
                 // An inherited value also counts as the node's, because other nodes may use that
                 // value on listeners with other names.
-                let may_inherit = [TRUSTSTORE, CRL, MAPPING_RULES, MOUNT_POINT].contains(&key);
+                let may_inherit = [TRUSTSTORE, CRL, MAPPING_RULES, MOUNT_POINT].contains(&key)
+                    || key == identity::OVERRIDE_KEY;
                 if may_inherit && own.value_of(key) == self.value_of(key) {
                     all.push(setting.clone());
                 }
@@ -313,7 +320,8 @@ impl Config {
 
 fn admits_anonymous_mqtt(listener: &MqttListener) -> bool {
     let needs_certificate = listener.tls.mqtt_client_auth == ClientAuth::Required;
-    listener.allow_anonymous && !(has_tls(listener) && needs_certificate)
+    let needs_user = listener.proxy_identity || listener.client_id_override.is_some();
+    listener.allow_anonymous && !needs_user && !(has_tls(listener) && needs_certificate)
 }
 
 #[cfg(test)]

@@ -51,6 +51,16 @@ pub enum NumberHeaders {
 
 words!(NumberHeaders { "binary" => NumberHeaders::Binary, "text" => NumberHeaders::Text });
 
+/// The publishes whose records have the header `mqtt.user`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum UserHeader {
+    /// Retained publishes and Sparkplug births, whose delivery depends on the user's rights.
+    Retained,
+    All,
+}
+
+words!(UserHeader { "retained" => UserHeader::Retained, "all" => UserHeader::All });
+
 fn is_url_path(text: &str) -> bool {
     let is_plain = |byte: u8| byte.is_ascii_graphic() && !matches!(byte, b'?' | b'#');
     text.is_empty() || (text.starts_with('/') && text.bytes().all(is_plain))
@@ -165,6 +175,9 @@ section! {
         /// whatever reaches the listener can claim any source address.
         "mqtt.proxy.trusted.addresses" => proxy_trusted: Vec<IpNetwork> = Vec::new(), List,
             NETWORKS;
+        /// Whether the user of an MQTT client is the common name of the verified certificate that its
+        /// PROXY header reports. It needs `mqtt.proxy.trusted.addresses`.
+        "mqtt.proxy.identity" => proxy_identity: bool = false, Boolean, BOOLEAN;
         /// A prefix such as `fleet/%u/` that is added to the topics that MQTT clients send, and removed
         /// from those that they get; empty: none. `%u` is the user's name, and `%c` the client id.
         "mqtt.mount.point" => mount_point: Option<String> = None, String,
@@ -205,6 +218,10 @@ section! {
         /// every node.
         "mqtt.header.format" => header_format: NumberHeaders = NumberHeaders::Binary, String,
             Allowed::OneOf(&["binary", "text"]);
+        /// The publishes whose records name their user in the header `mqtt.user`: the `retained` ones
+        /// and Sparkplug births, or `all`. Set the same value on every node.
+        "mqtt.header.user" => header_user: UserHeader = UserHeader::Retained, String,
+            Allowed::OneOf(&["retained", "all"]);
         /// Whether `$queue/FILTER` is a shared subscription and `$delayed/SECONDS/TOPIC` a delayed
         /// publish, as in EMQX. Set the same value on every node.
         "mqtt.emqx.topics" => emqx_topics: bool = false, Boolean, BOOLEAN;

@@ -26,12 +26,14 @@ const IPV6_ONLY: &str = "ipv6.only";
 
 /// The settings other than `transport` and `ipv6.only`, each with the broker key that defines the
 /// syntax.
-pub(crate) const SETTINGS: [(&str, &str); 21] = [
+pub(crate) const SETTINGS: [(&str, &str); 23] = [
     ("listen", "mqtt.listen"),
     ("allow.anonymous", "mqtt.allow.anonymous"),
     ("allow.plaintext", "insecure"),
+    ("client.id.override", "mqtt.client.id.override"),
     ("max.connections", "mqtt.max.connections"),
     ("mount.point", "mqtt.mount.point"),
+    ("proxy.identity", "mqtt.proxy.identity"),
     ("proxy.protocol", "mqtt.proxy.protocol"),
     ("proxy.trusted.addresses", "mqtt.proxy.trusted.addresses"),
     ("provider", "mqtt.tls.provider"),
@@ -50,7 +52,7 @@ pub(crate) const SETTINGS: [(&str, &str); 21] = [
     ("principal.mapping.rules", "ssl.principal.mapping.rules"),
 ];
 /// The number of leading [`SETTINGS`] that apply without TLS.
-const SETTINGS_WITHOUT_TLS: usize = 7;
+const SETTINGS_WITHOUT_TLS: usize = 9;
 
 /// The transport of an MQTT listener.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -92,6 +94,10 @@ pub struct MqttListener {
     pub proxy_protocol: bool,
     /// The proxies that may connect. Empty means any address.
     pub proxy_trusted: Vec<IpNetwork>,
+    /// Whether the certificate in the PROXY header names the user.
+    pub proxy_identity: bool,
+    /// The template that replaces client ids. `None` if clients keep their own ids.
+    pub client_id_override: Option<String>,
 }
 
 /// A key of a named listener, with the last value that was set.
@@ -132,6 +138,12 @@ fn inherited(node: &Config, settings: &ListenerSettings) -> Config {
     config.mqtt.connections_max = node.mqtt.connections_max;
     // The mount point confines clients, so a listener has to opt out of it.
     config.mqtt.mount_point.clone_from(&node.mqtt.mount_point);
+    // Without the override, a listener's clients could choose the ids of other users.
+    let id_override = &node.security.mqtt_client_id_override;
+    config
+        .security
+        .mqtt_client_id_override
+        .clone_from(id_override);
     let own = &mut config.tls;
     let node = node.tls.clone();
     // A listener with pre-shared keys inherits no certificate, because a certificate would admit
@@ -174,6 +186,8 @@ impl MqttListener {
             mount_point: config.mqtt.mount_point.clone(),
             proxy_protocol: config.mqtt.proxy_protocol,
             proxy_trusted: config.mqtt.proxy_trusted.clone(),
+            proxy_identity: config.mqtt.proxy_identity,
+            client_id_override: config.security.mqtt_client_id_override.clone(),
         }
     }
 }

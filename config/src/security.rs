@@ -91,6 +91,10 @@ section! {
         /// credentials, as in Mosquitto without a password file. It has no effect with tokens or a
         /// login service.
         "mqtt.allow.unknown.user" => mqtt_allow_unknown_user: bool = false, Boolean, BOOLEAN;
+        /// The client id that replaces an MQTT client's own: `%u` is the user's name, and `%c` the id
+        /// that the client sent; empty: none. Anonymous clients are then rejected.
+        "mqtt.client.id.override" => mqtt_client_id_override: Option<String> = None, String,
+            crate::identity::OVERRIDE_TEMPLATE;
         /// The client ids that an MQTT user may choose: `%u` is its name, `*` any text.
         "mqtt.client.id.pattern" => mqtt_client_id_pattern: String = "*".to_owned(), String,
             Allowed::Matching(|text| !text.is_empty(), "a pattern such as *, %u or %u:*");

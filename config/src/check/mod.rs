@@ -10,7 +10,7 @@ mod tier;
 use std::net::SocketAddr;
 
 use crate::{
-    address::is_loopback_text, error::Problem, mount_point, node::Config, tls::ClusterTls,
+    address::is_loopback_text, error::Problem, identity, mount_point, node::Config, tls::ClusterTls,
 };
 
 pub(crate) use self::mqtt_listeners::of_named_listener;
@@ -35,6 +35,7 @@ pub(crate) fn contradictions(config: &Config) -> Vec<(&'static str, Problem)> {
     let listeners = listeners(config);
     check_addresses(config, &listeners, &mut fail);
     check_proxies(config, &mut fail);
+    check_identity(config, &mut fail);
     if let Some(problem) = mount_point::lacks_users(config, config.mqtt.mount_point.as_deref()) {
         fail(mount_point::KEY, problem);
     }
@@ -152,6 +153,25 @@ fn check_proxies(config: &Config, fail: &mut impl FnMut(&'static str, Problem)) 
     if !config.kafka.proxy_protocol && !config.kafka.proxy_trusted.is_empty() {
         let needs = Problem::Needs("kafka.proxy.protocol");
         fail("kafka.proxy.trusted.addresses", needs);
+    }
+}
+
+/// Checks the node's client id override, and the PROXY identity of the listeners without a name.
+fn check_identity(config: &Config, fail: &mut impl FnMut(&'static str, Problem)) {
+    let template = config.security.mqtt_client_id_override.as_deref();
+    if let Some(problem) = identity::override_problem(config, template) {
+        fail(identity::OVERRIDE_KEY, problem);
+    }
+    let listeners = config.mqtt_listeners();
+    let problem = match listeners.iter().find(|listener| listener.name.is_none()) {
+        Some(listener) => identity::proxy_problem(config, listener),
+        None => (config.mqtt.proxy_identity && !listeners.is_empty()).then(|| {
+            let why = "it does not apply to a named listener: set that listener's proxy.identity";
+            Problem::Other(why.to_owned())
+        }),
+    };
+    if let Some(problem) = problem {
+        fail(identity::PROXY_KEY, problem);
     }
 }
 

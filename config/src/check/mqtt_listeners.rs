@@ -3,7 +3,7 @@
 use super::{collide, is_loopback, listeners};
 use crate::{
     error::Problem,
-    mount_point,
+    identity, mount_point,
     mqtt_listeners::MqttListener,
     node::Config,
     tls::{ClientAuth, TlsProvider},
@@ -55,6 +55,12 @@ pub(crate) fn of_named_listener(
         let problem = mount_point::lacks_users(config, listener.mount_point.as_deref());
         found.extend(problem.map(|problem| ("mount.point", problem)));
     }
+    if listener.client_id_override != config.security.mqtt_client_id_override {
+        let problem = identity::override_problem(config, listener.client_id_override.as_deref());
+        found.extend(problem.map(|problem| ("client.id.override", problem)));
+    }
+    let problem = identity::proxy_problem(config, listener);
+    found.extend(problem.map(|problem| ("proxy.identity", problem)));
     let is_rustls = tls.mqtt_provider == TlsProvider::Rustls;
     let needs = [
         (

@@ -17,13 +17,14 @@ const SERVICE: &str = "mainstem.auth.http.url";
 const TRUSTSTORE: &str = "ssl.truststore.location, the CAs of client certificates";
 
 /// Keys that suggest that clients log in, but have no effect without security.
-const LOGIN_KEYS: [&str; 10] = [
+const LOGIN_KEYS: [&str; 11] = [
     "mainstem.bootstrap.user",
     "mainstem.bootstrap.password.file",
     "super.users",
     "sasl.enabled.mechanisms",
     "connections.max.reauth.ms",
     "mqtt.client.id.pattern",
+    "mqtt.header.user",
     JWKS,
     JWT_SECRET,
     SERVICE,
