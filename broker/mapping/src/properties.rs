@@ -17,7 +17,7 @@ const CORRELATION_DATA: &str = "mqtt.correlation-data";
 const EXPIRY: &str = "mqtt.expiry";
 /// The publisher's client id.
 pub(super) const CLIENT: &str = "mqtt.client";
-/// The name of the user that published a retained message.
+/// The name of the publisher's user.
 pub(super) const USER: &str = "mqtt.user";
 /// The id of that user as an i64, if the user is stored.
 pub(super) const USER_ID: &str = "mqtt.user-id";

@@ -52,8 +52,11 @@ pub struct Encode<'a> {
     pub properties: &'a MessageProperties,
     /// The publisher's client id.
     pub client_id: &'a str,
-    /// The publisher's user, if security is on. Only a retained message's record stores the user.
+    /// The publisher's user, if security is on. Only a retained message's record stores the user's
+    /// id.
     pub user: Option<&'a User>,
+    /// Whether the record stores the user's name even without RETAIN.
+    pub always_names_user: bool,
     /// The login's rights, which only a retained message's record stores.
     pub login_rights: Option<&'a LoginRights>,
     /// The QoS 2 identity.
@@ -169,8 +172,10 @@ fn with_fields<T>(
         properties::CLIENT.as_bytes(),
         Some(message.client_id.as_bytes()),
     ));
-    if let Some(author) = author {
-        let name = author.principal.name();
+    if let Some(publisher) = message.user
+        && (message.retain || message.always_names_user)
+    {
+        let name = publisher.principal.name();
         headers.push((properties::USER.as_bytes(), Some(name.as_bytes())));
     }
     if let Some(id) = &author_id {
@@ -326,8 +331,8 @@ impl<'a> View<'a> {
         Qos2Id::from_header(self.record.headers.last(QOS2_HEADER.as_bytes())?)
     }
 
-    /// The publisher's user, if the record is a retained MQTT publish or a Sparkplug birth that was
-    /// made while security was on.
+    /// The publisher's user, if the record is an MQTT publish that names one. Only the user of a
+    /// retained publish or a Sparkplug birth is complete, and may decide access.
     pub fn user(&self) -> Option<User> {
         if !self.is_mqtt {
             return None;

@@ -145,7 +145,7 @@ proptest! {
         let qos2 = (qos == QoS::ExactlyOnce).then_some(Qos2Id { session: [7; 16], epoch: 3, sequence });
         let message = Encode {
             key: RecordKey::plain(key.as_deref()), payload: &payload, qos, retain, properties: &properties,
-            client_id: &client_id, user: None, login_rights: None, qos2,
+            client_id: &client_id, user: None, always_names_user: false, login_rights: None, qos2,
         };
         let (record, attributes) = encode(&message);
         prop_assert_eq!(attributes & 0b1000_1111, 0, "bits that other readers trip over");
@@ -308,7 +308,7 @@ fn a_key_makes_no_topic_that_is_too_deep_for_mosquitto() {
 }
 
 #[test]
-fn only_the_broker_names_the_user_of_a_retained_message() {
+fn only_the_broker_names_the_user_of_a_message() {
     let ann = User {
         principal: Principal::user("ann"),
         id: Some(UserId(7)),
@@ -317,7 +317,7 @@ fn only_the_broker_names_the_user_of_a_retained_message() {
         user: vec![("mqtt.user".to_owned(), "root".to_owned())],
         ..MessageProperties::default()
     };
-    let named = |user: Option<&User>, retain: bool, is_mqtt: bool| {
+    let named_if = |always_names_user: bool, user: Option<&User>, retain: bool, is_mqtt: bool| {
         let (record, attributes) = encode(&Encode {
             key: RecordKey::plain(None),
             payload: b"x",
@@ -326,6 +326,7 @@ fn only_the_broker_names_the_user_of_a_retained_message() {
             properties: &properties,
             client_id: "c",
             user,
+            always_names_user,
             login_rights: None,
             qos2: None,
         });
@@ -337,6 +338,13 @@ fn only_the_broker_names_the_user_of_a_retained_message() {
             View::new(view, is_mqtt).user()
         })
     };
+    let only_name = User {
+        id: None,
+        ..ann.clone()
+    };
+    assert_eq!(named_if(true, Some(&ann), false, true), Some(only_name));
+    let named =
+        |user: Option<&User>, retain: bool, is_mqtt: bool| named_if(false, user, retain, is_mqtt);
     assert_eq!(named(Some(&ann), true, true), Some(ann.clone()));
     assert_eq!(named(Some(&ann), false, true), None, "not retained");
     assert_eq!(named(Some(&ann), true, false), None, "a Kafka producer's");

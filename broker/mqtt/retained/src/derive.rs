@@ -470,7 +470,7 @@ impl Retained {
                 qos: message.qos,
                 properties: message.properties,
                 payload: &message.payload,
-                // A birth without RETAIN names its user only for the certificate.
+                // Without RETAIN, the user in a record decides no access to the value.
                 user: scanned.view.user().filter(|_| message.retain),
                 login_rights: scanned.view.login_rights().map(Arc::new),
             }

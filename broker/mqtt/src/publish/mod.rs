@@ -36,7 +36,7 @@ use mainstem_broker_mqtt_delayed::{Delayed, Submitter};
 use mainstem_broker_mqtt_retained::{Candidate, Retained};
 use mainstem_broker_mqtt_routes::{Router, Stamp, Via, check_write};
 use mainstem_broker_security::{Meter, MqttRights, PublishKind, Rate};
-use mainstem_config::{BATCH_BYTES_MAX, TopicConfig};
+use mainstem_config::{BATCH_BYTES_MAX, TopicConfig, UserHeader};
 use mainstem_env::BoxFuture;
 use mainstem_log::{Ack, Append, AppendChain, AppendError, Doubt, Qos2Id};
 use mainstem_metadata::{FeatureLevel, Image, Topic};
@@ -542,12 +542,26 @@ impl Publisher {
         format
     }
 
+    /// Whether the record of every publish names its user.
+    #[inline]
+    pub(crate) fn always_names_user(&self) -> bool {
+        self.core.config.mqtt.header_user == UserHeader::All
+            && self.core.image().feature_level >= FeatureLevel::V6
+    }
+
+    /// Returns the user that a record may name as its publisher, or `None` without security.
+    #[inline]
+    pub(crate) fn author_of<'a>(&'a self, user: Option<&'a User>) -> Option<&'a User> {
+        self.rules.as_ref().map(|rules| rules.author_of(user))
+    }
+
     /// Whether a publish is a Sparkplug birth whose record must name the user for the certificate.
+    /// A birth never has the user's name alone, because a certificate may be derived from it later.
     #[inline]
     fn names_user_of_birth(&self, mqtt_topic: &str, destination: &Destination) -> bool {
         self.rules.is_some()
             && sparkplug::is_birth(mqtt_topic)
-            && self.core.config.mqtt.sparkplug_certificates
+            && (self.core.config.mqtt.sparkplug_certificates || self.always_names_user())
             && !destination.is_dead_letter()
             && self.core.image().feature_level >= FeatureLevel::V6
     }
@@ -568,10 +582,8 @@ impl Publisher {
             retain: publish.retain,
             properties: &publish.properties,
             client_id: author.client_id,
-            user: self
-                .rules
-                .as_ref()
-                .map(|rules| rules.author_of(author.user)),
+            user: self.author_of(author.user),
+            always_names_user: self.always_names_user(),
             login_rights: author.login_rights,
             qos2,
         };

@@ -50,6 +50,7 @@ impl Publisher {
             properties: &properties,
             client_id: &value.publisher,
             user: author.map(|author| &author.user),
+            always_names_user: false,
             login_rights: author.and_then(|author| author.login_rights.as_deref()),
             qos2: None,
         };

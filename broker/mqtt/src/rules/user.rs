@@ -97,7 +97,7 @@ impl Rules {
             .is_some_and(|id| users.is_removed(user.principal.name(), id))
     }
 
-    /// Returns the user to store as the author of a retained message: `user`, or the anonymous user
+    /// Returns the user to store as the author of a message: `user`, or the anonymous user
     /// for `None`.
     pub(crate) fn author_of<'a>(&'a self, user: Option<&'a User>) -> &'a User {
         user.unwrap_or(&self.anonymous)

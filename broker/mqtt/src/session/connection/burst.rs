@@ -52,7 +52,10 @@ impl Session {
             return 1;
         }
         let partition = destination.partition_index(&first.topic);
-        let format = self.connections.publisher.header_format();
+        let publisher = &self.connections.publisher;
+        let format = publisher.header_format();
+        let always_names_user = publisher.always_names_user();
+        let user = publisher.author_of(self.user.as_deref());
         let mut records = None;
         // The topic that was checked last, and that topic's destination.
         let mut last: Option<(&str, Destination)> = None;
@@ -81,7 +84,8 @@ impl Session {
                 retain: false,
                 properties: &follower.properties,
                 client_id: self.client_id(),
-                user: None,
+                user,
+                always_names_user,
                 login_rights: None,
                 qos2: None,
             };
