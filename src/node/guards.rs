@@ -215,9 +215,10 @@ impl Guards {
         let timeout_ms = config.mqtt.connect_timeout_ms;
         let options = ListenerOptions {
             is_ipv6_only: listener.is_ipv6_only,
-            proxy: listener
-                .proxy_protocol
-                .then(|| proxy_protocol(&listener.proxy_trusted, timeout_ms)),
+            proxy: listener.proxy_protocol.then(|| {
+                proxy_protocol(&listener.proxy_trusted, timeout_ms)
+                    .with_identity(listener.proxy_identity)
+            }),
             ..ListenerOptions::new(label(listener), listener.address, listener.connections_max)
         };
         let handshake = HandshakeSettings {

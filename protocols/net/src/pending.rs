@@ -25,8 +25,8 @@ pub struct PendingLogin {
     /// The time spent on the PROXY header and the TLS handshake, which counts against the login
     /// timeout.
     pub elapsed: Duration,
-    /// The mapped subject of the verified client certificate, or the identity of the pre-shared
-    /// key. Empty if no mapping rule matched.
+    /// The mapped subject of the verified client certificate, the identity of the pre-shared key,
+    /// or the name from the PROXY header. Empty if no mapping rule matched, or the header has none.
     pub certificate_user: Option<String>,
     /// The names in the client certificate, whether or not they decide the user.
     pub certificate: Option<Box<CertificateSubject>>,

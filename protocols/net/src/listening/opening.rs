@@ -10,7 +10,7 @@ use crate::{
     ProxyProtocol, TlsAcceptor,
     handshakes::HandshakeGate,
     pending::Eviction,
-    proxy::{HeaderError, read_header},
+    proxy::{Header, HeaderError, read_header},
     tls::CertificateRejection,
 };
 
@@ -89,8 +89,12 @@ impl ListenerShared {
         let peer = connection.peer;
         let header = env.timeout(proxy.timeout, read_header(&mut *connection.stream));
         match connection.drain.run_until_cancelled(header).await? {
-            Ok(Ok(source)) => {
-                connection.peer = source.unwrap_or(peer);
+            Ok(Ok(header)) => {
+                connection.peer = header.source.unwrap_or(peer);
+                if proxy.has_identity {
+                    let user = self.user_of(&header, connection.peer)?;
+                    connection.pending.certificate_user = Some(user.to_owned());
+                }
                 connection.pending.elapsed = env.now().saturating_sub(began);
                 return Some(());
             }
@@ -101,6 +105,19 @@ impl ListenerShared {
             Err(_) => self.reject(peer, "proxy_timeout", "the PROXY header timed out"),
         }
         None
+    }
+
+    /// Returns the user that a PROXY header names, or rejects the connection.
+    fn user_of<'h>(&self, header: &'h Header, peer: SocketAddr) -> Option<&'h str> {
+        match header.verified_name() {
+            Ok(name) => Some(name),
+            // A proxy's health check is no rejection. It gets the empty name, which cannot log in.
+            Err(_) if header.source.is_none() => Some(""),
+            Err(error) => {
+                self.reject(peer, "proxy_certificate", error);
+                None
+            }
+        }
     }
 
     /// Does the TLS handshake, and returns the secured connection. Returns `None` if the handshake
@@ -128,7 +145,9 @@ impl ListenerShared {
         match connection.drain.run_until_cancelled(handshake).await? {
             Ok(secured) => {
                 connection.stream = secured.stream;
-                connection.pending.certificate_user = secured.certificate_user;
+                // If the PROXY header has named the user, this handshake is the proxy's own.
+                let of_proxy = connection.pending.certificate_user.take();
+                connection.pending.certificate_user = of_proxy.or(secured.certificate_user);
                 connection.pending.certificate = secured.certificate;
                 connection.pending.elapsed += env.now().saturating_sub(began);
                 return Some(connection);

@@ -29,6 +29,9 @@ const V2_UNSPECIFIED: u8 = 0x00;
 const V2_TCP4: u8 = 0x11;
 const V2_TCP6: u8 = 0x21;
 const V2_UNIX_STREAM: u8 = 0x31;
+/// Two addresses and two ports.
+const V2_TCP4_BYTES: usize = 12;
+const V2_TCP6_BYTES: usize = 36;
 /// Two paths of 108 bytes.
 const V2_UNIX_BYTES: usize = 216;
 
@@ -126,7 +129,6 @@ fn parse_v2(bytes: &[u8]) -> Result<Parsed, HeaderError> {
     if body.len() < length {
         return Ok(Parsed::Missing(length - body.len()));
     }
-    // The TLVs after the addresses are skipped.
     let source = match (command, family) {
         (V2_LOCAL, _) | (_, V2_UNSPECIFIED) => Some(None),
         (_, V2_TCP4) => source_of_block::<4>(body).map(Some),
@@ -136,6 +138,21 @@ fn parse_v2(bytes: &[u8]) -> Result<Parsed, HeaderError> {
     };
     let short = HeaderError::Malformed("too short for its addresses");
     source.map(Parsed::Complete).ok_or(short)
+}
+
+/// Returns the TLVs of a complete header. A header of version 1 has none, and neither has one that
+/// describes no client.
+pub(super) fn tlvs(header: &[u8]) -> &[u8] {
+    let Some(&[V2_PROXY, family, _, _, ref body @ ..]) = header.strip_prefix(V2_SIGNATURE) else {
+        return &[];
+    };
+    let address_bytes = match family {
+        V2_TCP4 => V2_TCP4_BYTES,
+        V2_TCP6 => V2_TCP6_BYTES,
+        V2_UNIX_STREAM => V2_UNIX_BYTES,
+        _ => return &[],
+    };
+    body.get(address_bytes..).unwrap_or_default()
 }
 
 fn source_of_block<const N: usize>(block: &[u8]) -> Option<SocketAddr>

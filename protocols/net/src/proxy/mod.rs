@@ -1,6 +1,7 @@
 //! HAProxy's PROXY protocol, versions 1 and 2, in which a header before the client's first byte
-//! gives the client's address.
+//! gives the client's address. Version 2 can also report the client's certificate.
 
+mod certificate;
 mod header;
 #[cfg(test)]
 mod tests;
@@ -15,13 +16,32 @@ use std::{
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 pub(crate) use self::header::HeaderError;
-use self::header::Parsed;
+use self::{certificate::CertificateError, header::Parsed};
 
 /// The settings with which a listener behind a proxy learns its clients' addresses. Cheap to clone.
 #[derive(Clone)]
 pub struct ProxyProtocol {
     pub(crate) timeout: Duration,
     is_trusted: Arc<dyn Fn(IpAddr) -> bool + Send + Sync>,
+    /// Whether the certificate in the header names the connection's user.
+    pub(crate) has_identity: bool,
+}
+
+/// A complete header.
+#[derive(Debug)]
+pub(crate) struct Header {
+    /// `None` if the proxy names no address, as in a health check.
+    pub(crate) source: Option<SocketAddr>,
+    bytes: Vec<u8>,
+}
+
+// === impl Header ===
+
+impl Header {
+    /// The common name of the client certificate that the proxy has verified.
+    pub(crate) fn verified_name(&self) -> Result<&str, CertificateError> {
+        certificate::verified_name(header::tlvs(&self.bytes))
+    }
 }
 
 // === impl ProxyProtocol ===
@@ -36,6 +56,18 @@ impl ProxyProtocol {
         Self {
             timeout,
             is_trusted: Arc::new(is_trusted),
+            has_identity: false,
+        }
+    }
+
+    /// With `has_identity`, a header must report a verified client certificate, whose common name
+    /// becomes [`PendingLogin::certificate_user`](crate::PendingLogin::certificate_user). Every
+    /// trusted address can then name any user.
+    #[must_use]
+    pub fn with_identity(self, has_identity: bool) -> Self {
+        Self {
+            has_identity,
+            ..self
         }
     }
 
@@ -52,15 +84,14 @@ impl fmt::Debug for ProxyProtocol {
     }
 }
 
-/// Reads a header and no byte beyond it, so that the stream needs no buffer afterwards. Returns the
-/// source address; `None` if the proxy names none, as in a health check.
+/// Reads a header and no byte beyond it, so that the stream needs no buffer afterwards.
 pub(crate) async fn read_header<S: AsyncRead + Unpin + ?Sized>(
     stream: &mut S,
-) -> Result<Option<SocketAddr>, HeaderError> {
+) -> Result<Header, HeaderError> {
     let mut bytes = Vec::new();
     loop {
         let missing = match header::parse(&bytes)? {
-            Parsed::Complete(source) => return Ok(source),
+            Parsed::Complete(source) => return Ok(Header { source, bytes }),
             Parsed::Missing(count) => count,
         };
         let filled = bytes.len();

@@ -11,7 +11,7 @@ const SIGNATURE: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
 const TCP4: [u8; 12] = [192, 0, 2, 1, 10, 0, 0, 1, 0x30, 0x39, 7, 0x5b];
 
 /// Reads a header that arrives in two pieces. Returns it, and how many bytes are left.
-fn read(bytes: &[u8], cut: usize) -> (Result<Option<SocketAddr>, HeaderError>, usize) {
+fn read_whole(bytes: &[u8], cut: usize) -> (Result<Header, HeaderError>, usize) {
     let (first, second) = bytes.split_at(cut.min(bytes.len()));
     let mut stream = first.chain(second);
     let polled = pin!(read_header(&mut stream)).poll(&mut Context::from_waker(Waker::noop()));
@@ -20,6 +20,26 @@ fn read(bytes: &[u8], cut: usize) -> (Result<Option<SocketAddr>, HeaderError>, u
     };
     let (first, second) = stream.into_inner();
     (result, first.len() + second.len())
+}
+
+/// As [`read_whole`], with only the header's source.
+fn read(bytes: &[u8], cut: usize) -> (Result<Option<SocketAddr>, HeaderError>, usize) {
+    let (result, left) = read_whole(bytes, cut);
+    (result.map(|header| header.source), left)
+}
+
+fn name_in(bytes: &[u8]) -> Result<String, CertificateError> {
+    let header = read_whole(bytes, 0).0.expect("a header");
+    header.verified_name().map(str::to_owned)
+}
+
+fn tlv(kind: u8, value: &[u8]) -> Vec<u8> {
+    let length = u16::try_from(value.len()).expect("a short value");
+    [&[kind][..], &length.to_be_bytes(), value].concat()
+}
+
+fn ssl(flags: u8, result: u8, details: &[u8]) -> Vec<u8> {
+    tlv(0x20, &[&[flags, 0, 0, 0, result], details].concat())
 }
 
 fn v2(command: u8, family: u8, body: &[u8]) -> Vec<u8> {
@@ -104,7 +124,58 @@ fn missing_and_oversized_headers_are_rejected_without_waiting_for_more() {
     assert_eq!(read(&block[..16], 0).0, too_large);
 }
 
+#[test]
+fn only_a_presented_and_verified_certificate_names_a_user() {
+    use CertificateError::{Malformed, NoName, NoTls, NotPresented, NotVerified};
+    let name = tlv(0x22, b"ann");
+    let good = ssl(0x07, 0, &[tlv(0x21, b"TLSv1.3"), name.clone()].concat());
+    for (tlvs, expected) in [
+        ([tlv(0x02, b"host"), good.clone()].concat(), Ok("ann")),
+        (ssl(0x05, 0, &name), Ok("ann")),
+        (Vec::new(), Err(NoTls)),
+        (name.clone(), Err(NoTls)),
+        (tlv(0x02, &good), Err(NoTls)),
+        (ssl(0x06, 0, &name), Err(NoTls)),
+        (ssl(0x01, 0, &name), Err(NotPresented)),
+        (ssl(0x07, 21, &name), Err(NotVerified)),
+        ([ssl(0x07, 0, &[]), name.clone()].concat(), Err(NoName)),
+        (ssl(0x07, 0, &tlv(0x22, b"\xff")), Err(NoName)),
+        (ssl(0x07, 0, &name.repeat(2)), Err(Malformed)),
+        (good.repeat(2), Err(Malformed)),
+        (tlv(0x20, &[0x07, 0]), Err(Malformed)),
+        (
+            [ssl(0x07, 0, &name[..3]), name.clone()].concat(),
+            Err(Malformed),
+        ),
+        ([&good[..], &[0]].concat(), Err(Malformed)),
+    ] {
+        for (family, address_bytes) in [(0x11, 12), (0x21, 36), (0x31, 216)] {
+            let body = [vec![0; address_bytes], tlvs.clone()].concat();
+            let found = name_in(&v2(0x21, family, &body));
+            assert_eq!(found, expected.map(str::to_owned), "{tlvs:?}");
+            assert_eq!(name_in(&v2(0x20, family, &body)), Err(NoTls));
+        }
+    }
+    assert_eq!(name_in(b"PROXY UNKNOWN\r\n"), Err(NoTls));
+}
+
 proptest! {
+    #[test]
+    fn damaged_tlvs_give_no_name_from_beyond_them(
+        damage in proptest::collection::vec((0usize..14, any::<u8>()), 0..4),
+        end in 0usize..=14,
+    ) {
+        let mut tlvs = ssl(0x07, 0, &tlv(0x22, b"ann"));
+        for (at, byte) in damage {
+            tlvs[at] = byte;
+        }
+        tlvs.truncate(end);
+        let bytes = [v2(0x21, 0x11, &[&TCP4[..], &tlvs].concat()), b"client".to_vec()].concat();
+        if let Ok(name) = name_in(&bytes) {
+            prop_assert!(name.len() <= 3);
+        }
+    }
+
     #[test]
     fn a_damaged_header_is_read_within_the_bound(
         header in proptest::sample::select(valid()),
