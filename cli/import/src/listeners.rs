@@ -14,6 +14,7 @@ use super::{
 
 const DEFAULT_PORT: u16 = 1883;
 const LOOPBACK_HOSTS: [&str; 3] = ["127.0.0.1", "::1", "localhost"];
+const LOOPBACK_ADDRESSES: &str = "127.0.0.1,::1";
 
 /// A listener of Mosquitto.
 struct Listener<'a> {
@@ -25,6 +26,10 @@ struct Listener<'a> {
     /// The bind address, or empty for all interfaces.
     host: &'a str,
     port: u16,
+    /// Whether `allow_anonymous` is set, so that Mosquitto admitted a client that no password file
+    /// or plugin checked.
+    admits_unchecked: bool,
+    /// Whether a client without a user name could connect.
     allows_anonymous: bool,
     /// Whether Mosquitto replaced the client id by the user name.
     ids_are_users: bool,
@@ -62,22 +67,14 @@ pub(super) fn map(
         let is_open = listeners.iter().any(|listener| listener.allows_anonymous);
         settings.set("mqtt.allow.unknown.user", is_open);
     }
-    // `mqtt.client.id.pattern` applies to the whole node, so all listeners must agree.
-    let ids_are_users = listeners.iter().all(|listener| listener.ids_are_users);
     if let Some(line) = conf.all(&["clientid_prefixes"]).pop() {
         return Err(line.bad(
             "remove the line from a copy of the file, and set mqtt.client.id.pattern after the import",
         ));
     }
-    if ids_are_users {
-        settings.set("mqtt.client.id.pattern", "%u");
-        for line in conf.all(&["use_username_as_clientid"]) {
-            line.leave_out("a client id that is not the user name is rejected, and not replaced");
-        }
-    }
     let mut problems = Vec::new();
     for listener in &listeners {
-        let problem = listener.problem(source, ids_are_users)?;
+        let problem = listener.problem(source)?;
         problems.extend(problem.map(|reason| listener.about(reason)));
         match (problem, listener.line) {
             (Some(problem), Some(line)) => line.leave_out(problem),
@@ -129,20 +126,32 @@ impl<'a> Listener<'a> {
         )?;
         let anonymous = anonymous.unwrap_or(line.is_none() && !source.has_passwords);
         let ids_are_users = flag(conf.take_of(number, "use_username_as_clientid"))? == Some(true);
-        Ok(Self {
+        let mut listener = Self {
             conf,
             number,
             line,
             host: host.unwrap_or_default(),
             port,
+            admits_unchecked: anonymous,
             allows_anonymous: anonymous && !ids_are_users,
             ids_are_users,
-        })
+        };
+        listener.allows_anonymous &= !listener.has_proxy_identity()?;
+        Ok(listener)
+    }
+
+    /// Returns the listener's last line of an option, without marking it as carried over.
+    fn last(&self, name: &str) -> Option<&'a Line> {
+        let mut lines = self.conf.all(&[name]).into_iter();
+        lines.rfind(|line| line.listener == self.number)
     }
 
     fn has(&self, name: &str) -> bool {
-        let lines = self.conf.all(&[name]);
-        lines.iter().any(|line| line.listener == self.number)
+        self.last(name).is_some()
+    }
+
+    fn has_tls(&self) -> bool {
+        self.has("certfile") || self.has("psk_hint")
     }
 
     fn take(&self, name: &str) -> Option<&'a Line> {
@@ -175,31 +184,52 @@ impl<'a> Listener<'a> {
         Ok(self.is_set("use_subject_as_username")? || by_identity)
     }
 
-    /// Returns the reason why the listener must be left out, if any. `ids_are_users` is true if the
-    /// node requires every client id to equal the user name.
-    fn problem(
-        &self,
-        source: &MosquittoData,
-        ids_are_users: bool,
-    ) -> Result<Option<&'static str>, Failure> {
+    /// Whether Mosquitto required a client certificate in a PROXY header.
+    fn needs_proxy_certificate(&self) -> Result<bool, Failure> {
+        let version = self.last("enable_proxy_protocol").map(Line::word);
+        Ok(version == Some("2") && self.is_set("require_certificate")?)
+    }
+
+    /// Whether the user name comes from the certificate in a PROXY header.
+    fn has_proxy_identity(&self) -> Result<bool, Failure> {
+        Ok(self.needs_proxy_certificate()?
+            && self.is_set("use_identity_as_username")?
+            && !self.is_set("use_subject_as_username")?
+            && !self.has_tls())
+    }
+
+    /// Returns the reason why the listener must be left out, if any.
+    fn problem(&self, source: &MosquittoData) -> Result<Option<&'static str>, Failure> {
+        let has_proxy_identity = self.has_proxy_identity()?;
         let needs_certificate = self.is_set("require_certificate")?;
         let names_users = self.names_users()?;
         let lacks_cas = self.has("certfile") && !self.has("cafile") && needs_certificate;
-        let lacks_identity = if self.has("certfile") {
+        let lacks_identity = if self.needs_proxy_certificate()? {
+            !has_proxy_identity
+        } else if self.has("certfile") {
             names_users && !needs_certificate
         } else {
             (names_users || needs_certificate) && !self.has("psk_hint")
         };
         let gains_passwords = source.has_passwords
             && !(self.allows_anonymous || names_users || checks_passwords(self.conf, self.number)?);
+        // Mosquitto still runs its login for a name from a proxy, and that login has no password.
+        let rejects_proxy_users = has_proxy_identity
+            && (!self.admits_unchecked || checks_passwords(self.conf, self.number)?);
+        let mount_point = self.last("mount_point").map_or("", |line| &line.text.value);
+        let has_special_mount_point = mount_point.starts_with('$')
+            || ["%u", "%c", "${"]
+                .iter()
+                .any(|text| mount_point.contains(text));
+        let checks_proxy_tls = self.is_set("proxy_protocol_v2_require_tls")? && !has_proxy_identity;
         let domain = self.conf.all(&["socket_domain"]);
         let is_ipv6 = |line: &&Line| line.listener == self.number && line.word() == "ipv6";
         let is_ipv6_only = domain.iter().any(is_ipv6) && !self.host.contains(':');
         let problems = [
             (self.port == 0, "left out, because it is a Unix socket"),
             (
-                self.has("mount_point"),
-                "left out, because it has a mount point",
+                has_special_mount_point,
+                "left out, because its mount point begins with $, or looks like a template",
             ),
             (
                 lacks_cas,
@@ -214,15 +244,16 @@ impl<'a> Listener<'a> {
                 "left out, because the passwords of other listeners would open it",
             ),
             (
-                self.ids_are_users && !ids_are_users,
-                "left out, because use_username_as_clientid is not set for all listeners",
+                rejects_proxy_users,
+                "left out, because Mosquitto admits the users of a PROXY header only with \
+                 allow_anonymous and without passwords",
             ),
             (
                 self.has("bind_interface") || is_ipv6_only,
                 "left out, because it is bound to an interface or to IPv6: name an address instead",
             ),
             (
-                self.has("websockets_origin") || self.is_set("proxy_protocol_v2_require_tls")?,
+                self.has("websockets_origin") || checks_proxy_tls,
                 "left out, because it checks origins or its proxy's TLS",
             ),
             (
@@ -267,7 +298,7 @@ impl<'a> Listener<'a> {
         if self.host.parse() == Ok(Ipv6Addr::UNSPECIFIED) {
             settings.set(&self.key("ipv6.only"), true);
         }
-        let has_tls = self.has("certfile") || self.has("psk_hint");
+        let has_tls = self.has_tls();
         let transport = match (self.protocol() == "websockets", has_tls) {
             (false, false) => "tcp",
             (false, true) => "tls",
@@ -287,6 +318,13 @@ impl<'a> Listener<'a> {
         }
         if has_tls {
             self.set_tls(settings)?;
+        }
+        self.set_identity(source, settings)?;
+        if let Some(line) = self.take("mount_point") {
+            settings.set(&self.key("mount.point"), line.text.value.as_str());
+            let text = "its mount point now applies to response topics too, so the clients of \
+                        other listeners must use them with that prefix";
+            self.note(settings, text);
         }
         let is_exposed = !LOOPBACK_HOSTS.contains(&host);
         if !settings.has_security {
@@ -309,6 +347,29 @@ impl<'a> Listener<'a> {
                 "no password proves a user name, so a client with one counts as anonymous"
             };
             self.note(settings, text);
+        }
+        Ok(())
+    }
+
+    /// Sets where the listener's users and client ids come from.
+    fn set_identity(&self, source: &MosquittoData, settings: &mut Settings) -> Result<(), Failure> {
+        if self.has_proxy_identity()? {
+            let trusted = self.key("proxy.trusted.addresses");
+            settings.set(&self.key("proxy.identity"), true);
+            settings.set(&trusted, LOOPBACK_ADDRESSES);
+            let text = format!(
+                "its proxy can name any user, so only this machine may connect: add the address \
+                 of your load balancer to {trusted}"
+            );
+            self.note(settings, &text);
+        }
+        if self.ids_are_users {
+            settings.set(&self.key("client.id.override"), "%u");
+            if !source.has_passwords && !self.names_users()? {
+                let text = "a user name that becomes a client id now needs a password: add the \
+                            users with `mainstem user add`";
+                self.note(settings, text);
+            }
         }
         Ok(())
     }

@@ -15,8 +15,8 @@ const OF_BRIDGES: &str = "\
 
 /// The options that are carried over only if a listener uses the option.
 const OF_LISTENERS: &str = "\
-    cafile certfile ciphers crlfile enable_proxy_protocol keyfile max_connections protocol \
-    psk_file psk_hint require_certificate socket_domain use_identity_as_username \
+    cafile certfile ciphers crlfile enable_proxy_protocol keyfile max_connections mount_point \
+    protocol psk_file psk_hint require_certificate socket_domain use_identity_as_username \
     use_subject_as_username";
 
 /// All remaining options, except plugin options.
@@ -30,7 +30,7 @@ const OTHERS: &str = "\
     listener_auto_id_prefix log_dest log_facility log_timestamp log_timestamp_format log_type \
     max_inflight_bytes max_inflight_messages max_keepalive max_log_entries max_packet_size \
     max_qos max_queued_bytes max_queued_messages max_topic_alias max_topic_alias_broker \
-    maximum_qos memory_limit message_size_limit mount_point packet_buffer_size password_file \
+    maximum_qos memory_limit message_size_limit packet_buffer_size password_file \
     per_listener_settings persistence persistence_file persistence_location \
     persistent_client_expiration pid_file plugin plugin_load plugin_use port \
     proxy_protocol_v2_require_tls queue_qos0_messages retain_available retain_expiry_interval \
