@@ -16,6 +16,7 @@ const REASONS = new Map([
   ["token_expired", "Its token expired"],
   ["shutdown", "The node stopped"],
   ["moved", "The node was drained"],
+  ["rebalanced", "An operator rebalanced the clients"],
   ["cut_off", "The node lost contact with the cluster"],
   ["slow_consumer", "The client was too far behind"],
   ["not_authorized", "The ACLs denied one of its packets"],
