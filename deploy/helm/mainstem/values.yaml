@@ -162,7 +162,7 @@ serviceMonitor:
   interval: 15s
   labels: {}
 
-# 5 s for Services to drop the pod, and 35 s for the node to hand over. Raise it with `mainstem.drain.ms`.
+# 5 s for Services to drop the pod, and 35 s for the node to stop. Keep it 30 s above `mainstem.drain.ms`.
 # Brokers get `brokers.syncWaitSeconds` and `brokers.majorityWaitSeconds` more.
 terminationGracePeriodSeconds: 40
 

@@ -144,6 +144,7 @@ def walk_mqtt(api):
         api.post("/mqtt/retained/delete", topic="pumps/2")
         api.post("/mqtt/publish", topic="$delayed/3600/pumps/2", payload={"text": "on"})
         api.post("/mqtt/delayed/cancel", id=api.items("/mqtt/delayed")[0]["id"])
+        assert api.post("/mqtt/rebalance", run=1)["nodes"]
         api.post("/mqtt/clients/kick", client_id="pump")
     assert any(event["message"] for event in api.get("/mqtt/traces/events", id=trace)["items"])
     api.post("/mqtt/traces/stop", id=trace)

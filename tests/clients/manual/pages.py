@@ -258,6 +258,7 @@ PAGES = {
     ),
     "docs/tasks/share-groups.md": SHARE_GROUPS,
     "docs/tasks/sparkplug.md": SPARKPLUG,
+    "docs/tasks/upgrading.md": Page(given="serve", prints=["^would move 0 clients$", "^moved 0 clients$"]),
     "docs/tasks/telemetry.md": TELEMETRY,
     "docs/tasks/tiering.md": Page(given="", prints=["^topic=events partition=0 "]),
     "docs/tasks/troubleshooting.md": TROUBLESHOOTING,

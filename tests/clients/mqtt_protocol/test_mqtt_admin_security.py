@@ -69,6 +69,7 @@ def test_describe_on_the_cluster_only_looks(secured):
     assert looker.post("clients")[0] == 200
     for arguments in (["kick", "a"], ["sessions", "delete", "a"], ["trace", "a"], ["retained", "delete", "open/a"]):
         assert "not allowed to alter the cluster" in looker.error(*arguments)
+    assert "not allowed to alter the cluster" in looker.error("rebalance")
 
 
 def test_a_trace_shows_content_only_to_readers_of_its_topic(secured, admin, limited, password):
