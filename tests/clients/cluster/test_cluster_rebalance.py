@@ -5,10 +5,12 @@ import select
 import subprocess
 import time
 from collections import Counter
+from contextlib import closing
 
 import pytest
 
 from harness.api import Api
+from harness.broker import free_ports
 from harness.gateways import Gateways
 from harness.mqtt_auth import properties_of
 from harness.mqtt_operator import Operator
@@ -147,6 +149,18 @@ def test_an_interrupted_command_moves_nobody_later_and_can_be_repeated(cluster, 
     fleet.reconnect(wait_s=1)
     fleet.finish(fleet.start())
     assert max(fleet.spread()) - min(fleet.spread()) <= 5
+
+
+def test_the_client_of_a_second_listener_is_not_referred_to_a_first_one(cluster):
+    (port,) = free_ports(1)
+    with Gateways(cluster) as gateways:
+        node = gateways.add({"mqtt.listeners.tenant.listen": f"127.0.0.1:{port}"})
+        with closing(PacketClient((node.host, port), "tenant", level=5)) as client:
+            moves = {"node": node.number, "connected_by_ms": 2**62, "to": [1]}
+            until(lambda: Api(node).post_status("/mqtt/rebalance", run=1, disconnect=moves) == 200, "the lease")
+            farewell = client.expect(DISCONNECT)
+        assert farewell[0] == USE_ANOTHER_SERVER and SERVER_REFERENCE not in properties_of(farewell[1:])
+        node.stop()
 
 
 def test_a_step_is_checked_before_it_moves_anybody(cluster, fleet):

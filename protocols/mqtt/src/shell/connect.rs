@@ -224,7 +224,7 @@ pub(crate) async fn open(
         Ok((connect, entered)) => Some(begin(handshake, &connect, entered, transport)),
         Err(rejected) => {
             rejected.report(context, address);
-            Box::pin(rejected.answer(handshake, transport)).await;
+            Box::pin(rejected.answer(handshake, transport, port)).await;
             None
         }
     }

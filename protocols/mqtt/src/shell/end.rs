@@ -205,15 +205,11 @@ impl End {
         }
     }
 
-    /// Returns the Server Reference of the DISCONNECT, if it has one.
-    fn reference(&self, context: &Context, transport: Transport) -> Option<String> {
+    /// The node to which the client is referred. `None` if any node will do.
+    fn target(&self) -> Option<BrokerId> {
         match self {
-            Self::Rebalanced(node) if context.config.mqtt.server_reference.is_none() => {
-                let image = context.broker.image();
-                let addresses = &image.brokers.get(node)?.attributes.mqtt;
-                addresses.get(transport.name()).cloned()
-            }
-            _ => reference(context, transport, self.reason()),
+            Self::Rebalanced(node) => Some(*node),
+            _ => None,
         }
     }
 
@@ -245,17 +241,40 @@ impl End {
     }
 }
 
-/// Returns the Server Reference that sends the client to another node, if `reason` is Use another
-/// server.
+/// Returns the Server Reference that sends a client of the listener on `port` to `target` or any
+/// other node, if `reason` is Use another server.
 pub(crate) fn reference(
     context: &Context,
     transport: Transport,
+    port: u16,
     reason: Option<ReasonCode>,
+    target: Option<BrokerId>,
 ) -> Option<String> {
     reason.filter(|reason| *reason == ReasonCode::USE_ANOTHER_SERVER)?;
-    context
-        .broker
-        .server_reference(transport.name(), context.env.random_u64())
+    if let Some(configured) = &context.config.mqtt.server_reference {
+        return Some(configured.clone());
+    }
+    let image = context.broker.image();
+    let address_of = |node: BrokerId| {
+        image
+            .brokers
+            .get(&node)?
+            .attributes
+            .mqtt
+            .get(transport.name())
+    };
+    // A node advertises one listener of each transport. The client of another listener would meet
+    // different login rules there, or a different mount point.
+    let own = address_of(BrokerId(context.config.node_id));
+    if own.is_some_and(|address| !address.ends_with(&format!(":{port}"))) {
+        return None;
+    }
+    match target {
+        Some(node) => address_of(node).cloned(),
+        None => context
+            .broker
+            .server_reference(transport.name(), context.env.random_u64()),
+    }
 }
 
 /// The properties of a CONNACK or DISCONNECT that ends a connection.
@@ -315,6 +334,7 @@ pub(crate) async fn finish(
     session: Session,
     remains: Box<EndedConnection>,
     transport: Transport,
+    port: u16,
 ) {
     let EndedConnection {
         mut stream,
@@ -335,7 +355,8 @@ pub(crate) async fn finish(
     let mut writable = !matches!(end, End::Lost | End::WebSocket | End::WriteStall);
     let tap = Tap::new(context, &client_id, address);
     if writable
-        && let Some(packet) = end.packet(end.reference(context, transport).as_deref())
+        && let Some(packet) =
+            end.packet(reference(context, transport, port, end.reason(), end.target()).as_deref())
         && packet.encode(&peer, output.tail()).is_ok()
     {
         context.metrics.sent(PacketType::Disconnect);

@@ -266,6 +266,7 @@ async fn serve(
     allow_anonymous: bool,
 ) {
     let id = connection.id;
+    let port = connection.pending.listener_port;
     let drain = connection.drain.clone();
     // The opening and closing futures are boxed, so that an idle connection keeps only the memory
     // of the loop.
@@ -293,6 +294,6 @@ async fn serve(
     };
     remains.explain_drain(&context, &session);
     remains.log(session.client_id(), id);
-    Box::pin(end::finish(&context, session, remains, transport)).await;
+    Box::pin(end::finish(&context, session, remains, transport, port)).await;
     drop(live);
 }

@@ -103,7 +103,12 @@ impl Rejected {
     }
 
     /// Sends a CONNACK if there is one for this rejection, and closes the connection.
-    pub(super) async fn answer(self, handshake: Handshake<'_>, transport: crate::shell::Transport) {
+    pub(super) async fn answer(
+        self,
+        handshake: Handshake<'_>,
+        transport: crate::shell::Transport,
+        port: u16,
+    ) {
         let context = handshake.context;
         let mut stream = handshake.stream;
         drop((handshake.input, handshake.lease));
@@ -114,7 +119,8 @@ impl Rejected {
             Self::With { peer, error, .. } => (peer, error),
         };
         let mut connack = ConnAck::rejection(error.reason);
-        let elsewhere = crate::shell::end::reference(context, transport, Some(error.reason));
+        let elsewhere =
+            crate::shell::end::reference(context, transport, port, Some(error.reason), None);
         connack.properties = explanation(error.what, elsewhere.as_deref());
         let mut output = Output::default();
         let is_answered = connack.encode(&peer, output.tail()).is_ok();
