@@ -61,11 +61,12 @@ pub use mainstem_broker_mapping::{
 pub use mainstem_broker_mqtt::{
     AppendOrder, Arrival, ConnectError, ConnectRequest, Connected, ConnectionInfo, Delivery,
     Disconnect, Follower, ImportedSession, LINK_CLIENT_PREFIX, LinkStore, LinkView, Location,
-    MessageTicket, Mqtt, MqttAdmin, MqttStats, MqttTotals, NewRoute, OutboundPhase, PayloadCharge,
-    Publish, PublishError, PublishTicket, Publisher, QOS2_UNANSWERED_MAX, Queued, Rejection,
-    Resume, RetainedPage, RetainedRecord, RouteDecision, RouteInfo, RouteRule, Routes,
-    SET_ASIDE_PARTITIONS, SET_ASIDE_TOPIC, STORED_PACKET_BYTES_MAX, Sender, Session, SessionEvent,
-    SubscribeFilter, SubscriptionIds, Traced, Tracer, Will, mqtt_api,
+    MessageTicket, MountError, MountPoint, Mqtt, MqttAdmin, MqttStats, MqttTotals, NewRoute,
+    OutboundPhase, PayloadCharge, Publish, PublishError, PublishTicket, Publisher,
+    QOS2_UNANSWERED_MAX, Queued, Rejection, Resume, RetainedPage, RetainedRecord, RouteDecision,
+    RouteInfo, RouteRule, Routes, SET_ASIDE_PARTITIONS, SET_ASIDE_TOPIC, STORED_PACKET_BYTES_MAX,
+    Sender, Session, SessionEvent, SubscribeFilter, SubscriptionIds, Traced, Tracer, Will,
+    mqtt_api,
 };
 pub use mainstem_broker_security as security;
 use mainstem_broker_security::{LoginSecrets, Operation, Quotas, Resource, Security};

@@ -15,6 +15,7 @@
 //! - [`delivery`]: reads the log for subscribers. A session is subscriptions and a cursor per
 //!   partition, so nothing is copied for offline clients.
 //! - [`rules`]: with security, the checks of sessions, publishes and deliveries.
+//! - [`mount`] (pure): the prefix that confines a client's topics.
 //! - [`incidents`]: the recent losses, rejections and other troubles of devices, for operators.
 //! - [`trie`] (pure): subscriptions and their matching.
 //!
@@ -38,6 +39,7 @@ mod leader;
 mod limits;
 mod links;
 mod metrics;
+mod mount;
 pub mod mqtt_api;
 mod operator;
 mod presence;
@@ -85,6 +87,7 @@ pub use links::{
     SET_ASIDE_TOPIC,
 };
 pub use mainstem_broker_mqtt_routes::{NewRoute, RouteDecision, RouteInfo, RouteRule, Routes};
+pub use mount::{MountError, MountPoint};
 pub use publish::{AppendOrder, Location, MessageTicket, Publisher, Sender};
 pub use session::{
     connection::{
@@ -176,7 +179,24 @@ impl Mqtt {
         user_id: Option<UserId>,
         request: ConnectRequest,
     ) -> BoxFuture<'a, Result<Connected, ConnectError>> {
-        Box::pin(self.connections.connect(caller, user_id, request))
+        self.connect_mounted(caller, user_id, request, None)
+    }
+
+    /// As [`Mqtt::connect_as`], for a client that may have a `mount_point`. The will and the rules
+    /// of the login are relative to the mount point. The [`Session`] takes and returns full topics,
+    /// so its caller must apply [`Session::mount_point`] to each of them.
+    ///
+    /// # Errors
+    /// See [`ConnectError`].
+    pub fn connect_mounted<'a>(
+        &'a self,
+        caller: &'a Caller,
+        user_id: Option<UserId>,
+        request: ConnectRequest,
+        mount_point: Option<Arc<MountPoint>>,
+    ) -> BoxFuture<'a, Result<Connected, ConnectError>> {
+        let connections = &self.connections;
+        Box::pin(connections.connect(caller, user_id, request, mount_point))
     }
 
     /// Stores another broker's session as the offline session of `caller`, whose login has

@@ -42,6 +42,8 @@ pub enum Dropped {
     Fenced,
     /// A message of QoS 0 has waited for a subscriber for longer than `mqtt.qos0.lag.max.ms`.
     Stale,
+    /// A message that a resumed session had in flight is outside the client's present mount point.
+    MountPoint,
 }
 
 /// The reason why the log no longer has some records.
@@ -66,7 +68,7 @@ pub struct DropMetrics {
 // === impl Dropped ===
 
 impl Dropped {
-    const ALL: [Self; 15] = [
+    const ALL: [Self; 16] = [
         Self::Behind,
         Self::Backlog,
         Self::Expired,
@@ -82,6 +84,7 @@ impl Dropped {
         Self::Takeover,
         Self::Fenced,
         Self::Stale,
+        Self::MountPoint,
     ];
 
     /// Returns the label for the metric and the log, and the explanation for the log.
@@ -95,6 +98,10 @@ impl Dropped {
             Self::Stale => (
                 "qos0_lag",
                 "a QoS 0 message has waited longer than mqtt.qos0.lag.max.ms",
+            ),
+            Self::MountPoint => (
+                "mount_point",
+                "an unacknowledged message is outside the client's present mount point",
             ),
             Self::Expired => ("expired", "the message expiry interval has passed"),
             Self::Lost(Lost::Retention) => ("retention", "deleted from the log before delivery"),

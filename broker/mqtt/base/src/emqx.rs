@@ -14,6 +14,7 @@ const QUEUE_PREFIX: &str = "$queue/";
 const INTERVAL_S_MAX: i64 = 42_949_669;
 
 /// The node's handling of EMQX's special topics, as set by `mqtt.emqx.topics`.
+#[derive(Debug)]
 pub struct EmqxTopics {
     is_on: bool,
     has_hinted_delayed: AtomicBool,

@@ -47,10 +47,12 @@ impl MemberSession for SessionEntry {
             };
             let delivery = Delivery::new(record.message, &options, token);
             let qos = delivery.qos;
-            let offer = if is_member {
-                rules.map_or(Offer::Allowed, |rules| session.offer(rules, &delivery))
-            } else {
+            let offer = if !is_member {
                 Offer::NotMember
+            } else if session.is_outside(&delivery.message.topic) {
+                Offer::Denied
+            } else {
+                rules.map_or(Offer::Allowed, |rules| session.offer(rules, &delivery))
             };
             // A session that has lost its right is woken later, when the subscriptions follow the
             // rules.

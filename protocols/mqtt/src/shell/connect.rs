@@ -34,10 +34,11 @@ use self::{
     rejection::{Rejected, session_error},
 };
 use super::{
-    Context, Transport, convert,
+    Context, ListenerRules, Transport, convert,
     deadlines::{DRAIN_MAX, before},
     guard::Guard,
     input::Input,
+    mount,
     output::Output,
     trace, websocket,
 };
@@ -168,7 +169,7 @@ pub(crate) async fn open(
     context: &Context,
     connection: Box<Connection>,
     transport: Transport,
-    allow_anonymous: bool,
+    rules: &ListenerRules,
 ) -> Option<Opened> {
     let Connection {
         stream,
@@ -203,11 +204,13 @@ pub(crate) async fn open(
     let entered = async {
         let connect = limit.run("CONNECT", pin!(handshake.read_connect())).await?;
         let proved = pending.as_ref();
-        let identified = identify(&mut handshake, &connect, address, proved, allow_anonymous);
+        let identified = identify(&mut handshake, &connect, address, proved, rules);
         let identity = limit.run("login", pin!(identified)).await?;
         pending = None;
         let opened = {
-            let opening = pin!(open_session(context, &connect, identity, transport, port));
+            let opening = pin!(open_session(
+                context, &connect, identity, transport, port, rules
+            ));
             limit.finish(opening, &mut handshake.stream).await
         };
         match opened {
@@ -262,7 +265,7 @@ async fn identify(
     connect: &Connect,
     address: SocketAddr,
     pending: Option<&PendingLogin>,
-    allow_anonymous: bool,
+    rules: &ListenerRules,
 ) -> Result<Identity, Rejected> {
     let context = handshake.context;
     let caller = Caller::anonymous(Protocol::Mqtt, address, connect.client_id.as_str());
@@ -273,7 +276,7 @@ async fn identify(
                 connect,
                 certificate_user: pending.and_then(|pending| pending.certificate_user.as_deref()),
                 certificate: pending.and_then(|pending| pending.certificate.as_deref()),
-                allow_anonymous,
+                allow_anonymous: rules.allow_anonymous,
                 caller,
                 began: context.env.now(),
             };
@@ -298,6 +301,7 @@ async fn open_session(
     mut identity: Identity,
     transport: Transport,
     listener_port: u16,
+    rules: &ListenerRules,
 ) -> Result<OpenedSession, DecodeError> {
     if context.broker.image().is_restoring() {
         let what = "a backup is being restored";
@@ -324,6 +328,10 @@ async fn open_session(
             what,
         ));
     }
+    let mount_point = match &rules.mount_point {
+        Some(template) => Some(Arc::new(mount::of_client(context, template, caller)?)),
+        None => None,
+    };
     let meter = context.broker.quotas().connect(caller).map_err(|_| {
         let what = "the max_connections quota is reached";
         DecodeError::new(ReasonCode::QUOTA_EXCEEDED, what)
@@ -343,8 +351,8 @@ async fn open_session(
         receive_maximum: window(context, connect),
     };
     let mqtt = context.broker.mqtt();
-    let connected = mqtt.connect_as(caller, identity.user_id, request).await;
-    let connected = connected.map_err(session_error)?;
+    let connected = mqtt.connect_mounted(caller, identity.user_id, request, mount_point);
+    let connected = connected.await.map_err(session_error)?;
     connected.session.set_connection_info(ConnectionInfo {
         protocol: trace::version_name(connect.version),
         transport: transport.name(),

@@ -2,10 +2,10 @@
 //!
 //! The receivers of a message share its encoded properties, and a large payload.
 
-use mainstem_broker::{Delivery, has_control_character};
+use mainstem_broker::{Delivery, MountPoint, has_control_character};
 use mainstem_env::Env;
 
-use super::{aliases::Aliases, convert, output::Output};
+use super::{aliases::Aliases, convert, mount, output::Output};
 use crate::{
     codec::{EncodeError, Peer, PublishOut},
     machine::SendPublish,
@@ -19,6 +19,8 @@ pub(crate) enum Unsent {
     TooLarge,
     /// The topic has a control character, which data stored by a released version may contain.
     ControlCharacter,
+    /// The topic is outside the client's mount point (I-MQTT-17).
+    MountPoint,
 }
 
 // === impl Unsent ===
@@ -30,6 +32,7 @@ impl Unsent {
             Self::Expired => "expired",
             Self::TooLarge => "too_large",
             Self::ControlCharacter => "control_character",
+            Self::MountPoint => "mount_point",
         }
     }
 }
@@ -41,6 +44,7 @@ impl Unsent {
 pub(crate) fn write(
     send: &SendPublish<Delivery>,
     peer: &Peer,
+    mount_point: Option<&MountPoint>,
     aliases: Option<&mut Aliases>,
     env: &Env,
     output: &mut Output,
@@ -53,20 +57,26 @@ pub(crate) fn write(
     if has_control_character(message.topic.as_bytes()) {
         return Err(Unsent::ControlCharacter);
     }
+    let mut topic = message.topic.as_str();
+    let mut own_properties = None;
+    if let Some(mount_point) = mount_point {
+        topic = mount_point.strip(topic).ok_or(Unsent::MountPoint)?;
+        own_properties = mount::own_properties(mount_point, message);
+    }
     let encode = || convert::properties_down(&message.properties).raw().clone();
     let publish = PublishOut {
         dup: send.dup,
         qos: send.qos,
         retain: send.delivery.retain,
-        topic: &message.topic,
+        topic,
         topic_alias: None,
         packet_id: send.packet_id,
         expiry_secs,
         subscription_ids: send.delivery.subscription_ids.as_slice(),
-        properties: if peer.version.is_v5() {
-            message.encoded_properties(encode)
-        } else {
-            &[]
+        properties: match &own_properties {
+            _ if !peer.version.is_v5() => &[],
+            Some(own) => own.raw(),
+            None => message.encoded_properties(encode),
         },
         payload: &message.payload,
     };

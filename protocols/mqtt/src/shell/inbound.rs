@@ -197,11 +197,16 @@ impl<'s> Inbound<'s> {
     ) {
         debug_assert!(self.step.is_none());
         let id = subscribe.subscription_identifier();
-        let filters = subscribe
+        let mut filters: Vec<_> = subscribe
             .subscriptions
             .iter()
             .map(|subscription| convert::filter_up(subscription, id, is_bridge))
             .collect();
+        if let Some(mount_point) = session.mount_point() {
+            for asked in &mut filters {
+                asked.filter = mount_point.filter(&asked.filter);
+            }
+        }
         let subscribe = Box::new(subscribe.clone());
         self.step = Some(Step::Subscribe(Box::pin(async move {
             Stepped::Subscribed(subscribe, session.subscribe(filters).await)
@@ -213,7 +218,10 @@ impl<'s> Inbound<'s> {
         let filters = unsubscribe
             .filters
             .iter()
-            .map(|filter| filter.as_str().to_owned())
+            .map(|filter| match session.mount_point() {
+                Some(mount_point) => mount_point.filter(filter.as_str()),
+                None => filter.as_str().to_owned(),
+            })
             .collect();
         self.step = Some(Step::Unsubscribe {
             packet_id: unsubscribe.packet_id,

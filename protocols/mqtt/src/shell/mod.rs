@@ -15,7 +15,7 @@
 //!   queues to a connection that is awake. `input_budget` pauses reading when the node's memory for
 //!   input is short.
 //! - `deliver` encodes a PUBLISH, sharing the parts that all receivers get. `aliases` shortens the
-//!   topic.
+//!   topic, and `mount` adds and strips the prefix of a mount point.
 //! - `unacked` tracks QoS 0 publishes, whose failures the client never learns.
 //! - `trace` describes the packets of a traced client for operators.
 //! - `end` closes connections, and `sys` publishes the `$SYS` topics.
@@ -46,6 +46,7 @@ mod inbound;
 mod input;
 mod input_budget;
 mod metrics;
+mod mount;
 mod outbound;
 mod output;
 mod spare;
@@ -118,6 +119,13 @@ pub(crate) struct Context {
     pub(crate) packet_bytes_max: u32,
     /// `None` if every packet is read at once.
     pub(crate) pacer: Option<Pacer>,
+}
+
+/// The settings by which one listener admits clients.
+pub(crate) struct ListenerRules {
+    pub(crate) allow_anonymous: bool,
+    /// The template of the clients' mount points. `None` if clients use the full topics.
+    pub(crate) mount_point: Option<String>,
 }
 
 fn start_pacer(env: &Env, linger_ms: u64) -> Option<Pacer> {
@@ -217,24 +225,32 @@ impl MqttProtocol {
     /// Returns the connection handler for a listener that uses the node's default login rules.
     pub fn handler(&self, transport: Transport) -> Handler {
         let config = &self.context.config;
-        let allow_anonymous = config.security.mqtt_allow_anonymous;
-        self.handler_with(transport, allow_anonymous, config.tls.mqtt_user_from)
+        let rules = ListenerRules {
+            allow_anonymous: config.security.mqtt_allow_anonymous,
+            mount_point: config.mqtt.mount_point.clone(),
+        };
+        self.handler_with(transport, rules, config.tls.mqtt_user_from)
     }
 
     /// Returns the connection handler for `listener`, with that listener's login rules.
     pub fn handler_of(&self, listener: &MqttListener) -> Handler {
         let transport = listener.transport.into();
         let user_from = listener.tls.mqtt_user_from;
-        self.handler_with(transport, listener.allow_anonymous, user_from)
+        let rules = ListenerRules {
+            allow_anonymous: listener.allow_anonymous,
+            mount_point: listener.mount_point.clone(),
+        };
+        self.handler_with(transport, rules, user_from)
     }
 
     fn handler_with(
         &self,
         transport: Transport,
-        allow_anonymous: bool,
+        rules: ListenerRules,
         user_from: UserFrom,
     ) -> Handler {
         let context = self.context.clone();
+        let rules = Arc::new(rules);
         Arc::new(move |connection| {
             // An unboxed argument would occupy space in the task for the whole life of the
             // connection.
@@ -242,12 +258,7 @@ impl MqttProtocol {
             if user_from == UserFrom::Password {
                 connection.pending.certificate_user = None;
             }
-            Box::pin(serve(
-                context.clone(),
-                connection,
-                transport,
-                allow_anonymous,
-            ))
+            Box::pin(serve(context.clone(), connection, transport, rules.clone()))
         })
     }
 }
@@ -263,19 +274,14 @@ async fn serve(
     context: Arc<Context>,
     connection: Box<Connection>,
     transport: Transport,
-    allow_anonymous: bool,
+    rules: Arc<ListenerRules>,
 ) {
     let id = connection.id;
     let port = connection.pending.listener_port;
     let drain = connection.drain.clone();
     // The opening and closing futures are boxed, so that an idle connection keeps only the memory
     // of the loop.
-    let opening = Box::pin(connect::open(
-        &context,
-        connection,
-        transport,
-        allow_anonymous,
-    ));
+    let opening = Box::pin(connect::open(&context, connection, transport, &rules));
     let Some(Opened {
         peer,
         session,

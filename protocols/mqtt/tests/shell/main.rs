@@ -14,6 +14,7 @@ mod ending;
 mod full_disk;
 mod memory;
 mod messages;
+mod mount;
 mod quotas;
 mod web;
 mod world;

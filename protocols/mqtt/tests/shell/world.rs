@@ -6,7 +6,7 @@ use mainstem_broker::Broker;
 use mainstem_config::Config;
 use mainstem_env::{BoxFuture, Clock, Env, Fs, MemFs, Memory, Stream};
 use mainstem_mqtt::{MqttDeps, MqttProtocol, Transport};
-use mainstem_net::Connection;
+use mainstem_net::{Connection, Handler};
 use mainstem_simulation::metric_sum;
 use prometheus::Registry;
 use tokio_util::sync::CancellationToken;
@@ -134,6 +134,20 @@ impl World {
 
     /// Serves the broker's end of a connection.
     pub(super) fn serve(&self, transport: Transport, stream: Box<dyn Stream>) {
+        self.serve_by(&self.protocol.handler(transport), stream);
+    }
+
+    /// A new connection to a listener whose `mount.point` is `template`.
+    pub(super) fn dial_mounted(&self, template: Option<&str>) -> Client {
+        let mut listener = Config::default().mqtt_listeners().remove(0);
+        listener.mount_point = template.map(str::to_owned);
+        let (ours, theirs) = tokio::io::duplex(PIPE_BYTES);
+        let handler = self.protocol.handler_of(&listener);
+        self.serve_by(&handler, Box::new(Buffered::new(theirs)));
+        Client::new(ours)
+    }
+
+    fn serve_by(&self, handler: &Handler, stream: Box<dyn Stream>) {
         let connection = Connection {
             stream,
             peer: SocketAddr::from(([127, 0, 0, 1], 50_000)),
@@ -141,7 +155,6 @@ impl World {
             drain: self.drain.child_token(),
             pending: mainstem_net::PendingLogin::default(),
         };
-        let handler = self.protocol.handler(transport);
         self.env.spawn("connection under test", handler(connection));
     }
 

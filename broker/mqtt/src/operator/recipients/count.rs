@@ -168,7 +168,7 @@ impl RecipientCount<'_> {
         }
         let all = state.subscriptions().values();
         let matching: Vec<_> = all
-            .filter(|one| self.examine(&one.filter))
+            .filter(|one| self.examine(&one.filter) && !state.is_outside(self.topic))
             .cloned()
             .collect();
         if matching.is_empty() || !self.counted.insert(entry.client_id.clone()) {

@@ -10,6 +10,7 @@ use super::{Connections, events::Resume, handle::Session};
 use crate::{
     limits::DUE_WILLS_MAX,
     links::LINK_CLIENT_PREFIX,
+    mount::MountPoint,
     rules::Standing,
     session::{
         retained::join::Interrupted,
@@ -30,6 +31,7 @@ impl Connections {
         caller: &Caller,
         user_id: Option<UserId>,
         mut request: ConnectRequest,
+        mount_point: Option<Arc<MountPoint>>,
     ) -> Result<Connected, ConnectError> {
         self.wills.unpublished.wait(&self.core.env).await;
         if !request.clean_start {
@@ -42,6 +44,9 @@ impl Connections {
         if self.sessions.is_closing() {
             return Err(ConnectError::ShuttingDown);
         }
+        if let Some((mount_point, will)) = mount_point.as_ref().zip(request.will.as_mut()) {
+            mount_point.mount_will(will)?;
+        }
         self.check_connect(&request)?;
         if request.client_id.is_empty() {
             request.client_id = format!(
@@ -49,7 +54,7 @@ impl Connections {
                 uuid::Uuid::from_bytes(self.core.env.random_uuid())
             );
         }
-        let caller = Caller {
+        let mut caller = Caller {
             client_id: if *caller.client_id == *request.client_id {
                 caller.client_id.clone()
             } else {
@@ -57,6 +62,10 @@ impl Connections {
             },
             ..caller.clone()
         };
+        if let Some((mount_point, rights)) = mount_point.as_ref().zip(caller.login_rights.as_mut())
+        {
+            mount_point.mount_rules(rights);
+        }
         let user = match &self.rules {
             Some(rules) => rules.user_of(&caller, user_id)?,
             None => None,
@@ -92,7 +101,9 @@ impl Connections {
                 }
             }
             request.clean_start |= standing == Standing::Over;
-            let connected = self.connect_entry(&entry, &caller, user, &request).await;
+            let connected = self
+                .connect_entry(&entry, &caller, user, &request, mount_point)
+                .await;
             if connected.is_err() && entry.state.lock().discard_unused() {
                 self.sessions.entries.remove(&entry);
             }
@@ -127,6 +138,7 @@ impl Connections {
         caller: &Caller,
         user: Option<Arc<User>>,
         request: &ConnectRequest,
+        mount_point: Option<Arc<MountPoint>>,
     ) -> Result<Connected, ConnectError> {
         let expiry_s = request
             .session_expiry_s
@@ -144,6 +156,7 @@ impl Connections {
             let timers = state.connect(Connect {
                 caller: caller.clone(),
                 user,
+                mount_point: mount_point.clone(),
                 expiry_s,
                 will: request.will.clone().map(Box::new),
                 will_origin: (request.will.as_ref()).and_then(|_| self.wills.losses.origin()),
@@ -201,7 +214,7 @@ impl Connections {
         }
         self.members.resumed(entry).await;
         self.metrics.inflight.add(outbound.len() as i64);
-        let session = Session::new(self.clone(), entry.clone(), epoch, request.v5);
+        let session = Session::new(self.clone(), entry.clone(), epoch, request.v5, mount_point);
         if !outbound.is_empty() {
             let bytes = memory.lease.bytes();
             entry.state.lock().hold_resends(epoch, bytes, memory.grant);

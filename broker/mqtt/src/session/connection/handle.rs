@@ -18,6 +18,7 @@ use tokio::sync::{RwLock, mpsc};
 use super::{Connections, events::SessionEvent, inbound::QueuedQos2, route_memo::RouteMemo};
 use crate::{
     limits::APPLY_WAIT,
+    mount::MountPoint,
     session::{
         inbox::{
             BacklogLimits,
@@ -43,6 +44,7 @@ pub struct Session {
     pub(crate) epoch: u32,
     /// The user that this MQTT connection logged in as. `None` for an anonymous client.
     pub(crate) user: Option<Arc<User>>,
+    mount_point: Option<Arc<MountPoint>>,
     /// True if the client's login came with its own access rules ([`Caller::login_rights`]).
     pub(crate) has_login_rights: bool,
     /// True for MQTT 5, whose clients can be told of a rejection.
@@ -83,6 +85,7 @@ impl Session {
         entry: Arc<SessionEntry>,
         epoch: u32,
         is_v5: bool,
+        mount_point: Option<Arc<MountPoint>>,
     ) -> Self {
         let (earlier, user, has_login_rights) = {
             let mut state = entry.state.lock();
@@ -93,6 +96,7 @@ impl Session {
         };
         Self {
             user,
+            mount_point,
             has_login_rights,
             is_v5,
             appends: OnceLock::new(),
@@ -113,6 +117,12 @@ impl Session {
     /// Returns the MQTT client id of the session.
     pub fn client_id(&self) -> &str {
         &self.entry.client_id
+    }
+
+    /// Returns the connection's mount point. `None` if the client uses the full topics.
+    #[inline]
+    pub fn mount_point(&self) -> Option<&MountPoint> {
+        self.mount_point.as_deref()
     }
 
     /// Returns the connection's publishes in flight, which the end of the connection waits for

@@ -85,6 +85,7 @@ impl Connections {
             let qos = flight.qos;
             let is_shared = matches!(flight.source, InflightSource::Shared(_));
             let delivery = message.map(|message| redelivery(flight, message));
+            let delivery = delivery.filter(|again| self.is_inside(entry, again));
             let phase = match delivery.filter(|again| self.may_resend(entry, again, is_shared)) {
                 Some(delivery) => OutboundPhase::Published(delivery),
                 None if qos == QoS::ExactlyOnce => {
@@ -161,6 +162,18 @@ impl Connections {
             }
         }
         Err(ConnectError::Unavailable)
+    }
+
+    /// Whether a message that was in flight is inside the present mount point, if there is one. A
+    /// message outside is counted as dropped.
+    fn is_inside(&self, entry: &SessionEntry, delivery: &Delivery) -> bool {
+        let topic = &delivery.message.topic;
+        let is_outside = entry.state.lock().is_outside(topic);
+        if is_outside {
+            let drops = &self.metrics.drops;
+            drops.record(Dropped::MountPoint, &entry.client_id, 1, topic);
+        }
+        !is_outside
     }
 
     /// Whether the ACLs still allow resending a message that was in flight when the last connection

@@ -254,6 +254,7 @@ impl Model {
         self.cancel(state.connect(Connect {
             caller: caller(),
             user: None,
+            mount_point: None,
             expiry_s,
             will: self.will.clone(),
             will_origin: None,

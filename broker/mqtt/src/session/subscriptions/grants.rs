@@ -3,7 +3,8 @@
 //! A subscription is stored as the client asked for it. The trie and the follower get the
 //! intersection with the Allows, which is computed at SUBSCRIBE, at CONNECT and whenever the rules
 //! change. A shared subscription is granted whole or not at all. Without the right, the group
-//! treats the session like a member without a connection.
+//! treats the session like a member without a connection. A stored subscription that reaches outside
+//! the client's present mount point is narrowed in the same way.
 //!
 //! A partition that is requested and not granted is not followed, but has a position, which moves
 //! to the partition's end when the connection ends. A later grant then delivers the messages
@@ -21,12 +22,15 @@ use mainstem_metadata::{Image, Topic};
 use mainstem_record::{Offset, PartitionId, TopicId};
 
 use super::Subscriptions;
-use crate::session::{
-    pace::pace,
-    plan::Subscriber,
-    state::{
-        SessionEntry, SessionState,
-        subscription::{Narrowed, Subscription},
+use crate::{
+    mount::MountPoint,
+    session::{
+        pace::pace,
+        plan::Subscriber,
+        state::{
+            SessionEntry, SessionState,
+            subscription::{Narrowed, Subscription},
+        },
     },
 };
 
@@ -45,11 +49,27 @@ struct GrantChange {
 // === impl Subscriptions ===
 
 impl Subscriptions {
-    /// Returns the subscription `asked` with its filter narrowed to what `rights` allow, or `None`
-    /// if the allowed part is unchanged.
-    pub(crate) fn grant(&self, rights: &MqttRights, asked: &Subscription) -> Option<Subscription> {
+    /// Returns the subscription `asked` with its filter narrowed to the `mount_point` and to what
+    /// `rights` allow, or `None` if the allowed part is unchanged.
+    pub(crate) fn grant(
+        &self,
+        rights: Option<&MqttRights>,
+        mount_point: Option<&MountPoint>,
+        asked: &Subscription,
+    ) -> Option<Subscription> {
         let group = asked.group.as_ref().map(|group| group.group_name());
-        let filters = rights.grant(&asked.filter, group, asked.options.qos);
+        let allowed = |filter: &str| match rights {
+            Some(rights) => rights.grant(filter, group, asked.options.qos),
+            None => vec![filter.to_owned()],
+        };
+        let filters = match mount_point {
+            Some(mount_point) => {
+                let inside = mount_point.narrow(&asked.filter, group.is_some());
+                inside.as_deref().map(allowed).unwrap_or_default()
+            }
+            None if rights.is_none() && asked.narrowed.is_none() => return None,
+            None => allowed(&asked.filter),
+        };
         let former = asked.filters().iter().map(|filter| &**filter);
         (!former.eq(filters.iter().map(String::as_str))).then(|| Subscription {
             narrowed: self.narrowed(&asked.filter, filters),
@@ -106,15 +126,29 @@ impl Subscriptions {
         }
     }
 
-    /// Narrows the subscriptions of a resuming session to what the ACLs allow the connecting
-    /// client.
+    /// Narrows the subscriptions of a resuming session to what the ACLs and the mount point allow
+    /// the connecting client.
     pub(crate) fn grant_stored(&self, state: &mut SessionState) {
-        let Some(rules) = &self.rules else { return };
-        let rights = state.rights(rules).rights().clone();
+        let rules = self.rules.as_deref();
+        let rights = rules.map(|rules| state.rights(rules).rights().clone());
+        let mount_point = state.mount_point().map(Arc::as_ref);
         let all = state.subscriptions().values();
-        let granted: Vec<_> = all.filter_map(|one| self.grant(&rights, one)).collect();
-        state.regrant(granted.into_iter().map(Arc::new));
-        state.note_granted(rules, &rights);
+        if let Some(mount_point) = mount_point
+            && let Some(outside) = all.clone().find(|one| !mount_point.contains(&one.filter))
+        {
+            tracing::warn!(
+                client_id = %state.caller().client_id,
+                reason = "mount_point",
+                filter = &*outside.full,
+                "a resumed session has a subscription outside its mount point"
+            );
+        }
+        let granted = all.filter_map(|one| self.grant(rights.as_deref(), mount_point, one));
+        let granted: Vec<_> = granted.map(Arc::new).collect();
+        state.regrant(granted);
+        if let Some((rules, rights)) = rules.zip(rights) {
+            state.note_granted(rules, &rights);
+        }
     }
 
     /// Narrows or widens the subscriptions of all online sessions to what the current ACLs allow.
@@ -148,7 +182,7 @@ impl Subscriptions {
         ends: &mut PresentEnds,
     ) -> Option<Arc<MqttRights>> {
         let rules = self.rules.as_ref()?;
-        let (rights, all): (_, Vec<_>) = {
+        let (rights, mount_point, all): (_, _, Vec<_>) = {
             let mut state = entry.state.lock();
             let is_online = state.is_online();
             let present = state.rights(rules);
@@ -156,12 +190,14 @@ impl Subscriptions {
             if present.is_granted() || !is_online {
                 return Some(rights);
             }
-            (rights, state.subscriptions().values().cloned().collect())
+            let all = state.subscriptions().values().cloned().collect();
+            (rights, state.mount_point().cloned(), all)
         };
         let mut changes = Vec::new();
         for (at, former) in all.iter().enumerate() {
             pace(at).await;
-            changes.extend(self.grant(&rights, former).map(|granted| GrantChange {
+            let granted = self.grant(Some(&rights), mount_point.as_deref(), former);
+            changes.extend(granted.map(|granted| GrantChange {
                 former: former.clone(),
                 granted: Arc::new(granted),
             }));
@@ -241,10 +277,10 @@ impl Subscriptions {
         self.sessions.mark_dirty(entry);
     }
 
-    /// Stops reading the Kafka topics that a session's filters match but the ACLs deny, and moves
-    /// the session's positions there to the ends.
+    /// Stops reading the Kafka topics that a session's filters match but the ACLs or the mount point
+    /// deny, and moves the session's positions there to the ends.
     pub(crate) fn skip_ungranted(&self, entry: &SessionEntry) {
-        if self.rules.is_none() {
+        if self.rules.is_none() && entry.state.lock().mount_point().is_none() {
             return;
         }
         let own: Vec<_> = {

@@ -22,6 +22,14 @@ impl PropertyWriter {
         Self::default()
     }
 
+    /// A block that begins with `properties`.
+    pub(crate) fn after(properties: &Properties) -> Self {
+        Self {
+            raw: BytesMut::from(&properties.raw[..]),
+            present: properties.present,
+        }
+    }
+
     fn id(&mut self, id: PropertyId, kind: Kind) {
         debug_assert_eq!(id.kind(), kind);
         self.raw.put_u8(id.byte());

@@ -1,6 +1,6 @@
 //! Carries out the machine's effects, and encodes packets into the output.
 
-use mainstem_broker::{Delivery, Rejection};
+use mainstem_broker::{Delivery, MountPoint, Rejection};
 
 use super::{Shell, convert, deliver};
 use crate::{
@@ -8,8 +8,8 @@ use crate::{
         AckKind, DecodeError, EncodeError, PacketId, Properties, ReasonCode, SubAck, UnsubAck,
         packet::PacketType,
     },
-    machine::{Effect, Outgoing, SendPublish},
-    shell::{end::End, output::OUTPUT_BYTES_MAX, trace::Describe},
+    machine::{Effect, InboundPublish, Outgoing, SendPublish},
+    shell::{end::End, mount, output::OUTPUT_BYTES_MAX, trace::Describe},
 };
 
 // === impl Shell ===
@@ -33,8 +33,21 @@ impl Shell<'_> {
 
     fn effect(&mut self, effect: Effect<Delivery>) {
         match effect {
-            Effect::Publish(publish) => self.inbound.publish(publish, self.deadlines.now),
+            Effect::Publish(publish) => match self.session.mount_point() {
+                None => self.inbound.publish(publish, self.deadlines.now),
+                Some(mount_point) => self.publish_mounted(mount_point, publish),
+            },
             Effect::Release(id) => self.inbound.release(self.session, id),
+            Effect::Subscribe(subscribe)
+                if mount::has_too_many_filters(self.session, subscribe.subscriptions.len()) =>
+            {
+                self.end(End::Protocol(mount::TOO_MANY_FILTERS));
+            }
+            Effect::Unsubscribe(unsubscribe)
+                if mount::has_too_many_filters(self.session, unsubscribe.filters.len()) =>
+            {
+                self.end(End::Protocol(mount::TOO_MANY_FILTERS));
+            }
             Effect::Subscribe(subscribe) => {
                 self.inbound
                     .subscribe(self.session, &subscribe, self.is_bridge);
@@ -63,6 +76,18 @@ impl Shell<'_> {
                 session_expiry_s: session_expiry_secs,
             }),
             Effect::Close(error) => self.end(End::Protocol(error)),
+        }
+    }
+
+    /// Queues a PUBLISH under its full topic, or rejects it if that is too long.
+    fn publish_mounted(&mut self, mount_point: &MountPoint, mut publish: InboundPublish) {
+        if mount::add_prefix(mount_point, &mut publish).is_some() {
+            return self.inbound.publish(publish, self.deadlines.now);
+        }
+        self.rejected(Rejection::TopicNameInvalid, Some(&publish));
+        if let Some(receipt) = publish.receipt {
+            let rejected = Err(ReasonCode::TOPIC_NAME_INVALID);
+            self.machine.published(receipt, rejected, &mut self.effects);
         }
     }
 
@@ -127,7 +152,15 @@ impl Shell<'_> {
     pub(super) fn write(&mut self, message: &SendPublish<Delivery>) {
         let env = &self.context.env;
         let aliases = self.aliases.as_deref_mut();
-        match deliver::write(message, &self.peer, aliases, env, &mut self.output) {
+        let mount_point = self.session.mount_point();
+        match deliver::write(
+            message,
+            &self.peer,
+            mount_point,
+            aliases,
+            env,
+            &mut self.output,
+        ) {
             Ok(()) => {
                 self.reply_limit = self.output.len() + OUTPUT_BYTES_MAX;
                 let metrics = &self.context.metrics;

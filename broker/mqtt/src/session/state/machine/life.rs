@@ -22,6 +22,7 @@ use mainstem_log::Qos2Id;
 
 use super::{SessionState, connection::Connection};
 use crate::{
+    mount::MountPoint,
     session::{
         inbox::Returned,
         records::{Key, WillOrigin},
@@ -55,6 +56,7 @@ pub(super) struct Absence {
 pub(crate) struct Connect {
     pub(crate) caller: Caller,
     pub(crate) user: Option<Arc<User>>,
+    pub(crate) mount_point: Option<Arc<MountPoint>>,
     pub(crate) expiry_s: u32,
     pub(crate) will: Option<Box<Will>>,
     pub(crate) will_origin: Option<WillOrigin>,
@@ -198,6 +200,7 @@ impl SessionState {
         self.was_persistent |= connect.expiry_s > 0;
         self.caller = connect.caller;
         self.user = connect.user;
+        self.mount_point = connect.mount_point;
         self.rights = None;
         self.will = connect.will;
         self.will_origin = connect.will_origin;

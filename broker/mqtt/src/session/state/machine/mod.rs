@@ -41,6 +41,7 @@ use self::{
 };
 use super::subscription::Subscription;
 use crate::{
+    mount::MountPoint,
     presence::records::Event,
     rules::{Rules, SessionRights},
     session::{
@@ -92,6 +93,9 @@ pub(crate) struct SessionState {
     caller: Caller,
     /// The user that this MQTT session belongs to. `None` for an anonymous client.
     user: Option<Arc<User>>,
+    /// The mount point of the current or last connection. It is not stored, because each CONNECT
+    /// decides it again.
+    mount_point: Option<Arc<MountPoint>>,
     /// The compiled ACL rights of `caller`. `None` until a check needs them.
     rights: Option<Box<SessionRights>>,
     /// The session's subscriptions by topic filter, including any `$share/{group}/` prefix.
@@ -136,6 +140,7 @@ impl SessionState {
             will_origin: None,
             caller,
             user,
+            mount_point: None,
             rights: None,
             subscriptions: BTreeMap::new(),
             subscriptions_version: 0,
@@ -174,6 +179,15 @@ impl SessionState {
 
     pub(crate) fn user(&self) -> Option<&Arc<User>> {
         self.user.as_ref()
+    }
+
+    pub(crate) fn mount_point(&self) -> Option<&Arc<MountPoint>> {
+        self.mount_point.as_ref()
+    }
+
+    /// Whether the client has a mount point, and `topic` is outside it (I-MQTT-17).
+    pub(crate) fn is_outside(&self, topic: &str) -> bool {
+        (self.mount_point.as_ref()).is_some_and(|mount_point| mount_point.strip(topic).is_none())
     }
 
     pub(crate) fn inbox(&self) -> &LazyInbox {
