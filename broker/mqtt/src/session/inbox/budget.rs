@@ -46,6 +46,8 @@ pub(super) struct Allowance {
     pub(super) wanted: usize,
     /// The queued bytes up to which a queue asks for another read.
     pub(super) read_ahead: usize,
+    /// The most that the messages of one read may cost.
+    pub(super) read_max: usize,
     /// True while the session may be behind because of a lack of memory.
     pub(super) is_excused: bool,
     /// True if the share has rejected a message.
@@ -129,7 +131,10 @@ impl Allowance {
     /// Returns the cost of the messages after which one read ends.
     pub(super) fn read_bytes(&self) -> usize {
         let usual = self.read_ahead.max(2 * CATCH_UP_READ_BYTES);
-        self.spare.max(self.floor).clamp(1, usual)
+        self.spare
+            .max(self.floor)
+            .min(self.read_max)
+            .clamp(1, usual)
     }
 
     /// Decides whether a queue that holds `held` bytes may add `message`, and counts it if so.

@@ -64,6 +64,8 @@ pub(super) struct Flow {
     pub(super) excused_lag: Option<i64>,
     /// True if the connection's last request had an open window, and it has not stalled since.
     pub(super) can_take: bool,
+    /// The number of messages that the connection's last request was granted.
+    open_window: usize,
     /// True if the client has taken messages since the last round of relief.
     pub(super) has_progress: bool,
     /// True if the session has had to give memory back, and reads nothing ahead while the share
@@ -136,11 +138,23 @@ impl Flow {
     }
 
     fn allowance_within(&self, spare: usize) -> Allowance {
-        let spare = if self.is_frugal { 0 } else { spare };
+        let is_tight = self.is_tight();
+        let is_held_back = self.is_frugal || (is_tight && !self.can_take);
+        let spare = if is_held_back { 0 } else { spare };
         if spare < SMALL_DELIVERY_BYTES {
             self.is_short.set(true);
         }
         let floor = (2 * self.recent_batch).clamp(DELIVERY_FLOOR_BYTES, SMALL_DELIVERY_BYTES);
+        // In a tight share, a read brings only what the client can take at once. Its memory is soon
+        // free again, so that the next session can make a read that is worth its cost too.
+        let (read_ahead, read_max) = if is_tight {
+            (
+                0,
+                floor.max(self.open_window.saturating_mul(self.recent_message)),
+            )
+        } else {
+            (self.read_ahead(), usize::MAX)
+        };
         Allowance {
             under_cap: if self.is_stalled {
                 self.under_cap()
@@ -154,7 +168,8 @@ impl Flow {
                 _ => 0,
             },
             wanted: self.wanted,
-            read_ahead: self.read_ahead(),
+            read_ahead,
+            read_max,
             is_excused: self.excused_lag.is_some(),
             ..Allowance::default()
         }
@@ -256,7 +271,7 @@ impl Inbox {
         self.flow.is_window_cut = window > affordable;
         self.flow.is_short.set(self.flow.is_window_cut);
         window = window.min(affordable);
-        self.flow.can_take = window > 0;
+        (self.flow.can_take, self.flow.open_window) = (window > 0, window);
         self.review_pressure();
         if window == 0 {
             self.hold_backlog();

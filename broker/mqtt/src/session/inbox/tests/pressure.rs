@@ -94,7 +94,7 @@ fn clients_that_do_not_read_get_few_large_messages_and_hold_up_no_reader() {
         if has_read {
             world.inbox.acknowledge();
         }
-        run(&mut world, &[Read(1), Append(1), Follow(1)]);
+        run(&mut world, &[Take(1), Read(1), Append(1), Follow(1)]);
         run(&mut world, &[Take(1), Wait, Read(1), Take(1)]);
         world
     };
