@@ -1,10 +1,12 @@
-//! `mqtt.client.id.pattern`: the client ids that a user may choose.
+//! Binds client ids to users: `mqtt.client.id.pattern` limits the ids that a user may choose, and
+//! `mqtt.client.id.override` replaces them.
 //!
 //! `%u` is the user's name, literally, and `*` is any text. An anonymous client's name is
 //! `ANONYMOUS`, which no user has, so it cannot take a user's id.
 //!
 //! The character between `%u` and a `*` is a *separator*, and a user whose name contains it has no
-//! ids at all. Otherwise `%u:*` would give `a:b:c` to both `a` and `a:b`.
+//! ids at all. Otherwise `%u:*` would give `a:b:c` to both `a` and `a:b`. An override is a pattern
+//! whose `%c` is the star, so the same holds for it.
 
 use mainstem_broker::Principal;
 
@@ -16,6 +18,29 @@ pub(crate) struct ClientIdPattern {
     /// The literal parts between the stars. There is at least one.
     parts: Vec<String>,
     separators: Vec<char>,
+}
+
+/// A parsed override. The configuration has checked that the template has one `%u`, no star, and at
+/// most one `%c`, which does not touch the `%u`.
+#[derive(Debug)]
+pub(crate) struct ClientIdOverride(ClientIdPattern);
+
+// === impl ClientIdOverride ===
+
+impl ClientIdOverride {
+    pub(crate) fn new(template: &str) -> Self {
+        Self(ClientIdPattern::new(&template.replace("%c", "*")))
+    }
+
+    /// Whether the client's own id is a part of the new one.
+    pub(crate) fn keeps_own_id(&self) -> bool {
+        self.0.parts.len() > 1
+    }
+
+    /// Returns the id that replaces `own_id`, or `None` if the user's name has the separator.
+    pub(crate) fn apply(&self, user: &Principal, own_id: &str) -> Option<String> {
+        self.0.assign(user, own_id)
+    }
 }
 
 // === impl ClientIdPattern ===
@@ -119,6 +144,37 @@ mod tests {
         assert_eq!(exact.assign(&anonymous, "7"), None);
         let ann = Principal::user("ann");
         assert_eq!(exact.assign(&ann, "7").as_deref(), Some("ann"));
+    }
+
+    #[test]
+    fn an_override_inserts_names_and_ids_literally() {
+        for (template, name, own_id, expected) in [
+            ("%u", "a:b", "x", Some("a:b")),
+            ("%u:%c", "ann", "x:y", Some("ann:x:y")),
+            ("%u:%c", "%c*", "%u*", Some("%c*:%u*")),
+            ("dev-%c@%u", "a-b", "x@y", Some("dev-x@y@a-b")),
+            ("%u:%c", "a:b", "x", None),
+            ("%c@%u", "a@b", "x", None),
+        ] {
+            let found = ClientIdOverride::new(template).apply(&Principal::user(name), own_id);
+            assert_eq!(found.as_deref(), expected, "{template} {name} {own_id}");
+        }
+    }
+
+    #[test]
+    fn an_override_gives_no_id_to_two_users() {
+        let texts = ["a", ":", "a:", ":a", "aa", "::", "a:a", ":a:"];
+        for template in ["%u", "%u:%c", "%c:%u", "%u:a%c", "%ca:%u", "a%u::%c:"] {
+            let id_override = ClientIdOverride::new(template);
+            let mut owners = std::collections::BTreeMap::new();
+            for name in texts {
+                let user = Principal::user(name);
+                for id in texts.iter().filter_map(|own| id_override.apply(&user, own)) {
+                    assert_eq!(*owners.entry(id).or_insert(name), name, "{template}");
+                }
+            }
+            assert!(!owners.is_empty());
+        }
     }
 
     proptest! {

@@ -107,6 +107,8 @@ struct OpenedSession {
     meter: Meter,
     guard: Option<Box<Guard>>,
     auth_success: Option<Auth>,
+    /// The value that was chosen for the `%c` of an override, if the client had no id.
+    assigned_part: Option<String>,
 }
 
 /// The time that a connection has for its CONNECT and its login.
@@ -218,7 +220,7 @@ pub(crate) async fn open(
             Err(error) => {
                 let user = connect.username.as_ref().map(Utf8Str::as_str);
                 let mqtt = context.broker.mqtt();
-                mqtt.note_rejection(connect.client_id.as_str(), user, address, error.what);
+                mqtt.note_rejection(&handshake.client_id, user, address, error.what);
                 Err(Rejected::of_client(&connect, error))
             }
         }
@@ -276,7 +278,7 @@ async fn identify(
                 connect,
                 certificate_user: pending.and_then(|pending| pending.certificate_user.as_deref()),
                 certificate: pending.and_then(|pending| pending.certificate.as_deref()),
-                allow_anonymous: rules.allow_anonymous,
+                rules,
                 caller,
                 began: context.env.now(),
             };
@@ -287,6 +289,8 @@ async fn identify(
         }
         None => Ok(Identity {
             caller,
+            has_random_id: connect.client_id.is_empty(),
+            assigned_part: None,
             user_id: None,
             guard: None,
             auth_success: None,
@@ -358,7 +362,12 @@ async fn open_session(
         transport: transport.name(),
         keep_alive_s: granted.keep_alive_s,
     });
-    let connected = report(connect, connected, listener_port).await?;
+    // A random id would add a key to presence with each connection.
+    let connected = if identity.has_random_id {
+        connected
+    } else {
+        report(connect, connected, listener_port).await?
+    };
     if caller.client_id.is_empty() {
         let assigned = Arc::from(connected.client_id.as_str());
         meter.set_client_id(&assigned);
@@ -372,6 +381,7 @@ async fn open_session(
         meter,
         guard: identity.guard,
         auth_success: identity.auth_success,
+        assigned_part: identity.assigned_part,
     })
 }
 
@@ -382,10 +392,6 @@ async fn report(
     connected: Connected,
     listener_port: u16,
 ) -> Result<Connected, DecodeError> {
-    // An assigned id would add a key to presence with each connection.
-    if connect.client_id.is_empty() {
-        return Ok(connected);
-    }
     let arrival = Arrival {
         protocol_level: connect.version.level(),
         clean_start: connect.clean_start,
@@ -515,8 +521,10 @@ fn connack_properties(
     block.u16(PropertyId::ReceiveMaximum, granted.receive_maximum);
     block.u32(PropertyId::MaximumPacketSize, context.packet_bytes_max);
     block.u16(PropertyId::TopicAliasMaximum, mqtt.topic_alias_maximum);
+    // The client may send this id again, and an override then applies to it again.
+    let assigned = entered.assigned_part.as_ref();
     if connect.client_id.is_empty()
-        && let Ok(assigned) = Utf8Str::copy_from(&connected.client_id)
+        && let Ok(assigned) = Utf8Str::copy_from(assigned.unwrap_or(&connected.client_id))
     {
         block.text(PropertyId::AssignedClientIdentifier, &assigned);
     }

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! - `connect` leads from the accepted stream through the login to CONNACK. `websocket` adds the
-//!   WebSocket framing, and `client_id` limits the ids that a user may choose.
+//!   WebSocket framing, and `client_id` binds client ids to users.
 //! - `connection` is the loop of one connection. `inbound` and `outbound` are the two directions,
 //!   `deadlines` has the timers, `guard` watches the login, and `throttle` applies the quotas.
 //! - `input` and `output` buffer bytes, and hold no memory while a connection is idle. `spare` lends
@@ -64,7 +64,7 @@ use mainstem_env::{Env, Pacer};
 use mainstem_net::{Connection, Handler, NetMetrics};
 
 use crate::codec::Limits;
-use client_id::ClientIdPattern;
+use client_id::{ClientIdOverride, ClientIdPattern};
 use connect::Opened;
 use connection::Shell;
 use metrics::Metrics;
@@ -124,6 +124,8 @@ pub(crate) struct Context {
 /// The settings by which one listener admits clients.
 pub(crate) struct ListenerRules {
     pub(crate) allow_anonymous: bool,
+    /// `None` if clients keep their own ids.
+    pub(crate) client_id_override: Option<ClientIdOverride>,
     /// The template of the clients' mount points. `None` if clients use the full topics.
     pub(crate) mount_point: Option<String>,
 }
@@ -225,7 +227,9 @@ impl MqttProtocol {
     /// Returns the connection handler for a listener that uses the node's default login rules.
     pub fn handler(&self, transport: Transport) -> Handler {
         let config = &self.context.config;
+        let template = config.security.mqtt_client_id_override.as_deref();
         let rules = ListenerRules {
+            client_id_override: template.map(ClientIdOverride::new),
             allow_anonymous: config.security.mqtt_allow_anonymous,
             mount_point: config.mqtt.mount_point.clone(),
         };
@@ -236,7 +240,9 @@ impl MqttProtocol {
     pub fn handler_of(&self, listener: &MqttListener) -> Handler {
         let transport = listener.transport.into();
         let user_from = listener.tls.mqtt_user_from;
+        let template = listener.client_id_override.as_deref();
         let rules = ListenerRules {
+            client_id_override: template.map(ClientIdOverride::new),
             allow_anonymous: listener.allow_anonymous,
             mount_point: listener.mount_point.clone(),
         };

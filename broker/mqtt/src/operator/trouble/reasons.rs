@@ -34,6 +34,7 @@ pub(super) fn of_rejection(reason: &str) -> &str {
         "no_credentials" => "the client sent no user name or password",
         "bad_name" => "the user name is missing or illegal",
         "client_id" => "the client id does not match mqtt.client.id.pattern",
+        "client_id_override" => "the user name contains the separator of mqtt.client.id.override",
         "banned" => "the client is banned",
         "certificate_mismatch" => "the certificate names another user",
         "expired" => "the token has expired",

@@ -47,7 +47,7 @@ pub(super) struct Handshake<'c> {
     /// The memory for packets beyond [`OWN_BYTES`].
     pub(super) lease: MemoryLease,
     pub(super) address: SocketAddr,
-    /// The client id that CONNECT claims. Empty until CONNECT is read.
+    /// The client id that CONNECT claims, or its override after the login. Empty until CONNECT is read.
     pub(super) client_id: String,
 }
 

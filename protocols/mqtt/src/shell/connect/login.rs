@@ -1,5 +1,5 @@
-//! The login of an MQTT client with security on: checks the credentials, then the client id, then
-//! the bans.
+//! The login of an MQTT client with security on: checks the credentials, overrides and checks the
+//! client id, and then checks the bans.
 //!
 //! | The client has | The principal is |
 //! |---|---|
@@ -21,7 +21,9 @@ use super::{handshake::Handshake, rejection::Rejected};
 use crate::{
     codec::{Auth, Connect, DecodeError, PropertyId, ReasonCode, Utf8Str},
     machine::AuthFlow,
-    shell::{Context, end::protocol_label, guard::Guard},
+    shell::{
+        Context, ListenerRules, client_id::ClientIdOverride, end::protocol_label, guard::Guard,
+    },
 };
 
 /// The answer to an authentication method that is not offered.
@@ -31,6 +33,14 @@ pub(super) const BAD_METHOD: DecodeError = DecodeError::new(
 );
 const NO_CREDENTIALS: DecodeError =
     DecodeError::new(ReasonCode::NOT_AUTHORIZED, "authentication is required");
+const NO_USER: DecodeError = DecodeError::new(
+    ReasonCode::NOT_AUTHORIZED,
+    "mqtt.client.id.override needs a user name",
+);
+const AMBIGUOUS_NAME: DecodeError = DecodeError::new(
+    ReasonCode::CLIENT_IDENTIFIER_NOT_VALID,
+    "the user name contains the separator of mqtt.client.id.override",
+);
 const NOT_THE_SUBJECT: DecodeError = DecodeError::new(
     ReasonCode::NOT_AUTHORIZED,
     "the client certificate names another user",
@@ -44,6 +54,10 @@ const AGAINST_PATTERN: DecodeError = DecodeError::new(
 pub(super) struct Identity {
     /// The client id is empty if the broker must assign one.
     pub(super) caller: Caller,
+    /// Whether the client sent no id, and gets another one at each connection.
+    pub(super) has_random_id: bool,
+    /// The value that was chosen for the `%c` of an override, if the client had no id.
+    pub(super) assigned_part: Option<String>,
     pub(super) user_id: Option<UserId>,
     /// `None` without security.
     pub(super) guard: Option<Box<Guard>>,
@@ -59,8 +73,7 @@ pub(super) struct Attempt<'a> {
     /// The certificate's subject, which is passed to the login service if the certificate does not
     /// decide the user.
     pub(super) certificate: Option<&'a CertificateSubject>,
-    /// Whether the listener allows anonymous clients.
-    pub(super) allow_anonymous: bool,
+    pub(super) rules: &'a ListenerRules,
     /// Anonymous until the credentials are verified.
     pub(super) caller: Caller,
     pub(super) began: Duration,
@@ -98,6 +111,13 @@ impl Attempt<'_> {
         if enhanced.is_some() && !self.certificate_user.is_none_or(is_subject) {
             return Err(self.reject("certificate_mismatch", NOT_THE_SUBJECT).await);
         }
+        let mut has_random_id = self.connect.client_id.is_empty();
+        let mut assigned_part = None;
+        if let Some(id_override) = &self.rules.client_id_override {
+            assigned_part = self.override_client_id(context, id_override).await?;
+            has_random_id = assigned_part.is_some();
+            handshake.client_id = self.caller.client_id.to_string();
+        }
         match self.client_id(context) {
             Some(client_id) => self.caller.client_id = client_id,
             None => return Err(self.reject("client_id", AGAINST_PATTERN).await),
@@ -120,6 +140,8 @@ impl Attempt<'_> {
         });
         Ok(Identity {
             caller: self.caller,
+            has_random_id,
+            assigned_part,
             user_id: login.user_id,
             guard: Some(guard),
             auth_success,
@@ -146,7 +168,7 @@ impl Attempt<'_> {
             authenticator
                 .password_with(&self.caller, name, password, certificate)
                 .await
-        } else if self.allow_anonymous {
+        } else if self.rules.allow_anonymous {
             Ok(Login::anonymous())
         } else {
             return Err(self.reject("no_credentials", NO_CREDENTIALS).await);
@@ -223,6 +245,26 @@ impl Attempt<'_> {
         }
     }
 
+    /// Replaces the caller's client id. Returns the value that was chosen for `%c`, if the template
+    /// needs one and the client has no id.
+    async fn override_client_id(
+        &mut self,
+        context: &Context,
+        id_override: &ClientIdOverride,
+    ) -> Result<Option<String>, Rejected> {
+        if self.caller.principal.is_anonymous() {
+            return Err(self.reject("no_credentials", NO_USER).await);
+        }
+        let needs_part = id_override.keeps_own_id() && self.caller.client_id.is_empty();
+        let assigned_part = needs_part.then(|| random_id(context));
+        let own_id = assigned_part.as_deref().unwrap_or(&self.caller.client_id);
+        let Some(client_id) = id_override.apply(&self.caller.principal, own_id) else {
+            return Err(self.reject("client_id_override", AMBIGUOUS_NAME).await);
+        };
+        self.caller.client_id = client_id.into();
+        Ok(assigned_part)
+    }
+
     /// Returns the client's id, or assigns one, under `mqtt.client.id.pattern`. Returns `None` if
     /// the pattern forbids the id.
     fn client_id(&self, context: &Context) -> Option<Arc<str>> {
@@ -233,9 +275,7 @@ impl Attempt<'_> {
         }
         let user = &self.caller.principal;
         if chosen.is_empty() {
-            let unique = u128::from_be_bytes(context.env.random_uuid());
-            let assigned = pattern.assign(user, &format!("auto{unique:032x}"));
-            return assigned.map(Arc::from);
+            return pattern.assign(user, &random_id(context)).map(Arc::from);
         }
         pattern.allows(user, chosen).then(|| chosen.clone())
     }
@@ -262,6 +302,12 @@ impl Attempt<'_> {
         };
         Rejected::of_client(self.connect, DecodeError::new(reason, what))
     }
+}
+
+/// Returns the part of an assigned client id that makes the id unique.
+fn random_id(context: &Context) -> String {
+    let unique = u128::from_be_bytes(context.env.random_uuid());
+    format!("auto{unique:032x}")
 }
 
 /// Whether `error` is a protocol violation, rather than a login failure from [`Attempt::failed`].
