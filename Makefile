@@ -181,6 +181,7 @@ clients: clients-install test-binary ## whole-binary tests with real clients; by
 
 clients-install: ## install the clients and the S3 server that the tests use, in a private environment
 	@./scripts/install-clients
+	@./scripts/need-tools /usr/sbin/haproxy
 	@./scripts/s3-server install || [ -z "$(BROKER_REQUIRE_S3)" ]
 
 suites: build clients-install ## librdkafka's and Mosquitto's tests, Streams, Connect, Flink and Kafka's tools; one with SUITE=name; updates their tables in docs/

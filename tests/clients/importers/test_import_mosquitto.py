@@ -184,7 +184,7 @@ def test_clients_go_on_where_mosquitto_stopped(version, tmp_path):
         ("listener 1\nacl_file a\nlistener 2\nacl_file b\n", slice(None), "line 6: acl_file: "),
         ("per_listener_settings true\nlistener 1\nacl_file {acls}\nlistener 2\n", slice(None), "2: it has no ACLs"),
         ("acl_fil {acls}\n", slice(None), "line 3: acl_fil: "),
-        ("listener 1\nmount_point a/\n", slice(None), "no listener is left"),
+        ("listener 1\nmount_point $a/\n", slice(None), "no listener is left"),
         ("plugin /lib/go-auth.so\n", slice(None), "line 3: plugin: "),
     ],
 )
@@ -245,7 +245,7 @@ def test_placeholders_of_dynamic_security_grant_nothing_unless_mosquitto_replace
 
 
 @pytest.mark.parametrize(
-    "restriction", ["bind_interface lo", "use_username_as_clientid true", "use_identity_as_username true"]
+    "restriction", ["bind_interface lo", "mount_point %c/", "use_identity_as_username true"]
 )
 def test_a_listener_is_left_out_rather_than_opened(restriction, tmp_path):
     conf, acls = tmp_path / "mosquitto.conf", tmp_path / "acls"
@@ -341,7 +341,7 @@ def test_what_mosquitto_withholds_too_is_listed_and_not_counted(tmp_path):
 
 def test_the_report_is_true_of_listeners(tmp_path):
     conf = tmp_path / "mosquitto.conf"
-    conf.write_text("listener 1\nlistener 2\nsocket_domain ipv4\nlistener 3\nmount_point a/\ncertfile a.pem\n")
+    conf.write_text("listener 1\nlistener 2\nsocket_domain ipv4\nlistener 3\nmount_point $a/\ncertfile a.pem\n")
     done = import_mosquitto(conf, tmp_path / "node")
     assert done.returncode == 0, done.stderr
     assert "line 6: certfile: its listener is left out" in done.stdout

@@ -63,6 +63,21 @@ echo '[{"user_id":"pump-2","password_hash":"$2b$04$abcdefghijklmnopqrstuujydOTSf
     prints=["topic=lamps/hall", "^allowed"],
 )
 
+LAYOUTS = Page(
+    before={
+        "mqtt.mount.point": "secure",
+        "fleet/{user}/#": "serve",
+        "tenants/{t}": "serve",
+    },
+    edits={"8884": "$SERVICE_PORT"},
+    prints=[
+        *(f'"key": ?"{key}"' for key in ("lamp-7", "a4cf120b", "meter-7", "acme/m1")),
+        "topic=lorawan key=a840410b",
+        "topic=vehicles key=acme:agv-7",
+        r"mqtt\.client\W.{0,12}acme:m1.*mqtt\.user\W.{0,12}acme",
+    ],
+)
+
 LINKS = Page(
     given="""
 secure
@@ -226,6 +241,7 @@ PAGES = {
     "docs/tasks/devices.md": DEVICES,
     "docs/tasks/from-emqx.md": FROM_EMQX,
     "docs/tasks/gateways.md": Page(exempt={"process.roles=gateway": CLUSTER}),
+    "docs/tasks/layouts.md": LAYOUTS,
     "docs/tasks/links.md": LINKS,
     "docs/tasks/login-service.md": LOGIN_SERVICE,
     "docs/tasks/monitoring.md": MONITORING,
