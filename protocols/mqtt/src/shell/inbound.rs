@@ -23,7 +23,7 @@ use std::{
 use mainstem_broker::{self as broker, PublishError, PublishTicket, Session};
 use mainstem_env::{BoxFuture, Env};
 
-use super::{convert, spare::SpareSlots};
+use super::{convert, mount, spare::SpareSlots};
 use crate::{
     codec::{PacketId, Subscribe, Unsubscribe},
     machine::InboundPublish,
@@ -218,10 +218,7 @@ impl<'s> Inbound<'s> {
         let filters = unsubscribe
             .filters
             .iter()
-            .map(|filter| match session.mount_point() {
-                Some(mount_point) => mount_point.filter(filter.as_str()),
-                None => filter.as_str().to_owned(),
-            })
+            .map(|filter| mount::full_filter(session.mount_point(), filter))
             .collect();
         self.step = Some(Step::Unsubscribe {
             packet_id: unsubscribe.packet_id,

@@ -6,7 +6,10 @@ use mainstem_broker::{Caller, Message, MountError, MountPoint, Session};
 
 use super::{Context, convert};
 use crate::{
-    codec::{DecodeError, Properties, PropertyId, PropertyWriter, ReasonCode, TopicName, Utf8Str},
+    codec::{
+        DecodeError, Properties, PropertyId, PropertyWriter, ReasonCode, TopicFilter, TopicName,
+        Utf8Str,
+    },
     machine::InboundPublish,
 };
 
@@ -42,6 +45,14 @@ pub(super) fn of_client(
             "the mount point needs a client id that can be a topic level",
         ),
     })
+}
+
+/// Returns a filter with the prefix, if the client has a mount point.
+pub(super) fn full_filter(mount_point: Option<&MountPoint>, filter: &TopicFilter) -> String {
+    match mount_point {
+        Some(mount_point) => mount_point.filter(filter.as_str()),
+        None => filter.as_str().to_owned(),
+    }
 }
 
 /// Gives a publish its full topic and response topic. Returns `None`, and changes nothing, if either

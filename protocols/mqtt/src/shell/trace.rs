@@ -5,9 +5,9 @@
 
 use std::net::SocketAddr;
 
-use mainstem_broker::{Delivery, Traced, Tracer, mqtt_api::EventKind};
+use mainstem_broker::{Delivery, MountPoint, Traced, Tracer, mqtt_api::EventKind};
 
-use super::{Context, convert};
+use super::{Context, convert, mount};
 use crate::{
     codec::{
         Ack, AckKind, Auth, ConnAck, Connect, Disconnect, Packet, PacketId, Properties, PropertyId,
@@ -45,26 +45,38 @@ pub(crate) fn version_name(version: Version) -> &'static str {
 }
 
 /// Describes a client's packet. `aliased` is the topic that the alias of a PUBLISH stands for.
-pub(crate) fn of_client(packet: &Packet, aliased: Option<&str>) -> Traced {
+/// Topics and filters get the prefix of a `mount_point`, because the reader's rights to the full
+/// topic decide what the trace shows.
+pub(crate) fn of_client(
+    packet: &Packet,
+    aliased: Option<&str>,
+    mount_point: Option<&MountPoint>,
+) -> Traced {
     match packet {
         Packet::Connect(connect) => connect.describe(),
-        Packet::Publish(publish) => of_publish(publish, aliased),
+        Packet::Publish(publish) => of_publish(publish, aliased, mount_point),
         Packet::PubAck(ack) => of_ack(AckKind::PubAck, ack),
         Packet::PubRec(ack) => of_ack(AckKind::PubRec, ack),
         Packet::PubRel(ack) => of_ack(AckKind::PubRel, ack),
         Packet::PubComp(ack) => of_ack(AckKind::PubComp, ack),
-        Packet::Subscribe(subscribe) => of_subscribe(subscribe),
-        Packet::Unsubscribe(unsubscribe) => of_unsubscribe(unsubscribe),
+        Packet::Subscribe(subscribe) => of_subscribe(subscribe, mount_point),
+        Packet::Unsubscribe(unsubscribe) => of_unsubscribe(unsubscribe, mount_point),
         Packet::PingReq => Traced::packet("PINGREQ"),
         Packet::Disconnect(disconnect) => disconnect.describe(),
         Packet::Auth(auth) => auth.describe(),
     }
 }
 
-fn of_publish(publish: &Publish, aliased: Option<&str>) -> Traced {
+fn of_publish(
+    publish: &Publish,
+    aliased: Option<&str>,
+    mount_point: Option<&MountPoint>,
+) -> Traced {
     let mut traced = publish_head(publish.packet_id, publish.qos, publish.retain, publish.dup);
     let topic = publish.topic.as_ref().map(|topic| topic.as_str());
-    traced.message(topic.or(aliased).unwrap_or_default(), &publish.payload);
+    let topic = topic.or(aliased).unwrap_or_default();
+    let full = mount_point.map(|mount_point| mount_point.topic(topic));
+    traced.message(full.as_deref().unwrap_or(topic), &publish.payload);
     with_properties(traced, &publish.properties, false)
 }
 
@@ -89,11 +101,14 @@ fn of_ack(kind: AckKind, ack: &Ack) -> Traced {
     with_properties(traced, &ack.properties, false)
 }
 
-fn of_subscribe(subscribe: &Subscribe) -> Traced {
+fn of_subscribe(subscribe: &Subscribe, mount_point: Option<&MountPoint>) -> Traced {
     let mut traced = numbered("SUBSCRIBE", subscribe.packet_id);
     for subscription in &subscribe.subscriptions {
         let options = &subscription.options;
-        traced.field("filter", subscription.filter.as_str());
+        traced.field(
+            "filter",
+            mount::full_filter(mount_point, &subscription.filter),
+        );
         traced.field("qos", options.qos.bits());
         if options.no_local {
             traced.field("no_local", true);
@@ -108,10 +123,10 @@ fn of_subscribe(subscribe: &Subscribe) -> Traced {
     with_properties(traced, &subscribe.properties, false)
 }
 
-fn of_unsubscribe(unsubscribe: &Unsubscribe) -> Traced {
+fn of_unsubscribe(unsubscribe: &Unsubscribe, mount_point: Option<&MountPoint>) -> Traced {
     let mut traced = numbered("UNSUBSCRIBE", unsubscribe.packet_id);
     for filter in &unsubscribe.filters {
-        traced.field("filter", filter.as_str());
+        traced.field("filter", mount::full_filter(mount_point, filter));
     }
     with_properties(traced, &unsubscribe.properties, false)
 }

@@ -130,8 +130,9 @@ impl Handshake<'_> {
         };
         self.context.metrics.received(frame.first);
         let packet = Packet::decode(frame, connect.version, &self.context.limits)?;
-        self.tap()
-            .record(EventKind::Received, || trace::of_client(&packet, None));
+        self.tap().record(EventKind::Received, || {
+            trace::of_client(&packet, None, None)
+        });
         Ok(Some(packet))
     }
 

@@ -141,7 +141,8 @@ impl Shell<'_> {
             Err(error) => return self.end(End::Protocol(error)),
         };
         self.tap().record(EventKind::Received, || {
-            trace::of_client(&packet, self.machine.aliased_topic(&packet))
+            let aliased = self.machine.aliased_topic(&packet);
+            trace::of_client(&packet, aliased, self.session.mount_point())
         });
         if let Packet::Auth(auth) = &packet
             && let Some(guard) = &mut self.guard
