@@ -363,3 +363,40 @@ fn a_mounted_client_reads_and_writes_nothing_outside_its_prefix() {
         result.unwrap();
     }
 }
+
+#[tokio::test]
+async fn without_security_a_mount_point_suspends_subscriptions_for_its_own_connection() {
+    let world = World::new().await;
+    let dial = |template| Checker::dial(&world, template, "device", false);
+    let (mut backend, mut device) = (dial(None), dial(None));
+    assert!(backend.connect("backend", None).await && device.connect("device", None).await);
+    let publish = async |backend: &mut Checker, topic: &str| {
+        let message = Message {
+            topic: topic.to_owned(),
+            response_topic: None,
+            retain: false,
+        };
+        assert!(backend.publish(&message, topic, &[]).await);
+    };
+    publish(&mut backend, "a/first").await;
+    backend.subscribe("$share/g/a/shared", 1).await;
+    for filter in ["a/plain", "$share/g/a/shared"] {
+        device.subscribe(filter, 1).await;
+    }
+
+    let mut mounted = dial(Some("other/"));
+    assert!(mounted.connect("device", None).await);
+    for _ in 0..4 {
+        publish(&mut backend, "a/shared").await;
+    }
+    backend.wait_until(|all| all.len() == 4).await;
+
+    let mut device = dial(None);
+    assert!(device.connect("device", None).await);
+    publish(&mut backend, "a/plain").await;
+    device.wait_until(|all| all == ["a/plain"]).await;
+    assert_eq!(
+        world.counted("mainstem_mqtt_unsent_total", "mount_point"),
+        0.0
+    );
+}
