@@ -38,7 +38,7 @@ pub use message::{Message, MessageProperties, QUEUED_OVERHEAD_BYTES, QoS};
 pub use reach::{first_offset, is_routed_to, shares_first_level};
 pub use record::{
     Encode, RecordKey, Source, Stored, View, encode, encode_as, encode_birth, encode_into,
-    encode_into_as, encode_stored, encode_stored_into, is_retained,
+    encode_into_as, encode_stored, encode_stored_into, is_at_most_once, is_retained,
 };
 pub use topic_of::{KeyPrefix, TopicOf, routes_fingerprint};
 pub use user::{Author, User, UserId};

@@ -222,6 +222,11 @@ pub fn is_retained(attributes: u8) -> bool {
     attributes & RETAIN_BIT != 0
 }
 
+/// Whether a record that was encoded with these attributes was published at QoS 0.
+pub fn is_at_most_once(attributes: u8) -> bool {
+    QoS::from_bits((attributes >> QOS_SHIFT) & 0b11) == Some(QoS::AtMostOnce)
+}
+
 /// The batch in which a record was found.
 pub struct Source<'a> {
     /// The batch's bytes, which a payload may share.

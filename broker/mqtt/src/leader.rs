@@ -11,7 +11,7 @@ use mainstem_broker_core::{
         wire::{Item, Payload},
     },
 };
-use mainstem_broker_mapping::is_retained;
+use mainstem_broker_mapping::{is_at_most_once, is_retained};
 use mainstem_broker_mqtt_base::{append_error, drops::Dropped};
 use mainstem_broker_mqtt_retained::{Pending, Retained};
 use mainstem_broker_mqtt_routes::RouteFence;
@@ -55,7 +55,9 @@ impl LeaderAppends {
         chain: Option<&AppendChain>,
     ) -> Vec<Enqueued> {
         let mut appends = Vec::with_capacity(items.len());
+        let mut has_led = false;
         if let Some((partition, mut admission)) = self.lead(id).await {
+            has_led = true;
             let mut fence = Fence::new(&self.sessions, &partition);
             while let Some(item) = items.get(appends.len()) {
                 if let Some(admission) = &mut admission
@@ -89,7 +91,16 @@ impl LeaderAppends {
                 appends.push(append);
             }
         }
-        appends.resize_with(items.len(), || failed(AppendError::NotLeader));
+        if appends.len() < items.len() {
+            // The remaining items have not reached the log. QoS 0 publishes follow a leadership
+            // that has moved, but do not wait for a leader that accepts no appends.
+            let error = if has_led && matches!(self.core.leader(id), Leader::Here(_)) {
+                AppendError::NotLeader
+            } else {
+                AppendError::NotLeaderUnwritten
+            };
+            appends.resize_with(items.len(), || failed(error));
+        }
         appends
     }
 
@@ -203,7 +214,7 @@ impl LeaderAppends {
             }
             return failed(error);
         }
-        let follow_up = pending.map(store_entry);
+        let follow_up = pending.map(|pending| store_entry(pending, item));
         let mut append = item.append();
         if is_birth {
             birth_mark::remove(&mut append);
@@ -246,14 +257,20 @@ impl Appender for LeaderAppends {
 }
 
 /// Returns the step after the append of a retained publish, which delays the answer until the entry
-/// in `__mqtt_retained` is durable.
-fn store_entry(pending: Pending) -> FollowUp {
-    Box::new(|appended| {
+/// in `__mqtt_retained` is durable. A QoS 0 publish succeeds even if the leadership moves first,
+/// because a retry would store the record twice, and the next leader derives the entry from the log.
+fn store_entry(pending: Pending, item: &Item) -> FollowUp {
+    let may_repeat = match item.payload {
+        Payload::Record { attributes, .. } => !is_at_most_once(attributes),
+        Payload::Burst { .. } | Payload::Records(_) => true,
+    };
+    Box::new(move |appended| {
         Box::pin(async move {
             let stored = pending.stored_at(appended.base_offset).await;
-            stored
-                .map(|()| appended)
-                .map_err(|_| AppendError::NotLeader)
+            if stored.is_err() && may_repeat {
+                return Err(AppendError::NotLeader);
+            }
+            Ok(appended)
         })
     })
 }

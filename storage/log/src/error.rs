@@ -35,6 +35,10 @@ pub enum AppendError {
     /// append may or may not be stored.
     #[error("not the leader of the partition")]
     NotLeader,
+    /// This node does not lead the partition, and has given the append no offset. Nothing was
+    /// written, so the next leader may get the append without a risk of a duplicate.
+    #[error("not the leader of the partition, and nothing was written")]
+    NotLeaderUnwritten,
     /// This node is not a follower of the partition. If the node still followed when the append
     /// arrived, the append may or may not be stored.
     #[error("not a follower of the partition")]
@@ -347,6 +351,7 @@ impl AppendError {
             | Self::Io(_)
             | Self::SegmentFull
             | Self::NotLeader
+            | Self::NotLeaderUnwritten
             | Self::NotFollower
             | Self::NotAtEnd { .. }
             | Self::WrongSegment

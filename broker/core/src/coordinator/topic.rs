@@ -299,7 +299,9 @@ pub fn code_of(error: &AppendError) -> ErrorCode {
         AppendError::BatchTooLarge => ErrorCode::RecordListTooLarge,
         AppendError::InvalidBatch => ErrorCode::CorruptMessage,
         AppendError::Removed => ErrorCode::UnknownTopicOrPartition,
-        AppendError::Closed | AppendError::NotLeader => ErrorCode::NotLeaderOrFollower,
+        AppendError::Closed | AppendError::NotLeader | AppendError::NotLeaderUnwritten => {
+            ErrorCode::NotLeaderOrFollower
+        }
         // Every client treats this code as "not stored, send again". Kafka uses the code in the
         // same way (KIP-890).
         AppendError::EarlierMissing | AppendError::TooManyTransactions => {

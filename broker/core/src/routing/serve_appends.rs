@@ -11,7 +11,8 @@ use std::{
 use bytes::Bytes;
 use dashmap::DashMap;
 use mainstem_env::{BoxFuture, MemoryKind};
-use mainstem_log::Ack;
+use mainstem_log::{Ack, AppendError};
+use mainstem_metadata::FeatureLevel;
 use mainstem_peers::{Handler, PeerIdentity, Rejection, Service};
 use mainstem_record::{BrokerId, PartitionId};
 use tokio::sync::{Mutex, Notify, oneshot};
@@ -130,7 +131,7 @@ impl AppendService {
         let batch = ForwardedBatch::decode(&body).ok_or_else(malformed)?;
         let id = batch.partition;
         if !routing.partitions.leads(id) {
-            // Unlike an outcome, a rejection tells the sender that nothing was appended, so the
+            // A rejection tells the sender at any feature level that nothing was appended, so the
             // sender retries QoS 0 publishes too.
             return Err(Code::NotLeader.with("this node does not lead the partition"));
         }
@@ -145,7 +146,14 @@ impl AppendService {
         if !is_deferrable {
             pipeline.urgent_batches.fetch_add(1, Relaxed);
         }
-        let outcomes = outcomes(&routing, appends).await;
+        let mut outcomes = outcomes(&routing, appends).await;
+        for outcome in &mut outcomes {
+            if *outcome == Err(AppendError::NotLeaderUnwritten)
+                && routing.node.image().feature_level < FeatureLevel::V6
+            {
+                *outcome = Err(AppendError::NotLeader);
+            }
+        }
         // The sender settles responses in order, so an urgent successor waits for this one too.
         let is_urgent = pipeline.urgent_batches.load(Relaxed) != urgent_before;
         if !is_urgent && outcomes.iter().all(Result::is_ok) {

@@ -457,6 +457,7 @@ fn error_code(error: &AppendError) -> u8 {
         AppendError::ShardFailed | AppendError::Io(_) => 8,
         AppendError::SegmentFull => 9,
         AppendError::Rerouted => 11,
+        AppendError::NotLeaderUnwritten => 16,
         _ => 10,
     }
 }
@@ -473,6 +474,7 @@ fn error_of(code: u8) -> AppendError {
         8 => AppendError::ShardFailed,
         9 => AppendError::SegmentFull,
         11 => AppendError::Rerouted,
+        16 => AppendError::NotLeaderUnwritten,
         _ => AppendError::NotLeader,
     }
 }
@@ -522,6 +524,15 @@ mod tests {
         assert_eq!(batch.position.predecessor, Some(6));
         let again = encode_batch(batch.partition, batch.position, batch.items.iter());
         assert_eq!(again, body);
+    }
+
+    #[test]
+    fn only_an_unwritten_append_arrives_as_unwritten() {
+        let sent = [AppendError::NotLeaderUnwritten, AppendError::Closed].map(Err);
+        let body = encode_outcomes(&sent);
+        assert_eq!(body[..], [VERSION, 2, 16, 10]);
+        let received = [AppendError::NotLeaderUnwritten, AppendError::NotLeader].map(Err);
+        assert_eq!(decode_outcomes(&body).unwrap(), received);
     }
 
     #[test]

@@ -25,6 +25,8 @@ impl Partition {
     /// Changes the role, in order with appends: earlier appends are written, and the new role
     /// accepts or rejects later ones. Appends of the old role that still wait fail with
     /// [`AppendError::NotLeader`] or [`AppendError::NotFollower`], which leaves the outcome open.
+    /// A leader's appends that wait for the next segment fail with
+    /// [`AppendError::NotLeaderUnwritten`] instead.
     ///
     /// Returns the ends at the moment of the change. Under [`Role::Fenced`] the committed end does
     /// not move, and the log end moves only with [`Partition::append_copied`] (R22, R24). Under

@@ -2,16 +2,21 @@
 //! stored.
 //!
 //! All of this node's appends to one partition wait in one forwarding queue. The queue's [`worker`]
-//! enqueues the appends on the log while this node leads, and otherwise sends batches to the leader
-//! ([`remote`]). In both cases the worker does not wait for one outcome before the next append. The
-//! appends in flight form an [`AppendChain`], so no append is stored after a failed one.
+//! enqueues the appends on the log while this node leads ([`local`]), and otherwise sends batches to
+//! the leader ([`remote`]). In both cases the worker does not wait for one outcome before the next
+//! append. The appends in flight form an [`AppendChain`], so no append is stored after a failed one.
 //!
 //! An append with an unknown outcome is retried at the current leader, before any later append. So
 //! the order holds across a failover. A batch may be appended twice if the response was lost. A QoS
 //! 1 publish may then be duplicated. A QoS 2 publish is deduplicated by identity or by a
 //! [`search`]. A record of an internal topic is harmless to repeat: the record is the latest value
 //! from the key's only writer, and no later record of that writer can have overtaken the retry.
+//!
+//! A QoS 0 publish must not be stored twice, so the queue retries it only with a proof that nothing
+//! was stored ([`QueuedAppend::is_proven_unwritten`]). A planned change of the leader always gives
+//! that proof: the former leader replicates what it has written, and rejects the rest unwritten.
 
+mod local;
 mod remote;
 mod search;
 mod worker;
@@ -163,6 +168,24 @@ impl QueuedAppend {
     /// Whether the append is a quiet client's publish, which a busy leader may delay.
     fn is_unhurried(&self) -> bool {
         self.item.ack == Ack::Unhurried
+    }
+
+    /// Whether the append is a QoS 0 publish that is dropped if it may be stored already.
+    fn is_at_most_once(&self) -> bool {
+        self.item.ack == Ack::None
+    }
+
+    /// Whether the leader's `error` proves that the partition has moved away without this append.
+    /// The error has then broken the chain, so no later append in flight is stored either.
+    fn is_proven_unwritten(&self, error: AppendError) -> bool {
+        match error {
+            AppendError::NotLeaderUnwritten => true,
+            // A former leader removes a partition of which it holds no record. The ticket of an
+            // append without an acknowledgement completes at the write, so no removal can fail it
+            // afterwards.
+            AppendError::Removed => self.is_at_most_once(),
+            _ => false,
+        }
     }
 
     fn answer(self, outcome: Outcome) {

@@ -1,7 +1,9 @@
 //! The batches of a forwarding queue that are in flight to another node.
 //!
 //! Responses are settled in order. The first failure ends the pipeline, and all unanswered appends
-//! return to the front of the queue. The leader's side is in [`crate::routing::sequence`].
+//! return to the front of the queue. If that failure leaves the outcome open, the queue first awaits
+//! the outcomes of the later QoS 0 publishes, which it would otherwise have to drop. The leader's
+//! side is in [`crate::routing::sequence`].
 
 use std::{
     collections::VecDeque,
@@ -50,6 +52,8 @@ type Response = Result<Bytes, CallError>;
 #[derive(Default)]
 pub(super) struct OutgoingPipeline {
     calls: VecDeque<Call>,
+    /// The appends of answered batches that are retried once the remaining `calls` are answered.
+    retries: Vec<QueuedAppend>,
     /// The round-trip time of the last answered batch.
     round_trip: Duration,
 }
@@ -80,7 +84,13 @@ impl OutgoingPipeline {
 
     /// Stops waiting for the responses, and returns the appends in order.
     pub(super) fn abandon(&mut self) -> impl DoubleEndedIterator<Item = QueuedAppend> {
-        self.calls.drain(..).flat_map(|call| call.appends)
+        let unanswered = self.calls.drain(..).flat_map(|call| call.appends);
+        self.retries.drain(..).chain(unanswered)
+    }
+
+    fn has_at_most_once(&self) -> bool {
+        let mut appends = self.calls.iter().flat_map(|call| &call.appends);
+        appends.any(QueuedAppend::is_at_most_once)
     }
 
     /// Returns the interval that spreads the batches over one round trip. Batches that are sent
@@ -126,7 +136,7 @@ impl ForwardWorker {
         let ends_delay =
             self.pipeline.may_be_delayed() && !self.queue.iter().all(QueuedAppend::is_unhurried);
         let calls_max = if ends_delay { CALLS_MAX + 1 } else { CALLS_MAX };
-        if self.pipeline.calls.len() >= calls_max as usize {
+        if self.pipeline.calls.len() >= calls_max as usize || !self.pipeline.retries.is_empty() {
             return WorkerStep::Wait(None);
         }
         let leader = last.leader;
@@ -228,7 +238,8 @@ impl ForwardWorker {
         Poll::Pending
     }
 
-    /// Answers the appends of a call, up to the first append that must be retried.
+    /// Answers the appends of a call. From the first append that must be retried, only QoS 0
+    /// publishes are answered.
     fn settle(&mut self, call: Call, body: &[u8]) -> WorkerStep {
         let mut appends = VecDeque::from(call.appends);
         let Some(outcomes) = decode_outcomes(body).filter(|all| all.len() == appends.len()) else {
@@ -251,16 +262,32 @@ impl ForwardWorker {
             pacer.prompt();
         }
         for outcome in outcomes {
-            if let Some(error) = outcome.err().filter(AppendError::is_transient) {
-                self.requeue(appends, Some(error));
-                return self.failed(error);
+            let Some(waiting) = appends.pop_front() else {
+                break;
+            };
+            let retries = &mut self.pipeline.retries;
+            match outcome.err().filter(AppendError::is_transient) {
+                // A former leader gives this answer to a retained publish whose entry it could not
+                // store, and may have stored the appends after it.
+                Some(AppendError::NotLeader) if !waiting.is_at_most_once() => retries.push(waiting),
+                Some(error) => {
+                    let unknown = (!waiting.is_proven_unwritten(error)).then_some(error);
+                    appends.push_front(waiting);
+                    self.requeue(appends, unknown);
+                    return self.failed(error);
+                }
+                None if !retries.is_empty() && !waiting.is_at_most_once() => retries.push(waiting),
+                None => {
+                    waiting.answer(outcome);
+                    self.progressed_at = now;
+                }
             }
-            if let Some(waiting) = appends.pop_front() {
-                waiting.answer(outcome);
-            }
-            self.progressed_at = now;
         }
-        WorkerStep::Go
+        if self.pipeline.retries.is_empty() || self.pipeline.has_at_most_once() {
+            return WorkerStep::Go;
+        }
+        self.requeue(appends, Some(AppendError::NotLeader));
+        WorkerStep::Pause
     }
 
     fn call_failed(&mut self, call: Call, error: &CallError) -> WorkerStep {
@@ -285,18 +312,21 @@ impl ForwardWorker {
         }
     }
 
-    /// Returns `first` and all later appends in flight to the front of the queue. If `unknown` is
-    /// set, the appends may already be stored. Unacknowledged appends then fail with that error,
-    /// because their guarantee is at most once.
+    /// Returns the earlier retries, `first` and all later appends in flight to the front of the
+    /// queue. If `unknown` is set, the appends may already be stored. Unacknowledged appends then
+    /// fail with that error, because their guarantee is at most once.
     fn requeue(&mut self, first: VecDeque<QueuedAppend>, unknown: Option<AppendError>) {
         let behind = self.queue.len();
-        for waiting in first.into_iter().chain(self.pipeline.abandon()).rev() {
+        let earlier = std::mem::take(&mut self.pipeline.retries);
+        let may_be_stored = unknown.is_some() || !earlier.is_empty();
+        let answered = earlier.into_iter().chain(first);
+        for waiting in answered.chain(self.pipeline.abandon()).rev() {
             match (waiting.item.ack, unknown) {
                 (Ack::None, Some(error)) => waiting.answer(Err(error)),
                 _ => self.queue.push_front(waiting),
             }
         }
-        if unknown.is_some() {
+        if may_be_stored {
             let count = self.queue.len() - behind;
             self.mark_retry(count);
         }

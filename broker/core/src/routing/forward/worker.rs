@@ -4,7 +4,7 @@
 use std::{
     collections::VecDeque,
     future::{pending, poll_fn},
-    pin::{Pin, pin},
+    pin::pin,
     sync::Arc,
     task::{Context, Poll},
     time::Duration,
@@ -12,8 +12,8 @@ use std::{
 
 use mainstem_log::{Ack, AppendChain, AppendError};
 
-use super::{Forwarder, QueuedAppend, remote::OutgoingPipeline};
-use crate::routing::{AccessTicket, Enqueued, FollowUp, Leader, Routing};
+use super::{Forwarder, QueuedAppend, local::LocalPipeline, remote::OutgoingPipeline};
+use crate::routing::{Enqueued, Leader, Routing};
 
 /// The time for which appends are retried without any answer. A failover takes less time.
 const RETRY_LIMIT: Duration = Duration::from_secs(20);
@@ -24,22 +24,15 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// The interval at which a queue with batches in flight checks whether their leader was replaced.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// An append that is enqueued in a partition that this node leads.
-struct InFlight {
-    waiting: QueuedAppend,
-    ticket: AccessTicket,
-    follow_up: Option<FollowUp>,
-}
-
 pub(super) struct ForwardWorker {
     pub(super) routing: Arc<Routing>,
     pub(super) forwarder: Arc<Forwarder>,
     /// The appends that are not in flight, with retries at the front.
     pub(super) queue: VecDeque<QueuedAppend>,
     /// The appends in flight in this node's log, which all belong to `chain`.
-    in_flight: VecDeque<InFlight>,
-    chain: AppendChain,
-    /// The batches in flight to another node. Either this pipeline or `in_flight` is empty.
+    pub(super) local: LocalPipeline,
+    pub(super) chain: AppendChain,
+    /// The batches in flight to another node. Either this pipeline or `local` is empty.
     pub(super) pipeline: OutgoingPipeline,
     /// The time at which an append was last answered, or arrived at an empty queue.
     pub(super) progressed_at: Duration,
@@ -71,7 +64,7 @@ impl ForwardWorker {
             routing,
             forwarder,
             queue: VecDeque::new(),
-            in_flight: VecDeque::new(),
+            local: LocalPipeline::default(),
             chain: AppendChain::default(),
             pipeline: OutgoingPipeline::default(),
             progressed_at: Duration::ZERO,
@@ -150,7 +143,7 @@ impl ForwardWorker {
     }
 
     fn is_empty(&self) -> bool {
-        self.queue.is_empty() && self.in_flight.is_empty() && self.pipeline.is_empty()
+        self.queue.is_empty() && self.local.is_empty() && self.pipeline.is_empty()
     }
 
     fn check(&mut self) -> WorkerStep {
@@ -160,7 +153,7 @@ impl ForwardWorker {
         }
         self.forwarder.inbox.lock().waiting.shrink_to_fit();
         self.queue.shrink_to_fit();
-        self.in_flight.shrink_to_fit();
+        self.local.shrink_to_fit();
         WorkerStep::Go
     }
 
@@ -195,7 +188,7 @@ impl ForwardWorker {
         if !self.pipeline.is_empty() {
             return self.extend_pipeline();
         }
-        if self.in_flight.is_empty() && self.chain.failure().is_some() {
+        if self.local.is_empty() && self.chain.failure().is_some() {
             self.chain = AppendChain::default();
         }
         if self.has_doubts && !matches!(self.routing.leader(self.forwarder.id), Leader::Unknown) {
@@ -211,7 +204,7 @@ impl ForwardWorker {
         match self.routing.leader(self.forwarder.id) {
             Leader::Here(_) if self.chain.failure().is_none() => self.enqueue_locally().await,
             // The appends in flight may need a retry, which must precede the queued appends.
-            _ if !self.in_flight.is_empty() => {
+            _ if !self.local.is_empty() => {
                 self.give_up_if_late();
                 WorkerStep::Wait(Some(PAUSE))
             }
@@ -237,7 +230,9 @@ impl ForwardWorker {
         let appends = appends.await;
         for append in appends {
             if append.is_to_be_retried() {
-                self.shed_unacknowledged();
+                if !matches!(append.ticket, Err(AppendError::NotLeaderUnwritten)) {
+                    self.shed_unacknowledged();
+                }
                 return WorkerStep::Pause;
             }
             let Some(waiting) = self.queue.pop_front() else {
@@ -246,50 +241,18 @@ impl ForwardWorker {
             let Enqueued { ticket, follow_up } = append;
             match ticket {
                 Err(error) => waiting.answer(Err(error)),
-                // No caller waits for this append, so the append's capacity is released at once.
-                Ok(_) if matches!(waiting.item.ack, Ack::None) => {}
-                Ok(ticket) => self.in_flight.push_back(InFlight {
-                    waiting,
-                    ticket,
-                    follow_up,
-                }),
+                Ok(ticket) => self.local.push(waiting, ticket, follow_up),
             }
         }
         WorkerStep::Wait(None)
     }
 
-    /// Answers the completed appends in flight, in order.
+    /// Answers the completed appends in flight.
     fn poll_outcomes(&mut self, context: &mut Context<'_>) -> Poll<WorkerStep> {
         if !self.pipeline.is_empty() {
             return self.poll_responses(context);
         }
-        let mut next = Poll::Pending;
-        while let Some(first) = self.in_flight.front_mut()
-            && let Poll::Ready(outcome) = Pin::new(&mut first.ticket).poll(context)
-        {
-            if next.is_pending() && outcome.is_ok() {
-                self.progressed_at = self.routing.node.env.now();
-            }
-            if let Some(error) = outcome.err().filter(AppendError::is_transient) {
-                self.chain.fail(error);
-                let count = self.in_flight.len();
-                for InFlight { waiting, .. } in self.in_flight.drain(..).rev() {
-                    self.queue.push_front(waiting);
-                }
-                self.mark_retry(count);
-                return Poll::Ready(self.failed(error));
-            }
-            if let Some(InFlight {
-                waiting, follow_up, ..
-            }) = self.in_flight.pop_front()
-            {
-                // The follow-up of a retained publish may take long, and needs no capacity in the
-                // queue.
-                self.routing.finish(outcome, follow_up, waiting.reply);
-            }
-            next = Poll::Ready(WorkerStep::Go);
-        }
-        next
+        self.poll_tickets(context)
     }
 
     /// Handles a transient `error` of the first append. All appends are already back in the queue.
@@ -351,7 +314,7 @@ impl ForwardWorker {
         let mut inbox = self.forwarder.inbox.lock();
         inbox.given_up = Some((self.routing.node.env.now(), error));
         let untaken = std::mem::take(&mut inbox.waiting);
-        let in_flight = self.in_flight.drain(..).map(|append| append.waiting);
+        let in_flight = self.local.abandon().into_iter();
         let all = in_flight.chain(self.pipeline.abandon());
         for waiting in all.chain(self.queue.drain(..)).chain(untaken) {
             waiting.answer(Err(error));

@@ -179,8 +179,7 @@ impl Future for Ticket {
                     break result.map(|_| ()).map_err(|error| append_error(&error));
                 }
                 Self::Unacked(ticket) => match ready!(Pin::new(ticket).poll(context)) {
-                    // A forwarding queue hands the record to its own log and does not wait for the
-                    // outcome.
+                    // A log that closes may have written the record, which is then no loss.
                     Ok(_) | Err(AppendError::Closed) => break Ok(()),
                     Err(error) => break Err(append_error(&error)),
                 },

@@ -166,6 +166,8 @@ impl Wills {
         for _ in 0..OVERTAKEN_MAX {
             match self.try_append_late(will, true).await {
                 Err(AppendError::NotAtEnd { .. }) => {}
+                // A will is retried after either error, and only this one exists at every level.
+                Err(AppendError::NotLeaderUnwritten) => return Err(AppendError::NotLeader),
                 outcome => return outcome,
             }
         }

@@ -30,7 +30,7 @@ impl Writer {
     pub(super) fn role_rejection(&self, work: &Work) -> Option<AppendError> {
         let Work::Replica(replica) = work else {
             let leads = matches!(self.role, Role::Leader(_));
-            return (!leads).then_some(AppendError::NotLeader);
+            return (!leads).then_some(AppendError::NotLeaderUnwritten);
         };
         match (self.role, replica.copied) {
             (Role::Follower, false) | (Role::Fenced, true) => self
@@ -41,8 +41,7 @@ impl Writer {
         }
     }
 
-    /// Changes the role. Waiting appends of the old role fail with an error that leaves the outcome
-    /// unknown.
+    /// Changes the role, and fails the waiting appends of the old role.
     pub(crate) fn set_role(
         &mut self,
         core: &mut ShardCore,
@@ -63,10 +62,14 @@ impl Writer {
         }
         match (before, role) {
             (Role::Leader(_), Role::Leader(_)) => self.requeue_waiters(core),
-            (Role::Leader(_), _) => self.fail_appends(core, AppendError::NotLeader),
+            (Role::Leader(_), _) => {
+                self.fail_written(AppendError::NotLeader);
+                self.fail_held_back(core, AppendError::NotLeaderUnwritten);
+            }
             (Role::Follower | Role::Fenced, _) => {
                 self.gap_guard.arm(core.now);
-                self.fail_appends(core, AppendError::NotFollower);
+                self.fail_written(AppendError::NotFollower);
+                self.fail_held_back(core, AppendError::NotFollower);
             }
         }
         let moved = self.move_committed(&mut self.shared.state.write().ends);
@@ -100,8 +103,8 @@ impl Writer {
         }
     }
 
-    /// Fails all appends that wait.
-    fn fail_appends(&mut self, core: &mut ShardCore, error: AppendError) {
+    /// Fails the appends that are written, and wait for a sync or for the high watermark.
+    fn fail_written(&mut self, error: AppendError) {
         let waiters = std::mem::take(&mut self.waiters);
         let committing = std::mem::take(&mut self.committing);
         for waiter in waiters.into_iter().chain(committing) {
@@ -110,6 +113,10 @@ impl Writer {
                 WaiterKind::Flush(_) => self.waiters.push_back(waiter),
             }
         }
+    }
+
+    /// Fails the appends that wait at the gate, which have no offsets yet.
+    fn fail_held_back(&mut self, core: &mut ShardCore, error: AppendError) {
         self.empty_gate(core, |writer, core, queued| match queued {
             Queued::Append(message) => message.fail(error),
             Queued::Flush(reply) => writer.flush(core, reply),

@@ -62,7 +62,7 @@ impl Cluster {
         let append = replica.partition.append(append(batch(&["refused"])));
         let ticket = finish(&replica.process, append).await.unwrap();
         let refused = finish(&replica.process, ticket).await;
-        assert_eq!(refused, Err(AppendError::NotLeader));
+        assert_eq!(refused, Err(AppendError::NotLeaderUnwritten));
         let fenced = replica.partition.set_role(Role::Fenced);
         finish(&replica.process, fenced).await.unwrap();
         self.refused_while_fenced(follower, good).await;
