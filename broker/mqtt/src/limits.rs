@@ -229,6 +229,14 @@ pub(crate) const SHARE_RESUME_WAIT: Duration = Duration::from_secs(1);
 /// member.
 pub(crate) const SHARE_OPEN_WAIT: Duration = Duration::from_secs(1);
 
+/// The longest time that a planned move of a leadership waits for its shared subscriptions to store
+/// their exact positions.
+pub(crate) const SHARE_PARK_WAIT: Duration = Duration::from_secs(3);
+
+/// The time after a hand-over within which a member must join, for the shared subscription to get
+/// the QoS 0 messages that were published meanwhile.
+pub(crate) const SHARE_HANDOVER_KEPT_FOR: Duration = Duration::from_secs(20);
+
 /// The pause before a member looks for the shared subscription's coordinator again.
 pub(crate) const SHARE_REJOIN_PAUSE: Duration = Duration::from_millis(100);
 

@@ -513,6 +513,18 @@ impl Replication {
         })
     }
 
+    /// Installs a hook that is awaited before each planned move of a leadership to another broker,
+    /// while the partition still accepts appends. The hook must limit its own time. Its result is
+    /// dropped when the roll has ended, whether or not the leadership has moved. Only the first call
+    /// has an effect.
+    pub fn before_hand_over<F>(&self, hook: F)
+    where
+        F: Fn(PartitionId) -> BoxFuture<'static, Option<Arc<dyn Send + Sync>>>,
+        F: Send + Sync + 'static,
+    {
+        self.host.before_hand_over(Box::new(hook));
+    }
+
     /// Returns the partitions that have failed on this node with their reasons, sorted by id.
     pub fn failures(&self) -> Vec<(PartitionId, String)> {
         let mut failures = self.host.failures();

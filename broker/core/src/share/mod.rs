@@ -279,6 +279,19 @@ impl Ledger {
         }
     }
 
+    /// Makes a record that is done available again. Does nothing to any other record.
+    pub fn reopen(&mut self, id: PartitionId, offset: Offset) {
+        if let Some(partition) = self.partitions.get_mut(&id)
+            && offset < partition.next
+            && partition.acquired.get(offset).is_none()
+            && partition.released.get(offset).is_none()
+            && !partition.kept.contains(&offset)
+        {
+            partition.release(std::iter::once(offset));
+            self.in_flight += 1;
+        }
+    }
+
     /// Applies a member's report. Returns `false`, and changes nothing, if the member does not hold
     /// the record.
     pub fn settle(

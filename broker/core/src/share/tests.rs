@@ -34,6 +34,20 @@ fn only_the_holder_settles_a_record() {
 }
 
 #[test]
+fn only_a_record_that_is_done_is_reopened() {
+    let mut ledger = ledger(10);
+    assert!(ledger.acquire(at(0), A, 0) && ledger.acquire(at(1), A, 1));
+    assert!(ledger.settle(at(1), A, Outcome::Acknowledged));
+    for offset in [0, 1, 1, 2] {
+        ledger.reopen(P, Offset(offset));
+    }
+    assert!(ledger.holds(A, at(0)));
+    assert_eq!(ledger.fetch_offset(P), Some(Offset(1)));
+    assert_eq!(ledger.progress()[0].pending, [Offset(0), Offset(1)]);
+    assert_eq!(ledger.in_flight(), 2);
+}
+
+#[test]
 fn a_kept_record_is_passed_and_not_done() {
     let mut ledger = ledger(10);
     assert!(ledger.acquire(at(0), A, 0) && ledger.settle(at(0), A, Outcome::Declined));

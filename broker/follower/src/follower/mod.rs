@@ -336,6 +336,17 @@ impl LogFollower {
         })
     }
 
+    /// The partitions in which the follower skips QoS 0 records from a time without a connection,
+    /// each with its [`Begin::online_from`]. That offset is `None` until the follower has begun there.
+    pub fn online_from(&self) -> impl Iterator<Item = (PartitionId, Option<Offset>)> {
+        let begun = self.cursors.iter();
+        let begun = begun.filter(|(_, cursor)| cursor.online_from > Offset::ZERO);
+        let begun = begun.map(|(id, cursor)| (*id, Some(cursor.online_from)));
+        let deferred = self.deferred.iter();
+        let deferred = deferred.filter(|(_, start)| **start != StartAt::Left);
+        begun.chain(deferred.map(|(id, _)| (*id, None)))
+    }
+
     /// Whether the follower is at the tail of every followed partition.
     #[inline]
     pub fn is_caught_up(&self) -> bool {

@@ -24,6 +24,7 @@ use super::{
     assign::Consumer,
     following::GroupTrie,
     group::Group,
+    handover::Departures,
     metrics::ShareMetrics,
     name::SharedFilter,
     outbox::Outbox,
@@ -56,6 +57,7 @@ pub(crate) struct Coordinator {
     pub(super) metrics: ShareMetrics,
     /// The shared subscriptions that this node currently runs, by name. No listed group has ended.
     pub(super) groups: Mutex<BTreeMap<Arc<str>, Arc<Group>>>,
+    pub(super) departures: Departures,
     /// The coordinator's channel to the shared subscription members that are connected to this same
     /// node.
     pub(super) local: Arc<Peer>,
@@ -106,6 +108,7 @@ impl Coordinator {
             registry: GroupRegistry::new(sessions.store.clone()),
             metrics: ShareMetrics::new(&core.registry)?,
             groups: Mutex::default(),
+            departures: Departures::default(),
             local: Arc::new(Peer::new(core.me(), &starts.delivery.memory)),
         })
     }

@@ -110,6 +110,7 @@ impl Group {
                 return;
             }
             state.is_new = false;
+            state.parking.set(None);
             state.retain_topics(|_| false);
         }
         let filter = filter_of(&self.name);
@@ -138,6 +139,7 @@ impl Group {
         }
         let follower = &mut state.follower;
         let ledger = &mut state.ledger;
+        let parking = &state.parking;
         for (id, _) in open.tails.partitions().filter(|_| !state.is_new) {
             if let Some(left) = ledger.fetch_offset(id) {
                 follower.park_at(id, left);
@@ -152,6 +154,9 @@ impl Group {
             }
             let mut begin = open.begin(id, parked, start, || Some(Offset::ZERO))?;
             begin.next = ledger.fetch_offset(id)?;
+            if start == StartAt::Resumed {
+                begin.online_from = parking.online_from(id).unwrap_or(begin.online_from);
+            }
             Some(begin)
         });
         self.resume(state);

@@ -18,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     assign::{Assignor, Consumer},
     coordinator::{Coordinator, CoordinatorTerm},
+    handover::Parking,
     lifecycle,
     prefetch::Prefetched,
     protocol::{Event, Request},
@@ -66,6 +67,7 @@ pub(super) struct GroupState {
     pub(super) joining: Vec<Consumer>,
     pub(super) members: Assignor,
     pub(super) takes: Takes,
+    pub(super) parking: Parking,
     /// The nodes whose members have lost contact with the shared subscription and may join again,
     /// each with the time until which the group is kept for them.
     pub(super) expected: BTreeMap<Node, Duration>,
@@ -112,6 +114,7 @@ impl Group {
                 joining: Vec::new(),
                 members: Assignor::new(strategy),
                 takes: Takes::default(),
+                parking: Parking::default(),
                 expected: BTreeMap::new(),
                 is_following: false,
                 follower: LogFollower::new(coordinator.core.config.mqtt.subscriber_lag_max),
@@ -135,8 +138,8 @@ impl Group {
         self.changed.notify_one();
     }
 
-    /// Applies a member's request to the shared subscription: credit, rewind, acknowledgement or
-    /// release of records, leave, or close.
+    /// Applies a member's request to the shared subscription: credit, rewind, acknowledgement,
+    /// release or return of records, leave, or close.
     pub(super) fn handle(&self, coordinator: &Coordinator, member: MemberId, request: Request) {
         let state = &mut *self.state.lock();
         match request {
@@ -155,6 +158,16 @@ impl Group {
             }
             Request::Settle(outcome, records) => {
                 self.settle(coordinator, state, member, outcome, &records);
+            }
+            Request::Return(records) => {
+                // A member that has left may hold the records of a group that was removed since.
+                if state.members.get_mut(member).is_some() {
+                    for (partition, offset) in records {
+                        state.fall_behind(partition);
+                        state.ledger.reopen(partition, offset);
+                    }
+                    self.mark_dirty(state);
+                }
             }
             Request::Leave => _ = self.remove_member(state, member),
             Request::Close => {

@@ -81,8 +81,9 @@ impl MemberSession for SessionEntry {
     fn close_route(&self, member: &Member, id: JoinId) -> bool {
         let mut session = self.state.lock();
         member.drop_route(id, || {
-            session.discard_shared(member);
+            let discarded = session.discard_shared(member);
             self.notify.notify_one();
+            discarded
         })
     }
 }

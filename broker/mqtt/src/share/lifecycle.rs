@@ -49,6 +49,8 @@ struct Lifecycle<'a> {
     /// The node's monotonic time at which the shared subscription's next checkpoint is due. `None`
     /// while no change is waiting.
     checkpoint_at: Option<Duration>,
+    /// True once the members have been told to join again because of the current hand-over.
+    has_dismissed: bool,
 }
 
 /// Runs a shared subscription at the coordinator, with its membership, checkpoints and log reads,
@@ -63,6 +65,7 @@ pub(super) async fn run(coordinator: Arc<Coordinator>, group: Arc<Group>) {
         stored_nodes: BTreeSet::new(),
         merged_to: Offset::ZERO,
         checkpoint_at: None,
+        has_dismissed: false,
     };
     tokio::select! {
         biased;
@@ -114,6 +117,10 @@ impl Lifecycle<'_> {
             self.merge(self.registry.records(&group.name, is_new));
         }
         self.answer_takes().await?;
+        if coordinator.is_departing(group) {
+            return self.park().await.map(|()| ControlFlow::Continue(None));
+        }
+        self.has_dismissed = false;
         let mut is_settled = self.forget_gone_nodes();
         if group.state.lock().members.is_empty() {
             group.unfollow(&coordinator.trie);
@@ -215,6 +222,8 @@ impl Lifecycle<'_> {
                 state.expect(self.coordinator, node);
             }
             state.is_dirty |= kind != GroupRecordKind::Checkpoint;
+            // A position that is merged with another one is no longer exact.
+            state.parking.set(value.handover.filter(|_| !state.exists));
             if !std::mem::replace(&mut state.exists, true) {
                 state.ledger = Ledger::new(&value.partitions, SHARE_OUTSTANDING_MAX);
                 state.in_progress = value.in_progress;
@@ -268,6 +277,29 @@ impl Lifecycle<'_> {
         Ok(())
     }
 
+    /// Takes the next step towards a hand-over (I-SHARE-4): dismisses the members, and stores the
+    /// exact position once the last one has closed its membership.
+    async fn park(&mut self) -> Result<(), ErrorCode> {
+        let group = self.group;
+        {
+            let state = group.state.lock();
+            if !std::mem::replace(&mut self.has_dismissed, true) {
+                for member in state.members.iter() {
+                    member.send(Event::Ended);
+                }
+            }
+            if !state.members.is_empty() {
+                return Ok(());
+            }
+        }
+        group.park(self.coordinator);
+        if group.needs_checkpoint() {
+            self.checkpoint().await?;
+        }
+        group.state.lock().parking.release_waiters();
+        Ok(())
+    }
+
     /// Stops keeping the shared subscription for the members of nodes that have restarted or stayed
     /// away. Returns whether no expected node is left.
     fn forget_gone_nodes(&self) -> bool {
@@ -313,6 +345,7 @@ impl Lifecycle<'_> {
             let empty = Ledger::new(&[], SHARE_OUTSTANDING_MAX);
             state.takes.removed = Some(std::mem::replace(&mut state.ledger, empty));
             state.exists = false;
+            state.parking.set(None);
         }
         true
     }
@@ -341,6 +374,11 @@ impl Lifecycle<'_> {
             state.ledger = Ledger::new(&starts, SHARE_OUTSTANDING_MAX);
             state.in_progress = new.in_progress;
             (state.exists, state.is_new) = (true, true);
+            self.stored_nodes.clear();
+        }
+        let now_ms = coordinator.core.env.wall_ms();
+        if group.state.lock().parking.end(now_ms) {
+            // I-SHARE-4: no member is admitted before the next checkpoint.
             self.stored_nodes.clear();
         }
         let is_named =
@@ -390,11 +428,7 @@ impl Lifecycle<'_> {
     /// Writes a checkpoint of the shared subscription if one is due. Returns the time until the
     /// next checkpoint, if there are unwritten changes.
     async fn checkpoint_when_due(&mut self) -> Result<Option<Duration>, ErrorCode> {
-        let is_due = |group: &Group| {
-            let state = group.state.lock();
-            state.is_dirty && state.exists
-        };
-        if !is_due(self.group) {
+        if !self.group.needs_checkpoint() {
             return Ok(None);
         }
         let now = self.coordinator.core.env.now();
@@ -473,6 +507,11 @@ impl Lifecycle<'_> {
 // === impl Group ===
 
 impl Group {
+    fn needs_checkpoint(&self) -> bool {
+        let state = self.state.lock();
+        state.exists && state.is_dirty
+    }
+
     /// Builds a checkpoint of the shared subscription: the progress in each partition, the nodes
     /// with members, and the open transactions. The group then counts as unchanged.
     fn snapshot(&self) -> Checkpoint {
@@ -491,6 +530,7 @@ impl Group {
             nodes: nodes.into_iter().collect(),
             partitions,
             in_progress: state.in_progress.clone(),
+            handover: state.parking.to_store(),
         }
     }
 
@@ -535,11 +575,9 @@ impl Group {
     /// next coordinator would repeat more messages.
     pub(super) async fn checkpoint_at_close(&self, coordinator: &Coordinator) {
         let _order = self.writing.lock().await;
-        let has_changed = {
-            let state = self.state.lock();
-            state.exists && state.is_dirty
-        };
-        if has_changed && let Some(kind) = self.checkpoint_kind(coordinator) {
+        if self.needs_checkpoint()
+            && let Some(kind) = self.checkpoint_kind(coordinator)
+        {
             let record = self.record(kind, Some(self.snapshot().encode(kind)));
             let takes = self.state.lock().takes.record(&self.name);
             let records = [record].into_iter().chain(takes).collect();

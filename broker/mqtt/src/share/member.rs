@@ -241,20 +241,27 @@ impl Member {
     pub(super) fn close_route(&self, id: JoinId) -> bool {
         match self.session.upgrade() {
             Some(session) => session.close_route(self, id),
-            None => self.drop_route(id, || {}),
+            None => self.drop_route(id, Vec::new),
         }
     }
 
     /// Ends the member's attempt `id` to be in the shared subscription, and returns whether the
     /// member has to join again. `discard` runs under the member's lock, if `id` was the current
-    /// attempt.
-    pub(super) fn drop_route(&self, id: JoinId, discard: impl FnOnce()) -> bool {
+    /// attempt, and returns the QoS 0 messages that it has discarded.
+    pub(super) fn drop_route(
+        &self,
+        id: JoinId,
+        discard: impl FnOnce() -> Vec<(PartitionId, Offset)>,
+    ) -> bool {
         let mut state = self.state.lock();
-        if state.route.take_if(|route| route.id == id).is_none() {
+        let Some(route) = state.route.take_if(|route| route.id == id) else {
             return false;
-        }
+        };
         self.is_joined.send_replace(false);
-        discard();
+        let discarded = discard();
+        if !discarded.is_empty() {
+            route.send(Request::Return(discarded));
+        }
         !state.has_left
     }
 }

@@ -16,6 +16,7 @@
 //!                                                   takes.rs        QoS 2 for one session only
 //!   every node                                      prefetch.rs     what a read leaves for later
 //!   records.rs, registry.rs  what is stored         lifecycle.rs    loading, checkpoints, removal
+//!                                                   handover.rs     a planned change of coordinator
 //! ```
 //!
 //! The two sides meet only in outboxes, so no lock of one side is taken inside a lock of the other.
@@ -27,6 +28,7 @@ mod assign;
 pub(crate) mod coordinator;
 pub(crate) mod following;
 mod group;
+mod handover;
 mod inbox;
 mod lifecycle;
 pub(crate) mod member;
@@ -84,6 +86,7 @@ impl Shares {
     /// Starts the tasks of shared subscriptions, and serves the members of other nodes.
     pub(crate) fn start(self: &Arc<Self>) {
         transport::serve(&self.coordinator);
+        handover::park_before_moves(&self.coordinator);
         let shares = self.clone();
         self.coordinator.core.spawn("mqtt shares", async move {
             let members = &shares.members;

@@ -56,6 +56,9 @@ pub(super) enum Request {
     /// Reports that the member has acknowledged, released or declined these records of the shared
     /// subscription.
     Settle(Outcome, Vec<(PartitionId, Offset)>),
+    /// Takes back the acknowledgement of QoS 0 messages that the member has discarded from its queue
+    /// as its membership ends, so that the group assigns them again. From feature level 6.
+    Return(Vec<(PartitionId, Offset)>),
     /// Tells the shared subscription to assign the member no new records. The member keeps the
     /// records that it holds.
     Leave,
@@ -78,8 +81,8 @@ pub(super) enum Event {
     /// The member is admitted to the shared subscription. Every record that is committed from here
     /// on goes to the group.
     Joined,
-    /// Tells a member that this node does not coordinate the shared subscription, so that the
-    /// member has to join again.
+    /// Tells a member that this node does not coordinate the shared subscription, or is handing it
+    /// over, so that the member has to join again.
     Ended,
     /// Says durably whether the session got the QoS 2 messages that it asked for with
     /// [`Request::Take`]. An [`Event::Ended`] in place of the answer leaves the outcome unknown.
@@ -120,6 +123,7 @@ layout! {
         6 => Leave,
         7 => Close,
         8 => Take { client_id, take, held } as [client_id, take with Take, held],
+        16 => Return(records),
     }
     enum Event {
         0 => Joined,
@@ -268,6 +272,7 @@ mod tests {
             Request::Settle(Outcome::Acknowledged, vec![(PARTITION, Offset(4))]),
             Request::Settle(Outcome::Released, Vec::new()),
             Request::Settle(Outcome::Declined, Vec::new()),
+            Request::Return(vec![(PARTITION, Offset(4))]),
             Request::Leave,
             Request::Close,
             Request::Take {

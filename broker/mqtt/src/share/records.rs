@@ -5,16 +5,19 @@
 //! 4 name        -> below feature level 2: per partition the start offset. Any node writes it
 //! 8 name        -> the coordinator's checkpoint: the nodes with members; per partition the next
 //!                  offset, and the offsets below it that are not acknowledged; then, from feature
-//!                  level 3, the transactions that were open at the group's start, until it has passed them
+//!                  level 3, the transactions that were open at the group's start, until it has passed them;
+//!                  then, from feature level 6, the time and the offsets of a planned hand-over
 //! 9 name, node  -> the same of one node's own group, handed over when the level rises to 2
 //! ```
+
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use mainstem_broker_core::{
     codec::{Reader, Writer},
     share::Progress,
 };
-use mainstem_record::{BrokerId, Incarnation, Member as Node, Offset};
+use mainstem_record::{BrokerId, Incarnation, Member as Node, Offset, PartitionId};
 
 use crate::delivery::InProgress;
 
@@ -37,6 +40,18 @@ pub(super) struct Checkpoint {
     pub(super) nodes: Vec<Node>,
     pub(super) partitions: Vec<Progress>,
     pub(super) in_progress: InProgress,
+    /// Set if the coordinator has parked the group, so that the progress is exact.
+    pub(super) handover: Option<Handover>,
+}
+
+/// The mark of a checkpoint from which the next coordinator also delivers the QoS 0 messages.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Handover {
+    /// The wall time at which the group was parked.
+    pub(super) at_ms: i64,
+    /// The partitions in which the group still skips QoS 0 messages from an earlier time without
+    /// members, each with the offset at which that ends. `None` stands for the end of the log.
+    pub(super) online_from: BTreeMap<PartitionId, Option<Offset>>,
 }
 
 // === impl GroupRecordKind ===
@@ -97,6 +112,13 @@ impl Checkpoint {
             }
         }
         self.in_progress.write(&mut writer);
+        if let Some(handover) = &self.handover {
+            if self.in_progress == InProgress::default() {
+                // An empty list of transactions is left out only as the last field.
+                writer.varint(0);
+            }
+            handover.write(&mut writer);
+        }
         writer.finish()
     }
 
@@ -119,11 +141,38 @@ impl Checkpoint {
             Some(progress)
         })?;
         let in_progress = InProgress::read(&mut reader)?;
+        let handover = match reader.rest() {
+            [] => None,
+            _ => Some(Handover::read(&mut reader)?),
+        };
         Some(Self {
             nodes,
             partitions,
             in_progress,
+            handover,
         })
+    }
+}
+
+// === impl Handover ===
+
+impl Handover {
+    fn write(&self, writer: &mut Writer) {
+        writer.i64(self.at_ms).varint(self.online_from.len() as u64);
+        for (partition, from) in &self.online_from {
+            writer.partition(*partition);
+            writer.optional(*from, |writer, from| _ = writer.offset(from));
+        }
+    }
+
+    fn read(reader: &mut Reader<'_>) -> Option<Self> {
+        let at_ms = reader.i64()?;
+        let offsets = reader.list(|reader| {
+            let partition = reader.partition()?;
+            Some((partition, reader.optional(Reader::offset)?))
+        })?;
+        let online_from = offsets.into_iter().collect();
+        Some(Self { at_ms, online_from })
     }
 }
 
@@ -139,7 +188,7 @@ fn read_node(reader: &mut Reader<'_>) -> Option<Node> {
 
 #[cfg(test)]
 mod tests {
-    use mainstem_record::{PartitionId, PartitionIndex, TopicId};
+    use mainstem_record::{PartitionIndex, TopicId};
     use uuid::Uuid;
 
     use super::*;
@@ -158,6 +207,7 @@ mod tests {
                 pending: vec![Offset(5), Offset(6), Offset(900)],
             }],
             in_progress: InProgress::default(),
+            handover: None,
         };
         for kind in [
             GroupRecordKind::Checkpoint,
@@ -173,5 +223,24 @@ mod tests {
         assert_eq!(checkpoint.encode(GroupRecordKind::Positions), released);
         let read = Checkpoint::decode(GroupRecordKind::Positions, &released).expect("decodes");
         assert_eq!(read.partitions, [Progress::at(partition, Offset(5))]);
+    }
+
+    #[test]
+    fn a_handover_follows_the_released_fields() {
+        let partition = |index| PartitionId {
+            topic: TopicId(Uuid::from_bytes([7; 16])),
+            index: PartitionIndex(index),
+        };
+        let checkpoint = Checkpoint {
+            handover: Some(Handover {
+                at_ms: 9,
+                online_from: [(partition(0), Some(Offset(5))), (partition(1), None)].into(),
+            }),
+            ..Checkpoint::default()
+        };
+        let kind = GroupRecordKind::Checkpoint;
+        let bytes = checkpoint.encode(kind);
+        assert!(bytes.starts_with(&Checkpoint::default().encode(kind)));
+        assert_eq!(Checkpoint::decode(kind, &bytes), Some(checkpoint));
     }
 }

@@ -15,6 +15,7 @@ use mainstem_broker_core::{
     calls::{Code, Endpoint, Incoming},
     codec,
 };
+use mainstem_metadata::FeatureLevel;
 use mainstem_peers::{PeerStream, Service, StreamReceiver, StreamSender};
 use mainstem_record::Member;
 
@@ -22,7 +23,7 @@ use super::{
     coordinator::{Coordinator, Peer},
     member::CoordinatorLink,
     members::Members,
-    protocol::{self, JoinId, VERSION, Wire},
+    protocol::{self, JoinId, Request, VERSION, Wire},
 };
 use crate::limits::{SHARE_FRAME_BYTES, SHARE_PEER_BYTES_MAX};
 
@@ -43,7 +44,12 @@ pub(super) async fn run_link(members: &Members, link: &Arc<CoordinatorLink>) -> 
     let (sender, receiver) = stream.await.ok()?.split();
     let sending = async {
         loop {
-            send(&sender, &link.outbox.next().await).await?;
+            let mut requests = link.outbox.next().await;
+            requests.retain(|(_, request)| {
+                !matches!(request, Request::Return(_))
+                    || members.core.image().feature_level >= FeatureLevel::V6
+            });
+            send(&sender, &requests).await?;
         }
     };
     let handle = |events| members.handle(link, events);

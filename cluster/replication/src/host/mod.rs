@@ -53,8 +53,8 @@ mod start;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
     sync::atomic::{AtomicBool, AtomicU64},
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
@@ -77,7 +77,7 @@ pub(crate) use self::{
     proposals::Proposals,
     register::Registration,
 };
-use self::{failed::Backoff, reconcile::ReconcileQueue};
+use self::{failed::Backoff, reconcile::ReconcileQueue, roll::HandOverHook};
 pub use self::{lag::Lag, roll::RollError};
 use crate::{
     Policies,
@@ -119,6 +119,8 @@ struct HostInner {
     timers: Timers,
     /// A lock that is held while a partition is rolled at the log's request.
     rolling: tokio::sync::Mutex<()>,
+    /// The hook that runs before a roll moves a leadership to another broker.
+    before_hand_over: OnceLock<HandOverHook>,
     /// The delay before a roll replaces a stalled follower.
     seal_backoff: Duration,
     hosted: DashMap<PartitionId, Arc<Hosted>, FxBuildHasher>,
@@ -173,6 +175,7 @@ impl Host {
             placer: parts.placer,
             timers: timers(config),
             rolling: tokio::sync::Mutex::default(),
+            before_hand_over: OnceLock::new(),
             seal_backoff: Duration::from_millis(config.cluster.segment_seal_backoff_ms),
             hosted: DashMap::default(),
             failed: DashMap::default(),

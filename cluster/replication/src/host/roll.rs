@@ -7,8 +7,9 @@
 //!                                          └──> thawed: appends go on in the same segment
 //! ```
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use mainstem_env::BoxFuture;
 use mainstem_log::PartitionError;
 use mainstem_metadata::{
     Applied, ApplyError, Command, Image, NextSegment, ProposeError, SealAndOpen, SegmentRecord,
@@ -72,9 +73,28 @@ pub(crate) struct Succession {
     pub(crate) leader: Option<BrokerId>,
 }
 
+/// See [`crate::Replication::before_hand_over`].
+pub(super) type HandOverHook =
+    Box<dyn Fn(PartitionId) -> BoxFuture<'static, Option<Arc<dyn Send + Sync>>> + Send + Sync>;
+
+/// The result of an attempt to freeze a segment for a roll.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum RollStart {
+    Frozen,
+    /// The segment is no longer open.
+    Sealed,
+    /// Nothing is frozen, because the leadership would move and the caller has not allowed that.
+    WouldMove,
+}
+
 // === impl Host ===
 
 impl Host {
+    /// Installs the hook. Only the first call has an effect.
+    pub(crate) fn before_hand_over(&self, hook: HandOverHook) {
+        self.inner.before_hand_over.get_or_init(|| hook);
+    }
+
     /// Seals `segment`, the active segment of a partition that this node leads, and opens the next
     /// one. Does nothing if `segment` is no longer open. Returns once this node has moved on to the
     /// next segment, whichever broker leads it.
@@ -153,7 +173,21 @@ impl Host {
     ) -> Result<(), RollError> {
         let hosted = self.hosted(id).ok_or(RollError::NotLeader)?;
         let mut changes = self.changes();
-        if !self.begin_roll(&hosted, segment, succession).await? {
+        let hook = self.inner.before_hand_over.get();
+        let may_move = hook.is_none();
+        let mut start = self
+            .begin_roll(&hosted, segment, succession, may_move)
+            .await?;
+        // The hook may append to the partition, so it runs before the freeze.
+        let _hand_over = match hook.filter(|_| start == RollStart::WouldMove) {
+            Some(hook) => {
+                let hand_over = hook(id).await;
+                start = self.begin_roll(&hosted, segment, succession, true).await?;
+                hand_over
+            }
+            None => None,
+        };
+        if start == RollStart::Sealed {
             return Ok(());
         }
         // The state machine abandons a seal that it has not proposed, and hands a proposed one to
@@ -202,31 +236,35 @@ impl Host {
         self.run_in_batches("transfer leadership", rolls).await;
     }
 
-    /// Freezes the segment for a roll. Returns false if the segment is no longer open.
+    /// Freezes the segment for a roll. Another broker may lead the next segment only if `may_move`.
     async fn begin_roll(
         &self,
         hosted: &Hosted,
         segment: SegmentId,
         succession: &Succession,
-    ) -> Result<bool, RollError> {
+        may_move: bool,
+    ) -> Result<RollStart, RollError> {
         let _change_guard = hosted.change_lock.lock().await;
         let image = self.image();
         let record = image
             .partition(hosted.id())
             .and_then(|record| record.active());
         let Some(open) = record.filter(|open| open.id == segment) else {
-            return Ok(false);
+            return Ok(RollStart::Sealed);
         };
         if hosted.led_epoch() != Some(open.epoch) {
             return Err(RollError::NotLeader);
         }
         if hosted.is_frozen(segment) {
             // Another task has begun the roll.
-            return Ok(true);
+            return Ok(RollStart::Frozen);
         }
         may_freeze(hosted)?;
         let next = self.place_next(&image, hosted.id(), open, succession);
         let next = next.ok_or(RollError::NoPlace)?;
+        if !may_move && next.leader != self.me() {
+            return Ok(RollStart::WouldMove);
+        }
         let info = match hosted.log().seal_begin().await {
             Ok(info) => info,
             Err(error) => {
@@ -248,7 +286,7 @@ impl Host {
             }
         });
         match frozen.unwrap_or(Err(RollError::NotLeader)) {
-            Ok(()) => Ok(true),
+            Ok(()) => Ok(RollStart::Frozen),
             Err(rejected) => {
                 hosted.state.lock().frozen = None;
                 hosted.log().seal_abort().await;

@@ -1,6 +1,7 @@
 //! Withdraws queued or handed-out messages that a session may not get after all.
 
 use mainstem_broker_mapping::QoS;
+use mainstem_record::{Offset, PartitionId};
 
 use super::{
     Inbox, Returned,
@@ -24,8 +25,9 @@ impl Inbox {
 
     /// Drops the QoS 1 and 2 messages that are queued for a membership, because the group has
     /// released them. Later QoS 0 messages are dropped too, or the released messages would arrive
-    /// after those.
-    pub(crate) fn discard_shared(&mut self, member: &Member) {
+    /// after those. Returns the places of the dropped QoS 0 messages.
+    pub(crate) fn discard_shared(&mut self, member: &Member) -> Vec<(PartitionId, Offset)> {
+        let mut dropped = Vec::new();
         let mut first = u64::MAX;
         self.own
             .queue
@@ -35,9 +37,14 @@ impl Inbox {
                 if is_its && *qos > QoS::AtMostOnce {
                     first = first.min(sequence);
                 }
-                is_its && sequence >= first
+                let is_dropped = is_its && sequence >= first;
+                if is_dropped && *qos == QoS::AtMostOnce {
+                    dropped.push((token.partition, token.offset));
+                }
+                is_dropped
             });
         self.settle();
+        dropped
     }
 
     /// Removes the queued messages of the shared subscriptions that `is_lost` selects, and returns

@@ -134,8 +134,8 @@ impl SessionState {
         self.inbox.note_uncredited(member);
     }
 
-    pub(crate) fn discard_shared(&mut self, member: &Member) {
-        self.inbox.discard_shared(member);
+    pub(crate) fn discard_shared(&mut self, member: &Member) -> Vec<(PartitionId, Offset)> {
+        self.inbox.discard_shared(member)
     }
 }
 
