@@ -19,6 +19,7 @@ mod disk;
 mod failed_sync;
 mod finding;
 mod group;
+mod handover;
 mod idle;
 mod kafka;
 mod limits;
