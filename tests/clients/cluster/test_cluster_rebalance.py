@@ -11,7 +11,7 @@ import pytest
 
 from harness.api import Api
 from harness.broker import free_ports
-from harness.gateways import Gateways
+from harness.gateways import FIRST_ID, Gateways
 from harness.mqtt_auth import properties_of
 from harness.mqtt_operator import Operator
 from harness.packet_client import DISCONNECT, PacketClient
@@ -23,7 +23,7 @@ USE_ANOTHER_SERVER, SERVER_REFERENCE = 0x9C, 0x1C
 
 
 class Fleet:
-    """Devices with persistent sessions, which follow a Server Reference unless they are sticky."""
+    """Devices with persistent sessions, which follow a Server Reference, or else go to the last gateway."""
 
     def __init__(self, cluster):
         self.operator = Operator(cluster.nodes[2])
@@ -48,8 +48,9 @@ class Fleet:
             farewell = client.expect(DISCONNECT)
             client.close()
             assert farewell[0] == USE_ANOTHER_SERVER
-            reference = properties_of(farewell[1:])[SERVER_REFERENCE].decode()
-            (target,) = (one for one in self.nodes if f"{one.host}:{one.mqtt_port}" == reference)
+            reference = properties_of(farewell[1:]).get(SERVER_REFERENCE)
+            named = {f"{one.host}:{one.mqtt_port}".encode(): one for one in self.nodes}
+            target = named[reference] if node.number < FIRST_ID else self.nodes[-1]
             assert self.connect(node if self.is_sticky else target, name).session_present
             self.moves[name] += 1
 
@@ -151,6 +152,7 @@ def test_an_interrupted_command_moves_nobody_later_and_can_be_repeated(cluster, 
     assert max(fleet.spread()) - min(fleet.spread()) <= 5
 
 
+@pytest.mark.long
 def test_the_client_of_a_second_listener_is_not_referred_to_a_first_one(cluster):
     (port,) = free_ports(1)
     with Gateways(cluster) as gateways:

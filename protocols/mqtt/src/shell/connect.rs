@@ -229,7 +229,7 @@ pub(crate) async fn open(
         Ok((connect, entered)) => Some(begin(handshake, &connect, entered, transport)),
         Err(rejected) => {
             rejected.report(context, address);
-            Box::pin(rejected.answer(handshake, transport, port)).await;
+            Box::pin(rejected.answer(handshake, transport, rules)).await;
             None
         }
     }

@@ -17,8 +17,8 @@ use mainstem_record::BrokerId;
 use tokio::io::{AsyncWriteExt, ReadBuf};
 
 use super::{
-    Context, Transport, deadlines::before, input::READ_BYTES_MAX, output::Output, trace::Tap,
-    unacked::Unacked,
+    Context, ListenerRules, Transport, deadlines::before, input::READ_BYTES_MAX, output::Output,
+    trace::Tap, unacked::Unacked,
 };
 use crate::{
     codec::{
@@ -241,12 +241,12 @@ impl End {
     }
 }
 
-/// Returns the Server Reference that sends a client of the listener on `port` to `target` or any
+/// Returns the Server Reference that sends the client to `target` or any
 /// other node, if `reason` is Use another server.
 pub(crate) fn reference(
     context: &Context,
     transport: Transport,
-    port: u16,
+    rules: &ListenerRules,
     reason: Option<ReasonCode>,
     target: Option<BrokerId>,
 ) -> Option<String> {
@@ -254,23 +254,17 @@ pub(crate) fn reference(
     if let Some(configured) = &context.config.mqtt.server_reference {
         return Some(configured.clone());
     }
-    let image = context.broker.image();
-    let address_of = |node: BrokerId| {
-        image
-            .brokers
-            .get(&node)?
-            .attributes
-            .mqtt
-            .get(transport.name())
-    };
-    // A node advertises one listener of each transport. The client of another listener would meet
-    // different login rules there, or a different mount point.
-    let own = address_of(BrokerId(context.config.node_id));
-    if own.is_some_and(|address| !address.ends_with(&format!(":{port}"))) {
+    // The client of another listener would meet different login rules at the advertised one, or a
+    // different mount point.
+    if !rules.is_advertised {
         return None;
     }
     match target {
-        Some(node) => address_of(node).cloned(),
+        Some(node) => {
+            let image = context.broker.image();
+            let addresses = &image.brokers.get(&node)?.attributes.mqtt;
+            addresses.get(transport.name()).cloned()
+        }
         None => context
             .broker
             .server_reference(transport.name(), context.env.random_u64()),
@@ -334,7 +328,7 @@ pub(crate) async fn finish(
     session: Session,
     remains: Box<EndedConnection>,
     transport: Transport,
-    port: u16,
+    rules: &ListenerRules,
 ) {
     let EndedConnection {
         mut stream,
@@ -356,7 +350,7 @@ pub(crate) async fn finish(
     let tap = Tap::new(context, &client_id, address);
     if writable
         && let Some(packet) =
-            end.packet(reference(context, transport, port, end.reason(), end.target()).as_deref())
+            end.packet(reference(context, transport, rules, end.reason(), end.target()).as_deref())
         && packet.encode(&peer, output.tail()).is_ok()
     {
         context.metrics.sent(PacketType::Disconnect);

@@ -128,6 +128,8 @@ pub(crate) struct ListenerRules {
     pub(crate) client_id_override: Option<ClientIdOverride>,
     /// The template of the clients' mount points. `None` if clients use the full topics.
     pub(crate) mount_point: Option<String>,
+    /// True for the first listener of each transport, which is the one that a broker advertises.
+    pub(crate) is_advertised: bool,
 }
 
 fn start_pacer(env: &Env, linger_ms: u64) -> Option<Pacer> {
@@ -232,6 +234,7 @@ impl MqttProtocol {
             client_id_override: template.map(ClientIdOverride::new),
             allow_anonymous: config.security.mqtt_allow_anonymous,
             mount_point: config.mqtt.mount_point.clone(),
+            is_advertised: true,
         };
         self.handler_with(transport, rules, config.tls.mqtt_user_from)
     }
@@ -241,10 +244,13 @@ impl MqttProtocol {
         let transport = listener.transport.into();
         let user_from = listener.tls.mqtt_user_from;
         let template = listener.client_id_override.as_deref();
+        let all = self.context.config.mqtt_listeners();
+        let first = all.iter().find(|one| one.transport == listener.transport);
         let rules = ListenerRules {
             client_id_override: template.map(ClientIdOverride::new),
             allow_anonymous: listener.allow_anonymous,
             mount_point: listener.mount_point.clone(),
+            is_advertised: first.is_none_or(|first| first.name == listener.name),
         };
         self.handler_with(transport, rules, user_from)
     }
@@ -283,7 +289,6 @@ async fn serve(
     rules: Arc<ListenerRules>,
 ) {
     let id = connection.id;
-    let port = connection.pending.listener_port;
     let drain = connection.drain.clone();
     // The opening and closing futures are boxed, so that an idle connection keeps only the memory
     // of the loop.
@@ -306,6 +311,6 @@ async fn serve(
     };
     remains.explain_drain(&context, &session);
     remains.log(session.client_id(), id);
-    Box::pin(end::finish(&context, session, remains, transport, port)).await;
+    Box::pin(end::finish(&context, session, remains, transport, &rules)).await;
     drop(live);
 }

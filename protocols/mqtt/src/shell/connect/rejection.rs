@@ -107,7 +107,7 @@ impl Rejected {
         self,
         handshake: Handshake<'_>,
         transport: crate::shell::Transport,
-        port: u16,
+        rules: &crate::shell::ListenerRules,
     ) {
         let context = handshake.context;
         let mut stream = handshake.stream;
@@ -120,7 +120,7 @@ impl Rejected {
         };
         let mut connack = ConnAck::rejection(error.reason);
         let elsewhere =
-            crate::shell::end::reference(context, transport, port, Some(error.reason), None);
+            crate::shell::end::reference(context, transport, rules, Some(error.reason), None);
         connack.properties = explanation(error.what, elsewhere.as_deref());
         let mut output = Output::default();
         let is_answered = connack.encode(&peer, output.tail()).is_ok();
