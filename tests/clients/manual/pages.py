@@ -69,12 +69,16 @@ LAYOUTS = Page(
         "fleet/{user}/#": "serve",
         "tenants/{t}": "serve",
     },
+    then="mainstem topic consume tenants --json",
     edits={"8884": "$SERVICE_PORT"},
     prints=[
-        *(f'"key": ?"{key}"' for key in ("lamp-7", "a4cf120b", "meter-7", "acme/m1")),
+        r"^lamp-7\strue$",
+        r"^a4cf120b\s21\.5$",
+        r"^meter-7\s230$",
+        r"^acme/m1\s4\.2$",
         "topic=lorawan key=a840410b",
         "topic=vehicles key=acme:agv-7",
-        r"mqtt\.client\W.{0,12}acme:m1.*mqtt\.user\W.{0,12}acme",
+        r'"mqtt\.client".*"acme:m1".*"mqtt\.user".*"acme"',
     ],
 )
 

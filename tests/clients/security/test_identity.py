@@ -12,10 +12,12 @@ import pytest
 
 from harness.authority import Authority
 from harness.broker import free_ports
-from harness.mqtt_auth import Scram, last_words, properties_of
+from harness.gateways import Gateways
+from harness.mqtt_auth import Scram, connect, last_words, properties_of
 from harness.packet_client import CONNACK, PUBACK, PacketClient, PacketConnection, connect_packet, field
 from harness.ruled import Site
 from harness.secured import ADMIN, SecuredNode, init
+from harness.secured_cluster import SecuredCluster
 from harness.wait import until
 
 HOST = "127.0.0.1"
@@ -153,6 +155,25 @@ def test_a_record_without_retain_names_no_login_below_level_6(make_secured):
         device.store("held/retained", retain=True)
         assert [users_in(record) for record in site.consume(ADMIN, "held", 2)] == [[], [ADMIN.encode()]]
     held.stop()
+
+
+def test_a_gateway_overrides_ids_and_names_logins_as_a_broker_does(request):
+    settings = {"mqtt.client.id.override": "%u", "mqtt.header.user": "all", "mqtt.allow.without.acl": "true"}
+    cluster = SecuredCluster(request.session.directory / "identity-gateway", 1, settings)
+    request.session.clusters.append(cluster)
+    broker = cluster.start().nodes[1]
+    for name in ("ann", "bob"):
+        broker.add_user(name, PASSWORD)
+    with Gateways(cluster) as gateways:
+        gateway = gateways.add()
+        ann, bob = (connect(gateway, "esp32", user=name, password=PASSWORD) for name in ("ann", "bob"))
+        assert [device.publish("far/state", b"on") for device in (ann, bob)] == [0, 0]
+        assert [users_in(record) for record in Site(broker, "far").consume(ADMIN, "far", 2)] == [[b"ann"], [b"bob"]]
+        with closing(connect(broker, "another", user="ann", password=PASSWORD)):
+            assert last_words(ann) == TAKEN_OVER
+        bob.ping()
+        bob.close()
+    cluster.kill()
 
 
 def header(name: str, flags: int = 0x07, result: int = 0) -> bytes:

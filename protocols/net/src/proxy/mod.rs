@@ -60,9 +60,9 @@ impl ProxyProtocol {
         }
     }
 
-    /// With `has_identity`, a header must report a verified client certificate, whose common name
-    /// becomes [`PendingLogin::certificate_user`](crate::PendingLogin::certificate_user). Every
-    /// trusted address can then name any user.
+    /// Sets whether a header must report a verified client certificate, whose common name becomes
+    /// [`PendingLogin::certificate_user`](crate::PendingLogin::certificate_user). Every trusted
+    /// address can then name any user.
     #[must_use]
     pub fn with_identity(self, has_identity: bool) -> Self {
         Self {
