@@ -4,13 +4,15 @@ import hashlib
 import json
 import shutil
 import tarfile
+from contextlib import closing
 
 import pytest
 
 from harness.api import Api
 from harness.broker import free_ports
 from harness.gateways import Gateways
-from harness.secured import init
+from harness.mqtt_auth import connect
+from harness.secured import ADMIN, init
 from harness.secured_cluster import SecuredCluster
 from harness.tokens import Issuer
 from harness.wait import until
@@ -135,6 +137,18 @@ def test_an_extra_listener_differs_only_if_it_admits_anonymous_clients(cluster, 
     listeners = {"closed.listen": closed, "open.listen": opened, "open.allow.anonymous": "true"}
     gateways.add({f"mqtt.listeners.{key}": value for key, value in listeners.items()})
     wait_reasons(cluster, of_gateway("mqtt.listeners.open.allow.anonymous"))
+
+
+def test_a_gateway_with_a_mount_point_differs_and_confines_its_clients(cluster, gateways):
+    first, gateway = cluster.members[0], gateways.add({"mqtt.mount.point": "fleet/%u/"})
+    wait_reasons(cluster, of_gateway("mqtt.mount.point"))
+    login = {"user": ADMIN, "password": first.admin_password}
+    with closing(connect(first, "backend", **login)) as backend, closing(connect(gateway, "device", **login)) as device:
+        assert backend.subscribe(f"fleet/{ADMIN}/up") == device.subscribe("down") == [1]
+        assert device.publish("up", b"") == 0
+        assert backend.message().topic == f"fleet/{ADMIN}/up"
+        assert [backend.publish(topic, topic.encode()) for topic in ("down", f"fleet/{ADMIN}/down")] == [0, 0]
+        assert device.message()[:2] == ("down", f"fleet/{ADMIN}/down".encode())
 
 
 def test_other_secrets_are_named_by_their_keys_and_shown_nowhere(cluster, gateways, tmp_path):
