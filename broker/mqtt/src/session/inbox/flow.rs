@@ -144,14 +144,13 @@ impl Flow {
         if spare < SMALL_DELIVERY_BYTES {
             self.is_short.set(true);
         }
-        let floor = (2 * self.recent_batch).clamp(DELIVERY_FLOOR_BYTES, SMALL_DELIVERY_BYTES);
+        let takeable = self.open_window.saturating_mul(self.recent_message);
+        let floor = takeable.max(2 * self.recent_batch);
+        let floor = floor.clamp(DELIVERY_FLOOR_BYTES, SMALL_DELIVERY_BYTES);
         // In a tight share, a read brings only what the client can take at once. Its memory is soon
         // free again, so that the next session can make a read that is worth its cost too.
         let (read_ahead, read_max) = if is_tight {
-            (
-                0,
-                floor.max(self.open_window.saturating_mul(self.recent_message)),
-            )
+            (0, floor.max(takeable))
         } else {
             (self.read_ahead(), usize::MAX)
         };
