@@ -267,9 +267,14 @@ impl ForwardWorker {
             };
             let retries = &mut self.pipeline.retries;
             match outcome.err().filter(AppendError::is_transient) {
-                // A former leader gives this answer to a retained publish whose entry it could not
-                // store, and may have stored the appends after it.
-                Some(AppendError::NotLeader) if !waiting.is_at_most_once() => retries.push(waiting),
+                // A former leader answers `NotLeader` to a retained publish whose entry it could not
+                // store, and may have stored the appends after it. `Removed` proves nothing for this
+                // append, but does for the QoS 0 publishes after it.
+                Some(AppendError::NotLeader | AppendError::Removed)
+                    if !waiting.is_at_most_once() =>
+                {
+                    retries.push(waiting)
+                }
                 Some(error) => {
                     let unknown = (!waiting.is_proven_unwritten(error)).then_some(error);
                     appends.push_front(waiting);
