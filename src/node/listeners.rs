@@ -33,7 +33,7 @@ const RESERVED_FILES_PART: usize = 4;
 const RESERVED_FILES: std::ops::RangeInclusive<usize> = 64..=2048;
 /// The admin listener may use the reserve divided by this number.
 const ADMIN_FILES_PART: usize = 4;
-/// Of the descriptors for clients, devices leave one part in this many to Kafka clients.
+/// Devices leave one in this many of the clients' descriptors to Kafka clients.
 const KAFKA_FILES_PART: usize = 8;
 /// The maximum number of descriptors that devices leave to Kafka clients.
 const KAFKA_FILES_MAX: usize = 256;
