@@ -212,6 +212,8 @@ def test_a_wide_subscription_is_narrowed_only_while_the_client_is_mounted(client
     store(backend, f"ids/other/{t}", f"ids/{t}/{t}")
     assert topics_of(device, 1) == [t]
     device.ping()
+    _, diagnosis = Operator(clients.node, (ADMIN, clients.node.admin_password)).get("device", client_id=t)
+    assert f'its mount point or the ACLs withhold every topic of its subscription "ids/+/{t}" except' in str(diagnosis)
     device = clients.connect("full", **session)
     store(backend, f"ids/last/{t}")
     assert topics_of(device, 1) == [f"ids/last/{t}"]

@@ -32,6 +32,9 @@ pub(crate) struct Evidence {
     /// A subscription of the current connection from which the ACLs withhold topics. The filter is
     /// empty if the verdict must not name it.
     pub(super) withheld: Option<GrantedSubscription>,
+    /// True if the connection has a mount point, which may withhold topics too.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_mounted: bool,
     /// The last pause of the current connection.
     pub(super) pause: Option<QuotaPause>,
     /// The session's subscriptions. Empty unless the request is for a diagnosis.
@@ -44,12 +47,13 @@ pub(super) async fn subscriptions(
     entry: &SessionEntry,
 ) -> Vec<GrantedSubscription> {
     let caller = entry.state.lock().caller().clone();
+    let mount_point = entry.state.lock().mount_point().cloned();
     let all = entry.subscriptions();
     let rights = admin.rules.as_ref().map(|rules| rules.compile(&caller));
     let mut described = Vec::new();
     for (at, subscription) in all.iter().enumerate() {
         pace(at).await;
-        described.push(subscription.granted_by(rights.as_ref()));
+        described.push(subscription.granted_by(rights.as_ref(), mount_point.as_deref()));
     }
     described.sort_by_key(|subscription| subscription.grant == Grant::Allowed);
     described.truncate(SUBSCRIPTIONS_LISTED_MAX);
@@ -115,6 +119,7 @@ impl Evidence {
             let state = entry.state.lock();
             self.connected_at_ms = state.details().map(|details| details.connected_at_ms);
             self.offline_since_ms = state.offline_since_ms();
+            self.is_mounted = state.mount_point().is_some();
         }
         let withholding = incidents.withholding(&entry.client_id);
         let listed = if is_diagnosis || withholding.is_some() {

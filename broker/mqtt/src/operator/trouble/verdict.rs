@@ -123,7 +123,12 @@ fn withheld(evidence: &Evidence) -> Option<DeviceVerdict> {
             allowed.join("\", \"")
         ),
     };
-    let text = format!("Online, but the ACLs withhold {effect}.");
+    let cause = if evidence.is_mounted {
+        "its mount point or the ACLs"
+    } else {
+        "the ACLs"
+    };
+    let text = format!("Online, but {cause} withhold {effect}.");
     Some(verdict(
         DeviceState::Withheld,
         evidence.connected_at_ms?,

@@ -57,19 +57,10 @@ impl Subscriptions {
         mount_point: Option<&MountPoint>,
         asked: &Subscription,
     ) -> Option<Subscription> {
-        let group = asked.group.as_ref().map(|group| group.group_name());
-        let allowed = |filter: &str| match rights {
-            Some(rights) => rights.grant(filter, group, asked.options.qos),
-            None => vec![filter.to_owned()],
-        };
-        let filters = match mount_point {
-            Some(mount_point) => {
-                let inside = mount_point.narrow(&asked.filter, group.is_some());
-                inside.as_deref().map(allowed).unwrap_or_default()
-            }
-            None if rights.is_none() && asked.narrowed.is_none() => return None,
-            None => allowed(&asked.filter),
-        };
+        if rights.is_none() && mount_point.is_none() && asked.narrowed.is_none() {
+            return None;
+        }
+        let filters = asked.filters_within(rights, mount_point);
         let former = asked.filters().iter().map(|filter| &**filter);
         (!former.eq(filters.iter().map(String::as_str))).then(|| Subscription {
             narrowed: self.narrowed(&asked.filter, filters),

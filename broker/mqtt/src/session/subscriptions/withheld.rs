@@ -11,6 +11,7 @@ use mainstem_broker_security::MqttRights;
 use super::Subscriptions;
 use crate::{
     incidents::Withholding,
+    mount::MountPoint,
     mqtt_api::{Grant, GrantedSubscription},
     session::{
         pace::pace,
@@ -19,28 +20,47 @@ use crate::{
 };
 
 impl Subscription {
-    /// Describes the effect of `rights` on the subscription. `rights` is `None` without security.
-    pub(crate) fn granted_by(&self, rights: Option<&MqttRights>) -> GrantedSubscription {
+    /// Describes the effect of `rights` and of a `mount_point` on the subscription. `rights` is `None`
+    /// without security.
+    pub(crate) fn granted_by(
+        &self,
+        rights: Option<&MqttRights>,
+        mount_point: Option<&MountPoint>,
+    ) -> GrantedSubscription {
         let mut described = GrantedSubscription {
             filter: self.full.to_string(),
             qos: self.options.qos as u8,
             grant: Grant::Allowed,
             narrowed_to: Vec::new(),
         };
-        let Some(rights) = rights else {
-            return described;
-        };
-        let group = self.group.as_ref().map(|group| group.group_name());
-        let filters = rights.grant(&self.filter, group, self.options.qos);
-        if filters.is_empty() || rights.grants_in_vain(&self.filter) {
+        let filters = self.filters_within(rights, mount_point);
+        if filters.is_empty() || rights.is_some_and(|rights| rights.grants_in_vain(&self.filter)) {
             described.grant = Grant::Denied;
         } else if filters != [&*self.filter] {
             described.grant = Grant::Narrowed;
             described.narrowed_to = filters;
-        } else if rights.denies_part_of(&self.filter) {
+        } else if rights.is_some_and(|rights| rights.denies_part_of(&self.filter)) {
             described.grant = Grant::PartlyDenied;
         }
         described
+    }
+
+    /// Returns the parts of the filter that lie inside `mount_point`, and that `rights` allow.
+    pub(super) fn filters_within(
+        &self,
+        rights: Option<&MqttRights>,
+        mount_point: Option<&MountPoint>,
+    ) -> Vec<String> {
+        let group = self.group.as_ref().map(|group| group.group_name());
+        let allowed = |filter: &str| match rights {
+            Some(rights) => rights.grant(filter, group, self.options.qos),
+            None => vec![filter.to_owned()],
+        };
+        let Some(mount_point) = mount_point else {
+            return allowed(&self.filter);
+        };
+        let inside = mount_point.narrow(&self.filter, group.is_some());
+        inside.as_deref().map(allowed).unwrap_or_default()
     }
 }
 
@@ -65,7 +85,9 @@ impl Subscriptions {
             rules.security.audit().narrowed(&caller, &subscription.full);
             self.note_withholding(&caller, None);
             if rules.tracer.follows(&caller.client_id) {
-                rules.trace_subscription(&caller, &subscription.granted_by(Some(rights)));
+                let mount_point = entry.state.lock().mount_point().cloned();
+                let granted = subscription.granted_by(Some(rights), mount_point.as_deref());
+                rules.trace_subscription(&caller, &granted);
             }
         }
     }
