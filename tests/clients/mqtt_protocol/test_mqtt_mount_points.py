@@ -7,6 +7,7 @@ from contextlib import ExitStack, closing
 
 import pytest
 
+from harness.api import Api
 from harness.broker import free_ports
 from harness.login_service import PASSWORD, LoginService
 from harness.mqtt_auth import last_words
@@ -212,7 +213,7 @@ def test_a_wide_subscription_is_narrowed_only_while_the_client_is_mounted(client
     store(backend, f"ids/other/{t}", f"ids/{t}/{t}")
     assert topics_of(device, 1) == [t]
     device.ping()
-    _, diagnosis = Operator(clients.node, (ADMIN, clients.node.admin_password)).get("device", client_id=t)
+    diagnosis = Api(clients.node).get("/mqtt/device", client_id=t)
     assert f'its mount point or the ACLs withhold every topic of its subscription "ids/+/{t}" except' in str(diagnosis)
     device = clients.connect("full", **session)
     store(backend, f"ids/last/{t}")
