@@ -173,7 +173,7 @@ def test_acl_add_says_who_loses_metrics(site, node):
 
 @pytest.mark.parametrize("source", ["backup", "tier"])
 def test_a_restored_cluster_without_the_key_keeps_the_deny(make_secured, make_store, tmp_path, source):
-    store = make_store(f"sparkplug-{source}")
+    store = make_store(f"sparkplug-denied-{source}")
     settings = store.settings() if source == "tier" else {}
     old = make_secured(f"sparkplug-old-{source}", DECODER | settings)
     with closing(Site(old, "old")) as site:
