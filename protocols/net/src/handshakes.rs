@@ -19,10 +19,13 @@ use tokio::sync::oneshot;
 
 pub(crate) use self::gate::HandshakeGate;
 
-/// The CPU time that the turns of one core should take together. A step that takes longer is slow.
-const ROUND: Duration = Duration::from_millis(1);
+/// The duration from which a step is slow, and gets the only turn of its core.
+const SLOW_STEP: Duration = Duration::from_millis(1);
+/// The CPU time that the quick steps of one core should take together. In shorter rounds, logins
+/// arrive so far apart that each needs its own write and its own replication.
+const ROUND: Duration = Duration::from_millis(4);
 /// The maximum number of turns for each core, however quick the steps are.
-const TURNS_PER_CORE_MAX: u128 = 16;
+const TURNS_PER_CORE_MAX: u128 = 64;
 /// The number of steps over which their duration is averaged.
 const AVERAGED_STEPS: u32 = 8;
 
@@ -59,7 +62,7 @@ impl HandshakeQueue {
             waiting: AdmissionQueue::new(AdmissionLoad::default()),
             given: 0,
             workers,
-            step: ROUND,
+            step: SLOW_STEP,
             length: length.expect("the name is valid"),
         })))
     }
@@ -116,8 +119,11 @@ impl Turns {
     /// Whether another turn may be given. Slow steps get half of the cores that hash no password.
     fn has_room(&self) -> bool {
         let cores = (self.workers.saturating_sub(self.waiting.load.hashes()) / 2).max(1);
+        if self.step >= SLOW_STEP {
+            return self.given < cores;
+        }
         let per_core = ROUND.as_nanos() / self.step.as_nanos().max(1);
-        self.given < cores * per_core.clamp(1, TURNS_PER_CORE_MAX) as usize
+        self.given < cores * per_core.min(TURNS_PER_CORE_MAX) as usize
     }
 
     /// Gives a turn at once and returns `None`, or returns a place in the queue.
@@ -143,7 +149,7 @@ impl Turns {
 impl Turn<'_> {
     /// Runs the step, and returns the turn once the worker's other tasks have run.
     async fn run<T>(self, step: impl Future<Output = T>) -> T {
-        if self.queue.0.lock().step > ROUND {
+        if self.queue.0.lock().step > SLOW_STEP {
             // The worker's other tasks move to a spare thread, and share the CPU with the step.
             self.env.tasks.will_block();
         }

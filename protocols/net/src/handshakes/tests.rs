@@ -157,8 +157,8 @@ fn slow_steps_get_half_of_the_cores_that_do_not_hash() {
         turns.given
     };
     assert_eq!(
-        [ROUND * 7, ROUND / 4, Duration::ZERO].map(turns_max),
-        [2, 8, 32]
+        [SLOW_STEP * 2, SLOW_STEP / 4, Duration::ZERO].map(turns_max),
+        [2, 32, 128]
     );
-    load.count_hash(|| assert_eq!(turns_max(ROUND), 1));
+    load.count_hash(|| assert_eq!(turns_max(SLOW_STEP), 1));
 }
