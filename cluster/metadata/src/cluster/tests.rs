@@ -193,6 +193,10 @@ async fn a_minority_commits_nothing_and_says_so() {
     assert_eq!(take(&others[0]).await, 1);
     net.heal();
     assert_eq!(take(&nodes[leads]).await, 2);
+    until("the last node has applied it", || {
+        nodes[2].image().next_producer_id == 3
+    })
+    .await;
     // Now the majority goes.
     for spec in &specs[..2] {
         net.cut(spec);
