@@ -6,6 +6,7 @@
 pub(super) mod api;
 mod check;
 mod plan;
+mod register;
 mod source;
 
 use std::sync::Arc;

@@ -1,26 +1,14 @@
-//! Turns the files or the subject of a request into a version that is known to compile, and adds
-//! versions to the registry.
+//! Turns the files or the subject of a request into a version that is known to compile.
 
 use mainstem_broker_core::query::common::Error;
-use mainstem_broker_mqtt::schemas::source_of;
-use mainstem_http_client::RegistryError;
 use mainstem_metadata::schemas::{SchemaFile, SchemaFormat, SchemaVersion, TopicSchema};
 use mainstem_payload::{Format, Schema, Source, SourceFile};
 
-use super::api::SchemaSource;
+use super::{api::SchemaSource, register::registry_error};
 use crate::Operator;
 
 fn invalid(text: &str) -> Error {
     Error::Invalid(text.to_owned())
-}
-
-fn registry_error(error: &RegistryError) -> Error {
-    match error {
-        RegistryError::Http(_) | RegistryError::Status { status: 500.., .. } => {
-            Error::Unavailable(error.to_string())
-        }
-        _ => Error::Invalid(error.to_string()),
-    }
 }
 
 fn source_of_files(files: Vec<SchemaFile>) -> Result<Source, Error> {
@@ -82,37 +70,6 @@ impl Operator {
                 .collect(),
         };
         Ok(Some((format, version)))
-    }
-
-    /// Registers the newest version as `TOPIC-value`, after the older ones that apply and lack an id.
-    pub(super) async fn register(
-        &self,
-        topic: &str,
-        schema: &mut TopicSchema,
-    ) -> Result<(), Error> {
-        let registry = self.registry()?;
-        let subject = format!("{topic}-value");
-        for index in (0..schema.applying()).rev() {
-            let version = &mut schema.versions[index];
-            if index > 0 && version.id.is_some() {
-                continue;
-            }
-            // An imported file becomes a subject, which must not be that of another topic.
-            if version
-                .files
-                .iter()
-                .any(|file| Format::of_file(&file.name).is_none())
-            {
-                return Err(invalid(
-                    "a registered file's name must end in .proto, .avsc or .json",
-                ));
-            }
-            let source = source_of(schema.format, version);
-            let id = registry.register(&subject, &source).await;
-            version.id = Some(id.map_err(|error| registry_error(&error))?);
-            version.subject = Some(subject.clone());
-        }
-        Ok(())
     }
 
     /// Runs work that grows with a schema or with payloads off the threads that serve clients.
