@@ -2469,6 +2469,7 @@ components:
       properties:
         version: {type: integer}
         id: {type: [integer, 'null']}
+        former_ids: {type: array, items: {type: integer}, description: 'The ids that the version had before, newest first. Absent if there are none.'}
         subject: {type: [string, 'null']}
         message: {type: [string, 'null']}
         files: {type: array, items: {$ref: '#/components/schemas/SchemaFile'}}

@@ -10,6 +10,8 @@ use crate::{Applied, ApplyError, Image, Topic, TopicOrigin};
 
 /// The number of versions that a topic keeps.
 pub const VERSIONS_MAX: usize = 8;
+/// The number of former ids that a version keeps.
+pub const FORMER_IDS_MAX: usize = 16;
 /// The most bytes that the files of all topics' schemas may have together.
 const CLUSTER_BYTES_MAX: usize = 16 << 20;
 /// The ending that turns a topic's name into the name of its dead-letter topic.
@@ -46,6 +48,10 @@ pub struct SchemaVersion {
     pub version: u32,
     /// The schema's id in the registry. `None` if the schema is not registered.
     pub id: Option<u32>,
+    /// The ids that the version had before `id`, newest first. Producers may still write them.
+    /// From feature level 6.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub former_ids: Vec<u32>,
     pub subject: Option<String>,
     /// The full name of the Protobuf message. `None` for other formats.
     pub message: Option<String>,
@@ -85,6 +91,32 @@ pub struct AlterSchema {
     pub expected: Option<u64>,
     /// The new schema. `None` removes the schema.
     pub schema: Option<Arc<TopicSchema>>,
+}
+
+impl SchemaVersion {
+    /// Makes `id` the version's id, and keeps the replaced id among the former ids. Returns the
+    /// oldest former id if it had to be dropped to stay within [`FORMER_IDS_MAX`].
+    pub fn set_id(&mut self, id: u32) -> Option<u32> {
+        if let Some(replaced) = self.id.replace(id) {
+            self.former_ids.insert(0, replaced);
+        }
+        self.former_ids.retain(|former| *former != id);
+        let is_over_limit = self.former_ids.len() > FORMER_IDS_MAX;
+        self.former_ids.pop_if(|_| is_over_limit)
+    }
+
+    /// Whether `id` is the version's id, or one of its former ids.
+    pub fn has_id(&self, id: u32) -> bool {
+        self.id == Some(id) || self.former_ids.contains(&id)
+    }
+}
+
+impl AlterSchema {
+    /// Whether the schema has a field that nodes below feature level 6 cannot read.
+    pub(crate) fn needs_level_6(&self) -> bool {
+        let mut versions = self.schema.iter().flat_map(|schema| &schema.versions);
+        versions.any(|version| !version.former_ids.is_empty())
+    }
 }
 
 impl TopicSchema {
@@ -144,7 +176,10 @@ pub(crate) fn alter(image: &mut Image, change: &AlterSchema) -> Result<Applied, 
         image.schemas.remove(&change.topic);
         return Ok(Applied::ConfigsAltered);
     };
-    if !(1..=VERSIONS_MAX).contains(&schema.versions.len()) {
+    let has_too_many_ids = |version: &SchemaVersion| version.former_ids.len() > FORMER_IDS_MAX;
+    if !(1..=VERSIONS_MAX).contains(&schema.versions.len())
+        || schema.versions.iter().any(has_too_many_ids)
+    {
         return Err(ApplyError::InvalidCount);
     }
     if schema.on_invalid == OnInvalid::DeadLetter && image.dead_letter_topic(&topic.name).is_none()

@@ -60,6 +60,7 @@ impl Operator {
         let version = SchemaVersion {
             version: 0,
             id,
+            former_ids: Vec::new(),
             subject: asked.subject,
             message: schema
                 .message()

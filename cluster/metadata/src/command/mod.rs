@@ -449,6 +449,7 @@ impl Command {
         match self {
             Self::SetFeatureLevel { level } => FeatureLevel::V2.max(*level),
             Self::MarkSparkplugMetrics { .. } => FeatureLevel::V6,
+            Self::AlterSchema(change) if change.needs_level_6() => FeatureLevel::V6,
             Self::SetSideline { .. }
             | Self::NoteGaps { .. }
             | Self::AlterSchema(_)

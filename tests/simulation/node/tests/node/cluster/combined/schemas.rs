@@ -58,6 +58,7 @@ async fn switch_framing(broker: Broker) -> Option<()> {
         versions: vec![SchemaVersion {
             version: 1,
             id: Some(ID),
+            former_ids: Vec::new(),
             subject: None,
             message: None,
             files: vec![file],
