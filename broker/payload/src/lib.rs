@@ -23,7 +23,7 @@ pub use self::{
     error::{PayloadError, SchemaError},
     frame::{framed_id, prefix_len},
     limits::{FILES_MAX, SOURCE_BYTES_MAX},
-    protobuf::{decode_by_numbers, imports},
+    protobuf::{decode_by_numbers, imports, is_built_in},
     source::{Format, Source, SourceFile},
 };
 

@@ -22,29 +22,58 @@ pub fn imports(file: &SourceFile) -> Result<Vec<String>, SchemaError> {
     Ok(own.map(str::to_owned).collect())
 }
 
-pub(crate) fn compile(source: &Source) -> Result<Descriptors, SchemaError> {
+/// Returns the texts of the built-in files that a schema imports, directly or not, by their paths.
+fn built_in_imports(files: &[ParsedFile<'_>]) -> Result<BTreeMap<String, String>, SchemaError> {
     let mut built_in = BTreeMap::new();
-    let mut files = Vec::new();
-    for file in &source.files {
-        let parsed = parse(&file.name, file.content())?;
-        for (path, line) in &parsed.imports {
-            if source.files.iter().all(|given| given.name != *path) {
-                let reason = format!("the import `{}` was not found", quote(path));
-                let missing = || SchemaError::new(&file.name, *line, reason);
-                let text = well_known::text(path).or_else(|| well_known::unreferenced(path));
-                built_in.insert(*path, text.ok_or_else(missing)?);
+    for file in files {
+        for (path, line) in &file.imports {
+            let mut waiting = vec![(*path).to_owned()];
+            while let Some(path) = waiting.pop() {
+                if built_in.contains_key(&path) || files.iter().any(|given| given.name == path) {
+                    continue;
+                }
+                let reason = format!("the import `{}` was not found", quote(&path));
+                let text = well_known::text(&path).or_else(|| well_known::unreferenced(&path));
+                let text = text.ok_or_else(|| SchemaError::new(file.name, *line, reason))?;
+                let imports = parse(&path, &text)?.imports;
+                waiting.extend(imports.into_iter().map(|(import, _)| import.to_owned()));
+                built_in.insert(path, text);
             }
         }
-        files.push(parsed);
     }
-    source.in_dependency_order()?;
+    Ok(built_in)
+}
+
+/// Parses the files of a schema, and passes them to `then`, followed by the built-in files that
+/// they import.
+pub(super) fn with_parsed<T>(
+    source: &Source,
+    then: impl FnOnce(Vec<ParsedFile<'_>>) -> Result<T, SchemaError>,
+) -> Result<T, SchemaError> {
+    let parsed = source
+        .files
+        .iter()
+        .map(|file| parse(&file.name, file.content()));
+    let mut files: Vec<_> = parsed.collect::<Result<_, _>>()?;
+    let built_in = built_in_imports(&files)?;
     for (path, text) in &built_in {
         files.push(parse(path, text)?);
     }
+    then(files)
+}
 
+pub(crate) fn compile(source: &Source) -> Result<Descriptors, SchemaError> {
+    source.in_dependency_order()?;
+    with_parsed(source, |files| link_files(files, source.message.as_deref()))
+}
+
+fn link_files(
+    files: Vec<ParsedFile<'_>>,
+    wanted: Option<&str>,
+) -> Result<Descriptors, SchemaError> {
     let symbols = symbols(&files)?;
     let mut descriptors = Descriptors {
-        root: root(&files[0], source.message.as_deref())?,
+        root: root(&files[0], wanted)?,
         ..Descriptors::default()
     };
     for (position, message) in files[0].messages.iter().enumerate() {

@@ -12,7 +12,7 @@ mod well_known;
 use std::collections::BTreeMap;
 
 pub(crate) use self::{check::check, decode::decode, encode::encode, link::compile};
-pub use self::{link::imports, numbers::decode_by_numbers};
+pub use self::{link::imports, numbers::decode_by_numbers, well_known::is_built_in};
 use crate::{
     PayloadError,
     wire::{Wire, WireType},

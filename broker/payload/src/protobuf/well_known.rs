@@ -1,4 +1,6 @@
 //! The files that `protoc` and the registries provide, so that a schema need not include them.
+//!
+//! Only the names, numbers and types that decide a payload's meaning are stated here.
 
 /// Returns the declarations of a well-known file, without its syntax and package.
 fn declarations(path: &str) -> Option<&'static str> {
@@ -37,8 +39,8 @@ pub(super) fn text(path: &str) -> Option<String> {
     ))
 }
 
-/// Returns the text of a common file for which Confluent's serializers register no reference.
-/// Other registries lack these files, so a schema from a file still has to include them.
+/// Returns the text of a file for which Confluent's serializers register no reference. A schema
+/// may still include such a file, which then takes the place of this text.
 pub(super) fn unreferenced(path: &str) -> Option<String> {
     let declarations = match path {
         "confluent/meta.proto" => "",
@@ -58,10 +60,113 @@ pub(super) fn unreferenced(path: &str) -> Option<String> {
             "message TimeOfDay { int32 hours = 1; int32 minutes = 2; int32 seconds = 3;
                int32 nanos = 4; }"
         }
-        _ => return None,
+        _ => declarations_of_level_6(path)?,
     };
     let package = path.rsplit_once('/')?.0.replace('/', ".");
     Some(format!(
         "syntax = 'proto3'; package {package}; {declarations}"
     ))
+}
+
+/// Whether a schema can import the `.proto` file of this name without including it.
+pub fn is_built_in(name: &str) -> bool {
+    declarations(name).is_some() || unreferenced(name).is_some()
+}
+
+/// Whether the file is built in only from feature level 6.
+pub(crate) fn is_new_built_in(name: &str) -> bool {
+    declarations_of_level_6(name).is_some()
+}
+
+fn declarations_of_level_6(path: &str) -> Option<&'static str> {
+    Some(match path {
+        "confluent/type/variant.proto" => "message Variant { bytes metadata = 1; bytes value = 2; }",
+        "google/protobuf/api.proto" => {
+            "import 'google/protobuf/type.proto';
+             message Api { string name = 1; repeated Method methods = 2; repeated Option options = 3;
+               string version = 4; SourceContext source_context = 5; repeated Mixin mixins = 6;
+               Syntax syntax = 7; string edition = 8; }
+             message Method { string name = 1; string request_type_url = 2;
+               bool request_streaming = 3; string response_type_url = 4; bool response_streaming = 5;
+               repeated Option options = 6; Syntax syntax = 7; string edition = 8; }
+             message Mixin { string name = 1; string root = 2; }"
+        }
+        "google/protobuf/source_context.proto" => "message SourceContext { string file_name = 1; }",
+        "google/protobuf/type.proto" => {
+            "import 'google/protobuf/any.proto'; import 'google/protobuf/source_context.proto';
+             message Type { string name = 1; repeated Field fields = 2; repeated string oneofs = 3;
+               repeated Option options = 4; SourceContext source_context = 5; Syntax syntax = 6;
+               string edition = 7; }
+             message Field { Kind kind = 1; Cardinality cardinality = 2; int32 number = 3;
+               string name = 4; string type_url = 6; int32 oneof_index = 7; bool packed = 8;
+               repeated Option options = 9; string json_name = 10; string default_value = 11;
+               enum Kind { TYPE_UNKNOWN = 0; TYPE_DOUBLE = 1; TYPE_FLOAT = 2; TYPE_INT64 = 3;
+                 TYPE_UINT64 = 4; TYPE_INT32 = 5; TYPE_FIXED64 = 6; TYPE_FIXED32 = 7; TYPE_BOOL = 8;
+                 TYPE_STRING = 9; TYPE_GROUP = 10; TYPE_MESSAGE = 11; TYPE_BYTES = 12;
+                 TYPE_UINT32 = 13; TYPE_ENUM = 14; TYPE_SFIXED32 = 15; TYPE_SFIXED64 = 16;
+                 TYPE_SINT32 = 17; TYPE_SINT64 = 18; }
+               enum Cardinality { CARDINALITY_UNKNOWN = 0; CARDINALITY_OPTIONAL = 1;
+                 CARDINALITY_REQUIRED = 2; CARDINALITY_REPEATED = 3; } }
+             message Enum { string name = 1; repeated EnumValue enumvalue = 2;
+               repeated Option options = 3; SourceContext source_context = 4; Syntax syntax = 5;
+               string edition = 6; }
+             message EnumValue { string name = 1; int32 number = 2; repeated Option options = 3; }
+             message Option { string name = 1; Any value = 2; }
+             enum Syntax { SYNTAX_PROTO2 = 0; SYNTAX_PROTO3 = 1; SYNTAX_EDITIONS = 2; }"
+        }
+        "google/type/calendar_period.proto" => {
+            "enum CalendarPeriod { CALENDAR_PERIOD_UNSPECIFIED = 0; DAY = 1; WEEK = 2; FORTNIGHT = 3;
+               MONTH = 4; QUARTER = 5; HALF = 6; YEAR = 7; }"
+        }
+        "google/type/color.proto" => {
+            "import 'google/protobuf/wrappers.proto';
+             message Color { float red = 1; float green = 2; float blue = 3;
+               google.protobuf.FloatValue alpha = 4; }"
+        }
+        "google/type/datetime.proto" => {
+            "import 'google/protobuf/duration.proto';
+             message DateTime { int32 year = 1; int32 month = 2; int32 day = 3; int32 hours = 4;
+               int32 minutes = 5; int32 seconds = 6; int32 nanos = 7;
+               oneof time_offset { google.protobuf.Duration utc_offset = 8; TimeZone time_zone = 9; } }
+             message TimeZone { string id = 1; string version = 2; }"
+        }
+        "google/type/dayofweek.proto" => {
+            "enum DayOfWeek { DAY_OF_WEEK_UNSPECIFIED = 0; MONDAY = 1; TUESDAY = 2; WEDNESDAY = 3;
+               THURSDAY = 4; FRIDAY = 5; SATURDAY = 6; SUNDAY = 7; }"
+        }
+        "google/type/decimal.proto" => "message Decimal { string value = 1; }",
+        "google/type/expr.proto" => {
+            "message Expr { string expression = 1; string title = 2; string description = 3;
+               string location = 4; }"
+        }
+        "google/type/fraction.proto" => "message Fraction { int64 numerator = 1; int64 denominator = 2; }",
+        "google/type/interval.proto" => {
+            "import 'google/protobuf/timestamp.proto';
+             message Interval { google.protobuf.Timestamp start_time = 1;
+               google.protobuf.Timestamp end_time = 2; }"
+        }
+        "google/type/localized_text.proto" => {
+            "message LocalizedText { string text = 1; string language_code = 2; }"
+        }
+        "google/type/month.proto" => {
+            "enum Month { MONTH_UNSPECIFIED = 0; JANUARY = 1; FEBRUARY = 2; MARCH = 3; APRIL = 4;
+               MAY = 5; JUNE = 6; JULY = 7; AUGUST = 8; SEPTEMBER = 9; OCTOBER = 10; NOVEMBER = 11;
+               DECEMBER = 12; }"
+        }
+        "google/type/phone_number.proto" => {
+            "message PhoneNumber { message ShortCode { string region_code = 1; string number = 2; }
+               oneof kind { string e164_number = 1; ShortCode short_code = 2; } string extension = 3; }"
+        }
+        "google/type/postal_address.proto" => {
+            "message PostalAddress { int32 revision = 1; string region_code = 2;
+               string language_code = 3; string postal_code = 4; string sorting_code = 5;
+               string administrative_area = 6; string locality = 7; string sublocality = 8;
+               repeated string address_lines = 9; repeated string recipients = 10;
+               string organization = 11; }"
+        }
+        "google/type/quaternion.proto" => {
+            "message Quaternion { double x = 1; double y = 2; double z = 3; double w = 4; }"
+        }
+        _ => return None,
+    })
 }
