@@ -519,6 +519,24 @@ tests:
               description: See "Invalid messages" in Mainstem's docs/tasks/schemas.md.
               runbook_url: file:///usr/share/doc/mainstem/docs/tasks/schemas.md#invalid-messages
 
+  - name: bare records are produced throughout, and one record keeps its prefix at minute 11
+    interval: 1m
+    input_series:
+      - series: mainstem_schema_unframed_records_total{job="mainstem", instance="a"}
+        values: 0+10x20
+      - series: mainstem_schema_prefixed_records_total{job="mainstem", instance="a"}
+        values: 0x10 1x10
+    alert_rule_test:
+      - {eval_time: 10m, alertname: MainstemPrefixReachesDevices, exp_alerts: []}
+      - eval_time: 12m
+        alertname: MainstemPrefixReachesDevices
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mainstem}
+            exp_annotations:
+              summary: Devices on mainstem get records with a registry's prefix. Add the producer's version with mainstem schema set --subject.
+              description: See "Prefixes at devices" in Mainstem's docs/reference/alerts.md.
+              runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#prefixes-at-devices
+
   - name: half of the calls to the login service fail from minute 10; denials are no failures
     interval: 1m
     input_series:

@@ -289,6 +289,15 @@ groups:
           description: See "Invalid messages" in Mainstem's docs/tasks/schemas.md.
           runbook_url: file:///usr/share/doc/mainstem/docs/tasks/schemas.md#invalid-messages
 
+      - alert: MainstemPrefixReachesDevices
+        expr: sum by (job, namespace) (increase(mainstem_schema_prefixed_records_total[15m])) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "Devices on {{ $labels.job }} get records with a registry's prefix. Add the producer's version with mainstem schema set --subject."
+          description: See "Prefixes at devices" in Mainstem's docs/reference/alerts.md.
+          runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#prefixes-at-devices
+
   - name: mainstem-security
     rules:
       - alert: MainstemFailedLogins

@@ -13,10 +13,11 @@
 //! Routing       -> Tiering, Partitions                      appends and reads at any node
 //! Maintenance   -> Tiering, Partitions                      retention and compaction
 //! Tiering       -> Partitions                               the object store
-//! ProducePath   -> Partitions                               produces and producer ids
+//! ProducePath   -> Partitions, SchemaCache                  produces and producer ids
 //! TopicAdmin    -> ConfigAdmin, ClusterAdmin, Partitions    creation, growth and deletion
 //! ConfigAdmin   -> Partitions                               configs
 //! Partitions                                                local replicas and topic configs
+//! SchemaCache                                               compiled schemas of topics
 //! ClusterAdmin                                              drains, elections, reassignments
 //! Authorization                                             the checks of rights
 //! LocalNode                                                 environment, metadata, log and tasks
@@ -58,6 +59,7 @@ mod pauses;
 pub mod query;
 pub mod rights;
 pub mod routing;
+pub mod schemas;
 pub mod share;
 #[cfg(any(test, debug_assertions))]
 pub mod testing;

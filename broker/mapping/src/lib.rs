@@ -35,6 +35,7 @@ pub use limits::{
     USER_PROPERTIES_MAX,
 };
 pub use message::{Message, MessageProperties, QUEUED_OVERHEAD_BYTES, QoS};
+pub use properties::HEADER_VALUE_SCHEMA;
 pub use reach::{first_offset, is_routed_to, shares_first_level};
 pub use record::{
     Encode, RecordKey, Source, Stored, View, encode, encode_as, encode_birth, encode_into,

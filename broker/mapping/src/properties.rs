@@ -26,6 +26,10 @@ pub(super) const LOGIN: &str = "mqtt.login";
 /// The prefix for a user property whose name would be mistaken for one of the broker's headers.
 const ESCAPE: &str = "mqtt.up.";
 
+/// The header in which a producer can name the schema of a record's value.
+pub const HEADER_VALUE_SCHEMA: &str = "__value_schema_id";
+const HEADER_KEY_SCHEMA: &str = "__key_schema_id";
+
 /// The longest string or binary value of an MQTT packet.
 const VALUE_BYTES_MAX: usize = 65_535;
 
@@ -36,9 +40,11 @@ pub(super) enum Name<'a> {
 }
 
 /// Returns the header name for a user property. A name that could be mistaken for one of the
-/// broker's headers is escaped, so that a client cannot spoof such a header.
-pub(super) fn user_header(name: &str) -> Name<'_> {
-    if name.starts_with(RESERVED_PREFIX) || name == CONTENT_TYPE {
+/// broker's headers is escaped, so that a client cannot spoof such a header. In a framed record,
+/// so is a header that Confluent's deserializers prefer to the prefix.
+pub(super) fn user_header(name: &str, is_framed: bool) -> Name<'_> {
+    let names_schema = is_framed && matches!(name, HEADER_VALUE_SCHEMA | HEADER_KEY_SCHEMA);
+    if name.starts_with(RESERVED_PREFIX) || name == CONTENT_TYPE || names_schema {
         Name::Escaped(format!("{ESCAPE}{name}"))
     } else {
         Name::Plain(name)

@@ -71,6 +71,8 @@ pub enum Stored<'a> {
     /// The value is a schema registry's prefix and the payload. An empty payload is a null value,
     /// which deserializers accept.
     Framed { prefix: &'a [u8], mark: FrameMark },
+    /// The value is the prefix alone, because the empty payload is a message.
+    PrefixAlone { prefix: &'a [u8], mark: FrameMark },
     /// The value is a payload that does not fit the schema, and a header has the error.
     DeadLetter { error: &'a str },
 }
@@ -160,9 +162,10 @@ fn with_fields<T>(
     let login = author.and(message.login_rights);
     let login = login.map(|rights| format.opaque(&rights.encode()));
     let user = &message.properties.user;
+    let is_framed = matches!(stored, Stored::Framed { .. } | Stored::PrefixAlone { .. });
     let names: Vec<Name<'_>> = user
         .iter()
-        .map(|(name, _)| properties::user_header(name))
+        .map(|(name, _)| properties::user_header(name, is_framed))
         .collect();
     let mut headers = SmallVec::<[Header<'_>; HEADERS_INLINE]>::new();
     if let Some((name, value)) = message.key.header {
@@ -201,7 +204,7 @@ fn with_fields<T>(
     let value = match &stored {
         Stored::Bare => Some(message.payload),
         Stored::Framed { .. } if message.payload.is_empty() => None,
-        Stored::Framed { prefix, mark } => {
+        Stored::Framed { prefix, mark } | Stored::PrefixAlone { prefix, mark } => {
             headers.push(mark.header());
             let bytes = prefix.len() + message.payload.len();
             framed = SmallVec::<[u8; FRAMED_INLINE_BYTES]>::with_capacity(bytes);

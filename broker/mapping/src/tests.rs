@@ -308,6 +308,45 @@ fn a_key_makes_no_topic_that_is_too_deep_for_mosquitto() {
 }
 
 #[test]
+fn a_device_names_no_schema_of_a_framed_record() {
+    let names = ["__value_schema_id", "__key_schema_id"];
+    let properties = MessageProperties {
+        user: Vec::from(names.map(|name| (name.to_owned(), "x".to_owned()))),
+        ..MessageProperties::default()
+    };
+    let message = Encode {
+        key: RecordKey::plain(None),
+        payload: b"",
+        qos: QoS::AtLeastOnce,
+        retain: false,
+        properties: &properties,
+        client_id: "c",
+        user: None,
+        always_names_user: false,
+        login_rights: None,
+        qos2: None,
+    };
+    let prefix = &b"\0\0\0\0\x01\0"[..];
+    let mark = mainstem_record::FrameMark::new(prefix.len()).expect("a short prefix");
+    for (stored, value, has_headers) in [
+        (Stored::Bare, Some(&b""[..]), true),
+        (Stored::Framed { prefix, mark }, None, false),
+        (Stored::PrefixAlone { prefix, mark }, Some(prefix), false),
+    ] {
+        let (record, attributes) = encode_stored(HeaderFormat::Binary, &message, stored);
+        read_back(&record, attributes, true, |view, _| {
+            assert_eq!(view.value, value);
+            for name in names {
+                assert_eq!(view.headers.last(name.as_bytes()).is_some(), has_headers);
+            }
+        });
+        let (delivered, _) = decode(&record, attributes, true);
+        assert!(delivered.payload.is_empty());
+        assert_eq!(delivered.properties, properties);
+    }
+}
+
+#[test]
 fn only_the_broker_names_the_user_of_a_message() {
     let ann = User {
         principal: Principal::user("ann"),

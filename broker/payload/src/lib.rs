@@ -21,7 +21,7 @@ use serde_json::Value;
 
 pub use self::{
     error::{PayloadError, SchemaError},
-    frame::{framed_id, prefix_len},
+    frame::{ID_PREFIX_BYTES, evident_prefix_len, framed_id, prefix_len},
     limits::{FILES_MAX, SOURCE_BYTES_MAX},
     protobuf::{decode_by_numbers, imports, is_built_in},
     source::{Format, Source, SourceFile},

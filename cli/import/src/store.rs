@@ -317,6 +317,7 @@ impl Importer<'_> {
                         .and_then(|security| security.users().id_of(user)),
                     meter: None,
                     must_keep_retain: true,
+                    empty_is_tombstone: false,
                 };
                 let publish = self.publish_of(message, retain);
                 let ticket = broker.mqtt().publisher().append(sender, publish).await;

@@ -209,3 +209,42 @@ pub(crate) fn check_deletion(image: &Image, id: TopicId) -> Result<(), ApplyErro
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Command, FeatureLevel};
+
+    fn level_of(version: &SchemaVersion) -> FeatureLevel {
+        let schema = TopicSchema {
+            revision: 0,
+            format: SchemaFormat::Avro,
+            versions: vec![version.clone()],
+            on_invalid: OnInvalid::Off,
+            frame: false,
+        };
+        let command = Command::AlterSchema(AlterSchema {
+            topic: TopicId(uuid::Uuid::nil()),
+            expected: None,
+            schema: Some(Arc::new(schema)),
+        });
+        command.feature_level()
+    }
+
+    #[test]
+    fn only_a_second_id_needs_level_6_and_the_oldest_id_goes_at_the_limit() {
+        let released = r#"{"version":1,"id":1,"subject":null,"message":null,"files":[]}"#;
+        let mut version: SchemaVersion = serde_json::from_str(released).expect("a version");
+        assert_eq!(version.set_id(1), None);
+        assert_eq!(serde_json::to_string(&version).expect("JSON"), released);
+        assert_eq!(level_of(&version), FeatureLevel::V5);
+
+        assert_eq!([2, 1].map(|id| version.set_id(id)), [None, None]);
+        assert_eq!((version.id, &version.former_ids[..]), (Some(1), &[2][..]));
+        assert_eq!(level_of(&version), FeatureLevel::V6);
+
+        let dropped = Vec::from_iter((3..=18).filter_map(|id| version.set_id(id)));
+        assert_eq!(dropped, [2]);
+        assert!(version.has_id(1) && version.has_id(18) && !version.has_id(2));
+    }
+}

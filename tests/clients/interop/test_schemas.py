@@ -86,14 +86,15 @@ def test_confluents_serializers_and_devices_understand_each_other(broker, regist
     device.publish(f"{kind}/device", b"")
     produce(broker, kind, [serialize(value, context)])
     before, *framed = values(broker, kind)
-    assert (before, [deserialize(one, context) for one in framed]) == (bare, [value, None, value])
+    empty = Sample() if kind == "proto" else None
+    assert (before, [deserialize(one, context) for one in framed]) == (bare, [value, empty, value])
     device.subscribe(f"$replay/earliest/{kind}/#")
     device.expect_payloads(bare, bare, b"", bare)
 
 
 def test_only_the_broker_marks_a_record_and_the_mark_outlives_the_schema(broker, cli, devices):
     framed = frame(broker, "elsewhere") + reading(1)
-    foreign, forged = b"\0\0\0\x30\x39\0" + reading(1), [("mqtt.framed", b"06")]
+    foreign, forged = b"\0\0\0\x30\x39\0" + BAD, [("mqtt.framed", b"06")]
     device = devices().start()
     device.publish("marks/1", framed, user=(("mqtt.framed", "06"),))
     produce(broker, "marks", [framed], forged)

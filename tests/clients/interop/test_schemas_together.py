@@ -1,12 +1,14 @@
 """Schemas with storage, backups, links, a cluster, ACLs and the console."""
 
+import json
 import random
+import struct
 
 import pytest
 from playwright.sync_api import expect
 
 from harness import disk, srfake, tier
-from harness.api import Api
+from harness.api import Api, to_binary
 from harness.broker import Broker
 from harness.browser import NARROW, WIDE
 from harness.device import Device
@@ -20,11 +22,36 @@ from harness.secured import basic
 from harness.tier_objects import alter
 from harness.wait import until
 
+PREFIXED = "mainstem_schema_prefixed_records_total"
+
 
 @pytest.fixture(scope="module")
 def registry():
     with srfake.running() as url:
         yield {"schema.registry.url": url}
+
+
+@pytest.fixture(scope="module")
+def framer(make_broker, registry):
+    node = make_broker("framed-prefixes", {**registry, "mqtt.emqx.topics": "true", "num.partitions": 1})
+    yield node
+    node.stop()
+
+
+def with_id(schema_id, rest):
+    return struct.pack(">bI", 0, schema_id) + rest
+
+
+def decoded(node, topic, **search):
+    found = [record.get("decoded") for record in Api(node).records(topic=topic, decode="all", **search)]
+    return [one and json.loads(one["json"]["text"]) for one in found]
+
+
+def set_avro(node, topic, **options):
+    fields = [{"name": name, "type": "int"} for name in ("low", "high")]
+    file = {"name": "range.avsc", "text": json.dumps({"type": "record", "name": "Range", "fields": fields})}
+    Api(node).post_status("/topics/create", name=topic)
+    return Api(node).post("/schemas/set", topic=topic, source={"files": [file]}, **options)
 
 
 def publish(node, topic, *payloads, **options):
@@ -38,6 +65,48 @@ def expect_replay(node, topic, *payloads):
         # paho holds a QoS 2 message back until PUBREL, so one of QoS 1 would overtake it.
         reader.subscribe(f"$replay/earliest/{topic}", qos=1)
         reader.expect_payloads(*payloads, limit_s=LIMIT_S)
+
+
+def test_a_device_gets_a_command_whole_or_unchanged_under_any_id(framer):
+    own, command = frame(framer, "commands")[:5], reading(7, b"abc")
+    stripped = [own + command, with_id(9000, b"\0" + command)]
+    kept = [with_id(9000, rest) for rest in (command, b"\0\x48\x01", b"\x02\x02" + command, b"\0" + BAD)]
+    counted = framer.metric(PREFIXED)
+    tier.produce(framer, "commands", [*stripped, *kept, command, with_id(9000, b"\0")])
+    # This batch is too large to be rebuilt on the connection's task.
+    large = reading(8, b"x" * 200_000)
+    tier.produce(framer, "commands", [with_id(9000, b"\0" + large)], **{"compression.type": "zstd"})
+    expect_replay(framer, "commands/#", command, command, *kept, command, b"", large)
+    assert framer.metric(PREFIXED) == counted + len(kept)
+    assert decoded(framer, "commands")[0] == {"number": 7, "filling": "YWJj"}
+
+
+def test_an_empty_message_is_a_reading_unless_it_deletes(framer):
+    configs = {"zero": {}, "zero-last": {"mqtt.retained": "last-value"}}
+    configs["zero-compact"] = {"cleanup.policy": "compact", "mqtt.access": "both"}
+    for topic, config in configs.items():
+        Api(framer).post("/topics/create", name=topic, configs=config)
+        prefix = frame(framer, topic)
+        publish(framer, f"{topic}/1", b"")
+        assert values(framer, topic) == [None if config else prefix]
+    publish(framer, "zero/1", b"", retain=True)
+    Api(framer).post("/mqtt/publish", topic="zero/1", payload={"encode": '{"number":0}'}, qos=1)
+    publish(framer, "$delayed/1/zero/1", b"")
+    until(lambda: len(values(framer, "zero")) == 4, "the delayed message", LIMIT_S)
+    for topic, qos in (("zero/1", 1), ("zero/1", 2), ("$delayed/1/zero/1", 1)):
+        Device(framer).start(will=Message(topic, b"", qos)).drop()
+    until(lambda: len(values(framer, "zero")) == 7, "the wills", LIMIT_S)
+    assert values(framer, "zero") == [prefix, None, prefix, prefix, None, None, None]
+    assert decoded(framer, "zero", where="number<5") == [{"number": 0, "filling": ""}] * 3
+    expect_replay(framer, "zero/#", *[b""] * 7)
+
+
+def test_a_schema_that_a_header_names_is_not_the_topics(framer):
+    set_avro(framer, "named")
+    header = ["__value_schema_id", to_binary(b"\1" + bytes(16))]
+    records = [{"value": to_binary(bytes([100, 2])), "headers": headers} for headers in ([], [header])]
+    Api(framer).post("/records/produce", topic="named", records=records)
+    assert decoded(framer, "named") == [{"low": 50, "high": 1}, None]
 
 
 def test_marks_and_schemas_survive_repacking_tiering_and_a_restore(make_broker, make_store, registry):
@@ -109,6 +178,9 @@ def test_mqtt_links_carry_bare_payloads_and_kafka_links_framed_ones(make_broker,
         for topic, number in (("mqtt-in", 3), ("kafka-in", 4)):
             expect_replay(edge, f"{topic}/#", reading(number))
             assert values(edge, topic) == [prefix + reading(number)]
+        large = reading(6, b"x" * 100_000)
+        tier.produce(centre, "kafka-in", [with_id(9000, b"\0" + one) for one in (reading(5), large)])
+        expect_replay(edge, "kafka-in/#", reading(4), reading(5), large)
         until(lambda: values(edge, "mqtt-in.invalid") == [BAD], "the dead letter", LIMIT_S)
     edge.stop()
     centre.stop()

@@ -32,6 +32,7 @@ use crate::{
     TransactionRef, Verified,
     rights::{Checked, Cluster, Permit, Resource, Rights, op},
     routing::{Access, Appender, Leader, Omitted, PartitionAccess, Reader},
+    schemas::CompiledSchema,
     tier::{Tier, upload::LocalReader},
     topics::{History, NewTopic},
 };
@@ -665,6 +666,11 @@ impl Core {
     ) -> Result<Bytes, ProduceError> {
         let (batch, _) = self.produce_path.checked_batch(batch, config).await?;
         Ok(batch)
+    }
+
+    /// Returns the schema of a topic, if it has one.
+    pub fn compiled_schema(&self, topic: TopicId) -> Option<Arc<CompiledSchema>> {
+        self.schemas.get(&self.image(), topic)
     }
 
     /// Returns the rule that marks producers' records in a topic, or `None` if the topic is not

@@ -39,6 +39,7 @@ use crate::{
     },
     rights::Authorization,
     routing::Routing,
+    schemas::SchemaCache,
     tier::{Tier, Tiering},
     topics::{OwnsChangeLock, TopicAdmin, configs::ConfigAdmin},
 };
@@ -118,6 +119,7 @@ pub struct Core {
     pub(crate) maintenance: Arc<Maintenance>,
     pub(crate) routing: Arc<Routing>,
     pub(crate) gateway: Arc<Gateway>,
+    schemas: Arc<SchemaCache>,
     produce_path: Arc<ProducePath>,
     fetch_path: Arc<FetchPath>,
     /// Whether the stored users are still being loaded.
@@ -212,7 +214,8 @@ impl Core {
             partitions: partitions.clone(),
             routing: routing.clone(),
         });
-        let produce_path = ProducePath::new(node.clone(), partitions.clone())?;
+        let schemas = Arc::new(SchemaCache::default());
+        let produce_path = ProducePath::new(node.clone(), partitions.clone(), schemas.clone())?;
         let fetch_path = FetchPath {
             node: node.clone(),
             partitions: partitions.clone(),
@@ -242,6 +245,7 @@ impl Core {
             maintenance: Arc::new(maintenance),
             routing,
             gateway,
+            schemas,
             produce_path: Arc::new(produce_path),
             fetch_path: Arc::new(fetch_path),
             is_loading_users: AtomicBool::new(false),

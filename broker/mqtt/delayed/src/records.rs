@@ -24,6 +24,9 @@ const VERSION: u8 = 1;
 /// The format version of a message that includes the time of acceptance. Written from feature level
 /// 4.
 const VERSION_ACCEPTED: u8 = 2;
+/// The bits of a message's flags. The second is written from feature level 6.
+const RETAIN_BIT: u8 = 1;
+const TOMBSTONE_BIT: u8 = 2;
 const LANE_PREFIX: &str = "lane-";
 const LANES: i32 = 256;
 
@@ -46,6 +49,8 @@ pub struct Lane(pub(super) i32);
 pub struct Envelope {
     /// The publish, addressed to the target topic.
     pub publish: Publish,
+    /// True for an empty will, which is no Protobuf message. Always false below feature level 6.
+    pub empty_is_tombstone: bool,
     pub client_id: Arc<str>,
     pub address: IpAddr,
     /// The rights from the publisher's login that are stored with the message.
@@ -129,7 +134,13 @@ impl Envelope {
             writer.i64(accepted_ms);
         }
         writer.text(&publish.topic).bytes(&publish.payload);
-        writer.u8(publish.qos as u8).u8(u8::from(publish.retain));
+        let retain = if publish.retain { RETAIN_BIT } else { 0 };
+        let tombstone = if self.empty_is_tombstone {
+            TOMBSTONE_BIT
+        } else {
+            0
+        };
+        writer.u8(publish.qos as u8).u8(retain | tombstone);
         publish.properties.write(&mut writer);
         writer.text(&self.client_id).text(&self.address.to_string());
         writer.optional(self.note.as_ref(), |writer, note| {
@@ -150,13 +161,21 @@ impl Envelope {
             VERSION_ACCEPTED => Some(reader.i64()?),
             _ => return None,
         };
+        let topic = reader.text()?.to_owned();
+        let payload = value.slice_ref(reader.bytes()?);
+        let qos = QoS::read(&mut reader)?;
+        let flags = reader.u8()?;
+        if flags & !(RETAIN_BIT | TOMBSTONE_BIT) != 0 {
+            return None;
+        }
         Some(Self {
             accepted_ms,
+            empty_is_tombstone: flags & TOMBSTONE_BIT != 0,
             publish: Publish {
-                topic: reader.text()?.to_owned(),
-                payload: value.slice_ref(reader.bytes()?),
-                qos: QoS::read(&mut reader)?,
-                retain: reader.bool()?,
+                topic,
+                payload,
+                qos,
+                retain: flags & RETAIN_BIT != 0,
                 packet_id: 0,
                 properties: MessageProperties::read(&mut reader)?,
             },

@@ -231,6 +231,7 @@ mod tests {
 
     fn message(due_ms: i64) -> KeyValue {
         let envelope = Envelope {
+            empty_is_tombstone: false,
             publish: Publish {
                 topic: "a/b".to_owned(),
                 payload: Bytes::new(),

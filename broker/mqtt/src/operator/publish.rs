@@ -167,6 +167,7 @@ impl MqttAdmin {
             user_id: user.flatten().and_then(|user| user.id),
             meter: None,
             must_keep_retain: true,
+            empty_is_tombstone: false,
         };
         // Subscribers that a change of the ACLs has just admitted get the message.
         if let Some(rules) = &parts.rules {

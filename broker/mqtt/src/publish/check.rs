@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use mainstem_broker_mapping::Stored;
 use mainstem_broker_mqtt_base::{Publish, PublishError, Rejection};
+use mainstem_config::MqttRetained;
 use mainstem_env::metric;
 use mainstem_metadata::schemas::OnInvalid;
 use mainstem_payload::Schema;
@@ -16,14 +17,13 @@ use prometheus::{IntCounterVec, Registry};
 use tokio::sync::Semaphore;
 
 use super::{Destination, Publisher};
-use crate::schemas::{CompiledSchema, SchemaCache};
+use crate::schemas::CompiledSchema;
 
 /// The number of costly checks that run at once, which also bounds their memory.
 const COSTLY_CHECKS_MAX: usize = 4;
 
-/// The schemas by which this node checks publishes, and the count of invalid ones.
+/// The count of invalid publishes, and the limit on costly checks.
 pub(crate) struct SchemaChecks {
-    cache: SchemaCache,
     invalid: IntCounterVec,
     costly: Arc<Semaphore>,
 }
@@ -37,10 +37,21 @@ pub(super) enum Check {
     Pending(Arc<CompiledSchema>),
     /// The payload fits the version at this index.
     Fits(Arc<CompiledSchema>, usize),
+    /// The empty payload is a message of the version at this index, and so no tombstone.
+    EmptyMessage(Arc<CompiledSchema>, usize),
     /// The payload has this error, and is stored in its topic all the same.
     Counted(Box<str>),
     /// The payload has this error, and the destination is the dead-letter topic.
     DeadLetter(Box<str>),
+}
+
+/// Returns the form in which a payload is stored that fits the version at `index`.
+fn stored_as(schema: &CompiledSchema, index: usize, is_empty_message: bool) -> Stored<'_> {
+    match schema.frame(index) {
+        Some((prefix, mark)) if is_empty_message => Stored::PrefixAlone { prefix, mark },
+        Some((prefix, mark)) => Stored::Framed { prefix, mark },
+        None => Stored::Bare,
+    }
 }
 
 impl SchemaChecks {
@@ -53,7 +64,6 @@ impl SchemaChecks {
             invalid.with_label_values(&[action.name()]);
         }
         Ok(Self {
-            cache: SchemaCache::default(),
             costly: Arc::new(Semaphore::new(COSTLY_CHECKS_MAX)),
             invalid,
         })
@@ -90,23 +100,22 @@ impl Destination {
         debug_assert!(!self.needs_check(), "a publish has skipped its schema");
         match &self.check {
             Check::Off | Check::Pending(_) | Check::Counted(_) => Stored::Bare,
-            Check::Fits(schema, index) => schema.stored(*index),
+            Check::Fits(schema, index) => stored_as(schema, *index, false),
+            Check::EmptyMessage(schema, index) => stored_as(schema, *index, true),
             Check::DeadLetter(error) => Stored::DeadLetter { error },
         }
     }
 
-    /// Checks a payload without any effect. Returns the form in which it is stored, or its error.
-    #[inline]
-    pub(crate) fn try_payload(&self, payload: &[u8]) -> Result<Stored<'_>, String> {
-        match &self.check {
-            Check::Pending(schema) => Ok(schema.stored(schema.fit(payload)?)),
-            _ => Ok(Stored::Bare),
+    /// Has a checked empty payload stored as if it had RETAIN, which is as a null value.
+    pub(super) fn store_empty_as_tombstone(&mut self) {
+        if let Check::EmptyMessage(schema, index) = &self.check {
+            self.check = Check::Fits(schema.clone(), *index);
         }
     }
 
     /// Whether the Kafka topic stores invalid payloads too.
     pub(super) fn keeps_invalid(&self) -> bool {
-        matches!(&self.check, Check::Pending(schema) if schema.settings.on_invalid == OnInvalid::Count)
+        matches!(&self.check, Check::Pending(schema) if schema.settings().on_invalid == OnInvalid::Count)
     }
 }
 
@@ -114,17 +123,50 @@ impl Publisher {
     /// Returns the registry's id and the compiled form of each version of a topic's schema, newest
     /// first. The list is empty if the topic has no schema.
     pub fn schema_versions(&self, topic: TopicId) -> Vec<(Option<u32>, Arc<Schema>)> {
-        let schema = self.schemas.cache.get(&self.core.image(), topic);
+        let schema = self.core.compiled_schema(topic);
         schema
             .and_then(|schema| schema.versions().ok())
             .unwrap_or_default()
     }
 
     pub(super) fn check_for(&self, topic: TopicId) -> Check {
-        match self.schemas.cache.get(&self.core.image(), topic) {
-            Some(schema) if schema.settings.on_invalid != OnInvalid::Off => Check::Pending(schema),
+        match self.core.compiled_schema(topic) {
+            Some(schema) if schema.settings().on_invalid != OnInvalid::Off => {
+                Check::Pending(schema)
+            }
             _ => Check::Off,
         }
+    }
+
+    /// Whether a payload that is yet to be checked is a Protobuf message with only default values.
+    /// With RETAIN, and where only the last value of a key counts, an empty payload is a deletion.
+    #[inline]
+    fn is_empty_message(&self, destination: &Destination, payload: &[u8], retain: bool) -> bool {
+        let Check::Pending(schema) = &destination.check else {
+            return false;
+        };
+        if !payload.is_empty() || retain {
+            return false;
+        }
+        let config = self.core.topic_config(&destination.topic);
+        schema.version_of_empty_message().is_some()
+            && !config.cleanup.compact
+            && config.mqtt_retained != MqttRetained::LastValue
+    }
+
+    /// Checks a payload without any effect. Returns the form in which it is stored, or its error.
+    #[inline]
+    pub(crate) fn try_payload<'a>(
+        &self,
+        destination: &'a Destination,
+        payload: &[u8],
+        retain: bool,
+    ) -> Result<Stored<'a>, String> {
+        let Check::Pending(schema) = &destination.check else {
+            return Ok(Stored::Bare);
+        };
+        let is_empty_message = self.is_empty_message(destination, payload, retain);
+        Ok(stored_as(schema, schema.fit(payload)?, is_empty_message))
     }
 
     /// Checks a publish, unless that is done or not needed, and redirects a dead letter. The caller
@@ -143,7 +185,12 @@ impl Publisher {
         } else {
             schema.fit(&publish.payload)
         };
-        let check = match (fit, schema.settings.on_invalid) {
+        let check = match (fit, schema.settings().on_invalid) {
+            (Ok(index), _)
+                if self.is_empty_message(destination, &publish.payload, publish.retain) =>
+            {
+                Check::EmptyMessage(schema.clone(), index)
+            }
             (Ok(index), _) => Check::Fits(schema.clone(), index),
             (Err(error), OnInvalid::Off | OnInvalid::Count) => Check::Counted(error.into()),
             (Err(error), OnInvalid::Reject) => {
@@ -192,7 +239,7 @@ impl Publisher {
         let (action, error) = match &destination.check {
             Check::Counted(error) => (OnInvalid::Count, error),
             Check::DeadLetter(error) => (OnInvalid::DeadLetter, error),
-            Check::Off | Check::Pending(_) | Check::Fits(..) => return,
+            Check::Off | Check::Pending(_) | Check::Fits(..) | Check::EmptyMessage(..) => return,
         };
         self.schemas.report(action, client_id, topic, error);
     }
@@ -209,7 +256,7 @@ impl Publisher {
             .ok()?
             .err()?;
         let topic = destination.kafka_topic();
-        let fate = match schema.settings.on_invalid {
+        let fate = match schema.settings().on_invalid {
             OnInvalid::DeadLetter => "; it is stored as a dead letter, and no subscriber gets it",
             OnInvalid::Off | OnInvalid::Count | OnInvalid::Reject => "",
         };

@@ -5,7 +5,7 @@ use mainstem_broker_mqtt_base::{Publish, PublishError};
 use mainstem_broker_mqtt_delayed::{Envelope, Submitter};
 use mainstem_broker_security::{MqttRights, PublishKind};
 use mainstem_log::{Ack, Append, Qos2Id};
-use mainstem_metadata::schemas::OnInvalid;
+use mainstem_metadata::{FeatureLevel, schemas::OnInvalid};
 
 use super::{Check, Destination, PublishAuthor, Publisher};
 
@@ -38,7 +38,7 @@ impl Publisher {
         let mut destination = Destination::delayed(record, index, stamp);
         // Every message is checked when it is due, but only now can its client get a rejection.
         if let Check::Pending(schema) = self.check_for(topic.id)
-            && schema.settings.on_invalid == OnInvalid::Reject
+            && schema.settings().on_invalid == OnInvalid::Reject
         {
             destination.check = Check::Pending(schema);
         }
@@ -51,6 +51,7 @@ impl Publisher {
         &self,
         publish: &Publish,
         from: &Submitter<'_>,
+        empty_is_tombstone: bool,
     ) -> Result<Append, PublishError> {
         let (target, due_ms) = self.delayed.schedule_for(from.client_id, &publish.topic)?;
         let kind = PublishKind::new(publish.qos, publish.retain);
@@ -60,6 +61,9 @@ impl Publisher {
                 topic: target.to_owned(),
                 ..publish.clone()
             },
+            empty_is_tombstone: empty_is_tombstone
+                && publish.payload.is_empty()
+                && self.core.image().feature_level >= FeatureLevel::V6,
             client_id: from.client_id.into(),
             address: from.address,
             accepted_ms: self.delayed.accepted_ms(&publish.topic, due_ms),

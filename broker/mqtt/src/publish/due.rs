@@ -188,6 +188,9 @@ impl LaneRound<'_> {
         publisher
             .check_schema(&mut destination, &envelope.client_id, &envelope.publish)
             .await?;
+        if envelope.empty_is_tombstone {
+            destination.store_empty_as_tombstone();
+        }
         let Some((former, since_ms)) = earlier else {
             return Ok(Some((destination, None)));
         };

@@ -78,6 +78,9 @@ pub struct Sender<'a> {
     /// True to reject a message beyond the limit on retained messages. Otherwise such a message
     /// loses RETAIN.
     pub must_keep_retain: bool,
+    /// True if an empty payload is never a Protobuf message, as in a will. A framed topic then
+    /// stores a null value even without RETAIN.
+    pub empty_is_tombstone: bool,
 }
 
 /// The ticket of a message that is enqueued, and so has a fixed position in the partition's order.
@@ -373,6 +376,9 @@ impl Publisher {
         };
         self.check_schema(&mut destination, client_id, &publish)
             .await?;
+        if sender.empty_is_tombstone {
+            destination.store_empty_as_tombstone();
+        }
         publish.retain &= !destination.is_dead_letter();
         self.core.env.clocks_compared().await;
         let mut partition = self.partition(&destination, &publish.topic)?;
@@ -391,7 +397,10 @@ impl Publisher {
                 identity,
                 is_repeat: doubt.is_some(),
             };
-            (self.delayed_append(&publish, &from)?, None)
+            (
+                self.delayed_append(&publish, &from, sender.empty_is_tombstone)?,
+                None,
+            )
         } else {
             let admitted = self
                 .retained

@@ -28,7 +28,7 @@ impl Publisher {
         let route = self.router.former_route(id, &value.topic);
         let (topic, via) = route.ok_or_else(|| self.unavailable(id, &"the route has changed"))?;
         let destination = self.destination_in(topic, via, None, Stamp::default());
-        let stored = match destination.try_payload(&message.payload) {
+        let stored = match self.try_payload(&destination, &message.payload, true) {
             Ok(stored) => stored,
             Err(_) if destination.keeps_invalid() => Stored::Bare,
             Err(error) => {

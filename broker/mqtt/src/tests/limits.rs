@@ -131,6 +131,7 @@ async fn append_without_a_session_is_checked_and_waits_for_its_quota() {
         user_id: None,
         meter: Some(&meter),
         must_keep_retain: true,
+        empty_is_tombstone: false,
     };
     let publisher = node.mqtt().publisher();
     let append = |topic, text| publisher.append(sender, publish(topic, text, QoS::AtMostOnce, 0));

@@ -104,7 +104,7 @@ impl Descriptors {
 }
 
 impl Message {
-    fn position(&self, number: u32) -> Option<usize> {
+    pub(crate) fn position(&self, number: u32) -> Option<usize> {
         self.fields
             .binary_search_by_key(&number, |field| field.number)
             .ok()

@@ -6,7 +6,8 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use mainstem_payload::{Fit, Format, Schema, decode_by_numbers, framed_id};
+use mainstem_broker_mapping::HEADER_VALUE_SCHEMA;
+use mainstem_payload::{Fit, Format, ID_PREFIX_BYTES, Schema, decode_by_numbers, framed_id};
 use mainstem_record::RecordView;
 use mainstem_sparkplug::Birth;
 use serde_json::Value;
@@ -35,6 +36,8 @@ pub(super) enum Framing {
     Marked(usize),
     /// A producer's value, which may have a prefix.
     Unknown,
+    /// A producer's value whose schema a header names. The topic's versions say nothing about it.
+    InHeader,
 }
 
 /// Decodes the payloads of one topic for one request.
@@ -43,6 +46,8 @@ pub(super) struct Decoder {
     encoding: Encoding,
     /// The topic's schemas with their ids, newest first.
     versions: Vec<(Option<u32>, Arc<Schema>)>,
+    /// The former ids of the topic's schemas, which the registry may use for other schemas.
+    pub(super) former_ids: Vec<(u32, Arc<Schema>)>,
     /// The ids that were looked up in the registry. `None` if the lookup gave no schema.
     pub(super) looked_up: BTreeMap<u32, Option<Arc<Schema>>>,
 }
@@ -60,6 +65,13 @@ impl<'a> Stored<'a> {
     pub(super) fn of(record: &RecordView<'a>, is_mqtt: bool) -> Option<Self> {
         let framing = match record.prefix_len() {
             0 if is_mqtt => Framing::Bare,
+            0 if record
+                .headers
+                .last(HEADER_VALUE_SCHEMA.as_bytes())
+                .is_some() =>
+            {
+                Framing::InHeader
+            }
             0 => Framing::Unknown,
             length => Framing::Marked(length),
         };
@@ -74,14 +86,14 @@ impl<'a> Stored<'a> {
     pub(super) fn bare(self) -> &'a [u8] {
         match self.framing {
             Framing::Marked(length) => self.value.get(length..).unwrap_or(self.value),
-            Framing::Bare | Framing::Unknown => self.value,
+            Framing::Bare | Framing::Unknown | Framing::InHeader => self.value,
         }
     }
 
     /// Returns the schema id of the prefix. Registries count from 1, and many values begin with zeros.
     fn id(self) -> Option<u32> {
         match self.framing {
-            Framing::Bare => None,
+            Framing::Bare | Framing::InHeader => None,
             Framing::Marked(_) => framed_id(self.value),
             Framing::Unknown => {
                 framed_id(self.value).filter(|id| i32::try_from(*id).is_ok_and(|id| id > 0))
@@ -103,6 +115,7 @@ impl Decoder {
         Self {
             encoding,
             versions,
+            former_ids: Vec::new(),
             looked_up: BTreeMap::new(),
         }
     }
@@ -121,10 +134,12 @@ impl Decoder {
         }
         let by_prefix = || {
             let schema = self.by_id(stored.id()?)?;
-            Some((
-                encoding_of(schema),
-                schema.decode_framed(stored.value).ok()?,
-            ))
+            let value = match stored.framing {
+                // Such a prefix has no message indexes, even for Protobuf.
+                Framing::Marked(ID_PREFIX_BYTES) => schema.decode(bare),
+                _ => schema.decode_framed(stored.value),
+            };
+            Some((encoding_of(schema), value.ok()?))
         };
         let by_version = || {
             let schema = self.fitting_version(stored)?;
@@ -174,7 +189,10 @@ impl Decoder {
     }
 
     fn by_id(&self, id: u32) -> Option<&Schema> {
-        match self.versions.iter().find(|(own, _)| *own == Some(id)) {
+        if let Some((_, schema)) = self.versions.iter().find(|(own, _)| *own == Some(id)) {
+            return Some(schema);
+        }
+        match self.former_ids.iter().find(|(former, _)| *former == id) {
             Some((_, schema)) => Some(schema),
             None => self.looked_up.get(&id)?.as_deref(),
         }
@@ -182,7 +200,7 @@ impl Decoder {
 
     /// Returns the newest binary version that a value without a marked prefix fits best.
     fn fitting_version(&self, stored: Stored<'_>) -> Option<&Schema> {
-        if let Framing::Marked(_) = stored.framing {
+        if let Framing::Marked(_) | Framing::InHeader = stored.framing {
             return None;
         }
         let mut inexact = None;

@@ -367,7 +367,11 @@ impl Operator {
             let has_kafka = self.allows(caller, Operation::Read, Resource::Topic(&topic.name));
             let versions = probe.uses_schemas().then(|| self.schema_versions(topic.id));
             let encoding = probe.encoding.unwrap_or(Encoding::Auto);
-            let decoder = Decoder::new(encoding, versions.unwrap_or_default());
+            let mut decoder = Decoder::new(encoding, versions.unwrap_or_default());
+            let schema = self.core().compiled_schema(topic.id);
+            if let Some(schema) = schema.filter(|_| probe.uses_schemas()) {
+                decoder.former_ids = schema.former_ids();
+            }
             viewers.extend(ids.into_iter().map(|id| Viewer {
                 id,
                 topic: topic.clone(),

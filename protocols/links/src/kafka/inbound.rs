@@ -549,7 +549,7 @@ impl Copier<'_> {
         let encoded = match mark.in_headers(record.headers.iter()) {
             Passed::OtherWay if self.has_echoes => return Ok(()),
             Passed::SameWay => Err(Unfit::Never(Skip::Loop)),
-            Passed::Never | Passed::OtherWay => self.local.encode(record, &mark),
+            Passed::Never | Passed::OtherWay => self.local.encode(record, &mark).await,
         };
         match encoded {
             Ok(encoded) => {
@@ -567,6 +567,7 @@ impl Copier<'_> {
                 self.link.skipped(why, 1, &name);
             }
             Err(Unfit::Invalid(why)) => self.block(record.offset.0, 1, why).await?,
+            Err(Unfit::Interrupted) => return Err(Failure::retry("the node is stopping")),
         }
         Ok(())
     }

@@ -27,6 +27,8 @@ pub(super) enum Unfit {
     Never(Skip),
     /// A config rejects the record, and an operator can change that config.
     Invalid(String),
+    /// The node stopped during the check against the topic's schema.
+    Interrupted,
 }
 
 /// A writer to one local topic. Only one append per partition is in flight at a time, so a failure
@@ -93,7 +95,7 @@ impl<'a> LocalTopic<'a> {
 
     /// Encodes the record with the link's mark, which keeps the record from leaving by the same
     /// link.
-    pub(super) fn encode(
+    pub(super) async fn encode(
         &self,
         record: &RecordView<'_>,
         mark: &Mark,
@@ -112,8 +114,11 @@ impl<'a> LocalTopic<'a> {
             return Err(Unfit::Never(Skip::TooLarge));
         }
         let mark = (MARK_HEADER, Some(mark.as_str().as_bytes()));
-        let framing = self.framing.as_ref();
-        let framed = framing.and_then(|framing| framing.mark(record.value?));
+        let framed = match self.framing.as_ref().zip(record.value) {
+            Some((framing, value)) => framing.mark_fairly(value).await,
+            None => Ok(None),
+        };
+        let framed = framed.map_err(|_| Unfit::Interrupted)?;
         let headers = record
             .headers
             .iter()

@@ -101,7 +101,7 @@ pub(super) async fn resolve(
             let value = latest.map(|(record, _)| &*record.message);
             arrival.restore = Some(Box::new(restoration(link, topic, value)));
         }
-        publish.retain = false;
+        arrival.has_lost_retain = std::mem::take(&mut publish.retain);
     }
     Ok(must_save)
 }

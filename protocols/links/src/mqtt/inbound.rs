@@ -53,6 +53,8 @@ pub(super) struct Arrival {
     pub(super) contest: Option<u64>,
     /// The site's last value, which is stored again behind the message.
     pub(super) restore: Option<Box<Publish>>,
+    /// True if a conflict has taken RETAIN from the message. An empty message is still a deletion.
+    pub(super) has_lost_retain: bool,
 }
 
 impl Arrival {
@@ -72,6 +74,7 @@ impl Arrival {
             content,
             contest: None,
             restore: None,
+            has_lost_retain: false,
         }
     }
 
@@ -213,11 +216,12 @@ pub(super) async fn append(
     guard: Option<&Guard>,
     batch: &[Arrival],
 ) -> (usize, Option<PublishError>) {
-    let sender = Sender {
+    let mut sender = Sender {
         caller: &link.caller,
         user_id: None,
         meter: None,
         must_keep_retain: true,
+        empty_is_tombstone: false,
     };
     let mut order = AppendOrder::default();
     let mut tickets = Vec::new();
@@ -231,6 +235,7 @@ pub(super) async fn append(
     }
     for (index, publish) in publishes {
         let publisher = link.broker.mqtt().publisher();
+        sender.empty_is_tombstone = batch[index].has_lost_retain;
         match publisher
             .append_guarded(guard, &mut order, sender, publish.clone())
             .await

@@ -151,6 +151,7 @@ fn new_leader_stores_no_publish_whose_claim_it_cannot_check() {
             user_id: None,
             meter: None,
             must_keep_retain: false,
+            empty_is_tombstone: false,
         };
         let other = Publish {
             topic: "t/other".into(),

@@ -33,7 +33,9 @@ use crate::{
     node::LocalNode,
     partition::leading::leads_since,
     rights::{Permit, op},
+    schemas::SchemaCache,
 };
+use framing::Framer;
 pub use framing::Framing;
 use producer_ids::ProducerIds;
 pub use record_errors::RECORD_ERRORS_MAX;
@@ -60,8 +62,7 @@ pub(crate) struct ProducePath {
     validation: CpuJobQueue,
     /// Recompresses batches with the topic's codec.
     recompression: CpuJobQueue,
-    /// Counts the records in framed topics that keep their bytes for MQTT readers.
-    unframed: prometheus::IntCounter,
+    framer: Arc<Framer>,
 }
 
 /// The point at which a produce is acknowledged.
@@ -255,9 +256,10 @@ impl ProducePath {
     pub(crate) fn new(
         node: Arc<LocalNode>,
         partitions: Arc<Partitions>,
+        schemas: Arc<SchemaCache>,
     ) -> Result<Self, prometheus::Error> {
         Ok(Self {
-            unframed: framing::register_unframed(&node.registry)?,
+            framer: Arc::new(Framer::new(node.clone(), schemas)?),
             node,
             partitions,
             producer_ids: Mutex::default(),

@@ -71,7 +71,7 @@ impl Session {
             {
                 break;
             }
-            let Ok(stored) = own.try_payload(follower.payload) else {
+            let Ok(stored) = publisher.try_payload(own, follower.payload, false) else {
                 break;
             };
             let records = records.get_or_insert_with(|| {

@@ -336,7 +336,9 @@ impl Session {
             identity: begun.map(|turn| self.identity(turn.sequence)),
             is_repeat: begun.is_some_and(|turn| !turn.is_first),
         };
-        self.connections.publisher.delayed_append(publish, &from)
+        self.connections
+            .publisher
+            .delayed_append(publish, &from, false)
     }
 
     /// Reserves room for a retained publish within the limits on retained messages. Returns `None`

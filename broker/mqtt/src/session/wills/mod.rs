@@ -93,6 +93,7 @@ impl Wills {
             user_id: user.and_then(|user| user.id),
             meter: None,
             must_keep_retain: false,
+            empty_is_tombstone: true,
         };
         let mut turns = &self.will_turns;
         let mut pause = RETRY_PAUSE;
