@@ -104,6 +104,7 @@ async fn add_schema(node: &Node) -> Result<(), mqtt_api::Error> {
         register: false,
         on_invalid: Some(OnInvalid::DeadLetter),
         frame: None,
+        drop_older: false,
     };
     operator.set_schema(&caller, set).await.map(drop)
 }

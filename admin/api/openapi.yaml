@@ -360,7 +360,7 @@ paths:
       responses:
         '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/SchemaInfo'}}}}
         '404': {$ref: '#/components/responses/Rejected', description: 'No such topic.'}
-        '409': {$ref: '#/components/responses/Rejected', description: 'The format differs, the name for dead letters is taken, or the feature level is below 5.'}
+        '409': {$ref: '#/components/responses/Rejected', description: 'The format differs, the name for dead letters is taken, or the feature level is too low.'}
         default: *rejected
   /schemas/check:
     post:
@@ -2427,8 +2427,9 @@ components:
       properties: {name: {type: string}, text: {type: string}}
     SchemaSource:
       description: >-
-        Either `files` or a `subject` of the registry. The first file is the schema, and its name ends in `.proto`,
-        `.avsc` or `.json`. The other files have the names by which they are imported.
+        Either `files` or a `subject` of the registry. The first file is the schema, and its extension or else its content
+        gives the format. The other files have the names by which they are imported, or by which a `$ref` names them.
+        The name of a file does not matter if a `$ref` names its `$id`, or if it is Avro.
       type: object
       properties:
         files: {type: array, items: {$ref: '#/components/schemas/SchemaFile'}}
@@ -2446,6 +2447,7 @@ components:
         register: {type: boolean}
         on_invalid: {oneOf: [{$ref: '#/components/schemas/OnInvalid'}, {type: 'null'}]}
         frame: {type: [boolean, 'null']}
+        drop_older: {type: boolean, description: Keep only the newest version.}
     RemoveSchema:
       type: object
       required: [topic]
@@ -2491,6 +2493,7 @@ components:
         complete: {type: boolean}
         examples: {type: array, items: {$ref: '#/components/schemas/InvalidRecord'}}
         unavailable: {type: array, items: {$ref: '#/components/schemas/Unavailable'}}
+        warnings: {type: array, items: {type: string}, description: 'Signs of a wrong schema. Absent if there are none.'}
     InvalidRecord:
       type: object
       required: [partition, offset, mqtt_topic, client_id, error]

@@ -8,12 +8,32 @@ use std::fmt;
 use serde::de::{self, DeserializeSeed, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::Value;
 
-use crate::{SchemaError, Source, SourceFile};
+use crate::{MissingReference, SchemaError, Source, SourceFile};
 
 /// An error at a value of one of the parsed files.
 pub(crate) struct Fault<'a> {
     at: &'a Value,
     reason: String,
+    missing: Option<Box<MissingReference>>,
+}
+
+/// The error of a schema, with the reference that another file could resolve.
+pub(crate) struct Failure {
+    error: SchemaError,
+    pub(crate) missing: Option<Box<MissingReference>>,
+}
+
+impl From<Failure> for SchemaError {
+    fn from(failure: Failure) -> Self {
+        failure.error
+    }
+}
+
+impl Fault<'_> {
+    pub(crate) fn lacking(self, missing: Option<MissingReference>) -> Self {
+        let missing = missing.map(Box::new);
+        Self { missing, ..self }
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -26,6 +46,7 @@ pub(crate) fn fault(at: &Value, reason: impl Into<String>) -> Fault<'_> {
     Fault {
         at,
         reason: reason.into(),
+        missing: None,
     }
 }
 
@@ -45,28 +66,37 @@ pub(crate) fn list(value: &Value) -> Result<&Vec<Value>, Fault<'_>> {
 pub(crate) fn compile<T>(
     source: &Source,
     compile: impl FnOnce(&[Value]) -> Result<T, Fault<'_>>,
-) -> Result<T, SchemaError> {
+) -> Result<T, Failure> {
     let parse = |file: &SourceFile| {
-        serde_json::from_str(file.content()).map_err(|error| {
-            SchemaError::new(&file.name, error.line(), format!("not JSON: {error}"))
+        serde_json::from_str(file.content()).map_err(|error| Failure {
+            error: SchemaError::new(&file.name, error.line(), format!("not JSON: {error}")),
+            missing: None,
         })
     };
     let documents: Vec<Value> = source.files.iter().map(parse).collect::<Result<_, _>>()?;
-    compile(&documents).map_err(|fault| {
-        let found = source
-            .files
-            .iter()
-            .zip(&documents)
-            .find_map(|(file, current)| {
-                let mut parser = serde_json::Deserializer::from_str(file.content());
-                let search = LineSearch {
-                    current,
-                    target: fault.at,
-                };
-                Some((file, search.deserialize(&mut parser).err()?.line()))
-            });
-        let (file, line) = found.unwrap_or((&source.files[0], 1));
-        SchemaError::new(&file.name, line, fault.reason)
+    compile(&documents).map_err(|mut fault| {
+        let found =
+            source
+                .files
+                .iter()
+                .zip(&documents)
+                .enumerate()
+                .find_map(|(index, (file, current))| {
+                    let mut parser = serde_json::Deserializer::from_str(file.content());
+                    let search = LineSearch {
+                        current,
+                        target: fault.at,
+                    };
+                    Some((index, search.deserialize(&mut parser).err()?.line()))
+                });
+        let (index, line) = found.unwrap_or((0, 1));
+        if let Some(missing) = &mut fault.missing {
+            missing.referrer = index;
+        }
+        Failure {
+            error: SchemaError::new(&source.files[index].name, line, fault.reason),
+            missing: fault.missing,
+        }
     })
 }
 

@@ -12,6 +12,7 @@ mod frame;
 mod json_file;
 mod json_schema;
 mod limits;
+mod missing;
 mod protobuf;
 mod scalar;
 mod source;
@@ -23,6 +24,7 @@ pub use self::{
     error::{PayloadError, SchemaError},
     frame::{ID_PREFIX_BYTES, evident_prefix_len, framed_id, prefix_len},
     limits::{FILES_MAX, SOURCE_BYTES_MAX},
+    missing::MissingReference,
     protobuf::{decode_by_numbers, imports, is_built_in},
     source::{Format, Source, SourceFile},
 };
@@ -92,6 +94,33 @@ impl Schema {
             Compiled::Json(rules) => json_schema::check(rules, bare)?,
         }
         Ok(Fit::Exact)
+    }
+
+    /// Whether this schema may forbid a payload that `older` admits. Always false for Avro, where
+    /// only one version applies.
+    pub fn may_be_stricter_than(&self, older: &Self) -> bool {
+        match (&self.0, &older.0) {
+            (Compiled::Protobuf(new), Compiled::Protobuf(old)) => {
+                protobuf::may_be_stricter(new, old)
+            }
+            (Compiled::Json(new), Compiled::Json(old)) => json_schema::may_be_stricter(new, old),
+            _ => false,
+        }
+    }
+
+    /// Whether a valid bare payload has fields, of which the schema names none.
+    pub fn knows_no_field_of(&self, bare: &[u8]) -> bool {
+        match &self.0 {
+            Compiled::Protobuf(descriptors) => {
+                let mut fields = wire::Fields::new(bare).map_while(Result::ok);
+                let root = descriptors.root();
+                !bare.is_empty() && fields.all(|(number, _)| root.position(number).is_none())
+            }
+            Compiled::Avro(_) => false,
+            Compiled::Json(rules) => {
+                json_schema::parse(bare).is_ok_and(|value| rules.name_no_property_of(&value))
+            }
+        }
     }
 
     /// Decodes a bare payload. A payload that fails [`Self::check`] may still be decodable.

@@ -11,6 +11,9 @@ pub(crate) const NAME_BYTES_MAX: usize = 512;
 /// The maximum nesting of a binary payload, and of the messages in a `.proto` file.
 pub(crate) const DEPTH_MAX: usize = 64;
 
+/// The steps after which a comparison of two versions of a schema gives up.
+pub(crate) const COMPARISON_STEPS_MAX: usize = 200_000;
+
 /// The estimated memory of a JSON value in its container, without its text.
 pub(crate) const VALUE_BYTES: usize = 96;
 /// The estimated memory of the first node of a JSON object.

@@ -1,8 +1,9 @@
 //! The text of a schema, in the form in which it is stored and sent.
 
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
-use crate::{FILES_MAX, SOURCE_BYTES_MAX, SchemaError, imports};
+use crate::{FILES_MAX, SOURCE_BYTES_MAX, SchemaError, avro, imports, json_schema, protobuf};
 
 /// The language of a schema.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -58,6 +59,23 @@ impl Format {
 }
 
 impl SourceFile {
+    /// Finds the format by the file's name, or else by its content. A `.json` file may hold Avro.
+    pub fn format(&self) -> Option<Format> {
+        let by_name = Format::of_file(&self.name);
+        if by_name.is_some_and(|format| format != Format::Json) {
+            return by_name;
+        }
+        let text = self.content().trim_start();
+        let by_content = match serde_json::from_str::<Value>(text) {
+            Ok(value) if avro::is_schema(&value) => return Some(Format::Avro),
+            Ok(value) => json_schema::has_keyword(&value).then_some(Format::Json),
+            // The compiler names the line of the error.
+            Err(_) if text.starts_with(['{', '[']) => Some(Format::Json),
+            Err(_) => text.contains("message").then_some(Format::Protobuf),
+        };
+        by_name.or(by_content)
+    }
+
     /// Returns the text without the byte order mark that some editors write.
     pub(crate) fn content(&self) -> &str {
         self.text.trim_start_matches('\u{feff}')
@@ -74,16 +92,48 @@ impl Source {
         sizes.sum()
     }
 
+    /// Removes the comments of Protobuf files that exceed [`SOURCE_BYTES_MAX`] with them. A smaller
+    /// schema keeps its text, so that it still equals a version that is stored.
+    pub fn drop_comments_if_too_large(&mut self) {
+        if self.format == Format::Protobuf && self.bytes() > SOURCE_BYTES_MAX {
+            for file in &mut self.files {
+                file.text = protobuf::without_comments(&file.text);
+            }
+        }
+    }
+
+    /// Returns an import that the files leave to a built-in file, which nodes below feature level 6
+    /// lack. Those nodes can compile every other valid schema.
+    pub fn import_of_level_6(&self) -> Option<String> {
+        let files = self
+            .files
+            .iter()
+            .filter(|_| self.format == Format::Protobuf);
+        let mut all = files.flat_map(|file| imports(file).unwrap_or_default());
+        all.find(|path| {
+            protobuf::is_new_built_in(path) && self.files.iter().all(|file| file.name != *path)
+        })
+    }
+
     /// Returns the files with the names of their direct references. Each file comes after its
     /// references. An Avro or JSON root counts as referring to all other files.
     pub fn in_dependency_order(&self) -> Result<Vec<(&SourceFile, Vec<String>)>, SchemaError> {
+        let avro_files = self.files.iter().filter(|_| self.format == Format::Avro);
+        let avro_names = Vec::from_iter(avro_files.map(avro::names));
         let mut waiting = Vec::new();
         for (index, file) in self.files.iter().enumerate() {
             let others = self.files[1..].iter().map(|other| other.name.clone());
             let references = match self.format {
                 Format::Protobuf => imports(file)?,
                 _ if index == 0 => others.collect(),
-                _ => Vec::new(),
+                Format::Avro => {
+                    let used = &avro_names[index].used;
+                    let defining = others.zip(&avro_names[1..]).filter(|(name, names)| {
+                        *name != file.name && names.defined.iter().any(|name| used.contains(name))
+                    });
+                    defining.map(|(name, _)| name).collect()
+                }
+                Format::Json => Vec::new(),
             };
             waiting.push((file, references));
         }

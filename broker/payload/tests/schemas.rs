@@ -261,3 +261,187 @@ fn a_double_in_json_is_encoded_exactly() {
     let exact: f64 = text.parse().unwrap();
     assert_eq!(schema.encode(&value).unwrap(), exact.to_le_bytes());
 }
+
+#[test]
+fn the_content_decides_the_format_when_the_name_does_not() {
+    let record = r#"{"type": "record", "name": "R", "fields": []}"#;
+    let records = format!(r#"["null", {{"type": "array", "items": {record}}}]"#);
+    for (name, text, expected) in [
+        (
+            "a.schema",
+            "\u{feff} {\"required\": []}",
+            Some(Format::Json),
+        ),
+        ("a.schema", "{\"required\": [,", Some(Format::Json)),
+        ("a.schema", &records, Some(Format::Avro)),
+        ("a.json", record, Some(Format::Avro)),
+        (
+            "a.json",
+            r#"{"type": "array", "items": {"type": "float"}}"#,
+            Some(Format::Json),
+        ),
+        ("a.json", "{}", Some(Format::Json)),
+        ("a.avsc", r#"{"type": "string"}"#, Some(Format::Avro)),
+        ("a.txt", "// {\nmessage M {}", Some(Format::Protobuf)),
+        ("a.txt", r#"{"message": "hello"}"#, None),
+        ("a", "", None),
+    ] {
+        let file = SourceFile {
+            name: name.to_owned(),
+            text: text.to_owned(),
+        };
+        assert_eq!(file.format(), expected, "{name}: {text}");
+    }
+}
+
+#[test]
+fn comments_are_dropped_only_from_a_schema_that_is_too_large() {
+    let text =
+        "option a = \"/* \\\" //\"; // it's é\r\nmessage/**/M { /* a\n b */ int32 n = 1; }\n";
+    let mut small = source(Format::Protobuf, &[text]);
+    small.drop_comments_if_too_large();
+    assert_eq!(small.files[0].text, text);
+    let comment = format!("//{}", "x".repeat(300_000));
+    let mut large = source(Format::Protobuf, &[text, &comment, "a / b /* open"]);
+    large.drop_comments_if_too_large();
+    let texts = Vec::from_iter(large.files.iter().map(|file| file.text.as_str()));
+    let bare = "option a = \"/* \\\" //\";\nmessage M {\n int32 n = 1; }\n";
+    assert_eq!(texts, [bare, " ", "a / b /* open"]);
+}
+
+#[test]
+fn only_a_used_reference_to_another_file_is_missing() {
+    let missing = |format, texts: &[&str]| source(format, texts).missing_reference();
+    assert!(missing(Format::Json, &[r#"{"$defs": {"a": {"$ref": "a.json"}}}"#]).is_none());
+    assert!(missing(Format::Json, &[r#"{"$ref": "1#/absent"}"#, "{}"]).is_none());
+    let inner = r#"{"$id": "https://example.com/a/b.json", "$ref": "../c%20d.json#/e"}"#;
+    let found = missing(Format::Json, &[r#"{"$ref": "1"}"#, inner]).unwrap();
+    assert_eq!(found.names[0], "https://example.com/c%20d.json");
+    assert_eq!(
+        (found.referrer, found.path.as_deref()),
+        (1, Some("../c d.json"))
+    );
+    let files = source(
+        Format::Json,
+        &[r#"{"e": {"enum": []}}"#, r#"{"e": {"key": "k"}}"#],
+    )
+    .files;
+    assert!(found.leads_to_schema(&files[0]) && !found.leads_to_schema(&files[1]));
+}
+
+#[test]
+fn an_avro_file_comes_after_the_files_whose_types_it_uses() {
+    let record = |name: &str, used: &str| {
+        json!({"type": "record", "name": name, "fields": [{"name": "f", "type": used}]}).to_string()
+    };
+    let texts = [record("p.A", "C"), record("p.B", "int"), record("p.C", "B")];
+    let lacking = source(Format::Avro, &[&texts[0], &texts[2]]);
+    assert_eq!(lacking.missing_reference().unwrap().names, ["p.B", "B"]);
+    let whole = source(Format::Avro, &texts.each_ref().map(String::as_str));
+    let ordered = whole.in_dependency_order().unwrap();
+    let ordered = ordered
+        .iter()
+        .map(|(file, names)| format!("{}:{}", file.name, names.concat()));
+    assert_eq!(Vec::from_iter(ordered), ["1:", "2:1", "0:12"]);
+}
+
+#[test]
+fn only_a_new_built_in_file_that_is_not_included_needs_level_6() {
+    let importing = |name| format!("import 'google/type/{name}.proto'; message M {{}}");
+    assert_eq!(
+        source(Format::Protobuf, &[&importing("date")]).import_of_level_6(),
+        None
+    );
+    let mut new = source(Format::Protobuf, &[READING, &importing("datetime")]);
+    assert_eq!(
+        new.import_of_level_6().unwrap(),
+        "google/type/datetime.proto"
+    );
+    new.files[0].name = "google/type/datetime.proto".to_owned();
+    assert_eq!(new.import_of_level_6(), None);
+}
+
+#[test]
+fn a_stricter_json_version_is_told_from_a_laxer_one() {
+    let tree = |most| json!({"maximum": most, "items": {"$ref": "#"}});
+    let choice = |most| json!({"oneOf": [{"type": "null"}, {"type": "number", "maximum": most}]});
+    let is_stricter = |newer: &Value, older: &Value| {
+        let [newer, older] = [newer, older].map(|one| compile(Format::Json, &[&one.to_string()]));
+        newer.may_be_stricter_than(&older)
+    };
+    for (lax, strict) in [
+        (tree(2), tree(1)),
+        (json!({"minimum": 1}), json!({"exclusiveMinimum": 1})),
+        (
+            json!({"type": "number"}),
+            json!({"allOf": [{"type": "integer"}]}),
+        ),
+        (json!({"enum": [1, 2]}), json!({"const": 1})),
+        (json!({"required": ["a"]}), json!({"required": ["b", "a"]})),
+        (
+            json!({"maxLength": 3}),
+            json!({"maxLength": 2, "pattern": "a"}),
+        ),
+        (
+            json!({"anyOf": [{"const": 1}, {"const": 2}]}),
+            json!({"anyOf": [{"const": 2}]}),
+        ),
+        (
+            json!({"properties": {"a": {}}}),
+            json!({"properties": {"a": {}, "b": choice(1)}}),
+        ),
+        (
+            json!({"properties": {"a": {}}, "additionalProperties": false}),
+            json!({"additionalProperties": false}),
+        ),
+        (
+            json!({"dependencies": {"a": tree(2)}}),
+            json!({"dependencies": {"a": tree(1)}}),
+        ),
+    ] {
+        assert!(is_stricter(&strict, &lax), "{strict}");
+        assert!(
+            !is_stricter(&lax, &strict) && !is_stricter(&strict, &strict),
+            "{lax}"
+        );
+    }
+    assert!(is_stricter(&choice(1), &choice(2)));
+    assert!(is_stricter(
+        &json!({"not": {"maximum": 2}}),
+        &json!({"not": {"maximum": 1}})
+    ));
+}
+
+#[test]
+fn an_added_protobuf_field_is_stricter_only_if_it_is_required() {
+    let version = |fields| {
+        let text =
+            format!("message M {{ optional N n = 1; }} message N {{ optional M m = 9; {fields} }}");
+        compile(Format::Protobuf, &[&text])
+    };
+    let older = version("optional int32 a = 1; optional bytes b = 2; repeated int32 c = 3;");
+    for (fields, expected) in [
+        ("optional sint64 a = 1; optional string d = 4;", false),
+        ("required int32 a = 1;", true),
+        ("required int32 d = 4;", true),
+        ("optional float a = 1;", true),
+        ("optional string b = 2;", true),
+        ("optional int32 c = 3;", true),
+    ] {
+        assert_eq!(
+            version(fields).may_be_stricter_than(&older),
+            expected,
+            "{fields}"
+        );
+    }
+}
+
+#[test]
+fn a_payload_without_a_known_field_is_noticed() {
+    let binary = compile(Format::Protobuf, &["message M { optional int32 a = 1; }"]);
+    assert!(binary.knows_no_field_of(b"\x10\x01"));
+    assert!(!binary.knows_no_field_of(b"\x10\x01\x08\x01") && !binary.knows_no_field_of(b""));
+    let text = compile(Format::Json, &[r#"{"allOf": [{"properties": {"a": {}}}]}"#]);
+    assert!(text.knows_no_field_of(br#"{"b": 1}"#));
+    assert!(!text.knows_no_field_of(br#"{"a": 1, "b": 1}"#) && !text.knows_no_field_of(b"{}"));
+}

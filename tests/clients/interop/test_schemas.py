@@ -306,3 +306,112 @@ def test_a_bad_default_is_not_encoded_as_other_bytes(cli, tmp_path):
 def test_a_route_to_dead_letters_is_rejected_with_the_reason(broker, cli):
     set_schema(broker, "closed", on_invalid="dead-letter")
     assert "dead letters" in cli.error("mqtt", "route", "add", "--filter", "shut/#", "--topic", "closed.invalid")
+
+
+def save(directory, files):
+    for name, content in files.items():
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).write_text(content if isinstance(content, str) else json.dumps(content))
+
+
+def file_names(cli, topic):
+    return [file["name"] for file in cli.json("schema", "show", topic)["versions"][0]["files"]]
+
+
+def test_a_json_schema_brings_the_files_that_it_refers_to(cli, devices, tmp_path):
+    url = "https://example.com/units.json"
+    properties = {"a": {"$ref": "../a.json"}, "b": {"$ref": "a.json#/b"}, "c": {"$ref": f"{url}#/$defs/c"}}
+    files = {
+        "own/v2/state.schema": {"properties": properties, "$defs": {"unused": {"$ref": "absent.json"}}},
+        "own/a.json": {"const": 1},
+        "own/v2/a.json": {"b": {"const": 2}},
+        "shared/deep/units.json": {"$id": url, "$defs": {"c": {"$ref": "three.json"}}},
+        "shared/deep/three.json": {"const": 3},
+        "shared/copy.json": {"$id": url},
+    }
+    save(tmp_path, files)
+    (tmp_path / "shared" / "loop").symlink_to(tmp_path / "shared")
+    (tmp_path / "shared" / "endless.json").symlink_to("/dev/zero")
+    cli.run("topic", "create", "referring")
+    command = ["schema", "set", "referring", "--file", tmp_path / "own/v2/state.schema", "--on-invalid", "reject"]
+    assert f"if a file defines {url}, use --include" in cli.error(*command)
+    cli.run(*command, "--include", tmp_path / "shared", "--register")
+    names = ["v2/state.schema", "a.json", "v2/a.json", url, "https://example.com/three.json"]
+    assert file_names(cli, "referring") == names
+    device, valid = devices().start(), {"a": 1, "b": 2, "c": 3}
+    payloads = [valid, *({**valid, name: 0} for name in valid)]
+    assert [device.publish("referring/1", json.dumps(one).encode()) for one in payloads] == [0, 0x99, 0x99, 0x99]
+
+
+@pytest.mark.parametrize("secret", [{"password": "x"}, {"type": "service_account", "key": "x"}, "x"])
+def test_a_ref_uploads_no_file_that_is_no_schema(cli, tmp_path, secret):
+    save(tmp_path, {"root.json": {"$ref": "secret.json"}, "secret.json": secret})
+    # A node would answer that the topic does not exist.
+    assert "secret.json:" in cli.error("schema", "set", "absent", "--file", tmp_path / "root.json")
+
+
+def test_an_avro_schema_brings_the_files_that_define_its_types(broker, registry, cli, devices, tmp_path):
+    def record(name, kind):
+        return {"type": "record", "name": name, "namespace": "plant", "fields": [{"name": "of", "type": kind}]}
+
+    files = {"a.json": record("A", "B"), "b.avsc": record("B", "plant.C"), "lib/c.avsc": record("C", "int")}
+    save(tmp_path, {**files, "lib/old.avsc": record("C", "string")})
+    cli.run("topic", "create", "named")
+    command = ["schema", "set", "named", "--file", tmp_path / "a.json", "--include", tmp_path / "lib"]
+    assert "also defines plant.C" in cli.error(*command)
+    (tmp_path / "lib/old.avsc").unlink()
+    cli.run(*command, "--register", "--frame")
+    assert file_names(cli, "named") == ["a.json", "plant.B.avsc", "plant.C.avsc"]
+    devices().start().publish("named/1", b"\x0e")
+    deserialize = AvroDeserializer(SchemaRegistryClient({"url": registry}))
+    assert deserialize(*values(broker, "named"), SerializationContext("named", "value")) == {"of": {"of": {"of": 7}}}
+
+
+def test_comments_do_not_count_and_errors_keep_their_lines(broker, cli, tmp_path):
+    comments = ("// " + "x" * 96 + "\n") * 3_000
+    save(tmp_path, {"long.txt": comments * 4 + READING, "broken.proto": comments + "message M { a }"})
+    cli.run("topic", "create", "commented")
+    cli.run("schema", "set", "commented", "--file", tmp_path / "long.txt")
+    assert "broken.proto:3001:" in cli.error("schema", "set", "commented", "--file", tmp_path / "broken.proto")
+    source = {"files": [{"name": "long", "text": comments + READING}]}
+    assert Api(broker).post("/schemas/set", topic="commented", source=source)["format"] == "protobuf"
+
+
+def test_a_stricter_version_warns_until_the_older_one_is_dropped(cli, devices, tmp_path):
+    save(tmp_path, {f"{most}.json": {"maximum": most} for most in (100, 500, 900)})
+    cli.run("topic", "create", "stricter")
+    command, device = ["schema", "set", "stricter", "--file"], devices().start()
+    cli.run(*command, tmp_path / "500.json", "--on-invalid", "reject")
+    assert "admitted" not in cli.error(*command, tmp_path / "900.json", code=0)
+    assert "may still be admitted by version 2 or 1" in cli.error(*command, tmp_path / "100.json", code=0)
+    assert device.publish("stricter/1", b"850") == 0
+    assert "one on stricter/1" in cli.error("schema", "set", "stricter", "--drop-older", code=0)
+    assert device.publish("stricter/1", b"850") == 0x99
+
+
+def test_a_wrong_message_and_other_traffic_are_warned_of(broker, cli, devices, tmp_path):
+    save(tmp_path, {"two.proto": READING + "message Command { uint32 valve = 3; }"})
+    device, source = devices().start(), ["mixed", "--file", tmp_path / "two.proto"]
+    device.publish("mixed/1/reading", reading(1))
+    assert "warning" not in cli.error("schema", "check", *source, code=0)
+    assert "knows none of their fields" in cli.error("schema", "check", *source, "--message", "Command", code=0)
+    device.publish("mixed/1/status", BAD)
+    produce(broker, "mixed", [BAD])
+    assert "warning" not in cli.error("schema", "set", *source, "--register", "--on-invalid", "count", code=0)
+    warning = cli.error("schema", "set", "mixed", "--on-invalid", "dead-letter", code=0)
+    assert "1 of the newest 3 records" in warning and "mixed/1/status" in warning
+    assert "mixed/1/status" in cli.error("schema", "set", "mixed", "--frame", code=0)
+    changed = cli.error("schema", "set", *source, "--message", "Command", "--register", code=0)
+    assert "changes from Reading to Command" in changed
+
+
+def test_level_5_takes_only_what_its_nodes_can_compile(make_broker, tmp_path):
+    node = make_broker("schemas-held-5", {"mainstem.feature.level.max": 5})
+    cli, name = CommandLine(node), "google/type/fraction.proto"
+    save(tmp_path, {"root.proto": f'import "{name}"; message M {{}}'})
+    cli.run("topic", "create", "held")
+    command = ["schema", "set", "held", "--file", tmp_path / "root.proto"]
+    assert f"{name} is built in only from feature level 6" in cli.error(*command)
+    save(tmp_path, {name: "package google.type; message Fraction {}"})
+    cli.run(*command)
+    node.stop()

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use serde_json::Value;
 
 pub(crate) use self::{
-    parse::compile,
+    parse::{compile, is_schema, names},
     read::{check, decode},
     write::encode,
 };

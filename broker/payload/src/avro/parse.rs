@@ -6,9 +6,9 @@ use serde_json::Value;
 
 use super::{Field, Type, TypeId, Types};
 use crate::{
-    SchemaError, Source,
+    MissingReference, Source, SourceFile,
     error::quote,
-    json_file::{self, Fault, fault, list, text},
+    json_file::{self, Failure, Fault, fault, list, text},
     limits::NAME_BYTES_MAX,
 };
 
@@ -26,7 +26,40 @@ struct NameUse<'a> {
     namespace: &'a str,
 }
 
-pub(crate) fn compile(source: &Source) -> Result<Types, SchemaError> {
+/// The full names of the types that one file defines, and of those that it uses.
+#[derive(Default)]
+pub(crate) struct Names {
+    pub(crate) defined: Vec<String>,
+    pub(crate) used: BTreeSet<String>,
+}
+
+/// Returns the names of a file, or none if the file is no Avro schema.
+pub(crate) fn names(file: &SourceFile) -> Names {
+    let document: Value = serde_json::from_str(file.content()).unwrap_or_default();
+    let mut parser = Parser::default();
+    if parser.add(&document, "").is_err() {
+        return Names::default();
+    }
+    let uses = parser.uses.iter();
+    let used = uses.filter_map(|used| Some(full_name(used.namespace, used.name.as_str()?)));
+    Names {
+        used: used.collect(),
+        defined: parser.definitions.into_keys().collect(),
+    }
+}
+
+/// Whether a value defines a named type, which no JSON schema can do.
+pub(crate) fn is_schema(value: &Value) -> bool {
+    match (value, value["type"].as_str()) {
+        (Value::Array(branches), _) => branches.iter().any(is_schema),
+        (_, Some("record" | "error" | "enum" | "fixed")) => value["name"].is_string(),
+        (_, Some("array")) => is_schema(&value["items"]),
+        (_, Some("map")) => is_schema(&value["values"]),
+        _ => false,
+    }
+}
+
+pub(crate) fn compile(source: &Source) -> Result<Types, Failure> {
     json_file::compile(source, |documents| {
         let mut parser = Parser::default();
         let root = parser.add(&documents[0], "")?;
@@ -37,7 +70,15 @@ pub(crate) fn compile(source: &Source) -> Result<Types, SchemaError> {
             let name = text(used.name)?;
             let found = parser.definitions.get(&full_name(used.namespace, name));
             let found = found.or_else(|| parser.definitions.get(name));
-            let unknown = || fault(used.name, format!("unknown type `{}`", quote(name)));
+            let unknown = || {
+                let missing = MissingReference {
+                    referrer: 0,
+                    names: [full_name(used.namespace, name), name.to_owned()],
+                    path: None,
+                    pointer: String::new(),
+                };
+                fault(used.name, format!("unknown type `{}`", quote(name))).lacking(Some(missing))
+            };
             parser.types[used.type_id] = found.ok_or_else(unknown)?.clone();
         }
         Ok(Types {

@@ -7,9 +7,9 @@ use serde_json::{Map, Number, Value};
 
 use super::{NodeId, Pattern, Properties, Rule, Rules, canonical, references::References, whole};
 use crate::{
-    SchemaError, Source,
+    Source,
     error::quote,
-    json_file::{self, Fault, fault, list, text},
+    json_file::{self, Failure, Fault, fault, list, text},
 };
 
 const TYPES: [&str; 7] = [
@@ -31,7 +31,7 @@ struct Compiler<'a> {
     patterns_bytes: usize,
 }
 
-pub(crate) fn compile(source: &Source) -> Result<Rules, SchemaError> {
+pub(crate) fn compile(source: &Source) -> Result<Rules, Failure> {
     json_file::compile(source, |documents| {
         let draft = documents[0]["$schema"].as_str().unwrap_or("");
         let mut compiler = Compiler::default();
@@ -156,10 +156,10 @@ impl<'a> Compiler<'a> {
             let name = text(reference)?;
             let Some(target) = self.references.resolve(schema, name) else {
                 let reason = format!(
-                    "`{}` is not part of the schema; files and URLs are not read",
+                    "`{}` is not part of the schema, and nothing is fetched",
                     quote(name)
                 );
-                return Err(fault(reference, reason));
+                return Err(fault(reference, reason).lacking(self.references.missing(schema, name)));
             };
             rules.push(Rule::AllOf(vec![self.node(target)]));
             if self.references.is_ref_exclusive {

@@ -5,6 +5,7 @@
 
 mod compile;
 mod references;
+mod stricter;
 mod validate;
 
 use std::{
@@ -18,8 +19,14 @@ use serde_json::{Number, Value};
 
 pub(crate) use self::{
     compile::compile,
+    stricter::may_be_stricter,
     validate::{check, parse},
 };
+
+/// The keywords that tell a schema from other JSON.
+const KEYWORDS: &str = "$schema $id $ref $defs definitions type enum const properties required items \
+    allOf anyOf oneOf not if pattern format minimum maximum exclusiveMinimum exclusiveMaximum \
+    multipleOf minLength maxLength minItems maxItems additionalProperties patternProperties";
 
 /// The position of a subschema in [`Rules`]. The root is at 0.
 type NodeId = usize;
@@ -79,6 +86,57 @@ struct Pattern {
     regex: Regex,
     /// An upper bound on the active states, and so on the steps for each byte of a text.
     states: usize,
+}
+
+impl Rules {
+    /// Returns the rules of a subschema, with those of its `$ref` and `allOf` in place of these.
+    /// Adds the work to `steps`.
+    fn all_of(&self, node: Option<NodeId>, steps: &mut usize) -> Vec<&Rule> {
+        let mut rules = Vec::new();
+        let mut waiting = Vec::from_iter(node);
+        let mut seen = BTreeSet::from_iter(node);
+        while let Some(node) = waiting.pop() {
+            for rule in &self.0[node] {
+                match rule {
+                    Rule::AllOf(nodes) => {
+                        waiting.extend(nodes.iter().filter(|id| seen.insert(**id)))
+                    }
+                    _ => rules.push(rule),
+                }
+            }
+        }
+        *steps += seen.len();
+        rules
+    }
+
+    /// Whether the root names properties, and the object `value` has only other ones.
+    pub(crate) fn name_no_property_of(&self, value: &Value) -> bool {
+        let mut has_names = false;
+        for rule in self.all_of(Some(0), &mut 0) {
+            match rule {
+                Rule::Properties(Properties {
+                    named,
+                    patterns,
+                    others: None,
+                }) if patterns.is_empty() && named.keys().all(|name| value.get(name).is_none()) => {
+                    has_names |= !named.is_empty();
+                }
+                // These rules name one of the properties, or may do so.
+                Rule::Properties(_)
+                | Rule::Required(_)
+                | Rule::AnyOf(_)
+                | Rule::OneOf(_)
+                | Rule::If { .. } => return false,
+                _ => {}
+            }
+        }
+        has_names && value.as_object().is_some_and(|members| !members.is_empty())
+    }
+}
+
+/// Whether a value looks like a JSON schema.
+pub(crate) fn has_keyword(value: &Value) -> bool {
+    (KEYWORDS.split(' ')).any(|keyword| value.get(keyword).is_some())
 }
 
 /// Returns a number as an integer if it has no fraction, because JSON Schema equates 1.0 and 1.

@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, rc::Rc};
 use serde_json::Value;
 
 use crate::{
+    MissingReference,
     json_file::{Fault, fault},
     limits::NAME_BYTES_MAX,
 };
@@ -106,5 +107,20 @@ impl<'a> References<'a> {
         // A registry names a reference exactly as the `$ref` spells it.
         let document = self.targets.get(&uri).or(self.targets.get(relative))?;
         document.pointer(&percent_decode(fragment)?)
+    }
+
+    /// Describes the file that the `$ref` of `schema` names, unless the schema has that file.
+    pub(super) fn missing(&self, schema: &Value, reference: &str) -> Option<MissingReference> {
+        let (relative, fragment) = reference.split_once('#').unwrap_or((reference, ""));
+        let uri = join(self.bases.get(&std::ptr::from_ref(schema))?, relative);
+        let names = [uri, relative.to_owned()];
+        let is_missing = !names.iter().any(|name| self.targets.contains_key(name));
+        is_missing.then(|| MissingReference {
+            referrer: 0,
+            names,
+            path: percent_decode(relative)
+                .filter(|path| !path.contains(':') && !path.starts_with('/')),
+            pointer: percent_decode(fragment).unwrap_or_default(),
+        })
     }
 }

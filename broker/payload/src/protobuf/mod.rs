@@ -1,17 +1,22 @@
 //! Protobuf: the compiled form of `.proto` files.
 
 mod check;
+mod comments;
 mod decode;
 mod encode;
 mod link;
 mod numbers;
 mod parse;
+mod stricter;
 mod tokens;
 mod well_known;
 
 use std::collections::BTreeMap;
 
 pub(crate) use self::{check::check, decode::decode, encode::encode, link::compile};
+pub(crate) use self::{
+    comments::without_comments, stricter::may_be_stricter, well_known::is_new_built_in,
+};
 pub use self::{link::imports, numbers::decode_by_numbers, well_known::is_built_in};
 use crate::{
     PayloadError,

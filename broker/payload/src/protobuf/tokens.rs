@@ -16,7 +16,7 @@ fn is_word(character: char) -> bool {
 }
 
 /// Returns the size of the string that `text` begins with, or `None` if its line ends first.
-fn string_len(text: &[u8]) -> Option<usize> {
+pub(super) fn string_len(text: &[u8]) -> Option<usize> {
     let mut position = 1;
     loop {
         match *text.get(position)? {

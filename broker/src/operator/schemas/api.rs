@@ -12,7 +12,8 @@ pub const CHECKED_RECORDS_MAX: u64 = 100_000;
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct SchemaSource {
-    /// The schema's own file, whose extension gives the format, and the files that it refers to.
+    /// The schema's own file, whose extension or content gives the format, and the files that it
+    /// refers to.
     pub files: Vec<SchemaFile>,
     /// The Protobuf message. `None` is the message of the topic's newest version, or else the
     /// file's first.
@@ -35,6 +36,9 @@ pub struct SetSchema {
     pub register: bool,
     pub on_invalid: Option<OnInvalid>,
     pub frame: Option<bool>,
+    /// True to keep only the newest version. Older nodes reject the field, so false is not sent.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub drop_older: bool,
 }
 
 /// The schema of a topic. In a list, the versions have no files.
@@ -75,6 +79,9 @@ pub struct SchemaChecked {
     pub examples: Vec<InvalidRecord>,
     /// The partitions that could not be read.
     pub unavailable: Vec<Unavailable>,
+    /// The signs that the schema is the wrong one, although records fit it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// A stored record that does not fit a schema.

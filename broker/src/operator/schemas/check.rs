@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use mainstem_broker_core::{Caller, query::common::Error};
-use mainstem_broker_mqtt::schemas::CompiledSchema;
+use mainstem_broker_mqtt::schemas::{CompiledSchema, Versions};
 use mainstem_broker_security::{Operation, Resource};
 use mainstem_record::FrameMark;
 
@@ -33,31 +33,75 @@ fn value_if(header: &(Excerpt, Option<Excerpt>), wanted: &[u8]) -> Option<String
     String::from_utf8(bytes(value)).ok()
 }
 
-/// Checks the payload that an MQTT reader would get of a record, if the topic were framed.
-fn check_record(schema: &CompiledSchema, record: Record) -> Option<InvalidRecord> {
-    let headers = record.kafka.map(|view| view.headers).unwrap_or_default();
-    let mark = headers
-        .last()
-        .and_then(|header| value_if(header, FrameMark::NAME));
-    let value = bytes(&record.value?);
-    let prefix_bytes = match mark {
-        Some(mark) => mark.parse().unwrap_or(0),
-        None if record.source == "mqtt" => 0,
-        None => schema.own_prefix_len(&value).unwrap_or(0),
-    };
-    let error = schema
-        .fit(value.get(prefix_bytes..).unwrap_or(&value))
-        .err()?;
-    let client_id = headers
-        .iter()
-        .find_map(|header| value_if(header, b"mqtt.client"));
-    Some(InvalidRecord {
-        partition: record.partition,
-        offset: record.offset,
-        mqtt_topic: record.mqtt.map(|view| view.topic),
-        client_id: client_id.filter(|_| record.source == "mqtt"),
-        error,
-    })
+/// The findings about the records that were tried so far.
+#[derive(Default)]
+pub(super) struct Trial {
+    pub(super) result: SchemaChecked,
+    /// The invalid records that came over MQTT. A schema holds back no others.
+    pub(super) invalid_publishes: u64,
+    /// The MQTT topic and the error of the newest of those records.
+    pub(super) newest_invalid_publish: Option<String>,
+    /// The valid records of whose fields the schema knows none.
+    without_known_field: u64,
+}
+
+impl Trial {
+    /// Checks the payload that an MQTT reader would get of a record, if the topic were framed.
+    fn add(&mut self, schema: &CompiledSchema, versions: &Versions, record: Record) {
+        self.result.checked += 1;
+        let Some(value) = record.value.as_ref().map(bytes) else {
+            return;
+        };
+        let is_publish = record.source == "mqtt";
+        let headers = record.kafka.map(|view| view.headers).unwrap_or_default();
+        let mark = headers
+            .last()
+            .and_then(|header| value_if(header, FrameMark::NAME));
+        let prefix_bytes = match mark {
+            Some(mark) => mark.parse().unwrap_or(0),
+            None if is_publish => 0,
+            None => schema.own_prefix_len(&value).unwrap_or(0),
+        };
+        let payload = value.get(prefix_bytes..).unwrap_or(&value);
+        let Err(error) = schema.fit(payload) else {
+            if !payload.is_empty()
+                && (versions.iter()).all(|(_, version)| version.knows_no_field_of(payload))
+            {
+                self.without_known_field += 1;
+            }
+            return;
+        };
+        let mqtt_topic = record.mqtt.map(|view| view.topic);
+        self.result.invalid += 1;
+        if is_publish {
+            self.invalid_publishes += 1;
+            let topic = mqtt_topic.as_deref().unwrap_or(&record.topic);
+            (self.newest_invalid_publish)
+                .get_or_insert_with(|| format!("one on {topic} ({error})"));
+        }
+        let client_id = headers
+            .iter()
+            .find_map(|header| value_if(header, b"mqtt.client"));
+        if self.result.examples.len() < EXAMPLES_MAX {
+            self.result.examples.push(InvalidRecord {
+                partition: record.partition,
+                offset: record.offset,
+                mqtt_topic,
+                client_id: client_id.filter(|_| is_publish),
+                error,
+            });
+        }
+    }
+
+    fn warn_of_unknown_fields(&mut self) {
+        if self.without_known_field > 0 {
+            self.result.warnings.push(format!(
+                "{} of the newest {} records fit only because the schema knows none of their \
+                 fields: check the file, and for Protobuf the message",
+                self.without_known_field, self.result.checked
+            ));
+        }
+    }
 }
 
 impl Operator {
@@ -96,13 +140,25 @@ impl Operator {
             new => Arc::new(Plan::new(None, new)?.schema),
         };
         let schema = Arc::new(CompiledSchema::new(settings));
+        let trial = Box::pin(self.try_records(caller, name, schema, check.limit));
+        Ok(trial.await?.result)
+    }
+
+    /// Tries up to `limit` of the newest records that the caller may read.
+    pub(super) async fn try_records(
+        &self,
+        caller: &Caller,
+        topic: &str,
+        schema: Arc<CompiledSchema>,
+        limit: u64,
+    ) -> Result<Trial, Error> {
         let deadline = self.core().env.now() + CHECK_TIME;
-        let mut result = SchemaChecked::default();
+        let mut trial = Trial::default();
         let mut start = Start::Backward(Origin::Latest);
         loop {
-            let left = usize::try_from(check.limit - result.checked).unwrap_or(usize::MAX);
+            let left = usize::try_from(limit - trial.result.checked).unwrap_or(usize::MAX);
             let read = ReadRecords {
-                selector: Selector::Topic(name.clone(), None),
+                selector: Selector::Topic(topic.to_owned(), None),
                 start,
                 until: None,
                 limit: left.min(RECORDS_PAGE_MAX),
@@ -110,19 +166,21 @@ impl Operator {
                 search: Search::default(),
             };
             let page = Box::pin(self.records(caller, &read)).await?;
-            result.checked += page.items.len() as u64;
             let schema = schema.clone();
-            let records = page.items.into_iter();
-            let work =
-                move || Vec::from_iter(records.filter_map(|record| check_record(&schema, record)));
-            let invalid = self.off_workers(work).await?;
-            result.invalid += invalid.len() as u64;
-            result.examples.extend(invalid);
-            result.examples.truncate(EXAMPLES_MAX);
-            if !page.more || result.checked >= check.limit || self.core().env.now() >= deadline {
-                result.complete = !page.more && page.unavailable.is_empty();
-                result.unavailable = page.unavailable;
-                return Ok(result);
+            let records = page.items;
+            let work = move || {
+                let versions = schema.versions().unwrap_or_default();
+                for record in records {
+                    trial.add(&schema, &versions, record);
+                }
+                trial
+            };
+            trial = self.off_workers(work).await?;
+            if !page.more || trial.result.checked >= limit || self.core().env.now() >= deadline {
+                trial.result.complete = !page.more && page.unavailable.is_empty();
+                trial.result.unavailable = page.unavailable;
+                trial.warn_of_unknown_fields();
+                return Ok(trial);
             }
             start = Start::Cursor(page.next);
         }

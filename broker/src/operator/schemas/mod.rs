@@ -8,6 +8,7 @@ mod check;
 mod plan;
 mod register;
 mod source;
+mod warnings;
 
 use std::sync::Arc;
 
@@ -17,7 +18,7 @@ use mainstem_broker_core::{
     query::common::Error,
     topics::{NewTopic, Replicas, configs::choices},
 };
-use mainstem_broker_mqtt::schemas::CompiledSchema;
+use mainstem_broker_mqtt::schemas::{CompiledSchema, source_of};
 use mainstem_broker_security::{Operation, Resource};
 use mainstem_config::OVERFLOW_TOPIC;
 use mainstem_metadata::{
@@ -48,6 +49,11 @@ fn check_may_have_schema(image: &Image, topic: &Topic) -> Result<(), Error> {
         )));
     }
     Ok(())
+}
+
+/// Whether invalid messages are kept from the topic and its subscribers.
+fn holds_back(schema: &TopicSchema) -> bool {
+    matches!(schema.on_invalid, OnInvalid::DeadLetter | OnInvalid::Reject)
 }
 
 /// Returns the name of a topic's dead-letter topic, unless that name cannot be used.
@@ -147,34 +153,58 @@ impl Operator {
         }
         let present = image.schemas.get(&topic.id).map(Arc::as_ref);
         let new = Box::pin(self.new_version(set.source, present)).await?;
+        if let Some((format, version)) = &new
+            && image.feature_level < FeatureLevel::V6
+        {
+            self.check_for_level_5(source_of(*format, version)).await?;
+        }
+        let changes_versions = new.is_some() || set.drop_older;
         let mut plan = Plan::new(present, new)?;
         plan.set_effects(set.on_invalid, set.frame)?;
+        if set.drop_older {
+            plan.drop_older();
+        }
         if !set.register {
             plan.check_ids()?;
         }
-        let Plan {
-            mut schema,
-            warnings,
-        } = plan;
-        let has_dead_letters = schema.on_invalid == OnInvalid::DeadLetter;
+        let has_dead_letters = plan.schema.on_invalid == OnInvalid::DeadLetter;
         let dead_letters = has_dead_letters
             .then(|| dead_letter_name(&image, name))
             .transpose()?;
         if set.register {
-            Box::pin(self.register(name, &mut schema)).await?;
+            Box::pin(self.register(name, &mut plan.schema)).await?;
         }
+        if image.feature_level < FeatureLevel::V6 {
+            plan.drop_former_ids();
+        }
+        let Plan {
+            mut schema,
+            mut warnings,
+        } = plan;
         schema.revision = image.version;
         let schema = Arc::new(schema);
-        let compiled = CompiledSchema::new(schema.clone());
-        self.off_workers(move || compiled.versions())
+        let compiled = Arc::new(CompiledSchema::new(schema.clone()));
+        let compiling = compiled.clone();
+        self.off_workers(move || compiling.versions())
             .await?
             .map_err(Error::Invalid)?;
+        let holds_back_more = holds_back(&schema)
+            && present.is_none_or(|old| {
+                changes_versions || !holds_back(old) || (schema.frame && !old.frame)
+            });
+        if changes_versions || holds_back_more {
+            let older = self.warn_of_older_versions(&schema, compiled.clone());
+            warnings.extend(older.await?);
+        }
         if let Some(name) = dead_letters {
             self.ensure_dead_letter_topic(&image, name).await?;
         }
         self.alter_schema(&topic, present, Some(schema.clone()))
             .await?;
         self.audit(caller, "set-schema", Resource::Topic(name));
+        if holds_back_more {
+            warnings.extend(self.warn_of_traffic(caller, name, compiled).await);
+        }
         Ok(SchemaInfo {
             warnings,
             ..self.schema_summary(caller, &topic, &schema)

@@ -2,13 +2,20 @@
 
 use mainstem_broker_core::query::common::Error;
 use mainstem_metadata::schemas::{
-    OnInvalid, SchemaFormat, SchemaVersion, TopicSchema, VERSIONS_MAX,
+    FORMER_IDS_MAX, OnInvalid, SchemaFormat, SchemaVersion, TopicSchema, VERSIONS_MAX,
 };
 
 /// A schema that is being changed, and the warnings so far.
 pub(super) struct Plan {
     pub(super) schema: TopicSchema,
     pub(super) warnings: Vec<String>,
+}
+
+fn dropped_ids(ids: &[u32], reason: &str) -> String {
+    format!(
+        "the topic no longer has the ids {ids:?}, because {reason}: on a framed topic, a record \
+         that a producer writes with one of them may reach devices with its prefix"
+    )
 }
 
 impl Plan {
@@ -49,14 +56,28 @@ impl Plan {
     /// command pushes no other version out.
     fn add(&mut self, mut new: SchemaVersion) {
         let versions = &mut self.schema.versions;
+        let former = versions.first().and_then(|newest| newest.message.as_ref());
+        if let Some((former, message)) = former.zip(new.message.as_ref())
+            && former != message
+        {
+            self.warnings.push(format!(
+                "the message changes from {former} to {message}, and a payload of {former} that \
+                 fits {message} is now taken for one: give each kind of message its own topic"
+            ));
+        }
         let same = versions.iter().position(|known| {
             let texts = known.files.iter().map(|file| &file.text);
             known.message == new.message && texts.eq(new.files.iter().map(|file| &file.text))
         });
         if let Some(known) = same.map(|index| versions.remove(index)) {
             new.version = known.version;
-            new.id = new.id.or(known.id);
             new.subject = new.subject.or(known.subject);
+            new.former_ids = known.former_ids;
+            let id = std::mem::replace(&mut new.id, known.id);
+            if let Some(dropped) = id.and_then(|id| new.set_id(id)) {
+                let reason = format!("a version keeps {FORMER_IDS_MAX} former ids");
+                self.warnings.push(dropped_ids(&[dropped], &reason));
+            }
         } else {
             new.version = versions
                 .iter()
@@ -66,19 +87,55 @@ impl Plan {
                 + 1;
         }
         versions.insert(0, new);
-        if versions.len() > VERSIONS_MAX
-            && let Some(oldest) = versions.pop()
-        {
-            self.warnings.push(format!(
-                "version {} was dropped, because a topic keeps {VERSIONS_MAX} versions",
-                oldest.version
-            ));
-        }
         if self.schema.format == SchemaFormat::Avro && versions.len() > 1 && same != Some(0) {
             let text = "bare Avro does not tell its version, so all devices must now send this \
                         one, and the tools show no fields where two versions read a payload \
                         differently";
             self.warnings.push(text.to_owned());
+        }
+        if let Some(oldest) = self.keep_newest(VERSIONS_MAX).first() {
+            let text = format!(
+                "version {oldest} was dropped, because a topic keeps {VERSIONS_MAX} versions"
+            );
+            self.warnings.push(text);
+        }
+    }
+
+    /// Drops all but the newest `count` versions, and returns the numbers of the dropped ones.
+    fn keep_newest(&mut self, count: usize) -> Vec<u32> {
+        let kept = &mut self.schema.versions;
+        let dropped = kept.split_off(count.min(kept.len()));
+        let ids = dropped
+            .iter()
+            .flat_map(|old| old.id.iter().chain(&old.former_ids));
+        let lost = Vec::from_iter(
+            ids.copied()
+                .filter(|id| !kept.iter().any(|kept| kept.has_id(*id))),
+        );
+        if self.schema.frame && !lost.is_empty() {
+            self.warnings
+                .push(dropped_ids(&lost, "older versions were dropped"));
+        }
+        dropped.iter().map(|old| old.version).collect()
+    }
+
+    /// Keeps only the newest version.
+    pub(super) fn drop_older(&mut self) {
+        if !self.keep_newest(1).is_empty() && self.schema.format != SchemaFormat::Json {
+            let text = "the tools now read stored records without a prefix by the newest version \
+                        alone, which misreads those of an incompatible older version";
+            self.warnings.push(text.to_owned());
+        }
+    }
+
+    /// Drops the former ids, which nodes below feature level 6 cannot read.
+    pub(super) fn drop_former_ids(&mut self) {
+        for version in &mut self.schema.versions {
+            let ids = std::mem::take(&mut version.former_ids);
+            if !ids.is_empty() {
+                let reason = "a second id needs feature level 6";
+                self.warnings.push(dropped_ids(&ids, reason));
+            }
         }
     }
 
@@ -118,5 +175,55 @@ impl Plan {
             ))),
             None => Ok(()),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstem_metadata::schemas::SchemaFile;
+
+    use super::*;
+
+    fn add(present: Option<Plan>, text: &str, id: Option<u32>) -> Plan {
+        let file = SchemaFile {
+            name: "a.proto".to_owned(),
+            text: text.to_owned(),
+        };
+        let version = SchemaVersion {
+            version: 0,
+            id,
+            former_ids: Vec::new(),
+            subject: None,
+            message: Some("M".to_owned()),
+            files: vec![file],
+        };
+        let present = present.as_ref().map(|plan| &plan.schema);
+        Plan::new(present, Some((SchemaFormat::Protobuf, version))).unwrap()
+    }
+
+    #[test]
+    fn a_version_keeps_every_id_except_below_level_6() {
+        let ids = [Some(1), Some(2), None, Some(3), Some(1)].into_iter();
+        let mut plan = ids.fold(None, |plan, id| Some(add(plan, "a", id))).unwrap();
+        let version = &plan.schema.versions[0];
+        assert_eq!(
+            (version.id, &version.former_ids[..]),
+            (Some(1), &[3, 2][..])
+        );
+        assert!(plan.warnings.is_empty());
+        plan.drop_former_ids();
+        assert!(plan.schema.versions[0].former_ids.is_empty());
+        assert!(plan.warnings[0].contains("[3, 2], because a second id needs feature level 6"));
+    }
+
+    #[test]
+    fn dropping_versions_warns_of_their_ids_and_of_stored_records() {
+        let mut plan = add(Some(add(None, "a", Some(7))), "b", Some(8));
+        plan.set_effects(None, Some(true)).unwrap();
+        plan.drop_older();
+        assert_eq!(plan.schema.versions.len(), 1);
+        assert!(plan.warnings[0].contains("the ids [7]") && plan.warnings[1].contains("misreads"));
+        plan.drop_older();
+        assert_eq!(plan.warnings.len(), 2);
     }
 }

@@ -12,14 +12,12 @@ fn invalid(text: &str) -> Error {
 }
 
 fn source_of_files(files: Vec<SchemaFile>) -> Result<Source, Error> {
-    let format = files.first().and_then(|file| Format::of_file(&file.name));
     let files = files.into_iter();
+    let files = Vec::from_iter(files.map(|SchemaFile { name, text }| SourceFile { name, text }));
+    let format = files.first().and_then(SourceFile::format);
     Ok(Source {
-        format: format
-            .ok_or_else(|| invalid("the file's name must end in .proto, .avsc or .json"))?,
-        files: files
-            .map(|SchemaFile { name, text }| SourceFile { name, text })
-            .collect(),
+        format: format.ok_or_else(|| invalid("the file is not Protobuf, Avro or JSON Schema"))?,
+        files,
         message: None,
     })
 }
@@ -40,7 +38,13 @@ impl Operator {
                 let found = found.map_err(|error| registry_error(&error))?;
                 (Some(found.id), found.source)
             }
-            (None, false) if asked.version.is_none() => (None, source_of_files(asked.files)?),
+            (None, false) if asked.version.is_none() => {
+                let files = asked.files;
+                (
+                    None,
+                    self.off_workers(move || source_of_files(files)).await??,
+                )
+            }
             _ => return Err(invalid("give either files, or a subject and its version")),
         };
         let format = match source.format {
@@ -53,7 +57,10 @@ impl Operator {
         source.message = asked
             .message
             .or_else(|| present?.versions.first()?.message.clone());
-        let compile = move || Schema::compile(&source).map(|schema| (schema, source.files));
+        let compile = move || {
+            source.drop_comments_if_too_large();
+            Schema::compile(&source).map(|schema| (schema, source.files))
+        };
         let compiled = self.off_workers(compile).await?;
         let (schema, files) = compiled.map_err(|error| Error::Invalid(error.to_string()))?;
         let files = files.into_iter();
@@ -71,6 +78,18 @@ impl Operator {
                 .collect(),
         };
         Ok(Some((format, version)))
+    }
+
+    /// Rejects a version that nodes below feature level 6 cannot compile. Such a node would find
+    /// every payload invalid.
+    pub(super) async fn check_for_level_5(&self, source: Source) -> Result<(), Error> {
+        let import = self.off_workers(move || source.import_of_level_6()).await?;
+        import.map_or(Ok(()), |import| {
+            Err(Error::Conflict(format!(
+                "{import} is built in only from feature level 6: include that file, or upgrade \
+                 every node and do not hold the level"
+            )))
+        })
     }
 
     /// Runs work that grows with a schema or with payloads off the threads that serve clients.

@@ -1,5 +1,6 @@
 //! `mainstem schema`.
 
+mod references;
 mod source;
 
 use std::process::ExitCode;
@@ -29,7 +30,8 @@ const HAS_INVALID: u8 = 3;
 pub(crate) enum SchemaAction {
     /// Add a version to a topic's schema, or change what the schema does.
     ///
-    /// A topic keeps its last 8 versions. Options that are left out stay as they are.
+    /// A topic keeps its last 8 versions, and a payload is valid if one of them fits. Options that
+    /// are left out stay as they are.
     Set(SetArguments),
     /// List the topics that have a schema, one per line.
     List,
@@ -69,6 +71,9 @@ pub(crate) struct SetArguments {
     /// Stop framing new records.
     #[arg(long, conflicts_with = "frame")]
     no_frame: bool,
+    /// Keep only the newest version, so that the older ones admit no more payloads.
+    #[arg(long)]
+    drop_older: bool,
 }
 
 #[derive(Debug, Args)]
@@ -167,6 +172,7 @@ impl SetArguments {
             register: self.register,
             on_invalid: self.on_invalid,
             frame: (self.frame || self.no_frame).then_some(self.frame),
+            drop_older: self.drop_older,
         };
         let schema: SchemaInfo = Client::new(options)?.post("/api/v1/schemas/set", &body)?;
         for warning in &schema.warnings {
@@ -186,6 +192,9 @@ impl CheckArguments {
             limit: self.limit,
         };
         let result: SchemaChecked = Client::new(options)?.post("/api/v1/schemas/check", &body)?;
+        for warning in &result.warnings {
+            output::warn(warning);
+        }
         output::show(options, &result, checked_lines)?;
         if let Some(missing) = result.unavailable.first() {
             let reason = format!(

@@ -4,16 +4,23 @@ use std::path::{Component, Path, PathBuf};
 
 use clap::Args;
 use mainstem_broker::operator_api::{SchemaFile, SchemaSource};
-use mainstem_payload::{FILES_MAX, Format, SOURCE_BYTES_MAX, SourceFile, imports};
+use mainstem_payload::{
+    FILES_MAX, Format, SOURCE_BYTES_MAX, Source, SourceFile, imports, is_built_in,
+};
 
+use super::references::add_references;
 use crate::remote_command::{CommandError, input};
+
+/// The maximum size of one file, with its comments.
+const FILE_BYTES_MAX: u64 = 4 << 20;
 
 #[derive(Debug, Args)]
 pub(crate) struct SourceArguments {
-    /// The schema: a .proto file, an .avsc file for Avro, or a .json file for JSON Schema.
+    /// The schema, in Protobuf, Avro or JSON Schema. The files that it refers to are uploaded too.
     #[arg(long, value_name = "PATH", group = "source")]
     file: Option<PathBuf>,
-    /// A directory with the files that a .proto file imports, besides its own. May be repeated.
+    /// A directory with files that the schema refers to: by an import, an Avro type's name, a path
+    /// or an `$id`. The schema's own directory is searched last. May be repeated.
     #[arg(
         long,
         value_name = "DIR",
@@ -32,15 +39,15 @@ pub(crate) struct SourceArguments {
     version: Option<u32>,
 }
 
-fn read(path: &Path, name: String) -> Result<SourceFile, CommandError> {
-    let text = String::from_utf8(input::read(path, SOURCE_BYTES_MAX as u64)?);
+pub(super) fn read(path: &Path, name: String) -> Result<SourceFile, CommandError> {
+    let text = String::from_utf8(input::read(path, FILE_BYTES_MAX)?);
     let text = text.map_err(|_| CommandError::file(path, "the file is not UTF-8"))?;
     Ok(SourceFile { name, text })
 }
 
 impl SourceArguments {
     pub(super) fn read(&self) -> Result<SchemaSource, CommandError> {
-        let files = self.file.as_deref().map(|root| self.with_imports(root));
+        let files = self.file.as_deref().map(|root| self.files(root));
         let files = files.transpose()?.into_iter().flatten();
         Ok(SchemaSource {
             files: files
@@ -52,29 +59,44 @@ impl SourceArguments {
         })
     }
 
-    fn with_imports(&self, root: &Path) -> Result<Vec<SourceFile>, CommandError> {
+    /// Reads the schema's own file, and the files that it refers to.
+    fn files(&self, root: &Path) -> Result<Vec<SourceFile>, CommandError> {
         let name = root.file_name().unwrap_or_default().to_string_lossy();
-        let mut files = vec![read(root, name.to_string())?];
-        if Format::of_file(&name) != Some(Format::Protobuf) {
-            if !self.include.is_empty() {
-                return Err(CommandError::Usage(
-                    "--include needs a .proto file".to_owned(),
-                ));
-            }
-            return Ok(files);
+        let file = read(root, name.into_owned())?;
+        let unknown = || CommandError::file(root, "expected Protobuf, Avro or JSON Schema");
+        let mut source = Source {
+            format: file.format().ok_or_else(unknown)?,
+            files: vec![file],
+            message: None,
+        };
+        match source.format {
+            Format::Protobuf => self.add_imports(&mut source.files, root)?,
+            Format::Avro | Format::Json => add_references(&mut source, root, &self.include)?,
         }
+        source.drop_comments_if_too_large();
+        if source.bytes() > SOURCE_BYTES_MAX {
+            let reason = "the schema and its references are larger than 256 KiB";
+            return Err(CommandError::file(root, reason));
+        }
+        Ok(source.files)
+    }
+
+    fn add_imports(&self, files: &mut Vec<SourceFile>, root: &Path) -> Result<(), CommandError> {
         let mut next = 0;
         while let Some(file) = files.get(next) {
             let importer = file.clone();
             for import in imports(file).map_err(CommandError::rejected)? {
-                if files.iter().any(|known| known.name == import) {
+                let path = self.locate(root, &import);
+                if files.iter().any(|known| known.name == import)
+                    || (path.is_none() && is_built_in(&import))
+                {
                     continue;
                 }
                 if files.len() == FILES_MAX {
                     let reason = format!("a schema has at most {FILES_MAX} files");
                     return Err(CommandError::file(root, reason));
                 }
-                let path = self.locate(root, &import).ok_or_else(|| {
+                let path = path.ok_or_else(|| {
                     let name = &importer.name;
                     let line = importer
                         .text
@@ -89,7 +111,7 @@ impl SourceArguments {
             }
             next += 1;
         }
-        Ok(files)
+        Ok(())
     }
 
     /// Finds an imported file. An import cannot leave the directories, because the file is uploaded.

@@ -11,7 +11,9 @@ import { Code, Text } from "../../ui/text";
 
 export type SchemaInfo = Read<"/schemas/show">;
 
-const SOURCE_BYTES_MAX = 256 * 1024;
+/** The size of a request. The node has a lower limit for a schema without its comments. */
+const SOURCE_BYTES_MAX = 1024 * 1024;
+const REFERENCE = /(?:\bimport\s+(?:\w+\s+)?|"\$ref"\s*:\s*)["']([^"'#]+)/g;
 const CHECKED_RECORDS = 10_000;
 export const ACTIONS: [SchemaInfo["on_invalid"], string][] = [
   ["off", "Not checked"],
@@ -20,14 +22,14 @@ export const ACTIONS: [SchemaInfo["on_invalid"], string][] = [
   ["reject", "Rejected"],
 ];
 
-/** A browser tells no directories, so each imported file gets the path of the import that ends in its name. */
+/** A browser tells no directories, so each further file gets the path of the import or `$ref` that ends in its name. */
 async function sourceOf(fields: Fields) {
   const chosen = [...fields.files("file"), ...fields.files("imports")];
   if (chosen.length > 0 && fields.files("file").length === 0) throw new Error("Imported files need a schema file.");
   if (chosen.reduce((sum, file) => sum + file.size, 0) > SOURCE_BYTES_MAX)
-    throw new Error("The files of a schema may have 256 KiB together.");
+    throw new Error("The files of a schema may have 1 MiB together, with their comments.");
   const files = await Promise.all(chosen.map(async (file) => ({ name: file.name, text: await file.text() })));
-  const imports = files.flatMap(({ text }) => [...text.matchAll(/\bimport\s+(?:\w+\s+)?["']([^"']+)["']/g)]);
+  const imports = files.flatMap(({ text }) => [...text.matchAll(REFERENCE)]);
   for (const file of files.slice(1))
     file.name = imports.find(([, path]) => path?.split("/").at(-1) === file.name)?.[1] ?? file.name;
   return {
@@ -40,8 +42,13 @@ async function sourceOf(fields: Fields) {
 
 const Source = () => (
   <>
-    <Input label="Schema file" name="file" kind="file" hint="A .proto, .avsc or .json file." />
-    <Input label="Imported files" name="imports" kind="files" />
+    <Input label="Schema file" name="file" kind="file" hint="Protobuf, Avro or JSON Schema." />
+    <Input
+      label="Imported files"
+      name="imports"
+      kind="files"
+      hint="Also those that a $ref or an Avro type's name refers to."
+    />
     <div class="fields">
       <Input label="Or a registry's subject" name="subject" />
       <Input label="Version" name="version" kind="number" placeholder="Latest" />
@@ -59,12 +66,13 @@ export function SetSchema({ topic, present }: { topic: string; present: SchemaIn
       register: fields.isChecked("register"),
       on_invalid: action,
       frame: fields.isChecked("frame"),
+      drop_older: fields.isChecked("drop-older"),
     });
     if (warnings.length === 0) return { done: "The schema is set." };
     return {
       show: (
         <Notice tone="warn">
-          The schema is set, but <Text of={warnings.join("; and ")} max={1000} />.
+          The schema is set, but <Text of={warnings.join("; and ")} max={4000} />.
         </Notice>
       ),
     };
@@ -76,6 +84,7 @@ export function SetSchema({ topic, present }: { topic: string; present: SchemaIn
       <Select label="Invalid messages" name="on-invalid" options={ACTIONS} initial={present?.on_invalid} />
       <Check label="Add the file to the registry" name="register" />
       <Check label="Frame: give Kafka readers the registry's prefix" name="frame" initial={present?.frame} />
+      {present && <Check label="Drop the older versions" name="drop-older" />}
     </Change>
   );
 }
@@ -89,6 +98,11 @@ export function CheckSchema({ topic }: { topic: string }) {
           Invalid: {count(result.invalid)} of {result.complete ? "all" : "the newest"}{" "}
           {plural(result.checked, "record")}.{result.unavailable.length > 0 && " Some partitions could not be read."}
         </Notice>
+        {result.warnings?.map((warning) => (
+          <Notice tone="warn" key={warning}>
+            <Text of={warning} max={1000} />.
+          </Notice>
+        ))}
         {result.invalid > 0 && (
           <Table
             label="Invalid records"
