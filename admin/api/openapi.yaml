@@ -2094,7 +2094,9 @@ components:
       type: object
       required: [encoding, json]
       properties: {encoding: {type: string, enum: [cbor, msgpack, protobuf, protobuf_numbers, avro, sparkplug, framed_json]},
-        json: {$ref: '#/components/schemas/Excerpt'}}
+        json: {$ref: '#/components/schemas/Excerpt'},
+        fields_json: {$ref: '#/components/schemas/Excerpt',
+          description: 'A record''s JSON with a Protobuf Struct as plain JSON and an Avro decimal as a number, if that differs from `json`.'}}
     Scanned:
       description: How far a read of records has come.
       type: object

@@ -48,7 +48,14 @@ pub(super) fn add(found: SearchPage<Record>, encoding: Encoding) -> SearchPage<F
 
 fn fields_of(record: &Record, encoding: Encoding) -> Option<BTreeMap<String, String>> {
     let may_be_json = matches!(encoding, Encoding::All | Encoding::Json);
-    let decoded = record.decoded.as_ref().map(|payload| &payload.json);
+    // The columns of a Protobuf `Struct` have the paths of the shown payload.
+    let decoded = record
+        .decoded
+        .as_ref()
+        .map(|payload| match &payload.fields_json {
+            Some(with_decimals) if payload.encoding == Encoding::Avro => with_decimals,
+            _ => &payload.json,
+        });
     let mut found = FoundFields::default();
     if let Some(payload) = decoded.or(record.value.as_ref()) {
         if payload.bytes > JSON_BYTES_MAX {

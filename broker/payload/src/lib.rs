@@ -48,6 +48,18 @@ pub enum Fit {
     UnknownFields,
 }
 
+/// The JSON that a payload is decoded to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Form {
+    /// The form that the tools print, and that [`Schema::encode`] takes back.
+    Shown,
+    /// Like [`Self::Shown`], but an Avro decimal is a number, and no union names its branch.
+    Unnamed,
+    /// Like [`Self::Shown`], but an Avro decimal is a number, and a Protobuf `Struct`, `Value` or
+    /// `ListValue` is the JSON that it stands for.
+    Natural,
+}
+
 impl Schema {
     /// Compiles a schema. References are resolved only among the files of `source`.
     pub fn compile(source: &Source) -> Result<Self, SchemaError> {
@@ -125,29 +137,40 @@ impl Schema {
 
     /// Decodes a bare payload. A payload that fails [`Self::check`] may still be decodable.
     pub fn decode(&self, bare: &[u8]) -> Result<Value, PayloadError> {
+        self.decode_as(bare, Form::Shown)
+    }
+
+    /// Like [`Self::decode`], in any form.
+    pub fn decode_as(&self, bare: &[u8], form: Form) -> Result<Value, PayloadError> {
         match &self.0 {
             Compiled::Protobuf(descriptors) => {
-                protobuf::decode(descriptors, descriptors.root(), bare)
+                protobuf::decode(descriptors, descriptors.root(), bare, form)
             }
-            Compiled::Avro(types) => avro::decode(types, bare),
+            Compiled::Avro(types) => avro::decode(types, bare, form),
             Compiled::Json(_) => json_schema::parse(bare),
         }
     }
 
     /// Decodes a framed payload, whatever its id. The prefix selects the Protobuf message.
     pub fn decode_framed(&self, framed: &[u8]) -> Result<Value, PayloadError> {
+        self.decode_framed_as(framed, Form::Shown)
+    }
+
+    /// Like [`Self::decode_framed`], in any form.
+    pub fn decode_framed_as(&self, framed: &[u8], form: Form) -> Result<Value, PayloadError> {
         let mut indexes = Vec::new();
         let bare = frame::strip(self.format(), framed, |index| indexes.push(index));
         let bare = bare.ok_or_else(|| PayloadError::new("the prefix is malformed"))?;
         let Compiled::Protobuf(descriptors) = &self.0 else {
-            return self.decode(bare);
+            return self.decode_as(bare, form);
         };
         let message = descriptors.by_indexes(&indexes);
         let message = message.ok_or_else(|| PayloadError::new("the prefix names no message"))?;
-        protobuf::decode(descriptors, message, bare)
+        protobuf::decode(descriptors, message, bare, form)
     }
 
-    /// Encodes JSON of the form that [`Self::decode`] returns as a valid bare payload.
+    /// Encodes JSON as a valid bare payload. The JSON has the form that [`Self::decode`] returns,
+    /// or the form that Protobuf or Avro specifies.
     pub fn encode(&self, json: &Value) -> Result<Vec<u8>, PayloadError> {
         let bare = match &self.0 {
             Compiled::Protobuf(descriptors) => protobuf::encode(descriptors, json)?,

@@ -57,6 +57,14 @@ impl Budget {
         }
     }
 
+    /// Returns the steps of the largest payload, for work whose payload does not exist yet.
+    pub(crate) fn most_steps() -> Self {
+        Self {
+            left: STEPS_MAX,
+            ..Self::steps(&[])
+        }
+    }
+
     pub(crate) fn spend(&mut self, amount: usize) -> Result<(), PayloadError> {
         let left = self.left.checked_sub(amount);
         self.left = left.unwrap_or(0);

@@ -73,6 +73,11 @@ pub struct Decoded {
     pub encoding: Encoding,
     /// The JSON as text, so that a reader need not round large integers.
     pub json: Excerpt,
+    /// A record's JSON as conditions, fields and plots read it, with a Protobuf `Struct` as plain
+    /// JSON and an Avro decimal as a number. `None` if that equals `json`. The command line does
+    /// not read this key, so its output has each payload once.
+    #[serde(skip_deserializing, skip_serializing_if = "Option::is_none")]
+    pub fields_json: Option<Excerpt>,
 }
 
 /// The rules for grouping records into each [`Summary`].

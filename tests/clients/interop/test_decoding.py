@@ -2,6 +2,7 @@
 
 import base64
 import csv
+import importlib
 import io
 import json
 import random
@@ -15,7 +16,7 @@ import fastavro
 import jsonschema
 import pytest
 from confluent_kafka.schema_registry import Schema, SchemaReference, SchemaRegistryClient
-from google.protobuf import descriptor_pb2, message_factory
+from google.protobuf import descriptor_pb2, descriptor_pool, json_format, message_factory
 from playwright.sync_api import expect
 
 from harness import srfake
@@ -113,6 +114,113 @@ def test_avro_agrees_with_fastavro(api):
     assert encode(api, "avro/a", value) == 200
     assert values(api.records(topic="avro")) == [written.getvalue()]
     assert decoded(api, topic="avro") == [value]
+
+
+def test_protobufs_own_json_agrees_with_googles_library(api):
+    fields = {
+        "f_port": ("uint64", 2**64 - 1),
+        "raw_1st": ("bytes", "-_8"),
+        "renamed": ("sint32", -1),
+        "sent_at": ("Timestamp", "1969-07-20T21:17:40.5+01:00"),
+        "wait": ("Duration", "-1.000000002s"),
+        "is_on": ("BoolValue", False),
+        "limit": ("Int64Value", "-7"),
+        "object": ("Struct", {"fields": {"t": 21.5}, "list": [None, True, "é", {}, []]}),
+        "free": ("Value", None),
+        "items": ("ListValue", [1, {"number_value": 2}]),
+        "mask": ("FieldMask", "fPort,sentAt.nanos"),
+        "nothing": ("Empty", {}),
+        "packed": ("Any", {"@type": "type.googleapis.com/Command", "other": 5}),
+        "packed_wait": ("Any", {"@type": "type.googleapis.com/google.protobuf.Duration", "value": "5s"}),
+    }
+    pool = descriptor_pool.DescriptorPool()
+    file, text = descriptor_pb2.FileDescriptorProto(name="command.proto", syntax="proto3"), 'syntax = "proto3";'
+    for name in ("any", "duration", "empty", "field_mask", "struct", "timestamp", "wrappers"):
+        imported = importlib.import_module(f"google.protobuf.{name}_pb2").DESCRIPTOR
+        pool.AddSerializedFile(imported.serialized_pb)
+        file.dependency.append(imported.name)
+        text += f'import "{imported.name}";'
+    members, text = file.message_type.add(name="Command").field, text + "message Command {"
+    for number, (name, (kind, _)) in enumerate(fields.items(), 1):
+        if kind.islower():
+            members.add(name=name, number=number, type=f"TYPE_{kind.upper()}", label="LABEL_OPTIONAL")
+        else:
+            kind = f".google.protobuf.{kind}"
+            members.add(name=name, number=number, type="TYPE_MESSAGE", type_name=kind, label="LABEL_OPTIONAL")
+        text += f"{kind} {name} = {number}" + (' [json_name = "other"];' if name == "renamed" else ";")
+    members[2].json_name = "other"
+    pool.Add(file)
+    message = message_factory.GetMessageClass(pool.FindMessageTypeByName("Command"))
+    set_file(api, "own-json", "command.proto", text + "}")
+    written = {name: value for name, (_, value) in fields.items()}
+    expected = json_format.ParseDict(written, message(), descriptor_pool=pool)
+    for value in (written, json_format.MessageToDict(expected, descriptor_pool=pool)):
+        assert encode(api, "own-json/a", value) == 200
+        assert message.FromString(values(api.records(topic="own-json"))[-1]) == expected
+
+
+def avro_record(name, **fields):
+    return {"type": "record", "name": name, "fields": [{"name": key, "type": kind} for key, kind in fields.items()]}
+
+
+def test_avros_own_json_agrees_with_fastavro(api):
+    schema = avro_record(
+        "plant.Command",
+        action=[avro_record(name, valve="int") for name in ("Open", "Close")],
+        note=["null", "string"],
+        raw="bytes",
+        mac={"type": "fixed", "name": "Mac", "size": 2},
+        levels={"type": "array", "items": ["null", "int", "long", "bytes"]},
+    )
+    value = {"action": ("plant.Close", {"valve": 7}), "note": "é", "raw": b"abcd", "mac": b"\0\xff"}
+    value["levels"] = [None, 1, 2**40, b"\x80"]
+    text, written = io.StringIO(), io.BytesIO()
+    fastavro.json_writer(text, schema, [value])
+    fastavro.schemaless_writer(written, schema, value)
+    set_file(api, "avro-json", "command.avsc", json.dumps(schema))
+    assert encode(api, "avro-json/a", json.loads(text.getvalue())) == 200
+    (shown,) = decoded(api, topic="avro-json")
+    assert shown["action"] == {"plant.Close": {"valve": 7}}
+    assert encode(api, "avro-json/a", shown) == 200
+    assert encode(api, "avro-json/a", {**shown, "action": {"valve": 7}}) == 400
+    assert values(api.records(topic="avro-json")) == [written.getvalue()] * 2
+
+
+def test_a_new_like_branch_keeps_the_fields_of_old_commands(api):
+    publish(api, "branches/a", b"\0\x0e")
+    for names, expected in (
+        (["Open"], {"valve": 7}),
+        (["Open", "Close"], {"Open": {"valve": 7}}),
+        (["Close", "Open"], None),
+    ):
+        set_file(api, "branches", "c.avsc", json.dumps([avro_record(name, valve="int") for name in names]))
+        assert decoded(api, topic="branches") == [expected]
+
+
+def test_fields_reach_into_a_struct_and_read_a_decimal(visit, api):
+    text = 'syntax = "proto3"; import "google/protobuf/struct.proto"; message Up { google.protobuf.Struct object = 1; }'
+    set_file(api, "struct", "up.proto", text)
+    assert encode(api, "struct/a", {"object": {"t": 21.5}}) == 200
+    decimal = {"type": "bytes", "logicalType": "decimal", "precision": 9, "scale": 2}
+    meters = [avro_record(name, kwh=decimal) for name in ("In", "Out")]
+    set_file(api, "decimal", "r.avsc", json.dumps(avro_record("plant.Reading", flow=meters)))
+    publish(api, "decimal/a", b"\x02\x04" + (2150).to_bytes(2, "big"))
+    cli, console = CommandLine(api.node), visit(api.node, WIDE)
+    for topic, shown, paths in (
+        ("struct", {"object": {"fields": {"t": {"number_value": 21.5}}}}, ["object.fields.t.number_value", "object.t"]),
+        ("decimal", {"flow": {"plant.Out": {"kwh": "CGY="}}}, ["flow.kwh", "flow.plant.Out.kwh"]),
+    ):
+        for path in paths:
+            assert decoded(api, topic=topic, where=f"{path}>20") == [shown]
+            assert api.records(topic=topic, fields=path)[0]["fields"][0]["text"] == "21.5"
+            assert api.get("/records/summary", topic=topic, field=path)["items"][0]["numbers"]["max"] == 21.5
+        (name,) = shown
+        assert list(json.loads(api.records(topic=topic, fields=name)[0]["fields"][0]["text"])) == list(shown[name])
+        found = cli.json("topic", "search", topic, "--all-fields")
+        assert found["all_fields"] == {paths[0] if topic == "struct" else paths[1]: "21.5"}
+        assert set(found["decoded"]) == {"encoding", "json"}
+        console.open("/messages", topic=topic, **{"from": "oldest"})
+        expect(console.region("Fields").get_by_role("listitem")).to_contain_text([f"{paths[1]}Plot"])
 
 
 def random_rules(dice, depth):

@@ -1,16 +1,20 @@
 //! Avro: the compiled form of a schema.
 //!
 //! In JSON, a union is the value of its branch without a wrapper, so that a nullable field has the
-//! same path as any other. A logical type appears as its underlying type.
+//! same path as any other. Only a value that does not tell its branch is wrapped in the branch's
+//! name. A logical type appears as its underlying type.
 
+mod decimal;
 mod parse;
 mod read;
+mod union;
 mod write;
 
 use std::sync::Arc;
 
 use serde_json::Value;
 
+use self::decimal::Scale;
 pub(crate) use self::{
     parse::{compile, is_schema, names},
     read::{check, decode},
@@ -19,6 +23,8 @@ pub(crate) use self::{
 
 /// A position in [`Types::all`].
 type TypeId = usize;
+/// The name of a type with its namespace.
+type FullName = Arc<str>;
 
 #[derive(Debug)]
 pub(crate) struct Types {
@@ -35,14 +41,14 @@ enum Type {
     Long,
     Float,
     Double,
-    Bytes,
+    Bytes(Option<Scale>),
     String,
-    Fixed(u64),
-    Enum(Arc<[String]>),
+    Fixed(FullName, u64, Option<Scale>),
+    Enum(FullName, Arc<[String]>),
     Array(TypeId),
     Map(TypeId),
     Union(Vec<TypeId>),
-    Record(Arc<[Field]>),
+    Record(FullName, Arc<[Field]>),
 }
 
 #[derive(Debug)]
@@ -50,4 +56,24 @@ struct Field {
     name: String,
     type_id: TypeId,
     default: Option<Value>,
+}
+
+impl Type {
+    /// Returns the name that Avro's JSON gives to this type as the branch of a union.
+    fn name(&self) -> &str {
+        match self {
+            Self::Null => "null",
+            Self::Boolean => "boolean",
+            Self::Int => "int",
+            Self::Long => "long",
+            Self::Float => "float",
+            Self::Double => "double",
+            Self::Bytes(_) => "bytes",
+            Self::String => "string",
+            Self::Array(_) => "array",
+            Self::Map(_) => "map",
+            Self::Union(_) => "union",
+            Self::Fixed(name, ..) | Self::Enum(name, _) | Self::Record(name, _) => name,
+        }
+    }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
-use super::{Field, Type, TypeId, Types};
+use super::{Field, Scale, Type, TypeId, Types};
 use crate::{
     MissingReference, Source, SourceFile,
     error::quote,
@@ -133,7 +133,7 @@ impl<'a> Parser<'a> {
                 "long" => Type::Long,
                 "float" => Type::Float,
                 "double" => Type::Double,
-                "bytes" => Type::Bytes,
+                "bytes" => Type::Bytes(None),
                 "string" => Type::String,
                 _ => {
                     self.uses.push(NameUse {
@@ -146,6 +146,7 @@ impl<'a> Parser<'a> {
             },
             Value::Array(branches) => self.union(branches, namespace)?,
             Value::Object(_) => match member(schema, "type")?.as_str() {
+                Some("bytes") => Type::Bytes(Scale::of(schema)),
                 Some("array") => Type::Array(self.add(member(schema, "items")?, namespace)?),
                 Some("map") => Type::Map(self.add(member(schema, "values")?, namespace)?),
                 Some("record" | "error" | "enum" | "fixed") => self.define(schema, namespace)?,
@@ -196,13 +197,16 @@ impl<'a> Parser<'a> {
             Some("fixed") => {
                 let size = member(schema, "size")?;
                 Type::Fixed(
+                    name.as_str().into(),
                     size.as_u64()
                         .ok_or_else(|| fault(size, "expected a size"))?,
+                    Scale::of(schema),
                 )
             }
             Some("enum") => {
                 let symbols = list(member(schema, "symbols")?)?.iter();
                 Type::Enum(
+                    name.as_str().into(),
                     symbols
                         .map(|symbol| unique(symbol, &mut taken))
                         .collect::<Result<_, _>>()?,
@@ -217,7 +221,7 @@ impl<'a> Parser<'a> {
                         default: field.get("default").cloned(),
                     });
                 }
-                Type::Record(fields.into())
+                Type::Record(name.as_str().into(), fields.into())
             }
         };
         if self.definitions.contains_key(&name) {

@@ -3,11 +3,13 @@
 //! A null or an empty record takes no bytes, so a few bytes can declare any number of them. Each
 //! value therefore costs steps, and no declared count is trusted for an allocation.
 
+use std::collections::BTreeSet;
+
 use serde_json::{Map, Value};
 
-use super::{Type, TypeId, Types};
+use super::{Scale, Type, TypeId, Types, union::Chooser};
 use crate::{
-    PayloadError,
+    Form, PayloadError,
     limits::{Budget, OBJECT_BYTES, VALUE_BYTES, VISIT_STEPS, descend},
     scalar, wire,
 };
@@ -18,33 +20,55 @@ struct Reader<'a> {
     steps: Budget,
     /// The memory left for the decoded value. `None` if the reader only checks, and builds nothing.
     memory: Option<Budget>,
+    form: Form,
+    /// `None` unless the reader finds out which unions must name their branch.
+    chooser: Option<Chooser<'a>>,
+    /// The unions that name their branch, each by the number of unread bytes at its start.
+    named: BTreeSet<usize>,
 }
 
 pub(crate) fn check(types: &Types, bare: &[u8]) -> Result<(), PayloadError> {
-    read(types, bare, None).map(drop)
+    Reader::new(types, bare, Form::Unnamed).root().map(drop)
 }
 
-pub(crate) fn decode(types: &Types, bare: &[u8]) -> Result<Value, PayloadError> {
-    read(types, bare, Some(Budget::memory()))
-}
-
-fn read(types: &Types, bare: &[u8], memory: Option<Budget>) -> Result<Value, PayloadError> {
-    let mut reader = Reader {
-        types,
-        rest: bare,
-        steps: Budget::steps(bare),
-        memory,
+pub(crate) fn decode(types: &Types, bare: &[u8], form: Form) -> Result<Value, PayloadError> {
+    let decoder = |form| Reader {
+        memory: Some(Budget::memory()),
+        ..Reader::new(types, bare, form)
     };
-    let value = reader.value(types.root, 0)?;
-    if !reader.rest.is_empty() {
-        return Err(PayloadError::new(
-            "the payload continues after the Avro value",
-        ));
+    let mut reader = decoder(form);
+    if form == Form::Natural {
+        // Both forms name the same branches, so that they have the same paths.
+        let mut shown = decoder(Form::Shown);
+        shown.root()?;
+        reader.named = shown.named;
     }
-    Ok(value)
+    reader.root()
 }
 
 impl<'a> Reader<'a> {
+    fn new(types: &'a Types, bare: &'a [u8], form: Form) -> Self {
+        Self {
+            types,
+            rest: bare,
+            steps: Budget::steps(bare),
+            memory: None,
+            form,
+            chooser: (form == Form::Shown).then(|| Chooser::new(types, Budget::steps(bare))),
+            named: BTreeSet::new(),
+        }
+    }
+
+    fn root(&mut self) -> Result<Value, PayloadError> {
+        let value = self.value(self.types.root, 0)?;
+        if !self.rest.is_empty() {
+            return Err(PayloadError::new(
+                "the payload continues after the Avro value",
+            ));
+        }
+        Ok(value)
+    }
+
     /// Calls `build`, which needs `bytes` of memory, unless the reader only checks.
     fn build<T: Default>(
         &mut self,
@@ -108,6 +132,35 @@ impl<'a> Reader<'a> {
         })
     }
 
+    fn binary(&mut self, bytes: &[u8], scale: Option<Scale>) -> Result<Value, PayloadError> {
+        let scale = scale.filter(|_| self.form != Form::Shown);
+        self.build(bytes.len(), || {
+            let number = scale.and_then(|scale| scale.number(bytes));
+            number.unwrap_or_else(|| scalar::from_bytes(bytes))
+        })
+    }
+
+    fn union(&mut self, branches: &'a [TypeId], depth: usize) -> Result<Value, PayloadError> {
+        let position = self.rest.len();
+        let branch = *self.choice(branches)?;
+        if self.memory.is_none() {
+            return self.value(branch, depth);
+        }
+        let value = self.value(branch, depth)?;
+        if let Some(chooser) = &mut self.chooser
+            && chooser.needs_name(branches, branch, &value, depth)
+        {
+            self.named.insert(position);
+        }
+        if !self.named.contains(&position) {
+            return Ok(value);
+        }
+        let name = self.types.all[branch].name();
+        self.build(OBJECT_BYTES + name.len(), || {
+            Value::from_iter([(name, value)])
+        })
+    }
+
     fn value(&mut self, type_id: TypeId, depth: usize) -> Result<Value, PayloadError> {
         self.steps.spend(VISIT_STEPS)?;
         match &self.types.all[type_id] {
@@ -125,26 +178,23 @@ impl<'a> Reader<'a> {
             Type::Double => Ok(scalar::from_double(f64::from_le_bytes(wire::array(
                 &mut self.rest,
             )?))),
-            Type::Bytes => {
+            Type::Bytes(scale) => {
                 let bytes = self.bytes()?;
-                self.build(bytes.len(), || scalar::from_bytes(bytes))
+                self.binary(bytes, *scale)
             }
-            Type::Fixed(size) => {
+            Type::Fixed(_, size, scale) => {
                 let bytes = wire::take(&mut self.rest, *size)?;
-                self.build(bytes.len(), || scalar::from_bytes(bytes))
+                self.binary(bytes, *scale)
             }
             Type::String => {
                 let text = scalar::utf8(self.bytes()?)?;
                 self.build(text.len(), || text.into())
             }
-            Type::Enum(symbols) => {
+            Type::Enum(_, symbols) => {
                 let symbol = self.choice(symbols)?;
                 self.build(symbol.len(), || symbol.as_str().into())
             }
-            Type::Union(branches) => {
-                let branch = self.choice(branches)?;
-                self.value(*branch, depth)
-            }
+            Type::Union(branches) => self.union(branches, depth),
             Type::Array(item_type) => {
                 let mut items = Vec::new();
                 self.blocks(|reader| {
@@ -161,7 +211,7 @@ impl<'a> Reader<'a> {
                 })?;
                 Ok(object.into())
             }
-            Type::Record(fields) => {
+            Type::Record(_, fields) => {
                 let mut object = self.build(OBJECT_BYTES, Map::new)?;
                 for field in fields.iter() {
                     self.member(&mut object, &field.name, field.type_id, depth)?;

@@ -1,35 +1,107 @@
-//! Encodes JSON in Avro's binary encoding. A union takes the most exact branch that fits the value.
+//! Encodes JSON in Avro's binary encoding.
+//!
+//! The JSON has the shown form, with bytes in base64, or is Avro's own JSON, in which every union
+//! names its branch and each byte is one character. A text such as `abcd` is valid in both. So JSON
+//! that the reader could have shown is in the shown form, and other JSON has its bytes read as
+//! characters only if something in it rules base64 out.
 
 use serde_json::Value;
 
-use super::{Field, Type, TypeId, Types};
+use super::{
+    Field, Type, TypeId, Types,
+    union::{Choice, Chooser, no_branch},
+};
 use crate::{
     PayloadError,
-    limits::{Budget, VALUE_BYTES, descend},
+    limits::{Budget, VALUE_BYTES, VISIT_STEPS, descend},
     scalar, wire,
 };
 
-struct Writer<'a> {
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Dialect {
+    Shown,
+    Avro,
+    /// A field's default, whose bytes are characters, and whose unions take the first fit.
+    Default,
+}
+
+struct Writer<'a, 'c> {
     types: &'a Types,
+    chooser: &'c mut Chooser<'a>,
     out: Vec<u8>,
-    /// The bound on defaults that expand, and on the attempts at the branches of unions.
-    budget: Budget,
-    /// True inside a field's default, where Avro writes each byte as one character.
-    is_default: bool,
+    /// The bound on defaults that expand. `None` if the writer only tries a branch, which costs
+    /// the chooser's steps.
+    memory: Option<Budget>,
+    dialect: Dialect,
+    findings: Findings,
+}
+
+/// The signs of its dialect that the JSON has given.
+#[derive(Default)]
+struct Findings {
+    /// True if a union names its branch although the reader would not.
+    has_redundant_name: bool,
+    has_characters_as_bytes: bool,
+    /// True if bytes are unlike base64, or if a union with only one type besides null names it.
+    is_surely_avro: bool,
 }
 
 pub(crate) fn encode(types: &Types, json: &Value) -> Result<Vec<u8>, PayloadError> {
-    let mut writer = Writer {
-        types,
-        out: Vec::new(),
-        budget: Budget::memory(),
-        is_default: false,
+    let mut chooser = Chooser::new(types, Budget::most_steps());
+    let mut attempt = |dialect| {
+        let mut writer = Writer::new(&mut chooser, Some(Budget::memory()), dialect);
+        let outcome = writer.value(types.root, json, 0);
+        (outcome.map(|()| writer.out), writer.findings)
     };
-    writer.value(types.root, json, 0)?;
-    Ok(writer.out)
+    let (shown, findings) = attempt(Dialect::Shown);
+    if shown.is_ok() && !findings.has_redundant_name {
+        return shown;
+    }
+    match attempt(Dialect::Avro) {
+        (Ok(avro), findings) if findings.is_surely_avro || !findings.has_characters_as_bytes => {
+            Ok(avro)
+        }
+        (Ok(_), _) if shown.is_ok() => Err(PayloadError::new(
+            "the bytes may be base64 or characters; use base64, and name only ambiguous branches",
+        )),
+        _ => shown,
+    }
 }
 
-impl Writer<'_> {
+/// Fails unless `json`, in the shown form, fits the type of a branch.
+pub(super) fn try_branch(
+    chooser: &mut Chooser<'_>,
+    branch: TypeId,
+    json: &Value,
+    depth: usize,
+) -> Result<(), PayloadError> {
+    Writer::new(chooser, None, Dialect::Shown).value(branch, json, depth)
+}
+
+/// Whether a text may be base64 with a mistake, such as missing padding or the URL-safe alphabet.
+fn resembles_base64(text: &str) -> bool {
+    let is_digit = |next: char| next.is_ascii_alphanumeric() || "+/-_=".contains(next);
+    let trimmed = text.trim_ascii();
+    !trimmed.is_empty() && trimmed.chars().all(is_digit)
+}
+
+impl<'a, 'c> Writer<'a, 'c> {
+    fn new(chooser: &'c mut Chooser<'a>, memory: Option<Budget>, dialect: Dialect) -> Self {
+        Self {
+            types: chooser.types,
+            chooser,
+            out: Vec::new(),
+            memory,
+            dialect,
+            findings: Findings::default(),
+        }
+    }
+
+    fn spend(&mut self, amount: usize) -> Result<(), PayloadError> {
+        let budget = self.memory.as_mut().unwrap_or(&mut self.chooser.steps);
+        budget.spend(amount)
+    }
+
     fn long(&mut self, number: i64) {
         wire::put_varint(&mut self.out, wire::zigzag(number));
     }
@@ -46,19 +118,22 @@ impl Writer<'_> {
         }
     }
 
-    fn binary(&self, json: &Value) -> Result<Vec<u8>, PayloadError> {
-        if self.is_default {
-            let bytes: Result<Vec<u8>, _> =
-                scalar::string(json)?.chars().map(u8::try_from).collect();
-            return bytes
-                .map_err(|_| PayloadError::new("the default has a character above U+00FF"));
+    fn binary(&mut self, json: &Value) -> Result<Vec<u8>, PayloadError> {
+        if self.dialect == Dialect::Shown {
+            return scalar::bytes(json);
         }
-        scalar::bytes(json)
+        let text = scalar::string(json)?;
+        if self.dialect == Dialect::Avro && !text.is_empty() {
+            self.findings.has_characters_as_bytes = true;
+            self.findings.is_surely_avro |= !resembles_base64(text);
+        }
+        let bytes: Result<Vec<u8>, _> = text.chars().map(u8::try_from).collect();
+        bytes.map_err(|_| PayloadError::new("a character of the bytes is above U+00FF"))
     }
 
     fn value(&mut self, type_id: TypeId, json: &Value, depth: usize) -> Result<(), PayloadError> {
-        self.budget
-            .spend(VALUE_BYTES + json.as_str().map_or(0, str::len))?;
+        let visit = self.memory.as_ref().map_or(VISIT_STEPS, |_| VALUE_BYTES);
+        self.spend(visit + json.as_str().map_or(0, str::len))?;
         match &self.types.all[type_id] {
             Type::Null => json
                 .as_null()
@@ -68,17 +143,20 @@ impl Writer<'_> {
             Type::Long => self.long(scalar::integer(json)?),
             Type::Float => self.out.extend(scalar::float(json)?.to_le_bytes()),
             Type::Double => self.out.extend(scalar::double(json)?.to_le_bytes()),
-            Type::Bytes => self.bytes(&self.binary(json)?),
+            Type::Bytes(_) => {
+                let bytes = self.binary(json)?;
+                self.bytes(&bytes);
+            }
             Type::String => self.bytes(scalar::string(json)?.as_bytes()),
-            Type::Fixed(size) => {
+            Type::Fixed(_, size, _) => {
                 let bytes = self.binary(json)?;
                 if bytes.len() as u64 != *size {
                     return Err(PayloadError::new(format!("expected {size} bytes")));
                 }
                 self.out.extend(bytes);
             }
-            Type::Enum(symbols) => {
-                self.budget.spend(symbols.len())?;
+            Type::Enum(_, symbols) => {
+                self.spend(symbols.len())?;
                 let index = symbols.iter().position(|symbol| json == symbol);
                 self.long(
                     index.ok_or_else(|| PayloadError::new("the enum has no such value"))? as i64,
@@ -97,7 +175,7 @@ impl Writer<'_> {
                 let entries = scalar::object(json)?;
                 self.block(entries.len());
                 for (key, value) in entries {
-                    self.budget.spend(key.len())?;
+                    self.spend(key.len())?;
                     self.bytes(key.as_bytes());
                     let written = self.value(*value_type, value, descend(depth)?);
                     written.map_err(|error| error.within(key))?;
@@ -105,7 +183,7 @@ impl Writer<'_> {
                 self.long(0);
             }
             Type::Union(branches) => self.union(branches, json, depth)?,
-            Type::Record(fields) => self.record(fields, json, depth)?,
+            Type::Record(_, fields) => self.record(fields, json, depth)?,
         }
         Ok(())
     }
@@ -116,45 +194,90 @@ impl Writer<'_> {
         json: &Value,
         depth: usize,
     ) -> Result<(), PayloadError> {
+        self.spend(branches.len())?;
+        let choice = match self.dialect {
+            Dialect::Shown => self.chooser.choose(branches, json, depth)?,
+            Dialect::Avro if !json.is_null() => {
+                self.findings.is_surely_avro |= self.types.is_optional(branches);
+                return self.named_branch(branches, json, depth);
+            }
+            Dialect::Avro | Dialect::Default => return self.first_fit(branches, json, depth),
+        };
+        match choice {
+            // An ambiguous value counts as a fit, or an outer union would take another branch.
+            _ if self.memory.is_none() => Ok(()),
+            Choice::Ambiguous(one, other) => Err(self.types.ambiguity(one, other)),
+            Choice::Bare(branch) => self.branch(branches, branch, json, depth),
+            Choice::Named => self.named_branch(branches, json, depth),
+            Choice::Redundant => {
+                self.findings.has_redundant_name = true;
+                self.named_branch(branches, json, depth)
+            }
+        }
+    }
+
+    fn branch(
+        &mut self,
+        branches: &[TypeId],
+        branch: TypeId,
+        json: &Value,
+        depth: usize,
+    ) -> Result<(), PayloadError> {
+        self.long(
+            branches
+                .iter()
+                .take_while(|other| **other != branch)
+                .count() as i64,
+        );
+        self.value(branch, json, depth)
+    }
+
+    fn named_branch(
+        &mut self,
+        branches: &[TypeId],
+        json: &Value,
+        depth: usize,
+    ) -> Result<(), PayloadError> {
+        let (branch, inner) = self
+            .types
+            .unwrap_name(branches, json)
+            .ok_or_else(no_branch)?;
+        self.branch(branches, branch, inner, depth)
+    }
+
+    fn first_fit(
+        &mut self,
+        branches: &[TypeId],
+        json: &Value,
+        depth: usize,
+    ) -> Result<(), PayloadError> {
         let start = self.out.len();
-        let mut failure = PayloadError::new("no type of the union fits");
-        self.budget.spend(branches.len())?;
-        let mut ranked: Vec<_> = (0..).zip(branches).collect();
-        ranked.sort_by_key(|(_, branch)| match self.types.all[**branch] {
-            _ if self.is_default => 0,
-            Type::Double => 1,
-            Type::Float | Type::Bytes | Type::Fixed(_) => 2,
-            _ => 0,
-        });
-        for (index, branch) in ranked {
+        for (index, branch) in (0..).zip(branches) {
             self.long(index);
             match self.value(*branch, json, depth) {
-                Ok(()) => return Ok(()),
-                Err(error) if error.is_limit() => return Err(error),
-                Err(_) if matches!(self.types.all[*branch], Type::Null) => {}
-                Err(error) => failure = error,
+                Err(error) if !error.is_limit() => self.out.truncate(start),
+                outcome => return outcome,
             }
-            self.out.truncate(start);
         }
-        Err(failure)
+        Err(no_branch())
     }
 
     fn record(&mut self, fields: &[Field], json: &Value, depth: usize) -> Result<(), PayloadError> {
         let object = scalar::object(json)?;
         for name in object.keys() {
-            self.budget.spend(fields.len())?;
+            self.spend(fields.len())?;
             if fields.iter().all(|field| field.name != *name) {
                 return Err(PayloadError::unknown(name));
             }
         }
-        let was_default = self.is_default;
+        let dialect = self.dialect;
         for field in fields {
             let given = object.get(&field.name);
             let value = given.or(field.default.as_ref());
             let value = value.ok_or_else(|| PayloadError::missing(&field.name))?;
-            self.is_default = was_default || given.is_none();
+            self.dialect = given.map_or(Dialect::Default, |_| dialect);
             let written = self.value(field.type_id, value, descend(depth)?);
-            self.is_default = was_default;
+            self.dialect = dialect;
             written.map_err(|error| error.within(&field.name))?;
         }
         Ok(())

@@ -12,7 +12,7 @@ pub(crate) fn check(descriptors: &Descriptors, bare: &[u8]) -> Result<Fit, Paylo
     check_message(descriptors, descriptors.root(), bare, 0)
 }
 
-fn check_message(
+pub(super) fn check_message(
     descriptors: &Descriptors,
     message: &Message,
     bytes: &[u8],

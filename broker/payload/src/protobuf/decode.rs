@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value};
 
-use super::{Descriptors, Field, Kind, Label, Message, numbers};
+use super::{Descriptors, Field, Kind, Label, Message, json_forms, numbers};
 use crate::{
-    PayloadError,
+    Form, PayloadError,
     limits::{Budget, OBJECT_BYTES, VALUE_BYTES, descend},
     scalar,
     wire::{Fields, Wire, unzigzag},
@@ -18,6 +18,7 @@ use crate::{
 
 struct Decoder<'a> {
     descriptors: &'a Descriptors,
+    form: Form,
     memory: Budget,
 }
 
@@ -25,9 +26,11 @@ pub(crate) fn decode(
     descriptors: &Descriptors,
     message: &Message,
     bare: &[u8],
+    form: Form,
 ) -> Result<Value, PayloadError> {
     let mut decoder = Decoder {
         descriptors,
+        form,
         memory: Budget::memory(),
     };
     decoder.memory.spend(bare.len())?;
@@ -81,7 +84,10 @@ impl Decoder<'_> {
                 object.insert(field.name.clone(), value);
             }
         }
-        Ok(object.into())
+        Ok(match self.form {
+            Form::Natural => json_forms::natural(message, object),
+            Form::Shown | Form::Unnamed => object.into(),
+        })
     }
 
     /// Returns `None` for an absent field that has no implicit value.

@@ -170,6 +170,7 @@ fn link(
         }
         let linked = Field {
             name: field.name.to_owned(),
+            json_name: field.json_name.map(Box::from),
             number,
             label: field.label,
             kind,

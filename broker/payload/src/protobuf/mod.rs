@@ -4,6 +4,7 @@ mod check;
 mod comments;
 mod decode;
 mod encode;
+mod json_forms;
 mod link;
 mod numbers;
 mod parse;
@@ -55,6 +56,8 @@ struct Enum {
 #[derive(Debug)]
 struct Field {
     name: String,
+    /// The value of the option `json_name`, if the field has that option.
+    json_name: Option<Box<str>>,
     number: u32,
     label: Label,
     kind: Kind,
@@ -109,6 +112,11 @@ impl Descriptors {
 }
 
 impl Message {
+    /// Returns the name within the package `google.protobuf`, or `None` for any other message.
+    fn google_name(&self) -> Option<&str> {
+        self.name.strip_prefix("google.protobuf.")
+    }
+
     pub(crate) fn position(&self, number: u32) -> Option<usize> {
         self.fields
             .binary_search_by_key(&number, |field| field.number)

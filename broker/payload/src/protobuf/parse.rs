@@ -1,7 +1,7 @@
 //! Parses one `.proto` file in the syntax proto2 or proto3.
 //!
-//! Services, extensions and all options but `packed` do not affect a payload's known fields, so
-//! the parser skips them.
+//! Services, extensions and all options but `packed` and `json_name` do not affect a payload's
+//! known fields, so the parser skips them.
 
 use std::{collections::BTreeSet, ops::RangeInclusive};
 
@@ -45,6 +45,7 @@ pub(super) struct ParsedField<'a> {
     pub(super) number: u32,
     pub(super) label: Label,
     pub(super) type_name: String,
+    pub(super) json_name: Option<&'a str>,
 }
 
 struct Parser<'a> {
@@ -295,7 +296,13 @@ impl<'a> Parser<'a> {
                 "a field number must be from 1 to {FIELD_NUMBER_MAX}"
             )));
         };
+        let mut json_name = None;
         for option in self.options()?.windows(3) {
+            if let ["json_name", "=", value] = option
+                && value.starts_with(['"', '\''])
+            {
+                json_name = Some(&value[1..value.len() - 1]);
+            }
             if let (["packed", "=", value], Label::Repeated { is_packed }) = (option, &mut label) {
                 *is_packed = *value == "true";
             }
@@ -306,6 +313,7 @@ impl<'a> Parser<'a> {
             number,
             label,
             type_name,
+            json_name,
         })
     }
 
@@ -344,6 +352,7 @@ impl<'a> Parser<'a> {
                 number,
                 label: Label::Implicit,
                 type_name,
+                json_name: None,
             });
         }
         self.file.messages.push(entry);

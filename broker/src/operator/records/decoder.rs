@@ -7,7 +7,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use mainstem_broker_mapping::HEADER_VALUE_SCHEMA;
-use mainstem_payload::{Fit, Format, ID_PREFIX_BYTES, Schema, decode_by_numbers, framed_id};
+use mainstem_payload::{Fit, Form, Format, ID_PREFIX_BYTES, Schema, decode_by_numbers, framed_id};
 use mainstem_record::RecordView;
 use mainstem_sparkplug::Birth;
 use serde_json::Value;
@@ -58,6 +58,11 @@ fn encoding_of(schema: &Schema) -> Encoding {
         Format::Avro => Encoding::Avro,
         Format::Json => Encoding::FramedJson,
     }
+}
+
+fn differ(mut values: impl Iterator<Item = Value>) -> bool {
+    let first = values.next();
+    values.any(|value| Some(value) != first)
 }
 
 impl<'a> Stored<'a> {
@@ -122,6 +127,11 @@ impl Decoder {
 
     /// Returns the actual encoding and the value, or `None` if the payload has no fields.
     pub(super) fn decode(&self, stored: Stored<'_>) -> Option<(Encoding, Value)> {
+        self.decode_as(stored, Form::Shown)
+    }
+
+    /// Like [`Self::decode`], in any form. The forms differ only for Protobuf and Avro.
+    pub(super) fn decode_as(&self, stored: Stored<'_>, form: Form) -> Option<(Encoding, Value)> {
         let bare = stored.bare();
         if stored.birth.is_some()
             && matches!(self.encoding, Encoding::Auto | Encoding::All)
@@ -136,14 +146,14 @@ impl Decoder {
             let schema = self.by_id(stored.id()?)?;
             let value = match stored.framing {
                 // Such a prefix has no message indexes, even for Protobuf.
-                Framing::Marked(ID_PREFIX_BYTES) => schema.decode(bare),
-                _ => schema.decode_framed(stored.value),
+                Framing::Marked(ID_PREFIX_BYTES) => schema.decode_as(bare, form),
+                _ => schema.decode_framed_as(stored.value, form),
             };
             Some((encoding_of(schema), value.ok()?))
         };
         let by_version = || {
             let schema = self.fitting_version(stored)?;
-            Some((encoding_of(schema), schema.decode(bare).ok()?))
+            Some((encoding_of(schema), schema.decode_as(bare, form).ok()?))
         };
         let framed = by_prefix();
         if framed.is_none() && self.is_ambiguous(bare) {
@@ -177,9 +187,21 @@ impl Decoder {
             .versions
             .iter()
             .filter(|(_, schema)| schema.format() == Format::Avro && schema.check(bare).is_ok());
-        let mut values = fitting.filter_map(|(_, schema)| schema.decode(bare).ok());
-        let first = values.next();
-        values.any(|value| Some(value) != first)
+        if !differ(
+            fitting
+                .clone()
+                .filter_map(|(_, schema)| schema.decode(bare).ok()),
+        ) {
+            return false;
+        }
+        let values = |form| {
+            let schemas = fitting.clone();
+            schemas.filter_map(move |(_, schema)| schema.decode_as(bare, form).ok())
+        };
+        // A version that adds a similar branch to a union names a branch that older ones do not.
+        let pairs = values(Form::Natural).zip(values(Form::Unnamed));
+        let named = pairs.filter_map(|(named, unnamed)| (named != unnamed).then_some(named));
+        differ(values(Form::Unnamed)) || differ(named)
     }
 
     /// An empty value clears a retained message, and must not be plotted as a message of zeros.

@@ -10,6 +10,7 @@
 mod condition;
 mod cursor;
 mod decoder;
+mod fields;
 mod messages;
 mod payload;
 mod probe;

@@ -1,9 +1,8 @@
 //! The search conditions of a read, and the payload fields to extract. The module does no I/O.
 
 use mainstem_broker_core::query::common::Error;
-use serde_json::Value;
 
-use super::condition::Condition;
+use super::{condition::Condition, fields::Fields};
 use crate::operator::api::{ConditionReport, Encoding, FIELDS_MAX, Grouping, Search};
 
 /// The maximum size of a search text or a field path.
@@ -81,10 +80,11 @@ impl Probe {
     }
 
     /// Whether a payload meets the condition, if there is one. Only then is `decode` called.
-    pub(super) fn accepts(&self, decode: impl FnOnce() -> Option<(Encoding, Value)>) -> bool {
-        self.condition
-            .as_ref()
-            .is_none_or(|condition| condition.holds(decode().as_ref().map(|(_, value)| value)))
+    pub(super) fn accepts<'a>(&self, decode: impl FnOnce() -> Option<Fields<'a>>) -> bool {
+        self.condition.as_ref().is_none_or(|condition| {
+            let fields = decode();
+            condition.holds(&|path| fields.as_ref()?.get(path))
+        })
     }
 
     /// Returns the condition's findings, or `None` without a condition.

@@ -51,8 +51,8 @@ impl Tally {
         };
         let number = match &grouping.field {
             Some(path) => {
-                let (_, value) = viewer.decode(record, is_mqtt)?;
-                Some(payload::number(payload::field(&value, path)?)?.as_f64()?)
+                let fields = viewer.fields(record, is_mqtt)?;
+                Some(payload::number(fields.get(path)?)?.as_f64()?)
             }
             None => None,
         };

@@ -11,6 +11,7 @@ use serde_json::Value;
 
 use super::{
     decoder::{Decoder, Stored},
+    fields::{self, Fields},
     payload,
     probe::{Probe, contains},
 };
@@ -80,19 +81,24 @@ pub(super) fn decoded(
     is_shown.then(|| Decoded {
         encoding,
         json: excerpt(value.to_string().as_bytes(), bytes_max),
+        fields_json: None,
     })
 }
 
 impl Viewer {
-    pub(super) fn decode(
-        &self,
-        record: &RecordView<'_>,
-        is_mqtt: bool,
-    ) -> Option<(Encoding, Value)> {
-        self.decoder.decode(Stored {
+    fn stored<'a>(&'a self, record: &RecordView<'a>, is_mqtt: bool) -> Option<Stored<'a>> {
+        Some(Stored {
             birth: self.births.at(record.offset).map(Arc::as_ref),
             ..Stored::of(record, is_mqtt)?
         })
+    }
+
+    pub(super) fn fields<'a>(
+        &'a self,
+        record: &RecordView<'a>,
+        is_mqtt: bool,
+    ) -> Option<Fields<'a>> {
+        Fields::new(&self.decoder, self.stored(record, is_mqtt)?)
     }
 
     /// Returns the value as the read's protocol gives it: a read by MQTT filter gets it bare.
@@ -141,7 +147,7 @@ impl Viewer {
         is_covered
             && self.probe.publisher.as_deref().is_none_or(is_by)
             && self.probe.text.as_deref().is_none_or(has_text)
-            && self.probe.accepts(|| self.decode(record, is_mqtt))
+            && self.probe.accepts(|| self.fields(record, is_mqtt))
     }
 
     /// Whether the record contains `text`. Only the parts visible to the caller are searched, so
@@ -165,29 +171,29 @@ impl Viewer {
             || (self.mqtt_name(record, is_mqtt, name) && name.contains(text))
     }
 
-    /// Returns the decoded payload and the extracted fields, if the read requests either.
-    fn contents(
-        &self,
-        record: &RecordView<'_>,
-        is_mqtt: bool,
-    ) -> (Option<Decoded>, Vec<Option<Excerpt>>) {
-        let Probe {
-            fields, encoding, ..
-        } = &*self.probe;
-        let is_wanted = self.probe.shows_contents();
-        let found = is_wanted.then(|| self.decode(record, is_mqtt)).flatten();
-        let fields = fields.iter().map(|path| {
-            let (_, value) = found.as_ref()?;
-            let text = payload::text(payload::field(value, path)?);
+    /// Returns the decoded payload, if the read requests it.
+    fn decoded(&self, record: &RecordView<'_>, is_mqtt: bool) -> Option<Decoded> {
+        let requested = self.probe.encoding?;
+        let stored = self.stored(record, is_mqtt)?;
+        let (encoding, value) = self.decoder.decode(stored)?;
+        let mut shown = decoded(requested, encoding, &value, self.bytes_max)?;
+        shown.fields_json = fields::natural(&self.decoder, stored, encoding)
+            .filter(|natural| *natural != value)
+            .map(|natural| excerpt(natural.to_string().as_bytes(), self.bytes_max));
+        Some(shown)
+    }
+
+    /// Returns the fields that the read extracts.
+    fn extracted(&self, record: &RecordView<'_>, is_mqtt: bool) -> Vec<Option<Excerpt>> {
+        let paths = &self.probe.fields;
+        let found = (!paths.is_empty())
+            .then(|| self.fields(record, is_mqtt))
+            .flatten();
+        let excerpts = paths.iter().map(|path| {
+            let text = payload::text(found.as_ref()?.get(path)?);
             Some(excerpt(text.as_bytes(), self.bytes_max))
         });
-        let shown = encoding.zip(found.as_ref());
-        (
-            shown.and_then(|(requested, (encoding, value))| {
-                decoded(requested, *encoding, value, self.bytes_max)
-            }),
-            fields.collect(),
-        )
+        excerpts.collect()
     }
 
     pub(super) fn show(&self, record: &RecordView<'_>, is_mqtt: bool) -> SizedRecord {
@@ -216,11 +222,13 @@ impl Viewer {
                 |(name, value): (&[u8], Option<&[u8]>)| name.len() + value.map_or(0, <[u8]>::len);
             bytes += record.headers.iter().map(size).sum::<usize>();
         }
-        let (decoded, fields) = self.contents(record, is_mqtt);
+        let decoded = self.decoded(record, is_mqtt);
+        let fields = self.extracted(record, is_mqtt);
         let added = fields
             .iter()
             .flatten()
-            .chain(decoded.as_ref().map(|shown| &shown.json));
+            .chain(decoded.as_ref().map(|shown| &shown.json))
+            .chain(decoded.iter().flat_map(|shown| &shown.fields_json));
         bytes += added
             .map(|part| part.bytes.min(self.bytes_max))
             .sum::<usize>();

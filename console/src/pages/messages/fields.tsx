@@ -20,7 +20,7 @@ function* leaves(value: unknown, path: string[]): Generator<[path: string, isNum
 }
 
 function fieldsOf({ decoded, value }: LogRecord): [path: string, isNumber: boolean][] {
-  const content = decoded?.json ?? value;
+  const content = decoded?.fields_json ?? decoded?.json ?? value;
   if (!content || content.truncated || !("text" in content)) return [];
   try {
     const all = [...leaves(JSON.parse(content.text), [])];

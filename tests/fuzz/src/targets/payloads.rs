@@ -2,7 +2,7 @@
 
 use std::sync::LazyLock;
 
-use mainstem_payload::{Format, Schema, Source, SourceFile, decode_by_numbers};
+use mainstem_payload::{Form, Format, Schema, Source, SourceFile, decode_by_numbers};
 
 use super::{
     Target,
@@ -15,7 +15,9 @@ message M { float t = 1; repeated sint64 c = 2 [packed = false]; map<int32, E> m
 oneof o { string s = 4; M next = 5; } google.protobuf.Struct any = 6; reserved 9 to max;
 enum E { option allow_alias = true; A = 0; B = -0x1; } }"#;
 const AVRO: &str = r#"{"type":"record","name":"a.R","fields":[{"name":"t","type":"float"},
-{"name":"c","type":{"type":"array","items":["null","long","R"]},"default":[]},
+{"name":"c","type":{"type":"array","items":["null","long","R","string",
+{"type":"bytes","logicalType":"decimal","precision":4,"scale":2},{"type":"map","values":"R"},
+{"type":"record","name":"On","fields":[]},{"type":"record","name":"Off","fields":[]}]},"default":[]},
 {"name":"m","type":{"type":"map","values":{"type":"enum","name":"E","symbols":["A","B"]}}},
 {"name":"f","type":{"type":"fixed","name":"F","size":2}}]}"#;
 const JSON: &str = r##"{"$id":"a/b.json","required":["t"],"additionalProperties":false,"properties":{
@@ -88,6 +90,13 @@ fn payload(input: &[u8], trace: &mut Trace) {
             Schema::compile(&source(format, text)).expect("a valid sample")
         })
     });
+    let [_, avro, _] = &*SCHEMAS;
+    if let Ok(value) = avro.decode(input) {
+        match avro.encode(&value) {
+            Ok(again) => assert_eq!(avro.decode(&again), Ok(value)),
+            Err(error) => assert!(error.is_limit(), "{error}"),
+        }
+    }
     for schema in &*SCHEMAS {
         exercise(schema, input, trace);
         if schema.decode_framed(input).is_ok() {
@@ -112,6 +121,9 @@ fn exercise(schema: &Schema, bare: &[u8], trace: &mut Trace) {
             assert!(error.len() <= 500);
             note_message(trace, error.rsplit(": ").next().unwrap_or(""));
         }
+    }
+    if schema.decode_as(bare, Form::Natural).is_ok() {
+        trace.note("natural");
     }
     if let Ok(value) = decoded
         && let Ok(again) = schema.encode(&value)

@@ -21,6 +21,9 @@ use serde_json::{Number, Value};
 use super::payload;
 use crate::operator::api::ConditionReport;
 
+/// A function that returns the value at a path of one payload.
+type Lookup<'a, 'v> = &'a dyn Fn(&str) -> Option<&'v Value>;
+
 /// A parsed condition on the fields of a payload, with the findings of one read.
 #[derive(Debug)]
 pub struct Condition {
@@ -137,10 +140,10 @@ impl Condition {
         self.is_plain
     }
 
-    /// Whether a payload meets the condition. `payload` is `None` if it cannot be decoded.
-    pub(super) fn holds(&self, payload: Option<&Value>) -> bool {
+    /// Whether a payload meets the condition.
+    pub(super) fn holds(&self, field: Lookup<'_, '_>) -> bool {
         self.has_tested.store(true, Relaxed);
-        payload.is_some_and(|payload| self.truth(&self.root, payload) == Truth::True)
+        self.truth(&self.root, field) == Truth::True
     }
 
     /// Returns the findings about the payloads that were tested.
@@ -161,11 +164,11 @@ impl Condition {
     }
 
     /// Evaluates all parts of `expression`, so that every comparison looks for its field.
-    fn truth(&self, expression: &Expression, payload: &Value) -> Truth {
-        let of_part = |part| self.truth(part, payload);
+    fn truth(&self, expression: &Expression, field: Lookup<'_, '_>) -> Truth {
+        let of_part = |part| self.truth(part, field);
         match expression {
-            Expression::Comparison(comparison) => self.truth_of_comparison(comparison, payload),
-            Expression::Not(part) => match self.truth(part, payload) {
+            Expression::Comparison(comparison) => self.truth_of_comparison(comparison, field),
+            Expression::Not(part) => match self.truth(part, field) {
                 Truth::False => Truth::True,
                 Truth::Unknown => Truth::Unknown,
                 Truth::True => Truth::False,
@@ -175,9 +178,9 @@ impl Condition {
         }
     }
 
-    fn truth_of_comparison(&self, comparison: &Comparison, payload: &Value) -> Truth {
+    fn truth_of_comparison(&self, comparison: &Comparison, field: Lookup<'_, '_>) -> Truth {
         let Comparison { path, operator, .. } = comparison;
-        let Some(found) = payload::field(payload, path) else {
+        let Some(found) = field(path) else {
             return Truth::Unknown;
         };
         comparison.is_field_found.store(true, Relaxed);
@@ -298,7 +301,11 @@ mod tests {
     #[test]
     fn numbers_compare_as_numbers_and_the_rest_as_text() {
         let value = json!({ "c": 9.5, "id": u64::MAX, "s": "open", "n": "10", "ok": true });
-        let holds = |text| Condition::parse(text).expect(text).holds(Some(&value));
+        let holds = |text| {
+            Condition::parse(text)
+                .expect(text)
+                .holds(&|path| payload::field(&value, path))
+        };
         for text in ["c=9.50", "c < 10", "n>9", "s==open", "s!=1", "ok=true"] {
             assert!(holds(text), "{text}");
         }

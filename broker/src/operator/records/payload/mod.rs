@@ -67,22 +67,19 @@ fn detect(bytes: &[u8]) -> Option<(Encoding, Value)> {
 }
 
 /// Returns the value at a path such as `cells.0.volts`. The path `.` is the whole value.
-pub(super) fn field<'a>(mut value: &'a Value, mut path: &str) -> Option<&'a Value> {
+pub(super) fn field<'a>(value: &'a Value, path: &str) -> Option<&'a Value> {
     if path == "." {
         return Some(value);
     }
-    let child = |parent: &'a Value, name: &str| match parent {
+    let child = |name: &str| match value {
         Value::Array(items) => items.get(name.parse::<usize>().ok()?),
-        _ => parent.get(name),
+        _ => value.get(name),
     };
-    loop {
-        // A key may itself contain dots.
-        if let Some(found) = child(value, path) {
-            return Some(found);
-        }
-        let (name, rest) = path.split_once('.')?;
-        (value, path) = (child(value, name)?, rest);
-    }
+    // A key may itself contain dots, as the full name of an Avro type does.
+    child(path).or_else(|| {
+        let mut dots = path.match_indices('.');
+        dots.find_map(|(dot, _)| field(child(&path[..dot])?, &path[dot + 1..]))
+    })
 }
 
 /// Formats a string without quotes, and any other value as JSON.

@@ -97,6 +97,10 @@ fn a_path_names_keys_and_indexes() {
     let value = json!({ "cells": [{ "v": 3 }], "a.b": 1 });
     assert_eq!(field(&value, "cells.0.v"), Some(&json!(3)));
     assert_eq!(field(&value, "a.b"), Some(&json!(1)));
+    assert_eq!(
+        field(&json!({"a": 1, "a.b": [2]}), "a.b.0"),
+        Some(&json!(2))
+    );
     assert_eq!(field(&value, "."), Some(&value));
     assert_eq!(field(&value, "cells.1.v"), None);
 }
