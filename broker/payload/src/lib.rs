@@ -14,6 +14,7 @@ mod json_schema;
 mod limits;
 mod missing;
 mod protobuf;
+mod registry;
 mod scalar;
 mod source;
 pub mod wire;
@@ -26,6 +27,7 @@ pub use self::{
     limits::{FILES_MAX, SOURCE_BYTES_MAX},
     missing::MissingReference,
     protobuf::{decode_by_numbers, imports, is_built_in},
+    registry::{RegistryEntry, RegistryForm},
     source::{Format, Source, SourceFile},
 };
 
@@ -96,6 +98,11 @@ impl Schema {
             Compiled::Protobuf(descriptors) => Some(&descriptors.root().name),
             _ => None,
         }
+    }
+
+    /// Whether a map precedes the nested Protobuf message, so that clients differ about its indexes.
+    pub fn is_behind_map(&self) -> bool {
+        matches!(&self.0, Compiled::Protobuf(descriptors) if descriptors.is_root_behind_map)
     }
 
     /// Checks a bare payload. No value is built for Protobuf and Avro.

@@ -7,8 +7,9 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use mainstem_broker_core::query::common::Error;
 use mainstem_env::Env;
-use mainstem_http_client::{Registry, RegistryError, RegistryOptions};
+use mainstem_http_client::{Registry, RegistryOptions, context_of};
 use mainstem_payload::{Format, Schema, Source};
+use mainstem_record::TopicId;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -34,6 +35,8 @@ pub(super) struct SchemaCache(Mutex<VecDeque<CachedId>>);
 
 #[derive(Clone)]
 struct CachedId {
+    /// The registry's context, which has ids of its own. Empty for the default context.
+    context: Arc<str>,
     id: u32,
     started_at: Duration,
     /// The outcome, which is `None` while the lookup is in flight.
@@ -46,11 +49,11 @@ struct Outcome {
     expires_at: Duration,
 }
 
-async fn fetch(env: &Env, registry: &Registry, id: u32) -> Outcome {
-    let source = Box::pin(registry.by_id(id)).await;
-    let source_bytes = source.as_ref().map_or(0, Source::bytes);
+async fn fetch(env: &Env, registry: &Registry, context: &str, id: u32) -> Outcome {
+    let source = Box::pin(registry.find_id(context, id)).await;
+    let source_bytes = source.iter().flatten().map(Source::bytes).sum();
     let lookup = match source {
-        Ok(mut source) => {
+        Ok(Some(mut source)) => {
             // JSON is decoded without its rules, whose patterns can be far larger than their source.
             if source.format == Format::Json {
                 for file in &mut source.files {
@@ -61,7 +64,7 @@ async fn fetch(env: &Env, registry: &Registry, id: u32) -> Outcome {
             let compiled = env.blocking("compile a schema", compile).await;
             compiled.transpose().map_err(|error| error.to_string())
         }
-        Err(RegistryError::Status { status: 404, .. }) => Ok(None),
+        Ok(None) => Ok(None),
         Err(error) => Err(error.to_string()),
     };
     let kept = if let Ok(Some(_)) = lookup {
@@ -116,17 +119,20 @@ impl Operator {
         Registry::new(&self.core().env, options).map_err(|error| Error::Invalid(error.to_string()))
     }
 
-    pub(super) fn schema_versions(
-        &self,
-        topic: mainstem_record::TopicId,
-    ) -> Vec<(Option<u32>, Arc<Schema>)> {
+    pub(super) fn schema_versions(&self, topic: TopicId) -> Vec<(Option<u32>, Arc<Schema>)> {
         self.0.broker.mqtt().publisher().schema_versions(topic)
     }
 
-    /// Returns the registry's schema of `id`, waiting at most until `deadline`.
-    pub(super) async fn registered_schema(&self, id: u32, deadline: Duration) -> Lookup {
+    /// Returns the registry's schema of `id`, waiting at most until `deadline`. The id belongs to the
+    /// context of the topic's newest subject.
+    pub(super) async fn registered_schema(
+        &self,
+        topic: TopicId,
+        id: u32,
+        deadline: Duration,
+    ) -> Lookup {
         let env = &self.core().env;
-        let mut cached = self.cached_id(id)?;
+        let mut cached = self.cached_id(self.context(topic), id)?;
         let wait = deadline
             .min(cached.started_at + LOOKUP_WAIT)
             .saturating_sub(env.now());
@@ -138,12 +144,22 @@ impl Operator {
         }
     }
 
+    fn context(&self, topic: TopicId) -> Arc<str> {
+        let image = self.core().image();
+        let schema = image.schemas.get(&topic);
+        let mut versions = schema.into_iter().flat_map(|schema| &schema.versions);
+        let subject = versions.find_map(|version| version.subject.as_deref());
+        subject.map_or("", context_of).into()
+    }
+
     /// Returns the cached lookup of `id`, or starts one.
-    fn cached_id(&self, id: u32) -> Result<CachedId, String> {
+    fn cached_id(&self, context: Arc<str>, id: u32) -> Result<CachedId, String> {
         let env = self.core().env.clone();
         let mut cache = self.0.registered.0.lock();
         evict(&mut cache, env.now());
-        let position = cache.iter().position(|cached| cached.id == id);
+        let position = cache
+            .iter()
+            .position(|cached| cached.id == id && cached.context == context);
         if let Some(cached) = position.and_then(|position| cache.remove(position)) {
             cache.push_back(cached.clone());
             return Ok(cached);
@@ -157,6 +173,7 @@ impl Operator {
         let registry = self.registry().map_err(|error| error.to_string())?;
         let (sender, outcome) = watch::channel(None);
         let cached = CachedId {
+            context: context.clone(),
             id,
             started_at: env.now(),
             outcome,
@@ -164,7 +181,10 @@ impl Operator {
         cache.push_back(cached.clone());
         let stop = self.core().stop.clone();
         self.core().spawn("look up a schema", async move {
-            sender.send_replace(stop.run_until_cancelled(fetch(&env, &registry, id)).await);
+            sender.send_replace(
+                stop.run_until_cancelled(fetch(&env, &registry, &context, id))
+                    .await,
+            );
         });
         Ok(cached)
     }

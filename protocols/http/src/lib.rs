@@ -34,7 +34,7 @@ use tokio_rustls::TlsConnector;
 
 pub use self::{
     pool::login_service,
-    registry::{Registered, Registry, RegistryError, RegistryOptions},
+    registry::{Registered, Registry, RegistryError, RegistryOptions, context_of},
 };
 
 /// The limits of [`get`].

@@ -6,10 +6,13 @@ use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use hyper::{Method, Request, header};
+use hyper::{Method, Request, Response, StatusCode, header};
 use mainstem_env::Env;
-use mainstem_payload::{FILES_MAX, Format, SOURCE_BYTES_MAX, SchemaError, Source, SourceFile};
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use mainstem_payload::{
+    FILES_MAX, Format, RegistryEntry, RegistryForm, SOURCE_BYTES_MAX, SchemaError, Source,
+    SourceFile,
+};
+use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
 use super::{HttpError, Limits, Server, Url, pool};
@@ -22,6 +25,8 @@ const REQUEST_LIMITS: Limits = Limits {
 const CALL_WAIT_MAX: Duration = Duration::from_secs(20);
 /// The maximum number of characters of a registry's error message that are repeated.
 const MESSAGE_CHARS_MAX: usize = 500;
+/// The `error_code` with which a registry says that it has no such schema.
+const SCHEMA_NOT_FOUND: u32 = 40403;
 
 /// The address of a registry, and the files for connecting to it.
 #[derive(Debug, Clone)]
@@ -89,7 +94,7 @@ struct Assigned {
     id: u32,
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Deserialize)]
 struct Reference {
     name: String,
     subject: String,
@@ -103,18 +108,74 @@ fn unusable(setting: &'static str, reason: impl ToString) -> RegistryError {
     }
 }
 
-/// Returns the path of a subject, whose name stays one segment whatever it contains.
-fn subject_path(subject: &str) -> String {
-    let is_dots = subject.bytes().all(|byte| byte == b'.');
-    let mut path = "/subjects/".to_owned();
-    for byte in subject.bytes() {
+/// Escapes a name, so that it stays one segment of a path whatever it contains.
+fn escape(name: &str) -> String {
+    let is_dots = name.bytes().all(|byte| byte == b'.');
+    let mut escaped = String::new();
+    for byte in name.bytes() {
         if !is_dots && (byte.is_ascii_alphanumeric() || b"-_.".contains(&byte)) {
-            path.push(byte.into());
+            escaped.push(byte.into());
         } else {
-            path += &format!("%{byte:02X}");
+            escaped += &format!("%{byte:02X}");
         }
     }
-    path
+    escaped
+}
+
+fn subject_path(subject: &str) -> String {
+    format!("/subjects/{}", escape(subject))
+}
+
+/// Returns the context of a subject: `:.plant:` for `:.plant:t-value`, or else an empty text.
+pub fn context_of(subject: &str) -> &str {
+    let end = subject.strip_prefix(":.").and_then(|rest| rest.find(':'));
+    end.map_or("", |end| &subject[..end + ":.:".len()])
+}
+
+/// Puts the references that name no context into `context`, which is that of the referring schema.
+fn in_context(context: &str, references: Option<Vec<Reference>>) -> Vec<Reference> {
+    let mut references = references.unwrap_or_default();
+    for reference in &mut references {
+        if context_of(&reference.subject).is_empty() {
+            reference.subject.insert_str(0, context);
+        }
+    }
+    references
+}
+
+/// Returns the request for each form of a file, given the versions of the subjects registered so far.
+fn bodies(format: Format, entry: &RegistryEntry, versions: &BTreeMap<&str, u32>) -> Vec<Value> {
+    let body = |form: &RegistryForm| {
+        let references = form.references.iter().filter_map(|(name, subject)| {
+            let version = versions.get(subject.as_str())?;
+            Some(json!({"name": name, "subject": subject, "version": version}))
+        });
+        json!({
+            "schema": form.text,
+            "schemaType": format.name().to_uppercase(),
+            "references": Vec::from_iter(references),
+        })
+    };
+    entry.forms.iter().map(body).collect()
+}
+
+/// Returns the content of a successful response, or else the registry's error.
+fn content<T: DeserializeOwned>(response: &Response<Bytes>) -> Result<T, RegistryError> {
+    let status = response.status();
+    if status.is_success() {
+        let content = serde_json::from_slice(response.body());
+        return content.map_err(|_| RegistryError::Response("unexpected content"));
+    }
+    let error: Value = serde_json::from_slice(response.body()).unwrap_or_default();
+    let message = error["message"]
+        .as_str()
+        .or(status.canonical_reason())
+        .unwrap_or("");
+    let message: String = message.chars().take(MESSAGE_CHARS_MAX).collect();
+    Err(RegistryError::Status {
+        status: status.as_u16(),
+        message: message.replace(char::is_control, " "),
+    })
 }
 
 impl Registry {
@@ -145,55 +206,96 @@ impl Registry {
                 id: found.id,
                 version: found.version,
                 source: self
-                    .with_references(subject.to_owned(), found.stored)
+                    .with_references(subject.to_owned(), found.stored, context_of(subject))
                     .await?,
             })
         })
         .await
     }
 
-    /// Fetches the schema that a record's prefix names.
+    /// Fetches the schema that a record's prefix names, in the default context.
     pub async fn by_id(&self, id: u32) -> Result<Source, RegistryError> {
+        let found = self.find_id("", id).await?;
+        found.ok_or_else(|| RegistryError::Status {
+            status: StatusCode::NOT_FOUND.as_u16(),
+            message: "Schema not found".to_owned(),
+        })
+    }
+
+    /// Fetches the schema of an id in a [context](context_of). Returns `None` only if the registry
+    /// says that it has no such schema. Any other 404 is an error, because the URL may be wrong.
+    pub async fn find_id(&self, context: &str, id: u32) -> Result<Option<Source>, RegistryError> {
+        let mut path = format!("/schemas/ids/{id}");
+        if !context.is_empty() {
+            path += &format!("?subject={}", escape(context));
+        }
         self.in_time(async {
-            let stored = self.call(&format!("/schemas/ids/{id}"), None).await?;
-            self.with_references(format!("schema-{id}"), stored).await
+            let response = Box::pin(self.send(&path, None)).await?;
+            if response.status() == StatusCode::NOT_FOUND
+                && let Ok(error) = serde_json::from_slice::<Value>(response.body())
+                && error["error_code"] == SCHEMA_NOT_FOUND
+            {
+                return Ok(None);
+            }
+            let source = self.with_references(format!("schema-{id}"), content(&response)?, context);
+            source.await.map(Some)
         })
         .await
     }
 
-    /// Registers a schema and returns its id. Each reference is registered first, with its name as
-    /// the subject, as Confluent's serializers do.
+    /// Registers a schema and returns its id. Each reference is registered first, as a subject of
+    /// its own.
     pub async fn register(&self, subject: &str, source: &Source) -> Result<u32, RegistryError> {
+        let format = source.format;
+        let root = subject.to_owned();
+        let source = source.clone();
+        let prepare = move || source.registry_entries(&root);
+        let entries = self.env.blocking("prepare a schema", prepare).await;
+        let entries = entries.ok_or_else(|| unusable("client", "the node is stopping"))??;
         self.in_time(async {
-            let mut registered = BTreeMap::new();
-            for (file, names) in source.in_dependency_order()? {
-                let references: Vec<_> = names
-                    .iter()
-                    .filter_map(|name| registered.get(name))
-                    .collect();
-                let body = json!({
-                    "schema": file.text,
-                    "schemaType": source.format.name().to_uppercase(),
-                    "references": references,
-                });
-                let is_root = source.files.first() == Some(file);
-                let path = subject_path(if is_root { subject } else { &file.name });
-                let assigned: Assigned =
-                    self.call(&format!("{path}/versions"), Some(&body)).await?;
-                if is_root {
-                    return Ok(assigned.id);
+            let mut versions = BTreeMap::new();
+            for entry in &entries {
+                let path = subject_path(&entry.subject);
+                let (id, body) = self.add(&path, bodies(format, entry, &versions)).await?;
+                if entry.subject == subject {
+                    return Ok(id);
                 }
                 let found: StoredVersion = self.call(&path, Some(&body)).await?;
-                let reference = Reference {
-                    name: file.name.clone(),
-                    subject: file.name.clone(),
-                    version: found.version.into(),
-                };
-                registered.insert(&file.name, reference);
+                versions.insert(entry.subject.as_str(), found.version);
             }
             Err(unusable("new schema", "it has no file"))
         })
         .await
+    }
+
+    /// Adds the first of a file's forms that the subject at `path` admits, and returns the id with
+    /// that form. The last form is the file as written, which comes first if the subject has it.
+    async fn add(&self, path: &str, mut forms: Vec<Value>) -> Result<(u32, Value), RegistryError> {
+        if let [_, .., written] = &forms[..]
+            && Box::pin(self.send(path, Some(written)))
+                .await?
+                .status()
+                .is_success()
+        {
+            forms.rotate_right(1);
+        }
+        let mut first_error = None;
+        for form in forms {
+            match self.call(&format!("{path}/versions"), Some(&form)).await {
+                Ok(Assigned { id }) => return Ok((id, form)),
+                // The form is incompatible with the subject, or the registry cannot parse the form.
+                Err(
+                    error @ RegistryError::Status {
+                        status: 400 | 409 | 422,
+                        ..
+                    },
+                ) => {
+                    first_error.get_or_insert(error);
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Err(first_error.unwrap_or_else(|| unusable("new schema", "it has no text")))
     }
 
     async fn in_time<T: Send>(
@@ -208,6 +310,7 @@ impl Registry {
         &self,
         name: String,
         root: StoredSchema,
+        context: &str,
     ) -> Result<Source, RegistryError> {
         let format = root
             .schema_type
@@ -221,7 +324,7 @@ impl Registry {
             }],
             message: None,
         };
-        let mut waiting = root.references.unwrap_or_default();
+        let mut waiting = in_context(context, root.references);
         while let Some(Reference {
             name,
             subject,
@@ -240,7 +343,14 @@ impl Registry {
             }
             let path = format!("{}/versions/{version}", subject_path(&subject));
             let stored: StoredSchema = self.call(&path, None).await?;
-            waiting.extend(stored.references.unwrap_or_default());
+            let mut nested = in_context(context_of(&subject), stored.references);
+            // A JSON file's name is relative to its referrer, and must not hide a file of the root.
+            nested.retain(|new| {
+                !waiting
+                    .iter()
+                    .any(|old| old.name == new.name && old.subject != new.subject)
+            });
+            waiting.extend(nested);
             source.files.push(SourceFile {
                 name,
                 text: stored.schema,
@@ -254,12 +364,15 @@ impl Registry {
         path: &str,
         body: Option<&Value>,
     ) -> Result<T, RegistryError> {
-        let response = Box::pin(self.send(path, body)).await?;
-        serde_json::from_slice(&response).map_err(|_| RegistryError::Response("unexpected content"))
+        content(&Box::pin(self.send(path, body)).await?)
     }
 
     /// Sends a POST if there is a body, and otherwise a GET.
-    async fn send(&self, path: &str, body: Option<&Value>) -> Result<Bytes, RegistryError> {
+    async fn send(
+        &self,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<Response<Bytes>, RegistryError> {
         let base = self.url.target.path().trim_end_matches('/');
         let mut request = Request::builder().uri(format!("{base}{path}"));
         if body.is_some() {
@@ -280,21 +393,7 @@ impl Registry {
         let request = request.body(body.map(Value::to_string).unwrap_or_default().into());
         let request = request.map_err(|error| unusable("URL", error))?;
         let server = self.server().await?;
-        let response = server.send(&self.env, request, REQUEST_LIMITS).await?;
-        let status = response.status();
-        if status.is_success() {
-            return Ok(response.into_body());
-        }
-        let error: Value = serde_json::from_slice(response.body()).unwrap_or_default();
-        let message = error["message"]
-            .as_str()
-            .or(status.canonical_reason())
-            .unwrap_or("");
-        let message: String = message.chars().take(MESSAGE_CHARS_MAX).collect();
-        Err(RegistryError::Status {
-            status: status.as_u16(),
-            message: message.replace(char::is_control, " "),
-        })
+        Ok(server.send(&self.env, request, REQUEST_LIMITS).await?)
     }
 
     async fn server(&self) -> Result<Server, RegistryError> {

@@ -20,9 +20,9 @@ def program() -> Path:
 
 
 @contextmanager
-def running(*protobuf: str) -> Iterator[str]:
-    """Yields the URL of an empty registry. registry/main.go explains the arguments."""
-    with subprocess.Popen([program(), *protobuf], stdout=subprocess.PIPE, text=True) as process:
+def running() -> Iterator[str]:
+    """Yields the URL of an empty registry, which gives each text its own id."""
+    with subprocess.Popen([program()], stdout=subprocess.PIPE, text=True) as process:
         try:
             assert process.stdout
             yield process.stdout.readline().strip()

@@ -1,6 +1,5 @@
 """A topic's schema at one node: the commands, checking, and framing with Confluent's serializers."""
 
-import base64
 import json
 import struct
 from contextlib import closing
@@ -40,7 +39,7 @@ DOUBLE = struct.pack("<d", 21.5)
 
 @pytest.fixture(scope="module")
 def registry():
-    with srfake.running(PROTO, base64.b64encode(Sample.DESCRIPTOR.file.serialized_pb).decode()) as url:
+    with srfake.running() as url:
         yield url
 
 
@@ -70,7 +69,7 @@ def test_confluents_serializers_and_devices_understand_each_other(broker, regist
     client, value, options = SchemaRegistryClient({"url": registry}), {"celsius": 21.5}, []
     if kind == "proto":
         text, bare, value, options = PROTO, b"\x09" + DOUBLE, Sample(celsius=21.5), ["--message", "Sample"]
-        serialize, deserialize = ProtobufSerializer(Sample, client), ProtobufDeserializer(Sample, None, client)
+        serialize, deserialize = ProtobufSerializer(Sample, client), ProtobufDeserializer(Sample)
     elif kind == "avsc":
         text, bare = AVRO, DOUBLE
         serialize, deserialize = AvroSerializer(client, AVRO), AvroDeserializer(client)

@@ -5,6 +5,7 @@
 
 mod compile;
 mod references;
+mod referred;
 mod stricter;
 mod validate;
 
@@ -19,6 +20,7 @@ use serde_json::{Number, Value};
 
 pub(crate) use self::{
     compile::compile,
+    referred::referred_files,
     stricter::may_be_stricter,
     validate::{check, parse},
 };

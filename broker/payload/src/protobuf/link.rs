@@ -5,12 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{
     Descriptors, Field, Kind, Label, Message,
     parse::{ParsedFile, ParsedMessage, parse, qualify},
+    qualified::restore_maps,
     well_known,
 };
 use crate::{SchemaError, Source, SourceFile, error::quote};
 
 /// The messages and enums of all files, by their full names.
-type Symbols = BTreeMap<String, Kind>;
+pub(super) type Symbols = BTreeMap<String, Kind>;
 
 /// Returns the paths that a `.proto` file imports, without the built-in `google/protobuf/` files.
 pub fn imports(file: &SourceFile) -> Result<Vec<String>, SchemaError> {
@@ -68,19 +69,28 @@ pub(crate) fn compile(source: &Source) -> Result<Descriptors, SchemaError> {
 }
 
 fn link_files(
-    files: Vec<ParsedFile<'_>>,
+    mut files: Vec<ParsedFile<'_>>,
     wanted: Option<&str>,
 ) -> Result<Descriptors, SchemaError> {
+    files.iter_mut().for_each(restore_maps);
     let symbols = symbols(&files)?;
     let mut descriptors = Descriptors {
         root: root(&files[0], wanted)?,
         ..Descriptors::default()
     };
+    // `protoc` and Java count differently behind a map. If both name a message, `protoc` wins,
+    // because the broker's own prefixes count as `protoc` does.
     for (position, message) in files[0].messages.iter().enumerate() {
-        descriptors
-            .indexed
-            .insert(message.indexes.clone(), position);
+        if !message.is_entry() {
+            let indexed = &mut descriptors.indexed;
+            indexed.insert(message.indexes.clone(), position);
+            indexed
+                .entry(message.declared_indexes.clone())
+                .or_insert(position);
+        }
     }
+    let root = &files[0].messages[descriptors.root];
+    descriptors.is_root_behind_map = root.indexes != root.declared_indexes;
     for file in files {
         for message in &file.messages {
             descriptors.messages.push(link(&file, message, &symbols)?);
@@ -92,7 +102,7 @@ fn link_files(
     Ok(descriptors)
 }
 
-fn symbols(files: &[ParsedFile<'_>]) -> Result<Symbols, SchemaError> {
+pub(super) fn symbols(files: &[ParsedFile<'_>]) -> Result<Symbols, SchemaError> {
     let mut symbols = Symbols::new();
     let mut message_kinds = (0..).map(Kind::Message);
     let mut enum_kinds = (0..).map(Kind::Enum);
@@ -136,15 +146,19 @@ fn root(file: &ParsedFile<'_>, wanted: Option<&str>) -> Result<usize, SchemaErro
     })
 }
 
-/// Looks for a type from the innermost scope outwards.
-fn resolve(symbols: &Symbols, mut scope: &str, name: &str) -> Option<Kind> {
+/// Looks for a type from the innermost scope outwards, and returns it with its full name.
+pub(super) fn resolve<'a>(
+    symbols: &'a Symbols,
+    mut scope: &str,
+    name: &str,
+) -> Option<(&'a String, &'a Kind)> {
     if let Some(absolute) = name.strip_prefix('.') {
-        return symbols.get(absolute).copied();
+        return symbols.get_key_value(absolute);
     }
     loop {
-        let found = symbols.get(&qualify(scope, name));
+        let found = symbols.get_key_value(&qualify(scope, name));
         if found.is_some() || scope.is_empty() {
-            return found.copied();
+            return found;
         }
         scope = scope.rsplit_once('.').map_or("", |(outer, _)| outer);
     }
@@ -161,10 +175,9 @@ fn link(
     for field in &parsed.fields {
         let error = |reason| SchemaError::new(file.name, field.line, reason);
         let number = field.number;
-        let kind =
-            Kind::scalar(&field.type_name).or_else(|| resolve(symbols, &name, &field.type_name));
-        let kind =
-            kind.ok_or_else(|| error(format!("unknown type `{}`", quote(&field.type_name))))?;
+        let type_name = &field.type_name.text;
+        let kind = Kind::scalar(type_name).or_else(|| Some(*resolve(symbols, &name, type_name)?.1));
+        let kind = kind.ok_or_else(|| error(format!("unknown type `{}`", quote(type_name))))?;
         if !names.insert(field.name) {
             return Err(error(format!("`{}` is defined twice", quote(field.name))));
         }

@@ -8,6 +8,7 @@ mod json_forms;
 mod link;
 mod numbers;
 mod parse;
+mod qualified;
 mod stricter;
 mod tokens;
 mod well_known;
@@ -16,7 +17,8 @@ use std::collections::BTreeMap;
 
 pub(crate) use self::{check::check, decode::decode, encode::encode, link::compile};
 pub(crate) use self::{
-    comments::without_comments, stricter::may_be_stricter, well_known::is_new_built_in,
+    comments::without_comments, qualified::qualified_texts, stricter::may_be_stricter,
+    well_known::is_new_built_in,
 };
 pub use self::{link::imports, numbers::decode_by_numbers, well_known::is_built_in};
 use crate::{
@@ -34,6 +36,8 @@ pub(crate) struct Descriptors {
     indexed: BTreeMap<Vec<usize>, usize>,
     /// The position in `messages` of the message that describes a bare payload.
     root: usize,
+    /// True if clients differ about the indexes of that message, because a map precedes it.
+    pub(crate) is_root_behind_map: bool,
 }
 
 #[derive(Debug, Default)]

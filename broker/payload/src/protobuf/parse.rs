@@ -3,7 +3,10 @@
 //! Services, extensions and all options but `packed` and `json_name` do not affect a payload's
 //! known fields, so the parser skips them.
 
-use std::{collections::BTreeSet, ops::RangeInclusive};
+use std::{
+    collections::BTreeSet,
+    ops::{Range, RangeInclusive},
+};
 
 use super::{Enum, Kind, Label, tokens::Tokens};
 use crate::{
@@ -17,6 +20,7 @@ use crate::{
 pub(super) struct ParsedFile<'a> {
     pub(super) name: &'a str,
     pub(super) package: &'a str,
+    pub(super) is_proto3: bool,
     /// The imported paths with their lines.
     pub(super) imports: Vec<(&'a str, usize)>,
     pub(super) messages: Vec<ParsedMessage<'a>>,
@@ -27,10 +31,14 @@ pub(super) struct ParsedFile<'a> {
 pub(super) struct ParsedMessage<'a> {
     pub(super) name: String,
     pub(super) line: usize,
+    /// The path to the message as `protoc` counts it: each map takes up an index.
     pub(super) indexes: Vec<usize>,
+    /// The path as Confluent's Java clients count it, without maps. Empty for a map's entry.
+    pub(super) declared_indexes: Vec<usize>,
     pub(super) fields: Vec<ParsedField<'a>>,
     pub(super) reserved: Vec<RangeInclusive<i64>>,
     nested_count: usize,
+    map_count: usize,
 }
 
 pub(super) struct ParsedEnum {
@@ -44,20 +52,24 @@ pub(super) struct ParsedField<'a> {
     pub(super) line: usize,
     pub(super) number: u32,
     pub(super) label: Label,
-    pub(super) type_name: String,
+    pub(super) type_name: TypeName,
     pub(super) json_name: Option<&'a str>,
+}
+
+pub(super) struct TypeName {
+    pub(super) text: String,
+    /// The bytes of the file that name the type. For a map, they reach from `map` to `>`.
+    pub(super) span: Range<usize>,
 }
 
 struct Parser<'a> {
     tokens: Tokens<'a>,
-    is_proto3: bool,
     file: ParsedFile<'a>,
 }
 
 pub(super) fn parse<'a>(name: &'a str, text: &'a str) -> Result<ParsedFile<'a>, SchemaError> {
     let mut parser = Parser {
         tokens: Tokens::new(name, text)?,
-        is_proto3: false,
         file: ParsedFile {
             name,
             ..ParsedFile::default()
@@ -79,12 +91,28 @@ pub(super) fn qualify(scope: &str, name: &str) -> String {
     format!("{scope}.{name}")
 }
 
+impl ParsedMessage<'_> {
+    /// Whether the message is the entry of a `map`, and so is not declared in the file.
+    pub(super) fn is_entry(&self) -> bool {
+        self.declared_indexes.is_empty()
+    }
+}
+
+impl TypeName {
+    pub(super) fn is_map_key(&self) -> bool {
+        !matches!(
+            Kind::scalar(&self.text),
+            None | Some(Kind::Double | Kind::Float | Kind::Bytes)
+        )
+    }
+}
+
 impl<'a> Parser<'a> {
     fn file_statement(&mut self) -> Result<(), SchemaError> {
         match self.tokens.next()? {
             "syntax" | "edition" => {
                 self.tokens.expect("=")?;
-                self.is_proto3 = match self.tokens.string()? {
+                self.file.is_proto3 = match self.tokens.string()? {
                     "proto2" => false,
                     "proto3" => true,
                     other => {
@@ -226,7 +254,9 @@ impl<'a> Parser<'a> {
 
     fn message(&mut self, parent: &mut ParsedMessage<'a>) -> Result<(), SchemaError> {
         let name = self.tokens.name()?;
+        let declared_index = parent.nested_count - parent.map_count;
         let mut message = self.nest(parent, name)?;
+        message.declared_indexes = [&parent.declared_indexes[..], &[declared_index]].concat();
         let mut reserved_names = BTreeSet::new();
         self.tokens.expect("{")?;
         while !self.tokens.accept("}") {
@@ -257,9 +287,9 @@ impl<'a> Parser<'a> {
             Ok(Label::Optional)
         } else if self.tokens.accept("repeated") {
             Ok(Label::Repeated {
-                is_packed: self.is_proto3,
+                is_packed: self.file.is_proto3,
             })
-        } else if self.is_proto3 {
+        } else if self.file.is_proto3 {
             Ok(Label::Implicit)
         } else if self.tokens.next()? == "required" {
             Ok(Label::Required)
@@ -270,8 +300,9 @@ impl<'a> Parser<'a> {
         }
     }
 
-    fn type_name(&mut self) -> Result<String, SchemaError> {
+    fn type_name(&mut self) -> Result<TypeName, SchemaError> {
         let mut name = self.tokens.path()?.to_owned();
+        let start = self.tokens.span.start;
         // Formatters break a long name at a dot.
         while name.ends_with('.') || self.tokens.peek().is_some_and(|next| next.starts_with('.')) {
             name.push_str(self.tokens.path()?);
@@ -279,14 +310,17 @@ impl<'a> Parser<'a> {
         if name == "group" {
             return Err(self.tokens.error("groups are not supported"));
         }
-        self.scoped("", &name)
+        Ok(TypeName {
+            text: self.scoped("", &name)?,
+            span: start..self.tokens.span.end,
+        })
     }
 
     /// Parses the part of a field that follows its type.
     fn field(
         &mut self,
         mut label: Label,
-        type_name: String,
+        type_name: TypeName,
     ) -> Result<ParsedField<'a>, SchemaError> {
         let name = self.tokens.name()?;
         let line = self.tokens.line;
@@ -332,19 +366,24 @@ impl<'a> Parser<'a> {
 
     /// Parses a map. As in `protoc`, its entry is a nested message, which takes up an index.
     fn map(&mut self, message: &mut ParsedMessage<'a>) -> Result<(), SchemaError> {
+        let start = self.tokens.span.start;
         self.tokens.expect("<")?;
         let key = self.type_name()?;
-        if let None | Some(Kind::Double | Kind::Float | Kind::Bytes) = Kind::scalar(&key) {
+        if !key.is_map_key() {
             return Err(self
                 .tokens
-                .unexpected("an integer, bool or string as the key", &key));
+                .unexpected("an integer, bool or string as the key", &key.text));
         }
         self.tokens.expect(",")?;
         let value = self.type_name()?;
         self.tokens.expect(">")?;
         // No declared name can contain a space.
-        let entry_name = format!("entry {}", message.nested_count);
-        let mut entry = self.nest(message, &entry_name)?;
+        let entry_type = TypeName {
+            text: format!("entry {}", message.nested_count),
+            span: start..self.tokens.span.end,
+        };
+        let mut entry = self.nest(message, &entry_type.text)?;
+        message.map_count += 1;
         for (number, name, type_name) in [(1, "key", key), (2, "value", value)] {
             entry.fields.push(ParsedField {
                 name,
@@ -356,7 +395,7 @@ impl<'a> Parser<'a> {
             });
         }
         self.file.messages.push(entry);
-        message.fields.push(self.field(Label::Map, entry_name)?);
+        message.fields.push(self.field(Label::Map, entry_type)?);
         Ok(())
     }
 
@@ -373,7 +412,7 @@ impl<'a> Parser<'a> {
                 let symbol = self.tokens.name()?;
                 self.tokens.expect("=")?;
                 let number = self.tokens.integer()?;
-                if self.is_proto3 && values.names.is_empty() && number != 0 {
+                if self.file.is_proto3 && values.names.is_empty() && number != 0 {
                     return Err(self
                         .tokens
                         .error("the first value of a proto3 enum must be 0"));

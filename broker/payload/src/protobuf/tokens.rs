@@ -1,14 +1,25 @@
 //! Splits a `.proto` file into words, strings and punctuation.
 
+use std::ops::Range;
+
 use crate::{SchemaError, error::quote};
 
 /// The unread tokens of a file. A word includes its dots, and a string includes its quotes.
 pub(super) struct Tokens<'a> {
     pub(super) file: &'a str,
-    /// The tokens with their lines, in reverse order.
-    unread: Vec<(&'a str, usize)>,
+    /// The tokens in reverse order.
+    unread: Vec<Token<'a>>,
     /// The line of the token that was read last.
     pub(super) line: usize,
+    /// The bytes of the file that the token read last occupies.
+    pub(super) span: Range<usize>,
+}
+
+struct Token<'a> {
+    text: &'a str,
+    line: usize,
+    /// The number of bytes before the token in its file.
+    offset: usize,
 }
 
 fn is_word(character: char) -> bool {
@@ -32,6 +43,7 @@ impl<'a> Tokens<'a> {
     pub(super) fn new(file: &'a str, mut text: &'a str) -> Result<Self, SchemaError> {
         let mut unread = Vec::new();
         let mut line = 1;
+        let mut offset = 0;
         while let Some(first) = text.chars().next() {
             let length = match first {
                 '/' if text.starts_with("//") => text.find('\n').or(Some(text.len())),
@@ -44,9 +56,14 @@ impl<'a> Tokens<'a> {
             let (token, rest) = text.split_at(length.ok_or_else(unclosed)?);
             let is_comment = first == '/' && token.len() > 1;
             if !is_comment && !first.is_whitespace() {
-                unread.push((token, line));
+                unread.push(Token {
+                    text: token,
+                    line,
+                    offset,
+                });
             }
             line += token.matches('\n').count();
+            offset += token.len();
             text = rest;
         }
         unread.reverse();
@@ -54,6 +71,7 @@ impl<'a> Tokens<'a> {
             file,
             unread,
             line: 1,
+            span: 0..0,
         })
     }
 
@@ -66,14 +84,15 @@ impl<'a> Tokens<'a> {
     }
 
     pub(super) fn peek(&self) -> Option<&'a str> {
-        self.unread.last().map(|(token, _)| *token)
+        self.unread.last().map(|token| token.text)
     }
 
     pub(super) fn next(&mut self) -> Result<&'a str, SchemaError> {
         let next = self.unread.pop();
-        let (token, line) = next.ok_or_else(|| self.error("unexpected end of the file"))?;
-        self.line = line;
-        Ok(token)
+        let token = next.ok_or_else(|| self.error("unexpected end of the file"))?;
+        self.line = token.line;
+        self.span = token.offset..token.offset + token.text.len();
+        Ok(token.text)
     }
 
     /// Reads the next token if it is `token`.

@@ -261,7 +261,7 @@ impl Scan {
         for id in std::mem::take(&mut self.wanted) {
             let lookup = if self.viewer.decoder.looked_up.len() < SCHEMA_IDS_MAX {
                 operator
-                    .registered_schema(id, self.budget.until + LOOKUP_WAIT)
+                    .registered_schema(self.viewer.topic.id, id, self.budget.until + LOOKUP_WAIT)
                     .await
             } else {
                 Err(format!("a batch names more than {SCHEMA_IDS_MAX} ids"))

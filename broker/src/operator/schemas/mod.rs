@@ -172,7 +172,7 @@ impl Operator {
             .then(|| dead_letter_name(&image, name))
             .transpose()?;
         if set.register {
-            Box::pin(self.register(name, &mut plan.schema)).await?;
+            Box::pin(self.register(name, &mut plan)).await?;
         }
         if image.feature_level < FeatureLevel::V6 {
             plan.drop_former_ids();
@@ -185,9 +185,10 @@ impl Operator {
         let schema = Arc::new(schema);
         let compiled = Arc::new(CompiledSchema::new(schema.clone()));
         let compiling = compiled.clone();
-        self.off_workers(move || compiling.versions())
-            .await?
-            .map_err(Error::Invalid)?;
+        let versions = self.off_workers(move || compiling.versions()).await?;
+        let versions = versions.map_err(Error::Invalid)?;
+        let framed = versions.first().filter(|_| schema.frame);
+        warnings.extend(framed.and_then(|(_, newest)| register::warn_of_indexes(newest)));
         let holds_back_more = holds_back(&schema)
             && present.is_none_or(|old| {
                 changes_versions || !holds_back(old) || (schema.frame && !old.frame)

@@ -18,6 +18,11 @@ fn dropped_ids(ids: &[u32], reason: &str) -> String {
     )
 }
 
+pub(super) fn too_many_ids(dropped: u32) -> String {
+    let reason = format!("a version keeps {FORMER_IDS_MAX} former ids");
+    dropped_ids(&[dropped], &reason)
+}
+
 impl Plan {
     /// Starts from the topic's `present` schema, and makes `new` the newest version.
     pub(super) fn new(
@@ -75,8 +80,7 @@ impl Plan {
             new.former_ids = known.former_ids;
             let id = std::mem::replace(&mut new.id, known.id);
             if let Some(dropped) = id.and_then(|id| new.set_id(id)) {
-                let reason = format!("a version keeps {FORMER_IDS_MAX} former ids");
-                self.warnings.push(dropped_ids(&[dropped], &reason));
+                self.warnings.push(too_many_ids(dropped));
             }
         } else {
             new.version = versions

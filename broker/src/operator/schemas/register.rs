@@ -3,9 +3,9 @@
 use mainstem_broker_core::query::common::Error;
 use mainstem_broker_mqtt::schemas::source_of;
 use mainstem_http_client::RegistryError;
-use mainstem_metadata::schemas::TopicSchema;
-use mainstem_payload::Format;
+use mainstem_payload::Schema;
 
+use super::plan::{Plan, too_many_ids};
 use crate::Operator;
 
 pub(super) fn registry_error(error: &RegistryError) -> Error {
@@ -17,13 +17,19 @@ pub(super) fn registry_error(error: &RegistryError) -> Error {
     }
 }
 
+/// Warns if the prefix cannot name the schema's message in a way that all clients understand.
+pub(super) fn warn_of_indexes(schema: &Schema) -> Option<String> {
+    let message = schema.message().filter(|_| schema.is_behind_map())?;
+    Some(format!(
+        "{message} is nested behind a map, where Confluent's Java and Python clients number messages \
+         differently, so consumers may read another message: declare the map after the message"
+    ))
+}
+
 impl Operator {
     /// Registers the newest version as `TOPIC-value`, after the older ones that apply and lack an id.
-    pub(super) async fn register(
-        &self,
-        topic: &str,
-        schema: &mut TopicSchema,
-    ) -> Result<(), Error> {
+    pub(super) async fn register(&self, topic: &str, plan: &mut Plan) -> Result<(), Error> {
+        let Plan { schema, warnings } = plan;
         let registry = self.registry()?;
         let subject = format!("{topic}-value");
         for index in (0..schema.applying()).rev() {
@@ -31,19 +37,10 @@ impl Operator {
             if index > 0 && version.id.is_some() {
                 continue;
             }
-            // An imported file becomes a subject, which must not be that of another topic.
-            if version
-                .files
-                .iter()
-                .any(|file| Format::of_file(&file.name).is_none())
-            {
-                return Err(Error::Invalid(
-                    "a registered file's name must end in .proto, .avsc or .json".to_owned(),
-                ));
-            }
             let source = source_of(schema.format, version);
             let id = registry.register(&subject, &source).await;
-            version.id = Some(id.map_err(|error| registry_error(&error))?);
+            let dropped = version.set_id(id.map_err(|error| registry_error(&error))?);
+            warnings.extend(dropped.map(too_many_ids));
             version.subject = Some(subject.clone());
         }
         Ok(())
