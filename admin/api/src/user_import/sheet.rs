@@ -3,6 +3,8 @@
 //! The header decides the separator and the meaning of each column. A file without a header is
 //! rejected, because a guess could take a role or a site for a password.
 
+use std::io::Read;
+
 use csv::StringRecord;
 
 use super::{BadRow, cells, warnings::naming};
@@ -10,8 +12,8 @@ use super::{BadRow, cells, warnings::naming};
 const SEPARATORS: [u8; 4] = *b",;\t|";
 /// The number of rows among which the header must be.
 const HEADER_ROWS_MAX: usize = 50;
-/// The maximum length of a line, which fits the longest password and the most roles.
-const LINE_BYTES_MAX: usize = 256 << 10;
+/// The maximum length of a row with all its lines, which fits the longest password and the most roles.
+const ROW_BYTES_MAX: usize = 256 << 10;
 
 const USER_HEADINGS: &[&str] = &["user", "username", "userid", "login"];
 /// The headings of the name in a file that has none of [`USER_HEADINGS`].
@@ -54,23 +56,45 @@ pub fn decode_text(file: &[u8]) -> Option<String> {
     String::from_utf16(&units).ok().filter(|_| rest.is_empty())
 }
 
-/// Returns the rows that are not empty, each with the line on which the row begins.
-fn records(text: &str, separator: u8) -> impl Iterator<Item = (usize, StringRecord)> {
-    let reader = csv::ReaderBuilder::new()
+/// Returns the rows that are not empty, each with the line on which the row begins. A row that is
+/// too long is not read to its end, and is the last item.
+fn try_records(
+    text: &str,
+    separator: u8,
+) -> impl Iterator<Item = Result<(usize, StringRecord), BadRow>> {
+    let mut reader = csv::ReaderBuilder::new()
         .delimiter(separator)
         .has_headers(false)
         .flexible(true)
-        .from_reader(text.as_bytes());
-    // A flexible reader of valid UTF-8 in memory cannot fail.
-    let rows = reader.into_records().flatten().filter(|row| width(row) > 0);
-    rows.map(move |row| {
-        let line = row.position().map_or(0, |position| {
-            // The reported position precedes any blank lines before the row.
-            let rest = text.bytes().skip(position.byte() as usize);
-            position.line() as usize + rest.take_while(|byte| *byte == b'\n').count()
-        });
-        (line, row)
-    })
+        .from_reader(text.as_bytes().take(0));
+    let mut is_cut = false;
+    let rows = std::iter::from_fn(move || {
+        let position = reader.position().clone();
+        // The position precedes any blank lines before the row.
+        let rest = text.bytes().skip(position.byte() as usize);
+        let blank_lines = rest.take_while(|byte| *byte == b'\n').count();
+        let line = position.line() as usize + blank_lines;
+        let bytes_max = (blank_lines + ROW_BYTES_MAX + "\n".len()) as u64;
+        reader.get_mut().set_limit(bytes_max + 1);
+        let mut row = StringRecord::new();
+        // A flexible reader of text in memory fails only if the limit cuts a character.
+        if is_cut || matches!(reader.read_record(&mut row), Ok(false)) {
+            return None;
+        }
+        is_cut = reader.position().byte() - position.byte() > bytes_max;
+        if is_cut {
+            let error =
+                format!("the row is longer than {ROW_BYTES_MAX} bytes, or a quote is not closed");
+            return Some(Err(BadRow { line, error }));
+        }
+        Some(Ok((line, row)))
+    });
+    rows.filter(|row| !matches!(row, Ok((_, row)) if width(row) == 0))
+}
+
+/// Returns the rows of [`try_records`] before the first one that is too long.
+fn records(text: &str, separator: u8) -> impl Iterator<Item = (usize, StringRecord)> {
+    try_records(text, separator).map_while(Result::ok)
 }
 
 /// Counts a row's cells up to the last one that is not empty.
@@ -99,18 +123,24 @@ impl Sheet {
         };
         let text = text.trim_start_matches('\u{feff}');
         let text = text.replace("\r\n", "\n").replace('\r', "\n") + "\n\n";
-        if let Some(index) = text.lines().position(|line| line.len() > LINE_BYTES_MAX) {
-            let error = format!("the line is longer than {LINE_BYTES_MAX} bytes");
+        if let Some(index) = text.lines().position(|line| line.len() > ROW_BYTES_MAX) {
+            let error = format!("the line is longer than {ROW_BYTES_MAX} bytes");
             return Err(bad_row(index + 1, &error));
         }
         let expected =
             "expected a header such as name,password,roles, of which only name is required";
-        let header = Header::find(&text).ok_or_else(|| bad_row(1, expected))?;
+        let header = Header::find(&text).ok_or_else(|| {
+            let first = try_records(&text, SEPARATORS[0]).next();
+            first
+                .and_then(Result::err)
+                .unwrap_or_else(|| bad_row(1, expected))
+        })?;
         header
             .check()
             .map_err(|error| bad_row(header.line, error))?;
+        let last = try_records(&text, header.separator).last().transpose()?;
         // An open quote takes the rest of the file into its cell, with the added empty line.
-        if let Some((line, row)) = records(&text, header.separator).last()
+        if let Some((line, row)) = last
             && row
                 .iter()
                 .next_back()
@@ -228,5 +258,41 @@ impl Header {
             password: cells::password(cell(&self.passwords))?,
             roles: cells::roles(cell(&self.roles))?,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the lines of the rows, or the line and the text of the file's error.
+    fn lines(text: &str) -> Result<Vec<usize>, (usize, String)> {
+        let sheet = Sheet::open(text).map_err(|bad| (bad.line, bad.error))?;
+        Ok(sheet.rows().map(|(line, _)| line).collect())
+    }
+
+    #[test]
+    fn a_row_of_many_lines_has_the_limit_of_a_line() {
+        let file = |bytes: usize| format!("name,note\n\na,\"{}\"\nb,\n", "\n".repeat(bytes - 4));
+        assert_eq!(lines(&file(ROW_BYTES_MAX)), Ok(vec![3, ROW_BYTES_MAX]));
+        let notes = "é\n".repeat(ROW_BYTES_MAX);
+        for (text, expected) in [
+            (file(ROW_BYTES_MAX + 1), 3),
+            (format!("name,note\na,\"{notes}\"\n"), 2),
+            (format!("name,note\nab,\"{notes}\"\n"), 2),
+            (format!("name,note\nabc,\"{notes}\"\n"), 2),
+            (format!("site,name,\"{notes}\"\n"), 1),
+        ] {
+            let (line, error) = lines(&text).expect_err("too long");
+            assert_eq!(line, expected, "{error}");
+            assert!(error.starts_with("the row is longer"), "{error}");
+        }
+    }
+
+    #[test]
+    fn blank_lines_belong_to_no_row() {
+        let blank = "\n".repeat(2 * ROW_BYTES_MAX);
+        let text = format!("name\n{blank}a\n{blank}");
+        assert_eq!(lines(&text), Ok(vec![blank.len() + 2]));
     }
 }
