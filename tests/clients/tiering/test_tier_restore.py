@@ -12,7 +12,7 @@ from confluent_kafka import Consumer, Producer, TopicCollection, TopicPartition
 from confluent_kafka.admin import AdminClient, ConfigResource
 from confluent_kafka.cimpl import NewPartitions
 
-from harness import tier, tier_objects, transactional
+from harness import schemas, tier, tier_objects, transactional
 from harness.broker import binary
 from harness.history import Client
 from harness.kafka_clients import Confluent, Java
@@ -109,6 +109,8 @@ def old(make_store, make_broker):
     tier.wait_tiered(node, "orders", 100)
     tier.wait_tiered(node, "fleet", 10)
     until(lambda: manifests(store, "987654321"), "a manifest has the new config", LIMIT_S)
+    schemas.set_schema(node, "fleet")
+    until(lambda: manifests(store, '"has_schema":true'), "a manifest notes the schema", LIMIT_S)
     orders_id = topic_id(node, "orders")
     node.stop()
     copy = make_store("restore-copy")
@@ -554,5 +556,7 @@ def test_three_nodes_lose_their_disks_and_a_new_cluster_restores_from_s3(
     assert tier.consume(alone, "events", ends[0] + tiered + 1) == [*written[0][: ends[0]], *more[:tiered], b"last"]
 
 
-def test_a_restore_warns_that_it_brings_no_schemas(start, store):
-    assert "the store has no schemas" in restore(start(store)).stderr
+def test_a_restore_names_the_topics_that_have_lost_their_schema(start, store):
+    node = start(store)
+    assert "schema" not in restore(node, "--topic", "ledger").stderr
+    assert "these topics have lost theirs: fleet;" in restore(node).stderr

@@ -4,7 +4,8 @@
 use mainstem_config::{OVERFLOW_TOPIC, TopicConfig};
 use mainstem_env::Env;
 use mainstem_metadata::{
-    ConfigLayers, Image, InnerGaps, RouteTarget, Topic, TopicOrigin, mqtt_routes::MqttRoute,
+    ConfigLayers, FeatureLevel, Image, InnerGaps, RouteTarget, Topic, TopicOrigin,
+    mqtt_routes::MqttRoute,
 };
 use mainstem_record::PartitionId;
 use mainstem_tier::{Origin, TopicDescription};
@@ -39,6 +40,9 @@ pub(super) struct Details {
     /// Whether the Denies on Sparkplug messages apply to the topic. From feature level 6.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) has_sparkplug_metrics: bool,
+    /// Whether the topic has a schema, which a restore loses. `None` below feature level 6.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) has_schema: Option<bool>,
 }
 
 /// Returns the description of a topic. A partition whose manifest has a different description
@@ -59,6 +63,8 @@ pub(crate) fn describe(image: &Image, topic: &Topic, config: &TopicConfig) -> To
         layers: topic.layers.as_deref().cloned(),
         gaps: image.inner_gaps(topic),
         has_sparkplug_metrics: image.sparkplug_metrics.contains(&topic.id),
+        has_schema: (image.feature_level >= FeatureLevel::V6)
+            .then(|| image.schemas.contains_key(&topic.id)),
     };
     let mut count = 0;
     details.gaps.retain(|(_, gaps)| {

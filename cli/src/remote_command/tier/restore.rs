@@ -92,11 +92,6 @@ impl RestoreArguments {
             output::warn("the store has no topic to restore, so new topics may use old offsets");
         }
         if status.topics.iter().any(|topic| topic.restored) {
-            output::warn(
-                "the store has no schemas: if a topic had one, restore a backup or run `mainstem \
-                 schema set` before clients connect, or new messages are neither checked nor \
-                 framed, and MQTT subscribers get producers' prefixes",
-            );
             self.gap.explain();
         }
         Ok(code)

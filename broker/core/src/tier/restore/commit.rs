@@ -147,6 +147,7 @@ impl Restore {
         // The routes come before the topics, because a record's MQTT topic and each new manifest
         // depend on the routes.
         self.restore_routes(&plan).await?;
+        self.warn_of_schemas(&plan.topics);
         let image = self.core.image();
         let mut ids = plan.present;
         let present = ids.iter().filter_map(|id| image.topic_by_id(*id));
@@ -158,6 +159,25 @@ impl Restore {
             restored.map_err(|error| error.of_topic(&name))?;
         }
         Ok(ids)
+    }
+
+    /// Names the topics that had a schema, and those whose manifests do not say so.
+    fn warn_of_schemas(&self, topics: &[StoredTopic]) {
+        for (has_schema, verb) in [(Some(true), "have lost"), (None, "may have lost")] {
+            let affected = topics
+                .iter()
+                .filter(|topic| topic.details.has_schema == has_schema);
+            let mut names = Vec::from_iter(affected.map(|topic| topic.description.name.as_str()));
+            names.sort_unstable();
+            if !names.is_empty() {
+                self.warn(format!(
+                    "the store has no schemas, so these topics {verb} theirs: {}; restore a backup \
+                     or run `mainstem schema set` before clients connect, or new messages are \
+                     neither checked nor framed, and MQTT subscribers get producers' prefixes",
+                    names.join(", ")
+                ));
+            }
+        }
     }
 
     async fn restore_routes(&self, plan: &RestorePlan) -> Result<(), RestoreError> {
@@ -462,6 +482,7 @@ mod tests {
                 layers: None,
                 gaps: Vec::new(),
                 has_sparkplug_metrics: false,
+                has_schema: None,
             },
             origin: Origin::default(),
             partitions: vec![manifest.into()],

@@ -67,7 +67,9 @@ fn stop_former(workers: &mut BTreeMap<PartitionId, Arc<UploadHandle>>, image: &I
 fn changed(before: &Image, image: &Image, me: Member) -> Vec<PartitionId> {
     // A topic's description also depends on these parts of the image.
     let has_same_context = Arc::ptr_eq(&before.mqtt_routes, &image.mqtt_routes)
-        && before.sparkplug_metrics == image.sparkplug_metrics;
+        && before.sparkplug_metrics == image.sparkplug_metrics
+        && before.feature_level == image.feature_level
+        && before.schemas.keys().eq(image.schemas.keys());
     let mut changed = Vec::new();
     let ids = if has_same_context {
         image.changed_topics(before)
