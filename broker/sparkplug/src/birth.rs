@@ -17,7 +17,7 @@ const TABLE_BYTES: usize = 1024;
 /// The declarations of an edge node's or a device's birth.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Birth {
-    pub(crate) table: Table,
+    pub(crate) table: Arc<Table>,
     pub(crate) timestamp: Option<u64>,
     pub(crate) bd_seq: Option<u64>,
     memory_bytes: usize,
@@ -47,7 +47,7 @@ impl Birth {
         Ok(Self {
             timestamp: Payload::parse(&payload)?.timestamp,
             bd_seq: table.bd_seq_in(&payload)?,
-            table,
+            table: Arc::new(table),
             memory_bytes: DECODED_BYTES_MAX - budget.0,
         })
     }
@@ -56,6 +56,30 @@ impl Birth {
     pub fn outlives(&self, death: &[u8]) -> bool {
         let ended = message::expand(death).and_then(|death| self.table.bd_seq_in(&death));
         matches!((self.bd_seq, ended), (Some(present), Ok(Some(ended))) if present != ended)
+    }
+
+    /// Whether a payload has only live values, and an earlier timestamp than the birth. Such a payload
+    /// is a repeat from before the birth, unless the sender's clock has stepped back.
+    pub fn is_newer_than(&self, payload: &[u8]) -> bool {
+        let Ok(payload) = message::expand(payload) else {
+            return false;
+        };
+        let sent_ms = Payload::parse(&payload).map_or(None, |head| head.timestamp);
+        sent_ms.is_some()
+            && sent_ms < self.timestamp
+            && !metrics(&payload)
+                .flatten()
+                .any(|metric| metric.is_historical)
+    }
+
+    /// Returns the same declarations, for the data that follows a step of the sender's clock.
+    #[must_use]
+    pub fn without_timestamp(&self) -> Self {
+        Self {
+            table: self.table.clone(),
+            timestamp: None,
+            ..*self
+        }
     }
 
     /// The approximate size of the declarations in memory.
@@ -91,18 +115,20 @@ impl Table {
         budget.spend(TABLE_BYTES)?;
         let mut table = Self::default();
         for metric in metrics(message) {
+            let metric = metric?;
             let Metric {
                 name,
                 alias,
                 datatype,
                 value,
                 ..
-            } = metric?;
-            let path_bytes = path_bytes + name.len();
-            budget.spend(METRIC_BYTES + path_bytes)?;
-            if name.is_empty() {
+            } = metric;
+            let is_definition = depth == 0 && metric.is_definition();
+            if name.is_empty() || is_definition || table.by_name.contains_key(name) {
                 continue;
             }
+            let path_bytes = path_bytes + name.len();
+            budget.spend(METRIC_BYTES + path_bytes)?;
             let members = match value {
                 RawValue::Template(template) => Some(Box::new(Self::parse(
                     template,
@@ -112,11 +138,12 @@ impl Table {
                 )?)),
                 _ => None,
             };
-            table.by_name.entry(name.into()).or_insert(Declaration {
+            let declaration = Declaration {
                 datatype,
                 alias,
                 members,
-            });
+            };
+            table.by_name.insert(name.into(), declaration);
         }
         for (name, declaration) in &table.by_name {
             if let Some(alias) = declaration.alias {

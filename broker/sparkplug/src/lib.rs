@@ -10,10 +10,12 @@
 //!   birth.rs     the names and types that one birth declares
 //!   value.rs     from a typed value to JSON
 //!   tables.rs    the births of one partition, which turn its messages into readings
-//!   sequence.rs  the signs of a lost birth in an edge node's sequence numbers
+//!   sequence.rs  the signs of a lost birth, a repeat or a step of the clock in the sequence numbers
+//!   eviction.rs  the choice of the births that full tables forget
 //! ```
 
 mod birth;
+mod eviction;
 mod message;
 mod sequence;
 mod tables;
@@ -25,6 +27,7 @@ use serde_json::{Map, Value};
 
 pub use self::{
     birth::Birth,
+    eviction::shrink_together,
     message::{expanded_bytes, is_costly},
     sequence::{Continuity, Discontinuity},
     tables::{Decoded, Reading, Receipt, Tables},
@@ -72,15 +75,7 @@ pub fn to_json(payload: &[u8], birth: Option<&Birth>) -> Result<Value, Error> {
     let expanded = message::expand(payload)?;
     let payload = Payload::parse(&expanded)?;
     let unknown = Birth::default();
-    // A live message that is older than the birth is a repeat from before the birth.
-    let is_repeat = |birth: &Birth| {
-        payload.timestamp.is_some()
-            && payload.timestamp < birth.timestamp
-            && !message::metrics(&expanded)
-                .flatten()
-                .any(|metric| metric.is_historical)
-    };
-    let birth = birth.filter(|birth| !is_repeat(birth));
+    let birth = birth.filter(|birth| !birth.is_newer_than(&expanded));
     let table = &birth.unwrap_or(&unknown).table;
     let mut converter = Converter::lenient();
     let mut json = Map::new();

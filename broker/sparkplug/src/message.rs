@@ -5,7 +5,7 @@
 //! Metric         1 name, 2 alias, 3 timestamp, 4 type, 5 is historical, 7 is null, 9 properties, 10... value
 //! PropertySet    1 keys, 2 values
 //! PropertyValue  3... value
-//! Template       2 metrics, 3 parameters, 4 the name of the definition
+//! Template       2 metrics, 3 parameters, 4 the name of the definition, 5 is a definition
 //! Parameter      1 name, 2 type, 3... value
 //! DataSet        2 columns, 3 types, 4 rows
 //! Row            1 elements, each with 1... value
@@ -79,6 +79,11 @@ pub(crate) fn metrics(message: &[u8]) -> impl Iterator<Item = Result<Metric<'_>,
 
 pub(crate) fn text(bytes: &[u8]) -> Result<&str, Error> {
     str::from_utf8(bytes).map_err(|_| Error::Malformed)
+}
+
+/// Whether a template defines a type. The values of its members are then only placeholders.
+pub(crate) fn is_definition(template: &[u8]) -> bool {
+    fields(template).any(|field| matches!(field, Ok((5, Wire::Varint(1..)))))
 }
 
 /// Whether decoding a payload can take too long for an async worker.
@@ -162,6 +167,10 @@ impl<'a> Metric<'a> {
             metric.value = RawValue::parse(bytes, 10)?;
         }
         Ok(metric)
+    }
+
+    pub(crate) fn is_definition(&self) -> bool {
+        matches!(self.value, RawValue::Template(template) if is_definition(template))
     }
 
     /// Returns the code in the property `Quality`.

@@ -7,6 +7,11 @@
 //! the numbers wrap to 0. An early return to 1 therefore shows that a birth was lost. Any other gap
 //! is treated as lost data, and the aliases stay in use. The broker never requests a new birth, so
 //! dropping the aliases at every gap would stop the decoding until the edge node sends one itself.
+//!
+//! Data that is older than its birth has two causes. A link may repeat messages from before the birth,
+//! which breaks the numbers. Or the edge node's clock has stepped back, and the numbers continue.
+
+use std::collections::BTreeSet;
 
 use crate::{
     Kind, Topic,
@@ -25,12 +30,38 @@ pub(crate) struct Sequence {
     /// The latest timestamp of the edge node's data, also from before its birth. 0 before the first
     /// data, and `None` if the timestamp is unknown.
     pub(crate) latest_data_ms: Option<u64>,
+    /// The number of the last data message, if that message was a repeat from before a birth.
+    repeated: Option<u8>,
+    /// True if the clock has stepped back to the time of the data before the last birth.
+    pub(crate) is_clock_behind: bool,
 }
 
 impl Sequence {
     /// Whether `seq` is the next number. `None` if either number is unknown.
     pub(crate) fn is_continued_by(&self, seq: Option<u8>) -> Option<bool> {
         Some(self.last?.wrapping_add(1) == seq?)
+    }
+
+    /// Returns whether the next data message is a repeat from before its birth. `is_former` says
+    /// whether the message's timestamp fits such a repeat.
+    pub(crate) fn detect_repeat(&mut self, seq: Option<u8>, is_former: bool) -> bool {
+        let is_next = self.is_continued_by(seq);
+        // A long repeat passes the number that is due next.
+        let continues_repeat =
+            seq.is_some() && self.repeated.map(|last| last.wrapping_add(1)) == seq;
+        let begins_repeat = is_next == Some(false) && !self.is_clock_behind;
+        let is_repeat = is_former && (begins_repeat || continues_repeat);
+        self.repeated = seq.filter(|_| is_repeat);
+        self.is_clock_behind |= is_former && !is_repeat && is_next == Some(true);
+        is_repeat
+    }
+
+    /// Notes the timestamp of a data message. The time follows a clock that steps back while the
+    /// numbers continue, because a restart of the numbers would otherwise look like a repeat.
+    pub(crate) fn note_data_time(&mut self, is_next: bool, sent_ms: Option<u64>) {
+        if sent_ms > self.latest_data_ms || (is_next && sent_ms.is_some()) {
+            self.latest_data_ms = sent_ms;
+        }
     }
 
     /// Notes a message's number, and returns whether the numbers have begun anew.
@@ -55,6 +86,11 @@ pub struct Continuity {
     born_ms: Option<u64>,
     /// The latest timestamp of the data before the last birth.
     former_data_ms: Option<u64>,
+    /// The timestamp of the last message that had one.
+    sent_ms: Option<u64>,
+    /// The number and the timestamp of each message so far. The reader bounds their count.
+    seen: BTreeSet<(Option<u8>, Option<u64>)>,
+    is_at_step: bool,
 }
 
 /// The reason why a message does not belong to the last stored birth.
@@ -69,31 +105,40 @@ pub enum Discontinuity {
 impl Continuity {
     /// Notes the next message of the edge node or its devices.
     pub fn note(&mut self, topic: &Topic<'_>, payload: &[u8]) -> Option<Discontinuity> {
+        self.is_at_step = false;
+        if let (Kind::Command, _) | (Kind::Death, None) = (topic.kind, topic.device) {
+            return None;
+        }
         let payload = message::expand(payload).ok()?;
         let Payload { seq, timestamp, .. } = Payload::parse(&payload).ok()?;
         let seq = seq.and_then(|seq| u8::try_from(seq).ok());
         let sequence = &mut self.sequence;
-        let is_former =
-            timestamp.is_some() && timestamp < self.born_ms && timestamp <= self.former_data_ms;
-        match (topic.kind, topic.device) {
-            (Kind::Command, _) | (Kind::Death, None) => return None,
-            (Kind::Birth, device) => {
-                self.born_ms = timestamp;
-                self.former_data_ms = sequence.latest_data_ms;
-                if device.is_none() {
-                    sequence.last = None;
-                    sequence.is_erratic = false;
-                }
+        let is_next = sequence.is_continued_by(seq) == Some(true);
+        let is_new = self.seen.insert((seq, timestamp));
+        let is_older = timestamp.is_some() && timestamp < self.born_ms;
+        self.is_at_step = is_older && self.sent_ms >= self.born_ms && is_next && is_new;
+        self.sent_ms = timestamp.or(self.sent_ms);
+        let is_former = is_older && timestamp <= self.former_data_ms;
+        if topic.kind == Kind::Birth {
+            self.born_ms = timestamp;
+            self.former_data_ms = sequence.latest_data_ms;
+            sequence.is_clock_behind = false;
+            if topic.device.is_none() {
+                sequence.last = None;
+                sequence.is_erratic = false;
             }
-            (Kind::Data, _) if is_former && sequence.is_continued_by(seq) == Some(false) => {
-                return Some(Discontinuity::Repeat);
-            }
-            _ => {}
+        } else if topic.kind == Kind::Data && sequence.detect_repeat(seq, is_former) {
+            return Some(Discontinuity::Repeat);
         }
         let is_restart = sequence.advance(seq, timestamp);
         if topic.kind == Kind::Data {
-            sequence.latest_data_ms = sequence.latest_data_ms.max(timestamp);
+            sequence.note_data_time(is_next, timestamp);
         }
         is_restart.then_some(Discontinuity::Restart)
+    }
+
+    /// Whether the last noted message shows that the clock has stepped back to before the last birth.
+    pub fn is_at_clock_step(&self) -> bool {
+        self.is_at_step
     }
 }

@@ -15,6 +15,7 @@ use serde_json::Value;
 use crate::{
     Birth, Error, Kind, Topic,
     birth::{Table, put_number},
+    eviction::{Candidate, shrink_together},
     message::{self, Metric, Payload, RawValue, fields, metrics},
     sequence::Sequence,
     value::{Converter, type_name},
@@ -38,6 +39,8 @@ pub struct Reading {
     pub sender: Arc<str>,
     pub name: Arc<str>,
     pub is_historical: bool,
+    /// False for the stale reading that a death or a rebirth implies.
+    is_sent: bool,
     datatype: &'static str,
     value: Value,
     timestamp_ms: u64,
@@ -89,12 +92,16 @@ fn read(sender: &Arc<str>, payload: &[u8], table: &Table, sent_ms: u64) -> Resul
     let mut member_converter = Converter::strict();
     for metric in metrics(payload) {
         let metric = metric?;
+        if metric.is_definition() {
+            continue;
+        }
         match converter.resolve(&metric, table, 0) {
             Ok(resolved) => {
                 let reading = Reading {
                     sender: sender.clone(),
                     name: resolved.name.into(),
                     is_historical: metric.is_historical,
+                    is_sent: true,
                     datatype: resolved.datatype,
                     value: resolved.value,
                     timestamp_ms: metric.timestamp.unwrap_or(sent_ms),
@@ -156,6 +163,7 @@ impl Reading {
                 sender: self.sender.clone(),
                 name: format!("{}/{}", self.name, resolved.name).into(),
                 is_historical: self.is_historical || member.is_historical,
+                is_sent: true,
                 datatype: resolved.datatype,
                 value: resolved.value,
                 timestamp_ms: member.timestamp.unwrap_or(self.timestamp_ms),
@@ -167,6 +175,11 @@ impl Reading {
             }
         }
         Ok(())
+    }
+
+    /// Whether the payload has the value. Otherwise the reading only marks a declared metric as stale.
+    pub fn is_sent(&self) -> bool {
+        self.is_sent
     }
 
     /// Returns the value of the reading's record.
@@ -232,6 +245,9 @@ impl Tables {
         let unknown = Table::default();
         if topic.kind == Kind::Birth {
             self.advance(&node, seq, head.timestamp);
+            if let Some(node) = self.senders.get_mut(node.as_str()) {
+                node.sequence.is_clock_behind = false;
+            }
             let mut state = SenderState {
                 birth: Birth::parse(&payload)?,
                 born: receipt,
@@ -300,20 +316,22 @@ impl Tables {
                         .former_data_ms
                         .is_none_or(|former_ms| sent_ms <= former_ms)
             });
-        if is_next == Some(false) && is_former {
+        if let Some(SenderState { sequence, .. }) = self.senders.get_mut(node)
+            && sequence.detect_repeat(seq, is_former)
+        {
             // A link or a bridge has repeated a message from before the birth.
             return None;
         }
         self.advance(node, seq, sent_ms);
         if let Some(SenderState { sequence, .. }) = self.senders.get_mut(node) {
-            sequence.latest_data_ms = sequence.latest_data_ms.max(sent_ms);
+            sequence.note_data_time(is_next == Some(true), sent_ms);
         }
         let state = self.senders.get_mut(key)?;
         if std::mem::take(&mut state.is_dead) {
             state.is_outdated |= is_next != Some(true);
             self.changed.insert(key.clone());
         }
-        self.usable(key).map(|state| &state.birth.table)
+        self.usable(key).map(|state| &*state.birth.table)
     }
 
     /// Notes the number of a message from an edge node or its devices. After a death, only the next
@@ -349,6 +367,7 @@ impl Tables {
                     sender: sender.clone(),
                     name,
                     is_historical: false,
+                    is_sent: false,
                     datatype: type_name(datatype),
                     value: Value::Null,
                     timestamp_ms,
@@ -388,7 +407,7 @@ impl Tables {
         self.senders.insert(key, state);
     }
 
-    fn remove(&mut self, key: &str) {
+    pub(crate) fn remove(&mut self, key: &str) {
         if let Some((key, state)) = self.senders.remove_entry(key) {
             self.memory_bytes -= key.len() + state.birth.memory_bytes();
             self.changed.insert(key);
@@ -407,28 +426,19 @@ impl Tables {
         self.memory_bytes
     }
 
-    /// Forgets senders until the tables have at most `bytes_max`: first the dead and outdated ones,
-    /// and then the most recently born. Returns the number of living senders among them.
+    /// Like [`shrink_together`], for the tables of one partition.
     pub fn shrink_to(&mut self, bytes_max: usize) -> u64 {
-        let rank = |(key, state): (&Arc<str>, &SenderState)| {
-            (
-                state.is_dead || state.is_outdated,
-                state.born.offset,
-                key.clone(),
-            )
-        };
-        let mut ranked: Vec<_> = self.senders.iter().map(rank).collect();
-        ranked.sort_unstable();
-        let mut living = 0;
-        while self.memory_bytes > bytes_max
-            && let Some((is_over, _, key)) = ranked.pop()
-        {
-            self.remove(&key);
-            if !is_over {
-                living += 1;
-            }
-        }
-        living
+        shrink_together(&mut [self], bytes_max)
+    }
+
+    /// Iterates over the senders by key, so that those of one edge node are adjacent.
+    pub(crate) fn candidates(&self) -> impl Iterator<Item = Candidate> {
+        self.senders.iter().map(|(key, state)| Candidate {
+            key: key.clone(),
+            born: state.born,
+            bytes: key.len() + state.birth.memory_bytes(),
+            has_names: !state.is_dead && !state.is_outdated,
+        })
     }
 
     /// Iterates over the senders that have changed since the last call, each with its stored form,

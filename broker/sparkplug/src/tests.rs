@@ -194,6 +194,129 @@ fn repeated_data_has_names_unless_a_birth_lies_between() {
     assert_eq!(apply(tables, "NDATA/n", 2, &at(106, aliased(0, 5))), "z");
 }
 
+/// Returns the parts of a payload with the value 5 for the alias 0.
+fn data_at(time: u64) -> [Vec<u8>; 2] {
+    [message([(1, Varint(time))]), aliased(0, 5)]
+}
+
+/// Returns the tables of an edge node that has sent the data 1 to 9 at the times 1001 to 1009, and is
+/// born again at 2000 with the metric `z`.
+fn reborn() -> Tables {
+    let mut tables = born();
+    for seq in 1..10 {
+        apply(&mut tables, "NDATA/n", seq, &data_at(1000 + seq));
+    }
+    let birth = [message([(1, Varint(2000))]), declared("z", 0, 0)];
+    apply(&mut tables, "NBIRTH/n", 0, &birth);
+    tables
+}
+
+#[test]
+fn names_survive_a_step_of_the_clock_and_a_later_loss_but_no_lost_birth() {
+    let tables = &mut reborn();
+    for (seq, time, expected) in [
+        (1, 2001, "z"),
+        (2, 500, "z"),
+        (5, 501, "z"),
+        (6, 502, "z"),
+        (1, 503, ""),
+        (2, 504, ""),
+    ] {
+        assert_eq!(
+            apply(tables, "NDATA/n", seq, &data_at(time)),
+            expected,
+            "{time}"
+        );
+    }
+}
+
+#[test]
+fn a_repeat_that_passes_the_next_number_gets_no_names() {
+    let tables = &mut reborn();
+    for seq in 1..4 {
+        apply(tables, "NDATA/n", seq, &data_at(2000 + seq));
+    }
+    for seq in 2..10 {
+        assert_eq!(apply(tables, "NDATA/n", seq, &data_at(1000 + seq)), "");
+    }
+    assert_eq!(apply(tables, "NDATA/n", 4, &data_at(2004)), "z");
+}
+
+#[test]
+fn only_a_new_message_with_the_next_number_shows_a_step_of_the_clock() {
+    let has_step = |later: &[(u64, u64)]| {
+        let mut numbers = Continuity::default();
+        let before = [(0, 1000), (1, 1001), (2, 1002), (0, 2000)];
+        before.iter().chain(later).any(|(seq, time)| {
+            let name = ["spBv1.0/g/NBIRTH/n", "spBv1.0/g/NDATA/n"][usize::from(*seq > 0)];
+            let topic = Topic::parse(name).expect("a Sparkplug topic");
+            numbers.note(&topic, &message([(1, Varint(*time)), (3, Varint(*seq))]));
+            numbers.is_at_clock_step()
+        })
+    };
+    assert!(has_step(&[(1, 500)]));
+    assert!(has_step(&[(1, 2001), (2, 1500)]));
+    assert!(!has_step(&[(1, 1001), (2, 1002)]), "a repeat");
+    assert!(!has_step(&[(9, 2009), (1, 5), (2, 6)]), "a lost birth");
+}
+
+#[test]
+fn a_definition_is_no_reading_and_hides_no_instance() {
+    let template = |member: &str, flag| {
+        let content = [declared(member, 0, 0), message([(5, Varint(flag))])];
+        typed(19, 18, Bytes(&content.concat()))
+    };
+    let tables = &mut Tables::default();
+    assert_eq!(apply(tables, "NBIRTH/n", 0, &[template("x", 1)]), "");
+    let both = [template("x", 1), template("y", 0)];
+    assert_eq!(apply(tables, "NBIRTH/n", 0, &both), "m m/y");
+    assert_eq!(apply(tables, "NDEATH/n", 0, &[]), "m m/y");
+    assert_eq!(
+        to_json(&template("x", 1), None),
+        Ok(json!({"metrics": {"m": {"is_definition": true, "metrics": {"x": 0}}}}))
+    );
+}
+
+#[test]
+fn a_birth_is_charged_only_for_what_it_declares() {
+    let one = declared("a", 0, 0);
+    let padded = [one.repeat(100), metric([]).repeat(100)].concat();
+    assert_eq!(Birth::parse(&padded), Birth::parse(&one));
+}
+
+#[test]
+fn full_tables_forget_what_exceeds_a_share_before_a_neighbour_in_any_partition() {
+    let be_born = |tables: &mut Tables, sender: &str, offset, name_bytes| {
+        let name = format!("spBv1.0/g/DBIRTH/{sender}");
+        let topic = Topic::parse(&name).expect("a Sparkplug topic");
+        let birth = declared(&"x".repeat(name_bytes), 0, 0);
+        let receipt = Receipt {
+            offset,
+            timestamp_ms: offset,
+        };
+        assert!(tables.apply(&topic, &birth, receipt, |_| true).is_ok());
+    };
+    let (first, second) = (&mut Tables::default(), &mut Tables::default());
+    for device in 0..6 {
+        be_born(first, &format!("large/{device}"), device, 7 << 20);
+    }
+    be_born(first, "near/d", 6, 1);
+    be_born(second, "far/d", 7, 1);
+    let total = first.memory_bytes() + second.memory_bytes();
+    assert_eq!(shrink_together(&mut [first, second], total - (8 << 20)), 2);
+    let forgotten = |tables: &mut Tables| {
+        let changes = tables.take_changes().filter(|(_, stored)| stored.is_none());
+        Vec::from_iter(changes.map(|(key, _)| key)).join(" ")
+    };
+    assert_eq!(forgotten(first), "g/large/4 g/large/5");
+    // Among the births within their shares, the newest goes first.
+    assert_eq!(
+        shrink_together(&mut [first, second], total - (14 << 20) - 3000),
+        1
+    );
+    assert_eq!(forgotten(second), "g/far/d");
+}
+
 #[test]
 fn a_birth_makes_stale_what_it_omits_and_an_unreadable_death_the_rest() {
     let tables = &mut born();

@@ -9,7 +9,7 @@ use serde_json::{Map, Value};
 use crate::{
     Budget, DEPTH_MAX, Error, METRIC_BYTES,
     birth::Table,
-    message::{Metric, RawValue, fields, metrics, repeated, text},
+    message::{Metric, RawValue, fields, is_definition, metrics, repeated, text},
 };
 
 /// The names of the types, by their numbers.
@@ -286,6 +286,9 @@ impl Converter {
         }
         self.budget.spend(OBJECT_BYTES)?;
         let mut json = Map::new();
+        if is_definition(template) {
+            json.insert("is_definition".to_owned(), true.into());
+        }
         if let Some(definition) = repeated(template, 4).next() {
             json.insert("template".to_owned(), self.string(definition?)?.into());
         }

@@ -174,6 +174,49 @@ def test_the_tools_use_no_birth_that_has_ended(make_broker):
     target.stop()
 
 
+@pytest.mark.parametrize("distance", [0, 6000])
+def test_the_tools_tell_a_step_of_the_clock_from_a_repeat(broker, distance):
+    """Other records, `distance` at a time, separate the data from its birth and from the step."""
+    group, producer = f"clock{distance}", Producer({"bootstrap.servers": broker.bootstrap})
+
+    def send(edge, kind, seq, time_ms, metrics):
+        producer.produce(SOURCE, bytes([0x18, seq, 0x08, time_ms]) + metrics, f"{group}/{kind}/{edge}", partition=0)
+
+    def separate():
+        for _ in range(distance):
+            producer.produce(SOURCE, b"", "STATE/host", partition=0)
+
+    publish(broker, group=group)
+    send("repeated", "NBIRTH", 0, 10, birth("Old"))
+    send("repeated", "NDATA", 1, 11, data(1))
+    send("repeated", "NBIRTH", 0, 100, birth("New"))
+    send("stepped", "NBIRTH", 0, 100, birth("Flow"))
+    separate()
+    send("repeated", "NDATA", 1, 11, data(1))
+    send("stepped", "NDATA", 1, 20, data(2))
+    separate()
+    send("stepped", "NDATA", 3, 22, data(3))
+    assert producer.flush(LIMIT_S) == 0
+    expect_names(broker, {2: "Flow", 3: "Flow"}, group=group, node="stepped")
+    for direction in ("forward", "backward"):
+        shown = names_in_tools(Api(broker), f"spBv1.0/{group}/NDATA/stepped", direction=direction, limit=1)
+        assert shown == {2: "Flow", 3: "Flow"}
+    assert names_in_tools(Api(broker), f"spBv1.0/{group}/NDATA/repeated") == {1: "alias 1"}
+
+
+def test_a_small_payload_yields_a_bounded_output_and_the_rest_is_counted(make_broker):
+    target, name, count = make_broker("sparkplug-expansion", DECODER), "n" * 5000, 400
+    packed = field(4, b"SPBV1.0_COMPRESSED") + field(5, zlib.compress(data(1) * count))
+    publish(target, name)
+    with device(target) as client:
+        client.publish("spBv1.0/g/NDATA/edge", packed)
+    publish(target, 2)
+    # A record has the name twice, and a little more, so 1 MiB holds 103 of them.
+    target.wait_metric(1 + 103 + 1, "mainstem_mqtt_sparkplug_metrics_total")
+    assert target.metric(SKIPPED, reason="too_large") == count - 103
+    target.stop()
+
+
 def test_expanded_bytes_end_a_page_and_no_record_is_skipped(broker, devices):
     client, topic, values = devices().start(), "spBv1.0/packed/NDATA/edge", range(1, 9)
     publish(broker, "Flow", group="packed")

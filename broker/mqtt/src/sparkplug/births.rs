@@ -2,7 +2,8 @@
 //!
 //! The log is searched backwards for births and deaths, through the index of MQTT topics. A
 //! certificate may be outdated, so it only stands in for records that the log has lost. Sequence
-//! numbers have no index, and are checked only near the read.
+//! numbers have no index, and are checked only near the read. Only for data that is older than its
+//! birth are they also followed from that birth on, until they show a step of the clock.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -60,6 +61,12 @@ struct BirthSearch<'a> {
     ends: BTreeMap<String, BTreeSet<i64>>,
     /// The offsets of the data that is repeated from before a birth.
     repeats: BTreeSet<i64>,
+    /// The offsets of the data that is older than its birth.
+    older: BTreeSet<i64>,
+    /// The offsets at which an edge node's clock has stepped back, by the topic of the node's births.
+    clock_steps: BTreeMap<String, BTreeSet<i64>>,
+    /// True while older data may follow a step of the clock that has not been found yet.
+    is_seeking_steps: bool,
     bytes_left: usize,
 }
 
@@ -71,6 +78,11 @@ fn death_of(birth: &str) -> String {
         (_, other) => other,
     });
     Vec::from_iter(levels).join("/")
+}
+
+/// Returns the filter of all messages from the edge node of the topic `name`.
+fn node_filter(name: &str) -> Option<String> {
+    Topic::parse(name).map(|topic| format!("spBv1.0/{}/+/{}/#", topic.group, topic.node))
 }
 
 impl SparkplugBirths {
@@ -112,6 +124,9 @@ impl SparkplugBirths {
             is_log_searched: false,
             ends: BTreeMap::new(),
             repeats: BTreeSet::new(),
+            older: BTreeSet::new(),
+            clock_steps: BTreeMap::new(),
+            is_seeking_steps: false,
             bytes_left: SEARCH_BYTES_MAX,
         };
         let unknown = Arc::new(Birth::default());
@@ -156,6 +171,7 @@ impl SparkplugBirths {
         let _ = env
             .timeout(deadline.saturating_sub(env.now()), checking)
             .await;
+        births.is_partial |= search.is_seeking_steps;
         for record in &records {
             tokio::task::consume_budget().await;
             if let Some(birth) = search.birth_of(record) {
@@ -252,50 +268,117 @@ impl BirthSearch<'_> {
         Some(())
     }
 
-    /// Finds restarts and repeats in the numbers of the edge nodes of `records`.
+    /// Finds restarts, repeats and steps of the clock in the numbers of the edge nodes of `records`.
     async fn check_numbers(&mut self, records: &[SparkplugRecord]) -> Option<()> {
-        let core = &self.parts.core;
-        let filter_of = |name: &str| {
-            Topic::parse(name).map(|topic| format!("spBv1.0/{}/+/{}/#", topic.group, topic.node))
-        };
-        let nodes: BTreeSet<_> = records
+        let nodes = records
             .iter()
-            .filter_map(|record| filter_of(&record.topic))
-            .collect();
-        let filters = if nodes.len() <= NAMED_BIRTHS_MAX {
-            LabelFilters::new(nodes.iter().map(String::as_str))
-        } else {
-            LabelFilters::new([MESSAGES])
-        };
-        let is_wanted = |name: &str| filter_of(name).is_some_and(|node| nodes.contains(&node));
+            .filter_map(|record| node_filter(&record.topic));
+        let mut nodes = nodes.map(|node| (node, Continuity::default())).collect();
         let end = Offset(records.last()?.receipt.offset).next();
         let near = (records.first()?.receipt.offset - FIRST_STEP).max(end.0 - SEQUENCE_OFFSETS_MAX);
-        let mut from = Offset(near).max(core.reader(self.id).ok()?.ends().log_start);
-        let mut followed = BTreeMap::<String, Continuity>::new();
+        let start = self.parts.core.reader(self.id).ok()?.ends().log_start;
+        let near = Offset(near).max(start);
+        let mut from = near;
         self.bytes_left = SEQUENCE_BYTES_MAX;
         while from < end {
             let next = from.plus(SEQUENCE_STEP).min(end);
-            for record in self.read(from..next, &filters, &is_wanted).await? {
-                let node = Topic::parse(&record.topic)?.node_birth();
-                let mut numbers = followed.remove(&node).unwrap_or_default();
-                let noting = record.decode(core, move |record| {
-                    let sign = numbers.note(&Topic::parse(&record.topic)?, &record.payload);
-                    Some((numbers, sign, expanded_bytes(&record.payload)))
-                });
-                let (numbers, sign, bytes) = noting.await??;
-                if let Some(sign) = sign {
-                    let offsets = match sign {
-                        Discontinuity::Restart => self.ends.entry(node.clone()).or_default(),
-                        Discontinuity::Repeat => &mut self.repeats,
-                    };
-                    offsets.insert(record.receipt.offset);
-                }
-                followed.insert(node, numbers);
-                self.spend(bytes)?;
-            }
+            self.follow(&mut nodes, from..next).await?;
             from = next;
         }
+        self.seek_clock_steps(records, start, near).await
+    }
+
+    /// Follows the numbers from each birth before `near` that has older data among `records`, until
+    /// all that data is known to follow a step of the clock.
+    async fn seek_clock_steps(
+        &mut self,
+        records: &[SparkplugRecord],
+        start: Offset,
+        near: Offset,
+    ) -> Option<()> {
+        let mut open = Vec::from_iter(records.iter().filter_map(|record| {
+            let offset = *self.older.get(&record.receipt.offset)?;
+            let topic = Topic::parse(&record.topic)?;
+            let born = self.last_before(&topic.birth(), offset)?.receipt.offset;
+            let is_open = (start.0..near.0).contains(&born) && !self.has_step(&topic, born, offset);
+            is_open.then_some((record, topic, born))
+        }));
+        let nodes = open
+            .iter()
+            .filter_map(|(record, ..)| node_filter(&record.topic));
+        let mut nodes = nodes.map(|node| (node, Continuity::default())).collect();
+        // The messages before a birth are needed to recognise their repeats.
+        let mut from = Offset(open.iter().map(|(.., born)| born).min()? - FIRST_STEP).max(start);
+        let mut step = SEQUENCE_STEP;
+        self.bytes_left = SEQUENCE_BYTES_MAX;
+        self.is_seeking_steps = true;
+        while let Some((last, ..)) = open.last()
+            && from.0 <= last.receipt.offset
+        {
+            let next = from.plus(step).min(Offset(last.receipt.offset).next());
+            self.follow(&mut nodes, from..next).await?;
+            open.retain(|(record, topic, born)| {
+                !self.has_step(topic, *born, record.receipt.offset)
+            });
+            from = next;
+            step = step.saturating_mul(2);
+        }
+        self.is_seeking_steps = false;
         Some(())
+    }
+
+    /// Notes the messages among `offsets` of the edge nodes in `nodes`, whose keys are filters.
+    async fn follow(
+        &mut self,
+        nodes: &mut BTreeMap<String, Continuity>,
+        offsets: Range<Offset>,
+    ) -> Option<()> {
+        let core = &self.parts.core;
+        let filters = if nodes.len() <= NAMED_BIRTHS_MAX {
+            LabelFilters::new(nodes.keys().map(String::as_str))
+        } else {
+            LabelFilters::new([MESSAGES])
+        };
+        let is_wanted =
+            |name: &str| node_filter(name).is_some_and(|node| nodes.contains_key(&node));
+        let records = self.read(offsets, &filters, is_wanted).await?;
+        for record in records {
+            let topic = Topic::parse(&record.topic)?;
+            let offset = record.receipt.offset;
+            let found = self.last_before(&topic.birth(), offset);
+            let birth = found.and_then(|found| found.birth.clone());
+            let slot = nodes.get_mut(&node_filter(&record.topic)?)?;
+            let mut numbers = std::mem::take(slot);
+            let noting = record.decode(core, move |record| {
+                let sign = numbers.note(&Topic::parse(&record.topic)?, &record.payload);
+                let is_older = birth.is_some_and(|birth| birth.is_newer_than(&record.payload));
+                Some((numbers, sign, is_older, expanded_bytes(&record.payload)))
+            });
+            let (numbers, sign, is_older, bytes) = noting.await??;
+            let offsets = match sign {
+                Some(Discontinuity::Restart) => {
+                    Some(self.ends.entry(topic.node_birth()).or_default())
+                }
+                Some(Discontinuity::Repeat) => Some(&mut self.repeats),
+                None => (is_older && topic.kind == Kind::Data).then_some(&mut self.older),
+            };
+            if let Some(offsets) = offsets {
+                offsets.insert(offset);
+            }
+            if numbers.is_at_clock_step() {
+                let steps = self.clock_steps.entry(topic.node_birth()).or_default();
+                steps.insert(offset);
+            }
+            *slot = numbers;
+            self.spend(bytes)?;
+        }
+        Some(())
+    }
+
+    /// Whether the edge node's clock has stepped back after the offset `born`, up to `offset`.
+    fn has_step(&self, topic: &Topic<'_>, born: i64, offset: i64) -> bool {
+        let steps = self.clock_steps.get(&topic.node_birth());
+        steps.is_some_and(|steps| steps.range(born + 1..=offset).next().is_some())
     }
 
     /// Returns the records among `offsets` whose topics pass `filters` and `is_wanted`, in order.
@@ -419,6 +502,10 @@ impl BirthSearch<'_> {
                         own.receipt,
                         &self.parts.publisher,
                     )));
-        own.birth.clone().filter(|_| is_last)
+        let birth = own.birth.as_ref().filter(|_| is_last)?;
+        if self.older.contains(&offset) && self.has_step(&topic, born, offset) {
+            return Some(Arc::new(birth.without_timestamp()));
+        }
+        Some(birth.clone())
     }
 }

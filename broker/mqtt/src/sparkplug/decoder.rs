@@ -11,12 +11,12 @@ use mainstem_broker_mapping::sparkplug::{BIRTHS, MESSAGES, certificate_of};
 use mainstem_broker_mqtt_base::partitions_of;
 use mainstem_metadata::FeatureLevel;
 use mainstem_record::{Offset, PartitionId};
-use mainstem_sparkplug::{Decoded, Error, Receipt, Tables, Topic};
+use mainstem_sparkplug::{Decoded, Error, Receipt, Topic, shrink_together};
 use tokio::sync::Notify;
 
 use super::{
     SparkplugRecord, holds_sparkplug,
-    output::{DecoderMetrics, Output},
+    output::{DecoderMetrics, Output, allowance_of},
     source::Cursor,
     state::{Checkpoints, SourceState},
 };
@@ -32,6 +32,8 @@ const TICK: Duration = Duration::from_secs(1);
 const LINGER: Duration = Duration::from_millis(10);
 /// The shortest interval between two warnings of skipped messages.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+type Sources = BTreeMap<PartitionId, SourceState>;
 
 struct Decoder {
     parts: Arc<StartFinder>,
@@ -143,8 +145,8 @@ impl DecoderTerm<'_> {
                 next_tick = env.now() + TICK;
             }
             let mut has_read = false;
-            for (id, source) in &mut sources {
-                has_read |= Box::pin(self.step(*id, source)).await?;
+            for id in Vec::from_iter(sources.keys().copied()) {
+                has_read |= Box::pin(self.step(id, &mut sources)).await?;
             }
             self.flush().await?;
             if !has_read {
@@ -156,10 +158,7 @@ impl DecoderTerm<'_> {
     }
 
     /// Opens new sources, forgets deleted ones, and stores a checkpoint. No output may be waiting.
-    async fn tick(
-        &mut self,
-        sources: &mut BTreeMap<PartitionId, SourceState>,
-    ) -> Result<(), ErrorCode> {
+    async fn tick(&mut self, sources: &mut Sources) -> Result<(), ErrorCode> {
         let parts = &self.decoder.parts;
         // An idle plant's metrics may date from before feature level 6.
         let output = parts.core.image().topic(&self.decoder.output).cloned();
@@ -173,13 +172,16 @@ impl DecoderTerm<'_> {
             .values()
             .map(|source| source.tables.memory_bytes())
             .sum();
-        for (id, source) in &mut *sources {
-            if parts.core.image().partition(*id).is_none() {
-                self.clear(source);
-            } else if !source.is_open {
-                source.is_open = self.open(*id, source).await.is_some();
+        for id in Vec::from_iter(sources.keys().copied()) {
+            if parts.core.image().partition(id).is_none() {
+                self.clear(sources.entry(id).or_default());
+            } else if !sources[&id].is_open {
+                let is_open = self.open(id, sources).await.is_some();
+                sources.entry(id).or_default().is_open = is_open;
             }
-            self.checkpoints.store(*id, source).await?;
+            self.checkpoints
+                .store(id, sources.entry(id).or_default())
+                .await?;
         }
         sources.retain(|_, source| source.cursor.is_some());
         Ok(())
@@ -192,7 +194,8 @@ impl DecoderTerm<'_> {
     }
 
     /// Gives a source a valid cursor. Returns `None` if that must be tried again.
-    async fn open(&mut self, id: PartitionId, source: &mut SourceState) -> Option<()> {
+    async fn open(&mut self, id: PartitionId, sources: &mut Sources) -> Option<()> {
+        let source = sources.get_mut(&id)?;
         let core = &self.decoder.parts.core;
         let ends = core.leader_ends(id).await.ok()?;
         // A power cut under `flush=os` can take records that the decoder has read.
@@ -211,16 +214,11 @@ impl DecoderTerm<'_> {
             .map(|range| range.offsets.end)
             .max();
         let next = thinned.unwrap_or(Offset::ZERO).max(ends.log_start);
-        if next > Offset::ZERO
-            && self
-                .learn_certificates(id, next, &mut source.tables)
-                .await
-                .is_none()
-        {
-            self.clear(source);
+        if next > Offset::ZERO && self.learn_certificates(id, next, sources).await.is_none() {
+            self.clear(sources.get_mut(&id)?);
             return None;
         }
-        source.cursor = Some(Cursor {
+        sources.get_mut(&id)?.cursor = Some(Cursor {
             next,
             complete_from: Offset::ZERO,
         });
@@ -232,7 +230,7 @@ impl DecoderTerm<'_> {
         &mut self,
         id: PartitionId,
         start: Offset,
-        tables: &mut Tables,
+        sources: &mut Sources,
     ) -> Option<()> {
         let parts = &self.decoder.parts;
         let mut node_births = BTreeMap::new();
@@ -263,8 +261,8 @@ impl DecoderTerm<'_> {
                             node_births.insert(birth.topic.clone(), offset);
                         }
                         if node_births.get(&topic.node_birth()) <= Some(&offset) {
-                            self.apply(&birth, Offset::ZERO, tables).await?;
-                            tables.forget_sequence(&topic);
+                            self.apply(&birth, Offset::ZERO, sources).await?;
+                            sources.get_mut(&id)?.tables.forget_sequence(&topic);
                         }
                     }
                     tokio::task::yield_now().await;
@@ -279,8 +277,9 @@ impl DecoderTerm<'_> {
     }
 
     /// Decodes one read of a source. Returns whether there was anything to read.
-    async fn step(&mut self, id: PartitionId, source: &mut SourceState) -> Result<bool, ErrorCode> {
+    async fn step(&mut self, id: PartitionId, sources: &mut Sources) -> Result<bool, ErrorCode> {
         let parts = &self.decoder.parts;
+        let source = sources.entry(id).or_default();
         let Some(cursor) = source.cursor.filter(|_| source.is_open) else {
             return Ok(false);
         };
@@ -292,14 +291,16 @@ impl DecoderTerm<'_> {
             return Ok(false);
         };
         for (message, complete_from) in &page.messages {
-            let decoded = self
-                .apply(message, *complete_from, &mut source.tables)
-                .await;
+            let decoded = self.apply(message, *complete_from, sources).await;
+            let mut allowance = allowance_of(&message.payload);
             for reading in decoded.ok_or(ErrorCode::LeaderNotAvailable)?.readings {
-                self.output.push(&reading);
+                self.output.push(&reading, &mut allowance);
                 if self.output.is_full() {
                     self.flush().await?;
                 }
+            }
+            if allowance == 0 && self.may_warn() {
+                tracing::warn!(topic = %message.topic, error = %Error::TooLarge, "skipped Sparkplug metrics");
             }
         }
         if page.end.complete_from > cursor.complete_from && self.may_warn() {
@@ -308,7 +309,7 @@ impl DecoderTerm<'_> {
                 "records are missing; Sparkplug aliases are unknown until the next births"
             );
         }
-        source.cursor = Some(page.end);
+        sources.entry(id).or_default().cursor = Some(page.end);
         tokio::task::yield_now().await;
         Ok(true)
     }
@@ -319,14 +320,14 @@ impl DecoderTerm<'_> {
         &mut self,
         message: &SparkplugRecord,
         complete_from: Offset,
-        tables: &mut Tables,
+        sources: &mut Sources,
     ) -> Option<Decoded> {
         let Decoder { parts, metrics, .. } = self.decoder;
         let Some(topic) = Topic::parse(&message.topic) else {
             return Some(Decoded::default());
         };
+        let tables = &mut sources.get_mut(&message.partition)?.tables;
         self.tables_bytes -= tables.memory_bytes();
-        let others_bytes = self.tables_bytes;
         let mut taken = std::mem::take(tables);
         let shared = parts.clone();
         let applying = message.decode(&parts.core, move |message| {
@@ -340,13 +341,13 @@ impl DecoderTerm<'_> {
         });
         let decoded;
         (*tables, decoded) = applying.await??;
-        let room = TABLES_BYTES_MAX.saturating_sub(others_bytes);
-        if tables.memory_bytes() > room {
-            metrics
-                .tables_full
-                .inc_by(tables.shrink_to(room.saturating_sub(TABLES_SLACK_BYTES)));
+        self.tables_bytes += tables.memory_bytes();
+        if self.tables_bytes > TABLES_BYTES_MAX {
+            let mut all = Vec::from_iter(sources.values_mut().map(|source| &mut source.tables));
+            let living = shrink_together(&mut all, TABLES_BYTES_MAX - TABLES_SLACK_BYTES);
+            metrics.tables_full.inc_by(living);
+            self.tables_bytes = all.iter().map(|tables| tables.memory_bytes()).sum();
         }
-        self.tables_bytes = others_bytes + tables.memory_bytes();
         decoded
             .skipped
             .iter()

@@ -21,6 +21,12 @@ use prometheus::IntCounter;
 const BATCH_BYTES: usize = 256 << 10;
 /// The largest record. With [`BATCH_BYTES`], a batch stays within Kafka's default limit.
 const RECORD_BYTES_MAX: usize = 720 << 10;
+/// The most bytes of records for each byte of a payload as it is stored. Compressed data that names
+/// its metrics by alias reaches a few hundred.
+const EXPANSION_MAX: usize = 1000;
+/// The bytes of records that the smallest and the largest payload may yield.
+const ALLOWANCE_BYTES_MIN: usize = 1 << 20;
+const ALLOWANCE_BYTES_MAX: usize = 64 << 20;
 
 /// The decoder's counters. All but `written` are reasons for skipping.
 pub(super) struct DecoderMetrics {
@@ -39,6 +45,12 @@ pub(super) struct Output<'a> {
     /// Each record with its key.
     waiting: Vec<(String, EncodedRecord)>,
     bytes: usize,
+}
+
+/// Returns the bytes of keys and values that the metrics of a payload may yield.
+pub(super) fn allowance_of(payload: &[u8]) -> usize {
+    let earned = payload.len().saturating_mul(EXPANSION_MAX);
+    earned.clamp(ALLOWANCE_BYTES_MIN, ALLOWANCE_BYTES_MAX)
 }
 
 /// Returns `GROUP/NODE/DEVICE/NAME`, with `%XX` in the name for the bytes that no MQTT topic may have.
@@ -96,11 +108,23 @@ impl<'a> Output<'a> {
         }
     }
 
-    pub(super) fn push(&mut self, reading: &Reading) {
+    /// Adds a reading, or counts it as skipped. `allowance` is the rest of its payload's allowance.
+    /// A stale mark needs none, because the metric's last value would otherwise stay good.
+    pub(super) fn push(&mut self, reading: &Reading, allowance: &mut usize) {
+        if reading.is_sent() && *allowance == 0 {
+            return self.metrics.count(Error::TooLarge);
+        }
         let key = key_of(reading);
         let value = reading.to_json();
-        if key.len() + value.len() > RECORD_BYTES_MAX {
+        let bytes = key.len() + value.len();
+        if bytes > RECORD_BYTES_MAX {
             return self.metrics.count(Error::TooLarge);
+        }
+        if reading.is_sent() {
+            *allowance = allowance.saturating_sub(bytes);
+            if *allowance == 0 {
+                return self.metrics.count(Error::TooLarge);
+            }
         }
         let header = reading
             .is_historical
