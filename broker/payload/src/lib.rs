@@ -92,6 +92,15 @@ impl Schema {
         }
     }
 
+    /// The approximate size of the compiled schema in memory.
+    pub fn memory_bytes(&self) -> usize {
+        match &self.0 {
+            Compiled::Protobuf(descriptors) => descriptors.memory_bytes(),
+            Compiled::Avro(types) => types.memory_bytes(),
+            Compiled::Json(rules) => rules.memory_bytes(),
+        }
+    }
+
     /// Returns the full name of the Protobuf message, or `None` for the other formats.
     pub fn message(&self) -> Option<&str> {
         match &self.0 {

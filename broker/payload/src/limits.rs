@@ -33,6 +33,11 @@ pub(crate) struct Budget {
     exhausted: &'static str,
 }
 
+/// Returns the estimated memory of names, each with its entry in a container.
+pub(crate) fn names_bytes<'a>(names: impl IntoIterator<Item = &'a String>) -> usize {
+    names.into_iter().map(|name| VALUE_BYTES + name.len()).sum()
+}
+
 /// Returns the depth of the values inside a container at `depth`.
 pub(crate) fn descend(depth: usize) -> Result<usize, PayloadError> {
     if depth >= DEPTH_MAX {

@@ -46,6 +46,7 @@ struct OperatorState {
     history: usage::History,
     turns: records::InspectionGate,
     registered: registry::SchemaCache,
+    schema_total: schemas::total::SchemaTotal,
 }
 
 /// Returns the partition with the index `only`, or all partitions of the topic. Fails if there is
@@ -90,6 +91,7 @@ impl Operator {
             history: usage::History::default(),
             turns: records::InspectionGate::default(),
             registered: registry::SchemaCache::default(),
+            schema_total: schemas::total::SchemaTotal::default(),
         });
         fanout::serve(&shared);
         let operator = Self(shared);

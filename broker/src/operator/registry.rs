@@ -8,16 +8,16 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 use mainstem_broker_core::query::common::Error;
 use mainstem_env::Env;
 use mainstem_http_client::{Registry, RegistryOptions, context_of};
-use mainstem_payload::{Format, Schema, Source};
+use mainstem_payload::{Format, Schema};
 use mainstem_record::TopicId;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::Operator;
 
-/// The maximum number of cached ids, and the maximum size of their sources together.
+/// The maximum number of cached ids, and the most memory for their compiled schemas together.
 const CACHED_IDS_MAX: usize = 1_024;
-const CACHED_BYTES_MAX: usize = 4 << 20;
+const CACHED_BYTES_MAX: usize = 16 << 20;
 const LOOKUPS_IN_FLIGHT_MAX: usize = 16;
 /// The time from the start of a lookup during which reads wait for it.
 pub(super) const LOOKUP_WAIT: Duration = Duration::from_secs(3);
@@ -45,13 +45,12 @@ struct CachedId {
 
 struct Outcome {
     lookup: Lookup,
-    source_bytes: usize,
+    memory_bytes: usize,
     expires_at: Duration,
 }
 
 async fn fetch(env: &Env, registry: &Registry, context: &str, id: u32) -> Outcome {
     let source = Box::pin(registry.find_id(context, id)).await;
-    let source_bytes = source.iter().flatten().map(Source::bytes).sum();
     let lookup = match source {
         Ok(Some(mut source)) => {
             // JSON is decoded without its rules, whose patterns can be far larger than their source.
@@ -73,8 +72,12 @@ async fn fetch(env: &Env, registry: &Registry, context: &str, id: u32) -> Outcom
         FAILURE_KEPT
     };
     Outcome {
+        memory_bytes: lookup
+            .iter()
+            .flatten()
+            .map(|schema| schema.memory_bytes())
+            .sum(),
         lookup,
-        source_bytes,
         expires_at: env.now() + kept,
     }
 }
@@ -86,7 +89,7 @@ fn evict(cache: &mut VecDeque<CachedId>, now: Duration) {
             .outcome
             .borrow()
             .as_ref()
-            .map(|done| done.source_bytes)
+            .map(|done| done.memory_bytes)
     };
     let mut bytes: usize = cache.iter().filter_map(size).sum();
     let mut count = cache.len();
@@ -94,7 +97,7 @@ fn evict(cache: &mut VecDeque<CachedId>, now: Duration) {
         let is_full = count >= CACHED_IDS_MAX || bytes > CACHED_BYTES_MAX;
         match &*cached.outcome.borrow() {
             Some(done) if is_full || done.expires_at <= now => {
-                bytes = bytes.saturating_sub(done.source_bytes);
+                bytes = bytes.saturating_sub(done.memory_bytes);
                 count -= 1;
                 false
             }

@@ -7,6 +7,7 @@
 mod decimal;
 mod parse;
 mod read;
+mod size;
 mod union;
 mod write;
 

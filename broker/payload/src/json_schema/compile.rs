@@ -278,6 +278,7 @@ impl<'a> Compiler<'a> {
             return Err(fault(at, "the schema's patterns need more than 8 MiB"));
         }
         Ok(Pattern {
+            memory_bytes: pattern.len() + bytes * regex.captures_len(),
             regex,
             states: active_states(pattern, bytes / STATE_BYTES),
         })

@@ -6,6 +6,7 @@
 mod compile;
 mod references;
 mod referred;
+mod size;
 mod stricter;
 mod validate;
 
@@ -88,6 +89,8 @@ struct Pattern {
     regex: Regex,
     /// An upper bound on the active states, and so on the steps for each byte of a text.
     states: usize,
+    /// The estimated memory of the compiled pattern and of a search with it.
+    memory_bytes: usize,
 }
 
 impl Rules {

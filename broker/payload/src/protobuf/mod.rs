@@ -9,6 +9,7 @@ mod link;
 mod numbers;
 mod parse;
 mod qualified;
+mod size;
 mod stricter;
 mod tokens;
 mod well_known;

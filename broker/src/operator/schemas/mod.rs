@@ -8,6 +8,7 @@ mod check;
 mod plan;
 mod register;
 mod source;
+pub(super) mod total;
 mod warnings;
 
 use std::sync::Arc;
@@ -171,6 +172,7 @@ impl Operator {
         let dead_letters = has_dead_letters
             .then(|| dead_letter_name(&image, name))
             .transpose()?;
+        let _reserved = Box::pin(self.reserve_schema_memory(topic.id, &plan.schema)).await?;
         if set.register {
             Box::pin(self.register(name, &mut plan)).await?;
         }
