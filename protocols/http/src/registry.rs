@@ -324,6 +324,7 @@ impl Registry {
             }],
             message: None,
         };
+        source.drop_comments_if_too_large();
         let mut waiting = in_context(context, root.references);
         while let Some(Reference {
             name,
@@ -355,6 +356,7 @@ impl Registry {
                 name,
                 text: stored.schema,
             });
+            source.drop_comments_if_too_large();
         }
         Ok(source)
     }
