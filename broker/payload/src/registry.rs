@@ -1,12 +1,12 @@
 //! Lays out the files of a schema as a registry takes them: as subjects that refer to each other.
 
-use crate::{Format, SchemaError, Source, SourceFile, avro, is_built_in, protobuf};
+use crate::{Format, SchemaError, Source, SourceFile, avro, is_built_in, json_schema, protobuf};
 
 /// One file of a schema, as a registry's subject.
 #[derive(Debug)]
 pub struct RegistryEntry {
     pub subject: String,
-    /// The forms to offer to the registry, best first. The last is the file as it was written.
+    /// The forms to offer to the registry, best first. The last of several is the file as written.
     pub forms: Vec<RegistryForm>,
 }
 
@@ -18,19 +18,11 @@ pub struct RegistryForm {
     pub references: Vec<(String, String)>,
 }
 
-/// Returns the path from the directory of the file `from` to the file `to`. A URI stays as it is.
-fn relative_path(from: &str, to: &str) -> String {
-    if from.contains(':') || to.contains(':') {
-        return to.to_owned();
-    }
-    let mut path = String::new();
-    for (slash, _) in from.rmatch_indices('/') {
-        if let Some(rest) = to.strip_prefix(&from[..=slash]) {
-            return path + rest;
-        }
-        path += "../";
-    }
-    path + to
+/// Returns the name by which deserializers look for a file: its Avro type, or else its path.
+fn reference_name(file: &SourceFile) -> String {
+    let stem = file.name.strip_suffix(".avsc");
+    let is_type = |stem: &&str| avro::names(file).defined.iter().any(|name| name == stem);
+    stem.filter(is_type).unwrap_or(&file.name).to_owned()
 }
 
 impl Source {
@@ -38,6 +30,16 @@ impl Source {
     pub fn registry_entries(&self, subject: &str) -> Result<Vec<RegistryEntry>, SchemaError> {
         let qualified = match self.format {
             Format::Protobuf => protobuf::qualified_texts(self)?,
+            Format::Json if self.files.len() > 1 => {
+                let form = RegistryForm {
+                    text: json_schema::bundle(self)?,
+                    references: Vec::new(),
+                };
+                return Ok(vec![RegistryEntry {
+                    subject: subject.to_owned(),
+                    forms: vec![form],
+                }]);
+            }
             Format::Avro | Format::Json => Vec::new(),
         };
         let mut entries = Vec::new();
@@ -45,12 +47,9 @@ impl Source {
             let referred = names
                 .iter()
                 .filter_map(|name| self.files.iter().find(|other| other.name == *name));
-            let references = Vec::from_iter(referred.map(|other| {
-                (
-                    self.reference_name(file, other),
-                    self.subject_of(other, subject),
-                )
-            }));
+            let references = Vec::from_iter(
+                referred.map(|other| (reference_name(other), self.subject_of(other, subject))),
+            );
             // Serializers register no reference to a file that registries have built in.
             let own = references.iter().filter(|(name, _)| !is_built_in(name));
             let texts = self
@@ -76,28 +75,15 @@ impl Source {
         Ok(entries)
     }
 
-    /// Returns the subject of a file. Serializers name an import's subject after the file. Any other
-    /// file is put below the root's subject, so that it cannot meet another topic's subject or file.
+    /// Returns the subject of a file. Serializers name an import's subject after the file. A file
+    /// without a known extension is put below the root's subject, so that it cannot be another topic's.
     fn subject_of(&self, file: &SourceFile, root: &str) -> String {
         if file.name == self.files[0].name {
             root.to_owned()
-        } else if self.format != Format::Json && Format::of_file(&file.name).is_some() {
+        } else if Format::of_file(&file.name).is_some() {
             file.name.clone()
         } else {
             format!("{root}/{}", file.name)
-        }
-    }
-
-    /// Returns the name by which deserializers look for `file` when they read `referrer`.
-    fn reference_name(&self, referrer: &SourceFile, file: &SourceFile) -> String {
-        match (self.format, file.name.strip_suffix(".avsc")) {
-            (Format::Json, _) => relative_path(&referrer.name, &file.name),
-            (Format::Avro, Some(name))
-                if avro::names(file).defined.iter().any(|own| own == name) =>
-            {
-                name.to_owned()
-            }
-            _ => file.name.clone(),
         }
     }
 }
@@ -269,30 +255,38 @@ mod tests {
     }
 
     #[test]
-    fn json_files_are_referred_to_by_their_paths_from_the_referrer() {
+    fn the_files_of_a_json_schema_become_one() {
+        let root = r#"{"$id": "urn:r", "definitions": {"file1": {}}, "allOf": [{"$ref": "y/a"}]}"#;
         let files = [
-            ("x/r.json", r#"{"$ref": "../y/a.json"}"#),
-            ("y/b.json", r#"{"$ref": "urn:c#/$defs/c"}"#),
-            ("y/a.json", r#"{"anyOf": [{"$ref": "b.json"}]}"#),
-            ("urn:c", r#"{"$defs": {"c": true}}"#),
+            ("r", root),
+            (
+                "y/a",
+                r#"{"properties": {"enum": {"$ref": "b#c"}, "$id": {"$ref": "urn:r"}}}"#,
+            ),
+            (
+                "y/b",
+                r#"{"$schema": "s", "$defs": {"a/ b": {"$anchor": "c", "const": {"$id": "i"}}}}"#,
+            ),
         ];
+        assert_eq!(layout(Format::Json, &files), ["t-value"]);
+        let text = &entries(Format::Json, &files)[0].forms[0].text;
+        let properties =
+            json!({"enum": {"$ref": "#/definitions/file3/$defs/a~1%20b"}, "$id": {"$ref": "#"}});
+        let expected = json!({
+            "$id": "urn:r",
+            "allOf": [{"$ref": "#/definitions/file2"}],
+            "definitions": {
+                "file1": {},
+                "file2": {"properties": properties},
+                "file3": {"$defs": {"a/ b": {"$anchor": "c", "const": {"$id": "i"}}}},
+            },
+        });
         assert_eq!(
-            layout(Format::Json, &files),
-            [
-                "t-value/urn:c",
-                "t-value/y/b.json urn:c=t-value/urn:c",
-                "t-value/y/a.json b.json=t-value/y/b.json",
-                "t-value ../y/b.json=t-value/y/b.json ../y/a.json=t-value/y/a.json urn:c=t-value/urn:c",
-            ]
+            serde_json::from_str::<serde_json::Value>(text).unwrap(),
+            expected
         );
-        let cycle = [
-            ("r", "{}"),
-            ("a", r#"{"$ref": "b"}"#),
-            ("b", r#"{"items": {"$ref": "a"}}"#),
-        ];
-        assert_eq!(
-            layout(Format::Json, &cycle)[2],
-            "t-value a=t-value/a b=t-value/b"
-        );
+        let schema = Schema::compile(&source(Format::Json, &[("r", text)])).unwrap();
+        assert!(schema.check(br#"{"enum": {"$id": "i"}}"#).is_ok());
+        assert!(schema.check(br#"{"$id": {"enum": 1}}"#).is_err());
     }
 }

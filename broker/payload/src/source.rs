@@ -133,7 +133,7 @@ impl Source {
                     });
                     defining.map(|(name, _)| name).collect()
                 }
-                Format::Json => json_schema::referred_files(file, &self.files[1..]),
+                Format::Json => Vec::new(),
             };
             waiting.push((file, references));
         }
@@ -143,9 +143,7 @@ impl Source {
             let ready = waiting
                 .iter()
                 .rposition(|(_, names)| !names.iter().any(is_waiting));
-            // JSON schemas may refer to each other, which no order can respect.
             let ready = ready
-                .or((self.format == Format::Json).then_some(waiting.len() - 1))
                 .ok_or_else(|| SchemaError::new(&first.name, 1, "the imports form a cycle"))?;
             ordered.push(waiting.remove(ready));
         }

@@ -344,14 +344,7 @@ impl Registry {
             }
             let path = format!("{}/versions/{version}", subject_path(&subject));
             let stored: StoredSchema = self.call(&path, None).await?;
-            let mut nested = in_context(context_of(&subject), stored.references);
-            // A JSON file's name is relative to its referrer, and must not hide a file of the root.
-            nested.retain(|new| {
-                !waiting
-                    .iter()
-                    .any(|old| old.name == new.name && old.subject != new.subject)
-            });
-            waiting.extend(nested);
+            waiting.extend(in_context(context_of(&subject), stored.references));
             source.files.push(SourceFile {
                 name,
                 text: stored.schema,

@@ -3,9 +3,9 @@
 //! `format` is only an annotation. The keywords that depend on the path of the evaluation, such as
 //! `unevaluatedProperties` and `$dynamicRef`, are rejected, so that no rule is silently ignored.
 
+mod bundle;
 mod compile;
 mod references;
-mod referred;
 mod size;
 mod stricter;
 mod validate;
@@ -20,8 +20,8 @@ use regex_lite::Regex;
 use serde_json::{Number, Value};
 
 pub(crate) use self::{
+    bundle::bundle,
     compile::compile,
-    referred::referred_files,
     stricter::may_be_stricter,
     validate::{check, parse},
 };
