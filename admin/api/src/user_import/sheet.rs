@@ -12,6 +12,10 @@ use super::{BadRow, cells, warnings::naming};
 const SEPARATORS: [u8; 4] = *b",;\t|";
 /// The number of rows among which the header must be.
 const HEADER_ROWS_MAX: usize = 50;
+/// The maximum number of cells of the header, which is a spreadsheet's number of columns.
+const HEADER_CELLS_MAX: usize = 16_384;
+/// The maximum length of a cell that is compared with the known headings.
+const HEADING_BYTES_MAX: usize = 256;
 /// The maximum length of a row with all its lines, which fits the longest password and the most roles.
 const ROW_BYTES_MAX: usize = 256 << 10;
 
@@ -202,8 +206,21 @@ impl Header {
     }
 
     fn of(line: usize, separator: u8, cells: StringRecord) -> Option<Self> {
+        if cells.len() > HEADER_CELLS_MAX {
+            return None;
+        }
+        let is_short = |cell: &str| (1..=HEADING_BYTES_MAX).contains(&cell.len());
+        let headings = Vec::from_iter(
+            cells
+                .iter()
+                .map(|cell| is_short(cell).then(|| heading(cell))),
+        );
         let find = |known: &[&str]| -> Vec<usize> {
-            let is_known = |index: &usize| known.contains(&heading(&cells[*index]).as_str());
+            let is_known = |index: &usize| {
+                headings[*index]
+                    .as_deref()
+                    .is_some_and(|text| known.contains(&text))
+            };
             (0..cells.len()).filter(is_known).collect()
         };
         let mut names = [USER_HEADINGS, NAME_HEADINGS].into_iter().map(find);
@@ -282,6 +299,10 @@ mod tests {
             (format!("name,note\nab,\"{notes}\"\n"), 2),
             (format!("name,note\nabc,\"{notes}\"\n"), 2),
             (format!("site,name,\"{notes}\"\n"), 1),
+            (
+                format!("name{}", (",".repeat(200_000) + "\"\n\"").repeat(2)),
+                1,
+            ),
         ] {
             let (line, error) = lines(&text).expect_err("too long");
             assert_eq!(line, expected, "{error}");
