@@ -252,12 +252,15 @@ def test_a_bad_change_is_explained_and_changes_nothing(broker, cli, tmp_path):
     assert "topic=kept " not in cli.text("schema", "list")
 
 
-def test_registering_covers_older_versions_and_no_subject_of_another_topic(broker, cli, devices):
+def test_registering_covers_older_versions_and_no_subject_of_another_topic(broker, registry, cli, devices):
     api = Api(broker)
     set_schema(broker, "late")
     files = [{"name": "new.proto", "text": 'syntax = "proto3"; import "other-value"; message Reading {}'}]
     files.append({"name": "other-value", "text": 'syntax = "proto3";'})
-    assert api.post_status("/schemas/set", topic="late", source={"files": files}, register=True) == 400
+    api.post("/topics/create", name="importing")
+    api.post("/schemas/set", topic="importing", source={"files": files}, register=True)
+    subjects = SchemaRegistryClient({"url": registry}).get_subjects()
+    assert [name for name in subjects if name.endswith("other-value")] == ["importing-value/other-value"]
     source = {"files": [{"name": "new.proto", "text": 'syntax = "proto3"; message Reading { uint64 number = 1; }'}]}
     versions = api.post("/schemas/set", topic="late", source=source, register=True)["versions"]
     new, old = (struct.pack(">bIb", 0, version["id"], 0) for version in versions)

@@ -271,3 +271,13 @@ def test_checking_a_subject_needs_the_right_to_set_it(secured):
     secured.allow("User:bea", "read,describe-configs", "--topic", "probed")
     assert user.post_status("/schemas/check", topic="probed", limit=1) == 200
     assert user.post_status("/schemas/check", topic="probed", limit=1, source={"subject": "other"}) == 403
+
+
+def test_a_warning_tells_nothing_of_records_without_read(secured):
+    user = Api(secured, basic("cy", secured.add_user("cy")))
+    set_schema(secured, "unread")
+    Api(secured).post("/mqtt/publish", topic="unread/secret", payload={"text": BAD.decode()}, qos=1)
+    secured.allow("User:cy", "describe,alter", "--cluster")
+    secured.allow("User:cy", "describe,alter-configs", "--topic", "unread")
+    (warning,) = user.post("/schemas/set", topic="unread", on_invalid="dead-letter")["warnings"]
+    assert "needs Read" in warning and "secret" not in warning

@@ -94,7 +94,7 @@ struct Pattern {
 }
 
 impl Rules {
-    /// Returns the rules of a subschema, with those of its `$ref` and `allOf` in place of these.
+    /// Returns the rules of a subschema, where `$ref` and `allOf` are replaced by their rules.
     /// Adds the work to `steps`.
     fn all_of(&self, node: Option<NodeId>, steps: &mut usize) -> Vec<&Rule> {
         let mut rules = Vec::new();
