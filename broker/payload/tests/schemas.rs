@@ -284,6 +284,11 @@ fn the_content_decides_the_format_when_the_name_does_not() {
         ("a.avsc", r#"{"type": "string"}"#, Some(Format::Avro)),
         ("a.txt", "// {\nmessage M {}", Some(Format::Protobuf)),
         ("a.txt", r#"{"message": "hello"}"#, None),
+        (
+            "a.txt",
+            r#"{"format": "json", "type": "service_account"}"#,
+            None,
+        ),
         ("a", "", None),
     ] {
         let file = SourceFile {
@@ -441,7 +446,10 @@ fn a_payload_without_a_known_field_is_noticed() {
     let binary = compile(Format::Protobuf, &["message M { optional int32 a = 1; }"]);
     assert!(binary.knows_no_field_of(b"\x10\x01"));
     assert!(!binary.knows_no_field_of(b"\x10\x01\x08\x01") && !binary.knows_no_field_of(b""));
-    let text = compile(Format::Json, &[r#"{"allOf": [{"properties": {"a": {}}}]}"#]);
+    let text = compile(
+        Format::Json,
+        &[r#"{"allOf": [{"properties": {"a": {}}, "additionalProperties": true}]}"#],
+    );
     assert!(text.knows_no_field_of(br#"{"b": 1}"#));
     assert!(!text.knows_no_field_of(br#"{"a": 1, "b": 1}"#) && !text.knows_no_field_of(b"{}"));
 }

@@ -337,7 +337,7 @@ def test_a_json_schema_brings_the_files_that_it_refers_to(cli, devices, tmp_path
     cli.run("topic", "create", "referring")
     command = ["schema", "set", "referring", "--file", tmp_path / "own/v2/state.schema", "--on-invalid", "reject"]
     assert f"if a file defines {url}, use --include" in cli.error(*command)
-    cli.run(*command, "--include", tmp_path / "shared", "--register")
+    assert "deep/three.json" in cli.error(*command, "--include", tmp_path / "shared", "--register", code=0)
     names = ["v2/state.schema", "a.json", "v2/a.json", url, "https://example.com/three.json"]
     assert file_names(cli, "referring") == names
     device, valid = devices().start(), {"a": 1, "b": 2, "c": 3}
@@ -345,11 +345,11 @@ def test_a_json_schema_brings_the_files_that_it_refers_to(cli, devices, tmp_path
     assert [device.publish("referring/1", json.dumps(one).encode()) for one in payloads] == [0, 0x99, 0x99, 0x99]
 
 
-@pytest.mark.parametrize("secret", [{"password": "x"}, {"type": "service_account", "key": "x"}, "x"])
+@pytest.mark.parametrize("secret", [{"format": "json", "a": {}}, {"type": "service_account", "a": True}, "x"])
 def test_a_ref_uploads_no_file_that_is_no_schema(cli, tmp_path, secret):
-    save(tmp_path, {"root.json": {"$ref": "secret.json"}, "secret.json": secret})
+    save(tmp_path, {"root.json": {"$ref": "secret.json#/a"}, "secret.json": secret})
     # A node would answer that the topic does not exist.
-    assert "secret.json:" in cli.error("schema", "set", "absent", "--file", tmp_path / "root.json")
+    assert "not a JSON schema" in cli.error("schema", "set", "absent", "--file", tmp_path / "root.json")
 
 
 def test_an_avro_schema_brings_the_files_that_define_its_types(broker, registry, cli, devices, tmp_path):

@@ -250,6 +250,8 @@ def test_the_console_sets_a_schema_and_lists_invalid_messages(visit, broker, dev
     console.dialog.get_by_label("Imported files").set_input_files(tmp_path / "reading.proto")
     console.look(f"schema-set-{size[0]}")
     console.submit("Set", {"Invalid messages": "Moved to the dead-letter topic"})
+    expect(console.dialog).to_contain_text("1 of the newest 1 records are MQTT messages that do not fit")
+    console.press("Done")
     expect(console.fact("Format")).to_have_text("Protobuf")
     sender.publish(f"{topic}/1", BAD)
     console.press("Check records")

@@ -89,7 +89,7 @@ fn required(names: &Value) -> Result<Rule, Fault<'_>> {
     names.collect::<Result<_, _>>().map(Rule::Required)
 }
 
-fn types(value: &Value) -> Result<Rule, Fault<'_>> {
+pub(super) fn types(value: &Value) -> Result<Rule, Fault<'_>> {
     let names = value
         .as_array()
         .map_or(std::slice::from_ref(value), Vec::as_slice);

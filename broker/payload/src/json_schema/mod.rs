@@ -26,11 +26,6 @@ pub(crate) use self::{
     validate::{check, parse},
 };
 
-/// The keywords that tell a schema from other JSON.
-const KEYWORDS: &str = "$schema $id $ref $defs definitions type enum const properties required items \
-    allOf anyOf oneOf not if pattern format minimum maximum exclusiveMinimum exclusiveMaximum \
-    multipleOf minLength maxLength minItems maxItems additionalProperties patternProperties";
-
 /// The position of a subschema in [`Rules`]. The root is at 0.
 type NodeId = usize;
 
@@ -122,8 +117,11 @@ impl Rules {
                 Rule::Properties(Properties {
                     named,
                     patterns,
-                    others: None,
-                }) if patterns.is_empty() && named.keys().all(|name| value.get(name).is_none()) => {
+                    others,
+                }) if patterns.is_empty()
+                    && others.is_none_or(|node| self.0[node].is_empty())
+                    && named.keys().all(|name| value.get(name).is_none()) =>
+                {
                     has_names |= !named.is_empty();
                 }
                 // These rules name one of the properties, or may do so.
@@ -139,9 +137,30 @@ impl Rules {
     }
 }
 
-/// Whether a value looks like a JSON schema.
+/// Whether a value looks like a JSON schema. Other JSON has keys such as `type` and `format` too, so
+/// a keyword counts only with a value that suits it.
 pub(crate) fn has_keyword(value: &Value) -> bool {
-    (KEYWORDS.split(' ')).any(|keyword| value.get(keyword).is_some())
+    let mut members = value.as_object().into_iter().flatten();
+    members.any(|(keyword, value)| match keyword.as_str() {
+        "$schema" => value
+            .as_str()
+            .is_some_and(|uri| uri.contains("json-schema.org")),
+        "$id" | "$ref" | "pattern" => value.is_string(),
+        "type" => compile::types(value).is_ok(),
+        "const" => true,
+        "enum" | "required" | "allOf" | "anyOf" | "oneOf" => value.is_array(),
+        "$defs"
+        | "definitions"
+        | "properties"
+        | "patternProperties"
+        | "additionalProperties"
+        | "items"
+        | "not"
+        | "if" => value.is_object(),
+        "minimum" | "maximum" | "exclusiveMinimum" | "exclusiveMaximum" | "multipleOf"
+        | "minLength" | "maxLength" | "minItems" | "maxItems" => value.is_number(),
+        _ => false,
+    })
 }
 
 /// Returns a number as an integer if it has no fraction, because JSON Schema equates 1.0 and 1.

@@ -10,6 +10,7 @@ use std::{
 use mainstem_payload::{
     FILES_MAX, Format, MissingReference, SOURCE_BYTES_MAX, Schema, Source, SourceFile,
 };
+use mainstem_process::escape;
 
 use super::source::read;
 use crate::remote_command::CommandError;
@@ -187,6 +188,12 @@ pub(super) fn add_references(
         let advice = advice.unwrap_or_default();
         Schema::compile(source)
             .map_err(|error| CommandError::rejected(format!("{error}{advice}")))?;
+    }
+    for path in &paths[1..] {
+        eprintln!(
+            "mainstem: also uploading {}",
+            escape::line(&path.to_string_lossy())
+        );
     }
     Ok(())
 }
