@@ -53,6 +53,14 @@ fn assert_round_trip(schema: &Schema, bare: &[u8], shown: &Value) {
     assert_eq!(schema.encode(shown).as_deref(), Ok(bare));
 }
 
+/// Checks a scalar that is shown without its branch's name, and is encoded with it.
+#[track_caller]
+fn assert_needs_name(schema: &Schema, bare: &[u8], named: &Value) {
+    let inner = named.as_object().and_then(|object| object.values().next());
+    assert_eq!(schema.decode(bare).ok().as_ref(), inner);
+    assert_eq!(schema.encode(named).as_deref(), Ok(bare));
+}
+
 #[test]
 fn protobufs_own_json_is_encoded_like_the_shown_form() {
     let schema = compile(Format::Protobuf, COMMAND);
@@ -151,17 +159,17 @@ fn every_kind_of_branch_survives_a_round_trip() {
         symbols("B", ["ON", "IN"]),
         "string"
     ]));
-    assert_round_trip(&enums, b"\x02\0", &json!({"B": "ON"}));
+    assert_needs_name(&enums, b"\x02\0", &json!({"B": "ON"}));
     assert_round_trip(&enums, b"\x02\x02", &json!("IN"));
-    assert_round_trip(&enums, b"\x04\x04IN", &json!({"string": "IN"}));
+    assert_needs_name(&enums, b"\x04\x04IN", &json!({"string": "IN"}));
     assert_rejects(&enums, &json!("ON"), "both");
 
     let binary = avro(&json!([{"type": "fixed", "name": "F", "size": 1}, "bytes"]));
-    assert_round_trip(&binary, b"\x02\x02\xff", &json!({"bytes": "/w=="}));
+    assert_needs_name(&binary, b"\x02\x02\xff", &json!({"bytes": "/w=="}));
     assert_round_trip(&binary, b"\x02\x04\0\xff", &json!("AP8="));
     let text = avro(&json!(["bytes", "string"]));
     assert_round_trip(&text, b"\x02\x08open", &json!("open"));
-    assert_round_trip(&text, b"\0\x02\xff", &json!({"bytes": "/w=="}));
+    assert_needs_name(&text, b"\0\x02\xff", &json!({"bytes": "/w=="}));
 
     let map = json!({"type": "map", "values": ["int", "R"]});
     let objects = avro(&json!([record("R", &json!({"a": "int"})), map]));
@@ -185,6 +193,9 @@ fn an_ambiguous_value_does_not_move_to_another_outer_branch() {
     let maps = json!({"type": "map", "values": {"type": "map", "values": "int"}});
     let schema = avro(&json!([record("Command", &json!({"action": like})), maps]));
     assert_rejects(&schema, &json!({"action": {"valve": 7}}), "both");
+    let empty = ["On", "Off"].map(|name| record(name, &json!({})));
+    let keyed = avro(&json!(["int", {"type": "map", "values": empty}]));
+    assert_rejects(&keyed, &json!({"map": {}}), "both");
 }
 
 #[test]
@@ -210,9 +221,15 @@ fn avros_bytes_are_characters_only_if_base64_is_ruled_out() {
     assert_eq!(encode(json!({"n": null, "raw": "AAAA"})), b"\0\x06\0\0\0");
     assert_eq!(encode(json!({"n": null, "raw": "\u{ff}A"})), b"\0\x04\xffA");
     assert_eq!(
-        encode(json!({"n": {"int": 1}, "raw": "AAAA"})),
-        b"\x02\x02\x08AAAA"
+        encode(json!({"n": {"int": 1}, "raw": "AAA"})),
+        b"\x02\x02\x06AAA"
     );
+    assert_rejects(
+        &schema,
+        &json!({"n": {"int": 1}, "raw": "AAAA"}),
+        "base64 or characters",
+    );
+    assert_rejects(&schema, &json!({"n": null, "raw": "AQID\nBAUG"}), "base64");
     assert_rejects(&schema, &json!({"n": null, "raw": "AP8"}), "base64");
     assert_rejects(&schema, &json!({"n": 1, "raw": "\u{ff}"}), "base64");
     let unlike = avro(&json!([
@@ -245,4 +262,25 @@ fn a_decimal_is_an_exact_number() {
     for (precision, scale) in [(0, 0), (1, 2), (2, -1)] {
         assert_eq!(natural(precision, scale, &[1]), json!("AQ=="));
     }
+}
+
+#[test]
+fn a_decimal_is_encoded_from_a_number_and_never_from_its_text() {
+    let decimal = json!({"type": "bytes", "logicalType": "decimal", "precision": 4, "scale": 2});
+    let schema = avro(&decimal);
+    assert_eq!(schema.encode(&json!(21.5)).unwrap(), b"\x04\x08\x66");
+    assert_eq!(schema.encode(&json!(1.28)).unwrap(), b"\x04\0\x80");
+    assert_eq!(schema.encode(&json!(-1.28)).unwrap(), b"\x02\x80");
+    assert_eq!(schema.encode(&json!(0)).unwrap(), b"\x02\0");
+    for number in [json!(100), json!(0.001)] {
+        assert_rejects(&schema, &number, "too many digits");
+    }
+    for text in ["21.5", "21,5", "1000"] {
+        assert_rejects(&schema, &json!(text), "without quotes");
+    }
+    let fixed = avro(&json!({"type": "fixed", "name": "D", "size": 20,
+        "logicalType": "decimal", "precision": 40}));
+    assert_eq!(fixed.encode(&json!(-1)).unwrap(), [0xff; 20]);
+    let beside_float = avro(&json!([decimal, "float"]));
+    assert_eq!(beside_float.encode(&json!(0)).unwrap(), b"\x02\0\0\0\0");
 }

@@ -172,7 +172,7 @@ def test_avros_own_json_agrees_with_fastavro(api):
         mac={"type": "fixed", "name": "Mac", "size": 2},
         levels={"type": "array", "items": ["null", "int", "long", "bytes"]},
     )
-    value = {"action": ("plant.Close", {"valve": 7}), "note": "é", "raw": b"abcd", "mac": b"\0\xff"}
+    value = {"action": ("plant.Close", {"valve": 7}), "note": "é", "raw": b"abc", "mac": b"\0\xff"}
     value["levels"] = [None, 1, 2**40, b"\x80"]
     text, written = io.StringIO(), io.BytesIO()
     fastavro.json_writer(text, schema, [value])

@@ -2,22 +2,55 @@
 
 use serde_json::{Number, Value};
 
+use crate::PayloadError;
+
 /// The maximum size of a decimal that is read as a number, which is enough for 76 digits.
 const BYTES_MAX: usize = 32;
 /// The number of decimal digits that a double always keeps.
 const DOUBLE_DIGITS: usize = 15;
 
-/// The number of a decimal's digits after the point.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Scale(u8);
+pub(super) struct Decimal {
+    /// The maximum number of digits.
+    precision: u8,
+    /// The number of digits after the point.
+    scale: u8,
+}
 
-impl Scale {
+impl Decimal {
     /// Returns `None` unless `schema` is a valid decimal. Avro ignores an invalid logical type.
     pub(super) fn of(schema: &Value) -> Option<Self> {
         let precision = schema["precision"].as_u64()?;
         let scale = schema.get("scale").map_or(Some(0), Value::as_u64)?;
         let is_valid = schema["logicalType"] == "decimal" && precision >= scale.max(1);
-        u8::try_from(scale).ok().filter(|_| is_valid).map(Self)
+        is_valid.then_some(Self {
+            precision: u8::try_from(precision).unwrap_or(u8::MAX),
+            scale: u8::try_from(scale).ok()?,
+        })
+    }
+
+    /// Encodes a number without rounding it, in `size` bytes or else in as few as possible.
+    pub(super) fn bytes(self, number: &Number, size: Option<u64>) -> Result<Vec<u8>, PayloadError> {
+        let unfit = || PayloadError::new("the number has too many digits for the decimal");
+        let double = number.as_f64().filter(|_| number.is_f64());
+        let text = double.map_or_else(|| number.to_string(), |double| double.to_string());
+        let (whole, fraction) = text.split_once('.').unwrap_or((text.as_str(), ""));
+        let scale = usize::from(self.scale);
+        let unscaled = format!("{whole}{fraction:0<scale$}");
+        let digits = unscaled.trim_start_matches(['-', '0']);
+        let is_rounded = double.is_some() && digits.trim_end_matches('0').len() > DOUBLE_DIGITS;
+        if is_rounded || fraction.len() > scale || digits.len() > usize::from(self.precision) {
+            return Err(unfit());
+        }
+        let unscaled: i128 = unscaled.parse().map_err(|_| unfit())?;
+        let magnitude = if unscaled < 0 { !unscaled } else { unscaled };
+        let needed = u64::from((i128::BITS - magnitude.leading_zeros()) / 8 + 1);
+        let size = size.unwrap_or(needed);
+        if !(needed..=BYTES_MAX as u64).contains(&size) {
+            return Err(unfit());
+        }
+        let byte = |index: u64| (unscaled >> (8 * index).min(127)) as u8;
+        Ok((0..size).rev().map(byte).collect())
     }
 
     /// Returns the decimal as a number, or as the text of a number if a double would round it.
@@ -42,7 +75,7 @@ impl Scale {
         let digits: String = digits
             .filter_map(|digit| char::from_digit(digit, 10))
             .collect();
-        let scale = usize::from(self.0);
+        let scale = usize::from(self.scale);
         let padded = format!("{digits:0>width$}", width = scale + 1);
         let (whole, fraction) = padded.split_at(padded.len() - scale);
         let sign = if is_negative { "-" } else { "" };

@@ -1,8 +1,8 @@
 //! Avro: the compiled form of a schema.
 //!
 //! In JSON, a union is the value of its branch without a wrapper, so that a nullable field has the
-//! same path as any other. Only a value that does not tell its branch is wrapped in the branch's
-//! name. A logical type appears as its underlying type.
+//! same path as any other. Only a record or map that does not tell its branch is wrapped in the
+//! branch's name. A logical type appears as its underlying type.
 
 mod decimal;
 mod parse;
@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use serde_json::Value;
 
-use self::decimal::Scale;
+use self::decimal::Decimal;
 pub(crate) use self::{
     parse::{compile, is_schema, names},
     read::{check, decode},
@@ -42,9 +42,9 @@ enum Type {
     Long,
     Float,
     Double,
-    Bytes(Option<Scale>),
+    Bytes(Option<Decimal>),
     String,
-    Fixed(FullName, u64, Option<Scale>),
+    Fixed(FullName, u64, Option<Decimal>),
     Enum(FullName, Arc<[String]>),
     Array(TypeId),
     Map(TypeId),

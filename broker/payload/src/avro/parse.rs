@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
-use super::{Field, Scale, Type, TypeId, Types};
+use super::{Decimal, Field, Type, TypeId, Types};
 use crate::{
     MissingReference, Source, SourceFile,
     error::quote,
@@ -146,7 +146,7 @@ impl<'a> Parser<'a> {
             },
             Value::Array(branches) => self.union(branches, namespace)?,
             Value::Object(_) => match member(schema, "type")?.as_str() {
-                Some("bytes") => Type::Bytes(Scale::of(schema)),
+                Some("bytes") => Type::Bytes(Decimal::of(schema)),
                 Some("array") => Type::Array(self.add(member(schema, "items")?, namespace)?),
                 Some("map") => Type::Map(self.add(member(schema, "values")?, namespace)?),
                 Some("record" | "error" | "enum" | "fixed") => self.define(schema, namespace)?,
@@ -200,7 +200,7 @@ impl<'a> Parser<'a> {
                     name.as_str().into(),
                     size.as_u64()
                         .ok_or_else(|| fault(size, "expected a size"))?,
-                    Scale::of(schema),
+                    Decimal::of(schema),
                 )
             }
             Some("enum") => {

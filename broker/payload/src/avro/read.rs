@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use serde_json::{Map, Value};
 
-use super::{Scale, Type, TypeId, Types, union::Chooser};
+use super::{Decimal, Type, TypeId, Types, union::Chooser};
 use crate::{
     Form, PayloadError,
     limits::{Budget, OBJECT_BYTES, VALUE_BYTES, VISIT_STEPS, descend},
@@ -132,10 +132,10 @@ impl<'a> Reader<'a> {
         })
     }
 
-    fn binary(&mut self, bytes: &[u8], scale: Option<Scale>) -> Result<Value, PayloadError> {
-        let scale = scale.filter(|_| self.form != Form::Shown);
+    fn binary(&mut self, bytes: &[u8], decimal: Option<Decimal>) -> Result<Value, PayloadError> {
+        let decimal = decimal.filter(|_| self.form != Form::Shown);
         self.build(bytes.len(), || {
-            let number = scale.and_then(|scale| scale.number(bytes));
+            let number = decimal.and_then(|decimal| decimal.number(bytes));
             number.unwrap_or_else(|| scalar::from_bytes(bytes))
         })
     }
@@ -178,13 +178,13 @@ impl<'a> Reader<'a> {
             Type::Double => Ok(scalar::from_double(f64::from_le_bytes(wire::array(
                 &mut self.rest,
             )?))),
-            Type::Bytes(scale) => {
+            Type::Bytes(decimal) => {
                 let bytes = self.bytes()?;
-                self.binary(bytes, *scale)
+                self.binary(bytes, *decimal)
             }
-            Type::Fixed(_, size, scale) => {
+            Type::Fixed(_, size, decimal) => {
                 let bytes = wire::take(&mut self.rest, *size)?;
-                self.binary(bytes, *scale)
+                self.binary(bytes, *decimal)
             }
             Type::String => {
                 let text = scalar::utf8(self.bytes()?)?;

@@ -2,7 +2,7 @@
 //!
 //! A value takes the most exact branch that fits. If it fits two branches of one kind, such as the
 //! records `Open` and `Close`, it needs a name: `{"Close": {"valve": 7}}`. The reader asks the same
-//! question as the writer, so every value that is shown is encoded as the branch that it came from.
+//! question as the writer, so a record or map that is shown is encoded as its own branch again.
 //!
 //! Every branch must be tried, and branches contain unions. So each choice is remembered, or the
 //! work would double with each level.
@@ -26,7 +26,7 @@ const CHOICE_STEPS: usize = 128;
 pub(super) enum Choice {
     /// The JSON is the branch's value.
     Bare(TypeId),
-    /// The JSON wraps the value in the branch's name, as the reader would show it.
+    /// The JSON wraps the value in the branch's name, and needs that name.
     Named,
     /// The JSON wraps a value that would choose the branch without the name too.
     Redundant,
@@ -101,8 +101,8 @@ impl<'a> Chooser<'a> {
     }
 
     /// Whether `json`, a decoded value of `branch`, would not be encoded as that branch. A name is
-    /// never wrong, so a value also gets one once the steps are used up. A number gets none,
-    /// because it means the same in each numeric branch.
+    /// never wrong, so a value also gets one once the steps are used up. Only records and maps are
+    /// shown with names.
     pub(super) fn needs_name(
         &mut self,
         branches: &[TypeId],
@@ -110,8 +110,7 @@ impl<'a> Chooser<'a> {
         json: &Value,
         depth: usize,
     ) -> bool {
-        let is_distinct = !json.is_object() && !json.is_string();
-        if is_distinct || self.types.is_optional(branches) {
+        if !json.is_object() || self.types.is_optional(branches) {
             return false;
         }
         let choice = self.decide(branches, Some(branch), json, depth);
@@ -156,7 +155,9 @@ impl<'a> Chooser<'a> {
             Ok(()) if self.choose(branches, inner, depth)? == Choice::Bare(branch) => {
                 Ok(Choice::Redundant)
             }
-            Ok(()) => return Ok(Choice::Named),
+            // The reader shows this form, so it must not be taken for a map with one key.
+            Ok(()) if inner.is_object() => return Ok(Choice::Named),
+            Ok(()) => Ok(Choice::Named),
             Err(error) if error.is_limit() => return Err(error),
             Err(error) => Err(error.within(self.types.all[branch].name())),
         };
@@ -178,6 +179,7 @@ impl<'a> Chooser<'a> {
         let mut ranked = branches.to_vec();
         ranked.sort_by_key(|branch| match all[*branch] {
             Type::Double => 1,
+            Type::Bytes(_) | Type::Fixed(..) if json.is_number() => 3,
             Type::Float | Type::Bytes(_) | Type::Fixed(..) => 2,
             _ => 0,
         });

@@ -2,13 +2,13 @@
 //!
 //! The JSON has the shown form, with bytes in base64, or is Avro's own JSON, in which every union
 //! names its branch and each byte is one character. A text such as `abcd` is valid in both. So JSON
-//! that the reader could have shown is in the shown form, and other JSON has its bytes read as
-//! characters only if something in it rules base64 out.
+//! that the reader could have shown is in the shown form. Other JSON has its bytes read as
+//! characters only if none of them are valid base64, and something shows that they are no mistake.
 
 use serde_json::Value;
 
 use super::{
-    Field, Type, TypeId, Types,
+    Decimal, Field, Type, TypeId, Types,
     union::{Choice, Chooser, no_branch},
 };
 use crate::{
@@ -39,9 +39,12 @@ struct Writer<'a, 'c> {
 /// The signs of its dialect that the JSON has given.
 #[derive(Default)]
 struct Findings {
-    /// True if a union names its branch although the reader would not.
+    /// True if a union names its branch without need.
     has_redundant_name: bool,
+    is_ambiguous: bool,
     has_characters_as_bytes: bool,
+    /// True if bytes that were read as characters are valid base64 too.
+    has_base64: bool,
     /// True if bytes are unlike base64, or if a union with only one type besides null names it.
     is_surely_avro: bool,
 }
@@ -54,16 +57,16 @@ pub(crate) fn encode(types: &Types, json: &Value) -> Result<Vec<u8>, PayloadErro
         (outcome.map(|()| writer.out), writer.findings)
     };
     let (shown, findings) = attempt(Dialect::Shown);
-    if shown.is_ok() && !findings.has_redundant_name {
+    if findings.is_ambiguous || (shown.is_ok() && !findings.has_redundant_name) {
         return shown;
     }
     match attempt(Dialect::Avro) {
+        (Ok(_), findings) if findings.has_base64 => Err(PayloadError::new(
+            "the bytes may be base64 or characters; use base64, and name only ambiguous branches",
+        )),
         (Ok(avro), findings) if findings.is_surely_avro || !findings.has_characters_as_bytes => {
             Ok(avro)
         }
-        (Ok(_), _) if shown.is_ok() => Err(PayloadError::new(
-            "the bytes may be base64 or characters; use base64, and name only ambiguous branches",
-        )),
         _ => shown,
     }
 }
@@ -81,8 +84,14 @@ pub(super) fn try_branch(
 /// Whether a text may be base64 with a mistake, such as missing padding or the URL-safe alphabet.
 fn resembles_base64(text: &str) -> bool {
     let is_digit = |next: char| next.is_ascii_alphanumeric() || "+/-_=".contains(next);
-    let trimmed = text.trim_ascii();
-    !trimmed.is_empty() && trimmed.chars().all(is_digit)
+    let mut words = text.split_ascii_whitespace().peekable();
+    words.peek().is_some() && words.all(|word| word.chars().all(is_digit))
+}
+
+/// Whether a text was probably meant as a number, although it may also be valid as bytes.
+fn resembles_number(text: &str) -> bool {
+    let number = text.trim().replace(',', ".").parse::<f64>();
+    number.is_ok_and(f64::is_finite)
 }
 
 impl<'a, 'c> Writer<'a, 'c> {
@@ -118,13 +127,29 @@ impl<'a, 'c> Writer<'a, 'c> {
         }
     }
 
-    fn binary(&mut self, json: &Value) -> Result<Vec<u8>, PayloadError> {
+    /// Reads the value of the type `bytes`, or of a `fixed` of `size` bytes.
+    fn binary(
+        &mut self,
+        json: &Value,
+        size: Option<u64>,
+        decimal: Option<Decimal>,
+    ) -> Result<Vec<u8>, PayloadError> {
+        match (decimal.filter(|_| self.dialect != Dialect::Default), json) {
+            (Some(decimal), Value::Number(number)) => return decimal.bytes(number, size),
+            // A branch that is only tried must fit, or the text would go to another branch.
+            (Some(_), Value::String(text)) if self.memory.is_some() && resembles_number(text) => {
+                return Err(PayloadError::new("write a decimal's number without quotes"));
+            }
+            _ => {}
+        }
         if self.dialect == Dialect::Shown {
             return scalar::bytes(json);
         }
         let text = scalar::string(json)?;
         if self.dialect == Dialect::Avro && !text.is_empty() {
             self.findings.has_characters_as_bytes = true;
+            // A text with the size of a `fixed` is too short to be its base64.
+            self.findings.has_base64 |= size.is_none() && scalar::bytes(json).is_ok();
             self.findings.is_surely_avro |= !resembles_base64(text);
         }
         let bytes: Result<Vec<u8>, _> = text.chars().map(u8::try_from).collect();
@@ -143,13 +168,13 @@ impl<'a, 'c> Writer<'a, 'c> {
             Type::Long => self.long(scalar::integer(json)?),
             Type::Float => self.out.extend(scalar::float(json)?.to_le_bytes()),
             Type::Double => self.out.extend(scalar::double(json)?.to_le_bytes()),
-            Type::Bytes(_) => {
-                let bytes = self.binary(json)?;
+            Type::Bytes(decimal) => {
+                let bytes = self.binary(json, None, *decimal)?;
                 self.bytes(&bytes);
             }
             Type::String => self.bytes(scalar::string(json)?.as_bytes()),
-            Type::Fixed(_, size, _) => {
-                let bytes = self.binary(json)?;
+            Type::Fixed(_, size, decimal) => {
+                let bytes = self.binary(json, Some(*size), *decimal)?;
                 if bytes.len() as u64 != *size {
                     return Err(PayloadError::new(format!("expected {size} bytes")));
                 }
@@ -206,7 +231,10 @@ impl<'a, 'c> Writer<'a, 'c> {
         match choice {
             // An ambiguous value counts as a fit, or an outer union would take another branch.
             _ if self.memory.is_none() => Ok(()),
-            Choice::Ambiguous(one, other) => Err(self.types.ambiguity(one, other)),
+            Choice::Ambiguous(one, other) => {
+                self.findings.is_ambiguous = true;
+                Err(self.types.ambiguity(one, other))
+            }
             Choice::Bare(branch) => self.branch(branches, branch, json, depth),
             Choice::Named => self.named_branch(branches, json, depth),
             Choice::Redundant => {
