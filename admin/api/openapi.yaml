@@ -2465,6 +2465,10 @@ components:
         frame: {type: boolean}
         dead_letter_topic: {type: [string, 'null']}
         versions: {type: array, items: {$ref: '#/components/schemas/SchemaVersion'}}
+        former_ids:
+          description: The ids that a version had before, newest first, by the version's number. Absent if there are none.
+          type: object
+          additionalProperties: {type: array, items: {type: integer}}
         warnings: {type: array, items: {type: string}}
     SchemaVersion:
       description: The topic counts `version` itself, and `id` is the registry's.
@@ -2473,7 +2477,6 @@ components:
       properties:
         version: {type: integer}
         id: {type: [integer, 'null']}
-        former_ids: {type: array, items: {type: integer}, description: 'The ids that the version had before, newest first. Absent if there are none.'}
         subject: {type: [string, 'null']}
         message: {type: [string, 'null']}
         files: {type: array, items: {$ref: '#/components/schemas/SchemaFile'}}

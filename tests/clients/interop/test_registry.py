@@ -134,6 +134,22 @@ def test_ids_and_references_belong_to_the_context_of_the_subject(scripted):
         until(lambda topic=topic, expected=expected: decoded(api, topic) == [expected], f"the schema of {topic}")
 
 
+def test_a_version_keeps_its_id_in_a_former_registry(scripted):
+    registry, api = scripted
+    text = json.dumps(record("R", low="int"))
+    for schema_id in (71, 72):
+        registry.respond = lambda *_, schema_id=schema_id: (200, {"id": schema_id, "version": 1, "schema": text})
+        set_schema(api, "moved", {"subject": "moved-value"}, frame=True)
+    registry.respond = lambda *_: (200, {"schema": json.dumps(record("R", price="int"))})
+    produce(api, "moved", b"\0\0\0\0\x47\2")
+    assert decoded(api, "moved") == [{"low": 1}]
+    assert api.records(filter="moved/#")[0]["value"]["bytes"] == 1
+    shown = api.get("/schemas/show", topic="moved")
+    # The command line of 0.5.0 rejects a version with any other key.
+    assert set(shown["versions"][0]) == {"version", "id", "subject", "message", "files"}
+    assert shown["former_ids"] == {"1": [71]}
+
+
 def test_only_the_registrys_own_404_means_that_an_id_is_unknown(scripted):
     registry, api = scripted
     registry.respond = lambda target, _: (404, {"error_code": 40403 if target.endswith("/3") else 404})

@@ -90,7 +90,7 @@ def test_an_empty_message_is_a_reading_unless_it_deletes(framer):
         publish(framer, f"{topic}/1", b"")
         assert values(framer, topic) == [None if config else prefix]
     publish(framer, "zero/1", b"", retain=True)
-    Api(framer).post("/mqtt/publish", topic="zero/1", payload={"encode": '{"number":0}'}, qos=1)
+    Api(framer).post("/mqtt/publish", topic="zero/1", payload={"encode": "{}"}, qos=1)
     publish(framer, "$delayed/1/zero/1", b"")
     until(lambda: len(values(framer, "zero")) == 4, "the delayed message", LIMIT_S)
     for topic, qos in (("zero/1", 1), ("zero/1", 2), ("$delayed/1/zero/1", 1)):

@@ -1,5 +1,7 @@
 //! The request and response types of the admin API for the schemas of topics.
 
+use std::collections::BTreeMap;
+
 pub use mainstem_metadata::schemas::{OnInvalid, SchemaFile, SchemaFormat, SchemaVersion};
 use serde::{Deserialize, Serialize};
 
@@ -52,6 +54,10 @@ pub struct SchemaInfo {
     pub dead_letter_topic: Option<String>,
     /// The versions, newest first.
     pub versions: Vec<SchemaVersion>,
+    /// The former ids of each version that has some, by the version's number. They are not in
+    /// `versions`, where a command line of 0.5.0 rejects an unknown field.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub former_ids: BTreeMap<u32, Vec<u32>>,
     /// The effects of a change that the caller may not expect.
     pub warnings: Vec<String>,
 }

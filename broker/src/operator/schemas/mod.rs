@@ -81,13 +81,20 @@ impl Operator {
             .dead_letter_topic(&topic.name)
             .map(|topic| topic.name.clone());
         let rights = self.core().rights(caller);
+        let mut versions = schema.versions.clone();
+        let former_ids = versions
+            .iter_mut()
+            .filter(|version| !version.former_ids.is_empty())
+            .map(|version| (version.version, std::mem::take(&mut version.former_ids)))
+            .collect();
         SchemaInfo {
             topic: topic.name.clone(),
             format: schema.format,
             on_invalid: schema.on_invalid,
             frame: schema.frame,
             dead_letter_topic: dead_letters.filter(|name| rights.may_describe_topic(name)),
-            versions: schema.versions.clone(),
+            versions,
+            former_ids,
             warnings: Vec::new(),
         }
     }
