@@ -65,11 +65,7 @@ impl Birth {
             return false;
         };
         let sent_ms = Payload::parse(&payload).map_or(None, |head| head.timestamp);
-        sent_ms.is_some()
-            && sent_ms < self.timestamp
-            && !metrics(&payload)
-                .flatten()
-                .any(|metric| metric.is_historical)
+        sent_ms.is_some() && sent_ms < self.timestamp && !message::has_historical(&payload)
     }
 
     /// Returns the same declarations, for the data that follows a step of the sender's clock.

@@ -81,6 +81,12 @@ pub(crate) fn text(bytes: &[u8]) -> Result<&str, Error> {
     str::from_utf8(bytes).map_err(|_| Error::Malformed)
 }
 
+pub(crate) fn has_historical(payload: &[u8]) -> bool {
+    metrics(payload)
+        .flatten()
+        .any(|metric| metric.is_historical)
+}
+
 /// Whether a template defines a type. The values of its members are then only placeholders.
 pub(crate) fn is_definition(template: &[u8]) -> bool {
     fields(template).any(|field| matches!(field, Ok((5, Wire::Varint(1..)))))

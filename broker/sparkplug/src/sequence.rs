@@ -20,6 +20,9 @@ use crate::{
 
 /// A return to 1 after these numbers is neither a swap of two messages nor a short loss around 0.
 const FAR_FROM_ZERO: std::ops::Range<u8> = 3..250;
+/// The most messages for which a repeat outweighs the number that is due next. A longer run may be
+/// live data, from a clock that has stepped back while a message was lost.
+const REPEAT_MESSAGES_MAX: u8 = 128;
 
 #[derive(Debug, Default)]
 pub(crate) struct Sequence {
@@ -32,8 +35,11 @@ pub(crate) struct Sequence {
     pub(crate) latest_data_ms: Option<u64>,
     /// The number of the last data message, if that message was a repeat from before a birth.
     repeated: Option<u8>,
-    /// True if the clock has stepped back to the time of the data before the last birth.
-    pub(crate) is_clock_behind: bool,
+    /// The length of the present run of repeats, in messages.
+    repeat_count: u8,
+    /// The edge node's time by its last birth or its live data since. Unlike `latest_data_ms`, this
+    /// time follows a step back.
+    pub(crate) clock_ms: Option<u64>,
 }
 
 impl Sequence {
@@ -42,25 +48,41 @@ impl Sequence {
         Some(self.last?.wrapping_add(1) == seq?)
     }
 
-    /// Returns whether the next data message is a repeat from before its birth. `is_former` says
-    /// whether the message's timestamp fits such a repeat.
-    pub(crate) fn detect_repeat(&mut self, seq: Option<u8>, is_former: bool) -> bool {
-        let is_next = self.is_continued_by(seq);
-        // A long repeat passes the number that is due next.
-        let continues_repeat =
-            seq.is_some() && self.repeated.map(|last| last.wrapping_add(1)) == seq;
-        let begins_repeat = is_next == Some(false) && !self.is_clock_behind;
-        let is_repeat = is_former && (begins_repeat || continues_repeat);
+    /// Returns whether the next data message is a repeat from before its birth. `former_ms` is the time
+    /// of the last data before that birth, or `None` if the message is too new to be such a repeat.
+    pub(crate) fn detect_repeat(
+        &mut self,
+        seq: Option<u8>,
+        sent_ms: Option<u64>,
+        former_ms: Option<u64>,
+    ) -> bool {
+        let is_repeat = sent_ms.zip(former_ms).is_some_and(|(sent_ms, former_ms)| {
+            // After a step back, lost data breaks the numbers too, but the time continues.
+            let elapsed_ms = self
+                .clock_ms
+                .and_then(|clock_ms| sent_ms.checked_sub(clock_ms));
+            let continues_clock =
+                elapsed_ms.is_some_and(|ms| ms < former_ms.saturating_sub(sent_ms));
+            let begins = self.is_continued_by(seq) == Some(false) && !continues_clock;
+            let continues = seq.is_some() && self.repeated.map(|last| last.wrapping_add(1)) == seq;
+            begins || (continues && self.repeat_count < REPEAT_MESSAGES_MAX)
+        });
         self.repeated = seq.filter(|_| is_repeat);
-        self.is_clock_behind |= is_former && !is_repeat && is_next == Some(true);
+        self.repeat_count = if is_repeat {
+            self.repeat_count.saturating_add(1)
+        } else {
+            0
+        };
         is_repeat
     }
 
-    /// Notes the timestamp of a data message. The time follows a clock that steps back while the
-    /// numbers continue, because a restart of the numbers would otherwise look like a repeat.
-    pub(crate) fn note_data_time(&mut self, is_next: bool, sent_ms: Option<u64>) {
-        if sent_ms > self.latest_data_ms || (is_next && sent_ms.is_some()) {
-            self.latest_data_ms = sent_ms;
+    /// Notes the timestamp of a data message. `is_next` says whether the message has the next number.
+    pub(crate) fn note_data_time(&mut self, is_next: bool, sent_ms: Option<u64>, payload: &[u8]) {
+        self.latest_data_ms = self.latest_data_ms.max(sent_ms);
+        if sent_ms >= self.clock_ms
+            || (is_next && sent_ms.is_some() && !message::has_historical(payload))
+        {
+            self.clock_ms = sent_ms;
         }
     }
 
@@ -69,7 +91,7 @@ impl Sequence {
         let Some((last, seq)) = std::mem::replace(&mut self.last, seq).zip(seq) else {
             return false;
         };
-        if seq == 1 && sent_ms.is_some() && sent_ms <= self.latest_data_ms {
+        if seq == 1 && sent_ms.is_some() && sent_ms <= self.latest_data_ms.min(self.clock_ms) {
             // A link or a bridge is repeating messages.
             return false;
         }
@@ -86,7 +108,7 @@ pub struct Continuity {
     born_ms: Option<u64>,
     /// The latest timestamp of the data before the last birth.
     former_data_ms: Option<u64>,
-    /// The timestamp of the last message that had one.
+    /// The timestamp of the last message that had one, except for history from before the birth.
     sent_ms: Option<u64>,
     /// The number and the timestamp of each message so far. The reader bounds their count.
     seen: BTreeSet<(Option<u8>, Option<u64>)>,
@@ -116,23 +138,28 @@ impl Continuity {
         let is_next = sequence.is_continued_by(seq) == Some(true);
         let is_new = self.seen.insert((seq, timestamp));
         let is_older = timestamp.is_some() && timestamp < self.born_ms;
-        self.is_at_step = is_older && self.sent_ms >= self.born_ms && is_next && is_new;
-        self.sent_ms = timestamp.or(self.sent_ms);
-        let is_former = is_older && timestamp <= self.former_data_ms;
+        if !is_older || !message::has_historical(&payload) {
+            self.is_at_step = is_older && self.sent_ms >= self.born_ms && is_next && is_new;
+            self.sent_ms = timestamp.or(self.sent_ms);
+        }
+        let former_ms = self
+            .former_data_ms
+            .filter(|ms| is_older && timestamp <= Some(*ms));
         if topic.kind == Kind::Birth {
             self.born_ms = timestamp;
             self.former_data_ms = sequence.latest_data_ms;
-            sequence.is_clock_behind = false;
             if topic.device.is_none() {
                 sequence.last = None;
                 sequence.is_erratic = false;
             }
-        } else if topic.kind == Kind::Data && sequence.detect_repeat(seq, is_former) {
+        } else if topic.kind == Kind::Data && sequence.detect_repeat(seq, timestamp, former_ms) {
             return Some(Discontinuity::Repeat);
         }
         let is_restart = sequence.advance(seq, timestamp);
         if topic.kind == Kind::Data {
-            sequence.note_data_time(is_next, timestamp);
+            sequence.note_data_time(is_next, timestamp, &payload);
+        } else if topic.kind == Kind::Birth {
+            sequence.clock_ms = timestamp.or(sequence.clock_ms);
         }
         is_restart.then_some(Discontinuity::Restart)
     }

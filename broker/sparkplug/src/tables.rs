@@ -71,6 +71,9 @@ struct SenderState {
     /// The latest timestamp of the data before the birth. `None` if that timestamp is unknown.
     former_data_ms: Option<u64>,
     is_dead: bool,
+    /// The metrics that have had no value since the death of a sender that has resumed without a birth.
+    /// Another death skips them, so that two tiny messages cannot write all metrics again.
+    still_stale: BTreeSet<Arc<str>>,
     /// True if a later birth may have been missed. The birth then serves only for a death.
     is_outdated: bool,
     /// The numbers of an edge node's messages, which include those of its devices.
@@ -246,7 +249,7 @@ impl Tables {
         if topic.kind == Kind::Birth {
             self.advance(&node, seq, head.timestamp);
             if let Some(node) = self.senders.get_mut(node.as_str()) {
-                node.sequence.is_clock_behind = false;
+                node.sequence.clock_ms = head.timestamp.or(node.sequence.clock_ms);
             }
             let mut state = SenderState {
                 birth: Birth::parse(&payload)?,
@@ -255,6 +258,7 @@ impl Tables {
                 ..SenderState::default()
             };
             state.sequence.last = seq;
+            state.sequence.clock_ms = head.timestamp;
             state.sequence.latest_data_ms = latest_data_ms;
             let mut decoded =
                 read(&key, &payload, &state.birth.table, sent_ms).unwrap_or_else(Decoded::from);
@@ -288,8 +292,14 @@ impl Tables {
                 Ok(self.mark_dead(&key, received_ms))
             }
             _ => {
-                let table = self.table_for_data(&node, &key, seq, head.timestamp);
-                read(&key, &payload, table.unwrap_or(&unknown), sent_ms)
+                let table = self.table_for_data(&node, &key, seq, head.timestamp, &payload);
+                let decoded = read(&key, &payload, table.unwrap_or(&unknown), sent_ms)?;
+                if let Some(state) = self.senders.get_mut(&key) {
+                    for reading in &decoded.readings {
+                        state.still_stale.remove(&reading.name);
+                    }
+                }
+                Ok(decoded)
             }
         }
     }
@@ -301,33 +311,29 @@ impl Tables {
         key: &Arc<str>,
         seq: Option<u8>,
         sent_ms: Option<u64>,
+        payload: &[u8],
     ) -> Option<&Table> {
         let is_next = self
             .senders
             .get(node)
             .and_then(|node| node.sequence.is_continued_by(seq));
-        let is_former = self
-            .senders
-            .get(key)
-            .zip(sent_ms)
-            .is_some_and(|(state, sent_ms)| {
-                Some(sent_ms) < state.birth.timestamp
-                    && state
-                        .former_data_ms
-                        .is_none_or(|former_ms| sent_ms <= former_ms)
-            });
+        let former_ms = self.senders.get(key).and_then(|state| {
+            let born_ms = state.birth.timestamp?;
+            let former_ms = state.former_data_ms.unwrap_or(born_ms);
+            (sent_ms? < born_ms && sent_ms? <= former_ms).then_some(former_ms)
+        });
         if let Some(SenderState { sequence, .. }) = self.senders.get_mut(node)
-            && sequence.detect_repeat(seq, is_former)
+            && sequence.detect_repeat(seq, sent_ms, former_ms)
         {
             // A link or a bridge has repeated a message from before the birth.
             return None;
         }
         self.advance(node, seq, sent_ms);
         if let Some(SenderState { sequence, .. }) = self.senders.get_mut(node) {
-            sequence.note_data_time(is_next == Some(true), sent_ms);
+            sequence.note_data_time(is_next == Some(true), sent_ms, payload);
         }
         let state = self.senders.get_mut(key)?;
-        if std::mem::take(&mut state.is_dead) {
+        if state.revive() {
             state.is_outdated |= is_next != Some(true);
             self.changed.insert(key.clone());
         }
@@ -341,7 +347,7 @@ impl Tables {
             return;
         };
         let is_next = state.sequence.is_continued_by(seq) == Some(true);
-        let was_dead = std::mem::take(&mut state.is_dead);
+        let was_dead = state.revive();
         if was_dead {
             self.changed.insert(node.into());
         }
@@ -360,7 +366,9 @@ impl Tables {
                 continue;
             };
             state.is_dead = true;
+            let still_stale = std::mem::take(&mut state.still_stale);
             let declared = state.birth.table.types().into_iter();
+            let declared = declared.filter(|(name, _)| !still_stale.contains(name));
             decoded
                 .readings
                 .extend(declared.map(|(name, datatype)| Reading {
@@ -464,6 +472,14 @@ impl Tables {
 // === impl SenderState ===
 
 impl SenderState {
+    /// Notes a message from the sender, and returns whether the sender was dead.
+    fn revive(&mut self) -> bool {
+        if self.is_dead {
+            self.still_stale = self.birth.table.types().into_keys().collect();
+        }
+        std::mem::take(&mut self.is_dead)
+    }
+
     fn encode(&self) -> Vec<u8> {
         let mut stored = Vec::new();
         put(&mut stored, 1, Wire::Bytes(&self.birth.encode()));

@@ -243,6 +243,47 @@ fn a_repeat_that_passes_the_next_number_gets_no_names() {
 }
 
 #[test]
+fn a_repeat_gets_no_names_after_history_or_a_step_of_the_clock() {
+    let historical = metric([(2, Varint(0)), (5, Varint(1)), (10, Varint(5))]);
+    for first in [[message([(1, Varint(1005))]), historical], data_at(500)] {
+        let tables = &mut reborn();
+        assert_eq!(apply(tables, "NDATA/n", 1, &first), "z");
+        assert_eq!(apply(tables, "NDATA/n", 6, &data_at(1006)), "");
+    }
+}
+
+#[test]
+fn a_repeat_before_a_birth_hides_no_repeat_after_it() {
+    let tables = &mut reborn();
+    for seq in [1, 2, 3, 4, 5, 6, 2, 3] {
+        apply(tables, "NDATA/n", seq, &data_at(2000 + seq));
+    }
+    let birth = [message([(1, Varint(3000))]), declared("y", 0, 0)];
+    apply(tables, "NBIRTH/n", 0, &birth);
+    assert_eq!(apply(tables, "NDATA/n", 5, &data_at(2005)), "");
+}
+
+#[test]
+fn names_return_within_one_round_of_numbers_after_a_loss_at_a_step_of_the_clock() {
+    let tables = &mut reborn();
+    apply(tables, "NDATA/n", 1, &data_at(2001));
+    for count in 3..400 {
+        let names = apply(tables, "NDATA/n", count % 256, &data_at(count));
+        assert_eq!(names == "z", count >= 258, "{count}");
+    }
+}
+
+#[test]
+fn a_second_death_makes_stale_only_what_has_had_a_value_since() {
+    let tables = &mut born();
+    assert_eq!(apply(tables, "NDEATH/n", 0, &[]), "a bdSeq b");
+    apply(tables, "NDATA/n", 2, &[]);
+    assert_eq!(apply(tables, "NDEATH/n", 0, &[]), "");
+    apply(tables, "DDATA/n/d", 3, &[aliased(1, 5)]);
+    assert_eq!(apply(tables, "NDEATH/n", 0, &[]), "b");
+}
+
+#[test]
 fn only_a_new_message_with_the_next_number_shows_a_step_of_the_clock() {
     let has_step = |later: &[(u64, u64)]| {
         let mut numbers = Continuity::default();
