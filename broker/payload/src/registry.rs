@@ -1,6 +1,8 @@
 //! Lays out the files of a schema as a registry takes them: as subjects that refer to each other.
 
-use crate::{Format, SchemaError, Source, SourceFile, avro, is_built_in, json_schema, protobuf};
+use crate::{
+    Format, Schema, SchemaError, Source, SourceFile, avro, is_built_in, json_schema, protobuf,
+};
 
 /// One file of a schema, as a registry's subject.
 #[derive(Debug)]
@@ -26,6 +28,25 @@ fn reference_name(file: &SourceFile) -> String {
 }
 
 impl Source {
+    /// Returns a registry's schema with the Protobuf maps that the registry has expanded into nested
+    /// messages declared as maps again. The schema stays as it is if it needs such a message otherwise.
+    #[must_use]
+    pub fn with_maps(self) -> Self {
+        if self.format != Format::Protobuf {
+            return self;
+        }
+        let mut restored = self.clone();
+        for file in &mut restored.files {
+            if let Some(text) = protobuf::with_maps(file) {
+                file.text = text;
+            }
+        }
+        if restored != self && Schema::compile(&restored).is_ok() {
+            return restored;
+        }
+        self
+    }
+
     /// Returns the files as subjects, each after its references. The root file gets `subject`.
     pub fn registry_entries(&self, subject: &str) -> Result<Vec<RegistryEntry>, SchemaError> {
         let qualified = match self.format {
@@ -93,7 +114,6 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::Schema;
 
     fn source(format: Format, files: &[(&str, &str)]) -> Source {
         let files = files.iter().map(|(name, text)| SourceFile {
@@ -173,19 +193,42 @@ mod tests {
         assert_eq!(texts(&file), [file]);
     }
 
+    fn fetched(proto: &str) -> String {
+        let mut source = source(Format::Protobuf, &[("r.proto", proto)]).with_maps();
+        source.files.remove(0).text
+    }
+
     #[test]
-    fn an_expanded_map_is_read_as_a_map() {
+    fn an_expanded_map_becomes_a_map_only_when_it_is_fetched() {
         let payload = b"\x0a\x05\x0a\x01k\x10\x07\x0a\0";
         for syntax in ["proto2", "proto3"] {
             let file = format!("syntax = '{syntax}'; message M {{ map<string, int32> tags = 1; }}");
             let expanded = texts(&file).remove(0);
             let of_karapace = expanded.replace("option map_entry = true;", "");
-            for text in [&file, &expanded, &of_karapace] {
-                let decoded = compile(text, None).decode(payload).unwrap();
+            for text in [&expanded, &of_karapace] {
+                let decoded = compile(&fetched(text), None).decode(payload).unwrap();
                 assert_eq!(decoded, json!({"tags": {"k": 7, "": 0}}), "{text}");
+                assert!(compile(text, None).decode(payload).unwrap()["tags"].is_array());
             }
             let by_hand = of_karapace.replace(".M.TagsEntry", "TagsEntry");
-            assert!(compile(&by_hand, None).decode(payload).unwrap()["tags"].is_array());
+            let used_twice = format!("{expanded} message N {{ repeated .M.TagsEntry tags = 1; }}");
+            for text in [by_hand, used_twice] {
+                assert_eq!(fetched(&text), text);
+            }
+        }
+    }
+
+    #[test]
+    fn a_fetched_map_moves_no_message() {
+        let file = "syntax = 'proto3'; message M { repeated .M.MEntry m = 1; message A {}
+            message MEntry { int32 key = 1; int32 value = 2; } message B {} }";
+        let restored = fetched(file);
+        assert!(restored.contains("map<int32, int32> m = 1;"), "{restored}");
+        for message in [Some("M.A"), Some("M.B")] {
+            assert_eq!(
+                compile(&restored, message).prefix(1),
+                compile(file, message).prefix(1)
+            );
         }
     }
 

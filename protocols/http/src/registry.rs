@@ -250,8 +250,7 @@ impl Registry {
         let root = subject.to_owned();
         let source = source.clone();
         let prepare = move || source.registry_entries(&root);
-        let entries = self.env.blocking("prepare a schema", prepare).await;
-        let entries = entries.ok_or_else(|| unusable("client", "the node is stopping"))??;
+        let entries = self.off_workers(prepare).await??;
         self.in_time(async {
             let mut versions = BTreeMap::new();
             for entry in &entries {
@@ -296,6 +295,15 @@ impl Registry {
             }
         }
         Err(first_error.unwrap_or_else(|| unusable("new schema", "it has no text")))
+    }
+
+    /// Runs work that grows with a schema off the threads that serve clients.
+    async fn off_workers<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, RegistryError> {
+        let done = self.env.blocking("convert a schema", work).await;
+        done.ok_or_else(|| unusable("client", "the node is stopping"))
     }
 
     async fn in_time<T: Send>(
@@ -351,7 +359,7 @@ impl Registry {
             });
             source.drop_comments_if_too_large();
         }
-        Ok(source)
+        self.off_workers(move || source.with_maps()).await
     }
 
     async fn call<T: DeserializeOwned>(

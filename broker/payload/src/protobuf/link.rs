@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{
     Descriptors, Field, Kind, Label, Message,
     parse::{ParsedFile, ParsedMessage, parse, qualify},
-    qualified::restore_maps,
     well_known,
 };
 use crate::{SchemaError, Source, SourceFile, error::quote};
@@ -69,10 +68,9 @@ pub(crate) fn compile(source: &Source) -> Result<Descriptors, SchemaError> {
 }
 
 fn link_files(
-    mut files: Vec<ParsedFile<'_>>,
+    files: Vec<ParsedFile<'_>>,
     wanted: Option<&str>,
 ) -> Result<Descriptors, SchemaError> {
-    files.iter_mut().for_each(restore_maps);
     let symbols = symbols(&files)?;
     let mut descriptors = Descriptors {
         root: root(&files[0], wanted)?,

@@ -18,7 +18,9 @@ use std::collections::BTreeMap;
 
 pub(crate) use self::{check::check, decode::decode, encode::encode, link::compile};
 pub(crate) use self::{
-    comments::without_comments, qualified::qualified_texts, stricter::may_be_stricter,
+    comments::without_comments,
+    qualified::{qualified_texts, with_maps},
+    stricter::may_be_stricter,
     well_known::is_new_built_in,
 };
 pub use self::{link::imports, numbers::decode_by_numbers, well_known::is_built_in};

@@ -37,7 +37,9 @@ pub(super) struct ParsedMessage<'a> {
     pub(super) declared_indexes: Vec<usize>,
     pub(super) fields: Vec<ParsedField<'a>>,
     pub(super) reserved: Vec<RangeInclusive<i64>>,
-    nested_count: usize,
+    /// The bytes of the file from `message` to the closing brace.
+    pub(super) span: Range<usize>,
+    pub(super) nested_count: usize,
     map_count: usize,
 }
 
@@ -53,6 +55,8 @@ pub(super) struct ParsedField<'a> {
     pub(super) number: u32,
     pub(super) label: Label,
     pub(super) type_name: TypeName,
+    /// The bytes of the file that declare a repeated field. `None` for any other field.
+    pub(super) repeated_span: Option<Range<usize>>,
     pub(super) json_name: Option<&'a str>,
 }
 
@@ -253,6 +257,7 @@ impl<'a> Parser<'a> {
     }
 
     fn message(&mut self, parent: &mut ParsedMessage<'a>) -> Result<(), SchemaError> {
+        let start = self.tokens.span.start;
         let name = self.tokens.name()?;
         let declared_index = parent.nested_count - parent.map_count;
         let mut message = self.nest(parent, name)?;
@@ -268,8 +273,13 @@ impl<'a> Parser<'a> {
                 self.map(&mut message)?;
             } else if !self.declaration(&mut message)? {
                 let label = self.label()?;
+                let label_start = self.tokens.span.start;
                 let type_name = self.type_name()?;
-                message.fields.push(self.field(label, type_name)?);
+                let mut field = self.field(label, type_name)?;
+                if let Label::Repeated { .. } = label {
+                    field.repeated_span = Some(label_start..self.tokens.span.end);
+                }
+                message.fields.push(field);
             }
         }
         for field in &message.fields {
@@ -278,6 +288,7 @@ impl<'a> Parser<'a> {
                 return Err(SchemaError::new(self.tokens.file, field.line, reason));
             }
         }
+        message.span = start..self.tokens.span.end;
         self.file.messages.push(message);
         Ok(())
     }
@@ -347,6 +358,7 @@ impl<'a> Parser<'a> {
             number,
             label,
             type_name,
+            repeated_span: None,
             json_name,
         })
     }
@@ -391,6 +403,7 @@ impl<'a> Parser<'a> {
                 number,
                 label: Label::Implicit,
                 type_name,
+                repeated_span: None,
                 json_name: None,
             });
         }

@@ -10,10 +10,10 @@ use std::{collections::BTreeMap, ops::Range};
 use super::{
     Kind, Label,
     link::{Symbols, resolve, symbols, with_parsed},
-    parse::{ParsedField, ParsedFile, ParsedMessage, TypeName, qualify},
+    parse::{ParsedFile, ParsedMessage, TypeName, parse, qualify},
     without_comments,
 };
-use crate::{SOURCE_BYTES_MAX, SchemaError, Source};
+use crate::{SOURCE_BYTES_MAX, SchemaError, Source, SourceFile};
 
 /// The spelling of a map.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -106,40 +106,45 @@ fn apply(text: &str, mut edits: Vec<(Range<usize>, String)>) -> String {
     edited + &text[position..]
 }
 
-/// Makes maps of the maps that a registry has expanded. Karapace drops the option `map_entry`, so
-/// the signs are the entry's fields, and the entry's name, which must be spelled in full.
-pub(super) fn restore_maps(file: &mut ParsedFile<'_>) {
+/// Returns a file's text with `map<K, V>` for each map that a registry has expanded. Karapace drops
+/// the option `map_entry`, so the signs are the entry's fields and its name, spelled in full. The map
+/// takes the place of its entry, so that every message keeps its indexes.
+pub(crate) fn with_maps(file: &SourceFile) -> Option<String> {
+    let text = file.content();
+    let parsed = parse(&file.name, text).ok()?;
     let mut entries = BTreeMap::new();
+    let mut edits = Vec::new();
     // A nested message is listed before its parent.
-    for position in 0..file.messages.len() {
-        let scope = qualify(file.package, &file.messages[position].name);
-        let mut restored = Vec::new();
-        for field in &mut file.messages[position].fields {
-            if let Label::Repeated { .. } = field.label
-                && let Some(entry) = entries.get(&field.type_name.text)
-                && field.type_name.text == format!(".{scope}.{}", entry_name(field.name))
+    for message in &parsed.messages {
+        let scope = format!(".{}", qualify(parsed.package, &message.name));
+        for field in &message.fields {
+            let type_name = &field.type_name;
+            if let Some(span) = &field.repeated_span
+                && type_name.text == qualify(&scope, &entry_name(field.name))
+                && let Some((entry_span, map)) = entries.remove(&type_name.text)
             {
-                field.label = Label::Map;
-                restored.push(*entry);
+                let rest = &text[type_name.span.end..span.end];
+                edits.push((entry_span, format!("{map}{rest}")));
+                edits.push((span.clone(), String::new()));
             }
         }
-        for entry in restored {
-            let entry: &mut ParsedMessage<'_> = &mut file.messages[entry];
-            for field in &mut entry.fields {
-                field.label = Label::Implicit;
-            }
-        }
-        if is_key_and_value(&file.messages[position].fields) {
-            entries.insert(format!(".{scope}"), position);
+        if let Some(map) = as_map(message) {
+            entries.insert(scope, (message.span.clone(), map));
         }
     }
+    (!edits.is_empty()).then(|| apply(text, edits))
 }
 
-fn is_key_and_value(fields: &[ParsedField<'_>]) -> bool {
-    let names = fields.iter().map(|field| (field.name, field.number));
-    let is_single =
-        |field: &ParsedField<'_>| matches!(field.label, Label::Implicit | Label::Optional);
-    names.eq([("key", 1), ("value", 2)])
-        && fields.iter().all(is_single)
-        && fields[0].type_name.is_map_key()
+/// Returns the type of the map whose entry `message` could be.
+fn as_map(message: &ParsedMessage<'_>) -> Option<String> {
+    let [key, value] = &message.fields[..] else {
+        return None;
+    };
+    let is_single = |label| matches!(label, Label::Implicit | Label::Optional);
+    let is_entry = (key.name, key.number, value.name, value.number) == ("key", 1, "value", 2)
+        && is_single(key.label)
+        && is_single(value.label)
+        && key.type_name.is_map_key()
+        && message.nested_count == 0;
+    is_entry.then(|| format!("map<{}, {}>", key.type_name.text, value.type_name.text))
 }
