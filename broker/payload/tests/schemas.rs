@@ -190,7 +190,7 @@ fn a_broken_schema_names_its_file_and_line() {
         &[r#"{"$ref": "1"}"#, "{\n\"type\": 1\n}"],
         "1:2: unknown type",
     );
-    json(&[r#"{"$ref": "other.json"}"#], "are not read");
+    json(&[r#"{"$ref": "other.json"}"#], "nothing is fetched");
     json(&[r#"{"pattern": "(a{999}){999}"}"#], "unusable pattern");
     json(&[r#"{"unevaluatedItems": false}"#], "not supported");
 }
