@@ -44,17 +44,18 @@ def pytest_runtest_protocol(item, nextitem):
     if nextitem is None or nextitem.path != item.path:
         for one in (*session.brokers, *session.clusters):
             one.kill()
+        session.brokers.clear()
         session.clusters.clear()
         if item.path not in session.failed_modules and not os.environ.get("BROKER_KEEP"):
-            remove_logs(path for path, module in session.owners.items() if module == item.path)
+            remove_directories(session, item.path)
     return result
 
 
-def remove_logs(directories):
-    """The segments and journals of a whole run would take gigabytes."""
-    for directory in directories:
-        for log in (*directory.glob("data/log"), *directory.glob("*/data/log")):
-            shutil.rmtree(log, ignore_errors=True)
+def remove_directories(session, module):
+    """The data of a whole run would take gigabytes, and the worker's next module may use the same names."""
+    for directory in [path for path, owner in session.owners.items() if owner == module]:
+        shutil.rmtree(directory, ignore_errors=True)
+        del session.owners[directory]
 
 
 def pytest_sessionstart(session):
