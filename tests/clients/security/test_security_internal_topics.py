@@ -56,7 +56,8 @@ def call(connection, request, topic):
 def test_no_constant_names_an_internal_topic_outside_the_list():
     crates = [ROOT / name for name in ("admin", "broker", "cli", "cluster", "protocols", "src", "storage")]
     sources = (path for crate in crates for path in crate.rglob("*.rs"))
-    constant = re.compile(r'(const|static) \w+: &(\'static )?str =\s*"__')
+    # The names of some record headers begin with two underscores too.
+    constant = re.compile(r'(const|static) (?!HEADER_)\w+: &(\'static )?str =\s*"__')
     assert [str(path.relative_to(ROOT)) for path in sources if constant.search(path.read_text())] == [DECLARATIONS]
 
 
