@@ -519,6 +519,22 @@ tests:
               description: See "Invalid messages" in Mainstem's docs/tasks/schemas.md.
               runbook_url: file:///usr/share/doc/mainstem/docs/tasks/schemas.md#invalid-messages
 
+  - name: one Sparkplug metric is skipped at minute 11
+    interval: 1m
+    input_series:
+      - series: mainstem_mqtt_sparkplug_skipped_total{job="mainstem", instance="a", reason="unknown_alias"}
+        values: 0x10 1x10
+    alert_rule_test:
+      - {eval_time: 10m, alertname: MainstemSparkplugMetricsSkipped, exp_alerts: []}
+      - eval_time: 12m
+        alertname: MainstemSparkplugMetricsSkipped
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mainstem, reason: unknown_alias}
+            exp_annotations:
+              summary: The topic of Sparkplug metrics on mainstem lacks some values (unknown_alias).
+              description: See "When metrics are missing" in Mainstem's docs/tasks/sparkplug.md.
+              runbook_url: file:///usr/share/doc/mainstem/docs/tasks/sparkplug.md#when-metrics-are-missing
+
   - name: bare records are produced throughout, and one record keeps its prefix at minute 11
     interval: 1m
     input_series:

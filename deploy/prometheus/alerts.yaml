@@ -289,6 +289,15 @@ groups:
           description: See "Invalid messages" in Mainstem's docs/tasks/schemas.md.
           runbook_url: file:///usr/share/doc/mainstem/docs/tasks/schemas.md#invalid-messages
 
+      - alert: MainstemSparkplugMetricsSkipped
+        expr: sum by (job, namespace, reason) (increase(mainstem_mqtt_sparkplug_skipped_total[15m])) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "The topic of Sparkplug metrics on {{ $labels.job }} lacks some values ({{ $labels.reason }})."
+          description: See "When metrics are missing" in Mainstem's docs/tasks/sparkplug.md.
+          runbook_url: file:///usr/share/doc/mainstem/docs/tasks/sparkplug.md#when-metrics-are-missing
+
       - alert: MainstemPrefixReachesDevices
         expr: sum by (job, namespace) (increase(mainstem_schema_prefixed_records_total[15m])) > 0
         labels:

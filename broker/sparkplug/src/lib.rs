@@ -11,11 +11,13 @@
 //!   value.rs     from a typed value to JSON
 //!   tables.rs    the births of one partition, which turn its messages into readings
 //!   sequence.rs  the signs of a lost birth, a repeat or a step of the clock in the sequence numbers
+//!   history.rs   the times at which a sender had other aliases
 //!   eviction.rs  the choice of the births that full tables forget
 //! ```
 
 mod birth;
 mod eviction;
+mod history;
 mod message;
 mod sequence;
 mod tables;

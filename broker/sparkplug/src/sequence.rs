@@ -11,7 +11,7 @@
 //! Data that is older than its birth has two causes. A link may repeat messages from before the birth,
 //! which breaks the numbers. Or the edge node's clock has stepped back, and the numbers continue.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use crate::{
     Kind, Topic,
@@ -110,8 +110,9 @@ pub struct Continuity {
     former_data_ms: Option<u64>,
     /// The timestamp of the last message that had one, except for history from before the birth.
     sent_ms: Option<u64>,
-    /// The number and the timestamp of each message so far. The reader bounds their count.
-    seen: BTreeSet<(Option<u8>, Option<u64>)>,
+    /// The number and the timestamp of each message so far, with the value of `born_ms` at its first
+    /// arrival. The reader bounds their count.
+    seen: BTreeMap<(Option<u8>, Option<u64>), Option<u64>>,
     is_at_step: bool,
 }
 
@@ -136,7 +137,9 @@ impl Continuity {
         let seq = seq.and_then(|seq| u8::try_from(seq).ok());
         let sequence = &mut self.sequence;
         let is_next = sequence.is_continued_by(seq) == Some(true);
-        let is_new = self.seen.insert((seq, timestamp));
+        let is_new = !self.seen.contains_key(&(seq, timestamp));
+        let first_born_ms = self.seen.entry((seq, timestamp)).or_insert(self.born_ms);
+        let was_before_birth = *first_born_ms != self.born_ms;
         let is_older = timestamp.is_some() && timestamp < self.born_ms;
         if !is_older || !message::has_historical(&payload) {
             self.is_at_step = is_older && self.sent_ms >= self.born_ms && is_next && is_new;
@@ -152,7 +155,9 @@ impl Continuity {
                 sequence.last = None;
                 sequence.is_erratic = false;
             }
-        } else if topic.kind == Kind::Data && sequence.detect_repeat(seq, timestamp, former_ms) {
+        } else if topic.kind == Kind::Data
+            && (sequence.detect_repeat(seq, timestamp, former_ms) || (is_older && was_before_birth))
+        {
             return Some(Discontinuity::Repeat);
         }
         let is_restart = sequence.advance(seq, timestamp);

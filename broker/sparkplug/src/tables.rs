@@ -16,6 +16,7 @@ use crate::{
     Birth, Error, Kind, Topic,
     birth::{Table, put_number},
     eviction::{Candidate, shrink_together},
+    history::History,
     message::{self, Metric, Payload, RawValue, fields, metrics},
     sequence::Sequence,
     value::{Converter, type_name},
@@ -68,8 +69,7 @@ pub struct Tables {
 struct SenderState {
     birth: Birth,
     born: Receipt,
-    /// The latest timestamp of the data before the birth. `None` if that timestamp is unknown.
-    former_data_ms: Option<u64>,
+    history: History,
     is_dead: bool,
     /// The metrics that have had no value since the death of a sender that has resumed without a birth.
     /// Another death skips them, so that two tiny messages cannot write all metrics again.
@@ -251,10 +251,16 @@ impl Tables {
             if let Some(node) = self.senders.get_mut(node.as_str()) {
                 node.sequence.clock_ms = head.timestamp.or(node.sequence.clock_ms);
             }
+            let birth = Birth::parse(&payload)?;
+            let history = self.senders.get(&key).map(|former| {
+                let keeps_aliases = birth.table.keeps_aliases_of(&former.birth.table);
+                let until_ms = latest_data_ms.filter(|ms| *ms > 0).unwrap_or(sent_ms);
+                former.history.after_birth(keeps_aliases, until_ms)
+            });
             let mut state = SenderState {
-                birth: Birth::parse(&payload)?,
+                birth,
                 born: receipt,
-                former_data_ms: latest_data_ms,
+                history: history.unwrap_or_default(),
                 ..SenderState::default()
             };
             state.sequence.last = seq;
@@ -317,18 +323,30 @@ impl Tables {
             .senders
             .get(node)
             .and_then(|node| node.sequence.is_continued_by(seq));
-        let former_ms = self.senders.get(key).and_then(|state| {
-            let born_ms = state.birth.timestamp?;
-            let former_ms = state.former_data_ms.unwrap_or(born_ms);
-            (sent_ms? < born_ms && sent_ms? <= former_ms).then_some(former_ms)
-        });
+        if !self.senders.contains_key(key) {
+            // The sender's first birth must know that data with unknown aliases came before it.
+            let unborn = SenderState {
+                birth: Birth::parse(&[]).ok()?,
+                is_outdated: true,
+                ..SenderState::default()
+            };
+            self.insert(key.clone(), unborn);
+        }
+        let SenderState { birth, history, .. } = self.senders.get(key)?;
+        let older_ms = sent_ms.filter(|_| sent_ms < birth.timestamp);
+        if older_ms.is_some_and(|ms| history.is_foreign(ms)) {
+            return None;
+        }
+        let former_ms = older_ms.and_then(|ms| history.own_end_after(ms).min(birth.timestamp));
         if let Some(SenderState { sequence, .. }) = self.senders.get_mut(node)
             && sequence.detect_repeat(seq, sent_ms, former_ms)
         {
-            // A link or a bridge has repeated a message from before the birth.
-            return None;
+            // A link or a bridge has repeated a message, which must not disturb the numbers.
+            return self.usable(key).map(|state| &*state.birth.table);
         }
-        self.advance(node, seq, sent_ms);
+        // A message that is older than all of the sender's data repeats none of it.
+        let may_repeat = older_ms.is_none() || former_ms.is_some();
+        self.advance(node, seq, sent_ms.filter(|_| may_repeat));
         if let Some(SenderState { sequence, .. }) = self.senders.get_mut(node) {
             sequence.note_data_time(is_next == Some(true), sent_ms, payload);
         }
@@ -337,6 +355,7 @@ impl Tables {
             state.is_outdated |= is_next != Some(true);
             self.changed.insert(key.clone());
         }
+        state.history.note(sent_ms, !state.is_outdated);
         self.usable(key).map(|state| &*state.birth.table)
     }
 
@@ -487,7 +506,7 @@ impl SenderState {
         put_number(&mut stored, 3, Some(self.born.timestamp_ms.cast_unsigned()));
         put_number(&mut stored, 4, self.is_dead.then_some(1));
         put_number(&mut stored, 5, self.is_outdated.then_some(1));
-        put_number(&mut stored, 7, self.former_data_ms);
+        put_number(&mut stored, 7, self.history.foreign_end_ms());
         // A living sender's number changes without a new record.
         put_number(
             &mut stored,
@@ -499,18 +518,21 @@ impl SenderState {
 
     fn decode(stored: &[u8]) -> Result<Self, Error> {
         let mut state = Self::default();
+        let mut foreign_end_ms = None;
         for field in fields(stored) {
             match field? {
                 (1, Wire::Bytes(birth)) => state.birth = Birth::parse(birth)?,
                 (2, Wire::Varint(offset)) => state.born.offset = offset.cast_signed(),
                 (3, Wire::Varint(time)) => state.born.timestamp_ms = time.cast_signed(),
-                (7, Wire::Varint(time)) => state.former_data_ms = Some(time),
+                (7, Wire::Varint(time)) => foreign_end_ms = Some(time),
                 (4, _) => state.is_dead = true,
                 (5, _) => state.is_outdated = true,
                 (6, Wire::Varint(seq)) => state.sequence.last = u8::try_from(seq).ok(),
                 _ => {}
             }
         }
+        // The data since a birth became outdated is not stored.
+        state.history = History::restore(foreign_end_ms.filter(|_| !state.is_outdated));
         Ok(state)
     }
 }

@@ -175,13 +175,13 @@ fn repeated_data_has_names_unless_a_birth_lies_between() {
     let at = |time, metric| [message([(1, Varint(time))]), metric];
     for seq in [3, 4, 1, 2, 3, 4, 5] {
         assert_eq!(
-            apply(tables, "NDATA/n", seq, &at(100 + seq, aliased(0, 5))),
+            apply(tables, "NDATA/n", seq, &at(1100 + seq, aliased(0, 5))),
             "a"
         );
     }
     let birth = at(2000, declared("z", 0, 0));
     apply(tables, "NBIRTH/n", 0, &birth);
-    let repeat = at(105, aliased(0, 5));
+    let repeat = at(1105, aliased(0, 5));
     assert_eq!(apply(tables, "NDATA/n", 5, &repeat), "");
     let shown = to_json(
         &repeat.concat(),
@@ -189,14 +189,19 @@ fn repeated_data_has_names_unless_a_birth_lies_between() {
     );
     assert_eq!(
         shown,
-        Ok(json!({"timestamp": 105, "metrics": {"alias 0": 5}}))
+        Ok(json!({"timestamp": 1105, "metrics": {"alias 0": 5}}))
     );
-    assert_eq!(apply(tables, "NDATA/n", 2, &at(106, aliased(0, 5))), "z");
+    assert_eq!(apply(tables, "NDATA/n", 2, &at(2001, aliased(0, 5))), "z");
 }
 
 /// Returns the parts of a payload with the value 5 for the alias 0.
 fn data_at(time: u64) -> [Vec<u8>; 2] {
     [message([(1, Varint(time))]), aliased(0, 5)]
+}
+
+fn be_born_at(tables: &mut Tables, time: u64, name: &str) {
+    let birth = [message([(1, Varint(time))]), declared(name, 0, 0)];
+    apply(tables, "NBIRTH/n", 0, &birth);
 }
 
 /// Returns the tables of an edge node that has sent the data 1 to 9 at the times 1001 to 1009, and is
@@ -206,8 +211,7 @@ fn reborn() -> Tables {
     for seq in 1..10 {
         apply(&mut tables, "NDATA/n", seq, &data_at(1000 + seq));
     }
-    let birth = [message([(1, Varint(2000))]), declared("z", 0, 0)];
-    apply(&mut tables, "NBIRTH/n", 0, &birth);
+    be_born_at(&mut tables, 2000, "z");
     tables
 }
 
@@ -231,24 +235,70 @@ fn names_survive_a_step_of_the_clock_and_a_later_loss_but_no_lost_birth() {
 }
 
 #[test]
-fn a_repeat_that_passes_the_next_number_gets_no_names() {
-    let tables = &mut reborn();
-    for seq in 1..4 {
-        apply(tables, "NDATA/n", seq, &data_at(2000 + seq));
+fn a_repeat_gets_no_names_wherever_it_begins_and_however_long_it_is() {
+    for first in [1, 2, 4] {
+        let tables = &mut born();
+        let send = |tables: &mut Tables, count| {
+            apply(tables, "NDATA/n", count % 256, &data_at(1000 + count))
+        };
+        for count in 1..600 {
+            assert_eq!(send(tables, count), "a");
+        }
+        be_born_at(tables, 2000, "z");
+        for seq in 1..first {
+            apply(tables, "NDATA/n", seq, &data_at(2000 + seq));
+        }
+        for count in first.min(2)..600 {
+            assert_eq!(send(tables, count), "", "{first} {count}");
+        }
+        assert_eq!(apply(tables, "NDATA/n", first, &data_at(2010)), "z");
     }
-    for seq in 2..10 {
-        assert_eq!(apply(tables, "NDATA/n", seq, &data_at(1000 + seq)), "");
-    }
-    assert_eq!(apply(tables, "NDATA/n", 4, &data_at(2004)), "z");
 }
 
 #[test]
 fn a_repeat_gets_no_names_after_history_or_a_step_of_the_clock() {
     let historical = metric([(2, Varint(0)), (5, Varint(1)), (10, Varint(5))]);
-    for first in [[message([(1, Varint(1005))]), historical], data_at(500)] {
+    for first in [[message([(1, Varint(1500))]), historical], data_at(500)] {
         let tables = &mut reborn();
         assert_eq!(apply(tables, "NDATA/n", 1, &first), "z");
-        assert_eq!(apply(tables, "NDATA/n", 6, &data_at(1006)), "");
+        assert_eq!(apply(tables, "NDATA/n", 2, &data_at(1002)), "");
+    }
+}
+
+#[test]
+fn a_repeat_gets_no_names_across_two_births_a_reload_or_a_first_birth() {
+    let twice = &mut reborn();
+    be_born_at(twice, 3000, "z");
+    let reloaded = &mut Tables::default();
+    for (key, stored) in reborn().take_changes() {
+        reloaded.load(&key, stored.as_deref());
+    }
+    let late = &mut Tables::default();
+    apply(late, "NDATA/n", 1, &data_at(1001));
+    be_born_at(late, 2000, "z");
+    for tables in [twice, reloaded, late] {
+        assert_eq!(apply(tables, "NDATA/n", 1, &data_at(1001)), "");
+        assert_eq!(apply(tables, "NDATA/n", 1, &data_at(1500)), "z");
+    }
+}
+
+#[test]
+fn a_birth_that_keeps_the_aliases_names_all_older_data() {
+    let tables = &mut reborn();
+    for seq in 1..10 {
+        apply(tables, "NDATA/n", seq, &data_at(2000 + seq * 10));
+    }
+    be_born_at(tables, 3000, "z");
+    for (seq, time) in [(5, 2050), (1, 3001), (3, 2015), (4, 2016)] {
+        assert_eq!(apply(tables, "NDATA/n", seq, &data_at(time)), "z", "{time}");
+    }
+}
+
+#[test]
+fn a_birth_that_is_lost_as_the_clock_is_reset_ends_the_names() {
+    let tables = &mut reborn();
+    for (seq, time, expected) in [(9, 2009, "z"), (1, 5, ""), (2, 6, "")] {
+        assert_eq!(apply(tables, "NDATA/n", seq, &data_at(time)), expected);
     }
 }
 
@@ -258,18 +308,17 @@ fn a_repeat_before_a_birth_hides_no_repeat_after_it() {
     for seq in [1, 2, 3, 4, 5, 6, 2, 3] {
         apply(tables, "NDATA/n", seq, &data_at(2000 + seq));
     }
-    let birth = [message([(1, Varint(3000))]), declared("y", 0, 0)];
-    apply(tables, "NBIRTH/n", 0, &birth);
+    be_born_at(tables, 3000, "y");
     assert_eq!(apply(tables, "NDATA/n", 5, &data_at(2005)), "");
 }
 
 #[test]
-fn names_return_within_one_round_of_numbers_after_a_loss_at_a_step_of_the_clock() {
+fn names_survive_a_loss_at_a_step_of_the_clock() {
     let tables = &mut reborn();
     apply(tables, "NDATA/n", 1, &data_at(2001));
     for count in 3..400 {
         let names = apply(tables, "NDATA/n", count % 256, &data_at(count));
-        assert_eq!(names == "z", count >= 258, "{count}");
+        assert_eq!(names, "z", "{count}");
     }
 }
 
@@ -299,6 +348,18 @@ fn only_a_new_message_with_the_next_number_shows_a_step_of_the_clock() {
     assert!(has_step(&[(1, 2001), (2, 1500)]));
     assert!(!has_step(&[(1, 1001), (2, 1002)]), "a repeat");
     assert!(!has_step(&[(9, 2009), (1, 5), (2, 6)]), "a lost birth");
+}
+
+#[test]
+fn a_reader_knows_a_repeat_with_the_next_number_after_a_step_of_the_clock() {
+    let mut numbers = Continuity::default();
+    let sent = [(0, 1000), (2, 1002), (0, 2000), (1, 500), (2, 1002)];
+    let signs = sent.map(|(seq, time)| {
+        let name = ["spBv1.0/g/NBIRTH/n", "spBv1.0/g/NDATA/n"][usize::from(seq > 0)];
+        let topic = Topic::parse(name).expect("a Sparkplug topic");
+        numbers.note(&topic, &message([(1, Varint(time)), (3, Varint(seq))]))
+    });
+    assert_eq!(signs[3..], [None, Some(Discontinuity::Repeat)]);
 }
 
 #[test]
