@@ -24,9 +24,10 @@ const VERSION: u8 = 1;
 /// The format version of a message that includes the time of acceptance. Written from feature level
 /// 4.
 const VERSION_ACCEPTED: u8 = 2;
-/// The bits of a message's flags. The second is written from feature level 6.
+/// The bits of a message's flags. The second marks an empty payload that is a Protobuf message, and
+/// is written from feature level 6.
 const RETAIN_BIT: u8 = 1;
-const TOMBSTONE_BIT: u8 = 2;
+const EMPTY_MESSAGE_BIT: u8 = 2;
 const LANE_PREFIX: &str = "lane-";
 const LANES: i32 = 256;
 
@@ -49,7 +50,8 @@ pub struct Lane(pub(super) i32);
 pub struct Envelope {
     /// The publish, addressed to the target topic.
     pub publish: Publish,
-    /// True for an empty will, which is no Protobuf message. Always false below feature level 6.
+    /// True for an empty payload that is no Protobuf message: a will's, and any that was accepted
+    /// below feature level 6.
     pub empty_is_tombstone: bool,
     pub client_id: Arc<str>,
     pub address: IpAddr,
@@ -135,12 +137,12 @@ impl Envelope {
         }
         writer.text(&publish.topic).bytes(&publish.payload);
         let retain = if publish.retain { RETAIN_BIT } else { 0 };
-        let tombstone = if self.empty_is_tombstone {
-            TOMBSTONE_BIT
+        let empty_message = if publish.payload.is_empty() && !self.empty_is_tombstone {
+            EMPTY_MESSAGE_BIT
         } else {
             0
         };
-        writer.u8(publish.qos as u8).u8(retain | tombstone);
+        writer.u8(publish.qos as u8).u8(retain | empty_message);
         publish.properties.write(&mut writer);
         writer.text(&self.client_id).text(&self.address.to_string());
         writer.optional(self.note.as_ref(), |writer, note| {
@@ -165,12 +167,12 @@ impl Envelope {
         let payload = value.slice_ref(reader.bytes()?);
         let qos = QoS::read(&mut reader)?;
         let flags = reader.u8()?;
-        if flags & !(RETAIN_BIT | TOMBSTONE_BIT) != 0 {
+        if flags & !(RETAIN_BIT | EMPTY_MESSAGE_BIT) != 0 {
             return None;
         }
         Some(Self {
             accepted_ms,
-            empty_is_tombstone: flags & TOMBSTONE_BIT != 0,
+            empty_is_tombstone: payload.is_empty() && flags & EMPTY_MESSAGE_BIT == 0,
             publish: Publish {
                 topic,
                 payload,

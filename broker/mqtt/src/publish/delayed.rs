@@ -61,9 +61,8 @@ impl Publisher {
                 topic: target.to_owned(),
                 ..publish.clone()
             },
-            empty_is_tombstone: empty_is_tombstone
-                && publish.payload.is_empty()
-                && self.core.image().feature_level >= FeatureLevel::V6,
+            empty_is_tombstone: publish.payload.is_empty()
+                && (empty_is_tombstone || self.core.image().feature_level < FeatureLevel::V6),
             client_id: from.client_id.into(),
             address: from.address,
             accepted_ms: self.delayed.accepted_ms(&publish.topic, due_ms),
