@@ -21,6 +21,7 @@ mod hints;
 mod input;
 mod job;
 mod lag_time;
+mod lifted_denies;
 pub(crate) mod link;
 mod listing;
 pub(crate) mod mqtt;
