@@ -65,6 +65,9 @@ brokers:
     annotations: {}
     # For NodePort and LoadBalancer: `Local` keeps the clients' addresses. Empty: `Cluster`, which replaces them.
     externalTrafficPolicy: ""
+    # For LoadBalancer: the implementation, such as service.k8s.aws/nlb. Empty: the cluster's default. Kubernetes
+    # rejects a change while the Service has this type.
+    loadBalancerClass: ""
     # For LoadBalancer: the networks that may connect, such as 192.0.2.0/24. Empty: all.
     loadBalancerSourceRanges: []
   # A Service for each pod, for Kafka clients outside Kubernetes, with TLS and login. The generated certificate gets the hosts.
@@ -82,6 +85,7 @@ brokers:
     annotations: {}
     # As in `service`. With NodePort and `Local`, a pod's host must be the Kubernetes node that runs the pod.
     externalTrafficPolicy: ""
+    loadBalancerClass: ""
     loadBalancerSourceRanges: []
 
 # Nodes that serve clients and store nothing. Their ids begin at 1000. The keys mean the same as those of brokers.
@@ -103,6 +107,7 @@ gateways:
     type: ClusterIP
     annotations: {}
     externalTrafficPolicy: ""
+    loadBalancerClass: ""
     loadBalancerSourceRanges: []
   external:
     type: ""
@@ -111,6 +116,7 @@ gateways:
     firstNodePort: 0
     annotations: {}
     externalTrafficPolicy: ""
+    loadBalancerClass: ""
     loadBalancerSourceRanges: []
 
 # Each of the next three Secrets is generated unless you name one. Generated ones stay the same over upgrades, and are

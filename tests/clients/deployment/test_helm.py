@@ -124,7 +124,14 @@ def test_each_role_has_its_own_services_budget_and_volumes(everything):
         assert all(ports[port["name"]] == port["port"] for port in headless["ports"] + public["ports"])
         assert [port["name"] for port in public["ports"]] == ["kafka", "mqtts", "mqtt-wss"]
         assert (public["externalTrafficPolicy"], public["loadBalancerSourceRanges"]) == ("Local", ["192.0.2.0/24"])
+        assert public["loadBalancerClass"] == "example.com/internal" and "loadBalancerClass" not in headless
         assert one["spec"]["updateStrategy"] == {"type": "OnDelete"}
+
+
+def test_only_the_services_of_the_pods_get_the_external_class():
+    release = Release({"brokers": {"external": {**BALANCERS, "loadBalancerClass": "service.k8s.aws/nlb"}}})
+    classes = [one["spec"].get("loadBalancerClass", "absent") for one in release.of_kind("Service")]
+    assert sorted(classes) == ["absent"] * 2 + ["service.k8s.aws/nlb"] * 3
 
 
 @pytest.mark.parametrize(("families", "policy"), [(["IPv6"], "SingleStack"), (["IPv4", "IPv6"], "RequireDualStack")])
@@ -375,6 +382,9 @@ def test_the_notes_say_that_an_existing_certificate_needs_the_external_hosts():
         ({"ipFamilies": ["IPv6", "IPv6"]}, "/ipFamilies"),
         ({"brokers": {"service": {"externalTrafficPolicy": "Local"}}}, "needs the type NodePort or LoadBalancer"),
         ({"brokers": {"service": {"loadBalancerSourceRanges": ["192.0.2.0/24"]}}}, "needs the type LoadBalancer"),
+        ({"brokers": {"service": {"loadBalancerClass": "nlb"}}}, "loadBalancerClass needs the type LoadBalancer"),
+        ({"brokers": {"external": {**NODE_PORTS, "loadBalancerClass": "nlb"}}}, "loadBalancerClass needs the type"),
+        ({"brokers": {"external": {**BALANCERS, "loadBalancerClass": "a b"}}}, "/brokers/external/loadBalancerClass"),
         ({"serviceMonitor": {"enabled": True}}, "serviceMonitor.existingSecret is required"),
         ({"gateways": {"external": BALANCERS}}, "gateways.external needs gateways.replicas above 0"),
         ({"brokers": {"external": {**NODE_PORTS, "host": "0.0.0.0"}}}, "needs a host that clients can reach"),

@@ -145,6 +145,7 @@ _PLACEMENT = {
         "type": "LoadBalancer",
         "annotations": {"example.com/internal": "true"},
         "externalTrafficPolicy": "Local",
+        "loadBalancerClass": "example.com/internal",
         "loadBalancerSourceRanges": ["192.0.2.0/24"],
     },
 }

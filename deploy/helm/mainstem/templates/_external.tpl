@@ -16,8 +16,10 @@
 {{- if ne (eq $external.type "NodePort") (not (empty $external.firstNodePort)) -}}
 {{- fail (printf "%s.firstNodePort and the type NodePort need each other" $key) -}}
 {{- end -}}
-{{- if and $external.loadBalancerSourceRanges (ne $external.type "LoadBalancer") -}}
-{{- fail (printf "%s.loadBalancerSourceRanges needs the type LoadBalancer" $key) -}}
+{{- range $name := list "loadBalancerClass" "loadBalancerSourceRanges" -}}
+{{- if and (get $external $name) (ne $external.type "LoadBalancer") -}}
+{{- fail (printf "%s.%s needs the type LoadBalancer" $key $name) -}}
+{{- end -}}
 {{- end -}}
 {{- end -}}
 {{- ternary (dict) $external (empty $external.type) | toJson -}}

@@ -22,7 +22,7 @@ spec:
   {{- with $.Values.ipFamilies }}
   {{- include "mainstem.ipFamilies" . | nindent 2 }}
   {{- end }}
-  {{- range $key, $value := pick $external "externalTrafficPolicy" "loadBalancerSourceRanges" }}
+  {{- range $key, $value := pick $external "externalTrafficPolicy" "loadBalancerClass" "loadBalancerSourceRanges" }}
   {{- if $value }}
   {{ $key }}: {{ toJson $value }}
   {{- end }}

@@ -43,11 +43,13 @@ spec:
   {{- end }}
   externalTrafficPolicy: {{ . }}
   {{- end }}
-  {{- with $values.service.loadBalancerSourceRanges }}
+  {{- range $key := list "loadBalancerClass" "loadBalancerSourceRanges" }}
+  {{- with get $values.service $key }}
   {{- if ne $values.service.type "LoadBalancer" }}
-  {{- fail (printf "%ss.service.loadBalancerSourceRanges needs the type LoadBalancer" $role) }}
+  {{- fail (printf "%ss.service.%s needs the type LoadBalancer" $role $key) }}
   {{- end }}
-  loadBalancerSourceRanges: {{ toJson . }}
+  {{ $key }}: {{ toJson . }}
+  {{- end }}
   {{- end }}
   selector:
     {{- include "mainstem.selector" $of | nindent 4 }}
