@@ -24,8 +24,22 @@ pub struct ProcessMetrics {
     resident: IntGauge,
     memory: MemoryMetrics,
     open_files: IntGauge,
+    standard: StandardMetrics,
     uptime: Gauge,
     started: std::time::Duration,
+}
+
+/// The metrics that Prometheus's client libraries export for every process. Stock dashboards and
+/// alerts look for these names.
+#[derive(Clone)]
+struct StandardMetrics {
+    cpu: Counter,
+    resident: IntGauge,
+    virtual_bytes: IntGauge,
+    virtual_bytes_max: Gauge,
+    open_files: IntGauge,
+    open_files_max: Gauge,
+    threads: IntGauge,
 }
 
 /// Segments may take the process's limit of open files divided by this number. Connections need the
@@ -102,6 +116,7 @@ impl ProcessMetrics {
             open_files: metric!(registry, IntGauge "mainstem_process_open_fds",
                 "Open file descriptors of the process."
             )?,
+            standard: StandardMetrics::register(env, registry)?,
             uptime: metric!(registry, Gauge "mainstem_uptime_seconds",
                 "Seconds since the node was started."
             )?,
@@ -118,18 +133,70 @@ impl ProcessMetrics {
             self.open_files
                 .set(i64::try_from(entries.count()).unwrap_or(i64::MAX));
         }
+        self.standard.open_files.set(self.open_files.get());
+        self.standard.resident.set(self.resident.get());
+        self.standard.refresh();
     }
 
     /// Refreshes only CPU time and memory, which is quick however many files are open.
     pub fn refresh_usage(&self) {
         if let Some(seconds) = cpu_seconds() {
             let cpu = self.cpu.lock();
-            cpu.inc_by((seconds - cpu.get()).max(0.0));
+            let added = (seconds - cpu.get()).max(0.0);
+            cpu.inc_by(added);
+            self.standard.cpu.inc_by(added);
         }
-        if let Some(bytes) = resident_bytes() {
-            self.resident.set(bytes);
+        if let Some(kib) = status_number("VmRSS:") {
+            self.resident.set(kib * 1024);
         }
         self.memory.refresh(self.resident.get());
+    }
+}
+
+// === impl StandardMetrics ===
+
+impl StandardMetrics {
+    fn register(env: &Env, registry: &Registry) -> Result<Self, prometheus::Error> {
+        let start_time = metric!(registry, Gauge "process_start_time_seconds",
+            "Start time of the process, in seconds since the Unix epoch."
+        )?;
+        // The clock starts with the process. The start time in /proc would miss the restart after a
+        // disk failure, which replaces the program and keeps the process.
+        start_time.set(env.wall_ms() as f64 / 1000.0 - env.uptime().as_secs_f64());
+        Ok(Self {
+            cpu: metric!(registry, Counter "process_cpu_seconds_total",
+                "User and system CPU time of the process, in seconds."
+            )?,
+            resident: metric!(registry, IntGauge "process_resident_memory_bytes",
+                "Resident memory of the process."
+            )?,
+            virtual_bytes: metric!(registry, IntGauge "process_virtual_memory_bytes",
+                "Virtual memory of the process."
+            )?,
+            virtual_bytes_max: metric!(registry, Gauge "process_virtual_memory_max_bytes",
+                "The limit of virtual memory, or 2^64 without a limit."
+            )?,
+            open_files: metric!(registry, IntGauge "process_open_fds",
+                "Open file descriptors of the process."
+            )?,
+            open_files_max: metric!(registry, Gauge "process_max_fds",
+                "The limit of open file descriptors."
+            )?,
+            threads: metric!(registry, IntGauge "process_threads", "Threads of the process.")?,
+        })
+    }
+
+    /// Refreshes the metrics that have no counterpart with Mainstem's prefix.
+    fn refresh(&self) {
+        let limit = |resource| getrlimit(resource).current.unwrap_or(u64::MAX) as f64;
+        self.open_files_max.set(limit(Resource::Nofile));
+        self.virtual_bytes_max.set(limit(Resource::As));
+        if let Some(kib) = status_number("VmSize:") {
+            self.virtual_bytes.set(kib * 1024);
+        }
+        if let Some(threads) = status_number("Threads:") {
+            self.threads.set(threads);
+        }
     }
 }
 
@@ -150,9 +217,9 @@ fn cpu_seconds() -> Option<f64> {
     Some((user + system) / TICKS_PER_SECOND)
 }
 
-fn resident_bytes() -> Option<i64> {
+/// Returns the number on the line of /proc/self/status that begins with `name`.
+fn status_number(name: &str) -> Option<i64> {
     let status = proc_file("/proc/self/status")?;
-    let line = status.lines().find(|line| line.starts_with("VmRSS:"))?;
-    let kib: i64 = line.split_whitespace().nth(1)?.parse().ok()?;
-    Some(kib * 1024)
+    let rest = status.lines().find_map(|line| line.strip_prefix(name))?;
+    rest.split_whitespace().next()?.parse().ok()
 }

@@ -506,6 +506,30 @@ fn restarts_in_a_row_keep_everything() {
 }
 
 #[test]
+fn the_standard_process_metrics_have_their_units() {
+    let wall_seconds = || mainstem_env::Env::real().wall_ms() as f64 / 1000.0;
+    let before = wall_seconds();
+    let mut node = Node::start();
+    let started = node.metric("process_start_time_seconds");
+    assert!(
+        (before - 1.0..wall_seconds() + 1.0).contains(&started),
+        "{started}"
+    );
+    let limits = std::fs::read_to_string(format!("/proc/{}/limits", node.pid())).expect("limits");
+    let mut lines = limits.lines();
+    let files = lines.find_map(|line| line.strip_prefix("Max open files"));
+    let soft = files.and_then(|rest| rest.split_whitespace().next()?.parse().ok());
+    assert_eq!(Some(node.metric("process_max_fds")), soft);
+    assert!(node.metric("process_open_fds") > 3.0 && node.metric("process_threads") > 1.0);
+    let cpu_seconds = node.metric("mainstem_process_cpu_seconds_total");
+    assert!(node.metric("process_cpu_seconds_total") >= cpu_seconds);
+    let memory = ["resident_memory", "virtual_memory", "virtual_memory_max"];
+    let bytes = memory.map(|name| node.metric(&format!("process_{name}_bytes")));
+    assert!(bytes[0] > 1e6 && bytes.is_sorted(), "{bytes:?}");
+    node.stop();
+}
+
+#[test]
 fn the_admin_endpoints_answer_until_the_end() {
     let mut node = Node::start();
     for (path, status) in [

@@ -148,7 +148,7 @@ def test_metrics_answer_the_questions_of_an_operator(broker, traffic):
 
     # Some are looked at from time to time only.
     until(lambda: not missing(), lambda: f"metrics for {missing()}", 30)
-    assert all(name.startswith("mainstem_") for name in names), names
+    assert all(name.startswith(("mainstem_", "process_")) for name in names), names
     assert any(name.startswith("mainstem_mqtt_dropped") for name in names), "drops by reason"
 
 

@@ -141,7 +141,7 @@ def provoke_mqtt(node: Any) -> None:
 
 
 def in_sources(root: Path = ROOT) -> set[str]:
-    """The string literals in Rust sources, tests aside, that are a name with the prefix of our metrics."""
+    """The string literals in Rust sources, tests aside, that name a metric of ours or a standard one."""
     names: set[str] = set()
     crates: set[str] = set()
     for path in _files(root):
@@ -150,6 +150,7 @@ def in_sources(root: Path = ROOT) -> set[str]:
         elif path.suffix == ".rs" and path.name != "tests.rs":
             code = re.split(r"^#\[cfg\(test\)\]\nmod \w+ \{", path.read_text(), flags=re.M)[0]
             names.update(re.findall(r'"(mainstem_[a-z0-9_]*[a-z0-9])"', code))
+            names.update(re.findall(r'(?:Counter|Gauge) "(process_\w+)"', code))
     # Log targets have the same prefix.
     return names - crates
 

@@ -37,6 +37,7 @@ Most metrics describe one node and can be summed over nodes. Mind these points i
 - A metric with labels may be absent until its first event, so an alert must not rely on a zero.
 - A histogram has the series `_bucket` (with the label `le`), `_sum` and `_count`.
 - The `mainstem_cluster_` and `mainstem_controller_` metrics come from the node whose `mainstem_controller_active` is 1.
+- The `process_` metrics have the standard names of Prometheus's client libraries, for stock dashboards and alerts.
 - The `mainstem_auth_http_` metrics exist only with a [login service](../tasks/login-service.md).
 - The `mainstem_peers_` metrics exist only on nodes that listen for other nodes.
 - The `mainstem_tier_` metrics exist only with [tiered storage](../tasks/tiering.md).
