@@ -10,6 +10,8 @@ WORKDIR /src
 COPY . .
 # RocksDB is compiled from source and linked statically: the image needs no RocksDB library.
 RUN scripts/rocksdb --static
+# The build context has no .git, so `make image` passes the commit for `mainstem --version`.
+ARG BROKER_COMMIT
 RUN scripts/cargo build --release --locked && strip -o /mainstem target/release/mainstem
 RUN scripts/install-manual /staged /usr && cp LICENSE /staged/share/doc/mainstem \
     && python3 scripts/notices.py >/staged/share/doc/mainstem/THIRD-PARTY-NOTICES

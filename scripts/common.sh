@@ -8,6 +8,12 @@ say() { printf 'mainstem: %s\n' "$*" >&2; }
 # The version that librocksdb-sys bundles. The bindings come from its headers, so a library must match.
 rocksdb_version() { sed -n '/^name = "librocksdb-sys"$/{n;s/.*+\(.*\)"/\1/p}' "$root/Cargo.lock"; }
 
+# Prints the commit for `mainstem --version`, with `-dirty` if tracked files have changed, or nothing without git.
+# A copy of the sources inside another repository must not get that repository's commit.
+source_commit() {
+  [ ! -e "$root/.git" ] || git -C "$root" describe --always --dirty --abbrev=12 --exclude '*' 2>/dev/null || true
+}
+
 # Holds a lock until the script exits, so that two builds do not install into one directory. Run other
 # programs with `9>&-`: a daemon that they leave behind would keep the lock.
 lock_cache() {

@@ -15,7 +15,7 @@ use mainstem_env::{Env, Scheduler, SchedulerOptions, TokioWorkers, Workers};
 use mainstem_import::{Failure, ImportNode};
 use mainstem_metadata::StoreKind;
 use mainstem_process::{
-    BLOCKED_THREADS_WAIT_MAX, data_dir, escape, logging, settings,
+    BLOCKED_THREADS_WAIT_MAX, commit, data_dir, escape, logging, settings,
     watchdog::{self, Limits},
 };
 
@@ -28,6 +28,8 @@ const WORKERS_MAX: usize = 1024;
 
 fn main() -> ExitCode {
     exit_on_panic();
+    // `scripts/cargo` sets the variable for release builds.
+    commit::set(option_env!("BROKER_COMMIT").unwrap_or_default());
     mainstem_cli::run(&Wiring {
         serve: serve_command,
         demo: demo::command,

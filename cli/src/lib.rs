@@ -14,12 +14,14 @@ mod near_miss;
 mod remote_command;
 mod units;
 
-use std::process::ExitCode;
+use std::{io::Write as _, process::ExitCode};
 
+use clap::error::ErrorKind;
 use mainstem_config::Config;
 use mainstem_demo::demo::DemoArguments;
 use mainstem_env::{BoxFuture, Env};
 use mainstem_import::StartNode;
+use mainstem_process::commit;
 
 use self::arguments::Command;
 pub use self::arguments::ServeArguments;
@@ -39,6 +41,16 @@ pub struct Wiring {
     pub unusable_files: UnusableFiles,
 }
 
+/// Prints a usage error, the help or the version, and exits.
+fn exit(error: &clap::Error) -> ! {
+    let _ = error.print();
+    // Scripts parse the version on standard output, so the commit goes to standard error.
+    if let (ErrorKind::DisplayVersion, Some(commit)) = (error.kind(), commit::get()) {
+        let _ = writeln!(std::io::stderr(), "commit {commit}");
+    }
+    std::process::exit(error.exit_code())
+}
+
 /// Parses the process's arguments, runs the command and returns the exit code.
 pub fn run(wiring: &Wiring) -> ExitCode {
     let words: Vec<_> = std::env::args_os().collect();
@@ -47,7 +59,7 @@ pub fn run(wiring: &Wiring) -> ExitCode {
     } else {
         arguments::try_parse(words)
     };
-    match parsed.unwrap_or_else(|error| error.exit()).command {
+    match parsed.unwrap_or_else(|error| exit(&error)).command {
         Command::Demo(arguments) => (wiring.demo)(&arguments),
         Command::Bench(arguments) => mainstem_demo::bench::run(&arguments),
         Command::Init(arguments) => init::run(&arguments),

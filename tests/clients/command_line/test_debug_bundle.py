@@ -155,7 +155,12 @@ def test_a_single_node_gives_an_archive_that_tar_reads_and_nothing_is_overwritte
     assert path.stat().st_mode & 0o777 == 0o600
     listed = subprocess.run(["tar", "-tzf", path], capture_output=True, text=True, timeout=LIMIT_S, check=True)
     assert set(listed.stdout.split()) == {f"mainstem-debug/{name}" for name in names(1)} and not listed.stderr
-    assert json.loads(unpack(path)["node-1/version.json"])["version"] == broker.status()["version"]
+    version = json.loads(unpack(path)["node-1/version.json"])
+    assert version["version"] == broker.status()["version"]
+    # Only a release build has a commit.
+    shown = subprocess.run([binary(), "--version"], capture_output=True, text=True, check=True)
+    assert shown.stdout == f"mainstem {version['version']}\n"
+    assert shown.stderr == (f"commit {version['commit']}\n" if version["commit"] else "")
     before = path.read_bytes()
     assert bundle_at(broker, path).returncode == 1 and path.read_bytes() == before
     assert Api(broker).post_status("/debug/file", node=7, file="status") == 404

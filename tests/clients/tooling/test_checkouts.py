@@ -107,6 +107,28 @@ def test_a_file_outside_the_sources_is_taken_from_this_checkout(checkout):
     assert [run(root)[0] for root in roots] == ["first", "second"]
 
 
+def test_only_a_release_build_gets_the_commit_and_git_is_optional(checkout):
+    root = checkout("first", 'option_env!("BROKER_COMMIT").unwrap_or("unset")')
+
+    def commit(directory):
+        git = ["git", "-C", directory, "-c", "user.name=a", "-c", "user.email=a@example.com"]
+        for words in (["init"], ["commit", "--no-gpg-sign", "--allow-empty", "-m", "a"], ["tag", "-am", "a", "v1"]):
+            subprocess.run([*git, *words], check=True, capture_output=True)
+        return subprocess.check_output([*git, "rev-parse", "HEAD"], text=True)[:12]
+
+    def released():
+        done = cargo(root, "run", "--release", "--offline")
+        assert done.returncode == 0, done.stderr
+        return done.stdout, re.findall(r"Compiling (\S+)", done.stderr)
+
+    commit(root.parent)
+    assert (run(root)[0], released()[0]) == ("unset", "")
+    expected = commit(root)
+    assert (run(root), released()) == (("unset", []), (expected, ["probe"]))
+    subprocess.run(["git", "-C", root, "add", "a name"], check=True)
+    assert released()[0] == f"{expected}-dirty"
+
+
 def test_the_demo_takes_the_optimised_binary_only_while_it_is_up_to_date(checkout):
     root = checkout("with a space", 1)
     manifest = root / "Cargo.toml"

@@ -42,6 +42,7 @@ fn version() -> Value {
     let system = rustix::system::uname();
     json!({
         "version": env!("CARGO_PKG_VERSION"),
+        "commit": mainstem_process::commit::get(),
         "feature_level_supported": FeatureLevel::LATEST.0,
         "debug_build": cfg!(debug_assertions),
         "architecture": std::env::consts::ARCH,
