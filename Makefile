@@ -42,6 +42,7 @@ cluster: build ## build and run three nodes (NODES, GATEWAYS) of one cluster on 
 build: tools ## build the optimised binary
 	@[ -e "$(BINARY)" ] || echo 'mainstem: the first optimised build is long. To look around, `make demo` needs about half the time' >&2
 	@$(CARGO) build --release --locked
+	@ldd "$(BINARY)" 2>/dev/null | sed -n 's/.*librocksdb.* => \(.*\) (0x.*/mainstem: the binary loads \1, so it runs only for users who can read that file. For other users and machines, run `make build-static`/p' >&2
 
 # Cargo does not see PGO_FLAG, which scripts/rustc-wrapper adds. So the workspace's crates are deleted when the flag has changed.
 STATIC_CARGO = directory=$$(./scripts/rocksdb --static) && \

@@ -129,6 +129,20 @@ def test_only_a_release_build_gets_the_commit_and_git_is_optional(checkout):
     assert released()[0] == f"{expected}-dirty"
 
 
+def test_make_build_says_whether_the_binary_loads_rocksdb(tmp_path):
+    def said(*libraries):
+        linking = ["cc", "-xc", "-", "-o", tmp_path / "release/mainstem", *libraries]
+        subprocess.run(linking, input="int main() {}", text=True, check=True)
+        command = ["make", "-s", "-C", ROOT, "-o", "tools", "build", "CARGO=true", f"CARGO_TARGET_DIR={tmp_path}"]
+        return subprocess.run(command, capture_output=True, text=True, check=True).stderr
+
+    (tmp_path / "release").mkdir()
+    subprocess.run(["cc", "-shared", "-xc", os.devnull, "-o", tmp_path / "librocksdb.so"], check=True)
+    assert "build-static" not in said()
+    note = said(f"-L{tmp_path}", f"-Wl,-rpath,{tmp_path},--no-as-needed", "-lrocksdb")
+    assert f"loads {tmp_path}/librocksdb.so, " in note and "`make build-static`" in note
+
+
 def test_the_demo_takes_the_optimised_binary_only_while_it_is_up_to_date(checkout):
     root = checkout("with a space", 1)
     manifest = root / "Cargo.toml"
