@@ -70,6 +70,13 @@ impl Bans {
             && caller.principal.name() != self.core.config.security.bootstrap_user
     }
 
+    /// Whether the user `name` is banned.
+    pub fn is_user_banned(&self, name: &str) -> bool {
+        let image = self.core.image();
+        let until_ms = image.security.bans.get(&BanTarget::User(name.to_owned()));
+        until_ms.is_some_and(|until_ms| is_in_force(*until_ms, self.core.env.wall_ms()))
+    }
+
     /// The bans in force.
     pub fn list(&self) -> Vec<Ban> {
         let image = self.core.image();

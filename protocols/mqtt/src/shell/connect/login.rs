@@ -179,7 +179,8 @@ impl Attempt<'_> {
     /// Whether `mqtt.allow.unknown.user` applies, so that the credentials of `name` are ignored.
     ///
     /// The setting never applies with tokens or a login service, whose users need not be stored.
-    /// Nor does it apply until the users are loaded, because any name might exist.
+    /// Nor does it apply until the users are loaded, because any name might exist, or to a banned
+    /// name, whose device would come back as an anonymous client.
     fn is_ignored(&self, context: &Context, name: Option<&str>) -> bool {
         let config = &context.config.security;
         let users = self.security.users();
@@ -188,6 +189,7 @@ impl Attempt<'_> {
             && config.http_url.is_none()
             && users.is_loaded()
             && name.is_none_or(|name| name != config.bootstrap_user && users.id_of(name).is_none())
+            && !name.is_some_and(|name| self.security.bans().is_user_banned(name))
     }
 
     /// Runs a SCRAM exchange, whose first message is in CONNECT.
