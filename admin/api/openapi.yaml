@@ -1231,6 +1231,26 @@ paths:
         '404': {$ref: '#/components/responses/Rejected', description: No such ban.}
         '409': {$ref: '#/components/responses/Rejected', description: Security is off.}
         default: *rejected
+  /certificates/revoke:
+    post:
+      operationId: revokeCertificates
+      summary: Revoke all client certificates of a name
+      x-needs: alter
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/RevokeCertificates'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/CertificatesRevoked'}}}}
+        '409': {$ref: '#/components/responses/Rejected', description: Security is off.}
+        default: *rejected
+  /certificates/record:
+    post:
+      operationId: recordCertificate
+      summary: Accept a new certificate although its name is revoked
+      x-needs: alter
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/RecordCertificate'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/CertificateRecorded'}}}}
+        '409': {$ref: '#/components/responses/Rejected', description: Security is off.}
+        default: *rejected
   /links:
     get:
       operationId: listLinks
@@ -2762,6 +2782,25 @@ components:
       properties: {entity: {$ref: '#/components/schemas/Entity'},
         keys: {type: array, items: {$ref: '#/components/schemas/QuotaKey'}}}
     BanKind: {type: string, enum: [user, client, ip]}
+    RevokeCertificates:
+      type: object
+      additionalProperties: false
+      required: [name]
+      properties: {name: {type: string, description: "The certificates' user, or their common name."}}
+    CertificatesRevoked:
+      type: object
+      required: [name, warnings]
+      properties: {name: {type: string}, warnings: {type: array, items: {type: string}}}
+    RecordCertificate:
+      type: object
+      additionalProperties: false
+      required: [certificate]
+      properties: {certificate: {type: string, description: "The certificate's DER, in Base64."}}
+    CertificateRecorded:
+      type: object
+      required: [recorded, warnings]
+      properties: {recorded: {type: boolean, description: Whether a name of the certificate is revoked. Otherwise nothing was stored.},
+        warnings: {type: array, items: {type: string}}}
     BanTarget:
       type: object
       additionalProperties: false

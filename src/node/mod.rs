@@ -18,7 +18,9 @@ use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 
 use mainstem_broker::{
     Broker, BrokerDeps, BrokerError, Core,
-    security::{HttpsGet, LoginSecrets, Security, SecurityError, reconcile_setting},
+    security::{
+        HttpsGet, LoginSecrets, Security, SecurityError, is_certificate_revoked, reconcile_setting,
+    },
 };
 use mainstem_clock::Timekeeper;
 use mainstem_config::Config;
@@ -270,6 +272,12 @@ impl Node {
             for tls in listeners.tls() {
                 tls.use_ticket_keys(shared.keys.clone());
             }
+        }
+        for tls in listeners.tls() {
+            let metadata = self.metadata.clone();
+            tls.resume_unless(move |names| {
+                is_certificate_revoked(&metadata.image().security, names)
+            });
         }
         self.serving = listeners.serve(self)?;
         if let Some(broker) = &self.broker {

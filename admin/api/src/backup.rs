@@ -15,7 +15,7 @@ use super::{
 };
 
 /// The maximum number of JSON values in a catalog, which cannot be sent in parts. It allows the
-/// maximum numbers of topics, ACLs, quotas and bans.
+/// maximum numbers of topics, ACLs, quotas, bans and revocations.
 const CATALOG_VALUES_MAX: usize = 4 << 20;
 
 /// The body of `POST /backup/records`.

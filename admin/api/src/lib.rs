@@ -39,6 +39,7 @@ pub mod query;
 mod quotas;
 mod records;
 mod reply;
+pub mod revocations;
 mod routes;
 mod schemas;
 mod status;

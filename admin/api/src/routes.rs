@@ -16,7 +16,7 @@ use super::{
     mqtt::{self, act, inspect},
     quotas, records,
     reply::{Reply, as_json},
-    schemas, status, tier, tokens, topics, user_import, user_test, users,
+    revocations, schemas, status, tier, tokens, topics, user_import, user_test, users,
 };
 
 /// The prefix of the API's paths.
@@ -193,6 +193,12 @@ const ALIASED: &[Route] = &[
     read("/bans", |call| now(bans::list(&call))),
     change("/bans/add", |call| Box::pin(bans::add(call))),
     change("/bans/remove", |call| Box::pin(bans::remove(call))),
+    change("/certificates/revoke", |call| {
+        Box::pin(revocations::revoke(call))
+    }),
+    change("/certificates/record", |call| {
+        Box::pin(revocations::record(call))
+    }),
     read("/mqtt/routes", |call| now(mqtt::routes::list(&call))),
     read("/mqtt/routes/test", |call| now(mqtt::routes::test(&call))),
     change("/mqtt/routes/add", |call| Box::pin(mqtt::routes::add(call))),

@@ -76,7 +76,9 @@ pub(super) async fn test(mut call: Call) -> Reply {
     Ok(as_json(&UserTested {
         result: match &outcome {
             Ok(_) => TestResult::Allowed,
-            Err((LoginError::BadCredentials | LoginError::Banned, _)) => TestResult::Denied,
+            Err((LoginError::BadCredentials | LoginError::Banned | LoginError::Revoked, _)) => {
+                TestResult::Denied
+            }
             Err((LoginError::Busy | LoginError::Unavailable, _)) => TestResult::Unavailable,
         },
         by_service: is_of_service,

@@ -1,8 +1,9 @@
-//! Admits logins, and revokes live connections after a ban or the removal of a user.
+//! Admits logins, and revokes live connections after a ban, the removal of a user or the
+//! revocation of a certificate.
 //!
 //! Credentials are checked only at the login, but a connection can last for months. So every
-//! admitted connection is registered here, and a task checks all of them again whenever the users
-//! or the bans change.
+//! admitted connection is registered here, and a task checks all of them again whenever the users,
+//! the bans or the revoked certificates change.
 
 use std::{
     collections::BTreeMap,
@@ -15,9 +16,10 @@ use std::{
 
 use mainstem_broker_core::{Caller, Core};
 use mainstem_broker_mapping::UserId;
+use mainstem_metadata::security::SecurityState;
 use parking_lot::Mutex;
 
-use crate::{Audit, Bans, Login, LoginError, Users};
+use crate::{Audit, Bans, CertifiedName, Login, LoginError, Users, is_certificate_revoked};
 
 /// The ratio of the pause after a pass over all connections to the pass itself. This keeps a stream
 /// of changes to a bounded share of one core.
@@ -31,6 +33,8 @@ pub enum Revocation {
     Removed,
     /// The user, client id or address was banned.
     Banned,
+    /// The connection's client certificate was revoked.
+    Certificate,
 }
 
 /// The connections that are logged in at this node. Cheap to clone.
@@ -45,6 +49,7 @@ pub struct Admitted {
 }
 
 struct AdmissionShared {
+    core: Arc<Core>,
     users: Users,
     bans: Bans,
     audit: Audit,
@@ -60,8 +65,17 @@ struct LiveLogin {
     /// Whether the login service admitted the user. Such a login holds only while no stored user
     /// has the name.
     is_of_service: bool,
+    certificate_names: Box<[CertifiedName]>,
     revocation: OnceLock<Revocation>,
     waker: Mutex<Option<Waker>>,
+}
+
+/// Whether `state` is known to bar no connection that `before` has not barred.
+fn bars_no_more(before: &SecurityState, state: &SecurityState) -> bool {
+    let has_same_revocations = state.revoked_names.ptr_eq(&before.revoked_names)
+        && state.reissued.ptr_eq(&before.reissued);
+    (state.bans.is_empty() || state.bans.ptr_eq(&before.bans))
+        && (state.revoked_names.is_empty() || has_same_revocations)
 }
 
 // === impl Admission ===
@@ -69,13 +83,14 @@ struct LiveLogin {
 impl Admission {
     pub(crate) fn start(core: &Arc<Core>, users: &Users, bans: &Bans, audit: &Audit) -> Self {
         let shared = Arc::new(AdmissionShared {
+            core: core.clone(),
             users: users.clone(),
             bans: bans.clone(),
             audit: audit.clone(),
             numbers: AtomicU64::new(0),
             connections: Mutex::default(),
         });
-        let revoking = shared.clone().revoke_on_changes(core.clone());
+        let revoking = shared.clone().revoke_on_changes();
         let revoking = core.stop.clone().run_until_cancelled_owned(revoking);
         core.spawn("revocations", async {
             revoking.await;
@@ -90,6 +105,20 @@ impl Admission {
     /// # Errors
     /// The caller is banned, or the user was removed after the credentials were checked.
     pub fn admit(&self, caller: &Caller, login: &Login) -> Result<Admitted, LoginError> {
+        self.admit_with(caller, login, &[])
+    }
+
+    /// Like [`Self::admit`], for a connection whose client certificate has `certificate_names`,
+    /// whether or not the certificate has decided the user.
+    ///
+    /// # Errors
+    /// As [`Self::admit`], or the certificate is revoked.
+    pub fn admit_with(
+        &self,
+        caller: &Caller,
+        login: &Login,
+        certificate_names: &[CertifiedName],
+    ) -> Result<Admitted, LoginError> {
         let admitted = Admitted {
             shared: self.0.clone(),
             number: self.0.numbers.fetch_add(1, Ordering::Relaxed),
@@ -97,6 +126,7 @@ impl Admission {
                 caller: Mutex::new(caller.clone()),
                 user_id: login.user_id.map(OnceLock::from).unwrap_or_default(),
                 is_of_service: login.is_of_service,
+                certificate_names: certificate_names.into(),
                 revocation: OnceLock::new(),
                 waker: Mutex::default(),
             }),
@@ -111,6 +141,7 @@ impl Admission {
                 return Ok(admitted);
             }
             Some(Revocation::Banned) => ("banned", LoginError::Banned),
+            Some(Revocation::Certificate) => ("certificate_revoked", LoginError::Revoked),
             Some(Revocation::Removed) => ("user_removed", LoginError::BadCredentials),
         };
         self.0.audit.login_failed(caller, "connect", reason);
@@ -121,15 +152,17 @@ impl Admission {
 // === impl AdmissionShared ===
 
 impl AdmissionShared {
-    async fn revoke_on_changes(self: Arc<Self>, core: Arc<Core>) {
+    async fn revoke_on_changes(self: Arc<Self>) {
+        let core = &self.core;
         let mut users = self.users.changes();
         let mut metadata = core.metadata.changes();
         let mut seen = None;
         loop {
-            let bans = core.image().security.bans.clone();
-            let present = (*users.borrow_and_update(), bans);
-            let is_seen = seen.replace(present.clone()).is_some_and(|(users, bans)| {
-                users == present.0 && (bans.ptr_eq(&present.1) || present.1.is_empty())
+            let state = core.image().security.clone();
+            let version = *users.borrow_and_update();
+            let before = seen.replace((version, state.clone()));
+            let is_seen = before.is_some_and(|(seen_version, seen_state)| {
+                seen_version == version && bars_no_more(&seen_state, &state)
             });
             if !is_seen {
                 let began = core.env.now();
@@ -150,7 +183,8 @@ impl AdmissionShared {
         }
     }
 
-    /// Revokes the connection if the user is removed or a ban applies, and returns the reason.
+    /// Revokes the connection if the user is removed, a ban applies or the certificate is revoked,
+    /// and returns the reason.
     fn check(&self, live: &LiveLogin) -> Option<Revocation> {
         let revocation = {
             let caller = live.caller.lock();
@@ -169,6 +203,8 @@ impl AdmissionShared {
                 Revocation::Removed
             } else if self.bans.is_banned(&caller) {
                 Revocation::Banned
+            } else if is_certificate_revoked(&self.core.image().security, &live.certificate_names) {
+                Revocation::Certificate
             } else {
                 return None;
             }
@@ -184,8 +220,7 @@ impl AdmissionShared {
 // === impl Admitted ===
 
 impl Admitted {
-    /// Returns `Ready` once the user is removed or the connection is banned. Only one task may
-    /// wait.
+    /// Returns `Ready` once the connection is revoked. Only one task may wait.
     pub fn poll_revoked(&self, context: &mut Context<'_>) -> Poll<Revocation> {
         let mut waker = self.live.waker.lock();
         if let Some(revocation) = self.revocation() {

@@ -9,7 +9,8 @@
 //! ```
 //!
 //! - [`Authenticator`] turns a password, a SCRAM exchange, a token or a certificate into a [`Login`].
-//! - [`Admission`] admits a login unless it is banned, and revokes live connections.
+//! - [`Admission`] admits a login unless it is banned or [`Revocations`] name its certificate, and
+//!   revokes live connections.
 //! - [`Authorizer`] decides by the ACLs. [`MqttRights`] are the compiled rules of one MQTT session.
 //! - [`Quotas`] slow clients down, and also work without security.
 //! - [`Audit`] records failed logins, denials and changes.
@@ -17,7 +18,7 @@
 //! The decisions are pure functions of stored state and the time. Each part has a thin task that
 //! follows the stored state, and reaches the outside only through `Env`.
 //!
-//! The methods that change ACLs, users or bans check that their
+//! The methods that change ACLs, users, bans or revocations check that their
 //! [`Caller`](mainstem_broker_core::Caller) may Alter the cluster. The Kafka handler or the admin HTTP
 //! route checks the right to the cluster for the rest:
 //! - [`Users::alter_scram`], once for a request, which may remove the caller's own user;
@@ -31,6 +32,7 @@ mod authorize;
 mod bans;
 mod enable;
 mod quotas;
+mod revocations;
 mod super_users;
 mod users;
 
@@ -61,6 +63,7 @@ pub use self::{
     bans::{Ban, Bans},
     enable::reconcile_setting,
     quotas::{Meter, Quotas, Rate, TooManyConnections},
+    revocations::{CertifiedName, Revocations, is_certificate_revoked},
     users::{
         ImportedUser, NewPassword, PASSWORD_BYTES_MAX, PlannedUser, Provisioned, ScramChange,
         ScramMechanism, USER_NAME_BYTES_MAX, USERS_TOPIC, UserInfo, Users, generate_password,
@@ -78,6 +81,7 @@ struct Parts {
     audit: Audit,
     users: Users,
     bans: Bans,
+    revocations: Revocations,
     authenticator: Authenticator,
     authorizer: Authorizer,
     admission: Admission,
@@ -104,6 +108,7 @@ impl Security {
                 authenticator: Authenticator::start(core, secrets, &users, &audit)?,
                 authorizer: Authorizer::start(core, &users, &audit),
                 admission: Admission::start(core, &users, &bans, &audit),
+                revocations: Revocations::new(core, &audit),
                 audit,
                 users,
                 bans,
@@ -134,6 +139,11 @@ impl Security {
     /// The bans.
     pub fn bans(&self) -> &Bans {
         &self.0.bans
+    }
+
+    /// The revocations of client certificates.
+    pub fn revocations(&self) -> &Revocations {
+        &self.0.revocations
     }
 
     /// The audit log.

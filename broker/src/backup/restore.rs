@@ -30,7 +30,8 @@ use super::{
 };
 use crate::Broker;
 
-/// The maximum number of ACLs, quotas or bans that a restore puts into one metadata command.
+/// The maximum number of ACLs, quotas, bans or revoked names that a restore puts into one metadata
+/// command.
 const ITEMS_PER_COMMAND: usize = 1_000;
 
 /// The request for the first step of a restore.
@@ -165,6 +166,10 @@ impl Broker {
             metadata
                 .propose(Command::NoteGaps { partition, gaps })
                 .await?;
+        }
+        // The revocations precede the ACLs, so that a revoked Kafka client never has rights.
+        for command in revocation_commands(catalog, &self.core.image()) {
+            metadata.propose(command).await?;
         }
         for command in commands(catalog, self.core.env.wall_ms()) {
             metadata.propose(command).await?;
@@ -508,6 +513,22 @@ fn link_commands(catalog: &Catalog) -> impl Iterator<Item = Command> {
             link: Some(link.into()),
         })
     })
+}
+
+/// Returns the commands that restore the revocations of certificates. A name that this cluster has
+/// already revoked is left out, because that revocation may be later than the backup's certificates.
+fn revocation_commands(catalog: &Catalog, image: &Image) -> Vec<Command> {
+    let security = &catalog.security;
+    let mut names = Vec::from_iter(security.revoked_names.iter().cloned());
+    names.retain(|name| !image.security.revoked_names.contains(name));
+    let command = |names: &[String]| {
+        let reissued = names.iter().flat_map(|name| security.reissued_to(name));
+        Command::AlterRevocations {
+            revoke: names.to_vec(),
+            record: reissued.cloned().collect(),
+        }
+    };
+    names.chunks(ITEMS_PER_COMMAND).map(command).collect()
 }
 
 /// Returns the commands that restore links, group configs, the routes of first levels, ACLs, quotas

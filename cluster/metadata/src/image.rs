@@ -87,7 +87,7 @@ pub struct Image {
     pub routes: OrdMap<String, Route>,
     /// The routes that operators have added, which take precedence over `routes`.
     pub mqtt_routes: Arc<RouteTable>,
-    /// ACLs, quotas and bans.
+    /// ACLs, quotas, bans and revocations.
     pub security: SecurityState,
     /// Lookup indexes, derived from `routes` and the bans.
     pub reverse_index: ReverseIndex,

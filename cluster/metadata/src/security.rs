@@ -1,4 +1,4 @@
-//! The stored form of ACLs, quotas and bans. The broker interprets and enforces them.
+//! The stored form of ACLs, quotas, bans and revocations. The broker interprets and enforces them.
 
 use std::{collections::BTreeMap, fmt, net::IpAddr, sync::Arc};
 
@@ -21,6 +21,12 @@ pub struct SecurityState {
     /// ban.
     #[serde(with = "pairs")]
     pub bans: OrdMap<BanTarget, Option<i64>>,
+    /// The names whose certificates are revoked, except those in `reissued`.
+    #[serde(default, skip_serializing_if = "OrdSet::is_empty")]
+    pub revoked_names: OrdSet<String>,
+    /// The certificates that were recorded after the last revocation of their name.
+    #[serde(default, skip_serializing_if = "OrdSet::is_empty")]
+    pub reissued: OrdSet<Reissued>,
 }
 
 /// One access rule: Kafka's ACL binding.
@@ -190,11 +196,31 @@ pub enum BanTarget {
     Ip(IpAddr),
 }
 
+/// A certificate that is valid although its name is revoked.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Reissued {
+    pub name: String,
+    /// The SHA-256 of the whole certificate, in Base64. Another CA could copy a serial number, and
+    /// a revoked certificate may have the same key.
+    pub fingerprint: String,
+}
+
 // === impl SecurityState ===
 
 impl SecurityState {
     pub(crate) fn is_unused(&self) -> bool {
         self.version == 0
+    }
+
+    /// The certificates that were recorded after the last revocation of `name`.
+    pub fn reissued_to(&self, name: &str) -> impl Iterator<Item = &Reissued> {
+        let first = Reissued {
+            name: name.to_owned(),
+            fingerprint: String::new(),
+        };
+        let following = self.reissued.range(first..);
+        following.take_while(move |reissued| reissued.name == name)
     }
 }
 

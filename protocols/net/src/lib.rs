@@ -47,7 +47,7 @@ pub use pending::{PendingLimit, PendingLogin};
 pub use per_ip::IpLimit;
 pub use proxy::ProxyProtocol;
 pub use tls::{
-    CertificateSubject, ClientCertificate, OpensslClient, OpensslOptions, Password,
+    CertificateSubject, CertifiedName, ClientCertificate, OpensslClient, OpensslOptions, Password,
     PrincipalMapper, RuleError, TicketKeys, Tls, TlsAcceptor, TlsError, TlsFiles, own_certificate,
 };
 

@@ -13,7 +13,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::{CertificateSubject, FileLimit};
+use crate::{CertificateSubject, CertifiedName, FileLimit};
 
 /// A connection's entry among the connections that have not logged in, of which the oldest is
 /// closed when there are too many.
@@ -30,6 +30,9 @@ pub struct PendingLogin {
     pub certificate_user: Option<String>,
     /// The names in the client certificate, whether or not they decide the user.
     pub certificate: Option<Box<CertificateSubject>>,
+    /// The names by which the connection can be revoked: those of its client certificate, and the
+    /// name from the PROXY header.
+    pub certificate_names: Vec<CertifiedName>,
     /// The port of the listener that accepted the connection.
     pub listener_port: u16,
     /// `None` on a listener without a limit.

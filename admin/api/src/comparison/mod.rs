@@ -61,8 +61,24 @@ pub fn serve(env: &Env, peers: &Peers, admin: &Arc<Admin>) -> prometheus::Result
 
 /// Compares this node with every other node that reports within [`ANSWER_WAIT`].
 pub(super) async fn differences(here: &Started) -> Vec<Difference> {
+    match here.peers {
+        Some(_) => report::differences(&reports(here).await),
+        None => Vec::new(),
+    }
+}
+
+/// Lists the nodes for which a balancer ends the TLS of MQTT clients, among those that report.
+pub(super) async fn nodes_behind_balancer(here: &Started) -> Vec<BrokerId> {
+    let mut reports = reports(here).await;
+    reports.retain(|_, report| report.is_behind_balancer);
+    reports.into_keys().collect()
+}
+
+/// Collects the reports of this node, and of every other node that answers within [`ANSWER_WAIT`].
+async fn reports(here: &Started) -> BTreeMap<BrokerId, Report> {
+    let mut reports = BTreeMap::from([(here.core.node_id(), Report::of(here))]);
     let Some(peers) = &here.peers else {
-        return Vec::new();
+        return reports;
     };
     let env = &here.core.env;
     let image = here.core.image();
@@ -73,7 +89,6 @@ pub(super) async fn differences(here: &Started) -> Vec<Difference> {
             asked.push((node, env.start("settings", report_of(peers.clone(), node))));
         }
     }
-    let mut reports = BTreeMap::from([(here.core.node_id(), Report::of(here))]);
     let deadline = env.now() + ANSWER_WAIT;
     for (node, answer) in asked {
         let left = deadline.saturating_sub(env.now());
@@ -81,7 +96,7 @@ pub(super) async fn differences(here: &Started) -> Vec<Difference> {
             reports.insert(node, report);
         }
     }
-    report::differences(&reports)
+    reports
 }
 
 async fn report_of(peers: Peers, node: BrokerId) -> Option<Report> {

@@ -21,6 +21,9 @@ pub(super) struct Report {
     settings: BTreeMap<String, TaggedValue>,
     /// The protocols that the node serves only after a login.
     needs_login: Vec<String>,
+    /// Whether an MQTT listener expects a proxy that has ended the client's TLS.
+    #[serde(default)]
+    pub(super) is_behind_balancer: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -114,7 +117,13 @@ impl Report {
     pub(super) fn of(node: &Started) -> Self {
         let config = &node.config;
         let image = node.core.image();
-        let mut report = Self::default();
+        let is_behind_balancer = config.mqtt_listeners().iter().any(|listener| {
+            listener.proxy_identity || (listener.proxy_protocol && !listener.transport.has_tls())
+        });
+        let mut report = Self {
+            is_behind_balancer,
+            ..Self::default()
+        };
         for setting in config.compared_settings() {
             let value = value_in_force(node, &setting);
             let tag = comparison_tag(config, &image.cluster_id, &setting.name, &value);

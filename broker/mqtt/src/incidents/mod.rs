@@ -83,7 +83,13 @@ pub(crate) struct Incidents {
 pub(crate) fn is_loss(reason: &str) -> bool {
     !matches!(
         reason,
-        "client" | "client_with_will" | TAKEN_OVER | "kicked" | "user_removed" | "banned"
+        "client"
+            | "client_with_will"
+            | TAKEN_OVER
+            | "kicked"
+            | "user_removed"
+            | "banned"
+            | "certificate_revoked"
     )
 }
 

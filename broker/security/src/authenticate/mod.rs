@@ -92,6 +92,9 @@ pub enum LoginError {
     /// The user, the client id or the address is banned.
     #[error("banned")]
     Banned,
+    /// The connection's client certificate is revoked.
+    #[error("the client certificate is revoked")]
+    Revoked,
     /// The queue for hashing is full, or the users or the issuer's keys are not loaded yet. The
     /// client should try again.
     #[error("too many logins are waiting")]

@@ -222,6 +222,9 @@ fn dispatch(image: &mut Image, command: &Command) -> Result<Applied, ApplyError>
             remove,
             now_ms,
         } => security::alter_bans(image, add, remove, *now_ms),
+        Command::AlterRevocations { revoke, record } => {
+            security::alter_revocations(image, revoke, record)
+        }
     }
 }
 

@@ -1,11 +1,11 @@
-//! Applies the commands that change ACLs, quotas and bans.
+//! Applies the commands that change ACLs, quotas, bans and revocations.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use crate::{
     command::{Applied, ApplyError},
     image::Image,
-    security::{Acl, BanTarget, QuotaChange, SecurityState},
+    security::{Acl, BanTarget, QuotaChange, Reissued, SecurityState},
 };
 
 /// The maximum number of ACLs in the cluster.
@@ -14,6 +14,8 @@ pub const ACLS_MAX: usize = 100_000;
 pub const QUOTA_ENTITIES_MAX: usize = 100_000;
 /// The maximum number of bans in the cluster.
 pub const BANS_MAX: usize = 100_000;
+/// The maximum number of revoked names, and also of the certificates that are recorded for them.
+const REVOCATIONS_MAX: usize = 100_000;
 
 pub(super) fn enable(image: &mut Image) -> Result<Applied, ApplyError> {
     change(image, |state| state.was_enabled = true)
@@ -70,6 +72,22 @@ pub(super) fn alter_bans(
     Ok(applied)
 }
 
+pub(super) fn alter_revocations(
+    image: &mut Image,
+    revoke: &[String],
+    record: &[Reissued],
+) -> Result<Applied, ApplyError> {
+    change(image, |state| {
+        for name in revoke {
+            state.revoked_names.insert(name.clone());
+            for earlier in Vec::from_iter(state.reissued_to(name).cloned()) {
+                state.reissued.remove(&earlier);
+            }
+        }
+        state.reissued.extend(record.iter().cloned());
+    })
+}
+
 /// Applies `edit` to a cheap copy of the security state, and keeps the copy if it is within the
 /// limits.
 fn change(image: &mut Image, edit: impl FnOnce(&mut SecurityState)) -> Result<Applied, ApplyError> {
@@ -79,6 +97,12 @@ fn change(image: &mut Image, edit: impl FnOnce(&mut SecurityState)) -> Result<Ap
         ("ACLs", state.acls.len(), ACLS_MAX),
         ("quota entities", state.quotas.len(), QUOTA_ENTITIES_MAX),
         ("bans", state.bans.len(), BANS_MAX),
+        ("revoked names", state.revoked_names.len(), REVOCATIONS_MAX),
+        (
+            "recorded certificates",
+            state.reissued.len(),
+            REVOCATIONS_MAX,
+        ),
     ];
     if let Some((what, _, limit)) = counts.into_iter().find(|(_, count, limit)| count > limit) {
         let what = what.to_owned();
@@ -145,6 +169,32 @@ mod tests {
             assert_eq!(command.feature_level(), FeatureLevel::V2);
             apply(&mut image, 7, &command).unwrap();
         }
+        let bytes = snapshot::encode(&image).unwrap();
+        assert_eq!(snapshot::decode(&bytes).unwrap(), image);
+    }
+
+    #[test]
+    fn a_revocation_forgets_the_certificates_of_its_name_only_and_outlasts_a_snapshot() {
+        let reissued = |name: &str| Reissued {
+            name: name.to_owned(),
+            fingerprint: "x".to_owned(),
+        };
+        let alter = |revoke: &[&str], record: &[&str]| Command::AlterRevocations {
+            revoke: revoke.iter().map(|name| (*name).to_owned()).collect(),
+            record: record.iter().copied().map(reissued).collect(),
+        };
+        let mut image = Image {
+            feature_level: FeatureLevel::V6,
+            ..Image::default()
+        };
+        let all = ["a", "b", "b2"];
+        for command in [alter(&all, &all), alter(&["b"], &[])] {
+            assert_eq!(command.feature_level(), FeatureLevel::V6);
+            apply(&mut image, 1, &command).unwrap();
+        }
+        assert!(image.security.revoked_names.iter().eq(all));
+        let left = ["a", "b2"].map(reissued);
+        assert!(image.security.reissued.iter().eq(&left));
         let bytes = snapshot::encode(&image).unwrap();
         assert_eq!(snapshot::decode(&bytes).unwrap(), image);
     }

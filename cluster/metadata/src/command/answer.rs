@@ -89,8 +89,8 @@ pub enum Applied {
         /// The decision in effect, which may be an earlier one.
         route: Route,
     },
-    /// [`Command::EnableSecurity`], [`Command::AlterAcls`], [`Command::AlterQuotas`] and
-    /// [`Command::AlterBans`].
+    /// [`Command::EnableSecurity`], [`Command::AlterAcls`], [`Command::AlterQuotas`],
+    /// [`Command::AlterBans`] and [`Command::AlterRevocations`].
     SecurityAltered,
     /// [`Command::AlterMqttRoutes`].
     MqttRoutesAltered {
@@ -252,7 +252,7 @@ pub enum ApplyError {
     /// The cluster would have too many links.
     #[error("a cluster holds at most {limit} links")]
     TooManyLinks { limit: usize },
-    /// The cluster would have too many ACLs, quotas or bans.
+    /// The cluster would have too many ACLs, quotas, bans or revocations.
     #[error("a cluster holds at most {limit} {what}")]
     SecurityLimit {
         /// The kind of entry whose limit is exceeded.

@@ -38,7 +38,7 @@ use crate::{
         BrokerAttributes, DiskState, Endpoint, InnerGaps, Roles, RouteTarget, Sideline, TopicOrigin,
     },
     mqtt_routes::RouteChange,
-    security::{Acl, BanTarget, QuotaChange},
+    security::{Acl, BanTarget, QuotaChange, Reissued},
 };
 
 /// The highest command format that this build reads. Format 2 adds compacted segments
@@ -376,6 +376,14 @@ pub enum Command {
         /// The proposer's wall time.
         now_ms: i64,
     },
+    /// Revokes the certificates of names, and records exceptions. Returns
+    /// [`Applied::SecurityAltered`].
+    AlterRevocations {
+        /// The names to revoke. The certificates that were recorded for them are forgotten.
+        revoke: Vec<String>,
+        /// The certificates to accept although their names are revoked. Applied after `revoke`.
+        record: Vec<Reissued>,
+    },
     /// Records the cluster's time, and optionally a clock step. Returns [`Applied::ClockRecorded`].
     RecordClock {
         /// The number of steps that the proposer knows. With another number nothing changes, so a step that
@@ -448,7 +456,7 @@ impl Command {
     pub fn feature_level(&self) -> FeatureLevel {
         match self {
             Self::SetFeatureLevel { level } => FeatureLevel::V2.max(*level),
-            Self::MarkSparkplugMetrics { .. } => FeatureLevel::V6,
+            Self::MarkSparkplugMetrics { .. } | Self::AlterRevocations { .. } => FeatureLevel::V6,
             Self::AlterSchema(change) if change.needs_level_6() => FeatureLevel::V6,
             Self::SetSideline { .. }
             | Self::NoteGaps { .. }

@@ -32,7 +32,7 @@ pub(crate) enum Closed {
     Unauthenticated,
     /// A login that was not renewed in time.
     Expired,
-    /// The user was removed, or the client is banned.
+    /// The user was removed, the client is banned, or its certificate is revoked.
     Revoked,
     /// A connection quota was exceeded.
     Quota,

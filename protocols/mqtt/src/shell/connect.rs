@@ -278,6 +278,8 @@ async fn identify(
                 connect,
                 certificate_user: pending.and_then(|pending| pending.certificate_user.as_deref()),
                 certificate: pending.and_then(|pending| pending.certificate.as_deref()),
+                certificate_names: pending
+                    .map_or(&[], |pending| pending.certificate_names.as_slice()),
                 rules,
                 caller,
                 began: context.env.now(),

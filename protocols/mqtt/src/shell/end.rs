@@ -62,7 +62,7 @@ pub(crate) enum End {
     TakenOver,
     /// An operator disconnected the client.
     Kicked,
-    /// The client's user was removed, or the client was banned.
+    /// The client's user was removed, the client was banned, or its certificate was revoked.
     Revoked(Revocation),
     /// The token that the client logged in with has expired.
     TokenExpired,
@@ -158,6 +158,7 @@ impl End {
             Self::Kicked => "kicked",
             Self::Revoked(Revocation::Removed) => "user_removed",
             Self::Revoked(Revocation::Banned) => "banned",
+            Self::Revoked(Revocation::Certificate) => "certificate_revoked",
             Self::TokenExpired => "token_expired",
             Self::Shutdown => "shutdown",
             Self::Moved => "moved",
@@ -194,6 +195,7 @@ impl End {
             Self::WriteStall => Some("write timeout: client is not reading"),
             Self::Revoked(Revocation::Removed) => Some("the user was removed"),
             Self::Revoked(Revocation::Banned) => Some("banned"),
+            Self::Revoked(Revocation::Certificate) => Some("the client certificate is revoked"),
             Self::Kicked => Some("disconnected by an operator"),
             Self::TokenExpired => Some("the token has expired"),
             Self::SlowConsumer => Some("slow consumer: client is too far behind"),
@@ -480,7 +482,13 @@ mod tests {
 
     #[test]
     fn a_revocation_drops_the_will() {
-        for end in [Revocation::Removed, Revocation::Banned].map(End::Revoked) {
+        for end in [
+            Revocation::Removed,
+            Revocation::Banned,
+            Revocation::Certificate,
+        ]
+        .map(End::Revoked)
+        {
             assert_eq!(end.reason(), Some(ReasonCode(0x87)));
             assert!(!end.leave().expect("the session is ours").publish_will);
         }

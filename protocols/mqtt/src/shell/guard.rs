@@ -153,10 +153,9 @@ impl Reauthentication {
                 "too many logins are waiting",
             )),
             // DISCONNECT has neither 0x86 nor 0x8A (table 3-13).
-            Err(LoginError::BadCredentials | LoginError::Banned) => Err(DecodeError::new(
-                ReasonCode::NOT_AUTHORIZED,
-                "re-authentication failed",
-            )),
+            Err(LoginError::BadCredentials | LoginError::Banned | LoginError::Revoked) => Err(
+                DecodeError::new(ReasonCode::NOT_AUTHORIZED, "re-authentication failed"),
+            ),
         };
         Poll::Ready(answer.map_err(End::Protocol))
     }

@@ -94,6 +94,7 @@ impl ListenerShared {
                 if proxy.has_identity {
                     let user = self.user_of(&header, connection.peer)?;
                     connection.pending.certificate_user = Some(user.to_owned());
+                    connection.pending.certificate_names = vec![(user.to_owned(), None)];
                 }
                 connection.pending.elapsed = env.now().saturating_sub(began);
                 return Some(());
@@ -145,6 +146,10 @@ impl ListenerShared {
         match connection.drain.run_until_cancelled(handshake).await? {
             Ok(secured) => {
                 connection.stream = secured.stream;
+                if let Some(certificate) = &secured.certificate {
+                    let names = certificate.certified_names(secured.certificate_user.clone());
+                    connection.pending.certificate_names.extend(names);
+                }
                 // If the PROXY header has named the user, this handshake is the proxy's own.
                 let of_proxy = connection.pending.certificate_user.take();
                 connection.pending.certificate_user = of_proxy.or(secured.certificate_user);

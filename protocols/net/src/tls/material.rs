@@ -16,20 +16,21 @@ use rustls::{
     CertificateError, RootCertStore, ServerConfig,
     crypto::ring::sign::any_supported_type,
     pki_types::{CertificateDer, UnixTime},
-    server::{NoClientAuth, WebPkiClientVerifier, danger::ClientCertVerifier},
+    server::{
+        NoClientAuth, ServerSessionMemoryCache, WebPkiClientVerifier, danger::ClientCertVerifier,
+    },
     sign::{CertifiedKey, SingleCertAndKey},
     time_provider::TimeProvider,
 };
 use x509_parser::{certificate::X509Certificate, x509::X509Version};
 
 use super::{
-    ClientCertificate, TlsError, TlsFiles, keystore,
+    ClientCertificate, SESSIONS_MAX, TlsError, TlsFiles, keystore,
     legacy::{self, Certified, Contexts, PreSharedKeys},
     pem,
     problem::FileProblem,
     provider,
     revocation::{CertificateId, Crls, Revocations, RevokingVerifier},
-    stored_session::SessionCache,
     ticketer::{digest_of_set, trust_digest},
 };
 
@@ -316,7 +317,7 @@ impl Material {
             .with_safe_default_protocol_versions()?
             .with_client_cert_verifier(verifier)
             .with_cert_resolver(Arc::new(SingleCertAndKey::from(key.clone())));
-        config.session_storage = Arc::new(SessionCache::new(&self.env));
+        config.session_storage = ServerSessionMemoryCache::new(SESSIONS_MAX.into());
         config.send_tls13_tickets = 1;
         Ok(Arc::new(config))
     }

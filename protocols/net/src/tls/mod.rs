@@ -13,6 +13,7 @@
 //!   is the same. Any other session resumes only under the [`Configs`] that began it. The chain of a
 //!   resumed session is checked again for its dates and for revocation.
 
+mod certified_names;
 mod keystore;
 mod legacy;
 mod material;
@@ -34,7 +35,7 @@ mod truststore;
 use std::{
     fmt, io,
     path::{Path, PathBuf},
-    sync::{Arc, Weak},
+    sync::{Arc, OnceLock, Weak},
     time::Duration,
 };
 
@@ -46,6 +47,7 @@ use tokio::{io::AsyncReadExt as _, sync::Notify};
 
 pub(crate) use self::rejection::CertificateRejection;
 pub use self::{
+    certified_names::CertifiedName,
     keystore::{Password, own_certificate},
     legacy::{OpensslClient, OpensslOptions},
     principal::{PrincipalMapper, RuleError},
@@ -53,9 +55,11 @@ pub use self::{
     ticket_keys::TicketKeys,
 };
 use self::{
+    certified_names::IsRevoked,
     legacy::Proof,
     material::{Configs, Material, Provider},
     revocation::{LiveCertificates, Registration},
+    stored_session::SessionCache,
     stream::{ReadAhead, TlsStream},
     ticketer::Ticketer,
 };
@@ -156,6 +160,7 @@ struct TlsShared {
     ticket_keys: ArcSwap<TicketKeys>,
     mapper: PrincipalMapper,
     live: Arc<LiveCertificates>,
+    is_revoked: OnceLock<IsRevoked>,
     reload: Arc<Notify>,
     has_certificate: bool,
     expiry: IntGauge,
@@ -207,6 +212,7 @@ impl Tls {
                 ticket_keys: ArcSwap::from_pointee(TicketKeys::new(env)),
                 mapper,
                 live: Arc::default(),
+                is_revoked: OnceLock::new(),
                 reload: Arc::default(),
                 has_certificate,
                 expiry: metrics::expiry(),
@@ -433,7 +439,10 @@ impl TlsAcceptor {
     fn provider(&self, configs: &Configs) -> Result<Provider, rustls::Error> {
         let mut provider = configs.provider(self.client_certificate)?;
         if let Provider::Rustls(config) = &mut provider {
-            Arc::make_mut(config).ticketer = Arc::new(Ticketer::new(self, &configs.trust_digest));
+            let config = Arc::make_mut(config);
+            config.ticketer = Arc::new(Ticketer::new(self, &configs.trust_digest));
+            let sessions = config.session_storage.clone();
+            config.session_storage = Arc::new(SessionCache::new(&self.tls, sessions));
         }
         Ok(provider)
     }

@@ -14,23 +14,25 @@
 
 use std::sync::Arc;
 
-use mainstem_env::Env;
-use rustls::server::{ServerSessionMemoryCache, StoresServerSessions};
+use rustls::server::StoresServerSessions;
 use x509_parser::parse_x509_certificate;
 
-use super::SESSIONS_MAX;
+use super::Tls;
 
 /// The sessions of TLS 1.2 clients without tickets.
 #[derive(Debug)]
 pub(super) struct SessionCache {
-    env: Env,
-    sessions: Arc<ServerSessionMemoryCache>,
+    tls: Tls,
+    sessions: Arc<dyn StoresServerSessions>,
 }
 
 /// Whether every client certificate in `session` is valid now. An unreadable session is not resumable.
-pub(super) fn is_resumable(env: &Env, session: &[u8]) -> bool {
-    let now_s = env.host_wall_ms() / 1000;
-    client_chain(session).is_some_and(|chain| chain.iter().all(|der| is_valid_at(der, now_s)))
+pub(super) fn is_resumable(tls: &Tls, session: &[u8]) -> bool {
+    let now_s = tls.0.env.host_wall_ms() / 1000;
+    client_chain(session).is_some_and(|chain| {
+        chain.iter().all(|der| is_valid_at(der, now_s))
+            && !chain.first().is_some_and(|own| tls.is_revoked(own))
+    })
 }
 
 fn is_valid_at(der: &[u8], now_s: i64) -> bool {
@@ -74,10 +76,10 @@ fn take_field<'a>(input: &mut &'a [u8], width: usize) -> Option<&'a [u8]> {
 // === impl SessionCache ===
 
 impl SessionCache {
-    pub(super) fn new(env: &Env) -> Self {
+    pub(super) fn new(tls: &Tls, sessions: Arc<dyn StoresServerSessions>) -> Self {
         Self {
-            env: env.clone(),
-            sessions: ServerSessionMemoryCache::new(SESSIONS_MAX.into()),
+            tls: tls.clone(),
+            sessions,
         }
     }
 }
@@ -89,12 +91,12 @@ impl StoresServerSessions for SessionCache {
 
     fn get(&self, id: &[u8]) -> Option<Vec<u8>> {
         let session = self.sessions.get(id)?;
-        is_resumable(&self.env, &session).then_some(session)
+        is_resumable(&self.tls, &session).then_some(session)
     }
 
     fn take(&self, id: &[u8]) -> Option<Vec<u8>> {
         let session = self.sessions.take(id)?;
-        is_resumable(&self.env, &session).then_some(session)
+        is_resumable(&self.tls, &session).then_some(session)
     }
 
     fn can_cache(&self) -> bool {

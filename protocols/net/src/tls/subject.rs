@@ -29,6 +29,8 @@ pub struct CertificateSubject {
     pub name: String,
     /// The first common name, if it is text.
     pub common_name: Option<String>,
+    /// The SHA-256 of the whole certificate.
+    pub fingerprint: [u8; 32],
 }
 
 /// Extracts the subject of a certificate. Returns `None` if `der` cannot be parsed.
@@ -39,6 +41,7 @@ pub(super) fn of_certificate(der: &[u8]) -> Option<CertificateSubject> {
     Some(CertificateSubject {
         name: format(subject)?,
         common_name: first.and_then(|name| text(name.attr_value())),
+        fingerprint: openssl::sha::sha256(der),
     })
 }
 

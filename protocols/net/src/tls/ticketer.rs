@@ -9,7 +9,6 @@
 
 use std::{fmt, sync::Arc};
 
-use mainstem_env::Env;
 use parking_lot::Mutex;
 use ring::{
     aead::{Aad, CHACHA20_POLY1305, LessSafeKey, MAX_TAG_LEN, NONCE_LEN, Nonce, UnboundKey},
@@ -18,7 +17,7 @@ use ring::{
 use rustls::{pki_types::CertificateDer, server::ProducesTickets};
 
 use super::{
-    TlsAcceptor,
+    Tls, TlsAcceptor,
     stored_session::is_resumable,
     ticket_keys::{ID_BYTES, TicketKey, TicketKeys},
 };
@@ -27,7 +26,7 @@ const HEADER_BYTES: usize = ID_BYTES + NONCE_LEN;
 
 /// Decrypts and encrypts the tickets of one handshake.
 pub(super) struct Ticketer {
-    env: Env,
+    tls: Tls,
     keys: Arc<TicketKeys>,
     /// The [`trust_digest`], the rule for client certificates, and the listener's name.
     scope: Vec<u8>,
@@ -72,7 +71,7 @@ impl Ticketer {
         let rule = [acceptor.client_certificate as u8];
         let scope: [&[u8]; 3] = [trust.as_ref(), &rule, acceptor.listener.as_bytes()];
         Self {
-            env: shared.env.clone(),
+            tls: acceptor.tls.clone(),
             keys: shared.ticket_keys.load_full(),
             scope: scope.concat(),
             key: Mutex::new(None),
@@ -97,7 +96,7 @@ impl ProducesTickets for Ticketer {
     fn encrypt(&self, plain: &[u8]) -> Option<Vec<u8>> {
         let key = self.session_key();
         let mut nonce = [0; NONCE_LEN];
-        self.env.random.fill(&mut nonce);
+        self.tls.0.env.random.fill(&mut nonce);
         let mut ticket = Vec::with_capacity(HEADER_BYTES + plain.len() + MAX_TAG_LEN);
         ticket.extend_from_slice(&key.id);
         ticket.extend_from_slice(&nonce);
@@ -120,7 +119,7 @@ impl ProducesTickets for Ticketer {
         let opened = cipher(&key)?.open_in_place(nonce, scope, &mut plain);
         let length = opened.ok()?.len();
         plain.truncate(length);
-        if !is_resumable(&self.env, &plain) {
+        if !is_resumable(&self.tls, &plain) {
             return None;
         }
         // Of several tickets, rustls can resume only the last that it has decrypted.

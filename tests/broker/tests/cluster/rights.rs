@@ -155,6 +155,8 @@ async fn cluster_calls(broker: &Broker, who: &Caller) -> Vec<Option<ErrorCode>> 
         code(&broker.quotas().alter(who, vec![]).await),
         code(&security.bans().add(who, banned(), None).await),
         code(&security.bans().remove(who, banned()).await),
+        code(&security.revocations().revoke(who, "revoked").await),
+        code(&security.revocations().record(who, &[]).await),
     ]
 }
 

@@ -28,7 +28,7 @@ use mainstem_broker_kafka::{
     security::{Login, LoginError, SaslStep, Security},
 };
 use mainstem_config::SaslMechanism;
-use mainstem_net::PendingLogin;
+use mainstem_net::{CertifiedName, PendingLogin};
 use tokio::io::AsyncRead;
 
 use super::{End, Outcome, QueuedResponse, Request, RequestReader, Served, session::Session};
@@ -64,8 +64,7 @@ impl<R: AsyncRead + Unpin> RequestReader<'_, R> {
                 .listener_protocol(&shared.listener)
                 .has_sasl()
             {
-                let user = pending.certificate_user.as_deref();
-                return self.log_in_without_sasl(security, user).await;
+                return self.log_in_without_sasl(security, &pending).await;
             }
             let (handshake, asked) = self.handshake(security).await?;
             self.sasl(security, handshake, asked, None).await
@@ -95,22 +94,24 @@ impl<R: AsyncRead + Unpin> RequestReader<'_, R> {
     async fn log_in_without_sasl(
         &mut self,
         security: &Security,
-        certificate_user: Option<&str>,
+        pending: &PendingLogin,
     ) -> Result<Session, End> {
         let began = self.shared.context.env.now();
         let authenticator = security.authenticator();
         let caller = &self.client.caller;
-        let login = match certificate_user {
+        let login = match &pending.certificate_user {
             Some(name) => authenticator.certificate(caller, name).await?,
             None => Login::anonymous(),
         };
-        Ok(self.admit(security, &login, began).await?)
+        let names = &pending.certificate_names;
+        Ok(self.admit(security, &login, names, began).await?)
     }
 
     async fn admit(
         &mut self,
         security: &Security,
         login: &Login,
+        certificate_names: &[CertifiedName],
         began: Duration,
     ) -> Result<Session, LoginError> {
         // A broker serves a channel with the rights at the time of opening, so changed rights need
@@ -121,7 +122,7 @@ impl<R: AsyncRead + Unpin> RequestReader<'_, R> {
         {
             upstreams.close();
         }
-        let admitted = Session::admit(security, &mut self.client.caller, login);
+        let admitted = Session::admit(security, &mut self.client.caller, login, certificate_names);
         if admitted.is_err() {
             security.authenticator().delay_failure(began).await;
         }
@@ -196,7 +197,8 @@ impl<R: AsyncRead + Unpin> RequestReader<'_, R> {
                 let end = End::Renewal("the user must not change");
                 return Err(self.fail(&token, end).await);
             }
-            let mut session = match self.admit(security, &login, began).await {
+            // A SASL listener asks for no client certificate.
+            let mut session = match self.admit(security, &login, &[], began).await {
                 Ok(session) => session,
                 Err(error) => return Err(self.fail(&token, error.into()).await),
             };

@@ -4,7 +4,7 @@ use std::{future::pending, sync::Arc, time::Duration};
 
 use mainstem_broker_kafka::{
     Caller,
-    security::{Admitted, Login, LoginError, Meter, Security},
+    security::{Admitted, CertifiedName, Login, LoginError, Meter, Security},
 };
 use mainstem_config::SaslMechanism;
 use mainstem_env::Env;
@@ -48,15 +48,18 @@ pub(super) struct Client {
 // === impl Session ===
 
 impl Session {
-    /// Admits a login unless the client is banned, and makes the login's user the caller.
+    /// Admits a login unless the client is banned or its certificate is revoked, and makes the
+    /// login's user the caller.
     pub(super) fn admit(
         security: &Security,
         caller: &mut Caller,
         login: &Login,
+        certificate_names: &[CertifiedName],
     ) -> Result<Self, LoginError> {
         login.apply(caller);
+        let admission = security.admission();
         Ok(Self {
-            admitted: Some(security.admission().admit(caller, login)?),
+            admitted: Some(admission.admit_with(caller, login, certificate_names)?),
             expiry: None,
         })
     }

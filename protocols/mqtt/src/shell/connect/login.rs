@@ -1,5 +1,5 @@
 //! The login of an MQTT client with security on: checks the credentials, overrides and checks the
-//! client id, and then checks the bans.
+//! client id, and then checks the bans and the revoked certificates.
 //!
 //! | The client has | The principal is |
 //! |---|---|
@@ -15,7 +15,7 @@ use mainstem_broker::{
     security::{CertificateNames, Login, LoginError, SaslStep, Security, UserId},
 };
 use mainstem_config::SaslMechanism;
-use mainstem_net::CertificateSubject;
+use mainstem_net::{CertificateSubject, CertifiedName};
 
 use super::{handshake::Handshake, rejection::Rejected};
 use crate::{
@@ -73,6 +73,7 @@ pub(super) struct Attempt<'a> {
     /// The certificate's subject, which is passed to the login service if the certificate does not
     /// decide the user.
     pub(super) certificate: Option<&'a CertificateSubject>,
+    pub(super) certificate_names: &'a [CertifiedName],
     pub(super) rules: &'a ListenerRules,
     /// Anonymous until the credentials are verified.
     pub(super) caller: Caller,
@@ -122,7 +123,8 @@ impl Attempt<'_> {
             Some(client_id) => self.caller.client_id = client_id,
             None => return Err(self.reject("client_id", AGAINST_PATTERN).await),
         }
-        let admitted = match self.security.admission().admit(&self.caller, &login) {
+        let admission = self.security.admission();
+        let admitted = match admission.admit_with(&self.caller, &login, self.certificate_names) {
             Ok(admitted) => admitted,
             Err(error) => {
                 let authenticator = self.security.authenticator();
@@ -296,6 +298,10 @@ impl Attempt<'_> {
                 "invalid user name or password",
             ),
             LoginError::Banned => (ReasonCode::BANNED, "banned"),
+            LoginError::Revoked => (
+                ReasonCode::NOT_AUTHORIZED,
+                "the client certificate is revoked",
+            ),
             LoginError::Busy => (ReasonCode::SERVER_BUSY, "too many logins are waiting"),
             LoginError::Unavailable => (
                 ReasonCode::SERVER_UNAVAILABLE,

@@ -201,6 +201,27 @@ async fn a_session_whose_certificate_is_not_valid_now_gets_a_full_handshake() {
     }
 }
 
+#[tokio::test]
+async fn a_session_whose_certificate_is_revoked_by_name_gets_a_full_handshake() {
+    for (version, method) in [
+        (&TLS12, Tls12Resumption::SessionIdOnly),
+        (&TLS12, Tls12Resumption::SessionIdOrTickets),
+        (&TLS13, Tls12Resumption::Disabled),
+    ] {
+        let world = World::new();
+        let tls = world.start(files()).await.expect("good files");
+        let revoked = Arc::new(Mutex::new("bob"));
+        let current = revoked.clone();
+        tls.resume_unless(move |names| names.iter().any(|(name, _)| *name == *current.lock()));
+        let mut client = alice(&world, version);
+        Arc::make_mut(&mut client).resumption = Resumption::default().tls12_resumption(method);
+        assert_eq!(visit(&tls, &client).await, Full);
+        assert_eq!(visit(&tls, &client).await, Resumed);
+        *revoked.lock() = "alice";
+        assert_eq!(visit(&tls, &client).await, Full, "{method:?}");
+    }
+}
+
 async fn openssl_node(world: &World) -> Tls {
     let openssl = Some(OpensslOptions::default());
     let files = TlsFiles { openssl, ..files() };

@@ -1,0 +1,93 @@
+//! The routes that revoke the certificates of a name, and that record a replacement.
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use mainstem_net::PrincipalMapper;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    Started,
+    call::{BODY_BYTES_MAX, Call},
+    comparison,
+    reply::{Rejection, Reply, as_json},
+};
+
+/// The maximum size of a body with one certificate.
+const CERTIFICATE_BODY_BYTES_MAX: usize = 64 << 10;
+
+/// The body of `POST /certificates/revoke`.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RevokeCertificates {
+    pub name: String,
+}
+
+/// The response of `POST /certificates/revoke`.
+#[derive(Serialize, Deserialize)]
+pub struct CertificatesRevoked {
+    pub name: String,
+    pub warnings: Vec<String>,
+}
+
+/// The body of `POST /certificates/record`.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RecordCertificate {
+    /// The certificate's DER, in Base64.
+    pub certificate: String,
+}
+
+/// The response of `POST /certificates/record`.
+#[derive(Serialize, Deserialize)]
+pub struct CertificateRecorded {
+    /// Whether a name of the certificate is revoked. Otherwise nothing was stored.
+    pub recorded: bool,
+    pub warnings: Vec<String>,
+}
+
+pub(super) async fn revoke(mut call: Call) -> Reply {
+    let security = call.security()?;
+    let RevokeCertificates { name } = call.json(BODY_BYTES_MAX).await?;
+    security.revocations().revoke(&call.caller, &name).await?;
+    let warnings = balancer_warnings(call.admin().node()?).await;
+    Ok(as_json(&CertificatesRevoked { name, warnings }))
+}
+
+pub(super) async fn record(mut call: Call) -> Reply {
+    let security = call.security()?;
+    let RecordCertificate { certificate } = call.json(CERTIFICATE_BODY_BYTES_MAX).await?;
+    let invalid = || Rejection::Invalid("expected a certificate's DER in Base64".to_owned());
+    let der = STANDARD.decode(certificate).map_err(|_| invalid())?;
+    let here = call.admin().node()?;
+    // Each listener may map the subject to another user, and any of those users may be revoked.
+    let listeners = here.config.mqtt_listeners();
+    let settings = listeners.iter().map(|listener| &listener.tls);
+    let mut names = Vec::new();
+    for tls in settings.chain([&here.config.tls]) {
+        // The node would not have started if a listener used rules that are invalid.
+        if let Ok(mapper) = PrincipalMapper::parse(&tls.principal_mapping_rules) {
+            names.extend(mapper.certified_names(&der).ok_or_else(invalid)?);
+        }
+    }
+    names.sort_unstable();
+    names.dedup();
+    let recorded = security.revocations().record(&call.caller, &names).await?;
+    let warnings = if recorded {
+        balancer_warnings(here).await
+    } else {
+        Vec::new()
+    };
+    Ok(as_json(&CertificateRecorded { recorded, warnings }))
+}
+
+async fn balancer_warnings(here: &Started) -> Vec<String> {
+    let nodes = comparison::nodes_behind_balancer(here).await;
+    let warning = nodes.first().map(|node| {
+        format!(
+            "a balancer ends TLS for an MQTT listener of node {node}, so the node does not see \
+             those certificates. With proxy.identity, the listener rejects a revoked name even \
+             with a new certificate; without it, the listener rejects nobody. Revoke the \
+             certificate at the balancer, and give a replacement another name"
+        )
+    });
+    Vec::from_iter(warning)
+}

@@ -1,0 +1,68 @@
+//! `mainstem cert revoke` rejects the certificates of a name, and `cert issue` records a later one.
+
+use std::process::ExitCode;
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use clap::Args;
+use hyper::StatusCode;
+use mainstem_admin_api::revocations::{
+    CertificateRecorded, CertificatesRevoked, RecordCertificate, RevokeCertificates,
+};
+use mainstem_process::escape;
+
+use crate::remote_command::{
+    CommandError, client::Client, options::ConnectionOptions, output, spelling,
+};
+
+#[derive(Debug, Args)]
+pub(crate) struct RevokeArguments {
+    /// The certificates' user (without `User:`), or their common name.
+    name: String,
+}
+
+pub(super) fn run(
+    options: &ConnectionOptions,
+    arguments: &RevokeArguments,
+) -> Result<ExitCode, CommandError> {
+    let name = arguments.name.clone();
+    spelling::check_user(&name)?;
+    let answer = Client::new(options)?.post("/certificates/revoke", &RevokeCertificates { name });
+    let revoked: CertificatesRevoked = answer.map_err(explain_old_node)?;
+    for warning in &revoked.warnings {
+        output::warn(warning);
+    }
+    output::show(options, &revoked, |revoked| {
+        let name = escape::value(&revoked.name);
+        vec![format!("revoked the certificates of {name}")]
+    })
+}
+
+/// Makes the cluster accept the new certificate `der`. Returns whether its name is revoked, so that
+/// the certificate had to be recorded.
+pub(super) fn record(client: &Client, der: &[u8]) -> Result<bool, CommandError> {
+    let certificate = STANDARD.encode(der);
+    match client.post("/certificates/record", &RecordCertificate { certificate }) {
+        Ok(CertificateRecorded { recorded, warnings }) => {
+            for warning in &warnings {
+                output::warn(warning);
+            }
+            Ok(recorded)
+        }
+        Err(error) => match error.status() {
+            // A node of an older release, or one without security, rejects no name.
+            Some(StatusCode::NOT_FOUND | StatusCode::CONFLICT) => Ok(false),
+            _ => Err(error),
+        },
+    }
+}
+
+fn explain_old_node(mut error: CommandError) -> CommandError {
+    if let CommandError::Rejected { reason, status, .. } = &mut error
+        && *status == Some(StatusCode::NOT_FOUND)
+    {
+        *reason = "this node's release cannot revoke certificates; until every node is upgraded, \
+                   use `mainstem ban add user NAME`"
+            .to_owned();
+    }
+    error
+}
