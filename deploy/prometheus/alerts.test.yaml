@@ -490,7 +490,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: mainstem}
             exp_annotations:
-              summary: 15 fewer devices are online on mainstem than 15 minutes ago.
+              summary: 15 devices of mainstem have lost their connections, and are still away.
               description: See "Devices in trouble" in Mainstem's docs/tasks/devices.md.
               runbook_url: file:///usr/share/doc/mainstem/docs/tasks/devices.md#devices-in-trouble
       - {eval_time: 20m, alertname: MainstemClientIdTakeovers, exp_alerts: []}
@@ -502,6 +502,61 @@ tests:
               summary: Connections on mainstem take client ids from each other.
               description: See "Devices in trouble" in Mainstem's docs/tasks/devices.md.
               runbook_url: file:///usr/share/doc/mainstem/docs/tasks/devices.md#devices-in-trouble
+
+  - name: 50 of 100 devices are lost at minute 21, the node restarts at minute 61, and 41 are back at minute 121
+    interval: 1m
+    input_series:
+      - series: mainstem_mqtt_sessions{job="mainstem", instance="a", state="online"}
+        values: 100x20 50x39 stale _ 50x57 91x20
+      - series: mainstem_mqtt_disconnects_total{job="mainstem", instance="a", reason="connection_lost"}
+        values: 0x20 50x39 stale _ 0x78
+      - series: mainstem_mqtt_lost_devices{job="mainstem", instance="a"}
+        values: 0x20 50x39 stale _ 0 50x56 9x20
+      # Clients with random ids stay lost although as many are online as ever.
+      - series: mainstem_mqtt_sessions{job="apps", instance="b", state="online"}
+        values: 100x140
+      - series: mainstem_mqtt_disconnects_total{job="apps", instance="b", reason="connection_lost"}
+        values: 0+1x140
+      - series: mainstem_mqtt_lost_devices{job="apps", instance="b"}
+        values: 0+1x140
+    alert_rule_test:
+      - {eval_time: 20m, alertname: MainstemDevicesLost, exp_alerts: []}
+      - eval_time: 62m
+        alertname: MainstemDevicesLost
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mainstem}
+            exp_annotations:
+              summary: 50 devices of mainstem have lost their connections, and are still away.
+              description: See "Devices in trouble" in Mainstem's docs/tasks/devices.md.
+              runbook_url: file:///usr/share/doc/mainstem/docs/tasks/devices.md#devices-in-trouble
+      - eval_time: 120m
+        alertname: MainstemDevicesLost
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mainstem}
+            exp_annotations:
+              summary: 50 devices of mainstem have lost their connections, and are still away.
+              description: See "Devices in trouble" in Mainstem's docs/tasks/devices.md.
+              runbook_url: file:///usr/share/doc/mainstem/docs/tasks/devices.md#devices-in-trouble
+      - {eval_time: 130m, alertname: MainstemDevicesLost, exp_alerts: []}
+
+  - name: a device's only publish is denied at minute 11, and deliveries are withheld all the time
+    interval: 1m
+    input_series:
+      - series: mainstem_denied_total{job="mainstem", instance="a", protocol="mqtt", operation="write"}
+        values: _x11 1x30
+      - series: mainstem_denied_total{job="mainstem", instance="a", protocol="mqtt", operation="deliver"}
+        values: 0+5x40
+    alert_rule_test:
+      - {eval_time: 10m, alertname: MainstemWritesDenied, exp_alerts: []}
+      - eval_time: 20m
+        alertname: MainstemWritesDenied
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mainstem, protocol: mqtt}
+            exp_annotations:
+              summary: The ACLs of mainstem deny writes of mqtt clients.
+              description: See "Denied writes" in Mainstem's docs/reference/alerts.md.
+              runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#denied-writes
+      - {eval_time: 30m, alertname: MainstemWritesDenied, exp_alerts: []}
 
   - name: a device sends invalid messages from minute 10
     interval: 1m

@@ -253,8 +253,17 @@ groups:
           runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#dropped-messages
 
       # Broken connections alone are no outage: devices reconnect, and TCP health checks count as `connection_lost`.
+      # So a drop of the online devices starts the alert. Once it has fired, the count of lost devices keeps it firing.
+      # The windows bridge the restart of a node.
       - alert: MainstemDevicesLost
         expr: >-
+          max by (job, namespace) (max_over_time(mainstem_mqtt_lost_devices[5m]))
+          >= clamp((
+            sum by (job, namespace) (last_over_time(mainstem_mqtt_sessions{state="online"}[5m]))
+            + max by (job, namespace) (max_over_time(mainstem_mqtt_lost_devices[5m]))
+          ) / 10, 5, 5000)
+          and on (job, namespace) max_over_time(ALERTS{alertname="MainstemDevicesLost", alertstate="firing"}[1h])
+          or
           sum by (job, namespace) (mainstem_mqtt_sessions{state="online"} offset 15m)
           - sum by (job, namespace) (mainstem_mqtt_sessions{state="online"})
           >= clamp(sum by (job, namespace) (mainstem_mqtt_sessions{state="online"} offset 15m) / 10, 5, 5000)
@@ -263,7 +272,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $value | humanize }} fewer devices are online on {{ $labels.job }} than 15 minutes ago."
+          summary: "{{ $value | humanize }} devices of {{ $labels.job }} have lost their connections, and are still away."
           description: See "Devices in trouble" in Mainstem's docs/tasks/devices.md.
           runbook_url: file:///usr/share/doc/mainstem/docs/tasks/devices.md#devices-in-trouble
 
@@ -318,6 +327,21 @@ groups:
           summary: "{{ $value | humanize }} {{ $labels.protocol }} logins a minute fail on {{ $labels.job }}."
           description: See "Failed logins" in Mainstem's docs/reference/alerts.md.
           runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#failed-logins
+
+      # The counter appears with the first denial, which `increase` would miss.
+      - alert: MainstemWritesDenied
+        expr: |
+          sum by (job, namespace, protocol) (
+            increase(mainstem_denied_total{operation="write", protocol!="admin"}[15m]) > 0
+            or (mainstem_denied_total{operation="write", protocol!="admin"} > 0 unless mainstem_denied_total offset 15m)
+          )
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The ACLs of {{ $labels.job }} deny writes of {{ $labels.protocol }} clients."
+          description: See "Denied writes" in Mainstem's docs/reference/alerts.md.
+          runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#denied-writes
 
       - alert: MainstemLoginServiceFailing
         expr: >-
