@@ -1062,6 +1062,17 @@ paths:
         '404': {$ref: '#/components/responses/Rejected', description: No such user.}
         '409': {$ref: '#/components/responses/Rejected', description: Security is off.}
         default: *rejected
+  /users/retire:
+    post:
+      operationId: retireUser
+      summary: Ban a user's name, and clear its stored user, sessions, retained messages and troubles
+      description: The name needs no stored user. Repeat the request while `unreachable` is not empty.
+      x-needs: alter
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/RetireUser'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/UserRetired'}}}}
+        '409': {$ref: '#/components/responses/Rejected', description: Security is off.}
+        default: *rejected
   /users/test:
     post:
       operationId: testUser
@@ -1762,12 +1773,12 @@ components:
       required: [messages_in, bytes_in, messages_out, bytes_out]
       properties: {messages_in: {type: integer}, bytes_in: {type: integer}, messages_out: {type: integer},
         bytes_out: {type: integer}}
-    Trouble: {type: string, enum: [lost, rejected, flapping, shared_id, withheld, throttled]}
+    Trouble: {type: string, enum: [lost, rejected, flapping, shared_id, withheld, throttled, failing]}
     DeviceVerdict:
       description: '`text` is one sentence, whose wording may change. `at_ms` is the time of the event behind the verdict.'
       type: object
       required: [state, at_ms, text]
-      properties: {state: {type: string, enum: [online, offline, lost, rejected, flapping, shared_id, withheld, throttled]},
+      properties: {state: {type: string, enum: [online, offline, lost, rejected, flapping, shared_id, withheld, throttled, failing]},
         at_ms: {type: [integer, 'null']}, text: {type: string}}
     GrantedSubscription:
       description: The effect of the present ACLs on a subscription. `narrowed_to` is empty unless the caller may see all of it.
@@ -1795,7 +1806,7 @@ components:
       properties: {items: {type: array, items: {$ref: '#/components/schemas/TroubledDevice'}},
         evicted: {type: boolean, description: 'A node has evicted older entries, so devices may be missing.'}}
     TroubleSummary:
-      description: A count that is not `complete` is a lower bound.
+      description: A count that is not `complete` is a lower bound. The count of `failing` is left out while it is 0.
       type: object
       required: [counts, waves, unreachable]
       properties:
@@ -2610,8 +2621,9 @@ components:
         credentials: {type: array, items: {type: string, enum: [SCRAM-SHA-256, SCRAM-SHA-512, imported]}}}
     UserPage:
       type: object
-      required: [users, next]
-      properties: {users: {type: array, items: {$ref: '#/components/schemas/User'}}, next: {type: [string, 'null']}}
+      required: [users, next, other_logins]
+      properties: {users: {type: array, items: {$ref: '#/components/schemas/User'}}, next: {type: [string, 'null']},
+        other_logins: {type: array, items: {type: string}, description: The kinds of login that need no stored user at this node.}}
     SetUser:
       description: >-
         Without `password`, `no_password` and `keep_password`, a password is generated. `keep_password` changes only
@@ -2675,6 +2687,17 @@ components:
       allOf: [{$ref: '#/components/schemas/UserChanged'}]
       required: [retained_withheld, retained_kept]
       properties: {retained_withheld: {type: [integer, 'null']}, retained_kept: {type: integer}}
+    RetireUser:
+      type: object
+      additionalProperties: false
+      required: [name]
+      properties: {name: {type: string}, dry_run: {type: boolean}}
+    UserRetired:
+      description: '`sessions` counts the persistent sessions.'
+      type: object
+      required: [name, was_stored, sessions, retained, unreachable]
+      properties: {name: {type: string}, was_stored: {type: boolean}, sessions: {type: integer}, retained: {type: integer},
+        unreachable: {type: array, items: {$ref: '#/components/schemas/Unreachable'}}}
     TestUser:
       description: '`client_id` is by default the name. With `kafka` it is a login by SASL PLAIN.'
       type: object

@@ -51,6 +51,9 @@ pub struct UsersPage {
     pub users: Vec<User>,
     /// The `after` parameter for the next page. `None` on the last page.
     pub next: Option<String>,
+    /// The kinds of login by which the answering node admits a name that is not stored:
+    /// `certificate`, `pre-shared key`, `token` and `login service`. `None` from an older node.
+    pub other_logins: Option<Vec<String>>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -86,6 +89,15 @@ pub struct RemoveUser {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keep_retained: bool,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub dry_run: bool,
+}
+
+/// The body of `POST /api/v1/users/retire`.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RetireUser {
+    pub name: String,
+    #[serde(default)]
     pub dry_run: bool,
 }
 

@@ -46,6 +46,7 @@ const VERSIONED: &[Route] = &[
     read("/denials", |call| Box::pin(acls::denials(call))),
     change("/debug/file", |call| Box::pin(debug::file(call))),
     lookup("/acls/page", |call| Box::pin(acls::page(call))),
+    change("/users/retire", |call| Box::pin(users::retire(call))),
     change("/users/import/plan", |call| {
         Box::pin(user_import::plan(call))
     }),

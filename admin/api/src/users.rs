@@ -5,12 +5,12 @@ use mainstem_broker::{
     mqtt_api::Removal,
     security::{AdminError, ImportedUser, NewPassword, ScramMechanism, Security, UserInfo},
 };
-use mainstem_config::SaslMechanism;
+use mainstem_config::{ClientAuth, Config, SaslMechanism};
 
 use super::{
     api::{
-        HashedUser, ImportUsers, RemoveUser, SetUser, USERS_PAGE_MAX, User, UserChanged, UserSet,
-        UsersImported, UsersPage, UsersQuery,
+        HashedUser, ImportUsers, RemoveUser, RetireUser, SetUser, USERS_PAGE_MAX, User,
+        UserChanged, UserSet, UsersImported, UsersPage, UsersQuery,
     },
     call::{BODY_BYTES_MAX, Call, LIST_BODY_BYTES_MAX},
     reply::{Rejection, Reply, as_json},
@@ -32,6 +32,7 @@ pub(super) async fn list(call: Call) -> Reply {
     let limit = limit.filter(|limit| (1..=USERS_PAGE_MAX).contains(limit));
     let invalid = || Rejection::Invalid(format!("limit must be from 1 to {USERS_PAGE_MAX}"));
     let limit = limit.ok_or_else(invalid)?;
+    let other_logins = Some(other_logins(&call.admin().node()?.config));
     let page = move || {
         let mut users = starting_with(&security, &prefix.unwrap_or_default(), after, limit + 1);
         let has_more = users.len() > limit;
@@ -39,9 +40,37 @@ pub(super) async fn list(call: Call) -> Reply {
         let last = users.last().filter(|_| has_more);
         let next = last.map(|user| user.name.clone());
         let users = users.into_iter().map(shown).collect();
-        as_json(&UsersPage { users, next })
+        as_json(&UsersPage {
+            users,
+            next,
+            other_logins,
+        })
     };
     call.blocking(page).await
+}
+
+/// Returns the configured kinds of login that need no stored user.
+fn other_logins(config: &Config) -> Vec<String> {
+    let listeners = config.mqtt_listeners();
+    let mut with_tls = listeners.iter().filter(|one| one.transport.has_tls());
+    let has_certificates = config.tls.kafka_client_auth != ClientAuth::None
+        || listeners.iter().any(|one| one.proxy_identity)
+        || with_tls
+            .clone()
+            .any(|one| one.tls.mqtt_client_auth != ClientAuth::None);
+    let kinds = [
+        ("certificate", has_certificates),
+        (
+            "pre-shared key",
+            with_tls.any(|one| one.tls.mqtt_psk_file.is_some()),
+        ),
+        ("token", config.security.has_tokens()),
+        ("login service", config.security.http_url.is_some()),
+    ];
+    let configured = kinds
+        .into_iter()
+        .filter(|(_, is_configured)| *is_configured);
+    configured.map(|(kind, _)| kind.to_owned()).collect()
 }
 
 /// Like [`mainstem_broker::security::Users::list`], but only for names that start with `prefix`.
@@ -125,6 +154,16 @@ pub(super) async fn remove(mut call: Call) -> Reply {
     let admin = mqtt.admin();
     let removed = admin.remove_user(security.users(), &call.caller, &body.name, how);
     Ok(as_json(&removed.await?))
+}
+
+pub(super) async fn retire(mut call: Call) -> Reply {
+    let security = call.security()?;
+    let RetireUser { name, dry_run } = call.json(BODY_BYTES_MAX).await?;
+    security.users().check_held()?;
+    let mqtt = call.mqtt()?;
+    let admin = mqtt.admin();
+    let retired = admin.retire_user(&security, &call.caller, &name, dry_run);
+    Ok(as_json(&retired.await?))
 }
 
 pub(super) async fn import(mut call: Call) -> Reply {

@@ -189,6 +189,7 @@ impl Mqtt {
             core: core.clone(),
             metrics: metrics.clone(),
             rules: rules.clone(),
+            tracer: tracer.clone(),
             router: router.clone(),
             retained: retained.clone(),
             publisher: publisher.clone(),
@@ -279,6 +280,7 @@ impl Mqtt {
             tracer,
             waiting,
         });
+        admin.start_counting_lost()?;
         Ok(Self {
             connections,
             broadcasts,

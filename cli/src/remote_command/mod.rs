@@ -41,6 +41,7 @@ mod telemetry;
 pub(crate) mod tier;
 pub(crate) mod topic;
 pub(crate) mod user;
+mod user_retire;
 mod user_sheet;
 mod user_test;
 

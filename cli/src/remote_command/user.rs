@@ -9,26 +9,28 @@ use std::{
 use clap::{Args, Subcommand};
 use hyper::StatusCode;
 use mainstem_admin_api::api::{
-    HashedUser, ImportUsers, RemoveUser, SetUser, USERS_PAGE_MAX, User, UserSet, UsersImported,
-    UsersPage, UsersQuery,
+    HashedUser, ImportUsers, RemoveUser, Rule, RulesQuery, SetUser, USERS_PAGE_MAX, User, UserSet,
+    UsersImported, UsersPage, UsersQuery,
 };
 use mainstem_broker::mqtt_api::UserRemoved;
 use mainstem_mosquitto::{BadLines, LineNote, PasswordLine};
 use mainstem_process::{escape, settings::path};
 
 use super::{
-    Action, CommandError,
+    Action, CommandError, acl,
     client::{Client, RESPONSE_WAIT_MAX},
     confirm::{self, Confirmation},
     emqx_users::{self, HashArguments},
     input,
+    lifted_denies::lifted_denies,
     options::ConnectionOptions,
     output, spelling,
+    user_retire::RetireArguments,
     user_sheet::SheetArguments,
     user_test::TestArguments,
 };
 
-/// The timeout for counting the retained messages that a removal would withhold.
+/// The timeout of each look-up before a removal, such as the count of retained messages.
 const COUNT_WAIT: Duration = Duration::from_secs(5);
 
 /// The number of users in one request of an import.
@@ -59,7 +61,8 @@ pub(crate) enum UserAction {
     },
     /// Remove a user, close its connections and end its MQTT sessions. Its ACLs stay.
     ///
-    /// No subscriber gets its retained messages afterwards, unless --keep-retained is given.
+    /// No subscriber gets its retained messages afterwards, unless --keep-retained is given. Its
+    /// certificate or token can still log in; `user retire` keeps those out too.
     Remove {
         /// The user's name.
         name: String,
@@ -72,6 +75,13 @@ pub(crate) enum UserAction {
         #[command(flatten)]
         confirmation: Confirmation,
     },
+    /// Ban a name for good, and clear its stored user, MQTT sessions and retained messages.
+    ///
+    /// The ban stops every kind of login, and needs no stored user. Wills are dropped, and the name's
+    /// devices leave `mqtt troubled`. Records and ACLs stay. `ban remove user NAME` lifts the ban.
+    ///
+    /// If a node does not answer, the exit status is 1, and the command must be repeated.
+    Retire(RetireArguments),
     /// List the stored users with their roles and kinds of credentials.
     List,
     /// Try a login with the password on the first line of standard input, and print its rules and roles.
@@ -127,6 +137,45 @@ fn count_withheld(client: &Client, body: &RemoveUser) -> Result<Option<usize>, C
     Ok(counted.retained_withheld)
 }
 
+/// Warns if the name can still log in after its removal, and of each Deny that it would escape.
+fn warn_of_other_logins(client: &Client, name: &str) -> Result<(), CommandError> {
+    let query = UsersQuery {
+        prefix: Some(name.to_owned()),
+        after: None,
+        limit: Some("1".to_owned()),
+    };
+    let page: UsersPage = client.query("/users", &query)?;
+    let Some(user) = page.users.iter().find(|user| user.name == name) else {
+        return Ok(());
+    };
+    let roles = user.roles.iter().map(|role| format!("Role:{role}"));
+    let mut acls = Vec::new();
+    for principal in roles.chain([format!("User:{name}"), "User:*".to_owned()]) {
+        let query = RulesQuery {
+            principal: Some(principal),
+        };
+        acls.extend(client.query::<Vec<Rule>>("/acls", &query)?);
+    }
+    let lifted = lifted_denies(name, &user.roles, &acls);
+    let kinds = match page.other_logins {
+        Some(kinds) if !kinds.is_empty() => kinds.join(" or "),
+        Some(_) if lifted.is_empty() && !user.credentials.is_empty() => return Ok(()),
+        // Another node, such as a gateway, may accept logins that this one does not.
+        _ => "certificate or token".to_owned(),
+    };
+    let name = escape::value(name);
+    output::warn(&format!(
+        "a {kinds} can still log {name} in after the removal; `mainstem user retire` keeps it out"
+    ));
+    for deny in lifted {
+        output::warn(&format!(
+            "such a login can gain rights, because the removal lifts this Deny: {}",
+            acl::line(deny)
+        ));
+    }
+    Ok(())
+}
+
 /// Asks a terminal before a removal, or else warns about the retained messages that the removal
 /// will withhold.
 fn announce_removal(
@@ -164,13 +213,17 @@ fn remove(
     body: &RemoveUser,
     confirmation: &Confirmation,
 ) -> Result<ExitCode, CommandError> {
-    let mut client = Client::new(options)?;
+    let client = Client::new(options)?.waiting(COUNT_WAIT);
+    // A failed check must not stop a revocation.
+    let is_checked = warn_of_other_logins(&client, &body.name).is_ok();
     if !body.dry_run {
-        client = client.waiting(COUNT_WAIT);
         announce_removal(&client, body, confirmation)?;
-        client = client.waiting(RESPONSE_WAIT_MAX);
     }
+    let client = client.waiting(RESPONSE_WAIT_MAX);
     let removed: UserRemoved = client.post("/users/remove", body)?;
+    if !is_checked {
+        output::warn("failed to check whether a certificate or token can still log in");
+    }
     if removed.retained_withheld.is_none() {
         output::warn("its retained messages are withheld, and could not be counted");
     }
@@ -363,6 +416,7 @@ impl Action for UserAction {
                 };
                 remove(options, &body, confirmation)
             }
+            Self::Retire(arguments) => arguments.run(options),
             Self::List => list(options),
             Self::Test(arguments) => arguments.run(options),
             Self::Import {

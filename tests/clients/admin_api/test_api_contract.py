@@ -90,6 +90,7 @@ def walk_security(api):
     api.post("/users/import/apply", users=api.post("/users/import/plan", file={"text": "name\nann"})["users"])
     api.post("/users/import", users=[{"name": "bob", "hash": f"$6${hashed}"}])
     assert len(api.get("/users")["users"]) == 2
+    assert api.post("/users/retire", name="bob", dry_run=True)["was_stored"]
     api.post("/users/remove", name="bob")
     rule = {"principal": "User:ann", "permission": "deny", "operation": "read", "resource": "topic", "name": "mqtt:t/a"}
     assert api.post("/acls/add", acls=[rule])["closed_topics"]

@@ -1,5 +1,6 @@
 """Every node explains why a device is missing, in the admin API, on the command line and in the console."""
 
+import json
 import re
 from contextlib import ExitStack, closing
 
@@ -10,6 +11,7 @@ from harness.api import Api
 from harness.browser import NARROW, WIDE, cell
 from harness.command_line import CommandLine
 from harness.gateways import Gateways
+from harness.packet_client import CONNACK, PacketConnection, connect_packet
 from harness.ruled import RuledClient
 from harness.secured import ADMIN, basic
 from harness.secured_cluster import SecuredCluster
@@ -120,6 +122,7 @@ def test_every_node_explains_each_device_and_reports_the_waves(fleet):
         assert (counted(api, "lost"), api.get("/mqtt/fleet")["offline"]) == ((6, True), 0)
     until(lambda: api.get("/cluster/health")["verdict"] == "healthy", "a healthy cluster", LIMIT_S)
     assert api.get_status("/mqtt/troubled", state="online") == 400
+    until(lambda: sum(node.metric("mainstem_mqtt_lost_devices") for node in fleet) == 6, "the gauge", LIMIT_S)
 
 
 def test_a_failed_login_changes_neither_an_online_verdict_nor_presence(fleet):
@@ -239,6 +242,135 @@ def test_trouble_ends_when_a_device_returns_at_another_node_or_is_deleted(nodes)
     assert states(api, prefix="retired") == {}
 
 
+@pytest.fixture(scope="module")
+def checked_topics(nodes, tmp_path_factory):
+    """Each of these topics has a schema, and is named for its treatment of invalid payloads."""
+    schema = tmp_path_factory.mktemp("troubled-schema") / "object.json"
+    schema.write_text('{"type": "object"}')
+    for topic in ("count", "dead-letter", "reject"):
+        nodes[0].cli("topic", "create", topic, "--partitions", 1)
+        nodes[0].cli("schema", "set", topic, "--file", schema, "--on-invalid", topic)
+        nodes[0].allow("User:device", "write", "--mqtt", f"{topic}/#")
+
+
+@pytest.mark.usefixtures("checked_topics")
+@pytest.mark.parametrize("qos", [0, 1, 2])
+@pytest.mark.parametrize(
+    ("level", "cause"), [("closed", "ACLs"), ("count", "schema"), ("dead-letter", "dead letter"), ("reject", "schema")]
+)
+def test_a_device_is_failing_while_its_publishes_are_denied_or_invalid(nodes, level, cause, qos):
+    api, name = Api(nodes[1]), f"mute-{level}-{qos}"
+    trace = api.post("/mqtt/traces/start", client_id=name)["id"]
+    device = connect(nodes[0], name)
+
+    def state_after(topic, count):
+        for _ in range(count):
+            if qos:
+                device.publish(topic, b"text", qos)
+            else:
+                device.send(device.publish_packet(topic, b"text", qos=0))
+        device.subscribe(f"commands/{name}")
+        return verdict(api, name)["state"]
+
+    assert state_after(f"{level}/t", 1) == "failing"
+    assert re.search(f'"{level}/t", because .*{cause}', verdict(api, name)["text"])
+    events = str(api.get("/mqtt/traces/events", id=trace)["items"])
+    assert cause in events and ("'error'" in events) == (level != "closed")
+    api.post("/mqtt/traces/stop", id=trace)
+    assert [state_after("news/sound", 1), state_after(f"{level}/t", 4)] == ["online", "online"]
+    assert state_after(f"{level}/t", 1) == "failing"
+    device.leave()
+    until(lambda: verdict(api, name)["text"].startswith("Offline"), "the end of the connection")
+    assert (states(api, prefix=name), counted(api, "failing")) == ({name: "failing"}, (1, True))
+    connect(nodes[2], name).leave()
+    wait_states(api, {}, prefix=name)
+
+
+def leave_traces(nodes, name):
+    """Gives a new user two persistent sessions, a lost device and three retained messages. One stays online."""
+    login = (name, nodes[0].add_user(name))
+    nodes[0].allow(f"User:{name}", "write", "--mqtt", "left/#")
+
+    def log_in(node, client_id, **options):
+        def attempt():
+            client = RuledClient(node, client_id, login, **options)
+            return client if client.reason == 0 else client.close()
+
+        return until(attempt, "the login", LIMIT_S)
+
+    lost = log_in(nodes[-1], f"{name}-lost")
+    until(lambda: lost.publish(f"left/{name}/lost", b"x", retain=True) == 0, "the ACL")
+    lost.close()
+    asleep = log_in(nodes[len(nodes) // 2], f"{name}-asleep", clean=False, will=(f"left/{name}/will", 3600))
+    asleep.store(f"left/{name}/asleep", retain=True)
+    asleep.close()
+    online = PacketConnection((nodes[0].host, nodes[0].ports["mqtt"]), 4)
+    will = {"will": (f"left/{name}/will", b"will"), "will_retain": True}
+    online.send(connect_packet(f"{name}-online", 4, False, user=name, password=login[1], **will))
+    assert online.expect(CONNACK)[1] == 0
+    for topic in ("online", "replaced"):
+        online.publish(f"left/{name}/{topic}", b"x", retain=True)
+    api = Api(nodes[0])
+    api.post("/mqtt/publish", topic=f"left/{name}/replaced", payload={"text": "foreign"}, qos=1, retain=True)
+    wait_states(api, {f"{name}-asleep": "lost", f"{name}-lost": "lost"}, prefix=name)
+    return online
+
+
+def assert_retired(node, name):
+    api = Api(node)
+    assert [one["topic"] for one in api.items("/mqtt/retained", filter=f"left/{name}/#")] == [f"left/{name}/replaced"]
+    assert (api.items("/mqtt/sessions", prefix=name), states(api, prefix=name)) == ([], {})
+    assert f"value={name} seconds_left=-" in node.cli("ban", "list").stdout
+    records = node.cli("topic", "consume", "--filter", f"left/{name}/#").stdout
+    assert sorted(records.splitlines()) == ["foreign", "x", "x", "x", "x"]
+
+
+def test_a_retirement_clears_only_what_the_name_has_left(nodes):
+    cli = nodes[1].cli
+    with closing(leave_traces(nodes, "sold")), closing(connect(nodes[2], "sold")) as namesake:
+        found = {"name": "sold", "was_stored": True, "sessions": 2, "retained": 3, "unreachable": []}
+        assert json.loads(cli("user", "retire", "sold", "--dry-run", "--json").stdout) == found
+        assert "sold" not in cli("ban", "list").stdout
+        assert json.loads(cli("user", "retire", "sold", "--json").stdout) == found
+        namesake.ping()
+        namesake.leave()
+    until(lambda: not Api(nodes[0]).items("/mqtt/sessions", prefix="sold"), "the end of the other user's session")
+    for node in nodes:
+        assert_retired(node, "sold")
+    cli("ban", "add", "user", "sold", "--for", "1h")
+    again = cli("user", "retire", "sold")
+    assert again.stdout == "banned user sold\ncleared 0 persistent sessions and 0 retained messages\n"
+    assert "nothing is stored" in again.stderr
+    assert_retired(nodes[1], "sold")
+    for name, problem in ((ADMIN, "super user"), ("*", "user name"), ("ANONYMOUS", "ANONYMOUS")):
+        assert problem in cli("user", "retire", name, code=1).stderr
+
+
+def test_a_retired_device_stays_cleared_after_a_crash(make_secured):
+    node = make_secured("troubled-retired", {"mqtt.presence.enable": "true"})
+    node.add_user(*DEVICE)
+    with closing(leave_traces([node], "stolen")):
+        lose(node, "witness")
+        until(lambda: Api(node).get("/mqtt/presence", client="witness")["event"] == "disconnected", "the record")
+        node.cli("user", "retire", "stolen")
+    node.kill()
+    node.start()
+    wait_states(Api(node), {"witness": "lost"})
+    assert_retired(node, "stolen")
+    node.stop()
+
+
+def test_a_removal_warns_of_other_logins_and_of_lifted_denies(nodes):
+    cli = nodes[0].cli
+    nodes[0].deny("Role:held", "write", "--mqtt", "news/#")
+    nodes[0].add_user("plain")
+    assert cli("user", "remove", "plain").stderr == ""
+    cli("user", "add", "held", "--no-password", "--role", "held")
+    removed = cli("user", "remove", "held")
+    assert removed.stdout == "removed user held\n"
+    assert re.search("can still log held in.*\n.*lifts this Deny: principal=Role:held", removed.stderr)
+
+
 def test_the_clean_sessions_of_a_failed_node_are_lost(nodes):
     api = Api(nodes[0])
     with closing(connect(nodes[2], "orphan")):
@@ -246,6 +378,8 @@ def test_the_clean_sessions_of_a_failed_node_are_lost(nodes):
     until(lambda: api.get("/mqtt/troubled", prefix="orphan", state="lost")["items"], "the loss", LIMIT_S)
     assert "its node failed" in verdict(api, "orphan")["text"]
     assert not counted(api, "lost")[1]
+    unfinished = nodes[0].cli("user", "retire", "unheard", code=1).stderr
+    assert "node 3 has not done its part" in unfinished and "repeat the command" in unfinished
 
 
 @pytest.mark.default_timers

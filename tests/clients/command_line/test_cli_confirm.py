@@ -273,6 +273,7 @@ def test_a_user(secured):
     secured.add_user("ann")
     cli = CommandLine(secured, (ADMIN, secured.admin_password))
     assert_asks(cli, "user remove ann", "This removes user ann with its password", "user list")
+    assert_asks(cli, "user retire ann", "This bans ann for good", "ban list")
 
 
 def test_the_takeover_of_a_store(cli):

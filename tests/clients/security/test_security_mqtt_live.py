@@ -76,10 +76,11 @@ def disconnects(node, reason):
 # === revocation ===
 
 
-@pytest.mark.parametrize("command", ["user remove", "ban add user"])
+@pytest.mark.parametrize("command", ["user remove", "user retire", "ban add user"])
 def test_a_revoked_user_is_disconnected_everywhere_without_its_wills(node, user, command):
     clients = [user.connect(*where, will=(user.topic, b"will")) for where in EVERYWHERE]
-    node.cli(*command.split(), user.name)
+    warnings = node.cli(*command.split(), user.name).stderr
+    assert ("token can still log" in warnings) == (command == "user remove")
     assert [last_words(client) for client in clients] == [None, 0x87] * len(LISTENERS)
     user.assert_nothing_else_was_published()
 

@@ -147,11 +147,7 @@ impl Retained {
 
     /// Deletes a certificate, unless a later birth has replaced it.
     pub async fn clear_certificate(&self, certificate: &RetainedEntry) -> Result<(), PublishError> {
-        let topic = &*certificate.topic;
-        let records = Entry::deletion(certificate.place().removal()).records(topic);
-        let mut writes = Writes::default();
-        writes.push(self.store.index_of(topic), records);
-        self.write_and_apply(writes).await
+        self.remove(std::slice::from_ref(certificate)).await
     }
 
     /// Stores certificates, and waits until the index counts them.

@@ -9,7 +9,12 @@
 mod table;
 mod window;
 
-use std::{ops::Bound, sync::Arc};
+use std::{
+    borrow::Cow,
+    hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
+    ops::Bound,
+    sync::Arc,
+};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -22,10 +27,12 @@ use crate::mqtt_api::{ConnectionEnd, DeviceState, GrantedSubscription, RejectedC
 
 /// The window in which disconnects, takeovers and failed logins are counted.
 pub(crate) const RECENT_MS: i64 = 5 * 60_000;
-/// The time for which a lost or rejected device is listed.
+/// The time for which a lost, rejected or failing device is listed.
 const LISTED_MS: i64 = 7 * 86_400_000;
 /// The time for which a connection counts as throttled after reporting a pause.
 pub(crate) const THROTTLED_MS: i64 = 30_000;
+/// The maximum length of a topic or filter that a verdict names.
+pub(crate) const NAMED_BYTES_MAX: usize = 300;
 /// The maximum number of disconnects that a node keeps of one client.
 const ENDS_MAX: usize = 10;
 /// The bound of the table of losses.
@@ -36,6 +43,21 @@ const TABLE_BYTES_MAX: usize = 4 << 20;
 const SEARCH_STEP: usize = 512;
 
 pub(crate) const TAKEN_OVER: &str = "taken_over";
+
+/// A hash of the name of an incident's user, by which a retirement finds the user's incidents.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct UserKey(u64);
+
+/// The last publish of a connection whose publishes all fail.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct FailedPublish {
+    /// The time of the publish, or of the DISCONNECT if the client has left since.
+    pub(crate) at_ms: i64,
+    /// The MQTT topic. Empty if the topic is unknown, or the verdict must not name it.
+    pub(crate) topic: String,
+    /// A clause that can follow "because".
+    pub(crate) cause: Cow<'static, str>,
+}
 
 /// A pause that a quota has imposed on a connection.
 #[derive(Clone, Serialize, Deserialize)]
@@ -72,6 +94,7 @@ pub(crate) struct Incidents {
     rejected_devices: Mutex<ClientTable<RejectedConnect>>,
     /// The last rejection of each other client id.
     rejected_strangers: Mutex<ClientTable<RejectedConnect>>,
+    failing: Mutex<ClientTable<FailedPublish>>,
     withheld: Mutex<ClientTable<Withholding>>,
     throttled: Mutex<ClientTable<QuotaPause>>,
     pub(crate) failed_logins: Mutex<EventWindow>,
@@ -93,13 +116,28 @@ pub(crate) fn is_loss(reason: &str) -> bool {
     )
 }
 
+/// Whether a connection that has ended for `reason` was closed by the client's DISCONNECT.
+pub(crate) fn is_orderly(reason: &str) -> bool {
+    matches!(reason, "client" | "client_with_will")
+}
+
 /// Returns the time of the oldest incident for which a device is listed in `state`.
 fn listed_since_ms(state: DeviceState, now_ms: i64) -> i64 {
     match state {
-        DeviceState::Lost | DeviceState::Rejected => now_ms - LISTED_MS,
+        DeviceState::Lost | DeviceState::Rejected | DeviceState::Failing => now_ms - LISTED_MS,
         DeviceState::Flapping | DeviceState::SharedId => now_ms - RECENT_MS,
         DeviceState::Throttled => now_ms - THROTTLED_MS,
         DeviceState::Withheld | DeviceState::Online | DeviceState::Offline => i64::MIN,
+    }
+}
+
+impl UserKey {
+    /// The key of an incident that ends with its connection, so that no retirement looks for it.
+    const UNUSED: Self = Self(0);
+
+    /// `name` is `None` for an anonymous client.
+    pub(crate) fn of(name: Option<&str>) -> Self {
+        Self(BuildHasherDefault::<DefaultHasher>::default().hash_one(name))
     }
 }
 
@@ -110,6 +148,7 @@ impl Default for Incidents {
             losses: Mutex::new(ClientTable::new(LOSSES_BYTES_MAX)),
             rejected_devices: Mutex::new(ClientTable::new(TABLE_BYTES_MAX)),
             rejected_strangers: Mutex::new(ClientTable::new(TABLE_BYTES_MAX)),
+            failing: Mutex::new(ClientTable::new(TABLE_BYTES_MAX)),
             withheld: Mutex::new(ClientTable::new(TABLE_BYTES_MAX)),
             throttled: Mutex::new(ClientTable::new(TABLE_BYTES_MAX)),
             failed_logins: Mutex::default(),
@@ -122,27 +161,27 @@ impl Default for Incidents {
 
 impl Incidents {
     /// Notes a loss, a takeover, or a disconnect that has closely followed another one.
-    pub(crate) fn note_end(&self, client_id: &Arc<str>, end: ConnectionEnd) {
+    pub(crate) fn note_end(&self, client_id: &Arc<str>, user: UserKey, end: ConnectionEnd) {
         if end.reason == TAKEN_OVER {
             self.takeovers.lock().add(end.at_ms);
         } else if is_loss(&end.reason) {
-            self.note_loss(client_id.clone(), end.clone());
+            self.note_loss(client_id.clone(), user, end.clone());
         }
         let mut table = self.ends.lock();
         let mut ends = table.remove(client_id).unwrap_or_default();
         ends.truncate(ENDS_MAX - 1);
         ends.reserve_exact(1);
         ends.insert(0, end);
-        table.insert(client_id.clone(), ends);
+        table.insert(client_id.clone(), user, ends);
     }
 
-    pub(crate) fn note_loss(&self, client_id: Arc<str>, end: ConnectionEnd) {
+    pub(crate) fn note_loss(&self, client_id: Arc<str>, user: UserKey, end: ConnectionEnd) {
         let mut losses = self.losses.lock();
         if losses
             .get(&client_id)
             .is_none_or(|known| known.at_ms < end.at_ms)
         {
-            losses.insert(client_id, end);
+            losses.insert(client_id, user, end);
         }
     }
 
@@ -173,7 +212,26 @@ impl Incidents {
         } else {
             &self.rejected_strangers
         };
-        table.lock().insert(client_id.into(), rejection);
+        let user = UserKey::of(rejection.user.as_deref());
+        table.lock().insert(client_id.into(), user, rejection);
+    }
+
+    pub(crate) fn note_failure(&self, client_id: &Arc<str>, user: UserKey, failure: FailedPublish) {
+        self.failing.lock().insert(client_id.clone(), user, failure);
+    }
+
+    /// Forgets a client's failed publish up to `until_ms`.
+    pub(crate) fn forget_failure(&self, client_id: &str, until_ms: i64) {
+        self.failing.lock().remove_until(client_id, until_ms);
+    }
+
+    /// Forgets the incidents for which the offline devices of a user are listed.
+    pub(crate) fn forget_user(&self, user: UserKey) {
+        self.ends.lock().remove_user(user);
+        self.losses.lock().remove_user(user);
+        self.rejected_devices.lock().remove_user(user);
+        self.rejected_strangers.lock().remove_user(user);
+        self.failing.lock().remove_user(user);
     }
 
     pub(crate) fn count_failed_login(&self, now_ms: i64) {
@@ -181,7 +239,9 @@ impl Incidents {
     }
 
     pub(crate) fn note_withholding(&self, client_id: &Arc<str>, withholding: Withholding) {
-        self.withheld.lock().insert(client_id.clone(), withholding);
+        self.withheld
+            .lock()
+            .insert(client_id.clone(), UserKey::UNUSED, withholding);
     }
 
     /// Forgets that the ACLs have withheld topics from a client up to `until_ms`.
@@ -190,7 +250,9 @@ impl Incidents {
     }
 
     pub(crate) fn note_pause(&self, client_id: &Arc<str>, pause: QuotaPause) {
-        self.throttled.lock().insert(client_id.clone(), pause);
+        self.throttled
+            .lock()
+            .insert(client_id.clone(), UserKey::UNUSED, pause);
     }
 
     pub(crate) fn ends(&self, client_id: &str) -> Vec<ConnectionEnd> {
@@ -205,6 +267,10 @@ impl Incidents {
         let tables = [&self.rejected_devices, &self.rejected_strangers].into_iter();
         let found = tables.filter_map(|table| table.lock().get(client_id).cloned());
         found.max_by_key(|rejection| rejection.at_ms)
+    }
+
+    pub(crate) fn failure(&self, client_id: &str) -> Option<FailedPublish> {
+        self.failing.lock().get(client_id).cloned()
     }
 
     pub(crate) fn withholding(&self, client_id: &str) -> Option<Withholding> {
@@ -228,6 +294,7 @@ impl Incidents {
             DeviceState::Flapping | DeviceState::SharedId => search.run(&self.ends, |ends| {
                 ends.get(1).is_some_and(|end| end.at_ms >= since_ms)
             }),
+            DeviceState::Failing => search.run(&self.failing, |failure| failure.at_ms >= since_ms),
             DeviceState::Withheld => search.run(&self.withheld, |_| true),
             DeviceState::Throttled => search.run(&self.throttled, |pause| pause.at_ms >= since_ms),
             DeviceState::Online | DeviceState::Offline => Vec::new(),
@@ -243,6 +310,7 @@ impl Incidents {
                 of_devices.max(self.rejected_strangers.lock().evicted_ms())
             }
             DeviceState::Flapping | DeviceState::SharedId => self.ends.lock().evicted_ms(),
+            DeviceState::Failing => self.failing.lock().evicted_ms(),
             DeviceState::Withheld => self.withheld.lock().evicted_ms(),
             DeviceState::Throttled => self.throttled.lock().evicted_ms(),
             DeviceState::Online | DeviceState::Offline => None,
@@ -310,6 +378,16 @@ impl Incident for RejectedConnect {
 
     fn heap_bytes(&self) -> usize {
         self.reason.len() + self.user.as_ref().map_or(0, String::len)
+    }
+}
+
+impl Incident for FailedPublish {
+    fn at_ms(&self) -> i64 {
+        self.at_ms
+    }
+
+    fn heap_bytes(&self) -> usize {
+        self.topic.len()
     }
 }
 

@@ -2,8 +2,10 @@
 
 use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 
+use super::UserKey;
+
 /// The estimated bytes that an entry takes in the two maps, apart from the client id and the value.
-const ENTRY_BYTES: usize = 128;
+const ENTRY_BYTES: usize = 136;
 
 pub(super) struct ClientTable<V> {
     entries: BTreeMap<Arc<str>, TableEntry<V>>,
@@ -17,6 +19,7 @@ pub(super) struct ClientTable<V> {
 }
 
 struct TableEntry<V> {
+    user: UserKey,
     value: V,
     write: u64,
 }
@@ -49,7 +52,7 @@ impl<V: Incident> ClientTable<V> {
         self.entries.get(client_id).map(|entry| &entry.value)
     }
 
-    pub(super) fn insert(&mut self, client_id: Arc<str>, value: V) {
+    pub(super) fn insert(&mut self, client_id: Arc<str>, user: UserKey, value: V) {
         self.remove(&client_id);
         self.bytes += cost(&client_id, &value);
         while self.bytes > self.bytes_max
@@ -61,7 +64,8 @@ impl<V: Incident> ClientTable<V> {
         self.writes += 1;
         let write = self.writes;
         self.by_age.insert(write, client_id.clone());
-        self.entries.insert(client_id, TableEntry { value, write });
+        self.entries
+            .insert(client_id, TableEntry { user, value, write });
     }
 
     pub(super) fn remove(&mut self, client_id: &str) -> Option<V> {
@@ -78,6 +82,14 @@ impl<V: Incident> ClientTable<V> {
             .is_some_and(|value| value.at_ms() <= until_ms)
         {
             self.remove(client_id);
+        }
+    }
+
+    pub(super) fn remove_user(&mut self, user: UserKey) {
+        let own = self.entries.iter().filter(|(_, entry)| entry.user == user);
+        let own: Vec<_> = own.map(|(client_id, _)| client_id.clone()).collect();
+        for client_id in own {
+            self.remove(&client_id);
         }
     }
 
@@ -110,10 +122,10 @@ mod tests {
     fn a_long_client_id_evicts_the_entries_that_were_written_longest_ago() {
         let mut table = ClientTable::<i64>::new(3 * cost("a", &0));
         for (at_ms, client_id) in (0..).zip(["a", "b", "c", "a"]) {
-            table.insert(client_id.into(), at_ms);
+            table.insert(client_id.into(), UserKey::of(None), at_ms);
         }
         assert_eq!(table.evicted_ms(), None);
-        table.insert("long".into(), 4);
+        table.insert("long".into(), UserKey::of(None), 4);
         let kept: Vec<_> = table.range(Bound::Unbounded).map(|(id, _)| &**id).collect();
         assert_eq!(kept, ["a", "long"]);
         assert_eq!(table.evicted_ms(), Some(2));

@@ -261,6 +261,19 @@ pub struct UserRemoved {
     pub retained_kept: usize,
 }
 
+/// The things that the retirement of a name has cleared, or would clear in a dry run.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct UserRetired {
+    pub name: String,
+    /// True if a stored user had the name.
+    pub was_stored: bool,
+    /// The number of persistent sessions. Other sessions end with their connections.
+    pub sessions: usize,
+    pub retained: usize,
+    /// The nodes that have not finished their part. The retirement must then be repeated.
+    pub unreachable: Vec<Unreachable>,
+}
+
 /// The options for removing a user.
 #[derive(Debug, Clone, Copy)]
 pub struct Removal {

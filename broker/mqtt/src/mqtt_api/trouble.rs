@@ -26,6 +26,8 @@ pub enum DeviceState {
     Withheld,
     /// A quota pauses the device's connection.
     Throttled,
+    /// The publishes of the device's present or last connection are all denied or invalid.
+    Failing,
 }
 
 /// The state of a device, with the explanation.
@@ -129,7 +131,8 @@ pub struct TroubledPage {
 /// The cluster's numbers of troubled devices, and the waves that need attention.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct TroubleSummary {
-    /// One count for each of [`DeviceState::TROUBLES`].
+    /// One count for each of [`DeviceState::TROUBLES`]. The count of a later state is left out
+    /// while it is 0, because the command line of 0.5.0 cannot read that state.
     pub counts: Vec<TroubleCount>,
     pub waves: Vec<Wave>,
     pub unreachable: Vec<Unreachable>,
@@ -172,7 +175,7 @@ pub struct AccessFailures {
 }
 
 impl DeviceState {
-    /// The states that count as trouble.
+    /// The states that count as trouble at feature level 5.
     pub const TROUBLES: [Self; 6] = [
         Self::Lost,
         Self::Rejected,
@@ -180,6 +183,17 @@ impl DeviceState {
         Self::SharedId,
         Self::Withheld,
         Self::Throttled,
+    ];
+
+    /// The states that count as trouble.
+    pub const ALL_TROUBLES: [Self; 7] = [
+        Self::Lost,
+        Self::Rejected,
+        Self::Flapping,
+        Self::SharedId,
+        Self::Withheld,
+        Self::Throttled,
+        Self::Failing,
     ];
 
     /// The state's name in JSON and on the command line.
@@ -193,6 +207,7 @@ impl DeviceState {
             Self::SharedId => "shared_id",
             Self::Withheld => "withheld",
             Self::Throttled => "throttled",
+            Self::Failing => "failing",
         }
     }
 }

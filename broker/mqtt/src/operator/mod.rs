@@ -25,6 +25,7 @@ pub(crate) mod rebalance;
 mod recipients;
 mod retained;
 mod retained_values;
+mod retire;
 mod rpc;
 pub(crate) mod sessions;
 pub(crate) mod shared;
@@ -422,6 +423,9 @@ impl MqttAdmin {
             }
             Request::MoveClients(moves) => {
                 Answer::Moved(Box::pin(rebalance::move_here(&self.0, &moves)).await)
+            }
+            Request::Retire { name, is_dry_run } => {
+                Answer::Retired(Box::pin(retire::here(sessions, &name, is_dry_run)).await?)
             }
             Request::StopTrace(id) => done(tracer.stop(&id)),
         })

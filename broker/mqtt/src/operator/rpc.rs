@@ -80,6 +80,12 @@ pub(crate) enum Request {
     RenewRebalance(u32),
     /// From feature level 6.
     MoveClients(MoveClients),
+    /// Asks a node to end the sessions of a banned user, and to forget the user's incidents. An
+    /// older node rejects the request, and is reported as unreachable.
+    Retire {
+        name: String,
+        is_dry_run: bool,
+    },
 }
 
 #[derive(Serialize, Deserialize)]
@@ -104,6 +110,8 @@ pub(crate) enum Answer {
     ClientCount(NodeClients),
     /// The number of clients that a step of a rebalance has disconnected.
     Moved(usize),
+    /// The number of persistent sessions that a retirement has found.
+    Retired(usize),
     Done,
     /// The answering node does not have the session, connection or trace that the operator's
     /// request names.

@@ -225,6 +225,19 @@ impl SessionAdmin {
     /// # Errors
     /// The end is not durable: the session may come back after a restart, or is at another node.
     pub(crate) async fn delete(&self, client_id: &str) -> Result<bool, PublishError> {
+        self.delete_if(client_id, |_| true).await
+    }
+
+    /// Like [`Self::delete`], but leaves a session alone unless it passes `is_wanted`.
+    pub(super) async fn delete_if(
+        &self,
+        client_id: &str,
+        is_wanted: impl Fn(&SessionState) -> bool,
+    ) -> Result<bool, PublishError> {
+        let loaded = self.sessions.entries.get(client_id);
+        if loaded.is_some_and(|entry| !is_wanted(&entry.state.lock())) {
+            return Ok(false);
+        }
         let was_connected = self.kick(client_id).await;
         let mut entry;
         let control = loop {
@@ -239,7 +252,7 @@ impl SessionAdmin {
             // An entry that is gone may have been parked, so try again.
             match &*entry.state.lock() {
                 state if state.is_gone() => {}
-                state if state.is_over() => return Ok(was_connected),
+                state if state.is_over() || !is_wanted(state) => return Ok(was_connected),
                 _ => break control,
             }
         };

@@ -1,15 +1,17 @@
 //! Copies the losses in `mqtt.presence` to the incidents of the partition's leader. The list of lost
 //! devices thereby survives a restart, and includes the devices of a failed node.
 
+use mainstem_broker_security::BanTarget;
+
 use super::{Reporter, ledger::own_reason};
 use crate::{
-    incidents::is_loss,
+    incidents::{UserKey, is_loss},
     mqtt_api::{ConnectionEnd, Presence},
 };
 
 impl Presence {
     /// Returns the disconnect that the record reports, or `None` for a `connected` record.
-    pub(crate) fn connection_end(&self) -> Option<ConnectionEnd> {
+    fn connection_end(&self) -> Option<ConnectionEnd> {
         Some(ConnectionEnd {
             at_ms: self.ts,
             node: self.node,
@@ -20,6 +22,17 @@ impl Presence {
 }
 
 impl Reporter {
+    /// Returns the disconnect in a record, unless it is the loss of a user that is banned for good. The record outlives
+    /// the user's retirement, and must not make the device lost again.
+    pub(crate) fn end_unless_retired(&self, record: &Presence) -> Option<ConnectionEnd> {
+        let user = record.username.clone().map(BanTarget::User);
+        let image = self.core.image();
+        let is_retired = user.is_some_and(|user| image.security.bans.get(&user) == Some(&None));
+        record
+            .connection_end()
+            .filter(|end| !is_retired || !is_loss(&end.reason))
+    }
+
     /// Applies a record of `mqtt.presence` to this node's table of losses.
     pub(super) fn track_loss(&self, client_id: &str, value: &[u8]) {
         let incidents = &self.sessions.incidents;
@@ -30,8 +43,12 @@ impl Reporter {
         let Some(record) = Presence::from_json(value) else {
             return;
         };
-        match record.connection_end().filter(|end| is_loss(&end.reason)) {
-            Some(loss) => incidents.note_loss(client_id.into(), loss),
+        let user = UserKey::of(record.username.as_deref());
+        match self
+            .end_unless_retired(&record)
+            .filter(|end| is_loss(&end.reason))
+        {
+            Some(loss) => incidents.note_loss(client_id.into(), user, loss),
             None => incidents.forget_loss(client_id, record.ts),
         }
     }

@@ -43,6 +43,8 @@ pub(super) enum Check {
     Counted(Box<str>),
     /// The payload has this error, and the destination is the dead-letter topic.
     DeadLetter(Box<str>),
+    /// The payload has this error, and is not stored.
+    Rejected(Box<str>),
 }
 
 /// Returns the form in which a payload is stored that fits the version at `index`.
@@ -82,6 +84,17 @@ impl Destination {
         matches!(self.check, Check::DeadLetter(_))
     }
 
+    /// Returns the error that the check against the schema has found.
+    #[inline]
+    pub(crate) fn schema_error(&self) -> Option<&str> {
+        match &self.check {
+            Check::Counted(error) | Check::DeadLetter(error) | Check::Rejected(error) => {
+                Some(error)
+            }
+            Check::Off | Check::Pending(_) | Check::Fits(..) | Check::EmptyMessage(..) => None,
+        }
+    }
+
     /// Whether the publish must still pass [`Publisher::check_schema`].
     #[inline]
     pub(crate) fn needs_check(&self) -> bool {
@@ -99,7 +112,7 @@ impl Destination {
     pub(super) fn stored(&self) -> Stored<'_> {
         debug_assert!(!self.needs_check(), "a publish has skipped its schema");
         match &self.check {
-            Check::Off | Check::Pending(_) | Check::Counted(_) => Stored::Bare,
+            Check::Off | Check::Pending(_) | Check::Counted(_) | Check::Rejected(_) => Stored::Bare,
             Check::Fits(schema, index) => stored_as(schema, *index, false),
             Check::EmptyMessage(schema, index) => stored_as(schema, *index, true),
             Check::DeadLetter(error) => Stored::DeadLetter { error },
@@ -196,6 +209,7 @@ impl Publisher {
             (Err(error), OnInvalid::Reject) => {
                 self.schemas
                     .report(OnInvalid::Reject, client_id, &publish.topic, &error);
+                destination.check = Check::Rejected(error.into());
                 return Err(Rejection::PayloadFormat.into());
             }
             (Err(error), OnInvalid::DeadLetter) => {
@@ -239,7 +253,11 @@ impl Publisher {
         let (action, error) = match &destination.check {
             Check::Counted(error) => (OnInvalid::Count, error),
             Check::DeadLetter(error) => (OnInvalid::DeadLetter, error),
-            Check::Off | Check::Pending(_) | Check::Fits(..) | Check::EmptyMessage(..) => return,
+            Check::Off
+            | Check::Pending(_)
+            | Check::Fits(..)
+            | Check::EmptyMessage(..)
+            | Check::Rejected(_) => return,
         };
         self.schemas.report(action, client_id, topic, error);
     }

@@ -21,7 +21,7 @@ const CLIENT_ID_WIDTH: usize = 16;
 #[derive(Debug, Args)]
 pub(crate) struct TroubledArguments {
     /// Only the devices in this state.
-    #[arg(long, value_parser = DeviceState::TROUBLES.map(DeviceState::name))]
+    #[arg(long, value_parser = DeviceState::ALL_TROUBLES.map(DeviceState::name))]
     state: Option<String>,
     /// Only the devices whose client id starts with this.
     #[arg(long, value_name = "TEXT")]

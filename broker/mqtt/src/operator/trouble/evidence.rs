@@ -2,10 +2,11 @@
 
 use std::cmp::Reverse;
 
+use mainstem_metadata::FeatureLevel;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    incidents::{QuotaPause, RECENT_MS},
+    incidents::{FailedPublish, NAMED_BYTES_MAX, QuotaPause, RECENT_MS},
     mqtt_api::{ConnectionEnd, Grant, GrantedSubscription, RejectedConnect},
     operator::sessions::{Scope, SessionAdmin},
     session::{pace::pace, state::SessionEntry},
@@ -13,8 +14,6 @@ use crate::{
 
 /// The maximum number of subscriptions in the diagnosis of a device.
 const SUBSCRIPTIONS_LISTED_MAX: usize = 1_000;
-/// The maximum length of the filter that a verdict names, and of the filters that remain of it.
-const NAMED_BYTES_MAX: usize = 300;
 
 /// The facts from which the verdict on one device follows.
 #[derive(Default, Serialize, Deserialize)]
@@ -37,6 +36,10 @@ pub(crate) struct Evidence {
     pub(super) is_mounted: bool,
     /// The last pause of the current connection.
     pub(super) pause: Option<QuotaPause>,
+    /// The last publish of the current connection if its publishes all fail. For an offline device,
+    /// the last such publish of any connection. `None` below feature level 6.
+    #[serde(default)]
+    pub(super) failure: Option<FailedPublish>,
     /// The session's subscriptions. Empty unless the request is for a diagnosis.
     pub(super) subscriptions: Vec<GrantedSubscription>,
 }
@@ -85,6 +88,9 @@ impl Evidence {
     ) -> Option<Self> {
         let incidents = &admin.sessions.incidents;
         let mut evidence = Self::default();
+        if admin.core.image().feature_level >= FeatureLevel::V6 {
+            evidence.failure = incidents.failure(client_id);
+        }
         // The session is read first, because a connection's end is noted before the session ends.
         if let Some(view) = admin.view(client_id, Scope::All) {
             evidence.add_session(admin, &view.entry, is_diagnosis).await;
@@ -115,11 +121,18 @@ impl Evidence {
     ) {
         let incidents = &admin.sessions.incidents;
         self.has_session = true;
-        {
+        let has_recovered = {
             let state = entry.state.lock();
             self.connected_at_ms = state.details().map(|details| details.connected_at_ms);
             self.offline_since_ms = state.offline_since_ms();
             self.is_mounted = state.mount_point().is_some();
+            state
+                .details()
+                .is_some_and(|details| !details.counters.failures.is_failing())
+        };
+        if has_recovered && self.failure.take().is_some() {
+            // A recent entry may be a failure that has happened since the check.
+            incidents.forget_failure(&entry.client_id, admin.core.env.wall_ms() - RECENT_MS);
         }
         let withholding = incidents.withholding(&entry.client_id);
         let listed = if is_diagnosis || withholding.is_some() {
@@ -171,6 +184,10 @@ impl Evidence {
             whole.ends.extend(part.ends);
             let losses = whole.loss.into_iter().chain(part.loss);
             whole.loss = losses.max_by_key(|loss| loss.at_ms);
+            if whole.connected_at_ms.is_none() {
+                let failures = whole.failure.into_iter().chain(part.failure);
+                whole.failure = failures.max_by_key(|failure| failure.at_ms);
+            }
             let rejections = whole.rejection.into_iter().chain(part.rejection);
             whole.rejection = rejections.max_by_key(|rejection| rejection.at_ms);
         }

@@ -7,6 +7,7 @@
 
 mod evidence;
 mod inquiry;
+mod lost_gauge;
 pub(super) mod node;
 mod reasons;
 mod summary;
@@ -15,7 +16,7 @@ mod verdict;
 use std::cmp::Reverse;
 
 use mainstem_broker_core::{
-    Caller,
+    Caller, Core,
     query::{
         common::{Error, Page, Paging, Unreachable},
         page,
@@ -24,6 +25,7 @@ use mainstem_broker_core::{
 use mainstem_broker_mapping::presence;
 use mainstem_broker_security::FILTER_PREFIX;
 use mainstem_env::BoxFuture;
+use mainstem_metadata::FeatureLevel;
 
 use self::{
     evidence::Evidence,
@@ -39,8 +41,22 @@ use crate::mqtt_api::{
 /// The number of suspects that are examined for one page.
 const SUSPECTS_PER_PAGE: usize = 2_000;
 
-/// Removes the filters that the caller may not describe.
+/// Returns the troubled states that every node knows.
+fn troubles(core: &Core) -> &'static [DeviceState] {
+    if core.image().feature_level >= FeatureLevel::V6 {
+        &DeviceState::ALL_TROUBLES
+    } else {
+        &DeviceState::TROUBLES
+    }
+}
+
+/// Removes the filters and the topic that the caller may not describe.
 fn hide_filters(sight: &VisibleTopics<'_>, evidence: &mut Evidence) {
+    if let Some(failure) = &mut evidence.failure
+        && !sight.shows_filter(&failure.topic)
+    {
+        failure.topic.clear();
+    }
     for subscription in evidence
         .subscriptions
         .iter_mut()
@@ -115,7 +131,8 @@ impl MqttAdmin {
             .ok()?
             .entries
             .pop()?;
-        Presence::from_json(&entry.message.payload)?.connection_end()
+        let record = Presence::from_json(&entry.message.payload)?;
+        self.0.presence.end_unless_retired(&record)
     }
 
     /// Lists the troubled devices by client id, including the devices that have no session.
@@ -147,8 +164,12 @@ impl MqttAdmin {
     ) -> Result<Page<TroubledDevice>, Error> {
         let mut range = paging.range()?;
         range.limit = SUSPECTS_PER_PAGE;
-        let mut states = DeviceState::TROUBLES.to_vec();
+        let mut states = troubles(&self.0.core).to_vec();
         states.retain(|state| of.state.is_none_or(|wanted| wanted == *state));
+        if states.is_empty() {
+            let text = "this state is not listed until the whole cluster is upgraded";
+            return Err(Error::Unavailable(text.to_owned()));
+        }
         let request = TroubleRequest::Suspects {
             states: states.clone(),
             prefix: of.prefix.clone(),
@@ -194,7 +215,7 @@ impl MqttAdmin {
         Ok(page)
     }
 
-    /// Takes a device whose session was deleted off the lists of lost and rejected devices.
+    /// Takes a device whose session was deleted off the lists of troubled devices.
     pub(super) async fn forget_trouble(&self, client_id: &str) {
         if let Ok(mut inquiry) = Inquiry::new(self) {
             let outdated = vec![(client_id.to_owned(), self.0.core.env.wall_ms())];

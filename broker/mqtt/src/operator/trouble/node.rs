@@ -5,7 +5,10 @@ use std::{collections::BTreeSet, ops::Bound};
 use mainstem_broker_core::query::page::{Collector, Item, Range, Scan};
 use serde::{Deserialize, Serialize};
 
-use super::evidence::{self, Evidence};
+use super::{
+    evidence::{self, Evidence},
+    troubles,
+};
 use crate::{
     incidents::SuspectSearch,
     mqtt_api::{AccessFailures, DeviceState, Grant},
@@ -25,7 +28,7 @@ pub(crate) enum TroubleRequest {
         client_ids: Vec<String>,
         is_diagnosis: bool,
     },
-    /// Makes the node forget each client's loss and rejection up to the given wall time.
+    /// Makes the node forget each client's loss, rejection and failed publish up to the given wall time.
     Forget(Vec<(String, i64)>),
     Totals,
     AccessFailures,
@@ -84,6 +87,8 @@ pub(crate) async fn answer(admin: &SessionAdmin, request: TroubleRequest) -> Tro
             for (client_id, until_ms) in outdated {
                 incidents.forget_loss(&client_id, until_ms);
                 incidents.forget_rejection(&client_id, until_ms);
+                // A connection's first publish can fail in the millisecond of its CONNECT.
+                incidents.forget_failure(&client_id, until_ms - 1);
             }
             TroubleAnswer::Forgotten
         }
@@ -145,7 +150,7 @@ fn totals(admin: &SessionAdmin) -> NodeTotals {
     let now_ms = admin.core.env.wall_ms();
     let failed_logins = incidents.failed_logins.lock().count(now_ms);
     let takeovers = incidents.takeovers.lock().count(now_ms);
-    let states = DeviceState::TROUBLES.into_iter();
+    let states = troubles(&admin.core).iter().copied();
     NodeTotals {
         online: admin.sessions.online.len(),
         failed_logins,

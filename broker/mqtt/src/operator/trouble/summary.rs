@@ -3,7 +3,7 @@
 use mainstem_broker_core::{Caller, query::common::Error};
 use mainstem_env::BoxFuture;
 
-use super::{SUSPECTS_PER_PAGE, inquiry::Inquiry, verdict::span};
+use super::{SUSPECTS_PER_PAGE, inquiry::Inquiry, troubles, verdict::span};
 use crate::{
     MqttAdmin,
     incidents::RECENT_MS,
@@ -22,8 +22,8 @@ const WAVE_EVENTS_MIN: usize = 5;
 const WAVE_EVENTS_MAX: usize = 5_000;
 
 /// The result of counting the devices in one state.
-struct CountedState {
-    count: TroubleCount,
+pub(super) struct CountedState {
+    pub(super) count: TroubleCount,
     /// The number of devices that have entered the state within [`LOSS_WAVE_MS`].
     recent: usize,
 }
@@ -61,7 +61,7 @@ impl MqttAdmin {
             let totals = inquiry.totals().await;
             let mut counts = Vec::new();
             let mut waves = Vec::new();
-            for state in DeviceState::TROUBLES {
+            for &state in troubles(&self.0.core) {
                 let CountedState { mut count, recent } =
                     self.count_state(&mut inquiry, caller, state).await?;
                 count.complete &=
@@ -74,7 +74,9 @@ impl MqttAdmin {
                         count.complete,
                     ));
                 }
-                counts.push(count);
+                if count.devices > 0 || DeviceState::TROUBLES.contains(&state) {
+                    counts.push(count);
+                }
             }
             let unreachable = inquiry.unreachable;
             for (kind, count) in [
@@ -91,7 +93,7 @@ impl MqttAdmin {
         })
     }
 
-    async fn count_state(
+    pub(super) async fn count_state(
         &self,
         inquiry: &mut Inquiry<'_>,
         caller: &Caller,

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::{evidence::Evidence, reasons};
 use crate::{
-    incidents::{RECENT_MS, TAKEN_OVER, THROTTLED_MS, is_loss},
+    incidents::{RECENT_MS, TAKEN_OVER, THROTTLED_MS, is_loss, is_orderly},
     mqtt_api::{DeviceState, DeviceVerdict, Grant},
 };
 
@@ -20,6 +20,7 @@ const GONE_MS: i64 = 60_000;
 pub(super) fn decide(evidence: &Evidence, now_ms: i64) -> DeviceVerdict {
     rejected(evidence, now_ms)
         .or_else(|| unstable(evidence, now_ms))
+        .or_else(|| failing(evidence, now_ms))
         .or_else(|| throttled(evidence, now_ms))
         .or_else(|| withheld(evidence))
         .or_else(|| online(evidence, now_ms))
@@ -97,6 +98,24 @@ fn unstable(evidence: &Evidence, now_ms: i64) -> Option<DeviceVerdict> {
     })
 }
 
+fn failing(evidence: &Evidence, now_ms: i64) -> Option<DeviceVerdict> {
+    let failure = evidence.failure.as_ref()?;
+    let lead = match (evidence.connected_at_ms, evidence.ends.first()) {
+        (Some(_), _) => "Online, but its publishes fail".to_owned(),
+        (None, Some(last)) if is_orderly(&last.reason) && last.at_ms <= failure.at_ms => {
+            let age = span(now_ms - last.at_ms);
+            format!("Offline for {age}, and its last connection's publishes failed")
+        }
+        (None, _) => return None,
+    };
+    let topic = match failure.topic.as_str() {
+        "" => String::new(),
+        topic => format!(", to \"{topic}\","),
+    };
+    let text = format!("{lead}, the last{topic} because {}.", failure.cause);
+    Some(verdict(DeviceState::Failing, failure.at_ms, text))
+}
+
 fn throttled(evidence: &Evidence, now_ms: i64) -> Option<DeviceVerdict> {
     let pause = evidence.pause.as_ref()?;
     (now_ms - pause.at_ms <= THROTTLED_MS).then(|| {
@@ -170,7 +189,36 @@ fn offline(evidence: &Evidence, now_ms: i64) -> DeviceVerdict {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{incidents::QuotaPause, mqtt_api::ConnectionEnd};
+    use crate::{
+        incidents::{FailedPublish, QuotaPause},
+        mqtt_api::ConnectionEnd,
+    };
+
+    #[test]
+    fn an_offline_device_is_failing_only_if_its_last_connection_was() {
+        for (at_ms, reason, expected) in [
+            (5, "client", DeviceState::Failing),
+            (6, "client", DeviceState::Offline),
+            (5, "banned", DeviceState::Offline),
+            (5, "keep_alive", DeviceState::Lost),
+        ] {
+            let evidence = Evidence {
+                ends: vec![ConnectionEnd {
+                    at_ms,
+                    node: 1,
+                    reason: reason.to_owned(),
+                    host: None,
+                }],
+                failure: Some(FailedPublish {
+                    at_ms: 5,
+                    topic: String::new(),
+                    cause: "".into(),
+                }),
+                ..Evidence::default()
+            };
+            assert_eq!(decide(&evidence, 10).state, expected, "{at_ms} {reason}");
+        }
+    }
 
     #[test]
     fn flapping_and_throttling_end_with_time() {

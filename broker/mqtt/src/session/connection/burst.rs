@@ -120,11 +120,20 @@ impl Session {
     }
 
     /// Adds an enqueued batch of `count` publishes to the metrics of received and overflowed
-    /// messages. The caller counts the first publish as received.
-    pub(crate) fn count_taken(&self, qos: QoS, destination: &Destination, count: usize) {
+    /// messages, and reports `first` if it is invalid. The caller counts `first` as received.
+    pub(crate) fn count_taken(&self, first: &Publish, destination: &Destination, count: usize) {
         let metrics = &self.connections.metrics;
+        if destination.schema_error().is_some() {
+            let publisher = &self.connections.publisher;
+            publisher.report_invalid(destination, self.client_id(), &first.topic);
+            self.note_invalid_publish(first, destination);
+        } else {
+            self.counters.failures.note_sound();
+        }
         if count > 1 {
-            metrics.received[qos as usize].inc_by(count as u64 - 1);
+            // Only sound publishes join a burst.
+            self.counters.failures.note_sound();
+            metrics.received[first.qos as usize].inc_by(count as u64 - 1);
         }
         if destination.is_overflow() {
             metrics.overflow.inc_by(count as u64);

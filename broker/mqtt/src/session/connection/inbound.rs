@@ -139,7 +139,11 @@ impl Session {
                 .check_schema(&mut destination, self.client_id(), publish)
                 .await
             {
-                Err(PublishError::Rejected(why)) if qos == QoS::ExactlyOnce => {
+                Err(PublishError::Rejected(why)) => {
+                    self.trace_schema_error(publish, &destination, "the schema rejects it");
+                    if qos != QoS::ExactlyOnce {
+                        return Err(why.into());
+                    }
                     return Box::pin(self.reject_qos2(publish.packet_id, why)).await;
                 }
                 checked => checked?,
@@ -226,8 +230,7 @@ impl Session {
                 Err(error) => return Err(error),
             },
         };
-        self.count_taken(qos, &destination, count);
-        publisher.report_invalid(&destination, self.client_id(), &publish.topic);
+        self.count_taken(publish, &destination, count);
         Ok(PublishTicket::new(ticket, count, qos, forwarded, self.appends()).holding(chain))
     }
 

@@ -6,6 +6,7 @@ pub(crate) mod attach;
 mod burst;
 mod catch_up;
 pub(crate) mod events;
+mod failures;
 pub(crate) mod handle;
 pub(crate) mod import;
 mod inbound;
@@ -34,7 +35,7 @@ use super::{
     wills::Wills,
 };
 use crate::{
-    delivery::Deliverer, metrics::MqttMetrics, presence::Reporter, publish::Publisher,
+    Tracer, delivery::Deliverer, metrics::MqttMetrics, presence::Reporter, publish::Publisher,
     rules::Rules, share::members::Members,
 };
 
@@ -44,6 +45,7 @@ pub(crate) struct Connections {
     pub(crate) metrics: Arc<MqttMetrics>,
     /// The ACLs that apply to connecting and connected MQTT clients. `None` if security is off.
     pub(crate) rules: Option<Arc<Rules>>,
+    pub(crate) tracer: Arc<Tracer>,
     pub(crate) router: Arc<Router>,
     pub(crate) retained: Arc<Retained>,
     pub(crate) publisher: Arc<Publisher>,

@@ -6,7 +6,7 @@ use mainstem_log::AppendError;
 
 use super::handle::Session;
 use crate::{
-    incidents::{QuotaPause, TAKEN_OVER, is_loss},
+    incidents::{QuotaPause, TAKEN_OVER, UserKey, is_loss, is_orderly},
     limits::APPLY_WAIT,
     mqtt_api::ConnectionEnd,
     session::{
@@ -114,6 +114,7 @@ impl Session {
     pub fn note_end_from(&self, host: IpAddr, reason: &'static str) {
         let departure = Departure {
             at_ms: self.connections.core.env.wall_ms(),
+            user: self.user_key(),
             reason,
             counters: self.counters.read(),
         };
@@ -142,8 +143,18 @@ impl Session {
                 reason: reason.to_owned(),
                 host: Some(host.to_canonical()),
             };
-            sessions.incidents.note_end(&self.entry.client_id, end);
+            sessions
+                .incidents
+                .note_end(&self.entry.client_id, departure.user, end);
         }
+        // A device that connects only to publish stays in trouble between its connections.
+        if !has_assigned_id && is_orderly(reason) {
+            self.prolong_failure(at_ms);
+        }
+    }
+
+    pub(super) fn user_key(&self) -> UserKey {
+        UserKey::of(self.user.as_ref().map(|user| user.principal.name()))
     }
 
     /// Records that the quota with this name pauses the connection. The device then counts as

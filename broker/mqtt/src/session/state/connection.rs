@@ -2,12 +2,16 @@
 
 use std::sync::{
     Arc,
-    atomic::{AtomicU64, Ordering},
+    atomic::{AtomicU8, AtomicU64, Ordering},
 };
 
 use mainstem_record::BrokerId;
 
 use crate::mqtt_api::Counters;
+
+/// The number of publishes that must fail in a row before a connection that has had a sound publish
+/// counts as failing. Any other connection counts as failing from its first failure.
+const FAILURES_IN_A_ROW: u8 = 5;
 
 /// The protocol version, transport and keep alive of an MQTT connection, which the protocol crate
 /// reports for operators' listings.
@@ -57,11 +61,41 @@ pub(crate) struct ConnectionCounters {
     bytes_in: AtomicU64,
     messages_out: AtomicU64,
     bytes_out: AtomicU64,
+    pub(crate) failures: FailuresLeft,
 }
+
+/// The number of a connection's publishes that have yet to fail in a row before the connection
+/// counts as failing. A sound publish costs one plain store.
+#[derive(Debug)]
+pub(crate) struct FailuresLeft(AtomicU8);
 
 /// Adds to a counter that has a single writer, which needs no locked instruction.
 fn add(counter: &AtomicU64, amount: u64) {
     counter.store(counter.load(Ordering::Relaxed) + amount, Ordering::Relaxed);
+}
+
+// === impl FailuresLeft ===
+
+impl Default for FailuresLeft {
+    fn default() -> Self {
+        Self(AtomicU8::new(1))
+    }
+}
+
+impl FailuresLeft {
+    #[inline]
+    pub(crate) fn note_sound(&self) {
+        self.0.store(FAILURES_IN_A_ROW, Ordering::Relaxed);
+    }
+
+    pub(crate) fn note_failure(&self) {
+        let left = self.0.load(Ordering::Relaxed).saturating_sub(1);
+        self.0.store(left, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_failing(&self) -> bool {
+        self.0.load(Ordering::Relaxed) == 0
+    }
 }
 
 // === impl ConnectionCounters ===

@@ -7,7 +7,10 @@ use std::{
 
 use parking_lot::Mutex;
 
-use crate::mqtt_api::{Counters, LastDisconnect};
+use crate::{
+    incidents::UserKey,
+    mqtt_api::{Counters, LastDisconnect},
+};
 
 /// The maximum number of clients' last disconnects in each of the two maps that remember them for
 /// operators. When the newer map is full, the older one is dropped as a whole.
@@ -16,6 +19,7 @@ const GENERATION_MAX: usize = 25_000;
 #[derive(Clone, Copy)]
 pub(crate) struct Departure {
     pub(crate) at_ms: i64,
+    pub(crate) user: UserKey,
     pub(crate) reason: &'static str,
     pub(crate) counters: Counters,
 }
@@ -54,6 +58,12 @@ impl Devices {
             .or_else(|| older.get(&key).copied())
     }
 
+    pub(crate) fn forget_user(&self, user: UserKey) {
+        for generation in self.departures.lock().iter_mut() {
+            generation.retain(|_, departure| departure.user != user);
+        }
+    }
+
     /// Returns the end of the client's last connection to this `node`, if that is still remembered.
     pub(crate) fn last_disconnect(&self, client_id: &str, node: i32) -> Option<LastDisconnect> {
         let key = key(client_id);
@@ -81,6 +91,7 @@ mod tests {
         for number in 0..=2 * GENERATION_MAX {
             let departure = Departure {
                 at_ms: 1,
+                user: UserKey::of(None),
                 reason: "client",
                 counters: Counters::default(),
             };

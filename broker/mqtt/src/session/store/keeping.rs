@@ -134,6 +134,15 @@ impl Sessions {
         &self,
         is_wanted: impl Fn(&StoredSession) -> bool,
     ) -> Vec<Arc<str>> {
+        self.find_kept(|stored| stored.is_offline() && is_wanted(stored))
+            .await
+    }
+
+    /// Like [`Self::find_offline`], and includes the sessions that are stored as online.
+    pub(crate) async fn find_kept(
+        &self,
+        is_wanted: impl Fn(&StoredSession) -> bool,
+    ) -> Vec<Arc<str>> {
         let mut found = Vec::new();
         for part in self.owners.parts() {
             let keeping = KeeperRule::of(self, part);
@@ -142,7 +151,7 @@ impl Sessions {
                 let from = after.take();
                 let from = from.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
                 for (client, stored) in part.known.lock().table.sessions(from).take(SCAN_STEP) {
-                    if stored.is_offline() && keeping.keeps(stored) && is_wanted(stored) {
+                    if keeping.keeps(stored) && is_wanted(stored) {
                         found.push(client.clone());
                     }
                     after = Some(client.clone());

@@ -127,13 +127,16 @@ impl Shell<'_> {
 
     pub(super) fn rejected(&self, rejection: Rejection, publish: Option<&InboundPublish>) {
         let reason = rejection.label();
+        let topic = publish.map(|publish| publish.topic.as_str());
+        self.session
+            .note_rejected_publish(rejection, topic.unwrap_or_default());
         self.context
             .metrics
             .rejected(PacketType::Publish, reason, 1);
         tracing::warn!(
             client_id = %self.session.client_id(),
             reason,
-            topic = publish.map(|publish| publish.topic.as_str()),
+            topic,
             payload_bytes = publish.map(|publish| publish.payload.len()),
             "rejected mqtt publish"
         );
