@@ -54,6 +54,9 @@ def test_the_list_of_devices_leads_to_each_verdict(visit, demo):
     console = visit(demo)
     # Some of the devices have no session.
     console.expected.add("404")
+    console.open("/")
+    concerns = console.main.get_by_role("list", name="Needs attention")
+    expect(concerns).to_contain_text(f"{len(TROUBLED)} devices are in trouble", timeout=COUNTED_MS)
     console.open("/devices")
     console.main.get_by_role("link", name="In trouble").click()
     expect(console.rows("Devices in trouble")).to_have_count(len(TROUBLED), timeout=COUNTED_MS)

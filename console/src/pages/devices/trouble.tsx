@@ -19,7 +19,7 @@ export type TroubleSummary = Read<"/mqtt/troubled/summary">;
 type Trouble = TroubleSummary["counts"][number]["state"];
 
 const SENTENCE_MAX = 1_000;
-const TROUBLES: Trouble[] = ["lost", "rejected", "flapping", "shared_id", "withheld", "throttled"];
+const TROUBLES: Trouble[] = ["lost", "rejected", "flapping", "shared_id", "withheld", "throttled", "failing"];
 
 const STATES: Record<DeviceVerdict["state"], [name: string, tone: Tone]> = {
   online: ["Online", "good"],
@@ -30,6 +30,7 @@ const STATES: Record<DeviceVerdict["state"], [name: string, tone: Tone]> = {
   shared_id: ["Shared id", "warn"],
   withheld: ["Withheld", "warn"],
   throttled: ["Throttled", "warn"],
+  failing: ["Failing", "bad"],
 };
 
 export const troubleLink = (trouble?: Trouble) => link("/devices", { state: "troubled", trouble });
@@ -88,7 +89,8 @@ export function TroubledDevices({ prefix, trouble }: { prefix?: string; trouble?
   const { devices, warning } = useTroubled({ prefix, state });
   const none = (
     <Empty title={state ? "No device is in this state" : "No device is in trouble"}>
-      Devices appear here when they are lost, rejected, flapping or throttled, share an id, or have topics withheld.
+      Devices appear here when they are lost, rejected, flapping or throttled, share an id, have topics withheld, or
+      fail to publish.
     </Empty>
   );
   return (

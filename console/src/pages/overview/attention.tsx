@@ -1,7 +1,7 @@
 import { useState } from "preact/hooks";
 
 import type { Link, Read } from "../../api/types";
-import { count } from "../../lib/format";
+import { count, plural } from "../../lib/format";
 import { link } from "../../lib/router";
 import { Icon } from "../../ui/icon";
 import { Card } from "../../ui/layout";
@@ -56,7 +56,7 @@ function Line({ badge: [word, tone], text, href }: { badge: readonly [string, To
 interface AttentionProps {
   health?: Health;
   links?: Link[];
-  waves?: TroubleSummary["waves"];
+  trouble?: TroubleSummary;
   backups?: Read<"/backups">;
   reporting: number[];
 }
@@ -76,16 +76,26 @@ function concernsOf({ health, links = [], backups }: AttentionProps): Concern[] 
   return [...reported, ...notes.filter(isNew)];
 }
 
+/** The waves, and then the total, so that the card is never empty beside a device in trouble. */
+function deviceLines({ counts, waves }: TroubleSummary) {
+  const lines = waves.map(({ kind, text }) => ({ text, href: WAVE_PAGES[kind] }));
+  const total = counts.reduce((sum, { devices }) => sum + devices, 0);
+  const bound = counts.every(({ complete }) => complete) ? "" : "At least ";
+  const text = `${bound}${plural(total, "device")} ${total === 1 ? "is" : "are"} in trouble`;
+  return total > 0 ? [...lines, { text, href: troubleLink() }] : lines;
+}
+
 export function Attention(props: AttentionProps) {
-  const { health, reporting, waves = [] } = props;
+  const { health, reporting, trouble } = props;
+  const devices = trouble ? deviceLines(trouble) : [];
   const [shown, setShown] = useState(SHOWN_STEP);
   const concerns = concernsOf(props);
   return (
     <Card title="Needs attention">
       {!health && <Loading />}
-      {health && concerns.length === 0 && waves.length === 0 && (
+      {health && concerns.length === 0 && devices.length === 0 && (
         <Empty title="Nothing needs attention">
-          Faults of nodes, partitions, links, backups and clocks appear here, and so do outages of many devices.
+          Faults of nodes, partitions, links, backups and clocks appear here, and so do devices in trouble.
         </Empty>
       )}
       <ul class="entries" aria-label="Needs attention">
@@ -94,9 +104,9 @@ export function Attention(props: AttentionProps) {
             <Line badge={VERDICTS[concern.severity]} text={concern.text} href={pageOf(concern, reporting)} />
           </li>
         ))}
-        {waves.map(({ kind, text }) => (
-          <li key={kind}>
-            <Line badge={["Devices", "warn"]} text={text} href={WAVE_PAGES[kind]} />
+        {devices.map(({ text, href }) => (
+          <li key={href}>
+            <Line badge={["Devices", "warn"]} text={text} href={href} />
           </li>
         ))}
       </ul>

@@ -120,7 +120,7 @@ function Fleet({ health, reporting, isStale }: FleetProps) {
             health={health}
             links={links.data}
             backups={backups.data}
-            waves={summary?.waves}
+            trouble={summary}
             reporting={reporting}
           />
           <TroubleCounts of={summary} />
