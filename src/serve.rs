@@ -216,6 +216,7 @@ pub(crate) async fn start(
     node.serve(listeners)?;
     if let Some(peers) = node.peers() {
         mainstem_admin_api::debug::serve(&env, peers, &admin);
+        mainstem_admin_api::certificates::serve(peers, &admin);
         mainstem_admin_api::comparison::serve(&env, peers, &admin)?;
     }
     admin.started(started(

@@ -136,7 +136,7 @@ paths:
   /denials:
     get:
       operationId: listDenials
-      summary: The last 100 denials, failed logins and narrowed subscriptions of each node, newest first
+      summary: The last 100 denials, failed logins and narrowed subscriptions of each node, and rejected certificates, newest first
       x-needs: describe
       responses:
         '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/DenialReports'}}}}
@@ -1242,6 +1242,31 @@ paths:
         '404': {$ref: '#/components/responses/Rejected', description: No such ban.}
         '409': {$ref: '#/components/responses/Rejected', description: Security is off.}
         default: *rejected
+  /certificates:
+    get:
+      operationId: listCertificates
+      summary: The certificates of all nodes and of their connected clients, and the rejected ones
+      x-needs: describe
+      parameters:
+        - {name: name, in: query, description: Selects the clients' certificates by their name., schema: {type: string}}
+        - {name: limit, in: query, description: The most items in `clients` and in `rejected`.,
+          schema: {type: integer, minimum: 1, maximum: 10000, default: 100}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/Certificates'}}}}
+        default: *rejected
+  /certificates/check:
+    get:
+      operationId: checkCertificate
+      summary: Whether a client certificate would log in at this node, apart from a revocation of its name
+      x-needs: describe
+      parameters:
+        - {name: name, in: query, required: true, description: The intended user., schema: {type: string}}
+        - {name: der, in: query, required: true, description: The certificate's DER in base64., schema: {type: string}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {type: object, required: [warnings],
+          properties: {warnings: {type: array, items: {type: string}}}}}}}
+        '409': {$ref: '#/components/responses/Rejected', description: The node would reject the certificate.}
+        default: *rejected
   /certificates/revoke:
     post:
       operationId: revokeCertificates
@@ -1888,15 +1913,40 @@ components:
         subject: {type: [string, 'null']}, severity: {type: string, enum: [impaired, degraded, note]},
         node: {type: [integer, 'null']}, text: {type: string},
         advisory: {type: boolean, description: True if a rolling change may go on despite the finding. Otherwise absent.}}
+    Certificates:
+      description: >-
+        `nodes` and `clients` are in the order of their expiry, and `rejected` is newest first. `truncated` says whether
+        the limit has cut a list short.
+      type: object
+      required: [nodes, clients, rejected, truncated, unreachable]
+      properties: {nodes: {type: array, items: {$ref: '#/components/schemas/Certificate'}},
+        clients: {type: array, items: {$ref: '#/components/schemas/Certificate'}},
+        rejected: {type: array, items: {$ref: '#/components/schemas/RejectedCertificate'}}, truncated: {type: boolean},
+        unreachable: {type: array, items: {$ref: '#/components/schemas/Unreachable'}}}
+    Certificate:
+      description: >-
+        `name` is a client's user, or else the subject. `serial` is hexadecimal. Only a node's certificate has `der`, in
+        base64, and a rejected one has no `node`.
+      type: object
+      required: [name, serial, not_before_ms, not_after_ms]
+      properties: {name: {type: string}, serial: {type: string}, not_before_ms: {type: integer}, not_after_ms: {type: integer},
+        node: {type: integer}, der: {type: string}}
+    RejectedCertificate:
+      description: A client certificate that a handshake has rejected. Anyone can put any name into such a certificate.
+      type: object
+      required: [unverified, reason, host, time_ms, count, node]
+      properties: {unverified: {$ref: '#/components/schemas/Certificate'}, reason: {type: string}, host: {type: string},
+        time_ms: {type: integer}, count: {type: integer}, node: {type: integer}}
     DenialReports:
       type: object
       description: >-
         In `failed_logins`, `operation` is the login method and `resource` is the reason. That list and
         `narrowed_subscriptions` are empty below feature level 5.
-      required: [items, failed_logins, narrowed_subscriptions, unreachable]
+      required: [items, failed_logins, narrowed_subscriptions, rejected_certificates, unreachable]
       properties: {items: {type: array, items: {$ref: '#/components/schemas/Denial'}},
         failed_logins: {type: array, items: {$ref: '#/components/schemas/Denial'}},
         narrowed_subscriptions: {type: array, items: {$ref: '#/components/schemas/Denial'}},
+        rejected_certificates: {type: array, maxItems: 100, items: {$ref: '#/components/schemas/RejectedCertificate'}},
         unreachable: {type: array, items: {$ref: '#/components/schemas/Unreachable'}}}
     Denial:
       description: A denied operation with its repeats. `resource` is as in the audit log, such as `topic orders` or `mqtt:a/b`.

@@ -14,7 +14,7 @@ use crate::{
     manual::Shell,
     near_miss,
     remote_command::{
-        self, Invocation, acl::AclAction, ban::BanAction, cluster::ClusterAction,
+        self, Invocation, acl::AclAction, ban::BanAction, cert::CertAction, cluster::ClusterAction,
         debug::DebugAction, group::GroupAction, mqtt::MqttAction, profile::ProfileAction,
         quota::QuotaAction, schema::SchemaAction, tier::TierAction, topic::TopicAction,
         user::UserAction,
@@ -75,6 +75,9 @@ pub(crate) enum Command {
     /// Ban users, client ids or IP addresses.
     #[command(after_help = EXIT_CODES)]
     Ban(Invocation<BanAction>),
+    /// Issue, renew, revoke and list TLS certificates.
+    #[command(after_help = EXIT_CODES)]
+    Cert(Invocation<CertAction>),
     /// Publish and subscribe; inspect devices and retained messages.
     #[command(after_help = EXIT_CODES)]
     Mqtt(Invocation<MqttAction>),

@@ -20,7 +20,7 @@ const GROUPS: [(&str, &[&str]); 5] = [
         "Messages and devices",
         &["mqtt", "topic", "schema", "group", "link"],
     ),
-    ("Access", &["user", "acl", "quota", "ban"]),
+    ("Access", &["user", "acl", "quota", "ban", "cert"]),
     (
         "Operate",
         &["cluster", "backup", "restore", "tier", "debug", "log"],

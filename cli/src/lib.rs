@@ -73,6 +73,7 @@ pub fn run(wiring: &Wiring) -> ExitCode {
         Command::Schema(command) => command.run(),
         Command::Quota(command) => command.run(),
         Command::Ban(command) => command.run(),
+        Command::Cert(command) => command.run(),
         Command::Link(command) => command.run(),
         Command::Mqtt(command) => command.run(),
         Command::Cluster(command) => command.run(),

@@ -714,9 +714,26 @@ tests:
           - exp_labels: {severity: warning, job: mainstem, instance: a}
             exp_annotations:
               summary: The certificate of a expires within 30 days.
-              description: See "TLS" in Mainstem's docs/tasks/security.md.
-              runbook_url: file:///usr/share/doc/mainstem/docs/tasks/security.md#tls
+              description: See "Renewing a node's certificate" in Mainstem's docs/tasks/certificates.md.
+              runbook_url: file:///usr/share/doc/mainstem/docs/tasks/certificates.md#renewing-a-nodes-certificate
       - {eval_time: 2m, alertname: MainstemCertificateExpiring, exp_alerts: []}
+
+  - name: A device with an expiring certificate connects briefly, and then gets a new certificate
+    interval: 1m
+    input_series:
+      - series: mainstem_certificate_expiring_connections{job="mainstem", instance="a"}
+        values: 0 1 0x70
+    alert_rule_test:
+      - {eval_time: 0m, alertname: MainstemClientCertificatesExpiring, exp_alerts: []}
+      - eval_time: 30m
+        alertname: MainstemClientCertificatesExpiring
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mainstem}
+            exp_annotations:
+              summary: Certificates of clients of mainstem expire within 30 days.
+              description: See "Finding what expires next" in Mainstem's docs/tasks/certificates.md.
+              runbook_url: file:///usr/share/doc/mainstem/docs/tasks/certificates.md#finding-what-expires-next
+      - {eval_time: 65m, alertname: MainstemClientCertificatesExpiring, exp_alerts: []}
 
   - name: 8 days are left, then 6, and then the certificate is renewed
     interval: 1m
@@ -731,8 +748,8 @@ tests:
           - exp_labels: {severity: critical, job: mainstem, instance: a}
             exp_annotations:
               summary: The certificate of a expires within 7 days, or has expired.
-              description: See "TLS" in Mainstem's docs/tasks/security.md.
-              runbook_url: file:///usr/share/doc/mainstem/docs/tasks/security.md#tls
+              description: See "Renewing a node's certificate" in Mainstem's docs/tasks/certificates.md.
+              runbook_url: file:///usr/share/doc/mainstem/docs/tasks/certificates.md#renewing-a-nodes-certificate
       - {eval_time: 2m, alertname: MainstemCertificateExpiryImminent, exp_alerts: []}
 
   - name: A short outage is quiet, and a long one fires

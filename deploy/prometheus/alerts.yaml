@@ -385,14 +385,24 @@ groups:
           description: See "Nodes that differ" in Mainstem's docs/reference/alerts.md.
           runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#nodes-that-differ
 
+      # The window bridges the time in which a device is offline.
+      - alert: MainstemClientCertificatesExpiring
+        expr: max by (job, namespace) (max_over_time(mainstem_certificate_expiring_connections[1h])) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "Certificates of clients of {{ $labels.job }} expire within 30 days."
+          description: See "Finding what expires next" in Mainstem's docs/tasks/certificates.md.
+          runbook_url: file:///usr/share/doc/mainstem/docs/tasks/certificates.md#finding-what-expires-next
+
       - alert: MainstemCertificateExpiring
         expr: mainstem_certificate_expiry_seconds < 30 * 86400 >= 7 * 86400
         labels:
           severity: warning
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires within 30 days."
-          description: See "TLS" in Mainstem's docs/tasks/security.md.
-          runbook_url: file:///usr/share/doc/mainstem/docs/tasks/security.md#tls
+          description: See "Renewing a node's certificate" in Mainstem's docs/tasks/certificates.md.
+          runbook_url: file:///usr/share/doc/mainstem/docs/tasks/certificates.md#renewing-a-nodes-certificate
 
       - alert: MainstemCertificateExpiryImminent
         expr: mainstem_certificate_expiry_seconds < 7 * 86400
@@ -400,8 +410,8 @@ groups:
           severity: critical
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires within 7 days, or has expired."
-          description: See "TLS" in Mainstem's docs/tasks/security.md.
-          runbook_url: file:///usr/share/doc/mainstem/docs/tasks/security.md#tls
+          description: See "Renewing a node's certificate" in Mainstem's docs/tasks/certificates.md.
+          runbook_url: file:///usr/share/doc/mainstem/docs/tasks/certificates.md#renewing-a-nodes-certificate
 
   - name: mainstem-tiering
     rules:

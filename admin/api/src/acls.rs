@@ -20,6 +20,7 @@ use super::{
         RulesRemoved,
     },
     call::{Call, LIST_BODY_BYTES_MAX},
+    certificates,
     query::paging,
     reply::{Rejection, Reply, add_unreachable, as_json},
 };
@@ -71,14 +72,18 @@ pub(super) async fn denials(call: Call) -> Reply {
     call.security()?;
     let operator = call.operator()?;
     let mqtt = call.mqtt()?;
-    let (denied, (failures, mut unreachable)) = tokio::join!(
+    let selection = certificates::Selection::default();
+    let (denied, (failures, mut unreachable), certificates) = tokio::join!(
         operator.denials(),
-        mqtt.admin().access_failures(&call.caller)
+        mqtt.admin().access_failures(&call.caller),
+        certificates::of_cluster(call.admin().node()?, &selection),
     );
     add_unreachable(&mut unreachable, denied.unreachable);
     Ok(as_json(&Denials {
         items: denied.items,
         failures,
+        // A node that reports its denials but no certificates runs a release that keeps none.
+        rejected_certificates: certificates.rejected,
         unreachable,
     }))
 }

@@ -28,6 +28,10 @@ pub(super) struct Advisory {
 pub(super) fn of_node(node: &Started) -> BTreeSet<Advisory> {
     let mut found = BTreeSet::new();
     for tls in &node.tls {
+        found.extend(tls.keystore_faults().into_iter().map(|text| Advisory {
+            severity: Severity::Degraded,
+            text,
+        }));
         found.extend(tls.rejected_files().iter().map(|error| Advisory {
             severity: Severity::Degraded,
             text: format!("failed to reload {error}"),

@@ -13,6 +13,8 @@ use mainstem_broker::{
 };
 use serde::{Deserialize, Serialize};
 
+use crate::certificates::AtNode;
+
 /// The maximum number of users in one page of `GET /users`.
 pub const USERS_PAGE_MAX: usize = 100_000;
 /// The `resource` of `GET /acls/check` whose `name` is an MQTT topic or filter.
@@ -25,6 +27,9 @@ pub struct Denials {
     pub items: Vec<Denial>,
     #[serde(flatten)]
     pub failures: AccessFailures,
+    /// The client certificates that handshakes have rejected, newest first.
+    #[serde(default)]
+    pub rejected_certificates: Vec<AtNode<mainstem_net::RejectedCertificate>>,
     pub unreachable: Vec<Unreachable>,
 }
 

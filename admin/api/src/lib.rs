@@ -21,6 +21,7 @@ mod bans;
 mod body;
 mod browser;
 mod call;
+pub mod certificates;
 mod changes;
 pub mod cluster;
 mod cluster_status;

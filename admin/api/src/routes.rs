@@ -10,7 +10,7 @@ use serde_json::json;
 use super::{
     acls, backup, bans,
     call::Call,
-    changes, cluster,
+    certificates, changes, cluster,
     console::{self, File},
     debug, groups, health, links,
     mqtt::{self, act, inspect},
@@ -44,6 +44,10 @@ const VERSIONED: &[Route] = &[
     read("/cluster/usage", |call| Box::pin(status::usage(call))),
     read("/cluster/history", |call| Box::pin(status::history(call))),
     read("/denials", |call| Box::pin(acls::denials(call))),
+    read("/certificates", |call| Box::pin(certificates::list(call))),
+    read("/certificates/check", |call| {
+        now(certificates::check(&call))
+    }),
     change("/debug/file", |call| Box::pin(debug::file(call))),
     lookup("/acls/page", |call| Box::pin(acls::page(call))),
     change("/users/retire", |call| Box::pin(users::retire(call))),

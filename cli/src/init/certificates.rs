@@ -11,7 +11,9 @@ use rcgen::{
 /// The CA's validity. Devices keep a CA for many years.
 const CA_DAYS: u32 = 20 * 365;
 /// The longest validity that Apple's systems accept for a server certificate.
-pub(super) const NODE_DAYS: u32 = 825;
+pub(crate) const NODE_DAYS: u32 = 825;
+/// The start of the common name of each CA that any release has generated.
+pub(crate) const CA_NAME: &str = "Mainstem CA ";
 const DAY: Duration = Duration::from_secs(86_400);
 const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
@@ -27,7 +29,7 @@ pub(super) struct IssuedCertificates {
 /// which every client library supports.
 pub(super) fn issue(env: &Env, hosts: &[String]) -> Result<IssuedCertificates, rcgen::Error> {
     // Distinct names keep the CAs of several clusters apart in one trust store.
-    let name = format!("Mainstem CA {:08x}", env.random_u64() >> 32);
+    let name = format!("{CA_NAME}{:08x}", env.random_u64() >> 32);
     let mut ca = parameters(env, &name, Vec::new(), CA_DAYS)?;
     ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     ca.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
@@ -39,18 +41,31 @@ pub(super) fn issue(env: &Env, hosts: &[String]) -> Result<IssuedCertificates, r
             names.push(name.to_owned());
         }
     }
-    let mut node = parameters(env, "Mainstem node", names, NODE_DAYS)?;
-    node.is_ca = IsCa::ExplicitNoCa;
-    node.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    let mut node = end_entity(env, "Mainstem node", names, NODE_DAYS)?;
     // Client authentication is left out, because the node's key must not log in as a user.
     node.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-    node.use_authority_key_identifier_extension = true;
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
     Ok(IssuedCertificates {
         node: node.signed_by(&key, &ca)?.pem() + &key.serialize_pem(),
         ca_certificate: ca.pem(),
         ca_key: ca.key().serialize_pem(),
     })
+}
+
+/// Returns the parameters of a node's or a client's certificate, except for the extended key usage.
+pub(crate) fn end_entity(
+    env: &Env,
+    common_name: &str,
+    names: Vec<String>,
+    days: u32,
+) -> Result<CertificateParams, rcgen::Error> {
+    let mut parameters = parameters(env, common_name, names, days)?;
+    parameters.is_ca = IsCa::ExplicitNoCa;
+    parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    parameters.use_authority_key_identifier_extension = true;
+    // By default the serial number is a digest of the key, which a renewal would repeat.
+    parameters.serial_number = Some(env.random_uuid().to_vec().into());
+    Ok(parameters)
 }
 
 fn parameters(

@@ -1,6 +1,6 @@
 //! `mainstem init` creates the directory from which a secured node starts.
 
-mod certificates;
+pub(crate) mod certificates;
 mod texts;
 
 use std::{

@@ -93,7 +93,7 @@ sasl.jaas.config=org.apache.kafka.common.security.scram.ScramLoginModule require
             "Created in {dir}:
   mainstem.toml      the node's configuration
   ca.pem             the CA certificate that clients must trust
-  ca.key             the CA's key, which the node does not need: keep it safe
+  ca.key             the CA's key, which only `mainstem cert` needs: keep it safe
   node.pem           the node's certificate and key, valid for {NODE_DAYS} days
   admin.password     the password of the super user admin
   client.properties  that login for Java clients and Kafka's tools

@@ -1,4 +1,5 @@
-//! `mainstem acl denials` lists the recent denials, failed logins and narrowed subscriptions.
+//! `mainstem acl denials` lists the recent denials, failed logins, rejected certificates and narrowed
+//! subscriptions.
 
 use std::process::ExitCode;
 
@@ -7,7 +8,7 @@ use mainstem_broker::security::Denial;
 use mainstem_process::escape;
 
 use super::{
-    CommandError,
+    CommandError, cert,
     client::Client,
     listing::{self, time},
     options::ConnectionOptions,
@@ -30,7 +31,15 @@ fn lines(denials: &Denials) -> Vec<String> {
     let narrowed = denials.failures.narrowed_subscriptions.iter();
     let narrowed =
         narrowed.map(|subscription| line("narrowed", "resource", "operation", subscription));
-    denied.chain(logins).chain(narrowed).collect()
+    let certificates = denials
+        .rejected_certificates
+        .iter()
+        .map(cert::list::rejected_line);
+    denied
+        .chain(logins)
+        .chain(certificates)
+        .chain(narrowed)
+        .collect()
 }
 
 fn line(label: &str, resource_name: &str, operation_name: &str, denial: &Denial) -> String {

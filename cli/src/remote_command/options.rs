@@ -24,9 +24,9 @@ use super::{
 /// The port of an admin address that names none.
 const PORT_DEFAULT: u16 = 9404;
 /// The commands that take connection options.
-const COMMANDS: [&str; 14] = [
-    "link", "backup", "restore", "user", "acl", "quota", "ban", "mqtt", "cluster", "tier", "topic",
-    "group", "debug", "profile",
+const COMMANDS: [&str; 15] = [
+    "link", "backup", "restore", "user", "acl", "quota", "ban", "cert", "mqtt", "cluster", "tier",
+    "topic", "group", "debug", "profile",
 ];
 /// The connection options that take a value.
 const VALUED_OPTIONS: [&str; 6] = [
@@ -164,6 +164,16 @@ impl ConnectionOptions {
     /// Returns the configuration file, for a command that calls no node.
     pub(super) fn node_file(&self) -> Option<PathBuf> {
         self.config.clone().or_else(config_from_environment)
+    }
+
+    /// Loads the configuration file that the options, the environment or a profile name, and
+    /// returns the file's path too.
+    pub(super) fn node_config(&self) -> Result<(PathBuf, Config), CommandError> {
+        let file = self.completed()?.config;
+        let file =
+            file.ok_or_else(|| usage("give --config with the file that `mainstem init` created"))?;
+        let config = load_config(&file)?;
+        Ok((file, config))
     }
 
     /// Resolves the server and login, reading the files that the options, the environment or a

@@ -139,6 +139,8 @@ impl Service {
     pub const OPERATOR: Self = Self(DATA_FIRST + 21);
     /// The files that a node contributes to a debug bundle.
     pub const DEBUG: Self = Self(DATA_FIRST + 25);
+    /// The certificates of a node and of its clients, and those that the node has rejected.
+    pub const CERTIFICATES: Self = Self(DATA_FIRST + 26);
     /// Requests of operators to the node that runs a link.
     pub const LINKS: Self = Self(DATA_FIRST + 32);
     /// Reads and writes of the state of Kafka's share groups, sent to the state's coordinator.

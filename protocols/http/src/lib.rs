@@ -69,7 +69,7 @@ pub enum Trust {
     System,
     /// Accepts certificates that the given CAs have issued for the host.
     Authorities(Vec<CertificateDer<'static>>),
-    /// Accepts only the given certificate, without checking its issuer, names or dates.
+    /// Accepts only the key of the given certificate, without checking an issuer, names or dates.
     Pinned(CertificateDer<'static>),
 }
 
@@ -409,7 +409,13 @@ impl ServerCertVerifier for PinnedVerifier {
         _ocsp_response: &[u8],
         _now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        if end_entity.as_ref() == self.certificate.as_ref() {
+        // Only the keys are compared, because a renewed certificate keeps its key, and the server
+        // may not have reloaded its file yet.
+        let key_of = |der: &CertificateDer<'_>| {
+            let parsed = rustls::server::ParsedCertificate::try_from(der);
+            parsed.map(|parsed| parsed.subject_public_key_info())
+        };
+        if key_of(end_entity)? == key_of(&self.certificate)? {
             Ok(ServerCertVerified::assertion())
         } else {
             Err(CertificateError::UnknownIssuer.into())

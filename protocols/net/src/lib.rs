@@ -47,8 +47,9 @@ pub use pending::{PendingLimit, PendingLogin};
 pub use per_ip::IpLimit;
 pub use proxy::ProxyProtocol;
 pub use tls::{
-    CertificateSubject, CertifiedName, ClientCertificate, OpensslClient, OpensslOptions, Password,
-    PrincipalMapper, RuleError, TicketKeys, Tls, TlsAcceptor, TlsError, TlsFiles, own_certificate,
+    CertificateSubject, CertificateSummary, CertifiedName, ClientCertificate, OpensslClient,
+    OpensslOptions, Password, PrincipalMapper, RejectedCertificate, RuleError, TicketKeys, Tls,
+    TlsAcceptor, TlsError, TlsFiles, own_certificate,
 };
 
 use std::{io, net::SocketAddr};

@@ -11,10 +11,11 @@ use tokio_util::{
     sync::CancellationToken,
     task::{TaskTracker, task_tracker::TaskTrackerToken},
 };
+use x509_parser::time::ASN1Time;
 
 use crate::{
-    FileLimit, HandshakeQueue, IpLimit, NetError, PendingLimit, PendingLogin, ProxyProtocol,
-    TlsAcceptor,
+    CertificateSummary, FileLimit, HandshakeQueue, IpLimit, NetError, PendingLimit, PendingLogin,
+    ProxyProtocol, TlsAcceptor,
     counted::Counted,
     handshakes::HandshakeGate,
     metrics::{ListenerMetrics, NetMetrics},
@@ -403,12 +404,39 @@ impl ListenerShared {
 
     /// Counts and logs a connection that is closed before a protocol knows its client.
     pub(crate) fn reject(&self, peer: SocketAddr, reason: &'static str, why: impl fmt::Display) {
+        self.reject_presenting(peer, reason, why, None);
+    }
+
+    /// Like [`Self::reject`], and also logs the claims of the client's rejected certificate.
+    fn reject_presenting(
+        &self,
+        peer: SocketAddr,
+        reason: &'static str,
+        why: impl fmt::Display,
+        certificate: Option<&CertificateSummary>,
+    ) {
         self.metrics.count_rejected(reason);
+        let date = |ms: i64| {
+            ASN1Time::from_timestamp(ms / 1000)
+                .ok()
+                .map(|time| time.to_string())
+        };
         let listener = self.options.name;
         let port = self.port;
         // The client id is not known before the first request, but the field makes the log
         // rate-limit this line.
-        tracing::warn!(client_id = "", reason, listener, port, %peer, "rejected connection: {why}");
+        tracing::warn!(
+            client_id = "",
+            reason,
+            listener,
+            port,
+            %peer,
+            unverified_name = certificate.map(|claims| claims.name.as_str()),
+            serial = certificate.map(|claims| claims.serial.as_str()),
+            not_before = certificate.and_then(|claims| date(claims.not_before_ms)),
+            not_after = certificate.and_then(|claims| date(claims.not_after_ms)),
+            "rejected connection: {why}"
+        );
     }
 
     fn connections_max(&self) -> usize {

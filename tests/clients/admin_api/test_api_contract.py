@@ -103,6 +103,10 @@ def walk_security(api):
     api.post("/bans/add", kind="user", value="ann", seconds=60)
     assert api.get("/bans")
     api.post("/bans/remove", kind="user", value="ann")
+    [served] = api.get("/certificates")["nodes"]
+    assert api.get_status("/certificates/check", name="ann", der=served["der"]) == 409
+    issued = "".join(api.node.authority.issue("CN=ann").read_text().split("-----")[2].split())
+    assert api.get("/certificates/check", name="ann", der=issued) == {"warnings": []}
     api.post("/login")
     api.post("/logout")
 

@@ -21,6 +21,13 @@ mainstem topic produce events --value backed-up
     prints=["^good: ", "^backed-up$"],
 )
 
+CERTIFICATES = Page(
+    given="secure",
+    before={"--out pump-7.pem": "serve"},
+    then="mainstem topic consume sensors",
+    prints=[r"^21\.5$", "^kind=node ", "^renewed ", "^revoked "],
+)
+
 CHANGING = Page(
     given="""
 serve
@@ -241,6 +248,7 @@ PAGES = {
     ),
     "docs/concepts/topics.md": Page(prints=["topic=telemetry key=pump"]),
     "docs/tasks/backups.md": BACKUPS,
+    "docs/tasks/certificates.md": CERTIFICATES,
     "docs/tasks/changing.md": CHANGING,
     "docs/tasks/devices.md": DEVICES,
     "docs/tasks/from-emqx.md": FROM_EMQX,

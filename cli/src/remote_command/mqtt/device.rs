@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::sessions::session_lines;
 use crate::remote_command::{
-    CommandError, acl,
+    CommandError, acl, cert,
     client::Client,
     listing::{self, number, optional, time},
     options::ConnectionOptions,
@@ -23,10 +23,19 @@ pub(super) fn show(client_id: &str, options: &ConnectionOptions) -> Result<ExitC
     let described = match look_up(json!({ "client_id": client_id, "missing": "true" })) {
         // An older node rejects the parameter.
         Err(error) if error.status() == Some(StatusCode::BAD_REQUEST) => {
-            look_up(json!({ "client_id": client_id }))?
+            look_up(json!({ "client_id": client_id }))
         }
-        described => described?,
+        described => described,
     };
+    // A device whose certificate is rejected never gets to name its client id.
+    let is_absent = match &described {
+        Ok(described) => described.device.counters.is_none(),
+        Err(error) => error.status() == Some(StatusCode::NOT_FOUND),
+    };
+    if is_absent {
+        cert::list::warn_of_rejection(&client, client_id);
+    }
+    let described = described?;
     listing::warn_of(described.device.unreachable.clone(), &mut Vec::new());
     let verdict = described.diagnosis.verdict.as_ref();
     // Scripts test for a device by the exit code, which a stranger's failed login must not change.

@@ -1,7 +1,7 @@
 //! The steps before the handler in a connection's own task: the PROXY header, then the TLS
 //! handshake.
 
-use std::{io, net::SocketAddr, pin::pin, sync::Arc};
+use std::{cell::Cell, io, net::SocketAddr, pin::pin, sync::Arc};
 
 use mainstem_env::{BoxFuture, Env};
 
@@ -11,7 +11,7 @@ use crate::{
     handshakes::HandshakeGate,
     pending::Eviction,
     proxy::{Header, HeaderError, read_header},
-    tls::CertificateRejection,
+    tls::{CertificateRejection, watch_rejection},
 };
 
 // === impl Acceptor ===
@@ -134,16 +134,18 @@ impl ListenerShared {
         let began = env.now();
         let peer = connection.peer;
         let tls = tls.after(connection.pending.elapsed);
-        let accept = pin!(tls.accept(connection.stream));
+        let mut accept = pin!(watch_rejection(tls.accept(connection.stream)));
         let handshake = async {
             match (&gate, &self.handshakes) {
                 (Some(gate), Some((queue, class))) => {
-                    gate.run(queue, env, *class, peer.ip(), accept).await
+                    gate.run(queue, env, *class, peer.ip(), accept.as_mut())
+                        .await
                 }
-                _ => accept.await,
+                _ => accept.as_mut().await,
             }
         };
-        match connection.drain.run_until_cancelled(handshake).await? {
+        let outcome = connection.drain.run_until_cancelled(handshake).await?;
+        match outcome {
             Ok(secured) => {
                 connection.stream = secured.stream;
                 if let Some(certificate) = &secured.certificate {
@@ -167,13 +169,17 @@ impl ListenerShared {
                 }
                 io::ErrorKind::InvalidData => {
                     let mut why = error.to_string();
+                    let mut claims = None;
                     if let Some(rejection) = CertificateRejection::of(&error) {
                         (self.on_rejected_certificate)(peer, rejection.reason);
                         why = rejection.explanation.map_or(why, str::to_owned);
+                        let der = accept.take_value().and_then(Cell::into_inner);
+                        claims = der
+                            .and_then(|der| tls.report_rejected(&der, peer.ip(), rejection.reason));
                     }
                     let advice = tls.advice(&error).unwrap_or_default();
                     let why = format_args!("the TLS handshake failed: {why}{advice}");
-                    self.reject(peer, "tls_handshake", why);
+                    self.reject_presenting(peer, "tls_handshake", why, claims.as_ref());
                 }
                 // Port checks of load balancers end like this.
                 _ => tracing::debug!(%peer, %error, "closed during the TLS handshake"),

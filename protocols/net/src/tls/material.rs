@@ -63,6 +63,8 @@ pub(super) struct Configs {
     pub(super) revocations: Arc<Revocations>,
     pub(super) trust_digest: Digest,
     pub(super) fingerprints: Vec<Fingerprint>,
+    /// The chain that the node serves. Empty without a keystore.
+    pub(super) chain: Vec<CertificateDer<'static>>,
 }
 
 /// The digest of the entries in force of a file that decides who gets in.
@@ -199,6 +201,24 @@ impl Material {
         others.iter().flatten().cloned().collect()
     }
 
+    /// Describes a failed reload of the keystore, and an expired certificate in force.
+    pub(super) fn keystore_faults(&self) -> Vec<String> {
+        let [error, ..] = &self.errors;
+        let failed = error
+            .iter()
+            .map(|error| format!("failed to reload {error}"));
+        let expired = self
+            .files
+            .keystore
+            .iter()
+            .filter(|_| self.expires_in_s() < 0);
+        let expired = expired.map(|path| {
+            let path = path.display();
+            format!("a certificate of {path} has expired, so clients reject the node; see `mainstem cert renew --help`")
+        });
+        failed.chain(expired).collect()
+    }
+
     fn fingerprints(&self) -> Vec<Fingerprint> {
         let files = &self.files;
         let psk_file = files.openssl.as_ref().and_then(|tls| tls.psk_file.as_ref());
@@ -273,6 +293,11 @@ impl Material {
             revocations,
             trust_digest: trust_digest(truststore, &self.crls.digest),
             fingerprints: self.fingerprints(),
+            chain: match served {
+                Some(Served::Rustls(key)) => key.cert.clone(),
+                Some(Served::Openssl(certified)) => certified.chain.clone(),
+                None => Vec::new(),
+            },
         })
     }
 
@@ -384,6 +409,24 @@ impl Configs {
                 self.revocations.with_trusted_issuers(chain)
             }
         }
+    }
+
+    /// Whether a handshake at `now_s` would accept a client that presents only `own`.
+    pub(super) fn trusts(&self, own: &CertificateDer<'_>, now_s: i64) -> bool {
+        let has_path = match &self.servers {
+            Servers::Openssl(contexts) => {
+                matches!(contexts.find_path(own, &[], now_s), Ok(Some(_)))
+            }
+            Servers::Rustls { roots, .. } => {
+                let now = UnixTime::since_unix_epoch(Duration::from_secs(now_s.unsigned_abs()));
+                let verifier = chain_verifier(roots);
+                verifier.is_ok_and(|verifier| verifier.verify_client_cert(own, &[], now).is_ok())
+            }
+        };
+        let ids = self
+            .revocations
+            .with_trusted_issuers(std::slice::from_ref(own));
+        has_path && ids.is_ok_and(|ids| self.revocations.check(&ids).is_ok())
     }
 
     pub(super) fn provider(&self, client: ClientCertificate) -> Result<Provider, rustls::Error> {

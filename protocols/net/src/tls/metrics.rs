@@ -1,4 +1,5 @@
-//! The metrics of the TLS files. A node may have several sets of files, and reports the worst value.
+//! The metrics of the TLS files. A node may have several sets of files, and reports the worst
+//! value or the sum.
 
 use prometheus::{
     IntGauge, Registry,
@@ -17,6 +18,14 @@ pub(super) fn expiry() -> IntGauge {
     let gauge = IntGauge::new(
         "mainstem_certificate_expiry_seconds",
         "Seconds until the first certificate of the keystore expires; negative once it has.",
+    );
+    gauge.expect("the name of the metric is valid")
+}
+
+pub(super) fn clients_expiring() -> IntGauge {
+    let gauge = IntGauge::new(
+        "mainstem_certificate_expiring_connections",
+        "Connections whose client certificate expires within 30 days, or has expired.",
     );
     gauge.expect("the name of the metric is valid")
 }

@@ -23,50 +23,64 @@ mod name;
 mod pem;
 mod principal;
 mod problem;
+mod rejected;
 mod rejection;
 mod revocation;
 mod stored_session;
 mod stream;
 mod subject;
+mod summary;
 mod ticket_keys;
 mod ticketer;
 mod truststore;
 
 use std::{
+    collections::BTreeSet,
     fmt, io,
+    net::IpAddr,
     path::{Path, PathBuf},
-    sync::{Arc, OnceLock, Weak},
+    sync::{
+        Arc, OnceLock, Weak,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
 use arc_swap::ArcSwap;
 use mainstem_env::{BoxFuture, Env, Stream};
+use parking_lot::Mutex;
 use prometheus::{IntGauge, Registry};
 use rustls::{crypto::CryptoProvider, pki_types::CertificateDer};
 use tokio::{io::AsyncReadExt as _, sync::Notify};
 
-pub(crate) use self::rejection::CertificateRejection;
 pub use self::{
     certified_names::CertifiedName,
     keystore::{Password, own_certificate},
     legacy::{OpensslClient, OpensslOptions},
     principal::{PrincipalMapper, RuleError},
+    rejected::RejectedCertificate,
     subject::CertificateSubject,
+    summary::CertificateSummary,
     ticket_keys::TicketKeys,
 };
 use self::{
     certified_names::IsRevoked,
     legacy::Proof,
     material::{Configs, Material, Provider},
+    rejected::RecentRejections,
     revocation::{LiveCertificates, Registration},
     stored_session::SessionCache,
     stream::{ReadAhead, TlsStream},
     ticketer::Ticketer,
 };
+pub(crate) use self::{rejected::watch_rejection, rejection::CertificateRejection};
 
 /// The pause between two readings of the files. Contents are compared, not times or inodes, so any way
 /// of replacing a file is noticed.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The time before its expiry from which a client's certificate counts as expiring.
+const EXPIRY_NOTICE_MS: i64 = 30 * 86_400_000;
 
 /// The TLS 1.2 sessions that are remembered for clients without tickets, for each rule on client certificates.
 const SESSIONS_MAX: u16 = 4096;
@@ -163,7 +177,12 @@ struct TlsShared {
     is_revoked: OnceLock<IsRevoked>,
     reload: Arc<Notify>,
     has_certificate: bool,
+    /// Whether a listener with these files asks for client certificates.
+    asks_for_certificates: AtomicBool,
+    rejections: Mutex<RecentRejections>,
+    keystore_faults: ArcSwap<Vec<String>>,
     expiry: IntGauge,
+    clients_expiring: IntGauge,
     /// The errors of [`Tls::rejected_files`].
     rejected_files: ArcSwap<Vec<String>>,
     /// 1 unless `rejected_files` is empty.
@@ -215,11 +234,15 @@ impl Tls {
                 is_revoked: OnceLock::new(),
                 reload: Arc::default(),
                 has_certificate,
+                asks_for_certificates: AtomicBool::new(false),
+                rejections: Mutex::default(),
+                keystore_faults: ArcSwap::default(),
                 expiry: metrics::expiry(),
+                clients_expiring: metrics::clients_expiring(),
                 rejected_files: ArcSwap::default(),
                 file_rejected: metrics::file_rejected(),
             });
-            shared.expiry.set(material.expires_in_s());
+            shared.refresh(&material);
             let reloading = reload_while_used(
                 env.clone(),
                 Arc::downgrade(&shared),
@@ -239,8 +262,8 @@ impl Tls {
         Self::register_all(std::slice::from_ref(self), registry)
     }
 
-    /// Registers the metric of the earliest expiry in `all`, if any has a certificate, and the metric
-    /// of rejected files.
+    /// Registers the metric of the earliest expiry in `all`, if any has a certificate, and the metrics
+    /// of expiring client certificates and of rejected files.
     ///
     /// # Errors
     /// A metric is already registered.
@@ -248,6 +271,16 @@ impl Tls {
         let certified = all.iter().filter(|tls| tls.0.has_certificate);
         let expiries = certified.map(|tls| tls.0.expiry.clone()).collect();
         metrics::register_worst(registry, metrics::expiry(), expiries, i64::min)?;
+        let expiring = all
+            .iter()
+            .map(|tls| tls.0.clients_expiring.clone())
+            .collect();
+        metrics::register_worst(
+            registry,
+            metrics::clients_expiring(),
+            expiring,
+            i64::saturating_add,
+        )?;
         let rejected = all.iter().map(|tls| tls.0.file_rejected.clone()).collect();
         metrics::register_worst(registry, metrics::file_rejected(), rejected, i64::max)
     }
@@ -256,6 +289,48 @@ impl Tls {
     /// reloaded in full.
     pub fn rejected_files(&self) -> Vec<String> {
         self.0.rejected_files.load().to_vec()
+    }
+
+    /// Describes a failed reload of the keystore, and an expired certificate in force.
+    pub fn keystore_faults(&self) -> Vec<String> {
+        self.0.keystore_faults.load().to_vec()
+    }
+
+    /// Returns the chain that the listeners serve, with the node's own certificate first.
+    pub fn chain(&self) -> Vec<CertificateDer<'static>> {
+        self.0.configs.load().chain.clone()
+    }
+
+    /// Returns the `limit` certificates of connected clients that expire first, of all names or of
+    /// one.
+    pub fn client_certificates(
+        &self,
+        name: Option<&str>,
+        limit: usize,
+    ) -> BTreeSet<CertificateSummary> {
+        self.0.live.first_to_expire(name, limit)
+    }
+
+    /// Returns the last client certificates that handshakes have rejected, newest first.
+    pub fn rejected_certificates(&self) -> Vec<RejectedCertificate> {
+        self.0.rejections.lock().list()
+    }
+
+    /// Whether a listener with these files asks for client certificates.
+    pub fn asks_for_certificates(&self) -> bool {
+        self.0.asks_for_certificates.load(Ordering::Relaxed)
+    }
+
+    /// Returns the user of a client that presents only the certificate `der`. Returns `None` if a
+    /// handshake would reject the certificate, or if no mapping rule matches.
+    pub fn user_of(&self, der: &[u8]) -> Option<String> {
+        let now_s = self.0.env.host_wall_ms() / 1000;
+        if !self.0.configs.load().trusts(&der.into(), now_s) {
+            return None;
+        }
+        self.0
+            .mapper
+            .user_of(der, &subject::of_certificate(der)?.name)
     }
 
     /// Returns the issuers of the revocation lists that apply unverified, because no CA of the
@@ -291,6 +366,9 @@ impl Tls {
         client_certificate: ClientCertificate,
         timeout: Duration,
     ) -> TlsAcceptor {
+        if client_certificate != ClientCertificate::None {
+            self.0.asks_for_certificates.store(true, Ordering::Relaxed);
+        }
         TlsAcceptor {
             tls: self.clone(),
             listener: "",
@@ -326,10 +404,7 @@ async fn reload_while_used(
             if material.reload(is_requested) {
                 shared.install(&material);
             }
-            shared.expiry.set(material.expires_in_s());
-            let rejected = material.rejected_files();
-            shared.file_rejected.set(i64::from(!rejected.is_empty()));
-            shared.rejected_files.store(Arc::new(rejected));
+            shared.refresh(&material);
             material
         });
         match reloaded.await {
@@ -342,6 +417,21 @@ async fn reload_while_used(
 // === impl TlsShared ===
 
 impl TlsShared {
+    /// Updates the metrics and the faults.
+    fn refresh(&self, material: &Material) {
+        self.expiry.set(material.expires_in_s());
+        let expiring = self
+            .live
+            .count_expiring(self.env.host_wall_ms() + EXPIRY_NOTICE_MS);
+        self.clients_expiring
+            .set(i64::try_from(expiring).unwrap_or(i64::MAX));
+        let rejected = material.rejected_files();
+        self.file_rejected.set(i64::from(!rejected.is_empty()));
+        self.rejected_files.store(Arc::new(rejected));
+        self.keystore_faults
+            .store(Arc::new(material.keystore_faults()));
+    }
+
     fn install(&self, material: &Material) {
         let configs = match material.configs() {
             Ok(configs) => Arc::new(configs),
@@ -374,11 +464,16 @@ impl TlsShared {
         // The chain of a resumed session was verified when the session began. Since then, the
         // chain may have expired, or the clock may have stepped back.
         let now_s = self.env.host_wall_ms() / 1000;
-        let path = configs.check_validity(chain, now_s)?;
-        let registration = self.live.register(path);
+        let note = |_: &rustls::Error| rejected::note(own);
+        let path = configs.check_validity(chain, now_s).inspect_err(note)?;
+        let user = self.mapper.user_of(own, &subject.name);
+        let summary = CertificateSummary::named(own, |_| user.clone()).ok_or_else(unparsable)?;
+        let registration = self.live.register(summary, path);
         // The CRL may have changed during the handshake.
-        registration.check(&self.configs.load().revocations)?;
-        let user = self.mapper.user_of(own, &subject.name).unwrap_or_else(|| {
+        registration
+            .check(&self.configs.load().revocations)
+            .inspect_err(note)?;
+        let user = user.unwrap_or_else(|| {
             tracing::warn!(
                 client_id = "",
                 reason = "no_mapping_rule",
@@ -414,6 +509,26 @@ impl TlsAcceptor {
         let key = self.provider_key.as_ref()?;
         let cause = rejection::legacy_cause(error)?;
         Some(format!("; for a device with {cause}, set {key} to openssl"))
+    }
+
+    /// Keeps a report of a rejected certificate, and returns the certificate's unverified claims.
+    pub(crate) fn report_rejected(
+        &self,
+        der: &[u8],
+        host: IpAddr,
+        reason: &str,
+    ) -> Option<CertificateSummary> {
+        let shared = &self.tls.0;
+        let unverified =
+            CertificateSummary::named(der, |subject| shared.mapper.user_of(der, subject))?;
+        shared.rejections.lock().add(RejectedCertificate {
+            unverified: unverified.clone(),
+            reason: reason.to_owned(),
+            host: host.to_canonical(),
+            time_ms: shared.env.wall_ms(),
+            count: 1,
+        });
+        Some(unverified)
     }
 
     /// The acceptor for a connection that has used `elapsed` of its time.

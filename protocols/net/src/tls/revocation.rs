@@ -9,7 +9,7 @@
 
 use std::{
     cell::LazyCell,
-    collections::{BTreeMap, HashMap, HashSet},
+    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -34,7 +34,9 @@ use x509_parser::{
     revocation_list::CertificateRevocationList,
 };
 
-use super::{name::Name, problem::FileProblem, ticketer::digest_of_set};
+use super::{
+    CertificateSummary, name::Name, problem::FileProblem, rejected, ticketer::digest_of_set,
+};
 
 /// The DER of the entry extension `certificateIssuer` (2.5.29.29), which indirect CRLs use.
 const CERTIFICATE_ISSUER_OID: [u8; 3] = [0x55, 0x1d, 0x1d];
@@ -83,7 +85,8 @@ pub(super) struct RevokingVerifier {
 /// The connections that have a client certificate.
 #[derive(Default)]
 pub(super) struct LiveCertificates {
-    connections: Mutex<HashMap<u64, Arc<Watched>>>,
+    /// The connections by the expiry of their certificate, and then by their id.
+    connections: Mutex<BTreeMap<(i64, u64), Arc<Watched>>>,
     last_id: AtomicU64,
 }
 
@@ -102,6 +105,7 @@ pub(super) enum Half {
 }
 
 struct Watched {
+    summary: CertificateSummary,
     chain: Box<[CertificateId]>,
     is_revoked: AtomicBool,
     /// The waker of each [`Half`].
@@ -380,12 +384,15 @@ impl ClientCertVerifier for RevokingVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let verified = self
-            .chains
-            .verify_client_cert(end_entity, intermediates, now)?;
-        let chain = CertificateId::of_chain([end_entity].into_iter().chain(intermediates))?;
-        self.revocations.check(&chain)?;
-        Ok(verified)
+        let verify = || -> Result<_, Error> {
+            let verified = self
+                .chains
+                .verify_client_cert(end_entity, intermediates, now)?;
+            let chain = CertificateId::of_chain([end_entity].into_iter().chain(intermediates))?;
+            self.revocations.check(&chain)?;
+            Ok(verified)
+        };
+        verify().inspect_err(|_| rejected::note(end_entity))
     }
 
     fn verify_tls12_signature(
@@ -396,6 +403,7 @@ impl ClientCertVerifier for RevokingVerifier {
     ) -> Result<HandshakeSignatureValid, Error> {
         self.chains
             .verify_tls12_signature(message, certificate, signature)
+            .inspect_err(|_| rejected::note(certificate))
     }
 
     fn verify_tls13_signature(
@@ -406,6 +414,7 @@ impl ClientCertVerifier for RevokingVerifier {
     ) -> Result<HandshakeSignatureValid, Error> {
         self.chains
             .verify_tls13_signature(message, certificate, signature)
+            .inspect_err(|_| rejected::note(certificate))
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -416,16 +425,45 @@ impl ClientCertVerifier for RevokingVerifier {
 // === impl LiveCertificates ===
 
 impl LiveCertificates {
-    pub(super) fn register(self: &Arc<Self>, chain: Box<[CertificateId]>) -> Registration {
+    pub(super) fn register(
+        self: &Arc<Self>,
+        summary: CertificateSummary,
+        chain: Box<[CertificateId]>,
+    ) -> Registration {
         let id = self.last_id.fetch_add(1, Ordering::Relaxed);
+        let key = (summary.not_after_ms, id);
         let watched = Arc::new(Watched {
+            summary,
             chain,
             is_revoked: AtomicBool::new(false),
             wakers: Mutex::new([Waker::noop().clone(), Waker::noop().clone()]),
         });
-        self.connections.lock().insert(id, watched.clone());
+        self.connections.lock().insert(key, watched.clone());
         let live = self.clone();
         Registration { live, id, watched }
+    }
+
+    /// Returns the `limit` distinct certificates that expire first, of all names or of one.
+    pub(super) fn first_to_expire(
+        &self,
+        name: Option<&str>,
+        limit: usize,
+    ) -> BTreeSet<CertificateSummary> {
+        let mut found = BTreeSet::new();
+        for watched in self.connections.lock().values() {
+            if found.len() >= limit {
+                break;
+            }
+            if name.is_none_or(|name| name == watched.summary.name) {
+                found.insert(watched.summary.clone());
+            }
+        }
+        found
+    }
+
+    /// Counts the connections whose certificate expires before `wall_ms`.
+    pub(super) fn count_expiring(&self, wall_ms: i64) -> usize {
+        self.connections.lock().range(..(wall_ms, 0)).count()
     }
 
     /// Tells each connection with a revoked certificate to close, and returns their number.
@@ -464,6 +502,7 @@ impl Registration {
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        self.live.connections.lock().remove(&self.id);
+        let key = (self.watched.summary.not_after_ms, self.id);
+        self.live.connections.lock().remove(&key);
     }
 }

@@ -45,7 +45,7 @@ pub(super) fn of_certificate(der: &[u8]) -> Option<CertificateSubject> {
     })
 }
 
-fn format(name: &X509Name<'_>) -> Option<String> {
+pub(super) fn format(name: &X509Name<'_>) -> Option<String> {
     let parts = name.iter().map(|part| {
         let attributes: Option<Vec<_>> = part.iter().map(attribute).collect();
         Some(attributes?.join("+"))

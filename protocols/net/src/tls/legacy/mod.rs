@@ -38,7 +38,7 @@ use rustls::{CertificateError, pki_types::CertificateDer};
 pub use self::client::OpensslClient;
 pub(super) use self::{psk::PreSharedKeys, session::Session};
 use super::{
-    ClientCertificate, SESSIONS_MAX,
+    ClientCertificate, SESSIONS_MAX, rejected,
     revocation::{CertificateId, Revocations},
 };
 
@@ -194,8 +194,15 @@ impl Contexts {
             let revocations = revocations.clone();
             // The client's own certificate, at depth 0, is verified last.
             builder.set_verify_callback(mode, move |is_valid, store| {
-                is_valid
-                    && (store.error_depth() > 0 || issuers.admit(store, &revocations).is_some())
+                let is_accepted = is_valid
+                    && (store.error_depth() > 0 || issuers.admit(store, &revocations).is_some());
+                if !is_accepted
+                    && let Some(own) = store.chain().and_then(|chain| chain.get(0))
+                    && let Ok(der) = own.to_der()
+                {
+                    rejected::note(&der);
+                }
+                is_accepted
             });
             Ok(builder.build())
         };
