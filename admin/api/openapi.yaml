@@ -385,6 +385,46 @@ paths:
         '404': {$ref: '#/components/responses/Rejected', description: 'No such topic or schema.'}
         '409': {$ref: '#/components/responses/Rejected', description: 'The schema has changed meanwhile.'}
         default: *rejected
+  /setup/read:
+    post:
+      operationId: readSetup
+      summary: The stored topics, configs and links, with their origins
+      description: Only a super user may call this. It changes nothing.
+      x-needs: alter
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/Empty'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/StoredSetup'}}}}
+        default: *rejected
+  /setup/topic:
+    post:
+      operationId: declareTopic
+      summary: Create a topic of a set-up file
+      description: Only a super user may call this.
+      x-needs: alter
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/DeclareTopic'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/Empty'}}}}
+        default: *rejected
+  /setup/schema:
+    post:
+      operationId: declareSchema
+      summary: Give a topic the whole schema of a set-up file, in one change
+      description: Only a super user may call this. The body may have 64 MiB.
+      x-needs: alter
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/DeclareSchema'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/SchemaDeclared'}}}}
+        default: *rejected
+  /setup/sync:
+    post:
+      operationId: syncNodes
+      summary: Wait until all changes of the metadata and of users hold on every live node
+      description: Only a super user may call this. Several nodes need feature level 6.
+      x-needs: alter
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/Empty'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/Empty'}}}}
+        default: *rejected
   /records/delete:
     post:
       operationId: deleteRecords
@@ -2531,6 +2571,68 @@ components:
         on_invalid: {oneOf: [{$ref: '#/components/schemas/OnInvalid'}, {type: 'null'}]}
         frame: {type: [boolean, 'null']}
         drop_older: {type: boolean, description: Keep only the newest version.}
+    DeclareSchema:
+      description: >-
+        `versions` become the topic's newest, and are listed oldest first. Others stay, unless `drop_older` is true.
+        `register` and `frame` register the versions that apply and lack an id. For a dry run, the topic need not exist.
+      type: object
+      additionalProperties: false
+      required: [topic, versions, drop_older, register, on_invalid, frame]
+      properties:
+        topic: {type: string}
+        format: {type: [string, 'null'], enum: [protobuf, avro, json, null]}
+        versions: {type: array, items: {$ref: '#/components/schemas/SchemaSource'}}
+        drop_older: {type: boolean}
+        register: {type: boolean}
+        on_invalid: {$ref: '#/components/schemas/OnInvalid'}
+        frame: {type: boolean}
+        dry_run: {type: boolean}
+    SchemaDeclared:
+      description: '`changes` is empty if the topic had that schema already.'
+      type: object
+      required: [changes, drops_versions, warnings]
+      properties: {changes: {type: array, items: {type: string}}, drops_versions: {type: boolean},
+        warnings: {type: array, items: {type: string}}}
+    DeclareTopic:
+      description: With `AutoCreated`, the topic gets the defaults of a route's topic, and with `DeadLetters` those of a dead-letter topic.
+      type: object
+      additionalProperties: false
+      required: [topic, origin]
+      properties: {topic: {$ref: '#/components/schemas/NewTopic'}, origin: {type: string, enum: [Admin, AutoCreated, DeadLetters]},
+        dry_run: {type: boolean}}
+    StoredSetup:
+      description: >-
+        `bootstrap_user` is null without security. `node_defaults` has the defaults of topic configs that this node's own
+        configuration changes, and `configs` the broker configs that were set for all nodes. Internal topics are left out.
+      type: object
+      required: [bootstrap_user, caller, node_defaults, configs, topics, links]
+      properties:
+        bootstrap_user: {type: [string, 'null']}
+        caller: {type: string}
+        node_defaults: {type: object, additionalProperties: {type: string}}
+        configs: {type: object, additionalProperties: {type: string}}
+        topics: {type: object, additionalProperties: {$ref: '#/components/schemas/StoredTopic'}}
+        links: {type: object, additionalProperties: {$ref: '#/components/schemas/StoredLink'}}
+    StoredTopic:
+      description: >-
+        Users have set the configs in `own`, and the broker those in `chosen`. `reset` names the chosen retentions that
+        apply only while the default would keep less. `is_automatic` is false once such a topic has been given more partitions.
+      type: object
+      required: [origin, partitions, replication_factor, has_default_replication, is_automatic, configs]
+      properties:
+        origin: {type: string, enum: [Admin, AutoCreated, Mqtt, Internal, DeadLetters]}
+        partitions: {type: integer}
+        replication_factor: {type: integer}
+        has_default_replication: {type: boolean}
+        is_automatic: {type: boolean}
+        configs:
+          type: object
+          properties: {own: {type: object, additionalProperties: {type: string}},
+            chosen: {type: object, additionalProperties: {type: string}}, reset: {type: array, items: {type: string}}}
+    StoredLink:
+      type: object
+      required: [options]
+      properties: {paused: {type: boolean}, options: {$ref: '#/components/schemas/LinkOptions'}}
     RemoveSchema:
       type: object
       required: [topic]

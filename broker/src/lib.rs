@@ -55,7 +55,8 @@ pub use mainstem_broker_groups::{
 };
 use mainstem_broker_kafka::KafkaBroker;
 pub use mainstem_broker_mapping::{
-    Message, MessageProperties, QoS, USER_PROPERTIES_MAX, filter::covers as filter_covers,
+    Message, MessageProperties, QoS, USER_PROPERTIES_MAX,
+    filter::{covers as filter_covers, overlaps as filter_overlaps},
     topic::has_control_character,
 };
 pub use mainstem_broker_mqtt::{

@@ -86,6 +86,26 @@ pub(crate) enum Command {
     Link(Invocation<crate::remote_command::link::LinkAction>),
     /// Check health, change broker configs, drain and remove nodes.
     Cluster(Invocation<ClusterAction>),
+    /// Print the set-up of a cluster as a file for `apply`.
+    ///
+    /// The file is TOML, and has the cluster's configs, topics, schemas, routes, users, ACLs, quotas
+    /// and links. It has no password. The command needs a super user.
+    #[command(after_help = EXIT_CODES)]
+    Export(remote_command::setup::ExportArguments),
+    /// Print what `apply` would change, and change nothing.
+    #[command(
+        after_help = "Exit codes: 0 nothing differs, 1 failed or rejected, 2 usage error or invalid file, 3 `apply` would make changes."
+    )]
+    Diff(remote_command::setup::DiffArguments),
+    /// Make a cluster's set-up match a file.
+    ///
+    /// An object that the file lists gets exactly the listed properties. Other objects stay, unless
+    /// --prune names their kind. No topic is ever deleted. The command stops at the first failure, and
+    /// repeating it finishes the work. It needs a super user.
+    #[command(
+        after_help = "Exit codes: 0 done, 1 failed or rejected, 2 usage error or invalid file."
+    )]
+    Apply(remote_command::setup::ApplyArguments),
     /// Back a running cluster up to an object store or a file.
     ///
     /// Both hold topics, configs, routes, users, ACLs, group offsets, MQTT sessions and retained

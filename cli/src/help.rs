@@ -14,13 +14,14 @@ New here? Start a node with 200 simulated devices, and look around:
 const LAST_WORDS: &str = "`mainstem help COMMAND` shows the options of a command, with examples.";
 
 /// The top-level commands under their headings.
-const GROUPS: [(&str, &[&str]); 5] = [
+const GROUPS: [(&str, &[&str]); 6] = [
     ("Run a node", &["demo", "serve", "init", "import", "config"]),
     (
         "Messages and devices",
         &["mqtt", "topic", "schema", "group", "link"],
     ),
     ("Access", &["user", "acl", "quota", "ban", "cert"]),
+    ("The set-up in a file", &["export", "diff", "apply"]),
     (
         "Operate",
         &["cluster", "backup", "restore", "tier", "debug", "log"],

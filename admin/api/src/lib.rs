@@ -43,6 +43,7 @@ mod reply;
 pub mod revocations;
 mod routes;
 mod schemas;
+mod setup;
 mod status;
 pub mod tier;
 mod tokens;

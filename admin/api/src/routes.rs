@@ -16,7 +16,7 @@ use super::{
     mqtt::{self, act, inspect},
     quotas, records,
     reply::{Reply, as_json},
-    revocations, schemas, status, tier, tokens, topics, user_import, user_test, users,
+    revocations, schemas, setup, status, tier, tokens, topics, user_import, user_test, users,
 };
 
 /// The prefix of the API's paths.
@@ -77,6 +77,10 @@ const VERSIONED: &[Route] = &[
     change("/schemas/set", |call| Box::pin(schemas::set(call))),
     change("/schemas/check", |call| Box::pin(schemas::check(call))),
     change("/schemas/remove", |call| Box::pin(schemas::remove(call))),
+    change("/setup/read", |call| Box::pin(setup::read(call))),
+    change("/setup/topic", |call| Box::pin(setup::topic(call))),
+    change("/setup/schema", |call| Box::pin(setup::schema(call))),
+    change("/setup/sync", |call| Box::pin(setup::sync(call))),
     change("/records/delete", |call| {
         Box::pin(changes::delete_records(call))
     }),

@@ -12,13 +12,14 @@ pub use mainstem_broker_mqtt::mqtt_api::MqttView;
 pub use mainstem_broker_security::Denial;
 use serde::{Deserialize, Serialize};
 
-pub use super::change::api::*;
+pub use super::change::{api::*, config_loss};
 pub use super::groups::LaggingGroups;
 pub use super::records::Condition;
 pub use super::schemas::api::*;
 pub use super::search::{
     ConditionReport, Decoded, Encoding, FIELDS_MAX, Grouping, Numbers, Search, SearchPage, Summary,
 };
+pub use super::setup::{DeclareTopic, StoredLink, StoredSetup, StoredTopic};
 pub use crate::backup::{BackupState, Backups};
 
 /// The maximum number of records in a page.

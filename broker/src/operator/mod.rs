@@ -17,6 +17,7 @@ mod registry;
 mod rpc;
 mod schemas;
 mod search;
+mod setup;
 mod topics;
 mod traffic;
 mod transactions;

@@ -54,6 +54,8 @@ pub(crate) enum Request {
     Backups,
     /// Asks a node for its traffic rates of these topics. Requires feature level 4.
     RatesOfTopics(Vec<TopicId>),
+    /// Asks a node to put all committed metadata and users into force. Requires feature level 6.
+    CatchUp,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -120,6 +122,10 @@ impl Responder for OperatorState {
                     Answer::Done
                 }
                 Request::Change(task) => here.carry_out(&caller, task).await?,
+                Request::CatchUp => {
+                    Box::pin(here.catch_up()).await?;
+                    Answer::Done
+                }
                 Request::Traffic => Answer::Traffic(here.own_traffic()),
                 Request::Denials => Answer::Denials(here.own_denials()),
                 Request::Rates(topic) => Answer::Rates(here.core().traffic.rates(topic)),

@@ -128,7 +128,7 @@ struct ResourceArguments {
 
 /// Validates a host and keeps the spelling, because Kafka's tools store other spellings of an IPv6
 /// address.
-fn host(text: &str) -> Result<String, &'static str> {
+pub(super) fn host(text: &str) -> Result<String, &'static str> {
     if text == "*" || text.parse::<IpAddr>().is_ok() {
         Ok(text.to_owned())
     } else {

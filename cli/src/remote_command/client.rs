@@ -45,12 +45,16 @@ fn is_exposed(server: &Server) -> bool {
 
 impl Client {
     pub(super) fn new(options: &ConnectionOptions) -> Result<Self, CommandError> {
+        Self::of(options.target()?)
+    }
+
+    pub(super) fn of(target: ConnectionTarget) -> Result<Self, CommandError> {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build();
         let client = Self {
             runtime: runtime.map_err(CommandError::Runtime)?,
-            target: options.target()?,
+            target,
             limits: Limits {
                 response_bytes_max: RESPONSE_BYTES_MAX,
                 wait_max: RESPONSE_WAIT_MAX,
@@ -237,7 +241,7 @@ impl Client {
         CommandError::Unanswered { node, reason }
     }
 
-    fn node(&self) -> String {
+    pub(super) fn node(&self) -> String {
         let addresses = self.target.server.addresses.iter();
         let addresses: Vec<_> = addresses.map(ToString::to_string).collect();
         addresses.join(",")

@@ -393,7 +393,11 @@ impl LinkArguments {
         Ok(options)
     }
 
-    fn to_add(&self, from: Option<String>, paused: bool) -> Result<AddLink, CommandError> {
+    pub(super) fn to_add(
+        &self,
+        from: Option<String>,
+        paused: bool,
+    ) -> Result<AddLink, CommandError> {
         let mut options: LinkSpec = serde_json::from_value(Value::Object(self.given()?))?;
         options.from = from;
         mainstem_links::validate(&self.name, &options).map_err(CommandError::Usage)?;

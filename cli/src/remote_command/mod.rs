@@ -36,6 +36,7 @@ mod progress;
 pub(crate) mod quota;
 mod readable;
 pub(crate) mod schema;
+pub(crate) mod setup;
 mod spelling;
 mod table;
 mod telemetry;

@@ -24,9 +24,9 @@ use super::{
 /// The port of an admin address that names none.
 const PORT_DEFAULT: u16 = 9404;
 /// The commands that take connection options.
-const COMMANDS: [&str; 15] = [
+const COMMANDS: [&str; 18] = [
     "link", "backup", "restore", "user", "acl", "quota", "ban", "cert", "mqtt", "cluster", "tier",
-    "topic", "group", "debug", "profile",
+    "topic", "group", "debug", "profile", "export", "diff", "apply",
 ];
 /// The connection options that take a value.
 const VALUED_OPTIONS: [&str; 6] = [

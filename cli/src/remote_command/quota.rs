@@ -11,7 +11,7 @@ use super::{Action, CommandError, client::Client, options::ConnectionOptions, ou
 use crate::units;
 
 /// The name of the default entity, as Kafka's tools print it.
-const DEFAULT_NAME: &str = "<default>";
+pub(super) const DEFAULT_NAME: &str = "<default>";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum QuotaAction {
@@ -71,7 +71,7 @@ fn key(name: &str) -> Result<QuotaKey, String> {
     QuotaKey::from_name(name).ok_or_else(|| api::unknown("quota", name, all))
 }
 
-fn key_and_value(text: &str) -> Result<(QuotaKey, f64), String> {
+pub(super) fn key_and_value(text: &str) -> Result<(QuotaKey, f64), String> {
     let (name, value) = text.split_once('=').ok_or("expected KEY=VALUE")?;
     let key = key(name)?;
     let value = match (value.parse::<f64>(), key) {
@@ -104,7 +104,7 @@ fn line(EntityQuotas { entity, quotas }: &EntityQuotas) -> String {
 impl Action for QuotaAction {
     fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
         if let Self::Set { entity, .. } = self {
-            entity.check_user()?;
+            (entity.user.as_deref()).map_or(Ok(()), spelling::check_quota_user)?;
         }
         let client = Client::new(options)?;
         let changed: EntityQuotas = match self {
@@ -137,16 +137,6 @@ impl Action for QuotaAction {
 // === impl EntityArguments ===
 
 impl EntityArguments {
-    fn check_user(&self) -> Result<(), CommandError> {
-        match self.user.as_deref() {
-            Some("*" | "User:*") => Err(CommandError::Usage(
-                "* is no wildcard in a quota; for every user write `--user-default`".to_owned(),
-            )),
-            Some(name) => spelling::check_user(name),
-            None => Ok(()),
-        }
-    }
-
     fn entity(&self) -> Entity {
         let part = |name: &Option<String>, is_default: bool| match name.as_deref() {
             Some(DEFAULT_NAME) => Some(EntityName::Default),

@@ -14,6 +14,15 @@ pub(super) fn check_user(name: &str) -> Result<(), CommandError> {
     Err(CommandError::Usage(problem))
 }
 
+/// Rejects a wildcard or a principal where the user of a quota is expected.
+pub(super) fn check_quota_user(name: &str) -> Result<(), CommandError> {
+    if matches!(name, "*" | "User:*") {
+        let problem = "* is no wildcard in a quota; for every user write `--user-default`";
+        return Err(CommandError::Usage(problem.to_owned()));
+    }
+    check_user(name)
+}
+
 /// Rejects a principal or a list where a role name is expected.
 pub(super) fn check_role(role: &str) -> Result<(), CommandError> {
     let problem = match (role.contains(','), role.starts_with("Role:")) {

@@ -245,8 +245,8 @@ fn remove(
     })
 }
 
-fn list(options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
-    let client = Client::new(options)?;
+/// Fetches all stored users.
+pub(super) fn all(client: &Client) -> Result<Vec<User>, CommandError> {
     let mut query = UsersQuery {
         prefix: None,
         after: None,
@@ -258,10 +258,15 @@ fn list(options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
         users.extend(page.users);
         query.after = page.next;
         if query.after.is_none() {
-            output::note_if_empty(options, &users, "no users; try `mainstem user add NAME`");
-            return output::show(options, &users, |users| users.iter().map(line).collect());
+            return Ok(users);
         }
     }
+}
+
+fn list(options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
+    let users = all(&Client::new(options)?)?;
+    output::note_if_empty(options, &users, "no users; try `mainstem user add NAME`");
+    output::show(options, &users, |users| users.iter().map(line).collect())
 }
 
 fn line(user: &User) -> String {

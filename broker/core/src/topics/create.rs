@@ -160,9 +160,11 @@ impl TopicAdmin {
 
     /// Returns the initial configs of a new topic.
     pub(super) fn first_configs(&self, image: &Image, new: &NewTopic, factor: i16) -> ConfigLayers {
-        // As in Kafka, an internal topic shows its cleanup policy and segment size as its own.
+        // As in Kafka, an internal topic shows its cleanup policy and segment size as its own. The
+        // broker never chooses `mqtt.access`.
         let mut layers = ConfigLayers::split(new.configs.clone(), |name, _| {
-            new.origin != TopicOrigin::Admin && !matches!(name, "cleanup.policy" | "segment.bytes")
+            new.origin != TopicOrigin::Admin
+                && !matches!(name, "cleanup.policy" | "segment.bytes" | "mqtt.access")
         });
         if new.replicas == Replicas::Default
             && let Some(min_insync) = usual_min_insync(image, factor)

@@ -119,7 +119,7 @@ fn unset_note(entry: &ConfigEntry) -> Option<String> {
 }
 
 /// Describes the records that are deleted when a config changes from `old` to `new`, if any.
-fn loss(name: &str, old: &str, new: &str) -> Option<String> {
+pub fn loss(name: &str, old: &str, new: &str) -> Option<String> {
     let limit = |text: &str| {
         let limit = text.trim().parse::<u64>().ok();
         limit.filter(|limit| *limit < SHARED_RETENTION_BYTES)

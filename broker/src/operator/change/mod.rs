@@ -19,6 +19,7 @@ use mainstem_record::{BrokerId, Offset, PartitionId};
 use serde::{Deserialize, Serialize};
 
 use self::configs::Edit;
+pub use self::configs::loss as config_loss;
 use super::{
     Operator,
     rpc::{Answer, Request},

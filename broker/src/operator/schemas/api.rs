@@ -11,7 +11,7 @@ use crate::operator::api::Unavailable;
 pub const CHECKED_RECORDS_MAX: u64 = 100_000;
 
 /// A schema that a request brings as files, or names in the registry.
-#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct SchemaSource {
     /// The schema's own file, whose extension or content gives the format, and the files that it
@@ -41,6 +41,36 @@ pub struct SetSchema {
     /// True to keep only the newest version. Older nodes reject the field, so false is not sent.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub drop_older: bool,
+}
+
+/// The whole schema that a topic is to have, as a set-up file states it.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DeclareSchema {
+    pub topic: String,
+    /// `protobuf`, `avro` or `json`. If absent, the files show their format.
+    pub format: Option<String>,
+    /// The topic's newest versions, oldest first.
+    pub versions: Vec<SchemaSource>,
+    /// True to drop the versions that are not listed.
+    pub drop_older: bool,
+    /// True to register the versions that apply and lack an id. `frame` implies this.
+    pub register: bool,
+    pub on_invalid: OnInvalid,
+    pub frame: bool,
+    /// True to change nothing. The topic need not exist then.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// The outcome of a [`DeclareSchema`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SchemaDeclared {
+    /// The differences from the former schema. Empty if nothing was to be done.
+    pub changes: Vec<String>,
+    /// True if a stored version is dropped.
+    pub drops_versions: bool,
+    pub warnings: Vec<String>,
 }
 
 /// The schema of a topic. In a list, the versions have no files.

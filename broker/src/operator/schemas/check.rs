@@ -135,10 +135,11 @@ impl Operator {
             .schemas
             .get(&topic.id)
             .cloned();
-        let settings = match Box::pin(self.new_version(check.source, present.as_deref())).await? {
-            None => present.ok_or_else(|| no_schema(name))?,
-            new => Arc::new(Plan::new(None, new)?.schema),
-        };
+        let settings =
+            match Box::pin(self.new_version(check.source, present.as_deref(), None)).await? {
+                None => present.ok_or_else(|| no_schema(name))?,
+                new => Arc::new(Plan::new(None, new)?.schema),
+            };
         let schema = Arc::new(CompiledSchema::new(settings));
         let trial = Box::pin(self.try_records(caller, name, schema, check.limit));
         Ok(trial.await?.result)

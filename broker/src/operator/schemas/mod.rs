@@ -5,6 +5,7 @@
 
 pub(super) mod api;
 mod check;
+mod declare;
 mod plan;
 mod register;
 mod source;
@@ -160,7 +161,7 @@ impl Operator {
             return Err(Error::Invalid("only a file can be registered".to_owned()));
         }
         let present = image.schemas.get(&topic.id).map(Arc::as_ref);
-        let new = Box::pin(self.new_version(set.source, present)).await?;
+        let new = Box::pin(self.new_version(set.source, present, None)).await?;
         if let Some((format, version)) = &new
             && image.feature_level < FeatureLevel::V6
         {
@@ -172,15 +173,33 @@ impl Operator {
         if set.drop_older {
             plan.drop_older();
         }
-        if !set.register {
+        let committed =
+            self.commit_schema(caller, &image, &topic, plan, set.register, changes_versions);
+        Box::pin(committed).await
+    }
+
+    /// Stores the schema of `plan` in place of the one in `image`. With `register`, the registry gets
+    /// the schema first.
+    async fn commit_schema(
+        &self,
+        caller: &Caller,
+        image: &Image,
+        topic: &Topic,
+        mut plan: Plan,
+        register: bool,
+        changes_versions: bool,
+    ) -> Result<SchemaInfo, Error> {
+        let name = &topic.name;
+        let present = image.schemas.get(&topic.id).map(Arc::as_ref);
+        if !register {
             plan.check_ids()?;
         }
         let has_dead_letters = plan.schema.on_invalid == OnInvalid::DeadLetter;
         let dead_letters = has_dead_letters
-            .then(|| dead_letter_name(&image, name))
+            .then(|| dead_letter_name(image, name))
             .transpose()?;
         let _reserved = Box::pin(self.reserve_schema_memory(topic.id, &plan.schema)).await?;
-        if set.register {
+        if register {
             Box::pin(self.register(name, &mut plan)).await?;
         }
         if image.feature_level < FeatureLevel::V6 {
@@ -207,9 +226,9 @@ impl Operator {
             warnings.extend(older.await?);
         }
         if let Some(name) = dead_letters {
-            self.ensure_dead_letter_topic(&image, name).await?;
+            self.ensure_dead_letter_topic(image, name).await?;
         }
-        self.alter_schema(&topic, present, Some(schema.clone()))
+        self.alter_schema(topic, present, Some(schema.clone()))
             .await?;
         self.audit(caller, "set-schema", Resource::Topic(name));
         if holds_back_more {
@@ -217,7 +236,7 @@ impl Operator {
         }
         Ok(SchemaInfo {
             warnings,
-            ..self.schema_summary(caller, &topic, &schema)
+            ..self.schema_summary(caller, topic, &schema)
         })
     }
 

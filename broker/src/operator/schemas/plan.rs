@@ -106,7 +106,7 @@ impl Plan {
     }
 
     /// Drops all but the newest `count` versions, and returns the numbers of the dropped ones.
-    fn keep_newest(&mut self, count: usize) -> Vec<u32> {
+    pub(super) fn keep_newest(&mut self, count: usize) -> Vec<u32> {
         let kept = &mut self.schema.versions;
         let dropped = kept.split_off(count.min(kept.len()));
         let ids = dropped

@@ -11,10 +11,10 @@ fn invalid(text: &str) -> Error {
     Error::Invalid(text.to_owned())
 }
 
-fn source_of_files(files: Vec<SchemaFile>) -> Result<Source, Error> {
+fn source_of_files(files: Vec<SchemaFile>, format: Option<Format>) -> Result<Source, Error> {
     let files = files.into_iter();
     let files = Vec::from_iter(files.map(|SchemaFile { name, text }| SourceFile { name, text }));
-    let format = files.first().and_then(SourceFile::format);
+    let format = format.or_else(|| files.first()?.format());
     Ok(Source {
         format: format.ok_or_else(|| invalid("the file is not Protobuf, Avro or JSON Schema"))?,
         files,
@@ -24,10 +24,12 @@ fn source_of_files(files: Vec<SchemaFile>) -> Result<Source, Error> {
 
 impl Operator {
     /// Returns the version that `asked` describes, without a number, or `None` if `asked` is empty.
+    /// Without `format`, the files show their format.
     pub(super) async fn new_version(
         &self,
         asked: SchemaSource,
         present: Option<&TopicSchema>,
+        format: Option<Format>,
     ) -> Result<Option<(SchemaFormat, SchemaVersion)>, Error> {
         if asked == SchemaSource::default() {
             return Ok(None);
@@ -42,7 +44,8 @@ impl Operator {
                 let files = asked.files;
                 (
                     None,
-                    self.off_workers(move || source_of_files(files)).await??,
+                    self.off_workers(move || source_of_files(files, format))
+                        .await??,
                 )
             }
             _ => return Err(invalid("give either files, or a subject and its version")),

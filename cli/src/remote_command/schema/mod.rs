@@ -13,7 +13,7 @@ use mainstem_broker::operator_api::{
 use mainstem_process::escape;
 use serde_json::json;
 
-use self::source::SourceArguments;
+pub(super) use self::source::SourceArguments;
 use super::{
     Action, CommandError,
     client::Client,
@@ -88,7 +88,7 @@ pub(crate) struct CheckArguments {
     limit: u64,
 }
 
-fn on_invalid(text: &str) -> Result<OnInvalid, &'static str> {
+pub(super) fn on_invalid(text: &str) -> Result<OnInvalid, &'static str> {
     serde_json::from_value(text.into()).map_err(|_| "expected off, count, dead-letter or reject")
 }
 

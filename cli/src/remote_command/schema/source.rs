@@ -18,7 +18,7 @@ const FILE_BYTES_MAX: u64 = 4 << 20;
 pub(crate) struct SourceArguments {
     /// The schema, in Protobuf, Avro or JSON Schema. The files that it refers to are uploaded too.
     #[arg(long, value_name = "PATH", group = "source")]
-    file: Option<PathBuf>,
+    pub(crate) file: Option<PathBuf>,
     /// A directory with files that the schema refers to: by an import, an Avro type's name, a path
     /// or an `$id`. The schema's own directory is searched last. May be repeated.
     #[arg(
@@ -27,16 +27,16 @@ pub(crate) struct SourceArguments {
         requires = "file",
         conflicts_with = "subject"
     )]
-    include: Vec<PathBuf>,
+    pub(crate) include: Vec<PathBuf>,
     /// The Protobuf message [default: that of the topic's schema, or the file's first].
     #[arg(long, value_name = "NAME", requires = "source")]
-    message: Option<String>,
+    pub(crate) message: Option<String>,
     /// Copy the schema from this subject of the node's `schema.registry.url`.
     #[arg(long, group = "source")]
-    subject: Option<String>,
+    pub(crate) subject: Option<String>,
     /// The subject's version [default: the latest].
     #[arg(long, value_name = "N", requires = "subject", conflicts_with = "file")]
-    version: Option<u32>,
+    pub(crate) version: Option<u32>,
 }
 
 pub(super) fn read(path: &Path, name: String) -> Result<SourceFile, CommandError> {
@@ -46,7 +46,7 @@ pub(super) fn read(path: &Path, name: String) -> Result<SourceFile, CommandError
 }
 
 impl SourceArguments {
-    pub(super) fn read(&self) -> Result<SchemaSource, CommandError> {
+    pub(crate) fn read(&self) -> Result<SchemaSource, CommandError> {
         let files = self.file.as_deref().map(|root| self.files(root));
         let files = files.transpose()?.into_iter().flatten();
         Ok(SchemaSource {

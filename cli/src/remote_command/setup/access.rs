@@ -1,0 +1,257 @@
+//! Plans the users and the ACLs, and rejects the plans that could let someone in on their way.
+//!
+//! While users, routes and topics change, the cluster has the old Allows, and the Denies of both
+//! set-ups. That is safe if all old Allows stay, and if no user meets a new route or a newly opened
+//! topic with roles that only the old set-up gives it.
+
+use std::collections::BTreeSet;
+
+use mainstem_admin_api::api::Rule;
+use mainstem_broker::security::{
+    Acl, Authorizer, FILTER_PREFIX, PatternType, Permission, ResourceType,
+};
+use mainstem_config::OVERFLOW_TOPIC;
+use serde_json::json;
+
+use super::{
+    file::Listed,
+    plan::{Action, Kind, Phase, Planner},
+};
+use crate::remote_command::{CommandError, lifted_denies::lifted_denies, output, spelling};
+
+/// The Kafka topics that gain or lose MQTT topics in an apply.
+#[derive(Default)]
+pub(super) struct Moved {
+    /// The names, where `*` stands for all topics.
+    pub(super) topics: BTreeSet<String>,
+    /// Whether a topic's access from MQTT changes. Unlike a route, that also affects filter Allows.
+    has_access_change: bool,
+}
+
+/// The roles that some user gains, and those that some user loses.
+#[derive(Default)]
+struct RoleChanges<'a> {
+    gained: BTreeSet<&'a str>,
+    lost: BTreeSet<&'a str>,
+}
+
+fn is_filter_rule(acl: &Acl) -> bool {
+    acl.resource == ResourceType::Topic && acl.name.starts_with(FILTER_PREFIX)
+}
+
+/// Whether `acl` is a rule on one of the Kafka topics `names`, where `*` stands for all topics.
+pub(super) fn names_one_of(acl: &Acl, names: &BTreeSet<String>) -> bool {
+    let matches = |name: &String| match acl.pattern {
+        _ if name == "*" => true,
+        PatternType::Literal => acl.name == "*" || acl.name == *name,
+        PatternType::Prefixed => name.starts_with(&acl.name),
+    };
+    acl.resource == ResourceType::Topic && !is_filter_rule(acl) && names.iter().any(matches)
+}
+
+impl Moved {
+    /// Notes that MQTT's access to a topic changes. A closed topic's messages go to the overflow topic.
+    pub(super) fn add_access_of(&mut self, name: &str) {
+        self.topics
+            .extend([name.to_owned(), OVERFLOW_TOPIC.to_owned()]);
+        self.has_access_change = true;
+    }
+
+    /// Whether the messages that `acl` applies to can change.
+    fn affects(&self, acl: &Acl) -> bool {
+        if is_filter_rule(acl) {
+            self.has_access_change
+                || (acl.permission == Permission::Deny && !self.topics.is_empty())
+        } else {
+            names_one_of(acl, &self.topics)
+        }
+    }
+}
+
+impl<'a> Planner<'a> {
+    pub(super) fn access(&mut self, moved: &Moved) -> Result<(), CommandError> {
+        let (file, cluster) = (self.file, self.cluster);
+        let before = self.plan.changes.len();
+        let roles = self.users()?;
+        self.prune_users()?;
+        let changes_users = self.plan.changes.len() > before;
+        if self.acls()? && (changes_users || !moved.topics.is_empty()) {
+            return Err(CommandError::rejected(
+                "the plan prunes Allows, and also changes users, routes or a topic's access from MQTT, so \
+                 it would either interrupt clients or let others in. Split it: first apply without \
+                 pruning acls, if the old Allows may hold for the new users, roles and routes until the \
+                 second apply. Otherwise, first apply the old file without those Allows",
+            ));
+        }
+        let is_allow = |acl: &Acl| acl.permission == Permission::Allow;
+        // Nobody can get in through a moved topic that no Allow reaches yet.
+        if !cluster
+            .acls
+            .iter()
+            .any(|acl| is_allow(acl) && (is_filter_rule(acl) || moved.affects(acl)))
+        {
+            return Ok(());
+        }
+        let new_denies = file.acls.keys().filter(|acl| !is_allow(acl));
+        let conflict = cluster.acls.iter().chain(new_denies).find(|acl| {
+            let changed = if is_allow(acl) {
+                &roles.lost
+            } else {
+                &roles.gained
+            };
+            let role = acl.principal.strip_prefix("Role:");
+            role.is_some_and(|role| changed.contains(role)) && moved.affects(acl)
+        });
+        conflict.map_or(Ok(()), |acl| {
+            Err(CommandError::rejected(format!(
+                "the plan changes routes or a topic's access from MQTT, and also the members of {}, whose \
+                 ACL `{acl}` is affected. Split it into two applies, and begin with the change that \
+                 takes access away",
+                acl.principal
+            )))
+        })
+    }
+
+    fn users(&mut self) -> Result<RoleChanges<'a>, CommandError> {
+        let (file, cluster) = (self.file, self.cluster);
+        let mut changes = RoleChanges::default();
+        let mut without_password = 0;
+        for (name, Listed { line, item }) in &file.users {
+            let stored = cluster.users.get(name);
+            if stored.is_some_and(|user| user.credentials.is_empty())
+                && item.password_file.is_some()
+            {
+                let text = format!(
+                    "the user {name} has no password, and password_file is read only for a new user: run \
+                     `mainstem user passwd`"
+                );
+                self.plan.warnings.push(file.at(*line, text));
+            }
+            if stored.is_some_and(|user| user.roles == item.roles) {
+                continue;
+            }
+            if cluster.stored.bootstrap_user.as_ref() == Some(name) {
+                let text =
+                    format!("{name} is the bootstrap user, which only the configuration changes");
+                return Err(self.reject(*line, text));
+            }
+            let old = stored.map_or(&[][..], |user| &user.roles[..]);
+            for role in item.roles.iter().filter(|role| !old.contains(*role)) {
+                spelling::check_role(role).map_err(|error| self.invalid(*line, error))?;
+                changes.gained.insert(role);
+            }
+            let lost = old.iter().filter(|role| !item.roles.contains(*role));
+            changes.lost.extend(lost.map(String::as_str));
+            let roles = format!("roles={}", output::list(&item.roles));
+            if stored.is_some() {
+                let details = vec![format!("{roles} (was {})", output::list(old))];
+                self.change(Action::Change, Kind::Users, name, Some(*line), details);
+                let body = json!({ "name": name, "roles": item.roles, "keep_password": true });
+                self.request(Phase::Users, "/users/passwd", body);
+                continue;
+            }
+            spelling::check_user(name).map_err(|error| self.invalid(*line, error))?;
+            let no_password = item.password_file.is_none();
+            if no_password {
+                without_password += 1;
+            }
+            self.change(Action::Add, Kind::Users, name, Some(*line), vec![roles]);
+            // One request stores the user with its roles and its password.
+            let body = json!({ "name": name, "roles": item.roles, "no_password": no_password });
+            let request = self.request(Phase::Users, "/users/add", body);
+            request.password_file.clone_from(&item.password_file);
+        }
+        if without_password > 0 {
+            self.plan.warnings.push(format!(
+                "{} will have no password, and so can log in only by certificate or token until \
+                 `mainstem user passwd` gives one",
+                output::counted(without_password, "new user")
+            ));
+        }
+        Ok(changes)
+    }
+
+    fn prune_users(&mut self) -> Result<(), CommandError> {
+        let (file, cluster) = (self.file, self.cluster);
+        let denies = cluster.acls.iter().chain(file.acls.keys());
+        let denies = Vec::from_iter(
+            denies
+                .filter(|acl| acl.permission == Permission::Deny)
+                .map(Rule::from),
+        );
+        let mut has_pruned = false;
+        for (name, user) in &cluster.users {
+            if file.users.contains_key(name) || !self.prunes(Kind::Users, name) {
+                continue;
+            }
+            if *name == cluster.stored.caller {
+                let text =
+                    format!("pruning would remove {name}, who runs this command: list that user");
+                return Err(CommandError::rejected(text));
+            }
+            if let Some(deny) = lifted_denies(name, &user.roles, &denies).first() {
+                return Err(CommandError::rejected(format!(
+                    "pruning the user {name} would lift a Deny of {} for its certificate or token: keep \
+                     the user in the file, or run `mainstem user retire` first",
+                    deny.principal
+                )));
+            }
+            self.request(Phase::PruneUsers, "/users/remove", json!({ "name": name }));
+            has_pruned = true;
+        }
+        if has_pruned {
+            let text = "a removed user loses its sessions and its retained messages are withheld, but its \
+                        certificate or token still logs in; `mainstem user retire` keeps a device out";
+            self.plan.warnings.push(text.to_owned());
+        }
+        Ok(())
+    }
+
+    /// Plans the ACLs, and returns whether an Allow is pruned.
+    fn acls(&mut self) -> Result<bool, CommandError> {
+        let (file, cluster) = (self.file, self.cluster);
+        let mut added = Vec::new();
+        for (acl, line) in file
+            .acls
+            .iter()
+            .filter(|(acl, _)| !cluster.acls.contains(*acl))
+        {
+            Authorizer::validate_strictly(acl)
+                .map_err(|error| self.invalid(*line, error.message))?;
+            let doubts = spelling::doubts(acl).into_iter();
+            self.plan
+                .warnings
+                .extend(doubts.map(|text| file.at(*line, text)));
+            self.change(Action::Add, Kind::Acls, acl, Some(*line), Vec::new());
+            added.push(acl);
+        }
+        let unlisted = cluster
+            .acls
+            .iter()
+            .filter(|acl| !file.acls.contains_key(*acl));
+        let pruned = Vec::from_iter(unlisted.filter(|acl| self.prunes(Kind::Acls, acl)));
+        for (phase, path, acls, permission) in [
+            (Phase::AddDenies, "/acls/add", &added, Permission::Deny),
+            (Phase::AddAllows, "/acls/add", &added, Permission::Allow),
+            (
+                Phase::PruneAllows,
+                "/acls/remove",
+                &pruned,
+                Permission::Allow,
+            ),
+            (
+                Phase::PruneDenies,
+                "/acls/remove",
+                &pruned,
+                Permission::Deny,
+            ),
+        ] {
+            let acls = acls.iter().filter(|acl| acl.permission == permission);
+            let rules = Vec::from_iter(acls.map(|acl| Rule::from(*acl)));
+            if !rules.is_empty() {
+                self.request(phase, path, json!({ "acls": rules })).subject = "the ACLs".to_owned();
+            }
+        }
+        Ok(pruned.iter().any(|acl| acl.permission == Permission::Allow))
+    }
+}

@@ -1,0 +1,88 @@
+//! Fetches the set-up of a cluster. The number of calls does not grow with users, ACLs or topics.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use hyper::StatusCode;
+use mainstem_admin_api::{
+    api::{EntityQuotas, Rule, User},
+    mqtt::routes::MqttRoute,
+};
+use mainstem_broker::{
+    operator_api::{SchemaInfo, StoredSetup},
+    security::{Acl, QuotaEntity},
+};
+use mainstem_metadata::mqtt_routes::RoutePattern;
+use serde_json::json;
+
+use super::{
+    configs::Scope,
+    file::{Limits, respell_address},
+    routes::Route,
+};
+use crate::remote_command::{CommandError, client::Client, user};
+
+/// The set-up of a cluster, with values spelt as in a file that was read.
+#[derive(Default)]
+pub(super) struct Cluster {
+    pub(super) stored: StoredSetup,
+    /// The topics that have a schema.
+    pub(super) schemas: BTreeSet<String>,
+    pub(super) routes: Vec<Route>,
+    pub(super) users: BTreeMap<String, User>,
+    pub(super) acls: BTreeSet<Acl>,
+    pub(super) quotas: BTreeMap<QuotaEntity, Limits>,
+}
+
+impl Cluster {
+    pub(super) fn fetch(client: &Client) -> Result<Self, CommandError> {
+        // This call comes first, because it brings the node's other listings up to date.
+        let mut stored: StoredSetup = match client.post("/api/v1/setup/read", &json!({})) {
+            Err(error) if error.status() == Some(StatusCode::NOT_FOUND) => {
+                let reason = "the node runs an older release, which has no export, diff or apply";
+                return Err(CommandError::rejected(reason));
+            }
+            stored => stored?,
+        };
+        Scope::Cluster.respell(&mut stored.configs);
+        for topic in stored.topics.values_mut() {
+            Scope::Topic.respell(&mut topic.configs.own);
+            Scope::Topic.respell(&mut topic.configs.chosen);
+        }
+        let schemas: Vec<SchemaInfo> = client.get("/api/v1/schemas")?;
+        let mut cluster = Self {
+            stored,
+            schemas: schemas.into_iter().map(|schema| schema.topic).collect(),
+            ..Self::default()
+        };
+        let unexpected = |what: String| client.unexpected(&what);
+        for route in client.get::<Vec<MqttRoute>>("/mqtt/routes")? {
+            let pattern = RoutePattern::parse(&route.filter, route.key.as_deref());
+            cluster.routes.push(Route {
+                pattern: pattern.map_err(|error| unexpected(error.to_string()))?,
+                topic: route.topic,
+                partitions: Some(route.partitions),
+                from_now: route.from_now,
+            });
+        }
+        for EntityQuotas { entity, quotas } in client.get::<Vec<_>>("/quotas")? {
+            let entity = QuotaEntity::try_from(entity).map_err(unexpected)?;
+            cluster.quotas.insert(entity, quotas);
+        }
+        if cluster.has_security() {
+            let users = user::all(client)?.into_iter();
+            cluster.users = users.map(|user| (user.name.clone(), user)).collect();
+            for mut rule in client.get::<Vec<Rule>>("/acls")? {
+                // A removal matches every spelling of an address, so they must count as one ACL.
+                respell_address(&mut rule.host);
+                cluster
+                    .acls
+                    .insert(Acl::try_from(rule).map_err(unexpected)?);
+            }
+        }
+        Ok(cluster)
+    }
+
+    pub(super) fn has_security(&self) -> bool {
+        self.stored.bootstrap_user.is_some()
+    }
+}

@@ -1,0 +1,249 @@
+//! Plans the MQTT routes.
+//!
+//! New routes are added from the first to the last, and then old ones are removed from the last to
+//! the first. So an MQTT topic always goes to its old or to its new Kafka topic. The exception is a
+//! route that changes, because the broker holds only one route for a filter: that route is removed
+//! and added again, and is missing in between.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mainstem_broker::{filter_overlaps, security::Permission};
+use mainstem_config::{MqttAccess, OVERFLOW_TOPIC};
+use mainstem_metadata::mqtt_routes::{RoutePattern, covers};
+use serde_json::json;
+
+use super::{
+    access::{Moved, names_one_of},
+    file::Listed,
+    plan::{Action, Kind, Phase, Planner},
+    topics::Defaults,
+};
+use crate::remote_command::CommandError;
+
+const REMOVE_ROUTE: &str = "/mqtt/routes/remove";
+
+pub(super) struct Route {
+    pub(super) pattern: RoutePattern,
+    pub(super) topic: String,
+    pub(super) partitions: Option<i32>,
+    pub(super) from_now: bool,
+}
+
+/// Returns the index at which the broker puts a new route: in front of the first wider route.
+fn place(new: &Route, list: &[&Route]) -> usize {
+    let wider = list
+        .iter()
+        .position(|route| covers(route.filter(), new.filter()));
+    wider.unwrap_or(list.len())
+}
+
+/// Returns the Kafka topics that can hold the MQTT topics of `route` while it is not in `list`. The
+/// name `*` stands for all topics.
+fn fallbacks(route: &Route, list: &[&Route]) -> BTreeSet<String> {
+    let overlapping = list
+        .iter()
+        .filter(|other| filter_overlaps(other.filter(), route.filter()));
+    let first_level = route.filter().split('/').next().unwrap_or_default();
+    let first_level = if matches!(first_level, "+" | "#") {
+        "*"
+    } else {
+        first_level
+    };
+    let names = overlapping.map(|other| other.topic.as_str());
+    names
+        .chain([first_level, OVERFLOW_TOPIC])
+        .map(str::to_owned)
+        .collect()
+}
+
+impl Route {
+    /// The filter without the names of its wildcards, which identifies the route.
+    fn filter(&self) -> &str {
+        self.pattern.plain()
+    }
+
+    /// Returns the key template with the wildcards' positions for their names.
+    fn key(&self) -> Option<String> {
+        self.pattern.key_template()?;
+        let levels = self.filter().split('/').enumerate();
+        let levels = levels.map(|(index, level)| match level {
+            "+" | "#" => format!("{{{index}}}"),
+            text => text.to_owned(),
+        });
+        Some(
+            self.pattern
+                .key(&Vec::from_iter(levels).join("/"))
+                .into_owned(),
+        )
+    }
+}
+
+impl Planner<'_> {
+    /// Plans the routes, and adds the topics that gain or lose MQTT topics to `moved`.
+    pub(super) fn routes(
+        &mut self,
+        defaults: &Defaults,
+        moved: &mut Moved,
+    ) -> Result<(), CommandError> {
+        let (file, cluster) = (self.file, self.cluster);
+        let lines = BTreeMap::from_iter(
+            file.routes
+                .iter()
+                .map(|route| (route.item.filter(), route.line)),
+        );
+        let mut wanted: Vec<&Route> = Vec::new();
+        for Listed { item, .. } in &file.routes {
+            wanted.insert(place(item, &wanted), item);
+        }
+        let mut list = Vec::from_iter(&cluster.routes);
+        for route in wanted.iter().copied() {
+            let line = lines[route.filter()];
+            let same = list.iter().position(|old| old.filter() == route.filter());
+            if same.is_some_and(|at| list[at].topic == route.topic && list[at].key() == route.key())
+            {
+                continue;
+            }
+            self.check_target(route, line, defaults)?;
+            let old = same.map(|at| list.remove(at));
+            let others = fallbacks(route, &list);
+            let mut details = vec![format!("topic={}", route.topic)];
+            details.extend(route.pattern.key_template().map(|key| format!("key={key}")));
+            details.extend(old.map(|old| {
+                format!(
+                    "(was topic={} key={})",
+                    old.topic,
+                    old.pattern.key_template().unwrap_or("-")
+                )
+            }));
+            let action = if old.is_some() {
+                Action::Change
+            } else {
+                Action::Add
+            };
+            self.change(
+                action,
+                Kind::Routes,
+                route.pattern.filter(),
+                Some(line),
+                details,
+            );
+            if let Some(old) = old {
+                self.check_gap(old, route, line, &others)?;
+                self.request(
+                    Phase::Routes,
+                    REMOVE_ROUTE,
+                    json!({ "filter": old.filter() }),
+                );
+                self.plan.removes_parts = true;
+                moved.topics.insert(old.topic.clone());
+            }
+            let body = json!({
+                "filter": route.pattern.filter(),
+                "topic": route.topic,
+                "key": route.pattern.key_template(),
+                "partitions": route.partitions,
+                "from_now": route.from_now,
+            });
+            self.request(Phase::Routes, "/mqtt/routes/add", body);
+            moved.topics.extend(others);
+            moved.topics.insert(route.topic.clone());
+            list.insert(place(route, &list), route);
+        }
+        for route in cluster
+            .routes
+            .iter()
+            .rev()
+            .filter(|route| !lines.contains_key(route.filter()))
+        {
+            if self.prunes(Kind::Routes, route.pattern.filter()) {
+                self.request(
+                    Phase::Routes,
+                    REMOVE_ROUTE,
+                    json!({ "filter": route.filter() }),
+                );
+                moved.topics.extend(fallbacks(route, &list));
+            }
+        }
+        let places = BTreeMap::from_iter(
+            list.iter()
+                .enumerate()
+                .map(|(at, route)| (route.filter(), at)),
+        );
+        for (index, first) in wanted.iter().map(|route| route.filter()).enumerate() {
+            let mut later = wanted[index + 1..].iter().map(|route| route.filter());
+            let ahead =
+                later.find(|other| places[other] < places[first] && filter_overlaps(first, other));
+            if let Some(other) = ahead {
+                let text = format!(
+                    "the route {first} overlaps {other}, which the cluster would try first; list {other} \
+                     first, or remove it with `mainstem mqtt route remove` and apply again"
+                );
+                return Err(self.reject(lines[first], text));
+            }
+        }
+        Ok(())
+    }
+
+    fn check_target(
+        &self,
+        route: &Route,
+        line: usize,
+        defaults: &Defaults,
+    ) -> Result<(), CommandError> {
+        let topic = &route.topic;
+        if self.final_access(topic, defaults) == MqttAccess::None {
+            let text = format!("the topic {topic} is closed to MQTT: set its config mqtt.access");
+            return Err(self.reject(line, text));
+        }
+        let listed = self
+            .file
+            .topics
+            .get(topic)
+            .and_then(|topic| topic.item.partitions);
+        let stored = self.cluster.stored.topics.get(topic);
+        let count = listed.or_else(|| i32::try_from(stored?.partitions).ok());
+        match count.zip(route.partitions) {
+            Some((count, asked)) if count != asked => {
+                let text = format!("the topic {topic} has {count} partitions, not {asked}");
+                Err(self.reject(line, text))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Rejects the change of a route if the time without the route could let someone in, or could
+    /// keep a repeated apply from finishing. In that time, publishes go to one of `others`.
+    fn check_gap(
+        &self,
+        old: &Route,
+        new: &Route,
+        line: usize,
+        others: &BTreeSet<String>,
+    ) -> Result<(), CommandError> {
+        let gap = "a route changes by being removed and added again";
+        if !new.from_now {
+            let text = format!("{gap}, which leaves stored data where it is: set from_now = true");
+            return Err(self.reject(line, text));
+        }
+        let own = BTreeSet::from([old.topic.clone(), new.topic.clone()]);
+        let others = BTreeSet::from_iter(others.difference(&own).cloned());
+        let listed = self
+            .file
+            .acls
+            .keys()
+            .filter(|_| self.cluster.has_security());
+        let mut acls = self.cluster.acls.iter().chain(listed);
+        let widening = acls.find(|acl| match acl.permission {
+            _ if acl.name == "*" => false,
+            Permission::Allow => names_one_of(acl, &others),
+            Permission::Deny => names_one_of(acl, &own),
+        });
+        widening.map_or(Ok(()), |acl| {
+            let text = format!(
+                "{gap}, and in between, the ACL `{acl}` could give its messages to others; if that is \
+                 acceptable, remove the route with `mainstem mqtt route remove` and apply again"
+            );
+            Err(self.reject(line, text))
+        })
+    }
+}
