@@ -1,9 +1,9 @@
 //! `mainstem demo` runs a temporary node with a simulated fleet, and removes the node's data at the
 //! end.
 
-use std::{io::Write as _, net::Ipv4Addr, process::ExitCode, sync::Arc};
+use std::{io::Write as _, net::Ipv4Addr, process::ExitCode};
 
-use mainstem::{Node, NodeDeps};
+use mainstem::Node;
 use mainstem_broker::{
     Caller, Protocol, mqtt_api,
     operator_api::{NewTopic, OnInvalid, SchemaFile, SchemaSource, SetSchema},
@@ -12,34 +12,31 @@ use mainstem_broker::{
         Permission, QuotaChange, QuotaEntity, QuotaKey, ResourceType,
     },
 };
-use mainstem_config::Config;
 use mainstem_demo::demo::{self, DemoArguments, DemoDirectory, trouble, turbine};
-use mainstem_env::Env;
-use mainstem_metadata::StoreKind;
-use mainstem_process::{escape, settings};
 use tokio_util::sync::CancellationToken;
 
-use crate::serve::{self, ServeError, Signals};
+use crate::{
+    serve::{ServeError, Serving},
+    temporary::{self, AdminLogin},
+};
 
 pub(crate) fn command(arguments: &DemoArguments) -> ExitCode {
-    let mut directory = DemoDirectory::choose();
-    let loaded = settings::load(None, arguments.sources(&directory));
-    let code = crate::run_process(&loaded, async |env, config, signals| {
-        // The directory is created only now that no signal can end the process before the removal.
-        let created = directory.create();
-        created.map_err(|error| ServeError::DemoDirectory {
-            path: directory.path().to_owned(),
-            error,
-        })?;
-        run(env, config, signals, &directory).await
-    });
-    // The node's threads have ended, so nothing writes to the directory any more.
-    let Err(error) = directory.remove() else {
-        return code;
-    };
-    let text = format!("failed to remove {}: {error}", directory.path().display());
-    eprintln!("mainstem: {}", escape::line(&text));
-    ExitCode::FAILURE
+    let directory = DemoDirectory::choose();
+    let sources = arguments.sources(&directory);
+    temporary::run(directory, sources, AdminLogin::Off, run_fleet)
+}
+
+/// Fills the node, and runs its clients until this future is dropped.
+async fn run_fleet(serving: &Serving, directory: &DemoDirectory) -> Result<(), ServeError> {
+    let stop = CancellationToken::new();
+    let _stop_clients = stop.clone().drop_guard();
+    let node = &serving.node;
+    add_rules(node, directory.password()).await?;
+    Box::pin(add_schema(node)).await?;
+    let banner = demo::start(&node.env, &serving.addresses, directory, stop).await?;
+    // A closed standard output must not stop the demo.
+    let _ = write!(std::io::stdout(), "{banner}");
+    std::future::pending().await
 }
 
 /// Adds the users, the ACL and the quota that the demo's troubled devices run into.
@@ -107,39 +104,4 @@ async fn add_schema(node: &Node) -> Result<(), mqtt_api::Error> {
         drop_older: false,
     };
     operator.set_schema(&caller, set).await.map(drop)
-}
-
-/// Runs the node and its clients until a signal arrives.
-async fn run(
-    env: Env,
-    mut config: Config,
-    mut signals: Signals,
-    directory: &DemoDirectory,
-) -> Result<(), ServeError> {
-    if let Ok(space) = env.fs.space(&config.data_dir) {
-        config.fit_to_disk(space.total);
-    }
-    // The admin API works as without security: it asks for no login, and checks a browser's `Host`.
-    let mut admin_config = config.clone();
-    admin_config.security.enable = false;
-    let deps = NodeDeps::load(env.clone(), Arc::new(config), StoreKind::RocksDb).await?;
-    // A signal during the start is handled afterwards, since only a drain closes the node's files.
-    let serving = serve::start(deps, &admin_config).await?;
-    let stop = CancellationToken::new();
-    let shown = async {
-        add_rules(&serving.node, directory.password()).await?;
-        Box::pin(add_schema(&serving.node)).await?;
-        let banner = demo::start(&env, &serving.addresses, directory, stop.clone()).await?;
-        // A closed standard output must not stop the demo.
-        let _ = write!(std::io::stdout(), "{banner}");
-        std::future::pending().await
-    };
-    let result = tokio::select! {
-        biased;
-        () = signals.any() => Ok(()),
-        failed = shown => failed,
-    };
-    stop.cancel();
-    serving.drain().await;
-    result
 }

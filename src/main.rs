@@ -5,6 +5,7 @@ mod demo;
 mod restart;
 mod serve;
 mod systemd;
+mod temporary;
 
 use std::{io::Write as _, num::NonZeroUsize, process::ExitCode, sync::Arc, time::Duration};
 
@@ -32,6 +33,7 @@ fn main() -> ExitCode {
     commit::set(option_env!("BROKER_COMMIT").unwrap_or_default());
     mainstem_cli::run(&Wiring {
         serve: serve_command,
+        serve_temporary: temporary::command,
         demo: demo::command,
         start_import_node: |env, config| Box::pin(start_import_node(env, config)),
         unusable_files: |env, config| Box::pin(unusable_files(env, config)),

@@ -39,10 +39,12 @@ pub(crate) enum ServeError {
     #[error("failed to restart after a disk failure: {0}")]
     Restart(std::io::Error),
     #[error("failed to create {}: {error}; choose another place with TMPDIR", .path.display())]
-    DemoDirectory {
+    TemporaryDirectory {
         path: PathBuf,
         error: std::io::Error,
     },
+    #[error("failed to apply the set-up file: {0}")]
+    Setup(String),
     #[error("failed to start the demo's clients: {0}")]
     DemoClients(#[from] ClientError),
     #[error("failed to create the demo's users and rules: {0}")]
@@ -237,9 +239,14 @@ pub(crate) async fn start(
 }
 
 /// Prints the banner, and tells systemd that the node is ready.
-fn announce(config: &Config, addresses: &Addresses) {
+pub(crate) fn announce(config: &Config, addresses: &Addresses) {
     // A closed standard output must not stop the node.
     let _ = writeln!(std::io::stdout(), "{}", banner::text(config, addresses));
+    report_ready(config);
+}
+
+/// Tells systemd that the node is ready, and warns of `--insecure`.
+pub(crate) fn report_ready(config: &Config) {
     systemd::ready();
     if let Some(risk) = banner::insecure_risk(config) {
         tracing::warn!("insecure: {risk}");

@@ -48,7 +48,7 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Import(mainstem_import::ImportCommand),
     /// Run a node until SIGTERM or SIGINT.
-    Serve(Box<ServeArguments>),
+    Serve(Box<crate::temporary::ServeCommand>),
     /// Check a configuration file, or show the effective configuration.
     #[command(subcommand)]
     Config(ConfigCommand),

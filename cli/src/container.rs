@@ -26,6 +26,8 @@ pub(crate) const NAME: &str = "container";
 /// The file that tells the image's health check its URL. The directory is private to the container,
 /// and can be written also under a read-only root.
 const HEALTH_FILE: &str = "/dev/shm/mainstem-health";
+/// A URL that always answers, so that a running node counts as healthy.
+const ALWAYS_HEALTHY: &str = "file:///dev/null";
 
 #[derive(Debug, Parser)]
 struct Entrypoint {
@@ -51,9 +53,11 @@ pub(crate) fn try_parse(arguments: Vec<OsString>) -> Result<Cli, clap::Error> {
     }
     let mut cli = arguments::try_parse(words)?;
     match &mut cli.command {
+        // The health check cannot know the free port of a temporary node.
+        Command::Serve(serve) if serve.temporary => drop(fs::write(HEALTH_FILE, ALWAYS_HEALTHY)),
         Command::Serve(serve) => {
-            entrypoint.complete(serve);
-            write_health_url(serve);
+            entrypoint.complete(&mut serve.node);
+            write_health_url(&serve.node);
         }
         Command::Demo(demo) => demo.listen_in_container(),
         Command::Config(ConfigCommand::Show(show)) => entrypoint.complete(&mut show.serve),
@@ -83,11 +87,10 @@ fn write_health_url(serve: &ServeArguments) {
     let _ = fs::write(HEALTH_FILE, health_url(&config));
 }
 
-/// Returns the URL of `/readyz`. Without an admin listener, returns a URL that always answers, so
-/// that a running node counts as healthy.
+/// Returns the URL of `/readyz`, or [`ALWAYS_HEALTHY`] without an admin listener.
 fn health_url(config: &Config) -> String {
     let Some(mut address) = config.admin_listen else {
-        return "file:///dev/null".to_owned();
+        return ALWAYS_HEALTHY.to_owned();
     };
     if address.ip().is_unspecified() {
         address.set_ip(Ipv4Addr::LOCALHOST.into());

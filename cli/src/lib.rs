@@ -12,6 +12,7 @@ mod log_command;
 mod manual;
 mod near_miss;
 mod remote_command;
+mod temporary;
 mod units;
 
 use std::{io::Write as _, process::ExitCode};
@@ -24,7 +25,7 @@ use mainstem_import::StartNode;
 use mainstem_process::commit;
 
 use self::arguments::Command;
-pub use self::arguments::ServeArguments;
+pub use self::{arguments::ServeArguments, temporary::TemporaryNode};
 
 /// Returns a message for each configured file that a node could not use.
 pub type UnusableFiles = for<'a> fn(&'a Env, &'a Config) -> BoxFuture<'a, Vec<String>>;
@@ -33,6 +34,8 @@ pub type UnusableFiles = for<'a> fn(&'a Env, &'a Config) -> BoxFuture<'a, Vec<St
 pub struct Wiring {
     /// Runs `mainstem serve`.
     pub serve: fn(&ServeArguments) -> ExitCode,
+    /// Runs `mainstem serve --temporary`.
+    pub serve_temporary: fn(TemporaryNode) -> ExitCode,
     /// Runs `mainstem demo`.
     pub demo: fn(&DemoArguments) -> ExitCode,
     /// Starts the node that `mainstem import` fills.
@@ -64,7 +67,7 @@ pub fn run(wiring: &Wiring) -> ExitCode {
         Command::Bench(arguments) => mainstem_demo::bench::run(&arguments),
         Command::Init(arguments) => init::run(&arguments),
         Command::Import(command) => mainstem_import::run(&command, wiring.start_import_node),
-        Command::Serve(arguments) => (wiring.serve)(&arguments),
+        Command::Serve(command) => command.run(wiring),
         Command::Config(command) => config_command::run(&command, wiring.unusable_files),
         Command::Topic(command) => command.run(),
         Command::Group(command) => command.run(),

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 
 use mainstem_broker_core::KAFKA_LISTENER;
 use mainstem_config::HostPort;
+use serde_json::{Map, Value, json};
 
 /// The addresses of all listeners of a node.
 #[derive(Debug, Clone)]
@@ -53,6 +54,38 @@ pub struct KafkaAddress {
     pub address: SocketAddr,
     /// The address that is advertised to clients.
     pub advertised: HostPort,
+}
+
+// === impl Addresses ===
+
+impl Addresses {
+    /// Returns the `listeners` of `/status`.
+    pub fn to_json(&self) -> Value {
+        let clients = self.clients.as_ref();
+        let kafka = clients.and_then(|clients| clients.kafka(KAFKA_LISTENER));
+        let named = clients.into_iter().flat_map(ClientAddresses::named);
+        let named = named.map(|one| {
+            let shown = json!({ "address": one.address, "advertised": one.advertised.to_string() });
+            (one.listener.clone(), shown)
+        });
+        let mqtt_named = clients.into_iter().flat_map(|clients| &clients.mqtt_named);
+        let mqtt_named = mqtt_named.map(|one| {
+            let shown = json!({ "address": one.address, "transport": one.transport });
+            (one.listener.clone(), shown)
+        });
+        json!({
+            "kafka": kafka.map(|kafka| kafka.address),
+            "kafka_advertised": kafka.map(|kafka| kafka.advertised.to_string()),
+            "kafka_named": named.collect::<Map<_, _>>(),
+            "mqtt": clients.and_then(|clients| clients.mqtt),
+            "mqtt_ws": clients.and_then(|clients| clients.mqtt_ws),
+            "mqtt_tls": clients.and_then(|clients| clients.mqtt_tls),
+            "mqtt_wss": clients.and_then(|clients| clients.mqtt_wss),
+            "mqtt_named": mqtt_named.collect::<Map<_, _>>(),
+            "admin": self.admin,
+            "cluster": self.cluster,
+        })
+    }
 }
 
 // === impl ClientAddresses ===

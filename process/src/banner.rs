@@ -98,6 +98,13 @@ pub fn insecure_risk(config: &Config) -> Option<&'static str> {
     })
 }
 
+/// Returns the line that replaces the banner for programs.
+pub fn json(config: &Config, addresses: &Addresses) -> String {
+    let data_dir = config.data_dir.display().to_string();
+    let line = serde_json::json!({ "listeners": addresses.to_json(), "data_dir": data_dir });
+    crate::escape::json(&line.to_string())
+}
+
 /// Returns the banner: the listeners, the data directory, the flush policy and commands to try.
 pub fn text(config: &Config, addresses: &Addresses) -> String {
     let mut rows: Vec<(String, String)> = Vec::new();

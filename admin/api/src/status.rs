@@ -5,8 +5,7 @@ use axum::{
     http::{HeaderMap, StatusCode, header},
     response::{IntoResponse, Response},
 };
-use mainstem_broker::KAFKA_LISTENER;
-use mainstem_process::{addresses::ClientAddresses, banner};
+use mainstem_process::banner;
 use mainstem_record::BrokerId;
 use prometheus::TextEncoder;
 use serde_json::{Value, json};
@@ -100,21 +99,6 @@ pub(super) fn status_of(node: &Started) -> Value {
         .collect();
     let mut reasons = node.core.readiness();
     reasons.sort();
-    let clients = node.addresses.clients.as_ref();
-    let kafka = clients.and_then(|clients| clients.kafka(KAFKA_LISTENER));
-    let named = clients.into_iter().flat_map(ClientAddresses::named);
-    let named = named.map(|one| {
-        let shown =
-            json!({ "address": one.address.to_string(), "advertised": one.advertised.to_string() });
-        (one.listener.clone(), shown)
-    });
-    let named: serde_json::Map<_, _> = named.collect();
-    let mqtt_named = clients.into_iter().flat_map(|clients| &clients.mqtt_named);
-    let mqtt_named = mqtt_named.map(|one| {
-        let shown = json!({ "address": one.address.to_string(), "transport": one.transport });
-        (one.listener.clone(), shown)
-    });
-    let mqtt_named: serde_json::Map<_, _> = mqtt_named.collect();
     let user_topics = || {
         let topics = image.topics.keys().filter_map(|name| image.topic(name));
         topics.filter(|topic| !topic.internal)
@@ -129,18 +113,7 @@ pub(super) fn status_of(node: &Started) -> Value {
         "not_ready_because": reasons,
         "data_dir": node.config.data_dir.display().to_string(),
         "flush": banner::flush_policy(&node.config),
-        "listeners": {
-            "kafka": kafka.map(|kafka| kafka.address.to_string()),
-            "kafka_advertised": kafka.map(|kafka| kafka.advertised.to_string()),
-            "kafka_named": named,
-            "mqtt": clients.and_then(|clients| clients.mqtt).map(|address| address.to_string()),
-            "mqtt_ws": clients.and_then(|clients| clients.mqtt_ws).map(|address| address.to_string()),
-            "mqtt_tls": clients.and_then(|clients| clients.mqtt_tls).map(|address| address.to_string()),
-            "mqtt_wss": clients.and_then(|clients| clients.mqtt_wss).map(|address| address.to_string()),
-            "mqtt_named": mqtt_named,
-            "admin": node.addresses.admin.map(|address| address.to_string()),
-            "cluster": node.addresses.cluster.map(|address| address.to_string()),
-        },
+        "listeners": node.addresses.to_json(),
         "topics": image.topics.len(),
         "user_topics": user_topics().count(),
         "user_partitions": user_topics().map(|topic| topic.partitions.len()).sum::<usize>(),

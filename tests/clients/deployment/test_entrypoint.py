@@ -110,6 +110,12 @@ def test_the_demo_is_reachable_through_published_ports(image):
         assert "http://127.0.0.1:9404/" in output and "docker exec f00d " in output
 
 
+def test_a_temporary_node_gets_no_setting_of_the_image(image):
+    with image.running("--temporary") as (_, listening, is_healthy):
+        assert ({address.split(":")[0] for address in listening}, is_healthy) == ({"127.0.0.1"}, True)
+    assert not image.data.exists()
+
+
 def test_other_arguments_are_commands(image):
     assert image.run("--version").stdout.startswith("mainstem ")
     assert "--kafka-advertise" in image.run("--help").stdout

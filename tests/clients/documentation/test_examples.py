@@ -1,6 +1,7 @@
 """The examples as a user runs them: every record is counted and added up equal at both ends."""
 
 import json
+import os
 import subprocess
 import sys
 from decimal import Decimal
@@ -9,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from harness import operations, share_workers
+from harness.broker import binary
 
 EXAMPLES = Path(__file__).resolve().parents[3] / "examples"
 LIMIT_S = 120
@@ -82,6 +84,17 @@ def test_the_display_gets_each_committed_subtotal_once(broker, measured):
     finally:
         display.kill()
     assert lines(out) == [{"count": READINGS, "sum": measured["sum"]}]
+
+
+def test_the_fixture_gives_an_application_a_node_and_removes_it(tmp_path):
+    for name in ("bin", "temporary"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "bin/mainstem").symlink_to(binary())
+    environment = {"PATH": f"{tmp_path}/bin:{os.environ['PATH']}", "TMPDIR": f"{tmp_path}/temporary"}
+    command = [sys.executable, "-B", "-m", "pytest", "-p", "no:cacheprovider", EXAMPLES / "test_application.py"]
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=LIMIT_S)
+    assert done.returncode == 0 and "1 passed" in done.stdout, done.stdout
+    assert os.listdir(tmp_path / "temporary") == []
 
 
 def test_the_readme_names_every_example():

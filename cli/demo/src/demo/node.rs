@@ -1,7 +1,8 @@
-//! The settings and the temporary directory of the demo's node.
+//! The settings and the directory of a temporary node, which the demo shares with
+//! `mainstem serve --temporary`.
 //!
-//! The settings come from no file and no environment variable, so the demo can neither touch a real
-//! node's data nor listen beyond loopback. Only in the container image does it listen on all
+//! The demo's settings come from no file and no environment variable, so the demo can neither touch a
+//! real node's data nor listen beyond loopback. Only in the container image does it listen on all
 //! interfaces, which a published port needs.
 
 use std::{
@@ -25,15 +26,19 @@ const LISTENERS: [(&str, u16); 4] = [
     ("mqtt.ws.listen", 8083),
 ];
 
-const SETTINGS: [(&str, &str); 12] = [
-    // The warnings about the troubled devices would push the banner off the terminal.
-    ("mainstem.log.level", "error"),
+/// The settings of every temporary node.
+const TEMPORARY: [(&str, &str); 2] = [
     // Temporary data needs no sync, and so no preallocated journal.
     ("mainstem.flush", "os"),
+    ("group.initial.rebalance.delay.ms", "0"),
+];
+
+const DEMO: [(&str, &str); 10] = [
+    // The warnings about the troubled devices would push the banner off the terminal.
+    ("mainstem.log.level", "error"),
     // These two bound each partition, so that the demo may run for days.
     ("log.retention.bytes", "67108864"),
     ("log.segment.bytes", "8388608"),
-    ("group.initial.rebalance.delay.ms", "0"),
     ("mqtt.sparkplug.metrics.topic", "plant-metrics"),
     // A rejected login and an ACL need security. Any client but the stored users may do everything.
     ("mainstem.security.enable", "true"),
@@ -44,7 +49,7 @@ const SETTINGS: [(&str, &str); 12] = [
     ("listener.security.protocol.map", "kafka:PLAINTEXT"),
 ];
 
-/// The data directory of a demo, under a random name in the system's temporary directory.
+/// The data directory of a temporary node, under a random name in the system's temporary directory.
 pub struct DemoDirectory {
     path: PathBuf,
     is_created: bool,
@@ -52,10 +57,19 @@ pub struct DemoDirectory {
     password: String,
 }
 
+fn setting(key: &str, value: impl ToString) -> (String, String) {
+    (key.to_owned(), value.to_string())
+}
+
 impl DemoDirectory {
-    /// Chooses the name, and creates nothing yet.
+    /// Chooses the name of a demo's directory, and creates nothing yet.
     pub fn choose() -> Self {
-        let name = format!("mainstem-demo-{:016x}", Env::real().random_u64());
+        Self::with_prefix("mainstem-demo")
+    }
+
+    /// Like [`Self::choose`], for a name that begins with `prefix`.
+    pub fn with_prefix(prefix: &str) -> Self {
+        let name = format!("{prefix}-{:016x}", Env::real().random_u64());
         Self {
             path: std::env::temp_dir().join(name),
             is_created: false,
@@ -78,6 +92,14 @@ impl DemoDirectory {
     /// The file with a password that no user has.
     pub(super) fn old_password_file(&self) -> PathBuf {
         self.path.join("old.password")
+    }
+
+    /// Returns the settings of a node in this directory, with its listeners on free loopback ports.
+    pub fn node_settings(&self) -> Vec<(String, String)> {
+        let mut flags = vec![setting("data.dir", self.path.display())];
+        flags.extend(LISTENERS.map(|(key, _)| setting(key, "127.0.0.1:0")));
+        flags.extend(TEMPORARY.map(|(key, value)| setting(key, value)));
+        flags
     }
 
     /// Creates the directory with the password files, for this user only. Fails if the name exists.
@@ -106,7 +128,6 @@ impl DemoArguments {
     /// Returns all the settings of the demo's node.
     pub fn sources(&self, directory: &DemoDirectory) -> Sources {
         let paths = [
-            ("data.dir", directory.path.clone()),
             (
                 "mainstem.bootstrap.password.file",
                 directory.password_file(),
@@ -114,23 +135,23 @@ impl DemoArguments {
             // Without a file, the failed logins go to the terminal at any log level.
             ("mainstem.audit.file", directory.path.join("audit.log")),
         ];
-        let mut flags = Vec::from(
-            paths.map(|(key, path)| (key.to_owned(), path.to_string_lossy().into_owned())),
-        );
+        let mut flags = directory.node_settings();
+        flags.extend(paths.map(|(key, path)| setting(key, path.display())));
         for (key, port) in LISTENERS {
             let mut address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
             if self.free_ports || TcpListener::bind(address).is_err() {
-                address.set_port(0);
-            } else if self.is_in_container {
+                continue;
+            }
+            if self.is_in_container {
                 address.set_ip(Ipv4Addr::UNSPECIFIED.into());
-                flags.push(("insecure".to_owned(), "true".to_owned()));
+                flags.push(setting("insecure", true));
                 if key == "kafka.listen" {
-                    flags.push(("kafka.advertise".to_owned(), format!("127.0.0.1:{port}")));
+                    flags.push(setting("kafka.advertise", format!("127.0.0.1:{port}")));
                 }
             }
-            flags.push((key.to_owned(), address.to_string()));
+            flags.push(setting(key, address));
         }
-        flags.extend(SETTINGS.map(|(key, value)| (key.to_owned(), value.to_owned())));
+        flags.extend(DEMO.map(|(key, value)| setting(key, value)));
         Sources {
             flags,
             ..Sources::default()
