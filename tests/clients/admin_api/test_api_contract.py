@@ -119,6 +119,11 @@ def walk_schemas(api):
     assert api.post("/mqtt/publish", topic="typed/1", payload={"text": "text"})["warning"]
     assert api.get("/schemas/show", topic="typed")["versions"][0]["files"] == source["files"]
     api.post("/schemas/remove", topic="typed")
+    api.post("/setup/topic", topic={"name": "declared", "configs": {"retention.ms": "1d"}}, origin="AutoCreated")
+    effects = {"drop_older": False, "register": False, "on_invalid": "off", "frame": False}
+    assert api.post("/setup/schema", topic="declared", versions=[source], **effects)["changes"]
+    assert api.post("/setup/read")["topics"]["declared"]["configs"]["own"] == {"retention.ms": "86400000"}
+    api.post("/setup/sync")
 
 
 def walk_mqtt(api):

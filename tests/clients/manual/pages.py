@@ -274,6 +274,7 @@ PAGES = {
     ),
     "docs/tasks/schemas.md": SCHEMAS,
     "docs/tasks/security.md": Page(given="", exempt={"systemctl restart": ROOT_RIGHTS}, prints=[r"^21\.5$"]),
+    "docs/tasks/setup-file.md": Page(given="secure", prints=["^exit code 3$", "^applied 3 changes$"]),
     "docs/tasks/setup.md": Page(
         given="",
         edits={"/var/lib/mainstem": "data"},

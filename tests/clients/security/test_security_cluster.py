@@ -119,6 +119,22 @@ def test_user_added_at_one_node_logs_in_at_the_others(cluster, connect):
     assert connect.mqtt(third, "anna", "wrong", "anna-wrong").reason == BAD_PASSWORD
 
 
+def test_an_applied_file_holds_on_every_node_when_the_command_returns(cluster, tmp_path):
+    file = tmp_path / "setup.toml"
+    file.write_text("""version = 1
+        topics.applied = {}
+        topics.single = { replication_factor = 1 }
+        users.applied.roles = ["applied"]
+        acls = [{ principal = "Role:applied", allow = "write", topic = "applied" }]
+    """)
+    first, *others = cluster.members
+    first.cli("apply", file)
+    assert all(may(node, "applied", "--topic", "applied") for node in others)
+    exported = others[0].cli("export").stdout
+    assert "[topics.applied]\npartitions = 1\n\n" in exported
+    assert "[topics.single]\npartitions = 1\nreplication_factor = 1\n" in exported
+
+
 def test_everything_between_nodes_is_encrypted(cluster, connect):
     password = add_user(cluster, connect, "encrypted")
     cluster.wait_whole("encrypted")
