@@ -2,6 +2,7 @@
 //! up, and runs the node as a process.
 
 mod demo;
+mod log_level;
 mod restart;
 mod serve;
 mod systemd;

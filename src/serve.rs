@@ -205,6 +205,8 @@ pub(crate) async fn start(
     deps.advertised = listeners.advertised();
     deps.mqtt_addresses = listeners.mqtt_addresses(&config);
     let mut node = Node::start(deps).await.map_err(explain)?;
+    let following = crate::log_level::follow(config.clone(), node.metadata.clone());
+    env.spawn("log level", following);
     let addresses = Addresses {
         cluster: node.cluster_address(),
         clients: listeners.addresses(),

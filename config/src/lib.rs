@@ -77,6 +77,7 @@ pub use kafka::{Assignor, GroupConfig, KafkaConfig, MigrationPolicy};
 pub use link::LinkConfig;
 pub use listeners::{ByListener, HostPort};
 pub use load::{Loaded, Sources, load, load_in_detail};
+pub use log_level::{LOG_LEVEL_KEY, is_dynamic_log_level};
 pub use mainstem_record::TimestampType;
 pub use mqtt::{MqttConfig, NumberHeaders, OVERFLOW_TOPIC, ShareStrategy, UserHeader, V3Rejection};
 pub use mqtt_listeners::{ListenerKey, MQTT_LISTENERS_PREFIX, MqttListener, MqttTransport};

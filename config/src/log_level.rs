@@ -4,6 +4,9 @@
 //! The filter reads any unknown word as a module name, and then logs nothing else. This module
 //! therefore rejects unknown words.
 
+/// The key of the log level, which can also change at run time.
+pub const LOG_LEVEL_KEY: &str = "mainstem.log.level";
+
 /// The level names, and the numbers that the filter accepts as levels.
 const LEVELS: [&str; 12] = [
     "off", "error", "warn", "info", "debug", "trace", "0", "1", "2", "3", "4", "5",
@@ -59,4 +62,11 @@ pub(crate) fn respell(text: &str) -> String {
 /// Whether `text` sets a default level for the modules that no directive names.
 pub(crate) fn has_default(text: &str) -> bool {
     text.split(',').any(is_level)
+}
+
+/// Whether a valid level may be set at run time. Such a value reaches every node at once, so it
+/// must not silence the modules that it omits, or hold a span selector that the filter may reject.
+pub fn is_dynamic_log_level(text: &str) -> bool {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "_:=,".contains(c);
+    has_default(text) && text.chars().all(is_plain)
 }

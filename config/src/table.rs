@@ -22,7 +22,7 @@ pub struct BrokerKey {
     pub default: String,
     pub allowed: Allowed,
     /// Whether a change requires a restart. True for all keys except the defaults of topic configs,
-    /// the throttles and [`RUN_TIME_KEYS`](crate::RUN_TIME_KEYS).
+    /// the throttles, the log level and [`RUN_TIME_KEYS`](crate::RUN_TIME_KEYS).
     pub read_only: bool,
     /// The heading in the reference file.
     pub(crate) section: &'static str,
@@ -99,7 +99,8 @@ macro_rules! section {
                     allowed: $allowed,
                     read_only: $crate::topic::topic_key_of_synonym($key).is_none()
                         && !$crate::THROTTLE_KEYS.contains(&$key)
-                        && !$crate::RUN_TIME_KEYS.contains(&$key),
+                        && !$crate::RUN_TIME_KEYS.contains(&$key)
+                        && $key != $crate::LOG_LEVEL_KEY,
                     section: $title,
                     set: |config, text| {
                         $crate::value::assign(

@@ -17,13 +17,16 @@ use mainstem_broker_security::AUDIT_TARGET;
 use mainstem_config::{Config, LogFormat};
 use mainstem_env::{Clock, RealClock};
 use tracing::{Event, Subscriber};
-use tracing_subscriber::{EnvFilter, Layer, layer::Context, prelude::*};
+use tracing_subscriber::{EnvFilter, Layer, Registry, layer::Context, prelude::*, reload};
 
 use self::{limit::Limiter, writer::LogWriter};
 
 pub use self::recent::warnings;
 
 static STDERR: OnceLock<LogWriter> = OnceLock::new();
+/// Replaces the filter. Each call site caches the filter's verdict, so a disabled event takes no
+/// lock.
+static FILTER: OnceLock<reload::Handle<EnvFilter, Registry>> = OnceLock::new();
 
 /// The prefixes that a filter may name, each with the module path that the prefix stands for. The
 /// first match counts.
@@ -99,7 +102,8 @@ struct LineLayer {
 
 /// Installs the process's subscriber.
 pub fn start(config: &Config) -> Result<(), String> {
-    let filter = filter(config)?;
+    let (filter, handle) = reload::Layer::new(filter(config)?);
+    FILTER.get_or_init(|| handle);
     let writer = LogWriter::start(std::io::stderr(), config.log_format)
         .map_err(|error| format!("failed to start the log writer: {error}"))?;
     let writer = STDERR.get_or_init(|| writer).clone();
@@ -111,13 +115,28 @@ pub fn start(config: &Config) -> Result<(), String> {
     Ok(())
 }
 
+/// Applies a `dynamic` value of `mainstem.log.level`, or else the value in `config`.
+pub fn set_level(config: &Config, dynamic: Option<&str>) -> Result<(), String> {
+    let filter = dynamic.map_or_else(|| filter(config), dynamic_filter)?;
+    let reloaded = FILTER.get().map_or(Ok(()), |handle| handle.reload(filter));
+    reloaded.map_err(|error| error.to_string())
+}
+
 /// Builds the filter that decides which events are logged.
 pub fn filter(config: &Config) -> Result<EnvFilter, String> {
+    filter_of(&config.log_level)
+}
+
+/// The last directive for a target counts, so no admin request can switch the audit log off.
+fn dynamic_filter(level: &str) -> Result<EnvFilter, String> {
+    filter_of(&format!("{level},{AUDIT_TARGET}=info"))
+}
+
+fn filter_of(level: &str) -> Result<EnvFilter, String> {
     // openraft logs routine events as errors, although the caller handles each: a peer that has not
     // started yet, a membership change that waits for another, a call during shutdown. The metadata
     // service logs the real failures. An operator who wants openraft's lines must name openraft in
     // the filter. Audit events are written at every level.
-    let level = &config.log_level;
     let resolve = |directive: &str| {
         let mut aliases = ALIASES.iter();
         aliases.find_map(|(alias, path)| {

@@ -235,6 +235,15 @@ fn filters_reach_a_module_by_its_released_path() {
 }
 
 #[test]
+fn a_dynamic_level_cannot_switch_the_audit_log_off() {
+    let filter = super::dynamic_filter(&format!("off,{AUDIT_TARGET}=off")).expect("valid");
+    let subscriber = tracing_subscriber::registry().with(filter);
+    assert!(tracing::subscriber::with_default(subscriber, || {
+        tracing::enabled!(target: AUDIT_TARGET, tracing::Level::INFO)
+    }));
+}
+
+#[test]
 fn kept_warnings_lack_the_texts_of_clients_and_the_secrets_of_urls() {
     const KEPT: &str = "kept for a bundle";
     logged(LogFormat::Human, |_, _| {

@@ -1,5 +1,7 @@
 """The layers of broker configs: one broker's over the cluster default, over the node's configuration."""
 
+import re
+
 import pytest
 
 from harness.admin_wire import APPEND, BROKER, BROKER_LOGGER, DELETE, SUBTRACT, TOPIC, Wire
@@ -145,6 +147,29 @@ def test_log_levels_are_described_and_read_only(wire):
     assert levels == {"root": ("INFO", True, OF_LOGGER), "mainstem_log": ("WARN", True, OF_LOGGER)}
     outcome = wire.alter(BROKER_LOGGER, "1", "root", "DEBUG")
     assert outcome.code == INVALID_REQUEST and "mainstem.log.level" in outcome.message
+
+
+def test_a_dynamic_log_level_applies_until_it_is_deleted(broker, wire):
+    key = "mainstem.log.level"
+
+    def applies(level):
+        until(lambda: re.search(f'changed the log level filter="?{level}', broker.log_path.read_text()), level)
+
+    def logs_debug_lines():
+        start = len(broker.log_path.read_text())
+        Wire(broker.bootstrap).describe(BROKER, "1")
+        return "DEBUG" in broker.log_path.read_text()[start:]
+
+    assert wire.alter(BROKER, "", key, "debug").code == 0
+    until(logs_debug_lines, "a debug line")
+    assert wire.describe(BROKER_LOGGER, "1")["root"].value == "DEBUG"
+    assert wire.alter(BROKER, "1", key, "info,own=warn").code == 0
+    applies("info,own=warn")
+    assert not logs_debug_lines()
+    before = broker.log_path.read_text().count(SETTINGS[key])
+    for name in ("", "1"):
+        assert wire.alter(BROKER, name, key, None, DELETE).code == 0
+    until(lambda: broker.log_path.read_text().count(SETTINGS[key]) > before, "the node's own level")
 
 
 def test_kafka_configs_shows_each_layer_by_itself(broker, wire):

@@ -7,8 +7,7 @@ use std::{
 };
 
 use mainstem_config::{
-    ConfigKind, RUN_TIME_KEYS, THROTTLE_KEYS, TopicConfig, TopicKey, topic_key,
-    topic_key_of_synonym,
+    ConfigKind, THROTTLE_KEYS, TopicConfig, TopicKey, topic_key, topic_key_of_synonym,
 };
 use mainstem_metadata::{Command, ConfigLayers, FeatureLevel, Image, MIN_INSYNC_CONFIG};
 
@@ -58,8 +57,7 @@ impl ConfigAdmin {
             ConfigResource::Broker(name) => self.broker_command(&image, self.scope(name)?, ops)?,
             ConfigResource::Group(name) => Some(self.group_command(&image, name, ops)?),
             ConfigResource::BrokerLogger(_) => {
-                let message = "log levels cannot change at run time: set mainstem.log.level and \
-                               restart the node";
+                let message = "loggers are read-only: alter the broker config mainstem.log.level";
                 return Err(TopicError::new(ErrorCode::InvalidRequest, message));
             }
         };
@@ -237,7 +235,7 @@ impl ConfigAdmin {
             }
         }
         for (name, value) in &mut set {
-            if RUN_TIME_KEYS.contains(&name.as_str()) {
+            if run_time::is_key(name) {
                 *value = run_time::normalize(image, name, value)?;
             } else {
                 check_broker_value(image, name, value)?;
@@ -308,7 +306,7 @@ impl Changes {
             match (op, key_of(&name)) {
                 (AlterOp::Delete, Some(_)) => changes.delete.push(name),
                 (AlterOp::Delete, None)
-                    if THROTTLE_KEYS.contains(&&*name) || RUN_TIME_KEYS.contains(&&*name) =>
+                    if THROTTLE_KEYS.contains(&&*name) || run_time::is_key(&name) =>
                 {
                     changes.delete.push(name);
                 }

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 
 use mainstem_config::{
-    BrokerKey, ConfigKind, TopicConfig, TopicKey, broker_key, broker_keys, topic_key_of_synonym,
-    topic_keys,
+    BrokerKey, ConfigKind, LOG_LEVEL_KEY, TopicConfig, TopicKey, broker_key, broker_keys,
+    topic_key_of_synonym, topic_keys,
 };
 use mainstem_metadata::{ConfigLayers, Image, TopicOrigin};
 
@@ -61,8 +61,8 @@ impl ConfigAdmin {
                 return Err(TopicError::new(ErrorCode::InvalidRequest, message));
             }
             ConfigResource::BrokerLogger(_) => {
-                let levels = self.node.config.value_of("mainstem.log.level");
-                logger_entries(&levels.unwrap_or_default())
+                let dynamic = image.dynamic_config(self.node.node_id(), LOG_LEVEL_KEY);
+                logger_entries(dynamic.unwrap_or(&self.node.config.log_level))
             }
         };
         if let Some(keys) = keys {

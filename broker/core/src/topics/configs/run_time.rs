@@ -1,6 +1,6 @@
-//! Validates the broker keys of [`mainstem_config::RUN_TIME_KEYS`].
+//! Validates the broker keys of [`RUN_TIME_KEYS`], and the log level.
 
-use mainstem_config::broker_key;
+use mainstem_config::{LOG_LEVEL_KEY, RUN_TIME_KEYS, broker_key, is_dynamic_log_level};
 use mainstem_metadata::{FeatureLevel, Image};
 
 use super::ConfigAdmin;
@@ -8,11 +8,20 @@ use crate::{BrokerError, error_code::ErrorCode, topics::TopicError};
 
 const PRESENCE_ENABLE: &str = "mqtt.presence.enable";
 
+/// Whether [`normalize`] validates the key.
+pub(super) fn is_key(name: &str) -> bool {
+    RUN_TIME_KEYS.contains(&name) || name == LOG_LEVEL_KEY
+}
+
 /// Validates a new value, and returns the spelling that [`crate::node::in_force`] parses.
 pub(super) fn normalize(image: &Image, name: &str, value: &str) -> Result<String, TopicError> {
+    let required = match name {
+        LOG_LEVEL_KEY => FeatureLevel::V6,
+        _ => FeatureLevel::V3,
+    };
     let reason = match broker_key(name).map(|key| key.normalize(value)) {
         // An older node would describe the value without applying it.
-        _ if image.feature_level < FeatureLevel::V3 => {
+        _ if image.feature_level < required => {
             "it cannot be updated dynamically until all nodes are upgraded".to_owned()
         }
         Some(Ok(value)) if name == "max.connections" && value == "0" => {
@@ -22,6 +31,11 @@ pub(super) fn normalize(image: &Image, name: &str, value: &str) -> Result<String
             if name == PRESENCE_ENABLE && value == "true" && image.has_foreign_presence_topic() =>
         {
             BrokerError::PresenceTopicTaken.to_string()
+        }
+        Some(Ok(value)) if name == LOG_LEVEL_KEY && !is_dynamic_log_level(&value) => {
+            "expected a level for all modules, and optional MODULE=LEVEL entries, as in \
+             info,mainstem_log=debug"
+                .to_owned()
         }
         Some(Ok(value)) => return Ok(value),
         Some(Err(expected)) => expected,
@@ -36,5 +50,28 @@ impl ConfigAdmin {
     pub(crate) fn wants_presence(&self) -> bool {
         self.node
             .in_force(PRESENCE_ENABLE, self.node.config.mqtt.presence_enable)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_log_level_needs_level_6_and_a_level_for_all_modules() {
+        let accepts = |feature_level, value| {
+            let image = Image {
+                feature_level,
+                ..Image::default()
+            };
+            normalize(&image, LOG_LEVEL_KEY, value).is_ok()
+        };
+        for value in ["debug", " WARN ", "info,mainstem_broker::mqtt=debug"] {
+            assert!(accepts(FeatureLevel::V6, value), "{value}");
+            assert!(!accepts(FeatureLevel::V5, value), "{value}");
+        }
+        for value in ["", "loud", "mainstem_log=debug", "info,a[b{c=(}]=debug"] {
+            assert!(!accepts(FeatureLevel::V6, value), "{value}");
+        }
     }
 }
