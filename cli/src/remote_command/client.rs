@@ -12,7 +12,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use tokio::runtime::Runtime;
 
 use super::{
-    CommandError, hints,
+    CommandError, called_node, hints,
     options::{ConnectionOptions, ConnectionTarget},
     output,
 };
@@ -48,12 +48,14 @@ impl Client {
         Self::of(options.target()?)
     }
 
-    pub(super) fn of(target: ConnectionTarget) -> Result<Self, CommandError> {
+    pub(super) fn of(mut target: ConnectionTarget) -> Result<Self, CommandError> {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build();
+        let runtime = runtime.map_err(CommandError::Runtime)?;
+        target.server = runtime.block_on(called_node::choose(&target.server, &target.alternatives));
         let client = Self {
-            runtime: runtime.map_err(CommandError::Runtime)?,
+            runtime,
             target,
             limits: Limits {
                 response_bytes_max: RESPONSE_BYTES_MAX,
@@ -114,6 +116,7 @@ impl Client {
         body: &impl Serialize,
     ) -> Result<T, CommandError> {
         let result = self.call(Method::POST, path, serde_json::to_vec(body)?);
+        let result = result.inspect(|_| called_node::announce_deletion(path));
         result.map_err(|error| self.with_hint(error, path, body))
     }
 

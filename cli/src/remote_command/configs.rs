@@ -11,7 +11,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::{
-    CommandError,
+    CommandError, called_node,
     client::Client,
     confirm::{self, Confirmation},
     hints, input,
@@ -95,6 +95,9 @@ pub(super) fn show_altered(
     options: &ConnectionOptions,
     altered: &ConfigsAltered,
 ) -> Result<ExitCode, CommandError> {
+    if !altered.warnings.is_empty() {
+        called_node::announce();
+    }
     for warning in altered.warnings.iter().chain(&altered.notes) {
         output::warn(warning);
     }

@@ -21,7 +21,7 @@ use rustix::{
     termios::{LocalModes, tcgetattr},
 };
 
-use super::{CommandError, job};
+use super::{CommandError, called_node, job};
 
 /// The time that a person has to cancel a command that does not ask.
 const PAUSE: Duration = Duration::from_secs(5);
@@ -38,9 +38,10 @@ pub(crate) struct Confirmation {
     yes: bool,
 }
 
-/// States the loss. A typed command then fails unless the person answers yes, and any other command
-/// continues after a pause.
+/// States the cluster and the loss. A typed command then fails unless the person answers yes, and
+/// any other command continues after a pause.
 pub(super) fn ask(loss: &str) -> Result<(), CommandError> {
+    called_node::announce();
     eprintln!("{}", escape::line(loss));
     let goes_on = if job::is_typed() {
         question()?

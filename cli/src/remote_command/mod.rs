@@ -6,6 +6,7 @@ pub(crate) mod acl;
 pub(crate) mod backup;
 mod backup_store;
 pub(crate) mod ban;
+mod called_node;
 pub(crate) mod cert;
 mod client;
 pub(crate) mod cluster;

@@ -9,9 +9,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use clap::Args;
+use clap::{Args, CommandFactory as _};
 use mainstem_config::{
-    AddressError, Config, PROFILE_VARIABLE, Sources, process_env, resolve_address,
+    AddressError, CONFIG_VARIABLE, Config, PROFILE_VARIABLE, Sources, process_env, resolve_address,
 };
 use mainstem_http_client::{Server, Trust};
 use mainstem_process::settings::{self, config_from_environment, path, variable};
@@ -20,14 +20,10 @@ use super::{
     CommandError, input,
     profile::{self, Profile},
 };
+use crate::arguments::Cli;
 
 /// The port of an admin address that names none.
 const PORT_DEFAULT: u16 = 9404;
-/// The commands that take connection options.
-const COMMANDS: [&str; 18] = [
-    "link", "backup", "restore", "user", "acl", "quota", "ban", "cert", "mqtt", "cluster", "tier",
-    "topic", "group", "debug", "profile", "export", "diff", "apply",
-];
 /// The connection options that take a value.
 const VALUED_OPTIONS: [&str; 6] = [
     "--profile",
@@ -51,10 +47,12 @@ pub(crate) struct ConnectionOptions {
     /// override it.
     #[arg(long, global = true, value_name = "FILE", value_parser = path())]
     pub(super) config: Option<PathBuf>,
-    /// The admin address (`admin.listen`) of any node: HOST[:PORT], or https://HOST[:PORT] for TLS
+    /// The admin address (`admin.listen`) of any node: HOST[:PORT], or https://HOST[:PORT] for TLS.
+    /// Of several, separated by commas, the first node that is ready is called
     /// [default: 127.0.0.1:9404].
     #[arg(long, global = true, value_name = "ADDRESS", value_parser = AdminAddress::parse)]
-    admin: Option<AdminAddress>,
+    #[arg(value_delimiter = ',')]
+    admin: Vec<AdminAddress>,
     /// Use TLS, and trust the CAs in this PEM file instead of the system's.
     #[arg(long, global = true, value_name = "FILE", value_parser = path())]
     ca: Option<PathBuf>,
@@ -84,6 +82,8 @@ type Prompt = fn(&str) -> Result<Option<Vec<u8>>, CommandError>;
 /// The server and login that result from the options. Must not implement `Debug`.
 pub(super) struct ConnectionTarget {
     pub(super) server: Server,
+    /// The nodes to try if `server` is not ready.
+    pub(super) alternatives: Vec<Server>,
     /// The user's name and password.
     pub(super) login: Option<(String, Vec<u8>)>,
 }
@@ -95,18 +95,27 @@ pub(crate) fn hoist_command(mut arguments: Vec<OsString>) -> Vec<OsString> {
     let mut index = 1;
     while let Some(argument) = arguments.get(index).map(|one| one.to_string_lossy()) {
         let name = argument.split('=').next().unwrap_or_default();
-        if COMMANDS.contains(&&*argument) {
-            arguments[1..=index].rotate_right(1);
-            break;
-        }
         let takes_value = VALUED_OPTIONS.contains(&name);
         if !takes_value && name != "--json" {
+            if index > 1
+                && Cli::command()
+                    .find_subcommand(&*argument)
+                    .is_some_and(connects)
+            {
+                arguments[1..=index].rotate_right(1);
+            }
             break;
         }
         let is_value_next = takes_value && name == argument;
         index += if is_value_next { 2 } else { 1 };
     }
     arguments
+}
+
+/// Whether a command takes the connection options.
+fn connects(command: &clap::Command) -> bool {
+    let mut arguments = command.get_arguments();
+    arguments.any(|argument| argument.get_id() == "profile")
 }
 
 fn load_config(file: &Path) -> Result<Config, CommandError> {
@@ -158,12 +167,26 @@ impl ConnectionOptions {
     /// Whether an option is set that matters only for a call to a node.
     pub(super) fn names_a_node(&self) -> bool {
         let has_login = self.login.is_some() || self.login_password_file.is_some();
-        self.admin.is_some() || self.ca.is_some() || self.profile.is_some() || has_login
+        !self.admin.is_empty() || self.ca.is_some() || self.profile.is_some() || has_login
     }
 
     /// Returns the configuration file, for a command that calls no node.
     pub(super) fn node_file(&self) -> Option<PathBuf> {
-        self.config.clone().or_else(config_from_environment)
+        self.config.clone().or_else(|| {
+            profile::warn_if_overridden(&[CONFIG_VARIABLE]);
+            config_from_environment()
+        })
+    }
+
+    /// Whether the options or the profile list several nodes, whether or not their names resolve.
+    pub(super) fn lists_several_nodes(&self) -> Result<bool, CommandError> {
+        Ok(match self.admin.len() {
+            0 => self
+                .fallback()?
+                .admin
+                .is_some_and(|list| list.contains(',')),
+            count => count > 1,
+        })
     }
 
     /// Loads the configuration file that the options, the environment or a profile name, and
@@ -185,15 +208,17 @@ impl ConnectionOptions {
     /// Builds the profile that `profile add` stores. The named files are read once, so that a
     /// mistake is reported immediately.
     pub(super) fn to_profile(&self) -> Result<Profile, CommandError> {
-        if self.profile.is_none() && self.config.is_none() && self.admin.is_none() {
+        if self.profile.is_none() && self.config.is_none() && self.admin.is_empty() {
             return Err(usage("a profile needs --admin or --config"));
         }
         let options = self.completed()?;
         let config = options.config.as_deref().map(load_config).transpose()?;
+        let addresses = options.addresses(config.as_ref())?;
+        let addresses: Vec<_> = addresses.iter().map(AdminAddress::text).collect();
         let profile = Profile {
             // The address is always stored, so that the environment of a later command cannot
             // redirect the login.
-            admin: Some(options.address(config.as_ref())?.text()),
+            admin: Some(addresses.join(",")),
             ca: options
                 .ca
                 .as_deref()
@@ -225,9 +250,10 @@ impl ConnectionOptions {
             }
             return profile::named(name);
         }
-        if self.config.is_some() || self.admin.is_some() {
+        if self.config.is_some() || !self.admin.is_empty() {
             return Ok(Profile::default());
         }
+        profile::warn_if_overridden(&profile::VARIABLES);
         if let Some(name) = variable(PROFILE_VARIABLE) {
             return profile::named(&name.to_string_lossy());
         }
@@ -244,12 +270,13 @@ impl ConnectionOptions {
     fn completed(&self) -> Result<Self, CommandError> {
         let fallback = self.fallback()?;
         let mut options = self.clone();
-        if let (None, Some(text)) = (&self.admin, &fallback.admin) {
-            let address = AdminAddress::parse(text).map_err(|error| CommandError::Unreachable {
-                node: text.clone(),
-                reason: format!("the profile's address: {error}"),
-            });
-            options.admin = Some(address?);
+        if let ([], Some(text)) = (self.admin.as_slice(), &fallback.admin) {
+            let addresses =
+                AdminAddress::parse_stored(text).map_err(|error| CommandError::Unreachable {
+                    node: text.clone(),
+                    reason: format!("the profile's address: {error}"),
+                });
+            options.admin = addresses?;
         }
         // A profile's password is never sent under another name.
         if self.login.is_none() || self.login == fallback.login {
@@ -264,7 +291,12 @@ impl ConnectionOptions {
 
     fn read_target(&self, prompt: Prompt) -> Result<ConnectionTarget, CommandError> {
         let config = self.config.as_deref().map(load_config).transpose()?;
-        let address = self.address(config.as_ref())?;
+        let mut others = self.addresses(config.as_ref())?;
+        let address = others.remove(0);
+        // An address that lacks the scheme by mistake would get the password in clear text.
+        if others.iter().any(|other| other.has_tls != address.has_tls) {
+            return Err(usage("give all addresses of --admin the same scheme"));
+        }
         let trust = self.trust(&address, config.as_ref())?;
         let tls = trust.map(Trust::config).transpose();
         let tls = tls.map_err(|error| match &self.ca {
@@ -274,18 +306,22 @@ impl ConnectionOptions {
                 reason: format!("{error}; name the node's CA with --ca"),
             },
         })?;
-        let server = Server {
+        let server_at = |address: AdminAddress| Server {
             host: address.host,
             addresses: vec![address.socket],
-            tls,
+            tls: tls.clone(),
         };
-        let login = self.login(config.as_ref(), prompt)?;
-        Ok(ConnectionTarget { server, login })
+        Ok(ConnectionTarget {
+            server: server_at(address),
+            alternatives: others.into_iter().map(server_at).collect(),
+            login: self.login(config.as_ref(), prompt)?,
+        })
     }
 
-    fn address(&self, config: Option<&Config>) -> Result<AdminAddress, CommandError> {
-        if let Some(address) = &self.admin {
-            return Ok(address.clone());
+    /// Returns one address or more.
+    fn addresses(&self, config: Option<&Config>) -> Result<Vec<AdminAddress>, CommandError> {
+        if !self.admin.is_empty() {
+            return Ok(self.admin.clone());
         }
         let listen = config.map_or_else(
             || Config::default().admin_listen,
@@ -293,7 +329,7 @@ impl ConnectionOptions {
         );
         let socket = listen.filter(|socket| socket.port() != 0);
         let missing = || usage("admin.listen is off or has no fixed port: give --admin");
-        socket.map(AdminAddress::of).ok_or_else(missing)
+        Ok(vec![AdminAddress::of(socket.ok_or_else(missing)?)])
     }
 
     /// Returns the certificates to trust, or `None` for plain HTTP.
@@ -370,6 +406,15 @@ impl AdminAddress {
         Ok(address)
     }
 
+    /// Parses the addresses of a profile. The name of a node that is down may not resolve, so one
+    /// usable address is enough.
+    fn parse_stored(list: &str) -> Result<Vec<Self>, AddressError> {
+        let parsed: Vec<_> = list.split(',').map(Self::parse).collect();
+        let has_usable = parsed.iter().any(Result::is_ok);
+        let parsed = parsed.into_iter();
+        parsed.filter(|one| one.is_ok() || !has_usable).collect()
+    }
+
     /// Formats the address for [`Self::parse`]. A host name is kept, so that each command resolves
     /// the name again.
     fn text(&self) -> String {
@@ -430,6 +475,29 @@ mod tests {
         }
         for text in ["ftp://localhost:1", "", "9404"] {
             assert!(AdminAddress::parse(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_profile_needs_one_usable_address() {
+        let count = |list| AdminAddress::parse_stored(list).map(|all| all.len()).ok();
+        assert_eq!(count("127.0.0.1:1,[::1]:2"), Some(2));
+        assert_eq!(count("127.0.0.1:x,127.0.0.1:2"), Some(1));
+        assert_eq!(count("127.0.0.1:x"), None);
+    }
+
+    #[test]
+    fn every_command_that_calls_a_node_takes_the_options_in_front() {
+        fn calls_a_node(command: &clap::Command) -> bool {
+            connects(command) || command.get_subcommands().any(calls_a_node)
+        }
+        let root = Cli::command();
+        let remote = root.get_subcommands().filter(|one| calls_a_node(one));
+        let names: Vec<_> = remote.map(clap::Command::get_name).collect();
+        assert!(names.contains(&"schema"));
+        for name in names {
+            let words = ["m", "--profile", "p", name].map(OsString::from);
+            assert_eq!(hoist_command(words.into())[1], name);
         }
     }
 

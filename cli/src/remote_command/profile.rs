@@ -7,10 +7,11 @@ use std::{
     os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
     process::ExitCode,
+    sync::Once,
 };
 
 use clap::Subcommand;
-use mainstem_config::HOME;
+use mainstem_config::{CONFIG_VARIABLE, HOME, PROFILE_VARIABLE};
 use mainstem_process::{escape, settings::variable};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -22,6 +23,8 @@ use super::{
 /// The maximum size of the file, enough for thousands of profiles.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 const NAME_BYTES_MAX: usize = 64;
+/// The variables that override the default profile, in the order of their precedence.
+pub(super) const VARIABLES: [&str; 2] = [PROFILE_VARIABLE, CONFIG_VARIABLE];
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ProfileAction {
@@ -55,6 +58,7 @@ pub(crate) enum ProfileAction {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Profile {
+    /// The addresses of one or more nodes, separated by commas.
     pub(super) admin: Option<String>,
     pub(super) ca: Option<PathBuf>,
     pub(super) login: Option<String>,
@@ -103,6 +107,26 @@ pub(super) fn chosen() -> Result<Option<Profile>, CommandError> {
     let all = Profiles::read(&file)?;
     let name = all.default.as_deref();
     name.map(|name| all.get(name).cloned()).transpose()
+}
+
+/// Warns, once in a process, if one of `variables` takes the place of the default profile. The
+/// command then needs no profiles file, so an unreadable file is ignored.
+pub(super) fn warn_if_overridden(variables: &[&str]) {
+    static WARNED: Once = Once::new();
+    if let Some((name, value)) = variables
+        .iter()
+        .find_map(|name| Some((*name, variable(name)?)))
+        && let Ok(all) = location().and_then(|file| Profiles::read(&file))
+        && let Some(default) = all.default
+        && (name != PROFILE_VARIABLE || value != *default)
+    {
+        WARNED.call_once(|| {
+            output::warn(&format!(
+                "{name}={} overrides the default profile {default}; unset {name} to use that profile",
+                value.display()
+            ));
+        });
+    }
 }
 
 /// Replaces the file atomically, so that no command reads a partial file.
@@ -183,6 +207,7 @@ impl Action for ProfileAction {
                 if all.profiles.is_empty() {
                     eprintln!("mainstem: no profiles; try `mainstem profile add --help`");
                 }
+                warn_if_overridden(&VARIABLES);
                 return output::show(options, &all, Profiles::lines);
             }
             Self::Add { name } => {
@@ -213,6 +238,9 @@ impl Action for ProfileAction {
         replace(&file, text.as_bytes()).map_err(|error| CommandError::file(&file, error))?;
         if let Some(name) = name.filter(|_| is_adding && all.default.is_none()) {
             eprintln!("mainstem: give --profile {name}, or run `mainstem profile use {name}`");
+        }
+        if matches!(self, Self::Use { .. }) {
+            warn_if_overridden(&VARIABLES);
         }
         let result = json!({ "name": name, "default": all.default });
         output::show(options, &result, |_| vec![escape::line(&done)])

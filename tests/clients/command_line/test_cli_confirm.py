@@ -36,6 +36,7 @@ def assert_asks(cli, line, loss, state):
     before = cli.text(*state.split())
     code, shown = cli.answered("", *line.split())
     assert code == 1 and loss in shown and shown.endswith("nothing was changed\n"), shown
+    assert "mainstem: cluster at " in shown.partition(loss)[0], shown
     assert cli.text(*state.split()) == before
     code, shown = cli.answered("y", *line.split())
     assert code == 0, shown

@@ -2,6 +2,7 @@
 
 import json
 import os
+import socket
 import subprocess
 
 import pytest
@@ -52,6 +53,44 @@ def test_a_configuration_does_not_redirect_a_profile(secured, run):
     assert json.loads(run("profile", "list", "--json").stdout)["profiles"]["node"]["admin"] == address
     run("user", "list", "--profile", "node", MAINSTEM_ADMIN_LISTEN="127.0.0.1:0")
     assert "not both" in run("user", "list", "--profile", "node", "--config", secured.config, code=2).stderr
+
+
+def test_a_variable_that_overrides_the_default_profile_is_named(secured, run, tmp_path):
+    config = {"MAINSTEM_CONFIG": str(secured.config), "MAINSTEM_ADMIN_LISTEN": secured.listener("admin")}
+    for name in ("staging", "prod"):
+        run("profile", "add", name, "--config", secured.config, **config)
+    assert run("topic", "create", "overridden", **config).stderr == ""
+    warning = f"MAINSTEM_CONFIG={secured.config} overrides the default profile staging"
+    assert warning in run("profile", "use", "staging", **config).stderr
+    done = run("topic", "delete", "overridden", **config)
+    assert (done.stdout, done.stderr.count(warning)) == ("deleted topic overridden\n", 1)
+    assert f"cluster at {secured.listener('admin')}\n" in done.stderr
+    assert "MAINSTEM_PROFILE=prod overrides" in run("topic", "list", MAINSTEM_PROFILE="prod").stderr
+    assert run("topic", "list", **config, MAINSTEM_PROFILE="staging").stderr == ""
+    assert run("--profile", "prod", "schema", "list", **config).stderr == ""
+    (tmp_path / "mainstem" / "profiles.json").write_text("{")
+    assert run("topic", "list", **config).stderr == ""
+
+
+def test_a_profile_with_several_addresses_sends_a_change_only_to_a_ready_node(secured, run):
+    address = secured.listener("admin")
+    with socket.socket() as down, socket.create_server(("127.0.0.1", 0)) as hung:
+        down.bind(("127.0.0.1", 0))
+        faulty = [f"127.0.0.1:{one.getsockname()[1]}" for one in (down, hung)]
+        listed = ",".join(f"http://{one}" for one in faulty)
+        run("profile", "add", "faulty", "--admin", listed)
+        assert "not ready" in run("topic", "create", "unsent", "--profile", "faulty", code=1).stderr
+        with hung.accept()[0] as probe:
+            assert probe.recv(4096).startswith(b"GET /readyz ")
+        hung.setblocking(False)
+        with pytest.raises(BlockingIOError):
+            hung.accept()
+        run("profile", "add", "all", "--config", secured.config, "--admin", f"{faulty[0]},{address}")
+        run("profile", "use", "all")
+        run("topic", "create", "listed")
+        assert f"cluster at {address}\n" in run("topic", "delete", "listed").stderr
+    assert "--admin" in run("cluster", "wait", code=2).stderr
+    assert "same scheme" in run("topic", "list", "--admin", f"https://{address},{address}", code=2).stderr
 
 
 def test_a_bad_profile_is_not_stored(secured, run, tmp_path):

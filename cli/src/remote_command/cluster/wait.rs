@@ -135,6 +135,10 @@ impl ClusterStatus {
 
 impl WaitArguments {
     pub(super) fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
+        if options.lists_several_nodes()? {
+            let text = "the answer is about one node: name the node to stop with --admin";
+            return Err(CommandError::Usage(text.to_owned()));
+        }
         let node = self.wait(options)?;
         output::show(options, &json!({ "node": node }), |_| {
             vec![format!("node {node} can stop")]

@@ -231,6 +231,7 @@ impl Action for SchemaAction {
                 topic,
                 confirmation,
             } => {
+                let client = Client::new(options)?;
                 if confirmation.is_needed() {
                     confirm::ask(&format!(
                         "This removes every version of the schema of {topic}. New messages are \
@@ -238,8 +239,7 @@ impl Action for SchemaAction {
                     ))?;
                 }
                 let body = json!({ "topic": topic });
-                let gone: SchemaInfo =
-                    Client::new(options)?.post("/api/v1/schemas/remove", &body)?;
+                let gone: SchemaInfo = client.post("/api/v1/schemas/remove", &body)?;
                 output::show(options, &gone, |gone| {
                     vec![format!("removed {}", line(gone))]
                 })

@@ -115,6 +115,7 @@ pub(crate) async fn apply_with_links_paused(
         };
         let client = Client::of(ConnectionTarget {
             server,
+            alternatives: Vec::new(),
             login: None,
         })?;
         let mut plan = apply::plan(&client, &file, &[])?;
