@@ -148,6 +148,15 @@ def test_a_user_who_may_only_describe_gets_no_bundle(secured, tmp_path):
     assert Api(secured, basic("viewer", password)).post_status("/debug/file", node=1, file="config") == 403
 
 
+def test_the_acls_are_included_only_on_request(secured, tmp_path):
+    secured.allow(f"User:{MARK}", "read", "--topic", "orders")
+    secured.cli("debug", "bundle", tmp_path / "plain.tar.gz")
+    secured.cli("debug", "bundle", tmp_path / "acls.tar.gz", "--acls")
+    assert unpack(tmp_path / "plain.tar.gz").keys() == names(1)
+    acls = json.loads(unpack(tmp_path / "acls.tar.gz")["acls.json"])
+    assert acls == Api(secured).get("/acls") and f"User:{MARK}" in [acl["principal"] for acl in acls]
+
+
 def test_a_single_node_gives_an_archive_that_tar_reads_and_nothing_is_overwritten(broker, tmp_path):
     done = bundle_at(broker, cwd=tmp_path)
     (path,) = tmp_path.glob("mainstem-debug-*.tar.gz")

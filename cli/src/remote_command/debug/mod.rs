@@ -35,6 +35,9 @@ pub(crate) enum DebugAction {
         /// The file to write. It must not exist [default: mainstem-debug-TIME.tar.gz].
         #[arg(value_parser = mainstem_process::settings::path())]
         file: Option<PathBuf>,
+        /// Include the ACLs, which show who may do what. Security must be on.
+        #[arg(long)]
+        acls: bool,
     },
 }
 
@@ -74,7 +77,7 @@ struct Summary {
 
 impl Action for DebugAction {
     fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
-        let Self::Bundle { file } = self;
+        let Self::Bundle { file, acls } = self;
         let client = Client::new(options)?;
         let created_ms = u64::try_from(Env::real().wall_ms()).unwrap_or(0);
         let default = || PathBuf::from(format!("{ROOT}-{}.tar.gz", created_ms / 1000));
@@ -82,7 +85,7 @@ impl Action for DebugAction {
         let mut open = OpenOptions::new();
         let out = open.write(true).create_new(true).mode(0o600).open(&path);
         let out = out.map_err(|error| CommandError::file(&path, error))?;
-        let manifest = write(&client, &path, out, created_ms).inspect_err(|_| {
+        let manifest = write(&client, &path, out, created_ms, *acls).inspect_err(|_| {
             // An incomplete archive is useless. Cleanup errors are ignored, so that the original
             // error is reported.
             let _ = fs::remove_file(&path);
@@ -110,6 +113,7 @@ fn write(
     path: &Path,
     out: fs::File,
     created_ms: u64,
+    has_acls: bool,
 ) -> Result<Manifest, CommandError> {
     let failed = |error: io::Error| CommandError::file(path, error);
     let AskedNode { node_id } = client.get("/cluster/status")?;
@@ -127,6 +131,12 @@ fn write(
         unreachable: Vec::new(),
         truncated: Vec::new(),
     };
+    if has_acls {
+        let acls: serde_json::Value = client.get("/acls")?;
+        let text = escape::json(&serde_json::to_string_pretty(&acls)?) + "\n";
+        let added = archive.add(&format!("{ROOT}/acls.json"), text.as_bytes());
+        added.map_err(failed)?;
+    }
     'nodes: for node in std::iter::once(node_id).chain(others) {
         for (file, name) in File::ALL {
             let read = client.post::<Content>("/api/v1/debug/file", &ReadFile { node, file });
