@@ -1915,8 +1915,9 @@ components:
         unreachable: {type: array, items: {$ref: '#/components/schemas/Unreachable'}}}
     HistoryReports:
       type: object
-      required: [items, unreachable]
-      properties: {items: {type: array, items: {$ref: '#/components/schemas/NodeSample'}},
+      description: A sum of the samples before `complete_since_ms` may lack a node that has restarted or left, or that is unreachable.
+      required: [items, unreachable, complete_since_ms]
+      properties: {items: {type: array, items: {$ref: '#/components/schemas/NodeSample'}}, complete_since_ms: {type: integer},
         unreachable: {type: array, items: {$ref: '#/components/schemas/Unreachable'}}}
     NodeSample:
       description: '`cpu_seconds`, `dropped_messages` and `failed_logins` count from the node''s start.'

@@ -5,9 +5,11 @@ use axum::{
     http::{HeaderMap, StatusCode, header},
     response::{IntoResponse, Response},
 };
+use mainstem_broker::operator_api::{NodeSample, Reports};
 use mainstem_process::banner;
 use mainstem_record::BrokerId;
 use prometheus::TextEncoder;
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::{
@@ -140,9 +142,21 @@ pub(super) async fn usage(call: Call) -> Reply {
     Ok(as_json(&operator.usage().await))
 }
 
+/// The body of `/cluster/history`.
+#[derive(Serialize)]
+struct History {
+    #[serde(flatten)]
+    history: Reports<NodeSample>,
+    complete_since_ms: i64,
+}
+
 pub(super) async fn history(call: Call) -> Reply {
     let operator = call.operator()?;
-    Ok(as_json(&operator.history().await))
+    let history = operator.history().await;
+    Ok(as_json(&History {
+        complete_since_ms: operator.history_complete_since_ms(&history),
+        history,
+    }))
 }
 
 pub(super) async fn cluster_of(call: Call) -> Reply {

@@ -1,7 +1,11 @@
 //! The resource usage of each node, both current and over the last 24 hours. The history is kept
-//! only in memory.
+//! only in memory, so a sum over the nodes is complete only from the last restart or departure on.
 
-use std::{collections::VecDeque, sync::OnceLock, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::OnceLock,
+    time::Duration,
+};
 
 use mainstem_env::MemoryKind;
 use parking_lot::Mutex;
@@ -27,6 +31,9 @@ const CPU_SPAN_MS_MIN: i64 = 10_000;
 pub(super) struct History {
     /// The node's usage samples, oldest first.
     samples: Mutex<VecDeque<NodeSample>>,
+    /// The time of the last sample at which each broker and gateway was up. A node that has left
+    /// the cluster is no longer asked, so only this map shows that its samples are missing.
+    last_up_ms: Mutex<BTreeMap<i32, i64>>,
     /// The callback that updates the process's CPU and memory metrics before a sample is taken.
     refresh: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
@@ -56,6 +63,26 @@ impl History {
         samples.push_back(sample);
     }
 
+    fn note_up(&self, nodes: impl Iterator<Item = i32>, now_ms: i64) {
+        let mut last_up_ms = self.last_up_ms.lock();
+        last_up_ms.extend(nodes.map(|node| (node, now_ms)));
+        last_up_ms.retain(|_, up_ms| now_ms - *up_ms <= SAMPLES_MAX as i64 * SAMPLE_MS);
+    }
+
+    fn complete_since_ms(&self, history: &Reports<NodeSample>, now_ms: i64) -> i64 {
+        if !history.unreachable.is_empty() {
+            return now_ms;
+        }
+        let mut since_ms = self.last_up_ms.lock().clone();
+        for up_ms in since_ms.values_mut() {
+            *up_ms = now_ms.min(*up_ms + SAMPLE_MS);
+        }
+        // A node that has answered counts from its oldest sample, which is inserted last.
+        let newest_first = history.items.iter().rev().map(|sample| &sample.traffic);
+        since_ms.extend(newest_first.map(|traffic| (traffic.node, traffic.time_ms)));
+        since_ms.into_values().max().unwrap_or(now_ms)
+    }
+
     fn cpu_percent(&self, now: &NodeSample) -> f64 {
         let samples = self.samples.lock();
         let age_ms = |sample: &NodeSample| now.traffic.time_ms - sample.traffic.time_ms;
@@ -81,6 +108,7 @@ impl Operator {
             let env = &operator.core().env;
             loop {
                 operator.0.history.push(operator.sample());
+                operator.note_nodes_up();
                 env.sleep(pause_at(env.wall_ms())).await;
             }
         };
@@ -106,6 +134,22 @@ impl Operator {
             _ => None,
         };
         self.reports(Request::History, ask).await
+    }
+
+    /// Returns the time from which `history` has the samples of every node, in milliseconds since
+    /// the Unix epoch. A sum of earlier samples may lack a node that has restarted or left, or that
+    /// is unreachable.
+    pub fn history_complete_since_ms(&self, history: &Reports<NodeSample>) -> i64 {
+        let now_ms = self.core().env.wall_ms();
+        self.0.history.complete_since_ms(history, now_ms)
+    }
+
+    fn note_nodes_up(&self) {
+        let image = self.core().image();
+        let nodes = image.brokers.values();
+        let up = nodes.filter(|node| node.roles.serves_clients() && !node.fenced);
+        let now_ms = self.core().env.wall_ms();
+        self.0.history.note_up(up.map(|node| node.id.0), now_ms);
     }
 
     pub(super) fn own_usage(&self) -> NodeUsage {
@@ -156,6 +200,8 @@ impl Operator {
 
 #[cfg(test)]
 mod tests {
+    use mainstem_broker_core::query::common::Unreachable;
+
     use super::*;
     use crate::operator::api::{NodeTraffic, Traffic};
 
@@ -183,6 +229,31 @@ mod tests {
         let first = history.samples.lock().front().map(|it| it.traffic.time_ms);
         assert_eq!(first, Some((2_000 - 24 * 60) * SAMPLE_MS));
         assert!((history.cpu_percent(&sample(2_000)) - 50.0).abs() < 0.01);
+    }
+
+    #[test]
+    fn the_history_is_complete_only_since_a_node_restarted_or_left() {
+        let history = History::default();
+        let mut reports = Reports {
+            items: (0..10).map(sample).collect(),
+            unreachable: Vec::new(),
+        };
+        let minute = |reports: &_| history.complete_since_ms(reports, 10 * SAMPLE_MS) / SAMPLE_MS;
+        history.note_up([1].into_iter(), 9 * SAMPLE_MS);
+        assert_eq!(minute(&reports), 0);
+
+        history.note_up([2].into_iter(), 3 * SAMPLE_MS);
+        assert_eq!(minute(&reports), 4, "node 2 has left");
+
+        reports.items.extend((7..10).map(sample).map(|mut sample| {
+            sample.traffic.node = 3;
+            sample
+        }));
+        assert_eq!(minute(&reports), 7, "node 3 has restarted");
+
+        let error = "node is fenced".to_owned();
+        reports.unreachable.push(Unreachable { node: 4, error });
+        assert_eq!(minute(&reports), 10, "node 4 is down");
     }
 
     #[test]

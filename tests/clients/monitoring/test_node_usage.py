@@ -75,6 +75,30 @@ def test_the_charts_of_a_new_tab_show_earlier_traffic(broker, devices, visit):
     until(shows_a_rate, "a point from before the tab was opened", 60)
 
 
+def test_the_charts_mark_the_time_for_which_a_node_has_no_samples(broker, visit):
+    history = until(lambda: (found := Api(broker).get("/cluster/history"))["items"] and found, "a sample")
+    first = history["items"][0]
+    assert history["complete_since_ms"] == first["time_ms"]
+    start_ms = (first["time_ms"] // 60_000 - 60) * 60_000
+
+    def sample(node, minute):
+        mqtt = first["mqtt"] | {"records_in": minute * 600}
+        return first | {"node": node, "time_ms": start_ms + minute * 60_000, "mqtt": mqtt}
+
+    # Each node gets 10 records a second. Node 2 has restarted in minute 20.
+    items = [sample(1, minute) for minute in range(60)] + [sample(2, minute) for minute in range(20, 60)]
+    history |= {"items": items, "complete_since_ms": start_ms + 20 * 60_000}
+    console = visit(broker)
+    console.page.route("**/cluster/history", lambda route: route.fulfill(json=history))
+    console.open("/")
+    expect(console.main).to_contain_text("The charts are incomplete up to ")
+    chart = console.region("Records per second")
+    plot = chart.locator(".u-over")
+    for share, figure in ((0.1, "10+"), (0.5, "20")):
+        plot.hover(position={"x": plot.bounding_box()["width"] * share, "y": 20})
+        expect(console.fact("MQTT in", chart)).to_have_text(figure)
+
+
 def test_a_sound_node_is_healthy(broker):
     cli = CommandLine(broker)
     until(lambda: Api(broker).get("/cluster/health")["verdict"] == "healthy", "the node is healthy")

@@ -105,7 +105,7 @@ function Chart({ of: props, history, onZoom }: { of: ChartProps; history: Point[
           return (
             <div key={label}>
               <dt class={`${tone} ${isOut(measure) ? "dashed" : ""}`}>{label}</dt>
-              <dd>{value === null ? NONE : props.format(value)}</dd>
+              <dd>{value === null ? NONE : props.format(value) + (shown?.isPartial ? "+" : "")}</dd>
             </div>
           );
         })}

@@ -1,9 +1,9 @@
 import { useMemo, useState } from "preact/hooks";
 
-import { compact, count, size } from "../../lib/format";
+import { compact, count, recent, size } from "../../lib/format";
 import { useStore } from "../../lib/store";
 import { Choice } from "../../ui/form";
-import { Failure } from "../../ui/notices";
+import { Failure, Notice } from "../../ui/notices";
 import { BINARY, type ChartProps, Charts, DECIMAL, type Line } from "./chart";
 import { samples, useHistory } from "./traffic";
 
@@ -37,10 +37,11 @@ export function TrafficCharts() {
   const history = useMemo(() => {
     if (span === "live" || points.length === 0) return live;
     // The first sample has no rates yet, and would cut the lines. While it is the only one, it keeps the legend current.
-    const recent = live.length > 1 ? live.slice(1) : live;
-    const since = recent[0]?.seconds ?? Infinity;
-    return [...points.filter((one) => one.seconds < since), ...recent];
+    const fine = live.length > 1 ? live.slice(1) : live;
+    const since = fine[0]?.seconds ?? Infinity;
+    return [...points.filter((one) => one.seconds < since), ...fine];
   }, [span, points, live]);
+  const partial = history.findLast((one) => one.isPartial);
   return (
     <>
       <Charts
@@ -49,6 +50,12 @@ export function TrafficCharts() {
         history={history}
         tools={<Choice label="Time span" value={span} options={SPANS} onChange={setSpan} />}
       />
+      {partial && (
+        <Notice tone="plain">
+          The charts are incomplete up to {recent(partial.seconds * 1_000).replace(/\.\d+$/, "")}, because a node is
+          down, or has started or left since. A figure with a + is only a lower bound.
+        </Notice>
+      )}
       {/* The page reports a node that does not answer at all. */}
       {live.length > 0 && points.length === 0 && <Failure error={error} />}
     </>

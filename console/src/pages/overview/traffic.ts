@@ -20,6 +20,8 @@ type Values = Partial<Record<string, number>>;
 export interface Point {
   seconds: number;
   values: Values;
+  /** True if the sums may lack a node, and so are only lower bounds. */
+  isPartial?: boolean;
 }
 
 export const samples = new Store<Point[]>([]);
@@ -60,15 +62,23 @@ function addTo(sum: Values, values: Values): Values {
 }
 
 /** `items` are ordered by node and time. A node's first sample is only the base of its second. */
-function minutes(items: NodeSample[]): Point[] {
-  const sums = new Map<number, Values>();
+function minutes(items: NodeSample[], completeSinceMs: number): Point[] {
+  // A node that has stalled can have two samples near one minute, and must count once.
+  const byMinute = new Map<number, Map<number, Values>>();
   items.forEach((now, index) => {
     const before = items[index - 1];
     if (before?.node !== now.node) return;
     const minute = Math.round(now.time_ms / MINUTE_MS);
-    sums.set(minute, addTo(sums.get(minute) ?? {}, usageOf(before, now)));
+    byMinute.set(minute, (byMinute.get(minute) ?? new Map<number, Values>()).set(now.node, usageOf(before, now)));
   });
-  return [...sums].sort(([one], [other]) => one - other).map(([minute, values]) => ({ seconds: minute * 60, values }));
+  const nodeCount = new Set(items.map((one) => one.node)).size;
+  return [...byMinute]
+    .sort(([one], [other]) => one - other)
+    .map(([minute, byNode]) => ({
+      seconds: minute * 60,
+      values: [...byNode.values()].reduce(addTo, {}),
+      isPartial: byNode.size < nodeCount || minute * MINUTE_MS <= completeSinceMs,
+    }));
 }
 
 /** The last 24 hours of one node, or of all together. */
@@ -76,7 +86,8 @@ export function useHistory(node?: number): { points: Point[]; newest?: NodeSampl
   const { data, error } = useRead("/cluster/history", undefined, MINUTE_MS);
   const found = useMemo(() => {
     const items = data?.items.filter((one) => node === undefined || one.node === node) ?? [];
-    return { points: minutes(items), newest: items.at(-1) };
+    const completeSinceMs = node === undefined ? (data?.complete_since_ms ?? 0) : 0;
+    return { points: minutes(items, completeSinceMs), newest: items.at(-1) };
   }, [data, node]);
   return { ...found, error };
 }
@@ -93,8 +104,10 @@ export function useSampling(): void {
     const isGap = seconds - (kept.at(-1)?.seconds ?? 0) > GAP_SECONDS;
     if (isGap && kept.length) kept.push({ seconds: seconds - 1, values: {} });
     const former = (now: NodeTraffic) => (isGap ? undefined : before?.items.find((one) => one.node === now.node));
-    const values: Values = {};
-    for (const now of data.items) addTo(values, trafficOf(former(now), now));
-    samples.set([...kept, { seconds, values }]);
+    const byNode = data.items.map((now) => trafficOf(former(now), now));
+    const values = byNode.reduce(addTo, {});
+    // A node that has just restarted has no rates yet.
+    const lacksRate = byNode.some((one) => Object.keys(values).some((name) => one[name] === undefined));
+    samples.set([...kept, { seconds, values, isPartial: lacksRate || data.unreachable.length > 0 }]);
   }, [data, error]);
 }
