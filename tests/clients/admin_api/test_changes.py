@@ -254,6 +254,10 @@ def test_any_node_changes_what_other_nodes_hold(make_cluster, end_cluster):
     until(lambda: api.get("/topics/show", name="moved")["replication_factor"] == 3, "the new factor", LIMIT_S)
     until(lambda: api.get("/topics/show", name="moved")["records"] == 3, "the three last records", LIMIT_S)
 
+    assert b"min.insync.replicas stays 1" in cli.run("topic", "create", "explicit", "-r", 3).stderr
+    for name, *options in (("usual",), ("single", "-r", 1), ("chosen", "-r", 3, "-c", "min.insync.replicas=1")):
+        assert cli.run("topic", "create", name, *options).stderr == b""
+
     cli.run("cluster", "config", "--node", 2, "max.connections=5000")
     assert value_at(cluster.nodes[2], BROKER, "2", "max.connections") == "5000"
     assert "config=max.connections value=5000 source=broker\n" in cli.text("cluster", "config", "--node", 2)
