@@ -27,14 +27,14 @@ pub(crate) fn command(arguments: TemporaryNode) -> ExitCode {
     let directory = DemoDirectory::with_prefix("mainstem-temporary");
     let sources = arguments.sources(&directory);
     let work = async |serving: &Serving, _: &DemoDirectory| {
-        set_up_and_announce(&arguments, serving).await?;
+        set_up_and_announce(arguments, serving).await?;
         std::future::pending().await
     };
     run(directory, sources, AdminLogin::AsConfigured, work)
 }
 
 async fn set_up_and_announce(
-    arguments: &TemporaryNode,
+    mut arguments: TemporaryNode,
     serving: &Serving,
 ) -> Result<(), ServeError> {
     let Serving {

@@ -51,7 +51,8 @@ pub(crate) struct ServeCommand {
 pub struct TemporaryNode {
     /// The settings of the command line.
     sources: Sources,
-    setup: Option<PathBuf>,
+    /// `None` without `--setup`, and once the file is applied.
+    setup: Option<setup::CheckedFile>,
     is_json: bool,
 }
 
@@ -77,12 +78,9 @@ impl ServeCommand {
                 )));
             }
         }
-        if let Some(file) = &self.setup {
-            setup::check_file(file)?;
-        }
         Ok(TemporaryNode {
             sources,
-            setup: self.setup.clone(),
+            setup: self.setup.as_deref().map(setup::check_file).transpose()?,
             is_json: self.json,
         })
     }
@@ -103,8 +101,12 @@ impl TemporaryNode {
     }
 
     /// Applies the set-up file, if there is one, to the running node. The error is for the user.
-    pub async fn apply_setup(&self, config: &Config, addresses: &Addresses) -> Result<(), String> {
-        let Some(file) = &self.setup else {
+    pub async fn apply_setup(
+        &mut self,
+        config: &Config,
+        addresses: &Addresses,
+    ) -> Result<(), String> {
+        let Some(file) = self.setup.take() else {
             return Ok(());
         };
         let needs_login_or_tls = config.security.enable || config.tls.admin;

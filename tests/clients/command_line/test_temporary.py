@@ -7,6 +7,7 @@ import socket
 import subprocess
 import urllib.request
 from contextlib import contextmanager
+from subprocess import PIPE
 
 import pytest
 
@@ -37,7 +38,7 @@ def launch(tmp_path):
     def launched(*flags):
         command = [binary(), "serve", "--temporary", "--json", *map(str, flags)]
         with (tmp_path / "log").open("w") as log:
-            node = subprocess.Popen(command, env=environment, cwd=temporary, stdout=subprocess.PIPE, stderr=log)
+            node = subprocess.Popen(command, env=environment, cwd=temporary, stdin=PIPE, stdout=PIPE, stderr=log)
         with node:
             try:
                 yield node
@@ -95,10 +96,11 @@ def test_a_failed_start_leaves_nothing(launch):
             assert (node.wait(START_LIMIT_S), node.stdout.read()) == (1, b"")
 
 
-def test_the_set_up_is_complete_at_the_line_and_its_links_are_paused(launch, tmp_path):
+def test_the_set_up_is_complete_at_the_line_and_its_links_are_paused(launch):
     with socket.create_server(("127.0.0.1", 0)) as centre:
-        (tmp_path / "setup.toml").write_text(SETUP.format(port=centre.getsockname()[1]))
-        with launch("--setup", tmp_path / "setup.toml") as node:
+        with launch("--setup", "/dev/stdin") as node:
+            node.stdin.write(SETUP.format(port=centre.getsockname()[1]).encode())
+            node.stdin.close()
             listeners = json.loads(node.stdout.readline())["listeners"]
             assert get(listeners, "/status")["user_partitions"] == 3
             links = subprocess.check_output([binary(), "link", "list", "--admin", listeners["admin"]], text=True)

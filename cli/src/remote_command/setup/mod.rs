@@ -91,25 +91,29 @@ fn kind(text: &str) -> Result<Kind, &'static str> {
     })
 }
 
+/// A valid set-up file. It is read only once, because it may be a pipe.
+pub(crate) struct CheckedFile(SetupFile);
+
 /// Reads and checks a set-up file, without a node.
-pub(crate) fn check_file(file: &Path) -> Result<(), CommandError> {
-    SetupFile::read(file).map(drop)
+pub(crate) fn check_file(file: &Path) -> Result<CheckedFile, CommandError> {
+    SetupFile::read(file).map(CheckedFile)
 }
 
 /// Applies a file to a new node that needs no login, with every link paused. Asks nothing, and
 /// prints nothing on standard output.
 pub(crate) async fn apply_with_links_paused(
     admin: SocketAddr,
-    file: &Path,
+    CheckedFile(mut file): CheckedFile,
 ) -> Result<(), CommandError> {
-    let path = file.to_owned();
-    let work = move || -> Result<(), CommandError> {
-        let mut file = SetupFile::read(&path)?;
+    let mut work = move || -> Result<(), CommandError> {
         for link in file.links.values_mut() {
             link.item.paused = true;
         }
         let server = Server {
-            host: admin.ip().to_string(),
+            host: match admin {
+                SocketAddr::V4(address) => address.ip().to_string(),
+                SocketAddr::V6(address) => format!("[{}]", address.ip()),
+            },
             addresses: vec![admin],
             tls: None,
         };
