@@ -1966,7 +1966,7 @@ components:
         unreachable: {type: array, items: {$ref: '#/components/schemas/Unreachable'}}}
     Certificate:
       description: >-
-        `name` is a client's user, or else the subject. `serial` is hexadecimal. Only a node's certificate has `der`, in
+        `name` is a client's user, or else the subject. `serial` is hexadecimal. Only a node's own certificate has `der`, in
         base64, and a rejected one has no `node`.
       type: object
       required: [name, serial, not_before_ms, not_after_ms]

@@ -6,6 +6,7 @@ import os
 import shutil
 import signal
 import ssl
+import struct
 import subprocess
 from contextlib import closing
 
@@ -205,9 +206,30 @@ def test_renew_follows_a_link_and_leaves_the_certificate_of_another_ca(tmp_path)
     assert keystore.is_symlink() and read(keystore).serial_number != serial
     renew(home, "--admin", "127.0.0.1:1", code=USAGE)
     assert "no newer" in renew(home, "--from", other / "node.pem", code=FAILED)
+    shutil.copy(Authority(home / "ca.pem", home / "ca.key", tmp_path).issue("CN=device"), keystore)
+    assert "not the certificate of a server" in renew(home, code=FAILED)
     shutil.copy(other / "node.pem", keystore)
     assert "from its own CA" in renew(home, code=FAILED)
     assert keystore.read_bytes() == (other / "node.pem").read_bytes()
+
+
+def test_renew_copies_the_acl_of_the_file_and_inherits_none(tmp_path):
+    def acl(reader):
+        """Linux's encoding of u::rw,u:READER:r,g::,m::r,o::."""
+        entries = [(1, 6, -1), (2, 4, reader), (4, 0, -1), (16, 4, -1), (32, 0, -1)]
+        return struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
+
+    init(tmp_path)
+    keystore, access = tmp_path / "node.pem", "system.posix_acl_access"
+    try:
+        os.setxattr(tmp_path, "system.posix_acl_default", acl(1234))
+    except OSError:
+        pytest.skip("the file system has no ACLs")
+    renew(tmp_path)
+    assert access not in os.listxattr(keystore)
+    os.setxattr(keystore, access, acl(4321))
+    renew(tmp_path)
+    assert os.getxattr(keystore, access) == acl(4321)
 
 
 def test_three_nodes_are_renewed_without_the_key_of_the_ca(request, tmp_path):

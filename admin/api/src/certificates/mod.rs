@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use mainstem_broker::mqtt_api::{PAGE_ITEMS_DEFAULT, Unreachable};
-use mainstem_net::{CertificateSummary, RejectedCertificate, Tls};
+use mainstem_net::{CertificateSummary, RejectedCertificate};
 use serde::{Deserialize, Serialize};
 
 pub use self::{check::Checked, nodes::serve};
@@ -50,8 +50,9 @@ pub struct AtNode<T> {
 pub struct Served {
     #[serde(flatten)]
     pub summary: CertificateSummary,
-    /// The certificate's DER in base64.
-    pub der: String,
+    /// The certificate's DER in base64. `None` unless the certificate is the node's own.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub der: Option<String>,
 }
 
 /// The client certificates that a listing has.
@@ -99,17 +100,20 @@ impl Certificates {
         let node = here.config.node_id;
         let name = selection.name.as_deref();
         let mut found = Self::default();
-        for der in here.tls.iter().flat_map(Tls::chain) {
-            let summary = CertificateSummary::of(&der);
-            let der = STANDARD.encode(&der);
-            // Listeners with different providers may share a keystore.
-            let is_new = found.nodes.iter().all(|known| known.item.der != der);
-            if let Some(summary) = summary.filter(|_| is_new) {
-                let item = Served { summary, der };
-                found.nodes.push(AtNode { node, item });
-            }
-        }
         for tls in &here.tls {
+            for (at, der) in tls.chain().iter().enumerate() {
+                // Listeners with different providers may share a keystore.
+                if let Some(summary) = CertificateSummary::of(der)
+                    && found
+                        .nodes
+                        .iter()
+                        .all(|known| known.item.summary != summary)
+                {
+                    let der = (at == 0).then(|| STANDARD.encode(der));
+                    let item = Served { summary, der };
+                    found.nodes.push(AtNode { node, item });
+                }
+            }
             // One more certificate shows whether the limit cuts the list short.
             let clients = tls.client_certificates(name, selection.limit.saturating_add(1));
             found

@@ -9,7 +9,10 @@ use std::{
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use mainstem_env::Env;
-use rustix::fs::{XattrFlags, fsetxattr, getxattr};
+use rustix::{
+    fs::{XattrFlags, fremovexattr, fsetxattr, getxattr},
+    io::Errno,
+};
 
 use crate::remote_command::CommandError;
 
@@ -86,8 +89,14 @@ fn copy_access(from: &Path, to: &File) -> io::Result<()> {
     let old = fs::metadata(from)?;
     fchown(to, Some(old.uid()), Some(old.gid()))?;
     let mut acl = vec![0; ACL_BYTES_MAX];
-    if let Ok(length) = getxattr(from, ACL, &mut acl[..]) {
-        fsetxattr(to, ACL, &acl[..length], XattrFlags::empty())?;
+    let copied = match getxattr(from, ACL, &mut acl[..]) {
+        Ok(length) => fsetxattr(to, ACL, &acl[..length], XattrFlags::empty()),
+        // The new file may have inherited an ACL from its directory.
+        Err(Errno::NODATA) => fremovexattr(to, ACL),
+        Err(error) => Err(error),
+    };
+    if !matches!(copied, Err(Errno::NODATA | Errno::NOTSUP)) {
+        copied?;
     }
     to.set_permissions(old.permissions())
 }

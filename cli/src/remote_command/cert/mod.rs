@@ -24,7 +24,7 @@ pub(crate) enum CertAction {
     /// Renew a node's certificate, also after its expiry.
     ///
     /// The CA of `mainstem init` signs it, so ca.pem and ca.key must be beside the configuration file.
-    /// The certificate keeps its key and its names, and the file keeps its owner and mode. A running
+    /// The certificate keeps the key and the names, and the file keeps the owner and mode. A running
     /// node loads the file within seconds, and keeps its connections.
     ///
     /// In a cluster, use --out where ca.key is, and then --from on every node.

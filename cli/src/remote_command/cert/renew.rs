@@ -61,6 +61,13 @@ fn renewed(
     authority: &Authority,
     old: &X509Certificate<'_>,
 ) -> Result<CertificateDer<'static>, CommandError> {
+    let uses = old.extended_key_usage().map_err(CommandError::rejected)?;
+    if old.is_ca() || uses.as_ref().is_some_and(|uses| !uses.value.server_auth) {
+        let subject = old.subject();
+        return Err(CommandError::rejected(format!(
+            "{subject} is not the certificate of a server"
+        )));
+    }
     let mut parameters = end_entity(&Env::real(), "", Vec::new(), NODE_DAYS)?;
     parameters.distinguished_name = rcgen::DistinguishedName::new();
     for attribute in old.subject().iter_attributes() {
@@ -72,7 +79,7 @@ fn renewed(
     let names = alternative_names(old)
         .map(|names| CustomExtension::from_oid_content(&ALTERNATIVE_NAMES, names.to_vec()));
     parameters.custom_extensions.extend(names);
-    if let Ok(Some(uses)) = old.extended_key_usage() {
+    if let Some(uses) = uses {
         parameters
             .extended_key_usages
             .push(ExtendedKeyUsagePurpose::ServerAuth);
@@ -102,15 +109,16 @@ fn renew_cluster(options: &ConnectionOptions, out: &Path) -> Result<Vec<Written>
     let listed: Certificates = Client::new(options)?.get("/api/v1/certificates?limit=1")?;
     listing::warn_of(listed.unreachable, &mut Vec::new());
     // Nodes may share a certificate.
-    let served: BTreeSet<_> = listed.nodes.iter().map(|served| &served.item.der).collect();
+    let served: BTreeSet<_> = listed
+        .nodes
+        .iter()
+        .filter_map(|served| served.item.der.as_ref())
+        .collect();
     let mut text = String::new();
     let mut written = Vec::new();
     for der in served {
         let der = STANDARD.decode(der).map_err(CommandError::rejected)?;
         let old = parse(&der)?;
-        if old.is_ca() {
-            continue;
-        }
         if !has_signed(&authority.certificate, &old) {
             output::warn(&format!("{}: {OTHER_CA}", old.subject()));
             continue;
