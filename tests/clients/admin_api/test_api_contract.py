@@ -107,6 +107,8 @@ def walk_security(api):
     assert api.get_status("/certificates/check", name="ann", der=served["der"]) == 409
     issued = "".join(api.node.authority.issue("CN=ann").read_text().split("-----")[2].split())
     assert api.get("/certificates/check", name="ann", der=issued) == {"warnings": []}
+    api.post("/certificates/revoke", name="ann")
+    assert api.post("/certificates/record", certificate=issued)["recorded"]
     api.post("/login")
     api.post("/logout")
 

@@ -211,6 +211,15 @@ def test_a_header_without_a_verified_name_admits_nobody(node):
     until(lambda: rejections(node) == before + 3, "the rejections are counted")
 
 
+def test_a_name_from_the_header_can_be_revoked(node):
+    with closing(PacketConnection((HOST, PORTS["balancer"]), 5)) as client:
+        assert reason_of(client, header("truck-2")) == 0
+        assert "a balancer ends TLS" in node.cli("cert", "revoke", "truck-2").stderr
+        assert last_words(client) == NOT_AUTHORIZED
+    with closing(PacketConnection((HOST, PORTS["balancer"]), 5)) as client:
+        assert reason_of(client, header("truck-2")) == NOT_AUTHORIZED
+
+
 @pytest.fixture
 def fronts(node, tmp_path) -> Iterator[list[int]]:
     """Two ports of an HAProxy that lets every client through. Behind the second, it uses TLS towards the node."""

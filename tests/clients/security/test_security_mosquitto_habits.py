@@ -87,6 +87,14 @@ def test_a_session_passes_to_another_user_without_what_that_may_not_read(site):
     assert client.topics_until(f"{t}/end") == []
 
 
+def test_a_banned_name_does_not_become_anonymous(secured):
+    secured.cli("ban", "add", "user", "retired")
+    for name, reason in (("retired", BAD_PASSWORD), ("unknown", 0)):
+        client = PacketClient((secured.host, secured.ports["mqtt"]), name, 5, user=name, password="any")
+        client.close()
+        assert client.reason == reason
+
+
 def test_an_unknown_user_is_anonymous_and_a_known_one_needs_its_password(site):
     t, known = site.level, site.user("known")
     site.allow("stranger", "write", f"{t}/named")
