@@ -13,6 +13,7 @@ const REASONS = new Map([
   ["kicked", "An operator kicked it"],
   ["user_removed", "Its user was removed"],
   ["banned", "It was banned"],
+  ["certificate_revoked", "Its certificate was revoked"],
   ["token_expired", "Its token expired"],
   ["shutdown", "The node stopped"],
   ["moved", "The node was drained"],
