@@ -1106,7 +1106,7 @@ paths:
     post:
       operationId: retireUser
       summary: Ban a user's name, and clear its stored user, sessions, retained messages and troubles
-      description: The name needs no stored user. Repeat the request while `unreachable` is not empty.
+      description: The name needs no stored user. While `unreachable` is not empty, the stored user stays, and the request must be repeated.
       x-needs: alter
       requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/RetireUser'}}}}
       responses:

@@ -3,7 +3,9 @@
 use mainstem_broker::{
     Caller, ErrorCode, Principal,
     mqtt_api::Removal,
-    security::{AdminError, ImportedUser, NewPassword, ScramMechanism, Security, UserInfo},
+    security::{
+        AdminError, BanTarget, ImportedUser, NewPassword, ScramMechanism, Security, UserInfo,
+    },
 };
 use mainstem_config::{ClientAuth, Config, SaslMechanism};
 
@@ -105,7 +107,12 @@ pub(super) async fn add(mut call: Call) -> Reply {
     let password = users
         .add(&call.caller, &name, password, roles.clone())
         .await?;
-    let warnings = warnings::of_names(&security, [&name], &roles);
+    let mut warnings = warnings::of_names(&security, [&name], &roles);
+    let image = call.admin().node()?.metadata.image();
+    if image.security.bans.get(&BanTarget::User(name.clone())) == Some(&None) {
+        let remedy = "it cannot log in until `mainstem ban remove user` lifts the ban";
+        warnings.push(format!("the name is retired or banned, so {remedy}"));
+    }
     let user = UserChanged { name, password };
     Ok(as_json(&UserSet { user, warnings }))
 }

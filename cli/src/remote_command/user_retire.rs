@@ -27,7 +27,7 @@ pub(crate) struct RetireArguments {
 }
 
 fn cleared(retired: &UserRetired) -> String {
-    let user = if retired.was_stored {
+    let user = if retired.was_stored && retired.unreachable.is_empty() {
         "the stored user, "
     } else {
         ""
@@ -64,7 +64,7 @@ impl RetireArguments {
             (true, _) => Ok(code),
             (false, true) => Err(CommandError::rejected("the counts may be too low")),
             (false, false) => Err(CommandError::rejected(format!(
-                "{name} is banned, but may not be cleared everywhere; repeat the command when \
+                "{name} is banned, but not everything is cleared; repeat the command when \
                  every node answers"
             ))),
         }

@@ -286,6 +286,21 @@ def test_a_device_is_failing_while_its_publishes_are_denied_or_invalid(nodes, le
     wait_states(api, {}, prefix=name)
 
 
+@pytest.mark.usefixtures("checked_topics")
+@pytest.mark.parametrize(("level", "cause"), [("closed", "ACLs"), ("reject", "schema")])
+def test_an_mqtt_3_device_is_failing_after_a_rejection_has_closed_its_connection(nodes, level, cause):
+    api, name = Api(nodes[1]), f"old-{level}"
+    with closing(PacketConnection((nodes[0].host, nodes[0].ports["mqtt"]), 4)) as device:
+        device.send(connect_packet(name, 4, True, user=DEVICE[0], password=DEVICE[1]))
+        assert device.expect(CONNACK)[1] == 0
+        device.publish("news/sound", b"text")
+        device.send(device.publish_packet(f"{level}/t", b"text", 1, 7))
+        assert device.read() is None
+    until(lambda: not api.items("/mqtt/clients", prefix=name), "the end of the connection")
+    assert states(api, prefix=name) == {name: "failing"}
+    assert re.search(f'"{level}/t", because .*{cause}', verdict(api, name)["text"])
+
+
 def leave_traces(nodes, name):
     """Gives a new user two persistent sessions, a lost device and three retained messages. One stays online."""
     login = (name, nodes[0].add_user(name))
@@ -302,7 +317,7 @@ def leave_traces(nodes, name):
     until(lambda: lost.publish(f"left/{name}/lost", b"x", retain=True) == 0, "the ACL")
     lost.close()
     asleep = log_in(nodes[len(nodes) // 2], f"{name}-asleep", clean=False, will=(f"left/{name}/will", 3600))
-    asleep.store(f"left/{name}/asleep", retain=True)
+    until(lambda: asleep.publish(f"left/{name}/asleep", b"x", retain=True) == 0, "the ACL")
     asleep.close()
     online = PacketConnection((nodes[0].host, nodes[0].ports["mqtt"]), 4)
     will = {"will": (f"left/{name}/will", b"will"), "will_retain": True}
@@ -342,6 +357,7 @@ def test_a_retirement_clears_only_what_the_name_has_left(nodes):
     assert again.stdout == "banned user sold\ncleared 0 persistent sessions and 0 retained messages\n"
     assert "nothing is stored" in again.stderr
     assert_retired(nodes[1], "sold")
+    assert "ban remove" in cli("user", "add", "sold").stderr
     for name, problem in ((ADMIN, "super user"), ("*", "user name"), ("ANONYMOUS", "ANONYMOUS")):
         assert problem in cli("user", "retire", name, code=1).stderr
 
@@ -364,7 +380,8 @@ def test_a_removal_warns_of_other_logins_and_of_lifted_denies(nodes):
     cli = nodes[0].cli
     nodes[0].deny("Role:held", "write", "--mqtt", "news/#")
     nodes[0].add_user("plain")
-    assert cli("user", "remove", "plain").stderr == ""
+    warnings = cli("user", "remove", "plain").stderr
+    assert "a certificate can still log plain in" in warnings and "lifts" not in warnings
     cli("user", "add", "held", "--no-password", "--role", "held")
     removed = cli("user", "remove", "held")
     assert removed.stdout == "removed user held\n"
@@ -378,7 +395,8 @@ def test_the_clean_sessions_of_a_failed_node_are_lost(nodes):
     until(lambda: api.get("/mqtt/troubled", prefix="orphan", state="lost")["items"], "the loss", LIMIT_S)
     assert "its node failed" in verdict(api, "orphan")["text"]
     assert not counted(api, "lost")[1]
-    unfinished = nodes[0].cli("user", "retire", "unheard", code=1).stderr
+    unfinished = nodes[0].cli("user", "retire", DEVICE[0], code=1).stderr
+    assert api.get("/users", prefix=DEVICE[0])["users"]
     assert "node 3 has not done its part" in unfinished and "repeat the command" in unfinished
 
 

@@ -51,9 +51,9 @@ pub(crate) struct UserKey(u64);
 /// The last publish of a connection whose publishes all fail.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct FailedPublish {
-    /// The time of the publish, or of the DISCONNECT if the client has left since.
+    /// The time of the publish, or of the connection's end if the connection has ended since.
     pub(crate) at_ms: i64,
-    /// The MQTT topic. Empty if the topic is unknown, or the verdict must not name it.
+    /// The MQTT topic. Empty if the topic is too long, or the verdict must not name it.
     pub(crate) topic: String,
     /// A clause that can follow "because".
     pub(crate) cause: Cow<'static, str>,
@@ -116,9 +116,13 @@ pub(crate) fn is_loss(reason: &str) -> bool {
     )
 }
 
-/// Whether a connection that has ended for `reason` was closed by the client's DISCONNECT.
-pub(crate) fn is_orderly(reason: &str) -> bool {
-    matches!(reason, "client" | "client_with_will")
+/// Whether a failing device stays failing after a disconnect for `reason`: the client has left, or
+/// a rejected publish has closed its MQTT 3 connection.
+pub(crate) fn keeps_failing(reason: &str) -> bool {
+    matches!(
+        reason,
+        "client" | "client_with_will" | "not_authorized" | "payload_format" | "topic" | "quota"
+    )
 }
 
 /// Returns the time of the oldest incident for which a device is listed in `state`.

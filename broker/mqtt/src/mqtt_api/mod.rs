@@ -270,7 +270,8 @@ pub struct UserRetired {
     /// The number of persistent sessions. Other sessions end with their connections.
     pub sessions: usize,
     pub retained: usize,
-    /// The nodes that have not finished their part. The retirement must then be repeated.
+    /// The nodes that have not finished their part. The stored user then stays, and the retirement
+    /// must be repeated.
     pub unreachable: Vec<Unreachable>,
 }
 

@@ -2,7 +2,7 @@
 //!
 //! The ban comes first, so that nothing is created again behind the clearing. Each node then waits
 //! for the ban, which drops wills, ends the name's sessions, and waits for their last publishes. Only
-//! then are the retained messages removed. Every step can be repeated.
+//! then are the retained messages removed, and last the stored user. Every step can be repeated.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -127,20 +127,9 @@ impl MqttAdmin {
                 Answer::Retired(sessions) => Some(sessions),
                 _ => None,
             });
-            // The removal lifts the Denies of the user's roles, so it waits until nodes have the ban.
-            let stored = if is_dry_run {
-                was_stored(users.check_remove(caller, name))?
-            } else {
-                was_stored(users.remove(caller, name).await).map_err(|error| {
-                    explained(
-                        "the name is banned, but repeat this to remove its user",
-                        &error,
-                    )
-                })?
-            };
             let mut retired = UserRetired {
                 name: name.to_owned(),
-                was_stored: stored,
+                was_stored: was_stored(users.check_remove(caller, name))?,
                 sessions: answers.answered.iter().map(|(_, sessions)| sessions).sum(),
                 retained: 0,
                 unreachable: answers.unreachable,
@@ -150,6 +139,12 @@ impl MqttAdmin {
                     node: self.0.core.node_id().0,
                     error: error.to_string(),
                 });
+            }
+            // The removal lifts the Denies of the user's roles, so every node must have the ban.
+            if !is_dry_run && retired.unreachable.is_empty() {
+                let failed = "the name is banned, but repeat this to remove its user";
+                let removed = was_stored(users.remove(caller, name).await);
+                retired.was_stored = removed.map_err(|error| explained(failed, &error))?;
             }
             Ok(retired)
         })

@@ -14,6 +14,9 @@ pub enum Effect<D> {
     /// Hand a message to the broker. If the message has a receipt, report the result to
     /// [`super::Machine::published`].
     Publish(InboundPublish),
+    /// Report a message whose payload is not what its format indicator says. The machine has
+    /// rejected the message without asking the broker.
+    InvalidPayload(InboundPublish),
     /// Make durable that the client has released this identifier, then call
     /// [`super::Machine::released`].
     Release(PacketId),

@@ -172,6 +172,8 @@ impl Inbound {
             outcome: None,
         });
         if options.payload_format_checked && !publish.is_payload_format_kept() {
+            let invalid = to_inbound_publish(topic, publish, Some(receipt));
+            effects.push(Effect::InvalidPayload(invalid));
             let rejection = Err(ReasonCode::PAYLOAD_FORMAT_INVALID);
             return self.published(options, receipt, rejection, effects);
         }

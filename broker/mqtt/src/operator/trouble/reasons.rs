@@ -20,6 +20,7 @@ pub(super) fn of_disconnect(reason: &str) -> String {
         "node_lost" => "its node failed",
         "slow_consumer" => "the client was too far behind",
         "not_authorized" => "the ACLs denied one of its packets",
+        "payload_format" => "one of its payloads was invalid",
         "packet_too_large" => "the client sent a packet that is too large",
         "unavailable" => "message storage was unavailable",
         other => return format!("the broker closed the connection ({other})"),

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::{evidence::Evidence, reasons};
 use crate::{
-    incidents::{RECENT_MS, TAKEN_OVER, THROTTLED_MS, is_loss, is_orderly},
+    incidents::{RECENT_MS, TAKEN_OVER, THROTTLED_MS, is_loss, keeps_failing},
     mqtt_api::{DeviceState, DeviceVerdict, Grant},
 };
 
@@ -19,8 +19,8 @@ const GONE_MS: i64 = 60_000;
 /// Returns the first verdict that applies. The order puts causes before their effects.
 pub(super) fn decide(evidence: &Evidence, now_ms: i64) -> DeviceVerdict {
     rejected(evidence, now_ms)
-        .or_else(|| unstable(evidence, now_ms))
         .or_else(|| failing(evidence, now_ms))
+        .or_else(|| unstable(evidence, now_ms))
         .or_else(|| throttled(evidence, now_ms))
         .or_else(|| withheld(evidence))
         .or_else(|| online(evidence, now_ms))
@@ -102,7 +102,7 @@ fn failing(evidence: &Evidence, now_ms: i64) -> Option<DeviceVerdict> {
     let failure = evidence.failure.as_ref()?;
     let lead = match (evidence.connected_at_ms, evidence.ends.first()) {
         (Some(_), _) => "Online, but its publishes fail".to_owned(),
-        (None, Some(last)) if is_orderly(&last.reason) && last.at_ms <= failure.at_ms => {
+        (None, Some(last)) if keeps_failing(&last.reason) && last.at_ms <= failure.at_ms => {
             let age = span(now_ms - last.at_ms);
             format!("Offline for {age}, and its last connection's publishes failed")
         }
@@ -198,6 +198,7 @@ mod tests {
     fn an_offline_device_is_failing_only_if_its_last_connection_was() {
         for (at_ms, reason, expected) in [
             (5, "client", DeviceState::Failing),
+            (5, "payload_format", DeviceState::Failing),
             (6, "client", DeviceState::Offline),
             (5, "banned", DeviceState::Offline),
             (5, "keep_alive", DeviceState::Lost),

@@ -1,7 +1,9 @@
 //! Reports a client's denied and invalid publishes to its trace and to the list of troubled devices.
 //! The client itself may never learn of them, as at QoS 0 or for a dead letter.
 
+use mainstem_broker_mapping::QoS;
 use mainstem_broker_mqtt_base::{Publish, Rejection};
+use mainstem_config::V3Rejection;
 
 use super::handle::Session;
 use crate::{
@@ -22,9 +24,14 @@ fn cause_of(rejection: Rejection) -> &'static str {
 }
 
 impl Session {
-    /// Reports a rejected publish to operators. `topic` is empty if it is unknown.
+    /// Reports a rejected publish to operators.
     #[cold]
-    pub fn note_rejected_publish(&self, rejection: Rejection, topic: &str) {
+    pub fn note_rejected_publish(&self, rejection: Rejection, topic: &str, qos: QoS) {
+        let refusal = self.connections.core.config.mqtt.v3_refusal;
+        if !self.is_v5 && qos > QoS::AtMostOnce && refusal == V3Rejection::Disconnect {
+            // The rejection closes the connection, so no later publish succeeds.
+            self.counters.failures.exhaust();
+        }
         let cause = cause_of(rejection);
         self.note_failure(topic, cause);
         self.trace_failure(rejection.label(), cause, |traced| {

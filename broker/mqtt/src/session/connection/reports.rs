@@ -6,7 +6,7 @@ use mainstem_log::AppendError;
 
 use super::handle::Session;
 use crate::{
-    incidents::{QuotaPause, TAKEN_OVER, UserKey, is_loss, is_orderly},
+    incidents::{QuotaPause, TAKEN_OVER, UserKey, is_loss, keeps_failing},
     limits::APPLY_WAIT,
     mqtt_api::ConnectionEnd,
     session::{
@@ -148,7 +148,7 @@ impl Session {
                 .note_end(&self.entry.client_id, departure.user, end);
         }
         // A device that connects only to publish stays in trouble between its connections.
-        if !has_assigned_id && is_orderly(reason) {
+        if !has_assigned_id && keeps_failing(reason) {
             self.prolong_failure(at_ms);
         }
     }

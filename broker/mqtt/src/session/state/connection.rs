@@ -93,6 +93,10 @@ impl FailuresLeft {
         self.0.store(left, Ordering::Relaxed);
     }
 
+    pub(crate) fn exhaust(&self) {
+        self.0.store(0, Ordering::Relaxed);
+    }
+
     pub(crate) fn is_failing(&self) -> bool {
         self.0.load(Ordering::Relaxed) == 0
     }

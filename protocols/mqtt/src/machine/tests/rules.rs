@@ -258,7 +258,8 @@ fn payload_format_is_refused_in_turn() {
         ..publish(qos, number)
     };
     let first = steps.receipt(QoS::AtLeastOnce, 1);
-    assert_eq!(steps.publish(bad(QoS::ExactlyOnce, 2)), []);
+    let effects = steps.publish(bad(QoS::ExactlyOnce, 2));
+    assert!(matches!(effects[..], [Effect::InvalidPayload(_)]));
     let invalid = ReasonCode::PAYLOAD_FORMAT_INVALID;
     assert_eq!(
         steps.published(first, Ok(())),

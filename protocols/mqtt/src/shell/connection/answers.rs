@@ -78,7 +78,7 @@ impl Shell<'_> {
                 mqtt.report_shed(self.session.client_id(), 1, &error);
             }
             (receipt, PublishError::Rejected(rejection)) => {
-                self.rejected(rejection, Some(&publish));
+                self.rejected(rejection, &publish);
                 if let Some(receipt) = receipt {
                     let rejected = Err(rejection_code(rejection));
                     self.machine.published(receipt, rejected, &mut self.effects);
@@ -97,7 +97,7 @@ impl Shell<'_> {
                 Ok(())
             }
             Err(PublishError::Rejected(rejection)) => {
-                self.rejected(rejection, Some(&ticket.publish));
+                self.rejected(rejection, &ticket.publish);
                 Err(rejection_code(rejection))
             }
             Err(error) => return self.failed(&error),
@@ -125,11 +125,11 @@ impl Shell<'_> {
         self.end_because(end, error);
     }
 
-    pub(super) fn rejected(&self, rejection: Rejection, publish: Option<&InboundPublish>) {
+    pub(super) fn rejected(&self, rejection: Rejection, publish: &InboundPublish) {
         let reason = rejection.label();
-        let topic = publish.map(|publish| publish.topic.as_str());
+        let topic = publish.topic.as_str();
         self.session
-            .note_rejected_publish(rejection, topic.unwrap_or_default());
+            .note_rejected_publish(rejection, topic, convert::qos_up(publish.qos));
         self.context
             .metrics
             .rejected(PacketType::Publish, reason, 1);
@@ -137,7 +137,7 @@ impl Shell<'_> {
             client_id = %self.session.client_id(),
             reason,
             topic,
-            payload_bytes = publish.map(|publish| publish.payload.len()),
+            payload_bytes = publish.payload.len(),
             "rejected mqtt publish"
         );
     }

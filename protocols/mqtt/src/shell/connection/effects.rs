@@ -37,6 +37,7 @@ impl Shell<'_> {
                 None => self.inbound.publish(publish, self.deadlines.now),
                 Some(mount_point) => self.publish_mounted(mount_point, publish),
             },
+            Effect::InvalidPayload(publish) => self.rejected(Rejection::PayloadFormat, &publish),
             Effect::Release(id) => self.inbound.release(self.session, id),
             Effect::Subscribe(subscribe)
                 if mount::has_too_many_filters(self.session, subscribe.subscriptions.len()) =>
@@ -56,12 +57,6 @@ impl Shell<'_> {
                 self.inbound.unsubscribe(self.session, &unsubscribe);
             }
             Effect::Send(outgoing) => {
-                // This is the only rejection that the machine makes without asking the broker.
-                if let Outgoing::Ack(_, ack) = &outgoing
-                    && ack.reason == ReasonCode::PAYLOAD_FORMAT_INVALID
-                {
-                    self.rejected(Rejection::PayloadFormat, None);
-                }
                 let encoded = outgoing.encode(&self.peer, self.output.tail());
                 self.written(kind_of(&outgoing), &outgoing, encoded);
             }
@@ -84,7 +79,7 @@ impl Shell<'_> {
         if mount::add_prefix(mount_point, &mut publish).is_some() {
             return self.inbound.publish(publish, self.deadlines.now);
         }
-        self.rejected(Rejection::TopicNameInvalid, Some(&publish));
+        self.rejected(Rejection::TopicNameInvalid, &publish);
         if let Some(receipt) = publish.receipt {
             let rejected = Err(ReasonCode::TOPIC_NAME_INVALID);
             self.machine.published(receipt, rejected, &mut self.effects);
