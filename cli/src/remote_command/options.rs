@@ -298,6 +298,10 @@ impl ConnectionOptions {
             return Err(usage("give all addresses of --admin the same scheme"));
         }
         let trust = self.trust(&address, config.as_ref())?;
+        if !others.is_empty() && matches!(trust, Some(Trust::Pinned(_))) {
+            let text = "several addresses need --ca: --config trusts only one node's certificate";
+            return Err(usage(text));
+        }
         let tls = trust.map(Trust::config).transpose();
         let tls = tls.map_err(|error| match &self.ca {
             Some(file) => CommandError::file(file, error),

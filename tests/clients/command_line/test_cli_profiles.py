@@ -85,7 +85,9 @@ def test_a_profile_with_several_addresses_sends_a_change_only_to_a_ready_node(se
         hung.setblocking(False)
         with pytest.raises(BlockingIOError):
             hung.accept()
-        run("profile", "add", "all", "--config", secured.config, "--admin", f"{faulty[0]},{address}")
+        add = ("profile", "add", "all", "--config", secured.config, "--admin", f"{faulty[0]},{address}")
+        assert "need --ca" in run(*add, code=2).stderr
+        run(*add, "--ca", secured.ca)
         run("profile", "use", "all")
         run("topic", "create", "listed")
         assert f"cluster at {address}\n" in run("topic", "delete", "listed").stderr
