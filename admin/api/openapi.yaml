@@ -2603,14 +2603,20 @@ components:
         dry_run: {type: boolean}}
     StoredSetup:
       description: >-
-        `bootstrap_user` is null without security. `node_defaults` has the defaults of topic configs that this node's own
-        configuration changes, and `configs` the broker configs that were set for all nodes. Internal topics are left out.
+        `bootstrap_user` is null without security. `configs` has the broker configs that were set for all nodes. Each distinct entry
+        of `nodes` has a node's own topic defaults, and the broker configs that were set for it alone. Internal topics are left out.
       type: object
-      required: [bootstrap_user, caller, node_defaults, configs, topics, links]
+      required: [bootstrap_user, caller, nodes, configs, topics, links]
       properties:
         bootstrap_user: {type: [string, 'null']}
         caller: {type: string}
-        node_defaults: {type: object, additionalProperties: {type: string}}
+        nodes:
+          type: array
+          items:
+            type: object
+            required: [configured, dynamic]
+            properties: {configured: {type: object, additionalProperties: {type: string}},
+              dynamic: {type: object, additionalProperties: {type: string}}}
         configs: {type: object, additionalProperties: {type: string}}
         topics: {type: object, additionalProperties: {$ref: '#/components/schemas/StoredTopic'}}
         links: {type: object, additionalProperties: {$ref: '#/components/schemas/StoredLink'}}

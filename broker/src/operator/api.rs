@@ -19,7 +19,7 @@ pub use super::schemas::api::*;
 pub use super::search::{
     ConditionReport, Decoded, Encoding, FIELDS_MAX, Grouping, Numbers, Search, SearchPage, Summary,
 };
-pub use super::setup::{DeclareTopic, StoredLink, StoredSetup, StoredTopic};
+pub use super::setup::{DeclareTopic, NodeDefaults, StoredLink, StoredSetup, StoredTopic};
 pub use crate::backup::{BackupState, Backups};
 
 /// The maximum number of records in a page.

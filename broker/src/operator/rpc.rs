@@ -1,7 +1,7 @@
 //! The requests that an [`Operator`] sends to leaders and coordinators, and the responses: the
 //! bodies of the RPC service `OPERATOR`.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use mainstem_broker_core::{
     Caller, Core, Protocol,
@@ -56,6 +56,8 @@ pub(crate) enum Request {
     RatesOfTopics(Vec<TopicId>),
     /// Asks a node to put all committed metadata and users into force. Requires feature level 6.
     CatchUp,
+    /// Asks a node for the topic defaults of its own configuration. Requires feature level 6.
+    TopicDefaults,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -68,6 +70,7 @@ pub(crate) enum Answer {
     Group(Box<Snapshot>),
     Done,
     Configs(Vec<Config>),
+    TopicDefaults(BTreeMap<String, String>),
     ConfigsAltered(ConfigsAltered),
     Traffic(NodeTraffic),
     Denials(Vec<Denial>),
@@ -126,6 +129,7 @@ impl Responder for OperatorState {
                     Box::pin(here.catch_up()).await?;
                     Answer::Done
                 }
+                Request::TopicDefaults => Answer::TopicDefaults(here.configured_defaults()),
                 Request::Traffic => Answer::Traffic(here.own_traffic()),
                 Request::Denials => Answer::Denials(here.own_denials()),
                 Request::Rates(topic) => Answer::Rates(here.core().traffic.rates(topic)),

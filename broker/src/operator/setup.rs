@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     Operator,
     api::{AlterTopic, NewTopic},
-    rpc::{Request, unexpected},
+    rpc::{Answer, Request, unexpected},
 };
 
 /// The replication factor of a topic that names none, if there are enough brokers.
@@ -30,13 +30,22 @@ pub struct StoredSetup {
     pub bootstrap_user: Option<String>,
     /// The name of the user who asks.
     pub caller: String,
-    /// The defaults of topic configs that this node's own configuration changes, by topic config.
-    pub node_defaults: BTreeMap<String, String>,
+    /// The distinct defaults of the nodes, beginning with those of this node.
+    pub nodes: Vec<NodeDefaults>,
     /// The broker configs that were set for all nodes.
     pub configs: BTreeMap<String, String>,
     /// All topics except the internal ones.
     pub topics: BTreeMap<String, StoredTopic>,
     pub links: BTreeMap<String, StoredLink>,
+}
+
+/// The layers of one node that lie below and above the configs of the cluster.
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeDefaults {
+    /// The defaults that the node's own configuration changes, by topic config.
+    pub configured: BTreeMap<String, String>,
+    /// The broker configs that were set for this node alone.
+    pub dynamic: BTreeMap<String, String>,
 }
 
 /// A topic, with the configs that users have set apart from those that the broker has chosen.
@@ -81,10 +90,7 @@ impl Operator {
         Box::pin(self.catch_up()).await?;
         let image = self.core().image();
         let config = &self.core().config;
-        let defaults = topic_keys().iter().filter_map(|key| {
-            let value = config.topic.changed_value_of(key.name)?;
-            Some((key.name.to_owned(), value))
-        });
+        let nodes = Box::pin(self.node_defaults(&image)).await;
         let topics = image.topics_by_id.values().filter(|topic| !topic.internal);
         let topics = topics.map(|topic| (topic.name.clone(), self.stored_topic(&image, topic)));
         let links = image.links.iter().map(|(name, link)| {
@@ -96,11 +102,58 @@ impl Operator {
         Ok(StoredSetup {
             bootstrap_user: security.map(|_| config.security.bootstrap_user.clone()),
             caller: caller.principal.name().to_owned(),
-            node_defaults: defaults.collect(),
+            nodes,
             configs: image.broker_configs.clone().into_iter().collect(),
             topics: topics.collect(),
             links: links.collect(),
         })
+    }
+
+    pub(super) fn configured_defaults(&self) -> BTreeMap<String, String> {
+        let changed = topic_keys().iter().filter_map(|key| {
+            let value = self.core().config.topic.changed_value_of(key.name)?;
+            Some((key.name.to_owned(), value))
+        });
+        changed.collect()
+    }
+
+    /// A node that does not answer is taken to be configured like this node.
+    async fn node_defaults(&self, image: &Image) -> Vec<NodeDefaults> {
+        let mut answers = BTreeMap::new();
+        if image.feature_level >= FeatureLevel::V6 {
+            answers.extend(
+                fanout::ask_all(&self.0, Request::TopicDefaults)
+                    .await
+                    .answered,
+            );
+        }
+        let nodes = image
+            .brokers
+            .values()
+            .filter(|node| node.roles.serves_clients() && !node.lost);
+        let mut distinct = Vec::new();
+        for id in [self.core().node_id()]
+            .into_iter()
+            .chain(nodes.map(|node| node.id))
+        {
+            let configured = match answers.get(&id.0) {
+                Some(Answer::TopicDefaults(configured)) => configured.clone(),
+                _ => self.configured_defaults(),
+            };
+            let dynamic = image
+                .per_broker_configs
+                .get(&id)
+                .cloned()
+                .unwrap_or_default();
+            let node = NodeDefaults {
+                configured,
+                dynamic: dynamic.into_iter().collect(),
+            };
+            if !distinct.contains(&node) {
+                distinct.push(node);
+            }
+        }
+        distinct
     }
 
     fn stored_topic(&self, image: &Image, topic: &Topic) -> StoredTopic {

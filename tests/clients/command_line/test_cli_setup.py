@@ -170,6 +170,9 @@ def test_records_stay_and_a_rejected_file_changes_nothing(broker, write):
     ]:
         assert cause in cli.error("apply", write(text), "--prune", "quotas", "--yes", code=code)
         assert cli.text("export") == before
+    cli.run("cluster", "config", "--node", 1, "log.retention.ms=1h")
+    assert "--delete-records" in cli.error("apply", write('configs.log.retention.ms = "30d"\n' + start))
+    cli.run("cluster", "config", "--node", 1, "--unset", "log.retention.ms")
     assert "topic delete" in cli.error("apply", write(kept), "--prune", "topics", code=2)
     assert "not in the file, and kept: 1 quota, 1 topic" in cli.text("diff", write("version = 1"))
     code, shown = cli.answered("n", "apply", write(kept), "--prune", "quotas")
@@ -299,6 +302,9 @@ def test_an_interrupted_apply_lets_nobody_in_and_finishes_when_repeated(make_sec
             node.cli("diff", *arguments)
     assert api.post("/users/test", name="new", password="chosen-secret")["result"] == "allowed"
     assert [(link["options"]["out"], link["state"] != "paused") for link in api.get("/links")] == [(["b/#"], True)]
+    changed = write("version = 1\n" + link + 'out = "c/#"')
+    with front(node, lambda path: "fail" if path.endswith("/alter") else None) as (run, _):
+        assert "the link up stays paused" in run("apply", changed)[1]
     missing = write('version = 1\n[topics.late]\n[users.late]\npassword_file = "none"')
     assert "setup.toml:3: user late" in node.cli("apply", missing, code=2).stderr
     assert api.get_status("/topics/show", name="late") == 404

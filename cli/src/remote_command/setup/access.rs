@@ -24,8 +24,6 @@ use crate::remote_command::{CommandError, lifted_denies::lifted_denies, output, 
 pub(super) struct Moved {
     /// The names, where `*` stands for all topics.
     pub(super) topics: BTreeSet<String>,
-    /// Whether a topic's access from MQTT changes. Unlike a route, that also affects filter Allows.
-    has_access_change: bool,
 }
 
 /// The roles that some user gains, and those that some user loses.
@@ -33,6 +31,8 @@ pub(super) struct Moved {
 struct RoleChanges<'a> {
     gained: BTreeSet<&'a str>,
     lost: BTreeSet<&'a str>,
+    /// The roles that some user gains while it loses another.
+    entered: BTreeSet<&'a str>,
 }
 
 fn is_filter_rule(acl: &Acl) -> bool {
@@ -54,17 +54,12 @@ impl Moved {
     pub(super) fn add_access_of(&mut self, name: &str) {
         self.topics
             .extend([name.to_owned(), OVERFLOW_TOPIC.to_owned()]);
-        self.has_access_change = true;
     }
 
-    /// Whether the messages that `acl` applies to can change.
+    /// Whether the effect of `acl` can change. A filter rule's can, because its messages may leave a
+    /// topic that is denied or closed.
     fn affects(&self, acl: &Acl) -> bool {
-        if is_filter_rule(acl) {
-            self.has_access_change
-                || (acl.permission == Permission::Deny && !self.topics.is_empty())
-        } else {
-            names_one_of(acl, &self.topics)
-        }
+        (is_filter_rule(acl) && !self.topics.is_empty()) || names_one_of(acl, &self.topics)
     }
 }
 
@@ -84,11 +79,22 @@ impl<'a> Planner<'a> {
             ));
         }
         let is_allow = |acl: &Acl| acl.permission == Permission::Allow;
+        let added = file
+            .acls
+            .keys()
+            .filter(|acl| is_allow(acl) && !cluster.acls.contains(*acl));
+        let mut late = added.filter_map(|acl| acl.principal.strip_prefix("Role:"));
+        if let Some(role) = late.find(|role| roles.entered.contains(role)) {
+            self.plan.warnings.push(format!(
+                "a user moves to the role {role} before that role gets its new Allows, and its session \
+                 skips the messages of that time: to avoid this, apply the Allows first"
+            ));
+        }
         // Nobody can get in through a moved topic that no Allow reaches yet.
         if !cluster
             .acls
             .iter()
-            .any(|acl| is_allow(acl) && (is_filter_rule(acl) || moved.affects(acl)))
+            .any(|acl| is_allow(acl) && moved.affects(acl))
         {
             return Ok(());
         }
@@ -139,6 +145,9 @@ impl<'a> Planner<'a> {
             for role in item.roles.iter().filter(|role| !old.contains(*role)) {
                 spelling::check_role(role).map_err(|error| self.invalid(*line, error))?;
                 changes.gained.insert(role);
+                if old.iter().any(|role| !item.roles.contains(role)) {
+                    changes.entered.insert(role);
+                }
             }
             let lost = old.iter().filter(|role| !item.roles.contains(*role));
             changes.lost.extend(lost.map(String::as_str));

@@ -89,6 +89,25 @@ pub(super) fn carry_out(client: &Client, plan: &Plan) -> Result<(), CommandError
     };
     let all = plan.requests.len();
     let stopped = |done: usize, error: String| {
+        let (sent, rest) = plan.requests.split_at(done);
+        let is_paused = |name: &&str| {
+            let mut pauses = sent
+                .iter()
+                .filter(|request| request.path.ends_with("/pause"));
+            pauses.any(|request| request.body["name"] == *name)
+        };
+        let resumes = rest
+            .iter()
+            .filter(|request| request.path.ends_with("/resume"));
+        for name in resumes
+            .filter_map(|request| request.body["name"].as_str())
+            .filter(is_paused)
+        {
+            output::warn(&format!(
+                "the link {name} stays paused until an apply finishes, or until `mainstem link \
+                 resume {name}`"
+            ));
+        }
         CommandError::rejected(format!(
             "{error}; at least {done} of {all} steps are done, and repeating the command does the rest"
         ))

@@ -43,6 +43,9 @@ impl Cluster {
             }
             stored => stored?,
         };
+        if stored.nodes.is_empty() {
+            return Err(client.unexpected("the set-up lists no node"));
+        }
         Scope::Cluster.respell(&mut stored.configs);
         for topic in stored.topics.values_mut() {
             Scope::Topic.respell(&mut topic.configs.own);

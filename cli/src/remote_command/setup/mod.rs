@@ -231,10 +231,7 @@ impl ApplyArguments {
         if (removes || plan.removes_parts || !plan.losses.is_empty())
             && self.confirmation.is_needed()
         {
-            let cluster = client.node();
-            confirm::ask(&format!(
-                "The plan above removes things from the cluster at {cluster}."
-            ))?;
+            confirm::ask("This makes the changes above, which remove objects or records.")?;
             let again = apply::plan(&client, &file, &self.comparison.prune)?;
             if again.changes != plan.changes || again.losses != plan.losses {
                 let reason = "the cluster has changed in the meantime, so nothing was changed";

@@ -171,10 +171,10 @@ impl Plan {
             plan: Self::default(),
             subject: String::new(),
         };
-        let configs = planner.cluster_configs();
-        let mut moved = planner.topics(&configs)?;
+        let nodes = planner.cluster_configs();
+        let mut moved = planner.topics(&nodes)?;
         planner.schemas(schemas)?;
-        planner.routes(&configs, &mut moved)?;
+        planner.routes(&nodes[0], &mut moved)?;
         if cluster.has_security() {
             planner.access(&moved)?;
         } else if !file.users.is_empty() || !file.acls.is_empty() {

@@ -1,7 +1,7 @@
 use std::{collections::BTreeMap, path::Path};
 
 use mainstem_admin_api::api::User;
-use mainstem_broker::operator_api::{StoredLink, StoredTopic};
+use mainstem_broker::operator_api::{NodeDefaults, StoredLink, StoredTopic};
 use mainstem_metadata::{ConfigLayers, TopicOrigin};
 
 use super::{
@@ -36,6 +36,7 @@ fn cluster(text: &str) -> Cluster {
     cluster.stored.bootstrap_user = Some("admin".to_owned());
     cluster.stored.caller = "operator".to_owned();
     cluster.stored.configs = file.configs;
+    cluster.stored.nodes.push(NodeDefaults::default());
     for (name, topic) in file.topics {
         let mut configs = ConfigLayers::split(topic.item.configs, |_, _| false);
         if topic.item.mqtt_defaults == Some(true) {
@@ -319,6 +320,13 @@ fn a_plan_that_could_let_someone_in_is_rejected() {
         let error = rejection(&old, &new);
         assert!(error.contains(cause), "{new}: {error}");
     }
+    let filtered = "acls = [{ principal = 'Role:staff', allow = 'read', mqtt = 'site/#' },
+        { principal = 'User:ann', deny = 'read', topic = 'site' }]\n";
+    let error = rejection(
+        &(member("'staff'") + filtered),
+        &(member("") + filtered + route),
+    );
+    assert!(error.contains("members of Role:staff"), "{error}");
     assert!(plan("", &(member("'held'") + held + route)).is_ok());
     assert!(plan(staff, &(member("'staff'") + staff + route)).is_ok());
 }
@@ -390,4 +398,41 @@ fn a_loss_of_records_is_judged_by_the_values_in_force() {
         )
         .is_empty()
     );
+}
+
+#[test]
+fn a_shorter_default_of_any_node_counts_as_a_loss() {
+    let hour = |key: &str| BTreeMap::from([(key.to_owned(), "3600000".to_owned())]);
+    let none = BTreeMap::new;
+    for (configured, dynamic) in [
+        (hour("retention.ms"), none()),
+        (none(), hour("log.retention.ms")),
+    ] {
+        let mut old = cluster("topics.t.configs.retention.ms = '7d'");
+        old.stored.nodes.push(NodeDefaults {
+            configured,
+            dynamic,
+        });
+        let plan = Plan::new(&file("[topics.t]"), &old, &[], &BTreeMap::new());
+        assert_eq!(plan.unwrap().losses.len(), 1);
+    }
+}
+
+#[test]
+fn a_gap_between_roles_and_a_weak_durability_get_a_warning() {
+    let moved =
+        "users.ann.role = 'b'\nacls = [{ principal = 'Role:b', allow = 'read', topic = 't' }]";
+    for (new, warning) in [
+        (moved, "apply the Allows first"),
+        (
+            "users.ann.role = 'a'\ntopics.t.replication_factor = 3",
+            "min.insync.replicas stays 1",
+        ),
+    ] {
+        let warnings = plan("users.ann.role = 'a'", new).expect(new).warnings;
+        assert!(
+            warnings.len() == 1 && warnings[0].contains(warning),
+            "{warnings:?}"
+        );
+    }
 }

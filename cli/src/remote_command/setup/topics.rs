@@ -3,7 +3,9 @@
 //! A topic's values depend on both, so a change is judged by the values in force: before the apply,
 //! after it, and between its requests.
 
-use mainstem_broker::operator_api::{DeclareTopic, NewTopic, OnInvalid, StoredTopic, config_loss};
+use mainstem_broker::operator_api::{
+    DeclareTopic, NewTopic, NodeDefaults, OnInvalid, StoredTopic, config_loss,
+};
 use mainstem_config::{
     MqttAccess, MqttRetained, TopicConfig, topic_key, topic_key_of_synonym, topic_keys,
 };
@@ -51,6 +53,18 @@ fn pairs(configs: &Configs) -> impl Iterator<Item = (&str, &str)> {
         .map(|(key, value)| (key.as_str(), value.as_str()))
 }
 
+/// Returns the defaults of topic configs on a node of a cluster with these `configs`.
+fn defaults_of(node: &NodeDefaults, configs: &Configs) -> TopicConfig {
+    let configured = TopicConfig::resolve(&TopicConfig::default(), pairs(&node.configured));
+    [configs, &node.dynamic]
+        .into_iter()
+        .fold(configured, |below, layer| {
+            let of_topics = pairs(layer)
+                .filter_map(|(key, value)| Some((topic_key_of_synonym(key)?.name, value)));
+            TopicConfig::resolve(&below, of_topics)
+        })
+}
+
 /// Returns the values of a topic with these layers.
 fn in_force(layers: &ConfigLayers, defaults: &TopicConfig) -> TopicConfig {
     let mut layers = layers.clone();
@@ -62,7 +76,7 @@ fn in_force(layers: &ConfigLayers, defaults: &TopicConfig) -> TopicConfig {
     TopicConfig::resolve(defaults, pairs(&layers.merged()))
 }
 
-/// The defaults of topic configs before and after an apply.
+/// One node's defaults of topic configs before and after an apply.
 pub(super) struct Defaults {
     old: TopicConfig,
     new: TopicConfig,
@@ -78,7 +92,7 @@ struct Edit {
 }
 
 impl Edit {
-    fn new(layers: &ConfigLayers, wanted: &Configs, defaults: &Defaults) -> Self {
+    fn new(layers: &ConfigLayers, wanted: &Configs, nodes: &[Defaults]) -> Self {
         let mut set = wanted.clone();
         // Rewriting the broker's choice of `retention.ms` would end the disk share.
         let chosen = |key: &String| {
@@ -90,8 +104,11 @@ impl Edit {
         set.retain(|key, value| layers.own.get(key).or_else(|| chosen(key)) != Some(&*value));
         let omitted = layers.own.keys().filter(|key| !wanted.contains_key(*key));
         let omitted = omitted.filter(|key| topic_key(key).is_some()).cloned();
-        let (unset, unset_later) =
-            omitted.partition(|key| defaults.old.value_of(key) == defaults.new.value_of(key));
+        let (unset, unset_later) = omitted.partition(|key| {
+            nodes
+                .iter()
+                .all(|node| node.old.value_of(key) == node.new.value_of(key))
+        });
         Self {
             set,
             unset,
@@ -115,7 +132,8 @@ impl Edit {
 }
 
 impl Planner<'_> {
-    pub(super) fn cluster_configs(&mut self) -> Defaults {
+    /// Plans the cluster's configs, and returns the defaults of each node.
+    pub(super) fn cluster_configs(&mut self) -> Vec<Defaults> {
         let (file, stored) = (self.file, &self.cluster.stored);
         let mut after = stored.configs.clone();
         let mut unset = Vec::new();
@@ -126,7 +144,7 @@ impl Planner<'_> {
         {
             // The cluster stores this value from the node's configuration, and would do so again.
             let is_of_node =
-                key == MIN_INSYNC_CONFIG && stored.node_defaults.get(key) == Some(value);
+                key == MIN_INSYNC_CONFIG && stored.nodes[0].configured.get(key) == Some(value);
             if !is_of_node && self.prunes(Kind::Configs, key) {
                 after.remove(key);
                 unset.push(key);
@@ -152,62 +170,63 @@ impl Planner<'_> {
             request.subject = file.at(file.configs_line, "the configs of the cluster");
             request.has_dry_run = true;
         }
-        let of_node = TopicConfig::resolve(&TopicConfig::default(), pairs(&stored.node_defaults));
-        let defaults = |configs: &Configs| {
-            let of_topics = pairs(configs)
-                .filter_map(|(key, value)| Some((topic_key_of_synonym(key)?.name, value)));
-            TopicConfig::resolve(&of_node, of_topics)
-        };
-        Defaults {
-            old: defaults(&stored.configs),
-            new: defaults(&after),
-        }
+        let defaults = stored.nodes.iter().map(|node| Defaults {
+            old: defaults_of(node, &stored.configs),
+            new: defaults_of(node, &after),
+        });
+        defaults.collect()
     }
 
     /// Plans the topics, and returns those whose access from MQTT changes.
-    pub(super) fn topics(&mut self, defaults: &Defaults) -> Result<Moved, CommandError> {
+    pub(super) fn topics(&mut self, nodes: &[Defaults]) -> Result<Moved, CommandError> {
         let (file, stored) = (self.file, &self.cluster.stored.topics);
         let mut moved = Moved::default();
         for (name, topic) in stored {
             let listed = file.topics.get(name);
-            let edit =
-                listed.map(|listed| Edit::new(&topic.configs, &listed.item.configs, defaults));
+            let edit = listed.map(|listed| Edit::new(&topic.configs, &listed.item.configs, nodes));
             let edit = edit.unwrap_or_default();
             match listed {
                 Some(listed) => self.stored_topic(name, topic, listed, &edit)?,
                 None if topic.origin == TopicOrigin::Admin => drop(self.prunes(Kind::Topics, name)),
                 None => {}
             }
-            let [old, first, second, new] = edit.states(&topic.configs, defaults);
-            let ends = [mqtt_access(name, &old), mqtt_access(name, &new)];
-            let is_unsafe = |between: &TopicConfig| {
-                let loses = loss(&old, between).is_some() && loss(&new, between).is_some();
-                loses || !ends.contains(&mqtt_access(name, between))
-            };
-            if is_unsafe(&first) || is_unsafe(&second) {
-                let text = format!(
-                    "between the changes of the topic {name} and of [configs], the topic could lose \
+            let mut lost = None;
+            for defaults in nodes {
+                let [old, first, second, new] = edit.states(&topic.configs, defaults);
+                let ends = [mqtt_access(name, &old), mqtt_access(name, &new)];
+                let is_unsafe = |between: &TopicConfig| {
+                    let loses = loss(&old, between).is_some() && loss(&new, between).is_some();
+                    loses || !ends.contains(&mqtt_access(name, between))
+                };
+                if is_unsafe(&first) || is_unsafe(&second) {
+                    let text = format!(
+                        "between the changes of the topic {name} and of [configs], the topic could lose \
                      records or be open to MQTT: first give the topic all of its new values itself, \
                      and change [configs] in a second apply"
-                );
-                return Err(
-                    self.reject(listed.map_or(file.configs_line, |listed| listed.line), text)
-                );
+                    );
+                    return Err(
+                        self.reject(listed.map_or(file.configs_line, |listed| listed.line), text)
+                    );
+                }
+                lost = lost.or_else(|| loss(&old, &new));
+                if ends[0] != ends[1] {
+                    moved.add_access_of(name);
+                }
             }
-            let lost = loss(&old, &new).map(|loss| format!("topic {name}: {loss}"));
-            self.plan.losses.extend(lost);
-            if ends[0] != ends[1] {
-                moved.add_access_of(name);
-            }
+            self.plan
+                .losses
+                .extend(lost.map(|loss| format!("topic {name}: {loss}")));
         }
         for (name, listed) in file
             .topics
             .iter()
             .filter(|(name, _)| !stored.contains_key(*name))
         {
-            self.new_topic(name, listed);
-            let usual = mqtt_access(name, &defaults.old);
-            if self.final_access(name, defaults) != usual {
+            self.new_topic(name, listed, &nodes[0]);
+            if nodes
+                .iter()
+                .any(|node| self.final_access(name, node) != mqtt_access(name, &node.old))
+            {
                 moved.add_access_of(name);
             }
         }
@@ -227,8 +246,24 @@ impl Planner<'_> {
         mqtt_access(name, &TopicConfig::resolve(&defaults.new, own))
     }
 
-    fn new_topic(&mut self, name: &str, Listed { line, item }: &Listed<Topic>) {
+    fn new_topic(
+        &mut self,
+        name: &str,
+        Listed { line, item }: &Listed<Topic>,
+        defaults: &Defaults,
+    ) {
         let file = self.file;
+        let layers = [&item.configs, &file.configs, &self.cluster.stored.configs];
+        if item.replication_factor >= Some(3)
+            && defaults.new.min_insync_replicas == 1
+            && !layers
+                .iter()
+                .any(|configs| configs.contains_key(MIN_INSYNC_CONFIG))
+        {
+            let text = "with a replication_factor, min.insync.replicas stays 1, so acks=all may store a \
+                        record on one broker only: set it to 2";
+            self.plan.warnings.push(file.at(*line, text));
+        }
         let route = file.routes.iter().find(|route| route.item.topic == name);
         let source = name
             .strip_suffix(DEAD_LETTER_SUFFIX)
