@@ -243,7 +243,8 @@ def test_three_nodes_are_renewed_without_the_key_of_the_ca(request, tmp_path):
         init(home)
         (home / "ca.key").unlink()
         shutil.copy(first.ca, home)
-        node.settings["ssl.keystore.location"] = home / "node.pem"
+        shutil.copy(first.home / "admin.password", home)
+        node.config = home / "mainstem.toml"
         write_keystore(home / "node.pem", first.authority, f"node-{len(homes)}.example", days=5)
     cluster.start()
     try:
