@@ -15,7 +15,7 @@ use mainstem_env::Env;
 use mainstem_http_client::{Limits, Server};
 use mainstem_process::escape;
 
-use super::output;
+use super::{job, output};
 
 /// The limits of the request that finds out whether a node is ready.
 const PROBE_LIMITS: Limits = Limits {
@@ -65,10 +65,13 @@ fn address(server: &Server) -> String {
     format!("{}:{port}", server.host)
 }
 
-/// Prints the address of the called node on standard error, once in a process.
+/// Prints the address of the called node on standard error, once in a process. A background job
+/// stays silent if the terminal would stop the job for that line.
 pub(super) fn announce() {
     static ANNOUNCED: Once = Once::new();
-    if let Some(address) = CALLED.get().map(address) {
+    if let Some(address) = CALLED.get().map(address)
+        && !job::is_stopped_by_output()
+    {
         ANNOUNCED.call_once(|| eprintln!("mainstem: cluster at {}", escape::line(&address)));
     }
 }

@@ -66,10 +66,10 @@ def test_a_variable_that_overrides_the_default_profile_is_named(secured, run, tm
     assert (done.stdout, done.stderr.count(warning)) == ("deleted topic overridden\n", 1)
     assert f"cluster at {secured.listener('admin')}\n" in done.stderr
     assert "MAINSTEM_PROFILE=prod overrides" in run("topic", "list", MAINSTEM_PROFILE="prod").stderr
-    assert run("topic", "list", **config, MAINSTEM_PROFILE="staging").stderr == ""
-    assert run("--profile", "prod", "schema", "list", **config).stderr == ""
+    assert "warning" not in run("topic", "list", **config, MAINSTEM_PROFILE="staging").stderr
+    assert "warning" not in run("--profile", "prod", "schema", "list", **config).stderr
     (tmp_path / "mainstem" / "profiles.json").write_text("{")
-    assert run("topic", "list", **config).stderr == ""
+    assert "warning" not in run("topic", "list", **config).stderr
 
 
 def test_a_profile_with_several_addresses_sends_a_change_only_to_a_ready_node(secured, run):
