@@ -20,12 +20,14 @@ use crate::{
 const REJECTED_FLAGS: [&str; 4] = ["config", "data_dir", "cluster_seeds", "cluster_listen"];
 /// The beginnings of the keys that name a data directory, other nodes or a store, including Kafka's
 /// spellings.
-const REJECTED_KEYS: [&str; 8] = [
+const REJECTED_KEYS: [&str; 9] = [
     "data.dir",
     "log.dir",
     "cluster.",
     "controller.listener.",
     "controller.quorum.",
+    // Kafka's list can hold a controller's listener, through which other nodes would join.
+    "listeners",
     "mainstem.tier.url",
     "mainstem.tier.s3.",
     "mainstem.backup.url",
@@ -35,14 +37,14 @@ const REJECTED_KEYS: [&str; 8] = [
 pub(crate) struct ServeCommand {
     #[command(flatten)]
     pub(crate) node: ServeArguments,
-    /// Start an empty node on free loopback ports, for tests, and remove its data when it stops. It
-    /// reads no configuration file and no MAINSTEM_ variable.
+    /// Start an empty node on free loopback ports, for tests, and remove its data when it stops. The
+    /// node reads no configuration file and no MAINSTEM_ variable.
     #[arg(long, conflicts_with_all = REJECTED_FLAGS)]
     pub(crate) temporary: bool,
-    /// With --temporary: apply this set-up file, with its links paused, before the node reports ready.
+    /// Apply this set-up file, with links paused, before the node reports ready. Needs --temporary.
     #[arg(long, value_name = "FILE", value_parser = path(), requires = "temporary", conflicts_with_all = REJECTED_FLAGS)]
     setup: Option<PathBuf>,
-    /// With --temporary: once the node is ready, print its listeners as one line of JSON.
+    /// Print the listeners as one line of JSON once the node is ready. Needs --temporary.
     #[arg(long, requires = "temporary", conflicts_with_all = REJECTED_FLAGS)]
     json: bool,
 }

@@ -75,7 +75,7 @@ def test_nothing_of_a_real_node_is_accepted(launch, tmp_path):
     real, other = tmp_path / "real", "127.0.0.1:1"
     settings = [f"{key}={real}" for key in ("data.dir", " data.dir ", "log.dir", "log.dirs")]
     settings += [f"mainstem.{store}.url=file://{real}" for store in ("tier", "backup")]
-    settings += [f"cluster.seeds={other}", f"controller.quorum.voters=2@{other}"]
+    settings += [f"cluster.seeds={other}", f"controller.quorum.voters=2@{other}", f"listeners=CONTROLLER://{other}"]
     flags = [("--config", real), ("--data-dir", real), ("--cluster-seeds", other), ("--cluster-listen", other)]
     for flag, value in [*flags, *(("--set", setting) for setting in settings)]:
         with launch(flag, value) as node:
