@@ -210,7 +210,7 @@ impl Operator {
             return Box::pin(self.create_topic(caller, topic)).await.map(drop);
         }
         let mut configs = choices::for_mqtt(&self.core().config.mqtt, &self.core().image());
-        // These configs decide whether MQTT reaches the topic, so they hold from its first moment.
+        // These configs decide whether MQTT reaches the topic, and must hold from the start.
         let mut first = topic.configs.clone();
         first.retain(|key, _| matches!(key.as_str(), "mqtt.access" | "cleanup.policy"));
         configs.extend(first);

@@ -65,7 +65,7 @@ impl Moved {
 
 impl<'a> Planner<'a> {
     pub(super) fn access(&mut self, moved: &Moved) -> Result<(), CommandError> {
-        let (file, cluster) = (self.file, self.cluster);
+        let Self { file, cluster, .. } = *self;
         let before = self.plan.changes.len();
         let roles = self.users()?;
         self.prune_users()?;
@@ -119,7 +119,7 @@ impl<'a> Planner<'a> {
     }
 
     fn users(&mut self) -> Result<RoleChanges<'a>, CommandError> {
-        let (file, cluster) = (self.file, self.cluster);
+        let Self { file, cluster, .. } = *self;
         let mut changes = RoleChanges::default();
         let mut without_password = 0;
         for (name, Listed { line, item }) in &file.users {
@@ -181,7 +181,7 @@ impl<'a> Planner<'a> {
     }
 
     fn prune_users(&mut self) -> Result<(), CommandError> {
-        let (file, cluster) = (self.file, self.cluster);
+        let Self { file, cluster, .. } = *self;
         let denies = cluster.acls.iter().chain(file.acls.keys());
         let denies = Vec::from_iter(
             denies
@@ -218,7 +218,7 @@ impl<'a> Planner<'a> {
 
     /// Plans the ACLs, and returns whether an Allow is pruned.
     fn acls(&mut self) -> Result<bool, CommandError> {
-        let (file, cluster) = (self.file, self.cluster);
+        let Self { file, cluster, .. } = *self;
         let mut added = Vec::new();
         for (acl, line) in file
             .acls

@@ -251,7 +251,7 @@ impl Planner<'_> {
     }
 
     fn schemas(&mut self, tried: &BTreeMap<&String, SchemaDeclared>) -> Result<(), CommandError> {
-        let (file, cluster) = (self.file, self.cluster);
+        let Self { file, cluster, .. } = *self;
         for (topic, outcome) in tried
             .iter()
             .filter(|(_, outcome)| !outcome.changes.is_empty())
@@ -290,7 +290,7 @@ impl Planner<'_> {
     }
 
     fn quotas(&mut self) -> Result<(), CommandError> {
-        let (file, cluster) = (self.file, self.cluster);
+        let Self { file, cluster, .. } = *self;
         let none = Limits::new();
         let by_name = |limits: &Limits| {
             BTreeMap::from_iter(
@@ -340,7 +340,8 @@ impl Planner<'_> {
     }
 
     fn links(&mut self) -> Result<(), CommandError> {
-        let (file, stored) = (self.file, &self.cluster.stored.links);
+        let file = self.file;
+        let stored = &self.cluster.stored.links;
         let listed = file.links.iter();
         let mut after =
             Vec::from_iter(listed.map(|(name, link)| (name.as_str(), &link.item.options)));
@@ -365,7 +366,7 @@ impl Planner<'_> {
 
     /// Plans a link of the file. `after` has all links that the cluster will have.
     fn link(&mut self, name: &str, after: &[(&str, &LinkSpec)]) -> Result<(), CommandError> {
-        let (file, cluster) = (self.file, self.cluster);
+        let Self { file, cluster, .. } = *self;
         let Listed { line, item } = &file.links[name];
         let stored = cluster.stored.links.get(name);
         let spec = &item.options;

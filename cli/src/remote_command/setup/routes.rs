@@ -85,7 +85,7 @@ impl Planner<'_> {
         defaults: &Defaults,
         moved: &mut Moved,
     ) -> Result<(), CommandError> {
-        let (file, cluster) = (self.file, self.cluster);
+        let Self { file, cluster, .. } = *self;
         let lines = BTreeMap::from_iter(
             file.routes
                 .iter()

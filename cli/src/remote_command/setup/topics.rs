@@ -134,7 +134,8 @@ impl Edit {
 impl Planner<'_> {
     /// Plans the cluster's configs, and returns the defaults of each node.
     pub(super) fn cluster_configs(&mut self) -> Vec<Defaults> {
-        let (file, stored) = (self.file, &self.cluster.stored);
+        let file = self.file;
+        let stored = &self.cluster.stored;
         let mut after = stored.configs.clone();
         let mut unset = Vec::new();
         for (key, value) in stored
@@ -179,7 +180,8 @@ impl Planner<'_> {
 
     /// Plans the topics, and returns those whose access from MQTT changes.
     pub(super) fn topics(&mut self, nodes: &[Defaults]) -> Result<Moved, CommandError> {
-        let (file, stored) = (self.file, &self.cluster.stored.topics);
+        let file = self.file;
+        let stored = &self.cluster.stored.topics;
         let mut moved = Moved::default();
         for (name, topic) in stored {
             let listed = file.topics.get(name);
@@ -307,7 +309,8 @@ impl Planner<'_> {
         Listed { line, item }: &Listed<Topic>,
         edit: &Edit,
     ) -> Result<(), CommandError> {
-        let (present, factor) = (stored.partitions, stored.replication_factor);
+        let present = stored.partitions;
+        let factor = stored.replication_factor;
         let partitions = item
             .partitions
             .map_or(present, |count| count.unsigned_abs() as usize);
