@@ -37,6 +37,8 @@ def test_queries_use_only_documented_metrics_and_labels():
         assert names <= series.keys(), expression
         assert names or "up{" in expression, expression
         known = {"job", "namespace", "instance"}.union(*(series[name] for name in names))
+        if "ALERTS{" in expression:
+            known |= {"alertname", "alertstate"}
         matched = re.findall(r'(\w+)[=!]~?=?"', expression)
         grouped = re.findall(r"\w+", " ".join(re.findall(r"\bby \((.*?)\)", expression)))
         assert {*matched, *grouped} <= known, expression
