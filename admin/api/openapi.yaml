@@ -2604,9 +2604,10 @@ components:
     StoredSetup:
       description: >-
         `bootstrap_user` is null without security. `configs` has the broker configs that were set for all nodes. Each distinct entry
-        of `nodes` has a node's own topic defaults, and the broker configs that were set for it alone. Internal topics are left out.
+        of `nodes` has a node's own topic defaults, and the broker configs that were set for it alone. The brokers in `silent_nodes`
+        have not reported their defaults. Internal topics are left out.
       type: object
-      required: [bootstrap_user, caller, nodes, configs, topics, links]
+      required: [bootstrap_user, caller, nodes, silent_nodes, configs, topics, links]
       properties:
         bootstrap_user: {type: [string, 'null']}
         caller: {type: string}
@@ -2617,6 +2618,7 @@ components:
             required: [configured, dynamic]
             properties: {configured: {type: object, additionalProperties: {type: string}},
               dynamic: {type: object, additionalProperties: {type: string}}}
+        silent_nodes: {type: array, items: {type: integer}}
         configs: {type: object, additionalProperties: {type: string}}
         topics: {type: object, additionalProperties: {$ref: '#/components/schemas/StoredTopic'}}
         links: {type: object, additionalProperties: {$ref: '#/components/schemas/StoredLink'}}

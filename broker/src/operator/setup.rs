@@ -32,6 +32,8 @@ pub struct StoredSetup {
     pub caller: String,
     /// The distinct defaults of the nodes, beginning with those of this node.
     pub nodes: Vec<NodeDefaults>,
+    /// The brokers that have not reported their defaults.
+    pub silent_nodes: Vec<i32>,
     /// The broker configs that were set for all nodes.
     pub configs: BTreeMap<String, String>,
     /// All topics except the internal ones.
@@ -90,7 +92,7 @@ impl Operator {
         Box::pin(self.catch_up()).await?;
         let image = self.core().image();
         let config = &self.core().config;
-        let nodes = Box::pin(self.node_defaults(&image)).await;
+        let (nodes, silent_nodes) = Box::pin(self.node_defaults(&image)).await;
         let topics = image.topics_by_id.values().filter(|topic| !topic.internal);
         let topics = topics.map(|topic| (topic.name.clone(), self.stored_topic(&image, topic)));
         let links = image.links.iter().map(|(name, link)| {
@@ -103,6 +105,7 @@ impl Operator {
             bootstrap_user: security.map(|_| config.security.bootstrap_user.clone()),
             caller: caller.principal.name().to_owned(),
             nodes,
+            silent_nodes,
             configs: image.broker_configs.clone().into_iter().collect(),
             topics: topics.collect(),
             links: links.collect(),
@@ -117,8 +120,9 @@ impl Operator {
         changed.collect()
     }
 
-    /// A node that does not answer is taken to be configured like this node.
-    async fn node_defaults(&self, image: &Image) -> Vec<NodeDefaults> {
+    /// Returns the distinct defaults of the nodes, and the brokers that have not answered. Those are
+    /// listed with the configuration of this node.
+    async fn node_defaults(&self, image: &Image) -> (Vec<NodeDefaults>, Vec<i32>) {
         let mut answers = BTreeMap::new();
         if image.feature_level >= FeatureLevel::V6 {
             answers.extend(
@@ -131,6 +135,10 @@ impl Operator {
             .brokers
             .values()
             .filter(|node| node.roles.serves_clients() && !node.lost);
+        let brokers = image.brokers.values();
+        let others = brokers.filter(|node| node.stays() && node.id != self.core().node_id());
+        let mut silent = Vec::from_iter(others.map(|node| node.id.0));
+        silent.retain(|id| !matches!(answers.get(id), Some(Answer::TopicDefaults(_))));
         let mut distinct = Vec::new();
         for id in [self.core().node_id()]
             .into_iter()
@@ -153,7 +161,7 @@ impl Operator {
                 distinct.push(node);
             }
         }
-        distinct
+        (distinct, silent)
     }
 
     fn stored_topic(&self, image: &Image, topic: &Topic) -> StoredTopic {

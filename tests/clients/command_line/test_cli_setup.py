@@ -268,8 +268,8 @@ def test_an_interrupted_apply_lets_nobody_in_and_finishes_when_repeated(make_sec
     first = rules(*shared, ("Role:held", "deny", "c")) + link + 'out = "a/#"\n[users]\nann.role = "staff"\ngone = {}\n'
     rest = link + 'out = "b/#"\n[users]\nann.role = "held"\nnew = { role = "held", password_file = "new.password" }\n'
     rest += '[topics.hall]\nconfigs.retention.ms = "1h"\n[[routes]]\nfilter = "site/#"\ntopic = "hall"\n'
-    # Early Allows would let ann read d as staff, and a late Deny would let her and the new user read e.
-    added = [("Role:staff", "allow", "d"), ("Role:held", "allow", "e"), ("User:*", "deny", "e")]
+    # Early Allows would let ann read d as staff, and a late Deny would let her read e.
+    added = [("Role:staff", "allow", "d"), ("User:ann", "allow", "e"), ("User:*", "deny", "e")]
     second = rules(*shared, *added) + rest
     # The Deny must outlast the Allow that it overrides, and both set-ups let ann read b.
     third = rules(("User:ann", "allow", "b"), ("Role:held", "allow", "f")) + rest

@@ -31,6 +31,8 @@ pub(super) struct Moved {
 struct RoleChanges<'a> {
     gained: BTreeSet<&'a str>,
     lost: BTreeSet<&'a str>,
+    /// The roles that some stored user gains.
+    joined: BTreeSet<&'a str>,
     /// The roles that some user gains while it loses another.
     entered: BTreeSet<&'a str>,
 }
@@ -79,17 +81,7 @@ impl<'a> Planner<'a> {
             ));
         }
         let is_allow = |acl: &Acl| acl.permission == Permission::Allow;
-        let added = file
-            .acls
-            .keys()
-            .filter(|acl| is_allow(acl) && !cluster.acls.contains(*acl));
-        let mut late = added.filter_map(|acl| acl.principal.strip_prefix("Role:"));
-        if let Some(role) = late.find(|role| roles.entered.contains(role)) {
-            self.plan.warnings.push(format!(
-                "a user moves to the role {role} before that role gets its new Allows, and its session \
-                 skips the messages of that time: to avoid this, apply the Allows first"
-            ));
-        }
+        self.check_interruptions(&roles)?;
         // Nobody can get in through a moved topic that no Allow reaches yet.
         if !cluster
             .acls
@@ -113,6 +105,33 @@ impl<'a> Planner<'a> {
                 "the plan changes routes or a topic's access from MQTT, and also the members of {}, whose \
                  ACL `{acl}` is affected. Split it into two applies, and begin with the change that \
                  takes access away",
+                acl.principal
+            )))
+        })
+    }
+
+    /// Rejects a plan in which a user's roles change before or after the ACLs that they depend on.
+    /// The user would be denied in between, and its session would skip messages for good.
+    fn check_interruptions(&self, roles: &RoleChanges<'_>) -> Result<(), CommandError> {
+        let Self { file, cluster, .. } = *self;
+        let prunes_acls = self.prune.contains(&Kind::Acls);
+        let interrupts = |acl: &&Acl| {
+            let is_added = !cluster.acls.contains(*acl);
+            let changed = match acl.permission {
+                Permission::Allow if is_added => &roles.entered,
+                Permission::Deny if is_added => &roles.lost,
+                Permission::Deny if prunes_acls && !file.acls.contains_key(*acl) => &roles.joined,
+                _ => return false,
+            };
+            let role = acl.principal.strip_prefix("Role:");
+            role.is_some_and(|role| changed.contains(role))
+        };
+        let found = file.acls.keys().chain(&cluster.acls).find(interrupts);
+        found.map_or(Ok(()), |acl| {
+            Err(CommandError::rejected(format!(
+                "the plan changes the members of {}, and also its ACL `{acl}`, so a member's session \
+                 could skip messages in between. Split it into two applies, and begin with the change \
+                 that gives access",
                 acl.principal
             )))
         })
@@ -145,6 +164,7 @@ impl<'a> Planner<'a> {
             for role in item.roles.iter().filter(|role| !old.contains(*role)) {
                 spelling::check_role(role).map_err(|error| self.invalid(*line, error))?;
                 changes.gained.insert(role);
+                changes.joined.extend(stored.map(|_| role.as_str()));
                 if old.iter().any(|role| !item.roles.contains(role)) {
                     changes.entered.insert(role);
                 }

@@ -419,20 +419,43 @@ fn a_shorter_default_of_any_node_counts_as_a_loss() {
 }
 
 #[test]
-fn a_gap_between_roles_and_a_weak_durability_get_a_warning() {
-    let moved =
-        "users.ann.role = 'b'\nacls = [{ principal = 'Role:b', allow = 'read', topic = 't' }]";
-    for (new, warning) in [
-        (moved, "apply the Allows first"),
-        (
-            "users.ann.role = 'a'\ntopics.t.replication_factor = 3",
-            "min.insync.replicas stays 1",
-        ),
+fn a_plan_that_denies_a_user_between_two_roles_is_rejected() {
+    let member = |roles: &str| format!("users.ann.roles = [{roles}]\n");
+    let rule = |permission: &str| {
+        format!("acls = [{{ principal = 'Role:b', {permission} = 'read', topic = 't' }}]")
+    };
+    for (old, new) in [
+        (member("'a'"), member("'b'") + &rule("allow")),
+        (member("'b'"), member("") + &rule("deny")),
+        (member("") + &rule("deny"), member("'b'")),
     ] {
-        let warnings = plan("users.ann.role = 'a'", new).expect(new).warnings;
         assert!(
-            warnings.len() == 1 && warnings[0].contains(warning),
-            "{warnings:?}"
+            rejection(&old, &new).contains("could skip messages"),
+            "{new}"
         );
     }
+    assert!(plan(&member("'a'"), &(member("'a', 'b'") + &rule("allow"))).is_ok());
+    assert!(plan(&rule("deny"), &member("'b'")).is_ok());
+}
+
+#[test]
+fn a_change_of_configs_counts_as_a_loss_while_a_broker_is_silent() {
+    let old = "topics.t.configs.retention.ms = '1d'\n";
+    let mut cluster = cluster(old);
+    cluster.stored.silent_nodes.push(3);
+    for (new, count) in [("[topics.t]", 1), (&format!("{old}[topics.u]"), 0)] {
+        let plan = Plan::new(&file(new), &cluster, &ALL, &BTreeMap::new()).unwrap();
+        assert_eq!(plan.losses.len(), count, "{new}");
+    }
+}
+
+#[test]
+fn a_weak_durability_gets_a_warning() {
+    let warnings = plan("", "topics.t.replication_factor = 3")
+        .unwrap()
+        .warnings;
+    assert!(
+        warnings.len() == 1 && warnings[0].contains("min.insync.replicas stays 1"),
+        "{warnings:?}"
+    );
 }

@@ -219,6 +219,16 @@ impl Planner<'_> {
                 .losses
                 .extend(lost.map(|loss| format!("topic {name}: {loss}")));
         }
+        let changes_configs =
+            self.plan.requests.iter().any(|request| {
+                request.path == ALTER_TOPIC || request.phase == Phase::ClusterConfigs
+            });
+        if changes_configs && let Some(node) = self.cluster.stored.silent_nodes.first() {
+            self.plan.losses.push(format!(
+                "node {node} does not answer, and its own defaults could make the changes of configs \
+                 delete records"
+            ));
+        }
         for (name, listed) in file
             .topics
             .iter()
