@@ -714,8 +714,8 @@ tests:
           - exp_labels: {severity: warning, job: mainstem, instance: a}
             exp_annotations:
               summary: The certificate of a expires within 30 days.
-              description: See "Renewing a node's certificate" in Mainstem's docs/tasks/certificates.md.
-              runbook_url: file:///usr/share/doc/mainstem/docs/tasks/certificates.md#renewing-a-nodes-certificate
+              description: See "Renewing node certificates" in Mainstem's docs/tasks/certificates.md.
+              runbook_url: file:///usr/share/doc/mainstem/docs/tasks/certificates.md#renewing-node-certificates
       - {eval_time: 2m, alertname: MainstemCertificateExpiring, exp_alerts: []}
 
   - name: A device with an expiring certificate connects briefly, and then gets a new certificate
@@ -748,8 +748,8 @@ tests:
           - exp_labels: {severity: critical, job: mainstem, instance: a}
             exp_annotations:
               summary: The certificate of a expires within 7 days, or has expired.
-              description: See "Renewing a node's certificate" in Mainstem's docs/tasks/certificates.md.
-              runbook_url: file:///usr/share/doc/mainstem/docs/tasks/certificates.md#renewing-a-nodes-certificate
+              description: See "Renewing node certificates" in Mainstem's docs/tasks/certificates.md.
+              runbook_url: file:///usr/share/doc/mainstem/docs/tasks/certificates.md#renewing-node-certificates
       - {eval_time: 2m, alertname: MainstemCertificateExpiryImminent, exp_alerts: []}
 
   - name: A short outage is quiet, and a long one fires

@@ -401,8 +401,8 @@ groups:
           severity: warning
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires within 30 days."
-          description: See "Renewing a node's certificate" in Mainstem's docs/tasks/certificates.md.
-          runbook_url: file:///usr/share/doc/mainstem/docs/tasks/certificates.md#renewing-a-nodes-certificate
+          description: See "Renewing node certificates" in Mainstem's docs/tasks/certificates.md.
+          runbook_url: file:///usr/share/doc/mainstem/docs/tasks/certificates.md#renewing-node-certificates
 
       - alert: MainstemCertificateExpiryImminent
         expr: mainstem_certificate_expiry_seconds < 7 * 86400
@@ -410,8 +410,8 @@ groups:
           severity: critical
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires within 7 days, or has expired."
-          description: See "Renewing a node's certificate" in Mainstem's docs/tasks/certificates.md.
-          runbook_url: file:///usr/share/doc/mainstem/docs/tasks/certificates.md#renewing-a-nodes-certificate
+          description: See "Renewing node certificates" in Mainstem's docs/tasks/certificates.md.
+          runbook_url: file:///usr/share/doc/mainstem/docs/tasks/certificates.md#renewing-node-certificates
 
   - name: mainstem-tiering
     rules:
