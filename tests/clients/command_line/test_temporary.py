@@ -111,6 +111,15 @@ def test_the_set_up_is_complete_at_the_line_and_its_links_are_paused(launch):
             centre.accept()
 
 
+def test_the_set_up_of_a_cluster_fits_one_node(launch, tmp_path):
+    topic = '[topics.orders]\nreplication_factor = 3\nconfigs = { "min.insync.replicas" = 2 }\n'
+    (tmp_path / "setup.toml").write_text(f"version = 1\n{topic}")
+    with launch("--setup", tmp_path / "setup.toml") as node:
+        admin = json.loads(node.stdout.readline())["listeners"]["admin"]
+        subprocess.run([binary(), "topic", "produce", "orders", "--admin", admin], input=b"one\n", check=True)
+        stop(node)
+
+
 def test_a_set_up_for_a_node_with_security_is_rejected(launch, tmp_path):
     (tmp_path / "setup.toml").write_text("version = 1\n")
     (tmp_path / "password").write_text("only-a-test-password\n")
@@ -120,7 +129,7 @@ def test_a_set_up_for_a_node_with_security_is_rejected(launch, tmp_path):
     assert "use `mainstem apply`" in (tmp_path / "log").read_text()
 
 
-@pytest.mark.parametrize(("table", "code"), [("partitons = 1", 2), ("partitions = 1\nreplication_factor = 3", 1)])
+@pytest.mark.parametrize(("table", "code"), [("partitons = 1", 2), ("partitions = 2000000000", 1)])
 def test_a_failed_set_up_prints_no_line_and_leaves_nothing(launch, tmp_path, table, code):
     (tmp_path / "setup.toml").write_text(f"version = 1\n[topics.orders]\n{table}\n")
     with launch("--setup", tmp_path / "setup.toml") as node:

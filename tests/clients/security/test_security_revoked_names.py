@@ -75,7 +75,8 @@ def test_every_listener_closes_and_rejects_the_certificate_but_accepts_a_recorde
         assert {device.reason for device in connected} == {0}
         done = secured.cli("cert", "revoke", "pump")
         assert done.stdout == "revoked the certificates of pump\n"
-        assert "warning" not in done.stderr
+        assert "balancer" not in done.stderr
+        assert "no user Pump is stored" in secured.cli("cert", "revoke", "Pump").stderr
         assert {last_words(device) for device in connected} == {NOT_AUTHORIZED}
         assert producer.is_closed()
         assert not replacement or record(secured, replacement)

@@ -11,7 +11,7 @@ use mainstem_admin_api::revocations::{
 use mainstem_process::escape;
 
 use crate::remote_command::{
-    CommandError, client::Client, options::ConnectionOptions, output, spelling,
+    CommandError, client::Client, hints, options::ConnectionOptions, output, spelling,
 };
 
 #[derive(Debug, Args)]
@@ -26,11 +26,13 @@ pub(super) fn run(
 ) -> Result<ExitCode, CommandError> {
     let name = arguments.name.clone();
     spelling::check_user(&name)?;
-    let answer = Client::new(options)?.post("/certificates/revoke", &RevokeCertificates { name });
+    let client = Client::new(options)?;
+    let answer = client.post("/certificates/revoke", &RevokeCertificates { name });
     let revoked: CertificatesRevoked = answer.map_err(explain_old_node)?;
     for warning in &revoked.warnings {
         output::warn(warning);
     }
+    hints::warn_of_unknown_user(&client, &format!("User:{}", revoked.name));
     output::show(options, &revoked, |revoked| {
         let name = escape::value(&revoked.name);
         vec![format!("revoked the certificates of {name}")]

@@ -4,7 +4,7 @@
 //! set-ups. That is safe if all old Allows stay, and if no user meets a new route or a newly opened
 //! topic with roles that only the old set-up gives it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mainstem_admin_api::api::Rule;
 use mainstem_broker::security::{
@@ -82,6 +82,7 @@ impl<'a> Planner<'a> {
         }
         let is_allow = |acl: &Acl| acl.permission == Permission::Allow;
         self.check_interruptions(&roles)?;
+        self.warn_of_misspelt_principals();
         // Nobody can get in through a moved topic that no Allow reaches yet.
         if !cluster
             .acls
@@ -234,6 +235,28 @@ impl<'a> Planner<'a> {
             self.plan.warnings.push(text.to_owned());
         }
         Ok(())
+    }
+
+    /// Warns of each new ACL whose principal differs from a known user or role only in case or spaces.
+    fn warn_of_misspelt_principals(&mut self) {
+        let Self { file, cluster, .. } = *self;
+        let listed = (file.users.iter()).map(|(name, user)| (name, &user.item.roles));
+        let stored = cluster.users.iter().map(|(name, user)| (name, &user.roles));
+        let known = BTreeSet::from_iter(listed.chain(stored).flat_map(|(name, roles)| {
+            let roles = roles.iter().map(|role| format!("Role:{role}"));
+            roles.chain([format!("User:{name}")])
+        }));
+        let fold = |name: &str| name.to_lowercase().replace(' ', "");
+        let folded = BTreeMap::from_iter(known.iter().map(|name| (fold(name), name)));
+        for (acl, line) in &file.acls {
+            if !cluster.acls.contains(acl)
+                && !known.contains(&acl.principal)
+                && let Some(meant) = folded.get(&fold(&acl.principal))
+            {
+                let text = format!("no user matches {}; did you mean {meant}?", acl.principal);
+                self.plan.warnings.push(file.at(*line, text));
+            }
+        }
     }
 
     /// Plans the ACLs, and returns whether an Allow is pruned.

@@ -28,6 +28,7 @@ use std::{
 
 use clap::{Args, ValueEnum as _};
 use mainstem_http_client::Server;
+use mainstem_metadata::MIN_INSYNC_CONFIG;
 use mainstem_process::{escape, settings::path};
 use serde_json::json;
 
@@ -99,8 +100,8 @@ pub(crate) fn check_file(file: &Path) -> Result<CheckedFile, CommandError> {
     SetupFile::read(file).map(CheckedFile)
 }
 
-/// Applies a file to a new node that needs no login, with every link paused. Asks nothing, and
-/// prints nothing on standard output.
+/// Applies a file to a new node that needs no login, with every link paused and one replica of
+/// each topic. Asks nothing, and prints nothing on standard output.
 pub(crate) async fn apply_with_links_paused(
     admin: SocketAddr,
     CheckedFile(mut file): CheckedFile,
@@ -108,6 +109,11 @@ pub(crate) async fn apply_with_links_paused(
     let mut work = move || -> Result<(), CommandError> {
         for link in file.links.values_mut() {
             link.item.paused = true;
+        }
+        file.configs.remove(MIN_INSYNC_CONFIG);
+        for topic in file.topics.values_mut() {
+            topic.item.replication_factor = topic.item.replication_factor.map(|_| 1);
+            topic.item.configs.remove(MIN_INSYNC_CONFIG);
         }
         let server = Server {
             host: match admin {

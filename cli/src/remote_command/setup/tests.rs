@@ -459,3 +459,13 @@ fn a_weak_durability_gets_a_warning() {
         "{warnings:?}"
     );
 }
+
+#[test]
+fn a_misspelt_principal_gets_a_warning() {
+    let ann = "users.ann.role = 'device'\n";
+    for (principal, count) in [("User: ann", 1), ("Role:Device", 1), ("User:ann", 0)] {
+        let rule = format!("acls = [{{ principal = '{principal}', deny = 'read', topic = 't' }}]");
+        let warnings = plan(ann, &format!("{ann}{rule}")).expect(&rule).warnings;
+        assert_eq!(warnings.len(), count, "{warnings:?}");
+    }
+}
