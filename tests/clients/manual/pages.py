@@ -51,12 +51,12 @@ mosquitto_pub -q 1 -t commands/pump-2 -m stop
 mosquitto_sub -i pump-1 -c -q 1 -t commands/pump-1 -v >device &
 eventually pump-1 mainstem mqtt subscriptions
 """,
-    before={"mqtt kick": "eventually start cat device\ncat device"},
+    before={"mqtt kick": "eventually start cat device\ncat device", "user retire": "secure"},
     edits={
         "mainstem mqtt subscribe": "follow start mainstem mqtt subscribe",
         "mainstem mqtt trace": "follow tracing mainstem mqtt trace",
     },
-    prints=["client_id=pump-2 .*waiting=1", "^commands/pump-1 start$", "^stop$"],
+    prints=["client_id=pump-2 .*waiting=1", "^commands/pump-1 start$", "^stop$", "^banned user pump-1$"],
 )
 
 FROM_EMQX = Page(
