@@ -265,7 +265,7 @@ def test_an_interrupted_apply_lets_nobody_in_and_finishes_when_repeated(make_sec
     write("chosen-secret\n", "new.password")
     link = f'[links.up]\nurl = "mqtt://127.0.0.1:{free_ports(1)[0]}"\nas = "ann"\n'
     shared = [("User:*", "allow", "b"), ("Role:staff", "allow", "a")]
-    first = rules(*shared, ("Role:held", "deny", "c")) + link + 'out = "a/#"\n[users]\nann.role = "staff"\ngone = {}\n'
+    first = rules(*shared, ("User:ann", "deny", "c")) + link + 'out = "a/#"\n[users]\nann.role = "staff"\ngone = {}\n'
     rest = link + 'out = "b/#"\n[users]\nann.role = "held"\nnew = { role = "held", password_file = "new.password" }\n'
     rest += '[topics.hall]\nconfigs.retention.ms = "1h"\n[[routes]]\nfilter = "site/#"\ntopic = "hall"\n'
     # Early Allows would let ann read d as staff, and a late Deny would let her read e.

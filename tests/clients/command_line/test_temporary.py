@@ -129,7 +129,7 @@ def test_a_set_up_for_a_node_with_security_is_rejected(launch, tmp_path):
     assert "use `mainstem apply`" in (tmp_path / "log").read_text()
 
 
-@pytest.mark.parametrize(("table", "code"), [("partitons = 1", 2), ("partitions = 2000000000", 1)])
+@pytest.mark.parametrize(("table", "code"), [("partitons = 1", 2), ('[schemas.orders]\nsubject = "orders-value"', 1)])
 def test_a_failed_set_up_prints_no_line_and_leaves_nothing(launch, tmp_path, table, code):
     (tmp_path / "setup.toml").write_text(f"version = 1\n[topics.orders]\n{table}\n")
     with launch("--setup", tmp_path / "setup.toml") as node:
