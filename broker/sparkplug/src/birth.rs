@@ -68,6 +68,12 @@ impl Birth {
         sent_ms.is_some() && sent_ms < self.timestamp && !message::has_historical(&payload)
     }
 
+    /// Whether data with the timestamp `sent_ms` may belong to the `former` birth, and that birth has
+    /// other aliases than this one.
+    pub fn would_misname(&self, former: &Self, sent_ms: Option<u64>) -> bool {
+        sent_ms >= former.timestamp && !self.table.keeps_aliases_of(&former.table)
+    }
+
     /// Returns the same declarations, for the data that follows a step of the sender's clock.
     #[must_use]
     pub fn without_timestamp(&self) -> Self {

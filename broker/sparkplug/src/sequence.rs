@@ -169,6 +169,11 @@ impl Continuity {
         is_restart.then_some(Discontinuity::Restart)
     }
 
+    /// The timestamp of the last noted message that had one, except for history from before the birth.
+    pub fn sent_ms(&self) -> Option<u64> {
+        self.sent_ms
+    }
+
     /// Whether the last noted message shows that the clock has stepped back to before the last birth.
     pub fn is_at_clock_step(&self) -> bool {
         self.is_at_step

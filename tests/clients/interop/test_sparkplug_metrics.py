@@ -176,7 +176,7 @@ def test_the_tools_use_no_birth_that_has_ended(make_broker):
 
 @pytest.mark.parametrize("distance", [0, 6000])
 def test_the_tools_tell_a_step_of_the_clock_from_a_repeat(broker, distance):
-    """Other records, `distance` at a time, separate the data from its birth and from the step."""
+    """Other records, `distance` at a time, separate the two births, the data and the step."""
     group, producer = f"clock{distance}", Producer({"bootstrap.servers": broker.bootstrap})
 
     def send(edge, kind, seq, time_ms, metrics):
@@ -189,6 +189,8 @@ def test_the_tools_tell_a_step_of_the_clock_from_a_repeat(broker, distance):
     publish(broker, group=group)
     send("repeated", "NBIRTH", 0, 10, birth("Old"))
     send("repeated", "NDATA", 1, 11, data(1))
+    send("stepped", "NBIRTH", 0, 10, birth("Flow"))
+    separate()
     send("repeated", "NBIRTH", 0, 100, birth("New"))
     send("stepped", "NBIRTH", 0, 100, birth("Flow"))
     separate()
@@ -201,7 +203,9 @@ def test_the_tools_tell_a_step_of_the_clock_from_a_repeat(broker, distance):
     for direction in ("forward", "backward"):
         shown = names_in_tools(Api(broker), f"spBv1.0/{group}/NDATA/stepped", direction=direction, limit=1)
         assert shown == {2: "Flow", 3: "Flow"}
-    assert names_in_tools(Api(broker), f"spBv1.0/{group}/NDATA/repeated") == {1: "alias 1"}
+    repeated = f"spBv1.0/{group}/NDATA/repeated"
+    offset = Api(broker).records(filter=repeated)[-1]["offset"]
+    assert names_in_tools(Api(broker), repeated, offset=offset) == {1: "alias 1"}
 
 
 def test_a_small_payload_yields_a_bounded_output_and_the_rest_is_counted(make_broker):

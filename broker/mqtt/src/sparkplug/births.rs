@@ -61,12 +61,14 @@ struct BirthSearch<'a> {
     ends: BTreeMap<String, BTreeSet<i64>>,
     /// The offsets of the data that is repeated from before a birth.
     repeats: BTreeSet<i64>,
-    /// The offsets of the data that is older than its birth.
-    older: BTreeSet<i64>,
+    /// The timestamps of the data that is older than its birth, by offset.
+    older: BTreeMap<i64, Option<u64>>,
     /// The offsets at which an edge node's clock has stepped back, by the topic of the node's births.
     clock_steps: BTreeMap<String, BTreeSet<i64>>,
     /// True while older data may follow a step of the clock that has not been found yet.
     is_seeking_steps: bool,
+    /// True once the birth before each birth with such a step is known, if the log has one.
+    has_former_births: bool,
     bytes_left: usize,
 }
 
@@ -124,9 +126,10 @@ impl SparkplugBirths {
             is_log_searched: false,
             ends: BTreeMap::new(),
             repeats: BTreeSet::new(),
-            older: BTreeSet::new(),
+            older: BTreeMap::new(),
             clock_steps: BTreeMap::new(),
             is_seeking_steps: false,
+            has_former_births: false,
             bytes_left: SEARCH_BYTES_MAX,
         };
         let unknown = Arc::new(Birth::default());
@@ -171,7 +174,11 @@ impl SparkplugBirths {
         let _ = env
             .timeout(deadline.saturating_sub(env.now()), checking)
             .await;
-        births.is_partial |= search.is_seeking_steps;
+        let seeking = Box::pin(search.seek_former_births(&records));
+        let _ = env
+            .timeout(deadline.saturating_sub(env.now()), seeking)
+            .await;
+        births.is_partial |= search.is_seeking_steps || !search.has_former_births;
         for record in &records {
             tokio::task::consume_budget().await;
             if let Some(birth) = search.birth_of(record) {
@@ -297,7 +304,7 @@ impl BirthSearch<'_> {
         near: Offset,
     ) -> Option<()> {
         let mut open = Vec::from_iter(records.iter().filter_map(|record| {
-            let offset = *self.older.get(&record.receipt.offset)?;
+            let (&offset, _) = self.older.get_key_value(&record.receipt.offset)?;
             let topic = Topic::parse(&record.topic)?;
             let born = self.last_before(&topic.birth(), offset)?.receipt.offset;
             let is_open = (start.0..near.0).contains(&born) && !self.has_step(&topic, born, offset);
@@ -324,6 +331,25 @@ impl BirthSearch<'_> {
             step = step.saturating_mul(2);
         }
         self.is_seeking_steps = false;
+        Some(())
+    }
+
+    /// Finds the former birth of each sender whose data among `records` seems to follow a step of the
+    /// clock. That data may also be a long repeat from the time of the former birth.
+    async fn seek_former_births(&mut self, records: &[SparkplugRecord]) -> Option<()> {
+        // The records are visited from the last, so that each sender keeps its earliest birth.
+        self.sought = BTreeMap::from_iter(records.iter().rev().filter_map(|record| {
+            let (&offset, _) = self.older.get_key_value(&record.receipt.offset)?;
+            let topic = Topic::parse(&record.topic)?;
+            let born = self.last_before(&topic.birth(), offset)?.receipt.offset;
+            let has_step = self.is_log_searched && self.has_step(&topic, born, offset);
+            has_step.then(|| (topic.birth(), born))
+        }));
+        if let Some(end) = self.sought.values().max().copied() {
+            self.bytes_left = SEQUENCE_BYTES_MAX;
+            self.in_log(Offset(end)).await?;
+        }
+        self.has_former_births = true;
         Some(())
     }
 
@@ -360,10 +386,12 @@ impl BirthSearch<'_> {
                     Some(self.ends.entry(topic.node_birth()).or_default())
                 }
                 Some(Discontinuity::Repeat) => Some(&mut self.repeats),
-                None => (is_older && topic.kind == Kind::Data).then_some(&mut self.older),
+                None => None,
             };
             if let Some(offsets) = offsets {
                 offsets.insert(offset);
+            } else if is_older && topic.kind == Kind::Data {
+                self.older.insert(offset, numbers.sent_ms());
             }
             if numbers.is_at_clock_step() {
                 let steps = self.clock_steps.entry(topic.node_birth()).or_default();
@@ -503,7 +531,13 @@ impl BirthSearch<'_> {
                         &self.parts.publisher,
                     )));
         let birth = own.birth.as_ref().filter(|_| is_last)?;
-        if self.older.contains(&offset) && self.has_step(&topic, born, offset) {
+        let former = self.last_before(&topic.birth(), born);
+        let former = former.and_then(|former| former.birth.as_deref());
+        if let Some(sent_ms) = self.older.get(&offset)
+            && self.has_step(&topic, born, offset)
+            && self.has_former_births
+            && former.is_none_or(|former| !birth.would_misname(former, *sent_ms))
+        {
             return Some(Arc::new(birth.without_timestamp()));
         }
         Some(birth.clone())
