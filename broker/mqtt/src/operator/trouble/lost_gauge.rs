@@ -24,8 +24,10 @@ impl MqttAdmin {
         let refresh = async move {
             loop {
                 admin.0.core.env.sleep_until_tick(PAUSE).await;
-                let lost = Box::pin(admin.count_lost()).await;
-                gauge.set(count(lost.unwrap_or(0)));
+                // After a failed count the gauge keeps its value, because 0 would end the alert.
+                if let Some(lost) = Box::pin(admin.count_lost()).await {
+                    gauge.set(count(lost));
+                }
             }
         };
         let stop = core.stop.clone();
@@ -35,11 +37,11 @@ impl MqttAdmin {
         Ok(())
     }
 
-    /// Returns `None` if another node counts, and below feature level 5.
+    /// Returns 0 if another node counts, and `None` if the count fails, as below feature level 5.
     async fn count_lost(&self) -> Option<usize> {
         let store = &self.0.sessions.sessions.store;
         if !self.0.core.leads(store.partition_id(PartitionIndex(0))) {
-            return None;
+            return Some(0);
         }
         let mut inquiry = Inquiry::new(self).ok()?;
         // The caller's rights decide only which names the verdicts show.
