@@ -61,9 +61,9 @@ class Runner:
         return sides
 
     def start(self, stack: ExitStack, row: Row, setup: Setup, binary: str) -> Target:
-        if setup == PRODUCTION:
-            return production.start(stack, self.context, binary, self.seconds)
-        if setup == BRIDGED_PRODUCTION:
+        if setup.kind == PRODUCTION.kind:
+            return production.start(stack, self.context, setup, binary, self.seconds)
+        if setup.kind == BRIDGED_PRODUCTION.kind:
             return production.bridged(stack, self.context, setup, self.seconds)
         if setup == MOSQUITTO_PRODUCTION:
             return production.start_mosquitto(stack, self.context, setup, self.seconds)

@@ -6,6 +6,7 @@ from ..fleet import history, readings, storm, to_kafka
 from ..harness.setups import (
     BRIDGED,
     BRIDGED_CLUSTER,
+    BRIDGED_PARTITIONED,
     BRIDGED_PRODUCTION,
     BRIDGED_TLS,
     BRIDGED_ZSTD,
@@ -26,6 +27,7 @@ from ..harness.setups import (
     NO_SCHEMA,
     NOT_REPACKED,
     ONE_NODE,
+    PARTITIONED,
     PRESENCE,
     PRODUCTION,
     REPACKED,
@@ -100,6 +102,7 @@ def history_figures(title: str, key: str) -> tuple[Figure, ...]:
 
 ROWS = (
     Row("fleet-production", to_kafka.load, PRODUCTION, BRIDGED_PRODUCTION, fleet_figures("Production fleet")),
+    Row("fleet-partitions", to_kafka.load, PARTITIONED, BRIDGED_PARTITIONED, fleet_figures("12 partitions")),
     Row(
         "fleet-storm",
         storm.load,

@@ -41,7 +41,7 @@ class SecuredCluster(MainstemCluster):
         return node
 
 
-def start(stack: ExitStack, context: Context, binary: str, seconds: float) -> Target:
+def start(stack: ExitStack, context: Context, setup: Setup, binary: str, seconds: float) -> Target:
     """Starts Mainstem's side, and connects the devices."""
     cluster = started(stack, SecuredCluster(context, binary))
     nodes = list(cluster.nodes.values())
@@ -49,10 +49,10 @@ def start(stack: ExitStack, context: Context, binary: str, seconds: float) -> Ta
     (cluster.directory / "acls").write_text(ACLS)
     administer(nodes[0], "acl", "import", "--mosquitto", str(cluster.directory / "acls"))
     replicas = ("--replication-factor", str(NODES), "--topic-config", "min.insync.replicas=2")
-    for topic in (TOPIC, "commands"):
-        administer(nodes[0], "topic", "create", topic, "--partitions", "1", *replicas)
+    for topic, partitions in ((TOPIC, setup.partitions), ("commands", 1)):
+        administer(nodes[0], "topic", "create", topic, "--partitions", str(partitions), *replicas)
     devices = connected_devices(stack, context, nodes, nodes[0].kafka_port, logins)
-    return Target(context, nodes, cluster, seconds, devices)
+    return Target(context, nodes, cluster, seconds, devices, rate=setup.rate)
 
 
 def start_mosquitto(stack: ExitStack, context: Context, setup: Setup, seconds: float, kafka_port: int = 0) -> Target:
@@ -63,7 +63,7 @@ def start_mosquitto(stack: ExitStack, context: Context, setup: Setup, seconds: f
     mosquitto.settings += to_kafka.mosquitto_security(context, mosquitto.tls_port, logins, ACLS)
     started(stack, mosquitto)
     devices = connected_devices(stack, context, [mosquitto], kafka_port, logins)
-    return Target(context, [mosquitto], None, seconds, devices)
+    return Target(context, [mosquitto], None, seconds, devices, rate=setup.rate)
 
 
 def bridged(stack: ExitStack, context: Context, setup: Setup, seconds: float) -> Target:
@@ -76,7 +76,7 @@ def bridged(stack: ExitStack, context: Context, setup: Setup, seconds: float) ->
         with (broker.directory / "server.properties").open("a") as properties:
             print(*listeners(context, port, tls_port, controller_port), PROMPT_JOIN, sep="\n", file=properties)
     started(stack, cluster)
-    to_kafka.create_topic(brokers)
+    to_kafka.create_topic(brokers, setup.partitions)
     target = start_mosquitto(stack, context, setup, seconds, tls_ports[0])
     target.nodes += brokers
     return to_kafka.with_warm_bridge(stack, target, WARM_UP_S)

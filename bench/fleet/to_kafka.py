@@ -19,7 +19,6 @@ from ..security.brokers import Node, init
 from .devices import CLIENTS, TOPIC, Devices, bootstrap
 
 DEVICES = [f"device-{number}" for number in range(2000)]
-RATE = 10_000
 # A round of the other rows is too short for a p99.
 ROUND_FACTOR = 2.5
 LINGER = "linger.ms=5"
@@ -53,17 +52,17 @@ def load(target: Target) -> Values:
 def measure(target: Target, seconds: float) -> Values:
     if not target.devices.is_connected:
         target.devices.connect(target.nodes)
-    return dict(target.devices.publish(target.nodes, seconds, RATE))
+    return dict(target.devices.publish(target.nodes, seconds, target.rate))
 
 
 def anonymous_devices(stack: ExitStack, context: Context, mqtt_ports: list[int], kafka_port: int) -> Devices:
     return stack.enter_context(Devices(context, mqtt_ports, kafka_port, [(name,) for name in DEVICES]))
 
 
-def create_topic(nodes: list[Any]) -> None:
-    """One partition, with a replica on each node."""
+def create_topic(nodes: list[Any], partitions: int = 1) -> None:
+    """Creates the devices' topic, with a replica of each partition on each node."""
     configs = {"min.insync.replicas": str(len(nodes) // 2 + 1)}
-    topics.create(nodes[0].kafka_port, TOPIC, configs, ((None,) * len(nodes),))
+    topics.create(nodes[0].kafka_port, TOPIC, configs, ((None,) * len(nodes),) * partitions)
 
 
 def started(stack: ExitStack, server: Any) -> Any:

@@ -4,7 +4,7 @@ import os
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cache
 from itertools import count
 from pathlib import Path
@@ -14,6 +14,8 @@ from . import peers, process, targets
 from .clusters import MainstemCluster
 from .context import Context, compiled
 
+FLEET_RATE = 10_000
+
 
 @dataclass(frozen=True)
 class Setup:
@@ -22,6 +24,9 @@ class Setup:
     title: str
     kind: str
     settings: tuple[str, ...] = ()
+    # In the production fleet: the partitions of the devices' topic, and the messages a second of all devices.
+    partitions: int = 1
+    rate: int = FLEET_RATE
 
 
 NO_FSYNC = ("--set=mainstem.flush=os",)
@@ -60,6 +65,9 @@ BRIDGED_CLUSTER = Setup("Mosquitto, bridge and three Kafka brokers", "bridged-cl
 # Only fleet/production.py starts these.
 PRODUCTION = Setup("Mainstem", "cluster-tls")
 BRIDGED_PRODUCTION = Setup(BRIDGED_CLUSTER.title, "bridged-production", (*MOSQUITTO_LIMITS, "persistence true"))
+# The stack does not sustain the other rows' rate with these partitions on two cores.
+PARTITIONED = replace(PRODUCTION, partitions=12, rate=3000)
+BRIDGED_PARTITIONED = replace(BRIDGED_PRODUCTION, partitions=PARTITIONED.partitions, rate=PARTITIONED.rate)
 MOSQUITTO_PRODUCTION = Setup("Mosquitto with TLS", "mosquitto", MOSQUITTO_PERSISTENT.settings)
 
 DIRECTORY_NUMBERS = count()
@@ -78,6 +86,8 @@ class Target:
     devices: Any = None
     # Of a single node.
     setup: Setup | None = None
+    # In the fleet rows: the messages a second of all devices.
+    rate: int = FLEET_RATE
 
     def cpu_seconds(self) -> float:
         return float(sum(process.cpu_seconds(node.pid) for node in self.nodes))

@@ -1,5 +1,5 @@
 /* The least that a bridge from Mosquitto to Kafka can do: it produces each message of TOPIC/# to TOPIC, with the rest
- * of the MQTT topic as its key. It acknowledges a message before Kafka has it.
+ * of the MQTT topic as its key, whose hash selects the partition. It acknowledges a message before Kafka has it.
  *
  *   fleet_bridge TOPIC MQTT_PORT KEY=VALUE...
  *
@@ -18,7 +18,7 @@ static void on_subscribe(struct mosquitto *mqtt, void *topic, int id, int count,
 
 static void on_message(struct mosquitto *mqtt, void *topic, const struct mosquitto_message *message) {
     const char *key = message->topic + strlen(name) + 1;
-    int failed = rd_kafka_produce(topic, 0, RD_KAFKA_MSG_F_COPY | RD_KAFKA_MSG_F_BLOCK, message->payload,
+    int failed = rd_kafka_produce(topic, RD_KAFKA_PARTITION_UA, RD_KAFKA_MSG_F_COPY | RD_KAFKA_MSG_F_BLOCK, message->payload,
                                   (size_t)message->payloadlen, key, strlen(key), NULL);
     require(!failed, "failed to produce");
 }

@@ -4,7 +4,7 @@
  *
  * Device N publishes to TOPIC/device-N. The devices take the PORTS of 127.0.0.1 in turn. The file CONNECTS has a CONNECT
  * packet of under 130 bytes for each. The consumer has the KEY=VALUE settings, and reads partition 0 of TOPIC.
- * With a group.id it subscribes as a member of that group, and must have committed every record at the end.
+ * With a group.id it reads all partitions as a member of that group, and must have committed every record at the end.
  * Each line of standard input is a command, which is answered with one line of JSON:
  *
  *   connect PIDS               Connects all devices anew. A new persistent session subscribes to commands/device-N.
@@ -267,11 +267,24 @@ static void run(int64_t count) {
     for (int i = 0; i < device_count; i++) await_puback(&devices[i]);
 }
 
-static int64_t end_offset(rd_kafka_t *kafka) {
-    int64_t low, high;
-    rd_kafka_resp_err_t error = rd_kafka_query_watermark_offsets(kafka, name, 0, &low, &high, STALL_LIMIT_S * 1000);
-    require(!error, rd_kafka_err2str(error));
-    return high;
+static int partition_count(rd_kafka_t *kafka, rd_kafka_topic_t *topic) {
+    const rd_kafka_metadata_t *metadata;
+    require(!rd_kafka_metadata(kafka, 0, topic, &metadata, STALL_LIMIT_S * 1000), "the topic has no metadata");
+    int count = metadata->topics[0].partition_cnt;
+    rd_kafka_metadata_destroy(metadata);
+    return count;
+}
+
+/* Returns the sum of the partitions' end offsets. */
+static int64_t stored_records(rd_kafka_t *kafka, int partitions) {
+    int64_t sum = 0;
+    for (int partition = 0; partition < partitions; partition++) {
+        int64_t low, high;
+        rd_kafka_resp_err_t error = rd_kafka_query_watermark_offsets(kafka, name, partition, &low, &high, STALL_LIMIT_S * 1000);
+        require(!error, rd_kafka_err2str(error));
+        sum += high;
+    }
+    return sum;
 }
 
 static int names_group(char **settings) {
@@ -288,13 +301,16 @@ static void join_group(void) {
     rd_kafka_topic_partition_list_destroy(topics);
 }
 
-static void leave_group(int64_t end) {
+static void leave_group(int partitions, int64_t stored) {
     rd_kafka_topic_partition_list_t *assigned;
     /* This fails if the automatic commit has left nothing to do, so only the broker's offset is checked. */
     rd_kafka_commit(member, NULL, 0);
-    require(!rd_kafka_assignment(member, &assigned) && assigned->cnt == 1, "the member does not have the partition");
-    require(!rd_kafka_committed(member, assigned, STALL_LIMIT_S * 1000) && assigned->elems[0].offset == end,
-            "the group has not committed every record");
+    require(!rd_kafka_assignment(member, &assigned) && assigned->cnt == partitions, "the member lacks a partition");
+    require(!rd_kafka_committed(member, assigned, STALL_LIMIT_S * 1000), "failed to read the group's offsets");
+    int64_t committed = 0;
+    /* A partition without a commit has a negative offset. */
+    for (int i = 0; i < partitions; i++) committed += assigned->elems[i].offset > 0 ? assigned->elems[i].offset : 0;
+    require(committed == stored, "the group has not committed every record");
     rd_kafka_topic_partition_list_destroy(assigned);
     require(!rd_kafka_consumer_close(member), "failed to leave the group");
 }
@@ -321,7 +337,8 @@ static void measure_messages(int64_t count, char **settings) {
     for (int i = 0; i < device_count; i++) devices[i].consumed = 0;
     rd_kafka_t *kafka = kafka_client(RD_KAFKA_CONSUMER, settings);
     rd_kafka_topic_t *topic = rd_kafka_topic_new(kafka, name, NULL);
-    int64_t first = end_offset(kafka);
+    int partitions = partition_count(kafka, topic);
+    int64_t first = stored_records(kafka, partitions);
     pthread_t consumer;
     member = names_group(settings) ? kafka : NULL;
     if (member) join_group();
@@ -339,9 +356,9 @@ static void measure_messages(int64_t count, char **settings) {
     struct switches after = servers_switches();
     prctl(PR_SET_TIMERSLACK, 0);
     pthread_join(consumer, NULL);
-    if (member) leave_group(first + total);
+    if (member) leave_group(partitions, first + total);
     else rd_kafka_consume_stop(topic, 0);
-    require(end_offset(kafka) == first + total, "the partition has more records than were published");
+    require(stored_records(kafka, partitions) == first + total, "the topic has more records than were published");
     rd_kafka_topic_destroy(topic);
     rd_kafka_destroy(kafka);
     int64_t *measured = latencies + warm_up;
