@@ -13,8 +13,8 @@
 //!   assigns by hash. The shard takes all waiting appends, stamps offsets, issues one vectored
 //!   write per segment, and completes the tickets. Syncs, directory operations and disk reads run
 //!   on other threads. Reads from the page cache run on the reader's task.
-//! - A **journal** (`journal/`) per shard makes small appends under [`Flush::Always`] durable
-//!   with one sync, whatever the number of partitions.
+//! - A **journal** (`journal/`) per shard makes small appends under [`Flush::Always`] and
+//!   [`Flush::Interval`] durable with one sync, whatever the number of partitions.
 //! - The **[`Selector`]** (`select/`) reads only the records whose labels match a reader's filters.
 //! - A partition's **ends** ([`Ends`]) mark what is written, synced, committed and stable.
 //!   Committed records count as acknowledged and may be read. No open transaction precedes a stable

@@ -19,7 +19,8 @@ pub struct LogOptions {
     /// The most messages that may wait in the inbox of one shard.
     pub shard_inflight_count_max: usize,
     /// The size of one shard's journal, which makes small appends under [`crate::Flush::Always`]
-    /// durable. With 0 there is no journal, and such appends are synced in the segment files.
+    /// and [`crate::Flush::Interval`] durable. With 0 there is no journal, and such appends are
+    /// synced in the segment files.
     pub journal_bytes: u64,
     /// The limit on the combined size of all journals. See [`LogOptions::ring_bytes`].
     pub journal_total_bytes_max: u64,

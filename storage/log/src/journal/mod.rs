@@ -5,7 +5,8 @@
 //! - A batch is first written to the segment file's page cache, as under any flush policy. Under
 //!   [`crate::Flush::Always`], a **round** then writes the batches of all waiting partitions into
 //!   one **record** of the ring, and syncs only the ring file. The ring's blocks have been written
-//!   before, which makes that sync cheap.
+//!   before, which makes that sync cheap. Under [`crate::Flush::Interval`], partitions whose
+//!   interval ends at the same time share a record in the same way.
 //! - A partition with [`record::ENTRY_PAYLOAD_BYTES_MAX`] or more to sync is synced **in place**,
 //!   in the segment file, and not written twice. So is a segment that is being sealed.
 //! - A record is **live** while one of the record's segments has not been synced in place since.

@@ -228,10 +228,16 @@ pub(crate) fn plan_ring_replay(
             // The last entry wins, since data that was synced earlier may have been truncated.
             points.insert(entry.partition, (point, entry.base));
             let target = (entry.partition, entry.segment, entry.base);
+            // Earlier payload above the entry was cut, or belongs to a replica that was removed.
+            if let Some(pieces) = plan.pieces.get_mut(&target)
+                && pieces
+                    .last()
+                    .is_some_and(|last| last.end() > entry.position)
+            {
+                cut(pieces, entry.position);
+            }
             if entry.length > 0 {
                 plan.pieces.entry(target).or_default().push(piece);
-            } else if let Some(pieces) = plan.pieces.get_mut(&target) {
-                cut(pieces, entry.position);
             }
         }
     }
@@ -245,8 +251,7 @@ pub(crate) fn plan_ring_replay(
     Ok(Some(RingFile { path, file, header }))
 }
 
-/// Applies a note that the segment ended at `position`, by dropping the earlier payload above that
-/// position.
+/// Drops the payload above `position`, at which a later entry shows that the segment ended.
 fn cut(pieces: &mut Vec<Piece>, position: u64) {
     for piece in pieces.iter_mut() {
         let room = position.saturating_sub(piece.entry.position);

@@ -50,7 +50,7 @@ use crate::{
 };
 
 use deferral::Deferral;
-use rounds::{Completion, Linger, Rounds};
+use rounds::{Completion, IntervalTimers, Linger, Rounds};
 
 /// The most messages that are taken from the inbox at once.
 const DRAIN_MESSAGES_MAX: usize = 4096;
@@ -81,12 +81,13 @@ pub(crate) struct ShardCore {
     /// The tail cache, which the log's tick also trims.
     pub(crate) cache: Arc<Mutex<ShardCache>>,
     pub(crate) syncs: SyncQueue,
+    pub(crate) intervals: IntervalTimers,
     pub(crate) points: RecoveryPoints,
     pub(crate) checkpoint: Arc<Checkpoint>,
     /// `None` until the journal is created.
     pub(crate) journal: Option<Journal>,
     pub(crate) linger: Linger,
-    /// True if a partition of this shard has `flush=always`, so that the journal must be created.
+    /// True if the journal must be created, for `flush=always` or for many small interval syncs.
     pub(crate) journal_wanted: bool,
     /// The bytes of batches that the partitions retain for the journal.
     pub(crate) kept_bytes: usize,
@@ -166,6 +167,7 @@ impl ShardCore {
             space,
             cache,
             syncs: SyncQueue::default(),
+            intervals: IntervalTimers::default(),
             points,
             checkpoint,
             journal: None,
@@ -230,6 +232,7 @@ impl ShardCore {
     fn next_deadline(&self) -> Option<Duration> {
         let deadlines = [
             self.syncs.next_deadline(),
+            self.intervals.next_deadline(),
             self.linger
                 .deadline()
                 .filter(|_| self.awaits_journal_round()),
@@ -470,6 +473,7 @@ impl Shard {
                 writer.interval_over(&mut self.core);
             }
         }
+        self.end_intervals();
         if self.core.space.next_check().is_some_and(|due| due <= now) {
             self.core.space.begin(&self.core.env, now, 0);
         }

@@ -75,7 +75,8 @@ pub(crate) struct SyncQueue {
     pub(crate) notes: Vec<usize>,
     /// The cuts that the journal must record before the files are truncated.
     pub(crate) cuts: Vec<(Entry, CutSender)>,
-    /// The flush interval timers, nearest deadline first. Each partition has a separate interval.
+    /// The timers of single partitions, nearest deadline first: those of deferred syncs, and those
+    /// of flush intervals if the journal is disabled.
     armed: BinaryHeap<Reverse<(Duration, usize)>>,
 }
 

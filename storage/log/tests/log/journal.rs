@@ -1,9 +1,9 @@
 //! The journal: what it makes durable survives, wherever the crash comes.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use mainstem_env::Fs;
+use mainstem_env::{Env, Fs};
 use mainstem_log::{
     AppendError, Flush, JournalDamage, Log, LogError, LogEvent, LogOptions, Partition,
     PartitionSpec,
@@ -23,6 +23,8 @@ const PARTITIONS: i32 = 6;
 
 /// Writers that do not wait for each other, per partition.
 const WRITERS: usize = 3;
+
+const INTERVAL: Duration = Duration::from_millis(10);
 
 pub(crate) fn spec_of(index: i32) -> PartitionSpec {
     let mut spec = spec(Flush::Always);
@@ -75,7 +77,14 @@ impl Crash {
     }
 }
 
-async fn write(partition: Partition, mut dice: Dice, acknowledged: Acknowledged, crash: Crash) {
+/// Appends until the crash. A record counts as acknowledged once the log reports it as synced.
+async fn write(
+    env: Env,
+    partition: Partition,
+    mut dice: Dice,
+    acknowledged: Acknowledged,
+    crash: Crash,
+) {
     let index = partition.id().index.0;
     loop {
         let value = value_of(&mut dice);
@@ -88,6 +97,9 @@ async fn write(partition: Partition, mut dice: Dice, acknowledged: Acknowledged,
             Err(AppendError::Closed) => return,
             Err(error) => panic!("{error}"),
         };
+        while partition.ends().synced_end <= appended.base_offset && !crash.has_come() {
+            env.sleep(INTERVAL / 2).await;
+        }
         if crash.has_come() {
             return;
         }
@@ -98,10 +110,12 @@ async fn write(partition: Partition, mut dice: Dice, acknowledged: Acknowledged,
     }
 }
 
-async fn open(log: &Log) -> Vec<Partition> {
+async fn open(log: &Log, flush: Flush) -> Vec<Partition> {
     let mut partitions = Vec::new();
     for index in 0..PARTITIONS {
-        partitions.push(log.open_partition(spec_of(index)).await.unwrap());
+        let mut spec = spec_of(index);
+        spec.settings.flush = flush;
+        partitions.push(log.open_partition(spec).await.unwrap());
     }
     partitions
 }
@@ -130,22 +144,31 @@ async fn check(partitions: &[Partition], acknowledged: &Acknowledged) {
 async fn live(
     world: &World,
     (fs, incarnation): (SimFs, u64),
+    flush: Flush,
     acknowledged: &Acknowledged,
 ) -> (SimFs, [u64; 2]) {
     let mut dice = world.dice(incarnation);
     let process = world.process(&fs, incarnation);
     let registry = Registry::new();
-    let options = LogOptions {
+    let mut options = LogOptions {
         shards: 1 + dice.index(3),
         ..options()
     };
+    if flush != Flush::Always {
+        // Intervals use the journal only if a shard has several partitions, whose files stay open.
+        options.shards = 1;
+        options.open_files_max = 1024;
+        // Each recovery point syncs its partition before the interval is over.
+        options.recovery_point_bytes = 200_000;
+        options.recovery_scan_bytes_max = 1 << 30;
+    }
     // A crash in the middle of the replay, too.
     let early = dice
         .one_in(3)
         .then(|| Crash::after(&fs, dice.below(60), &mut dice.clone()));
     let started = Log::start(process.env.clone(), options, &registry).await;
     let (log, _events) = started.unwrap();
-    let partitions = open(&log).await;
+    let partitions = open(&log, flush).await;
     if early.is_some_and(|early| early.has_come()) {
         process.end();
         return (fs.take_image().unwrap(), [0, 0]);
@@ -155,12 +178,23 @@ async fn live(
     for partition in &partitions {
         for _ in 0..WRITERS {
             let (partition, dice) = (partition.clone(), dice.fork());
-            let writer = write(partition, dice, acknowledged.clone(), crash.clone());
+            let writer = write(
+                process.env.clone(),
+                partition,
+                dice,
+                acknowledged.clone(),
+                crash.clone(),
+            );
             process.env.spawn("writer", writer);
         }
     }
     while !crash.has_come() {
-        tokio::task::yield_now().await;
+        if flush == Flush::Always {
+            tokio::task::yield_now().await;
+        } else {
+            // Simulated time passes only while every task waits.
+            process.env.sleep(INTERVAL / 2).await;
+        }
     }
     process.end();
     let counts = [JOURNAL_BYTES, "mainstem_log_journal_trim_syncs_total"];
@@ -176,26 +210,42 @@ async fn live(
 
 #[test]
 fn acknowledged_records_survive_crashes_at_any_moment_lap_after_lap() {
+    crash_lap_after_lap(Flush::Always, SEEDS);
+}
+
+#[test]
+fn records_synced_by_intervals_survive_crashes_at_any_moment_lap_after_lap() {
+    let flush = Flush::Interval {
+        bytes: 1 << 20,
+        time: INTERVAL,
+    };
+    crash_lap_after_lap(flush, SEEDS / 3);
+}
+
+fn crash_lap_after_lap(flush: Flush, seed_count: u64) {
     let mut totals = [0, 0];
-    for seed in seeds(SEEDS) {
-        simulation_run(seed, &mut totals);
+    for seed in seeds(seed_count) {
+        simulation_run(seed, flush, &mut totals);
     }
     let [bytes, trims] = totals;
     println!("{bytes} bytes through the journals, {trims} syncs made room in them");
     if std::env::var("BROKER_SEED").is_err() {
-        assert!(bytes > SEEDS * 2 * (128 << 10), "several laps: {bytes}");
+        assert!(
+            bytes > seed_count * 2 * (128 << 10),
+            "several laps: {bytes}"
+        );
         assert!(trims > 0);
     }
 }
 
-fn simulation_run(seed: u64, totals: &mut [u64; 2]) {
+fn simulation_run(seed: u64, flush: Flush, totals: &mut [u64; 2]) {
     println!("BROKER_SEED={seed}");
     mainstem_simulation::run(seed, |world| async move {
         let acknowledged = Acknowledged::default();
         let mut fs = world.disk();
         let mut totals = [0, 0];
         for incarnation in 0..6 {
-            let (left, counts) = live(&world, (fs, incarnation), &acknowledged).await;
+            let (left, counts) = live(&world, (fs, incarnation), flush, &acknowledged).await;
             fs = left;
             for (total, count) in totals.iter_mut().zip(counts) {
                 *total += count;
@@ -205,7 +255,7 @@ fn simulation_run(seed: u64, totals: &mut [u64; 2]) {
         let (log, _events) = Log::start(process.env.clone(), options(), &Registry::new())
             .await
             .unwrap();
-        check(&open(&log).await, &acknowledged).await;
+        check(&open(&log, flush).await, &acknowledged).await;
         totals
     })
     .into_iter()
@@ -342,7 +392,7 @@ fn rings_of_shards_that_are_gone_are_replayed_and_removed_and_a_clean_stop_leave
             let started = Log::start(process.env.clone(), options, &registry).await;
             let (log, _events) = started.unwrap();
             let expected = incarnation as usize * 20;
-            for partition in open(&log).await {
+            for partition in open(&log, Flush::Always).await {
                 assert_eq!(values(&partition).await.len(), expected);
                 for _ in 0..20 {
                     put(&partition, "a").await;

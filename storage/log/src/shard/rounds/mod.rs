@@ -2,6 +2,7 @@
 //! journal space. The kinds run concurrently with each other and with the writes. Each kind has at
 //! most one round in flight.
 
+mod interval;
 mod journal;
 mod linger;
 
@@ -9,7 +10,7 @@ use std::{future::pending, io, sync::Arc, time::Duration};
 
 use tokio::sync::oneshot;
 
-pub(super) use self::linger::Linger;
+pub(super) use self::{interval::IntervalTimers, linger::Linger};
 use super::Shard;
 use crate::{
     event::ShardFailure,

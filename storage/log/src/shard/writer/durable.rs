@@ -9,7 +9,10 @@ use mainstem_record::Offset;
 use super::{Waiter, WaiterKind, Writer};
 use crate::{
     journal::{ENTRY_PAYLOAD_BYTES_MAX, Entry, JournalJob},
-    partition::spec::{Flush, Role},
+    partition::{
+        append::Ack,
+        spec::{Flush, Role},
+    },
     segment::active::Active,
     shard::{
         ShardCore,
@@ -57,15 +60,13 @@ impl Writer {
         self.active.as_ref().is_none_or(Active::is_in_place)
     }
 
-    /// Retains the batches that were just written, if the journal will sync them. Must be called
+    /// Retains the batches that were just written, if the journal may sync them. Must be called
     /// before the segment's position advances.
     pub(super) fn keep(&mut self, core: &mut ShardCore) {
         let bytes = self.staged.bytes;
-        if self.settings.flush != Flush::Always {
-            return self.drop_journal_batches(core);
-        }
-        if core.journal.is_none() {
-            core.journal_wanted = true;
+        let is_always = self.settings.flush == Flush::Always;
+        core.journal_wanted |= is_always;
+        if self.settings.flush == Flush::Os || core.journal.is_none() {
             return self.drop_journal_batches(core);
         }
         if let Some(active) = self.active.as_ref().filter(|active| !active.is_dirty()) {
@@ -74,11 +75,20 @@ impl Writer {
             self.kept
                 .get_or_insert_with(|| JournalBatches::new(position));
         }
-        let room = core.kept_bytes + bytes <= core.kept_bytes_max;
+        // An interval leaves half of the memory to the appends that wait for the journal. Its
+        // batches are copied, because each could keep a much larger buffer in memory for long.
+        let (bytes_max, retain): (usize, fn(&Bytes) -> Bytes) = if is_always {
+            (core.kept_bytes_max, Bytes::clone)
+        } else {
+            (core.kept_bytes_max / 2, |batch| {
+                Bytes::copy_from_slice(batch)
+            })
+        };
+        let room = core.kept_bytes + bytes <= bytes_max;
         match &mut self.kept {
             Some(kept) if room && kept.bytes + bytes < ENTRY_PAYLOAD_BYTES_MAX => {
                 let batches = self.staged.batches.iter();
-                kept.batches.extend(batches.map(|(_, batch)| batch.clone()));
+                kept.batches.extend(batches.map(|(_, batch)| retain(batch)));
                 kept.bytes += bytes;
                 core.kept_bytes += bytes;
             }
@@ -94,12 +104,12 @@ impl Writer {
         }
     }
 
+    fn may_use_journal(&self, core: &ShardCore) -> bool {
+        core.journal.is_some() && self.kept.is_some() && self.freezing.is_empty()
+    }
+
     fn sync_kind(&self, core: &ShardCore) -> SyncKind {
-        let in_journal = self.settings.flush == Flush::Always
-            && core.journal.is_some()
-            && self.kept.is_some()
-            && self.freezing.is_empty();
-        if in_journal {
+        if self.settings.flush == Flush::Always && self.may_use_journal(core) {
             SyncKind::Journal
         } else {
             SyncKind::InPlace
@@ -144,7 +154,11 @@ impl Writer {
             Flush::Interval { bytes, .. } if dirty_bytes >= bytes => self.want_sync(core),
             Flush::Interval { time, .. } if !self.interval_armed => {
                 self.interval_armed = true;
-                core.syncs.arm(core.now.saturating_add(time), self.slot);
+                if core.options.ring_bytes() > 0 {
+                    core.intervals.join(time, self.slot, core.now);
+                } else {
+                    core.syncs.arm(core.now.saturating_add(time), self.slot);
+                }
             }
             Flush::Interval { .. } => {}
             Flush::Os if self.waiters.is_empty() => {}
@@ -162,6 +176,26 @@ impl Writer {
             }
             self.want_sync(core);
         }
+    }
+
+    /// Returns true if the partition has unsynced bytes that fit in a journal entry, and has not
+    /// asked for a sync.
+    pub(crate) fn has_small_sync(&self) -> bool {
+        let active = self.active.as_ref();
+        let bytes = active.map_or(0, |active| active.position - active.synced_position);
+        self.syncing == Syncing::No && (1..ENTRY_PAYLOAD_BYTES_MAX as u64).contains(&bytes)
+    }
+
+    /// Like [`Writer::interval_over`], if several partitions can share a journal record.
+    pub(crate) fn shared_interval_over(&mut self, core: &mut ShardCore) {
+        if !self.has_small_sync() || !self.may_use_journal(core) {
+            return self.interval_over(core);
+        }
+        self.interval_armed = false;
+        self.syncing = Syncing::Wanted(SyncKind::Journal);
+        core.syncs.want(SyncKind::Journal, self.slot);
+        // The sync is due, so the round must not wait for more appends.
+        core.linger.arrived(Ack::Durable);
     }
 
     // === jobs ===
@@ -209,12 +243,17 @@ impl Writer {
         if self.syncing != Syncing::Wanted(SyncKind::Journal) {
             return None;
         }
-        if self.is_dirty() && self.sync_kind(core) == SyncKind::Journal {
+        if self.is_dirty() && self.may_use_journal(core) {
             self.syncing = Syncing::Picked;
             return self.kept.as_ref().map(|kept| kept.bytes);
         }
         self.syncing = Syncing::No;
-        self.schedule_sync(core);
+        if self.settings.flush == Flush::Always {
+            self.schedule_sync(core);
+        } else {
+            // The sync is due, and must not wait for another interval.
+            self.want_in_place(core);
+        }
         None
     }
 
@@ -321,11 +360,17 @@ impl Writer {
             return;
         };
         self.syncing = Syncing::No;
+        let needs_note = match self.settings.flush {
+            // A note costs a block in the journal, and only helps to detect the loss of these
+            // records.
+            Flush::Always => !self.deferred.covers_all_from(active.synced),
+            // The first note of a segment supersedes the entries of a log that was removed.
+            Flush::Interval { .. } => active.in_place == 0,
+            Flush::Os => false,
+        };
         if kind == SyncKind::InPlace {
             active.in_place = mark.position;
         }
-        // A note costs a block in the journal, and only helps to detect the loss of these records.
-        let needs_note = !self.deferred.covers_all_from(active.synced);
         let more = mark.position > active.synced_position;
         if more {
             active.synced = mark.upto;
@@ -351,8 +396,7 @@ impl Writer {
     }
 
     fn want_note(&mut self, core: &mut ShardCore) {
-        let wanted = self.settings.flush == Flush::Always && core.journal.is_some();
-        if wanted && !self.note_wanted {
+        if core.journal.is_some() && !self.note_wanted {
             self.note_wanted = true;
             core.syncs.notes.push(self.slot);
         }
