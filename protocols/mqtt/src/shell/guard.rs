@@ -10,7 +10,7 @@ use std::{
 use bytes::Bytes;
 use mainstem_broker::{
     Caller,
-    security::{Admitted, LoginError, SaslExchange, SaslStep, Security},
+    security::{Admitted, LoginError, Revocation, SaslExchange, SaslStep, Security},
 };
 use mainstem_config::SaslMechanism;
 use mainstem_env::{BoxFuture, Env};
@@ -93,6 +93,11 @@ impl Guard {
     /// `None` if the connection began without enhanced authentication.
     pub(crate) fn reauthentication(&mut self) -> Option<&mut Reauthentication> {
         self.reauthentication.as_deref_mut()
+    }
+
+    /// Checks the login against the current users and bans.
+    pub(crate) fn revocation(&self) -> Option<Revocation> {
+        self.admitted.check()
     }
 
     /// Returns `Ready` when the login is revoked or its token has expired.

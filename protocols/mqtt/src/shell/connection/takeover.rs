@@ -7,7 +7,7 @@
 use std::task::{Context as TaskContext, Poll};
 
 use super::Shell;
-use crate::shell::end::End;
+use crate::shell::{end::End, guard::Guard};
 
 /// The progress of a connection in handing over its session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,7 +31,9 @@ impl Shell<'_> {
             pacer.pass();
         }
         if self.session.is_kicked() {
-            self.end(End::Kicked);
+            // A retirement bans and then kicks, and the kick can overtake the ban's revocation.
+            let revocation = self.guard.as_deref().and_then(Guard::revocation);
+            self.end(revocation.map_or(End::Kicked, End::Revoked));
         } else if self.session.moved_to().is_some() {
             self.takeover = Takeover::Moving;
             self.deadlines.drain();
