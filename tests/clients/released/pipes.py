@@ -161,6 +161,9 @@ def _output(deployment: Deployment, command: str) -> list[str]:
     words = shlex.split(command)
     for name, place in places.items():
         words = [word.replace(name, place) for word in words]
+    if command.startswith("log dump"):
+        # The node writes its checkpoint in the background.
+        until(lambda: "\nsynced " in run(*words).stdout, "the checkpoint has the partition", LIMIT_S)
     if command.startswith(LOCAL):
         done = run(*words)
         assert done.returncode == 0, f"{command}: {done.stderr}"
