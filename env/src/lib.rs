@@ -214,6 +214,21 @@ impl Env {
         receiver.await.ok()
     }
 
+    /// Lets the other tasks of the current [round](Tasks::set_rounds) run first, so that the caller
+    /// handles all their output at once. Returns at once if the node has no rounds.
+    pub async fn run_last(&self) {
+        let mut is_queued = false;
+        let turn = std::future::poll_fn(|context| {
+            if is_queued || !self.tasks.queue_last() {
+                return std::task::Poll::Ready(());
+            }
+            is_queued = true;
+            context.waker().wake_by_ref();
+            std::task::Poll::Pending
+        });
+        turn.await;
+    }
+
     /// Returns 64 random bits.
     pub fn random_u64(&self) -> u64 {
         let mut bytes = [0; 8];

@@ -47,6 +47,15 @@ pub trait Tasks: Send + Sync {
     /// woken need not wait.
     fn will_block(&self) {}
 
+    /// Announces whether the node's work arrives in rounds, each of which is best done by one thread.
+    fn set_rounds(&self, _has_rounds: bool) {}
+
+    /// Returns true if the calling task will run after the other tasks of this round, when it next
+    /// wakes itself in this poll. Users call [`Env::run_last`](crate::Env::run_last).
+    fn queue_last(&self) -> bool {
+        false
+    }
+
     /// Returns the budget of memory that the tasks share, if they have one. Users call
     /// [`Env::memory`](crate::Env::memory).
     fn memory(&self) -> Option<&Memory> {

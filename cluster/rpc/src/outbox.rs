@@ -149,14 +149,16 @@ impl Outbox {
                 }
                 lingers_until
             };
-            let Some(until) = lingers_until else {
+            if let Some(until) = lingers_until {
+                let left = until.saturating_sub(env.now());
+                if env.timeout(left, self.ready.notified()).await.is_err() {
+                    return self.queue.lock().take();
+                }
+            } else {
                 self.ready.notified().await;
-                continue;
-            };
-            let left = until.saturating_sub(env.now());
-            if env.timeout(left, self.ready.notified()).await.is_err() {
-                return self.queue.lock().take();
             }
+            // All frames that one round has for the other node share a write.
+            env.run_last().await;
         }
     }
 

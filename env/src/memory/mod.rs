@@ -375,6 +375,14 @@ impl Tasks for BudgetedTasks {
         self.tasks.will_block();
     }
 
+    fn set_rounds(&self, has_rounds: bool) {
+        self.tasks.set_rounds(has_rounds);
+    }
+
+    fn queue_last(&self) -> bool {
+        self.tasks.queue_last()
+    }
+
     fn memory(&self) -> Option<&Memory> {
         Some(&self.memory)
     }

@@ -20,7 +20,7 @@ use std::{
     os::fd::OwnedFd,
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
     },
     task::{Context, Poll, Waker},
     time::Duration,
@@ -58,6 +58,8 @@ pub struct Pacer {
 struct PacerQueue {
     env: Env,
     period: Duration,
+    /// The factor of [`Pacer::stretch`].
+    stretch: AtomicU32,
     /// True while the sockets are read in periodic passes.
     is_busy: AtomicBool,
     /// The sockets that have closed, or that [`Pacer::catch_up`] has found readable, and whose
@@ -66,6 +68,8 @@ struct PacerQueue {
     sockets: OwnedFd,
     /// Notified by [`Pacer::prompt`].
     prompted: Notify,
+    /// Notified by each periodic pass.
+    passed: Notify,
     /// The state of each socket. The lock is held from taking events until every affected slot is
     /// updated.
     slots: Mutex<Slab<Arc<Mutex<PacedSocket>>>>,
@@ -104,10 +108,12 @@ impl Pacer {
         let queue = Arc::new(PacerQueue {
             env: env.clone(),
             period,
+            stretch: AtomicU32::new(1),
             is_busy: AtomicBool::new(false),
             unhandled: Unfinished::default(),
             sockets: epoll::create(CreateFlags::CLOEXEC)?,
             prompted: Notify::new(),
+            passed: Notify::new(),
             slots: Mutex::default(),
         });
         let gate = epoll::create(CreateFlags::CLOEXEC)?;
@@ -124,7 +130,7 @@ impl Pacer {
             tokio::select! {
                 biased;
                 _ = dropped => {}
-                () = own.run(&own_env, &gate, period) => {}
+                () = own.run(&own_env, &gate) => {}
             }
         });
         Ok(Self {
@@ -138,7 +144,17 @@ impl Pacer {
         self.queue
             .is_busy
             .load(Relaxed)
-            .then_some(self.queue.period)
+            .then(|| self.queue.period())
+    }
+
+    /// Makes the period `factor` times the one that the pacer has started with.
+    pub fn stretch(&self, factor: u32) {
+        self.queue.stretch.store(factor.max(1), Relaxed);
+    }
+
+    /// Waits until the next periodic pass has woken its readers.
+    pub async fn next_pass(&self) {
+        self.queue.passed.notified().await;
     }
 
     /// Runs a pass now. Afterwards, a read of any paced stream finds the data that has arrived.
@@ -177,8 +193,12 @@ impl Pacer {
 // === impl PacerQueue ===
 
 impl PacerQueue {
+    fn period(&self) -> Duration {
+        self.period * self.stretch.load(Relaxed)
+    }
+
     /// Runs the pacer's task, which ends only with the runtime.
-    async fn run(&self, env: &Env, gate: &AsyncFd<OwnedFd>, period: Duration) {
+    async fn run(&self, env: &Env, gate: &AsyncFd<OwnedFd>) {
         let set_gate = |flags| {
             epoll::modify(gate, &self.sockets, EventData::new_u64(0), flags)
                 .expect("changing a registration takes no resource");
@@ -192,25 +212,29 @@ impl PacerQueue {
                 };
                 ready.clear_ready();
                 let now = env.now();
-                if now >= since + period {
+                if now >= since + self.period() {
                     (since, packets) = (now, 0);
                 }
                 packets += self.wake_readers();
             }
             set_gate(EventFlags::empty());
             self.is_busy.store(true, Relaxed);
-            self.run_passes(env, period).await;
+            env.tasks.set_rounds(true);
+            self.run_passes(env).await;
+            env.tasks.set_rounds(false);
             self.is_busy.store(false, Relaxed);
             set_gate(EventFlags::IN);
         }
     }
 
     /// Runs a pass in each period, until a period has no packet.
-    async fn run_passes(&self, env: &Env, period: Duration) {
+    async fn run_passes(&self, env: &Env) {
         let sleep_until = |at: Duration| env.sleep(at.saturating_sub(env.now()));
-        let mut schedule = PassSchedule::new(period, env.now());
+        let mut schedule = PassSchedule::new(self.period(), env.now());
         let mut timer = sleep_until(schedule.due());
         loop {
+            let period = self.period();
+            schedule.set_period(period);
             // Tokio wakes its driver for each new timer that is the earliest. The timer of the
             // following pass is polled, and so registered, while an earlier one exists.
             let following_due = schedule.due() + period;
@@ -227,8 +251,12 @@ impl PacerQueue {
                 schedule.expire(env.now());
                 true
             };
-            if starts_pass && schedule.ends_after(self.wake_readers(), env.now()) {
-                return;
+            if starts_pass {
+                let packets = self.wake_readers();
+                self.passed.notify_waiters();
+                if schedule.ends_after(packets, env.now()) {
+                    return;
+                }
             }
             timer = if schedule.due() == following_due {
                 following

@@ -39,6 +39,11 @@ impl PassSchedule {
         }
     }
 
+    /// Sets the period of the passes that follow the one which is due.
+    pub(super) fn set_period(&mut self, period: Duration) {
+        self.period = period;
+    }
+
     pub(super) fn due(&self) -> Duration {
         self.due
     }

@@ -15,6 +15,10 @@
 //! and so does every task that the running task wakes. Each task that may block adds a worker, so
 //! stalled disks never occupy all workers.
 //!
+//! While the node's work arrives in [rounds](Tasks::set_rounds), the limits of a burst and of a slow
+//! task are longer, and a task can ask to [run last](Env::run_last). Each worker has a second queue for
+//! such tasks, which it serves when its first queue is empty or a burst is over.
+//!
 //! Sockets, timers and the pool for blocking work are tokio's. The tokio runtime has no thread: a
 //! worker without tasks takes the runtime and waits there for events. Tasks that libraries spawn on
 //! tokio run there too.
@@ -32,7 +36,16 @@ mod sys;
 mod tests;
 mod worker;
 
-use std::{future::poll_fn, io, num::NonZeroUsize, sync::Arc, task::Poll, time::Duration};
+use std::{
+    future::poll_fn,
+    io,
+    num::NonZeroUsize,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    task::Poll,
+    time::Duration,
+};
+
+use async_task::{ScheduleInfo, WithInfo};
 
 use self::{pool::Pool, worker::Profile};
 use crate::{BoxFuture, Env, RealTasks, Tasks};
@@ -141,8 +154,10 @@ impl Scheduler {
                 Poll::Ready(())
             })
         });
-        let (runnable, task) =
-            async_task::spawn(polled, move |runnable| worker::schedule(&pool, runnable));
+        let schedule = move |runnable, info: ScheduleInfo| {
+            worker::schedule(&pool, runnable, info.woken_while_running);
+        };
+        let (runnable, task) = async_task::spawn(polled, WithInfo(schedule));
         entry.insert(runnable.waker());
         drop(tasks);
         task.detach();
@@ -181,6 +196,14 @@ impl Tasks for Scheduler {
 
     fn will_block(&self) {
         worker::hand_over();
+    }
+
+    fn set_rounds(&self, has_rounds: bool) {
+        self.pool.has_rounds.store(has_rounds, Relaxed);
+    }
+
+    fn queue_last(&self) -> bool {
+        self.pool.has_rounds.load(Relaxed) && worker::queue_last()
     }
 }
 

@@ -10,7 +10,10 @@
 use std::{
     collections::VecDeque,
     io,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     task::Waker,
     time::{Duration, Instant},
 };
@@ -26,6 +29,10 @@ use super::{
 };
 use crate::Clock;
 
+/// The factor by which a burst and a slow poll are longer while work arrives in rounds. A round that
+/// two threads share reaches the other nodes in several pieces, each of which wakes them.
+const ROUND_FACTOR: u32 = 4;
+
 pub(super) struct Pool {
     pub(super) options: SchedulerOptions,
     pub(super) handle: Handle,
@@ -38,6 +45,8 @@ pub(super) struct Pool {
     /// The number of may-block tasks that the monitor has found blocked. Such tasks share a disk,
     /// so the others would block next.
     pub(super) stalled: AtomicUsize,
+    /// The value of [`crate::Tasks::set_rounds`]. No wake-up depends on it.
+    pub(super) has_rounds: AtomicBool,
     /// Notified when a worker's thread ends.
     pub(super) worker_ended: Condvar,
     clock: RealClock,
@@ -86,6 +95,7 @@ impl Pool {
                 is_closed: false,
             }),
             stalled: AtomicUsize::new(0),
+            has_rounds: AtomicBool::new(false),
             worker_ended: Condvar::new(),
             clock: RealClock::new(),
         })
@@ -93,6 +103,15 @@ impl Pool {
 
     pub(super) fn now(&self) -> Duration {
         self.clock.now()
+    }
+
+    /// Returns the unit of the times after which work is worth another thread.
+    pub(super) fn patience(&self) -> Duration {
+        if self.has_rounds.load(Relaxed) {
+            self.options.slice * ROUND_FACTOR
+        } else {
+            self.options.slice
+        }
     }
 
     /// Queues a task that was woken outside an active worker.

@@ -302,3 +302,56 @@ fn a_blocked_task_does_not_hold_up_the_shutdown_and_is_reported_unless_it_may_bl
     assert_eq!(scheduler.pool.state.lock().threads, 2);
     gate.wait();
 }
+
+/// Returns the order in which a task that runs last, and a chain of three others, end.
+fn order_with_rounds(has_rounds: bool) -> Vec<&'static str> {
+    let (scheduler, env) = scheduler(1, ENDLESS);
+    env.tasks.set_rounds(has_rounds);
+    let (ended, order) = blocking::channel();
+    let inner = env.clone();
+    env.spawn("root", async move {
+        for name in ["last", "very last"] {
+            let (env, ended) = (inner.clone(), ended.clone());
+            inner.spawn(name, async move {
+                env.run_last().await;
+                ended.send(name).unwrap();
+            });
+        }
+        let env = inner.clone();
+        inner.spawn("chain", async move {
+            for _ in 0..3 {
+                env.start("link", async {}).await.unwrap();
+            }
+            ended.send("chain").unwrap();
+        });
+    });
+    let order = (0..3).map(|_| order.recv_timeout(PATIENCE).unwrap());
+    let order = order.collect();
+    scheduler.shut_down(PATIENCE);
+    order
+}
+
+#[test]
+fn a_task_runs_last_only_while_there_are_rounds() {
+    assert_eq!(order_with_rounds(true), ["chain", "last", "very last"]);
+    assert_eq!(order_with_rounds(false), ["last", "very last", "chain"]);
+}
+
+#[test]
+fn a_task_that_is_always_ready_does_not_starve_one_that_runs_last() {
+    let (scheduler, env) = scheduler(1, SLICE);
+    env.tasks.set_rounds(true);
+    let (ended, end) = blocking::channel();
+    let inner = env.clone();
+    env.spawn("last", async move {
+        let endless = poll_fn(|context| {
+            context.waker().wake_by_ref();
+            Poll::<()>::Pending
+        });
+        inner.spawn("endless", endless);
+        inner.run_last().await;
+        ended.send(()).unwrap();
+    });
+    assert_eq!(end.recv_timeout(PATIENCE), Ok(()));
+    scheduler.shut_down(PATIENCE);
+}

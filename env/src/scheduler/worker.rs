@@ -49,6 +49,12 @@ pub(super) struct Worker {
 #[derive(Default)]
 struct WorkerState {
     queue: VecDeque<Runnable>,
+    /// The tasks that run last. Between two tasks, this queue is empty whenever `queue` is.
+    last: VecDeque<Runnable>,
+    /// The time at which the tasks in `last` stop waiting for the others.
+    last_until: Duration,
+    /// True if the current task has asked to run last.
+    queues_last: bool,
     /// The waker that ends this worker's wait in the driver.
     poller: Option<Waker>,
     /// The worker's last reading of the clock. The end of one poll counts as the start of the next.
@@ -93,8 +99,8 @@ pub(super) fn start(pool: &Arc<Pool>) -> io::Result<()> {
 }
 
 /// Queues a woken task on the calling worker, unless that worker is detached. Otherwise the task
-/// goes to the pool.
-pub(super) fn schedule(pool: &Arc<Pool>, task: Runnable) {
+/// goes to the pool. `is_current` is true if the task's own poll has just ended on this thread.
+pub(super) fn schedule(pool: &Arc<Pool>, task: Runnable, is_current: bool) {
     let mut task = Some(task);
     // The access fails while the thread ends, which leaves the task to the pool.
     let _ = CURRENT.try_with(|current| {
@@ -105,7 +111,12 @@ pub(super) fn schedule(pool: &Arc<Pool>, task: Runnable) {
             return;
         };
         let mut local = worker.local.lock();
-        if !local.is_detached {
+        if is_current && local.queues_last {
+            if local.last.is_empty() {
+                local.last_until = local.now + pool.patience() * BURST_SLICES;
+            }
+            local.last.extend(task.take());
+        } else if !local.is_detached {
             local.queue.extend(task.take());
             // On the driver's own thread, this wake makes no system call.
             if let Some(poller) = local.poller.take() {
@@ -123,10 +134,21 @@ pub(super) fn hand_over() {
     CURRENT.with(|current| {
         let Some(worker) = current.get() else { return };
         let mut local = worker.local.lock();
-        if local.polling_since.is_some() && !local.queue.is_empty() {
+        if local.polling_since.is_some() && local.has_waiting() {
             worker.detach(&mut local);
         }
     });
+}
+
+/// Makes the current task run last when it wakes itself. Returns false if no other task waits.
+pub(super) fn queue_last() -> bool {
+    CURRENT.with(|current| {
+        current.get().is_some_and(|worker| {
+            let mut local = worker.local.lock();
+            local.queues_last = local.polling_since.is_some() && local.has_waiting();
+            local.queues_last
+        })
+    })
 }
 
 /// Polls a task on the calling worker, where the monitor can observe the poll.
@@ -135,7 +157,7 @@ pub(super) fn observe<T>(profile: &mut Profile, poll: impl FnOnce() -> T) -> T {
         let worker = current.get().expect("only workers run tasks");
         worker.begin_poll(profile);
         let output = poll();
-        profile.record(worker.end_poll(), worker.pool.options.slice);
+        profile.record(worker.end_poll(), worker.pool.patience());
         output
     })
 }
@@ -167,6 +189,28 @@ impl Profile {
     }
 }
 
+// === impl WorkerState ===
+
+impl WorkerState {
+    fn has_waiting(&self) -> bool {
+        !self.queue.is_empty() || !self.last.is_empty()
+    }
+
+    /// Queues the tasks that run last and are due. They come one at a time, because the first may
+    /// wake tasks whose output the second is waiting for.
+    fn end_task(&mut self) {
+        self.queues_last = false;
+        if self.last.is_empty() {
+            return;
+        }
+        if self.now >= self.last_until {
+            self.queue.append(&mut self.last);
+        } else if self.queue.is_empty() {
+            self.queue.extend(self.last.pop_front());
+        }
+    }
+}
+
 // === impl Worker ===
 
 impl Worker {
@@ -178,7 +222,7 @@ impl Worker {
     /// Returns whether the worker polls a task, or has one in its queue.
     pub(super) fn has_task(&self) -> bool {
         let local = self.local.lock();
-        local.polling_since.is_some() || !local.queue.is_empty()
+        local.polling_since.is_some() || local.has_waiting()
     }
 
     /// Detaches the worker if the current poll began before `limit`.
@@ -199,6 +243,7 @@ impl Worker {
         local.is_detached = true;
         let mut state = self.pool.state.lock();
         state.queue.append(&mut local.queue);
+        state.queue.append(&mut local.last);
         state.threads -= 1;
         self.pool.worker_ended.notify_all();
     }
@@ -245,7 +290,7 @@ impl Worker {
                 state.driver = Some(driver);
                 // A saturated pool also visits the driver, but hardly waits there.
                 if state.active == 1 && now >= began + self.pool.options.slice / 2 {
-                    state.shares_from = now + self.pool.options.slice * BURST_SLICES;
+                    state.shares_from = now + self.pool.patience() * BURST_SLICES;
                 }
                 *slice_end = None;
                 continue;
@@ -283,7 +328,8 @@ impl Worker {
                 return Poll::Ready(());
             };
             task.run();
-            let local = self.local.lock();
+            let mut local = self.local.lock();
+            local.end_task();
             if local.queue.is_empty() || local.now >= end {
                 return Poll::Ready(());
             }
@@ -349,6 +395,7 @@ impl Worker {
         let mut state = self.pool.state.lock();
         state.active -= 1;
         state.queue.append(&mut local.queue);
+        state.queue.append(&mut local.last);
         self.pool.wake_one(state);
     }
 }

@@ -591,7 +591,7 @@ impl Core {
     /// Times the forwarding of quiet clients' publishes by the passes of `pacer`. Only the first
     /// call has an effect.
     pub fn pace_forwarding(&self, pacer: &mainstem_env::Pacer) {
-        self.routing.pacer.get_or_init(|| pacer.clone());
+        self.routing.rounds.follow(pacer);
     }
 }
 

@@ -27,6 +27,7 @@ mod read_wire;
 mod reader;
 mod remote_read;
 mod remote_select;
+mod rounds;
 mod selecting;
 mod sequence;
 mod serve_appends;
@@ -47,7 +48,7 @@ use std::{
 };
 
 use dashmap::DashMap;
-use mainstem_env::{BoxFuture, Pacer};
+use mainstem_env::BoxFuture;
 use mainstem_log::{Append, AppendChain, AppendError, AppendTicket, Appended, Partition, Qos2Id};
 use mainstem_metadata::FeatureLevel;
 use mainstem_peers::{CALLS_PER_CONNECTION_MAX, Peers};
@@ -61,6 +62,7 @@ pub(crate) use self::{
 };
 pub use self::{interest::Omitted, matching::Lookup, reader::Reader};
 use self::{
+    rounds::Rounds,
     tail::Tails,
     wire::{Guard, Item},
 };
@@ -177,8 +179,7 @@ pub(crate) struct Routing {
     /// Appends the forwarded records. The MQTT engine installs the appender after the start, and
     /// forwarding queues wait until then.
     appender: OnceLock<Weak<dyn Appender>>,
-    /// The pacer of this node's MQTT sockets, if there is one.
-    pub(crate) pacer: OnceLock<Pacer>,
+    pub(crate) rounds: Arc<Rounds>,
     /// A counter that increases whenever partitions have been opened.
     opened: watch::Sender<u64>,
 }
@@ -254,12 +255,12 @@ impl Routing {
     ) -> Self {
         let access = node.peers.clone().map(Access::new);
         Self {
+            rounds: Rounds::new(node.clone()),
             node,
             partitions,
             tiering,
             access,
             appender: OnceLock::new(),
-            pacer: OnceLock::new(),
             opened: watch::Sender::new(0),
         }
     }

@@ -29,9 +29,6 @@ use crate::{
 
 /// The time that a batch waits for its predecessor, which was sent earlier on the same connection.
 const PREDECESSOR_TIMEOUT: Duration = Duration::from_millis(500);
-/// The longest period of passes by which forwarding is timed. A PUBACK can then take four periods.
-/// If that reached 100 ms, a busy client that awaits each PUBACK would count as quiet forever.
-const PACED_PERIOD_MAX: Duration = Duration::from_millis(10);
 /// The memory of one append besides its records, which stay slices of the call's body: the decoded
 /// item, and an estimate for the ticket and the place in the log's queue.
 const APPEND_BYTES: usize = size_of::<Item>() + size_of::<Enqueued>() + 256;
@@ -69,24 +66,14 @@ impl Routing {
         }
     }
 
-    /// Returns the period of this node's passes, or `None` if forwarding is not timed by passes now.
-    pub(super) fn paced_period(&self) -> Option<Duration> {
-        forwarding_period(self.pacer.get()?.busy_period()?)
-    }
-
     /// Returns the time within which this node's next pass should send `node` a replication frame.
     /// Returns `None` if forwarding is not paced, or `node` does not follow the partition.
     fn next_frame_within(&self, id: PartitionId, node: BrokerId) -> Option<Duration> {
-        let period = self.paced_period()?;
+        let period = self.rounds.period()?;
         let image = self.node.image();
         let open = image.partition(id)?.active()?;
         open.replicas.contains(&node).then_some(period)
     }
-}
-
-/// Returns the period of a busy pacer, unless that period is too long for a response to wait.
-fn forwarding_period(period: Duration) -> Option<Duration> {
-    (period <= PACED_PERIOD_MAX).then_some(period)
 }
 
 // === impl AppendService ===
@@ -226,17 +213,5 @@ impl IncomingPipeline {
                 }
             }
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn no_response_lingers_for_a_period_above_ten_milliseconds() {
-        let ms = Duration::from_millis;
-        assert_eq!(forwarding_period(ms(10)), Some(ms(10)));
-        assert_eq!(forwarding_period(ms(11)), None);
     }
 }

@@ -434,6 +434,14 @@ impl Log {
         self.inner.tools.alarm.wait_until_scarce().await;
     }
 
+    /// Writes the [`crate::Ack::Deferrable`] appends that wait, and lets later ones wait for the next
+    /// call, but at most for `next_within`. So all shards write at the same moment.
+    pub fn end_deferral(&self, next_within: std::time::Duration) {
+        for inbox in &self.inner.shards {
+            inbox.pass(next_within);
+        }
+    }
+
     /// Returns the health of each shard.
     pub fn health(&self) -> Vec<ShardHealth> {
         let shards = self.inner.shards.iter();

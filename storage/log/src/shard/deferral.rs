@@ -2,7 +2,8 @@
 //!
 //! Each node collects the publishes of quiet clients for a period. Without deferral, the leader
 //! would write one batch per node in each period. So the appends that other nodes forward wait for
-//! the leader's own share, or for the period's end. Any other message ends the wait.
+//! the leader's own share, or for the period's end. The batches of other leaders are served
+//! meanwhile, and any other message ends the wait.
 
 use std::time::Duration;
 
@@ -17,6 +18,8 @@ pub(super) struct Deferral {
     period: Duration,
     /// The time at which unhurried appends were last written.
     written_at: Option<Duration>,
+    /// The time by which the node's next pass ends the wait, if the node announces its passes.
+    pass_by: Option<Duration>,
     /// The end of the current wait.
     until: Option<Duration>,
 }
@@ -29,6 +32,7 @@ impl Deferral {
         Self {
             period,
             written_at: None,
+            pass_by: None,
             until: None,
         }
     }
@@ -38,18 +42,23 @@ impl Deferral {
         self.until
     }
 
+    /// Lets the appends that arrive from now on wait for a pass that comes by the time `at`.
+    pub(super) fn expect_pass(&mut self, at: Duration) {
+        self.pass_by = Some(at);
+    }
+
     /// Returns true if the waiting messages should be served at once. `acks` has `None` for a
-    /// message that is not an append.
+    /// message that is not an append, and omits the batches of other leaders.
     pub(super) fn releases(
         &mut self,
-        mut acks: impl ExactSizeIterator<Item = Option<Ack>> + Clone,
+        mut acks: impl Iterator<Item = Option<Ack>> + Clone,
         now: Duration,
     ) -> bool {
-        let written_at = self.written_at.filter(|_| !self.period.is_zero());
-        let until = written_at.map(|at| at + self.period + SLACK);
-        self.until = until.filter(|until| {
-            now < *until
-                && acks.len() < APPENDS_MAX
+        let period_end = self.written_at.map(|at| at + self.period + SLACK);
+        self.until = period_end.max(self.pass_by).filter(|until| {
+            !self.period.is_zero()
+                && now < *until
+                && (1..APPENDS_MAX).contains(&acks.clone().count())
                 && acks.clone().all(|ack| ack == Some(Ack::Deferrable))
         });
         let is_unhurried = |ack| matches!(ack, Some(Ack::Unhurried | Ack::Deferrable));
@@ -94,6 +103,15 @@ mod tests {
         let mut deferral = Deferral::new(Duration::from_millis(10));
         assert!(releases(&mut deferral, &[Some(Ack::Unhurried)], 100));
         assert!(!releases(&mut deferral, &[FORWARDED], 110));
+    }
+
+    #[test]
+    fn forwarded_appends_wait_for_an_announced_pass_only_until_it_is_late() {
+        let mut deferral = waiting();
+        deferral.expect_pass(Duration::from_millis(130));
+        assert!(!releases(&mut deferral, &[FORWARDED], 129));
+        assert!(releases(&mut deferral, &[FORWARDED], 130));
+        assert!(releases(&mut deferral, &[FORWARDED], 141));
     }
 
     #[test]

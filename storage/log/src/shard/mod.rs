@@ -116,6 +116,7 @@ pub(crate) struct Shard {
     hw_updates: Arc<HighWatermarkUpdates>,
     /// The slots of the writers with staged appends.
     touched: Vec<usize>,
+    deferral: Deferral,
     rounds: Rounds,
     closing: Option<oneshot::Sender<Result<(), LogError>>>,
 }
@@ -253,6 +254,7 @@ impl Shard {
         hw_updates: Arc<HighWatermarkUpdates>,
     ) -> Self {
         Self {
+            deferral: Deferral::new(core.options.forwarded_linger),
             core,
             writers: Vec::new(),
             free: Vec::new(),
@@ -267,10 +269,10 @@ impl Shard {
     /// Runs until the log is closed or all handles of the log are dropped.
     pub(crate) async fn run(mut self) {
         let mut messages = Vec::new();
-        let mut deferral = Deferral::new(self.core.options.forwarded_linger);
+        let mut replicas = Vec::new();
         let mut timer: Option<(Duration, mainstem_env::BoxFuture<'static, ()>)> = None;
         loop {
-            let deadlines = [self.core.next_deadline(), deferral.deadline()];
+            let deadlines = [self.core.next_deadline(), self.deferral.deadline()];
             let deadline = deadlines.into_iter().flatten().min();
             if timer.as_ref().map(|(at, _)| *at) != deadline {
                 timer = deadline.map(|at| {
@@ -292,14 +294,25 @@ impl Shard {
                 ShardWakeup::Completion(over) => self.over(over),
                 ShardWakeup::Messages(0) if messages.is_empty() => break,
                 // The inbox is closed, so there is nothing more to wait for.
-                ShardWakeup::Messages(0) => deferral = Deferral::new(Duration::ZERO),
+                ShardWakeup::Messages(0) => self.deferral = Deferral::new(Duration::ZERO),
                 ShardWakeup::Messages(_) | ShardWakeup::HighWatermarkUpdates => {}
                 ShardWakeup::Timer => timer = None,
             }
-            if !messages.is_empty()
-                && deferral.releases(messages.iter().map(Message::ack), self.core.now)
-            {
-                self.drain(&mut messages).await;
+            if !messages.is_empty() {
+                let others = messages.iter().filter(|message| !message.is_replica());
+                if self
+                    .deferral
+                    .releases(others.map(Message::ack), self.core.now)
+                {
+                    self.drain(&mut messages).await;
+                } else {
+                    // A change of a partition's role ends the wait, so no partition accepts both the
+                    // batches that overtake here and the appends that wait.
+                    replicas.extend(messages.extract_if(.., |message| message.is_replica()));
+                    if !replicas.is_empty() {
+                        self.drain(&mut replicas).await;
+                    }
+                }
             }
             self.high_watermarks();
             self.timers();
@@ -332,6 +345,9 @@ impl Shard {
                     }
                 }
                 Message::Control(shared, control) => self.control(shared, control),
+                Message::Pass(next_within) => {
+                    self.deferral.expect_pass(self.core.now + next_within)
+                }
                 Message::Close(reply) => {
                     // Messages that are already in the inbox are still processed.
                     self.receiver.close();

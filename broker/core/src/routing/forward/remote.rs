@@ -194,6 +194,8 @@ impl ForwardWorker {
         });
         let count = fitting.count();
         let appends: Vec<_> = self.queue.drain(..count).collect();
+        let quiet = appends.iter().filter(|waiting| waiting.is_unhurried());
+        self.routing.rounds.count(leader, quiet.count());
         let position = BatchPosition {
             incarnation: self.routing.node.me().incarnation,
             number: access.next_number(),
@@ -253,13 +255,8 @@ impl ForwardWorker {
         };
         let now = self.routing.node.env.now();
         self.pipeline.round_trip = now.saturating_sub(call.sent_at);
-        if let Some(pacer) = self.routing.pacer.get()
-            && self.routing.paced_period().is_some()
-            && appends.iter().all(QueuedAppend::is_unhurried)
-        {
-            // A replication frame usually arrives with this response. A pass that starts now
-            // forwards its batch in the same write as that frame's ack.
-            pacer.prompt();
+        if appends.iter().all(QueuedAppend::is_unhurried) {
+            self.routing.rounds.answered();
         }
         for outcome in outcomes {
             let Some(waiting) = appends.pop_front() else {

@@ -225,6 +225,8 @@ impl ForwardWorker {
                 return WorkerStep::Pause;
             }
         }
+        let quiet = self.queue.iter().filter(|waiting| waiting.is_unhurried());
+        self.routing.rounds.count(node.me().broker, quiet.count());
         let items: Vec<_> = self.queue.iter().map(|waiting| &waiting.item).collect();
         let appends = appender.enqueue(self.forwarder.id, &items, &self.chain);
         let appends = appends.await;

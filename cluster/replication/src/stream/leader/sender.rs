@@ -366,6 +366,15 @@ impl<'a, R: Replicas> Sender<'a, R> {
             // The batches are shared with the log, so an empty last part carries their charge.
             let charge = self.window.charge(frame.len());
             frame.push_checked(charge.attach(Bytes::new()), None);
+            // High watermarks that are due soon follow this frame, and so need no write of their own.
+            let now = || self.leaders.env.now();
+            self.expose_at = self.expose_at.map(|at| {
+                if at <= now() + EXPOSED_DELAY / 2 {
+                    Duration::ZERO
+                } else {
+                    at
+                }
+            });
             return Some(frame);
         }
         let due = self

@@ -7,6 +7,7 @@ use std::{
     future::poll_fn,
     sync::Arc,
     task::{Poll, Waker},
+    time::Duration,
 };
 
 use bytes::{Bytes, BytesMut};
@@ -89,6 +90,8 @@ pub(crate) type FailureReports = mpsc::Receiver<ShardFailure>;
 pub(crate) enum Message {
     Append(AppendMessage),
     Control(Arc<SharedPartition>, Control),
+    /// Ends the wait of the deferred appends. The next such message comes within this time.
+    Pass(Duration),
     /// Drains the inbox, syncs everything, writes the files for a clean start, and ends the shard.
     Close(oneshot::Sender<Result<(), LogError>>),
 }
@@ -297,15 +300,20 @@ impl Message {
     pub(crate) fn ack(&self) -> Option<Ack> {
         match self {
             Self::Append(message) => Some(message.ack),
-            Self::Control(..) | Self::Close(_) => None,
+            Self::Control(..) | Self::Pass(_) | Self::Close(_) => None,
         }
+    }
+
+    /// Whether the message holds the batches of a partition that another node leads.
+    pub(crate) fn is_replica(&self) -> bool {
+        matches!(self, Self::Append(message) if matches!(message.work, Work::Replica(_)))
     }
 
     /// Returns the approximate disk space that the message will need.
     pub(crate) fn bytes(&self) -> u64 {
         match self {
             Self::Append(message) => message.bytes() as u64,
-            Self::Control(..) | Self::Close(_) => 0,
+            Self::Control(..) | Self::Pass(_) | Self::Close(_) => 0,
         }
     }
 }
@@ -557,6 +565,11 @@ impl Inbox {
             Status::Removed => PartitionError::Removed,
             Status::Open | Status::Failed => PartitionError::Closed,
         })
+    }
+
+    /// Announces a pass. A shard with a full inbox defers nothing, so it needs no announcement.
+    pub(crate) fn pass(&self, next_within: Duration) {
+        let _ = self.sender.try_send(Message::Pass(next_within));
     }
 
     /// Ends the shard.
