@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use mainstem_payload::wire::{Wire, put};
 
 use crate::{
-    Budget, DECODED_BYTES_MAX, DEPTH_MAX, Error, METRIC_BYTES,
+    Budget, DECODED_BYTES_MAX, DEPTH_MAX, Error, METRIC_BYTES, Receipt,
     message::{self, Metric, Payload, RawValue, metrics},
 };
 
@@ -13,6 +13,8 @@ use crate::{
 const BD_SEQ: &str = "bdSeq";
 /// The memory of the first nodes of a table's two maps.
 const TABLE_BYTES: usize = 1024;
+/// The most by which the timestamp of live data is expected to differ from its birth's clock.
+const DRIFT_MS_MAX: u64 = 10_000;
 
 /// The declarations of an edge node's or a device's birth.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -68,10 +70,22 @@ impl Birth {
         sent_ms.is_some() && sent_ms < self.timestamp && !message::has_historical(&payload)
     }
 
-    /// Whether data with the timestamp `sent_ms` may belong to the `former` birth, and that birth has
-    /// other aliases than this one.
-    pub fn would_misname(&self, former: &Self, sent_ms: Option<u64>) -> bool {
-        sent_ms >= former.timestamp && !self.table.keeps_aliases_of(&former.table)
+    /// Whether this birth decodes the data of the `former` birth just as that one does.
+    pub fn keeps_aliases_of(&self, former: &Self) -> bool {
+        self.table.keeps_aliases_of(&former.table)
+    }
+
+    /// Returns the sender's time at the receipt `at`, by the clock of this birth with the receipt `born`.
+    pub fn clock_at(&self, born: Receipt, at: Receipt) -> Option<u64> {
+        let elapsed_ms = at.timestamp_ms.saturating_sub(born.timestamp_ms);
+        Some(self.timestamp?.saturating_add_signed(elapsed_ms))
+    }
+
+    /// Whether the timestamp of a message with the receipt `at` fits the clock of this birth, which may
+    /// stand still. `drift_ms_max` narrows the usual tolerance.
+    pub fn is_in_pace(&self, born: Receipt, at: Receipt, sent_ms: u64, drift_ms_max: u64) -> bool {
+        let fits = |clock_ms: u64| clock_ms.abs_diff(sent_ms) <= drift_ms_max.min(DRIFT_MS_MAX);
+        self.timestamp == Some(sent_ms) || self.clock_at(born, at).is_none_or(fits)
     }
 
     /// Returns the same declarations, for the data that follows a step of the sender's clock.

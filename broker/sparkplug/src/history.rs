@@ -3,6 +3,7 @@
 //! A data message does not name its birth. One that is older than the last birth is either a link's
 //! repeat or follows a step of the sender's clock, and its sequence number cannot prove which. So its
 //! timestamp decides: the message gets names unless the sender may have used other aliases at that time.
+//! Data that is not older than the birth can lie in such a time too, and `replay.rs` then decides.
 
 /// The timestamps of a sender's data, by the aliases that the data had.
 #[derive(Debug, Default, Clone, Copy)]
@@ -54,6 +55,11 @@ impl History {
 
     pub(crate) fn is_foreign(&self, sent_ms: u64) -> bool {
         self.foreign.end_after(sent_ms).is_some()
+    }
+
+    /// Returns the latest timestamp of the data with other aliases, if `sent_ms` is known to lie among it.
+    pub(crate) fn foreign_end_after(&self, sent_ms: u64) -> Option<u64> {
+        self.foreign.end_after(sent_ms).and(self.foreign_end_ms())
     }
 
     /// Returns the latest timestamp of the data with the present aliases, if `sent_ms` lies among it.

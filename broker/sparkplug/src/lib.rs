@@ -12,6 +12,7 @@
 //!   tables.rs    the births of one partition, which turn its messages into readings
 //!   sequence.rs  the signs of a lost birth, a repeat or a step of the clock in the sequence numbers
 //!   history.rs   the times at which a sender had other aliases
+//!   replay.rs    the messages that may be repeats although they are not older than their birth
 //!   eviction.rs  the choice of the births that full tables forget
 //! ```
 
@@ -19,6 +20,7 @@ mod birth;
 mod eviction;
 mod history;
 mod message;
+mod replay;
 mod sequence;
 mod tables;
 mod topic;
@@ -30,7 +32,7 @@ use serde_json::{Map, Value};
 pub use self::{
     birth::Birth,
     eviction::shrink_together,
-    message::{expanded_bytes, is_costly},
+    message::{expanded_bytes, is_costly, timestamp_of},
     sequence::{Continuity, Discontinuity},
     tables::{Decoded, Reading, Receipt, Tables},
     topic::{Kind, Topic, route_may_split},

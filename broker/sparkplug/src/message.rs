@@ -87,6 +87,11 @@ pub(crate) fn has_historical(payload: &[u8]) -> bool {
         .any(|metric| metric.is_historical)
 }
 
+/// Returns the timestamp of a payload, if the payload can be read and has one.
+pub fn timestamp_of(payload: &[u8]) -> Option<u64> {
+    Payload::parse(&expand(payload).ok()?).ok()?.timestamp
+}
+
 /// Whether a template defines a type. The values of its members are then only placeholders.
 pub(crate) fn is_definition(template: &[u8]) -> bool {
     fields(template).any(|field| matches!(field, Ok((5, Wire::Varint(1..)))))

@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use crate::{
     Kind, Topic,
     message::{self, Payload},
+    replay::Replay,
 };
 
 /// A return to 1 after these numbers is neither a swap of two messages nor a short loss around 0.
@@ -114,6 +115,8 @@ pub struct Continuity {
     /// arrival. The reader bounds their count.
     seen: BTreeMap<(Option<u8>, Option<u64>), Option<u64>>,
     is_at_step: bool,
+    replay: Replay,
+    is_suspect: bool,
 }
 
 /// The reason why a message does not belong to the last stored birth.
@@ -128,13 +131,30 @@ pub enum Discontinuity {
 impl Continuity {
     /// Notes the next message of the edge node or its devices.
     pub fn note(&mut self, topic: &Topic<'_>, payload: &[u8]) -> Option<Discontinuity> {
+        self.note_paced(topic, payload, true)
+    }
+
+    /// Like [`Continuity::note`], with the result of [`Birth::is_in_pace`](crate::Birth::is_in_pace).
+    pub fn note_paced(
+        &mut self,
+        topic: &Topic<'_>,
+        payload: &[u8],
+        is_in_pace: bool,
+    ) -> Option<Discontinuity> {
         self.is_at_step = false;
+        self.is_suspect = false;
         if let (Kind::Command, _) | (Kind::Death, None) = (topic.kind, topic.device) {
             return None;
         }
         let payload = message::expand(payload).ok()?;
         let Payload { seq, timestamp, .. } = Payload::parse(&payload).ok()?;
         let seq = seq.and_then(|seq| u8::try_from(seq).ok());
+        if (topic.kind, topic.device) == (Kind::Birth, None) {
+            self.replay.restart(seq, timestamp);
+        } else {
+            self.is_suspect =
+                self.replay.note(seq, timestamp, &payload, is_in_pace) && timestamp.is_some();
+        }
         let sequence = &mut self.sequence;
         let is_next = sequence.is_continued_by(seq) == Some(true);
         let is_new = !self.seen.contains_key(&(seq, timestamp));
@@ -156,7 +176,8 @@ impl Continuity {
                 sequence.is_erratic = false;
             }
         } else if topic.kind == Kind::Data
-            && (sequence.detect_repeat(seq, timestamp, former_ms) || (is_older && was_before_birth))
+            && (sequence.detect_repeat(seq, timestamp, former_ms)
+                || ((is_older || self.is_suspect) && was_before_birth))
         {
             return Some(Discontinuity::Repeat);
         }
@@ -169,9 +190,9 @@ impl Continuity {
         is_restart.then_some(Discontinuity::Restart)
     }
 
-    /// The timestamp of the last noted message that had one, except for history from before the birth.
-    pub fn sent_ms(&self) -> Option<u64> {
-        self.sent_ms
+    /// Whether the last noted message may be a repeat, by its number or as a copy of a recent message.
+    pub fn is_suspect(&self) -> bool {
+        self.is_suspect
     }
 
     /// Whether the last noted message shows that the clock has stepped back to before the last birth.

@@ -18,6 +18,7 @@ use crate::{
     eviction::{Candidate, shrink_together},
     history::History,
     message::{self, Metric, Payload, RawValue, fields, metrics},
+    replay::{CHECKSUM_BYTES, Replay},
     sequence::Sequence,
     value::{Converter, type_name},
 };
@@ -78,6 +79,7 @@ struct SenderState {
     is_outdated: bool,
     /// The numbers of an edge node's messages, which include those of its devices.
     sequence: Sequence,
+    replay: Replay,
 }
 
 fn node_key(topic: &Topic<'_>) -> String {
@@ -246,6 +248,8 @@ impl Tables {
         let sent_ms = head.timestamp.unwrap_or(received_ms);
         let seq = head.seq.and_then(|seq| u8::try_from(seq).ok());
         let unknown = Table::default();
+        let may_be_foreign = (topic.device.is_some() || topic.kind == Kind::Data)
+            && self.note_for_replay(&node, &key, seq, head.timestamp, &payload, receipt);
         if topic.kind == Kind::Birth {
             self.advance(&node, seq, head.timestamp);
             if let Some(node) = self.senders.get_mut(node.as_str()) {
@@ -253,9 +257,13 @@ impl Tables {
             }
             let birth = Birth::parse(&payload)?;
             let history = self.senders.get(&key).map(|former| {
-                let keeps_aliases = birth.table.keeps_aliases_of(&former.birth.table);
+                let keeps_aliases = birth.keeps_aliases_of(&former.birth);
                 let until_ms = latest_data_ms.filter(|ms| *ms > 0).unwrap_or(sent_ms);
-                former.history.after_birth(keeps_aliases, until_ms)
+                // The clock may have stepped back since the data that the history has not seen.
+                let former_ms = former.birth.clock_at(former.born, receipt).unwrap_or(0);
+                former
+                    .history
+                    .after_birth(keeps_aliases, until_ms.max(former_ms))
             });
             let mut state = SenderState {
                 birth,
@@ -263,6 +271,10 @@ impl Tables {
                 history: history.unwrap_or_default(),
                 ..SenderState::default()
             };
+            if let Some(former) = self.senders.get_mut(&key) {
+                state.replay = std::mem::take(&mut former.replay);
+            }
+            state.replay.restart(seq, head.timestamp);
             state.sequence.last = seq;
             state.sequence.clock_ms = head.timestamp;
             state.sequence.latest_data_ms = latest_data_ms;
@@ -298,7 +310,11 @@ impl Tables {
                 Ok(self.mark_dead(&key, received_ms))
             }
             _ => {
-                let table = self.table_for_data(&node, &key, seq, head.timestamp, &payload);
+                let table = if may_be_foreign {
+                    None
+                } else {
+                    self.table_for_data(&node, &key, seq, head.timestamp, &payload)
+                };
                 let decoded = read(&key, &payload, table.unwrap_or(&unknown), sent_ms)?;
                 if let Some(state) = self.senders.get_mut(&key) {
                     for reading in &decoded.readings {
@@ -308,6 +324,29 @@ impl Tables {
                 Ok(decoded)
             }
         }
+    }
+
+    /// Notes a numbered message, and returns whether it is suspect and dates from a time of other aliases.
+    fn note_for_replay(
+        &mut self,
+        node: &str,
+        key: &str,
+        seq: Option<u8>,
+        sent_ms: Option<u64>,
+        payload: &[u8],
+        receipt: Receipt,
+    ) -> bool {
+        let sender = self.senders.get(key).zip(sent_ms);
+        let left_ms =
+            sender.and_then(|(state, ms)| Some(state.history.foreign_end_after(ms)? - ms));
+        // A repeat tends to lie near the end of the former data, however small the step was.
+        let is_in_pace = sender.is_none_or(|(SenderState { birth, born, .. }, ms)| {
+            birth.is_in_pace(*born, receipt, ms, left_ms.unwrap_or(u64::MAX))
+        });
+        let is_suspect = self.senders.get_mut(node).map_or(!is_in_pace, |node| {
+            node.replay.note(seq, sent_ms, payload, is_in_pace)
+        });
+        is_suspect && left_ms.is_some()
     }
 
     /// Returns the table of the birth that a data message refers to, if that birth is known.
@@ -430,13 +469,13 @@ impl Tables {
     }
 
     fn insert(&mut self, key: Arc<str>, state: SenderState) {
-        self.memory_bytes += key.len() + state.birth.memory_bytes();
+        self.memory_bytes += state.memory_bytes(&key);
         self.senders.insert(key, state);
     }
 
     pub(crate) fn remove(&mut self, key: &str) {
         if let Some((key, state)) = self.senders.remove_entry(key) {
-            self.memory_bytes -= key.len() + state.birth.memory_bytes();
+            self.memory_bytes -= state.memory_bytes(&key);
             self.changed.insert(key);
         }
     }
@@ -445,6 +484,7 @@ impl Tables {
     pub fn forget_sequence(&mut self, topic: &Topic<'_>) {
         if let Some(state) = self.senders.get_mut(node_key(topic).as_str()) {
             state.sequence = Sequence::default();
+            state.replay.restart(None, None);
         }
     }
 
@@ -463,7 +503,7 @@ impl Tables {
         self.senders.iter().map(|(key, state)| Candidate {
             key: key.clone(),
             born: state.born,
-            bytes: key.len() + state.birth.memory_bytes(),
+            bytes: state.memory_bytes(key),
             has_names: !state.is_dead && !state.is_outdated,
         })
     }
@@ -491,6 +531,15 @@ impl Tables {
 // === impl SenderState ===
 
 impl SenderState {
+    fn memory_bytes(&self, key: &str) -> usize {
+        let checksum_bytes = if key.ends_with('/') {
+            CHECKSUM_BYTES
+        } else {
+            0
+        };
+        key.len() + self.birth.memory_bytes() + checksum_bytes
+    }
+
     /// Notes a message from the sender, and returns whether the sender was dead.
     fn revive(&mut self) -> bool {
         if self.is_dead {

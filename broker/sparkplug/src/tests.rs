@@ -322,6 +322,103 @@ fn names_survive_a_loss_at_a_step_of_the_clock() {
     }
 }
 
+/// Returns the tables of an edge node that has sent the data 1 to 599 at the times 1001 to 1599, and is
+/// born again at 900 with the metric `z`.
+fn reborn_after_a_step() -> Tables {
+    let mut tables = born();
+    for count in 1..600 {
+        apply(&mut tables, "NDATA/n", count % 256, &data_at(1000 + count));
+    }
+    be_born_at(&mut tables, 900, "z");
+    tables
+}
+
+fn reload(mut tables: Tables) -> Tables {
+    let mut reloaded = Tables::default();
+    for (key, stored) in tables.take_changes() {
+        reloaded.load(&key, stored.as_deref());
+    }
+    reloaded
+}
+
+#[test]
+fn a_repeat_gets_no_names_from_a_birth_that_follows_a_step_of_the_clock() {
+    // The message 513 has the number that is due.
+    for first in [2, 513, 590] {
+        let twice = &mut reborn_after_a_step();
+        be_born_at(twice, 950, "z");
+        for tables in [&mut reborn_after_a_step(), twice] {
+            for count in first..600 {
+                let names = apply(tables, "NDATA/n", count % 256, &data_at(1000 + count));
+                assert_eq!(names, "", "{first} {count}");
+            }
+            assert_eq!(apply(tables, "NDATA/n", 1, &data_at(1100)), "z");
+        }
+    }
+}
+
+#[test]
+fn live_data_keeps_its_names_through_the_times_of_other_aliases() {
+    for mut tables in [reborn_after_a_step(), reload(reborn_after_a_step())] {
+        let mut send =
+            |count: u64| apply(&mut tables, "NDATA/n", count % 256, &data_at(900 + count));
+        for count in 1..800 {
+            if count == 300 {
+                // A repeat of the present birth's data ends where the live data goes on.
+                send(298);
+                send(299);
+            }
+            assert_eq!(send(count), "z", "{count}");
+        }
+    }
+}
+
+#[test]
+fn a_reload_hides_no_repeat_after_a_step_of_the_clock() {
+    let tables = &mut reload(reborn_after_a_step());
+    for (seq, time, expected) in [(86, 1598, ""), (87, 1599, ""), (1, 901, "z")] {
+        assert_eq!(apply(tables, "NDATA/n", seq, &data_at(time)), expected);
+    }
+    // Only the time between the receipts of the births shows how far the former clock has run.
+    let tables = &mut reload(born());
+    let topic = Topic::parse("spBv1.0/g/NBIRTH/n").expect("a Sparkplug topic");
+    let head = message([(1, Varint(900)), (3, Varint(0))]);
+    let birth = [head, declared("z", 0, 0)].concat();
+    let receipt = Receipt {
+        offset: 600,
+        timestamp_ms: 600,
+    };
+    assert!(tables.apply(&topic, &birth, receipt, |_| true).is_ok());
+    assert_eq!(apply(tables, "NDATA/n", 87, &data_at(1599)), "");
+}
+
+#[test]
+fn a_device_with_unchanged_aliases_does_not_end_a_repeat() {
+    let tables = &mut reborn_after_a_step();
+    apply(tables, "DBIRTH/n/d", 1, &[declared("b", 1, 0)]);
+    let of_device = [message([(1, Varint(1050))]), aliased(1, 5)];
+    assert_eq!(apply(tables, "DDATA/n/d", 50, &of_device), "b");
+    assert_eq!(apply(tables, "NDATA/n", 51, &data_at(1051)), "");
+}
+
+#[test]
+fn with_a_constant_clock_only_a_copy_out_of_turn_gets_no_names() {
+    let tables = &mut born();
+    for seq in 2..6 {
+        apply(tables, "NDATA/n", seq, &data_at(1000));
+    }
+    be_born_at(tables, 1000, "z");
+    for (seq, expected) in [(4, ""), (5, ""), (1, "z"), (2, "z"), (9, "z"), (10, "z")] {
+        assert_eq!(
+            apply(tables, "NDATA/n", seq, &data_at(1000)),
+            expected,
+            "{seq}"
+        );
+    }
+    let tables = &mut reload(std::mem::take(tables));
+    assert_eq!(apply(tables, "NDATA/n", 11, &data_at(1000)), "z");
+}
+
 #[test]
 fn a_second_death_makes_stale_only_what_has_had_a_value_since() {
     let tables = &mut born();

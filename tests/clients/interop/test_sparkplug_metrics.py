@@ -176,36 +176,52 @@ def test_the_tools_use_no_birth_that_has_ended(make_broker):
 
 @pytest.mark.parametrize("distance", [0, 6000])
 def test_the_tools_tell_a_step_of_the_clock_from_a_repeat(broker, distance):
-    """Other records, `distance` at a time, separate the two births, the data and the step."""
+    """Other records, `distance` at a time, separate the births, the data and the step."""
     group, producer = f"clock{distance}", Producer({"bootstrap.servers": broker.bootstrap})
+    received_ms = int(time.time() * 1000)
 
-    def send(edge, kind, seq, time_ms, metrics):
-        producer.produce(SOURCE, bytes([0x18, seq, 0x08, time_ms]) + metrics, f"{group}/{kind}/{edge}", partition=0)
+    def send(edge, kind, seq, time_ms, metrics, later_ms=0):
+        payload = bytes([0x18, seq, 0x08, time_ms]) + metrics
+        producer.produce(SOURCE, payload, f"{group}/{kind}/{edge}", partition=0, timestamp=received_ms + later_ms)
 
     def separate():
         for _ in range(distance):
             producer.produce(SOURCE, b"", "STATE/host", partition=0)
 
     publish(broker, group=group)
-    send("repeated", "NBIRTH", 0, 10, birth("Old"))
-    send("repeated", "NDATA", 1, 11, data(1))
+    for edge in ("repeated", "twice", "reset"):
+        send(edge, "NBIRTH", 0, 10, birth("Old"))
+        send(edge, "NDATA", 1, 11, data(1))
+    send("reset", "NDATA", 2, 60, data(4))
     send("stepped", "NBIRTH", 0, 10, birth("Flow"))
     separate()
     send("repeated", "NBIRTH", 0, 100, birth("New"))
+    send("twice", "NBIRTH", 0, 50, birth("New"))
+    send("twice", "NBIRTH", 0, 100, birth("New"))
+    send("reset", "NBIRTH", 0, 30, birth("New"))
     send("stepped", "NBIRTH", 0, 100, birth("Flow"))
     separate()
     send("repeated", "NDATA", 1, 11, data(1))
+    send("twice", "NDATA", 1, 11, data(1))
+    send("reset", "NDATA", 2, 60, data(4))
+    send("reset", "NDATA", 1, 40, data(5), later_ms=10)
     send("stepped", "NDATA", 1, 20, data(2))
     separate()
+    send("reset", "NDATA", 3, 70, data(6), later_ms=40)
     send("stepped", "NDATA", 3, 22, data(3))
     assert producer.flush(LIMIT_S) == 0
     expect_names(broker, {2: "Flow", 3: "Flow"}, group=group, node="stepped")
     for direction in ("forward", "backward"):
         shown = names_in_tools(Api(broker), f"spBv1.0/{group}/NDATA/stepped", direction=direction, limit=1)
         assert shown == {2: "Flow", 3: "Flow"}
-    repeated = f"spBv1.0/{group}/NDATA/repeated"
-    offset = Api(broker).records(filter=repeated)[-1]["offset"]
-    assert names_in_tools(Api(broker), repeated, offset=offset) == {1: "alias 1"}
+
+    def last_names(edge, count):
+        topic = f"spBv1.0/{group}/NDATA/{edge}"
+        return names_in_tools(Api(broker), topic, offset=Api(broker).records(filter=topic)[-count]["offset"])
+
+    shown = [last_names("repeated", 1), last_names("twice", 1), last_names("reset", 3)]
+    assert shown == [{1: "alias 1"}, {1: "alias 1"}, {4: "alias 1", 5: "New", 6: "New"}]
+    expect_names(broker, {1: "Old", 4: "Old", 5: "New", 6: "New"}, group=group, node="reset")
 
 
 def test_a_small_payload_yields_a_bounded_output_and_the_rest_is_counted(make_broker):

@@ -4,10 +4,11 @@
 //! certificate may be outdated, so it only stands in for records that the log has lost. Sequence
 //! numbers have no index, and are checked only near the read. Only for data that is older than its
 //! birth are they also followed from that birth on, until they show a step of the clock.
+//! Data that may be a repeat gets no names if it dates from the time of a birth with other aliases.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    ops::{ControlFlow, Range},
+    ops::{ControlFlow, Range, RangeInclusive},
     sync::Arc,
     time::Duration,
 };
@@ -17,7 +18,9 @@ use mainstem_broker_mapping::sparkplug::{BIRTHS, MESSAGES, certificate_of};
 use mainstem_broker_mqtt_base::scan::inspect;
 use mainstem_log::{Chunk, LabelFilters, Read};
 use mainstem_record::{Offset, PartitionId};
-use mainstem_sparkplug::{Birth, Continuity, Discontinuity, Kind, Receipt, Topic, expanded_bytes};
+use mainstem_sparkplug::{
+    Birth, Continuity, Discontinuity, Kind, Receipt, Topic, expanded_bytes, timestamp_of,
+};
 
 use super::{SparkplugRecord, holds_sparkplug};
 use crate::{limits::FOLLOW_READ_BYTES, starts::StartFinder};
@@ -48,6 +51,13 @@ struct FoundBirth {
     is_certified: bool,
 }
 
+impl FoundBirth {
+    /// Returns the sender's time at the birth `at`, by the clock of this birth.
+    fn clock_at(&self, at: &Self) -> Option<u64> {
+        self.birth.as_ref()?.clock_at(self.receipt, at.receipt)
+    }
+}
+
 struct BirthSearch<'a> {
     parts: &'a StartFinder,
     id: PartitionId,
@@ -61,14 +71,17 @@ struct BirthSearch<'a> {
     ends: BTreeMap<String, BTreeSet<i64>>,
     /// The offsets of the data that is repeated from before a birth.
     repeats: BTreeSet<i64>,
-    /// The timestamps of the data that is older than its birth, by offset.
-    older: BTreeMap<i64, Option<u64>>,
+    /// The offsets of the data that is older than its birth, and has only live values.
+    older: BTreeSet<i64>,
+    /// The timestamps of the data that may be a repeat, by offset.
+    doubtful: BTreeMap<i64, u64>,
     /// The offsets at which an edge node's clock has stepped back, by the topic of the node's births.
     clock_steps: BTreeMap<String, BTreeSet<i64>>,
     /// True while older data may follow a step of the clock that has not been found yet.
     is_seeking_steps: bool,
-    /// True once the birth before each birth with such a step is known, if the log has one.
-    has_former_births: bool,
+    /// The times at which a sender may have had other aliases, by the offset of its birth. A range may
+    /// be empty, and is missing if the search has failed.
+    foreign: BTreeMap<i64, RangeInclusive<u64>>,
     bytes_left: usize,
 }
 
@@ -126,10 +139,11 @@ impl SparkplugBirths {
             is_log_searched: false,
             ends: BTreeMap::new(),
             repeats: BTreeSet::new(),
-            older: BTreeMap::new(),
+            older: BTreeSet::new(),
+            doubtful: BTreeMap::new(),
             clock_steps: BTreeMap::new(),
             is_seeking_steps: false,
-            has_former_births: false,
+            foreign: BTreeMap::new(),
             bytes_left: SEARCH_BYTES_MAX,
         };
         let unknown = Arc::new(Birth::default());
@@ -174,17 +188,20 @@ impl SparkplugBirths {
         let _ = env
             .timeout(deadline.saturating_sub(env.now()), checking)
             .await;
-        let seeking = Box::pin(search.seek_former_births(&records));
-        let _ = env
+        let seeking = Box::pin(search.seek_former_births(&records, deadline));
+        let sought = env
             .timeout(deadline.saturating_sub(env.now()), seeking)
             .await;
-        births.is_partial |= search.is_seeking_steps || !search.has_former_births;
+        births.is_partial |= search.is_seeking_steps;
+        let has_former_births = matches!(sought, Ok(Some(())));
         for record in &records {
             tokio::task::consume_budget().await;
             if let Some(birth) = search.birth_of(record) {
                 births
                     .by_offset
                     .insert(Offset(record.receipt.offset), birth);
+            } else if search.doubtful.contains_key(&record.receipt.offset) {
+                births.is_partial |= !has_former_births;
             }
         }
         births
@@ -304,7 +321,7 @@ impl BirthSearch<'_> {
         near: Offset,
     ) -> Option<()> {
         let mut open = Vec::from_iter(records.iter().filter_map(|record| {
-            let (&offset, _) = self.older.get_key_value(&record.receipt.offset)?;
+            let offset = *self.older.get(&record.receipt.offset)?;
             let topic = Topic::parse(&record.topic)?;
             let born = self.last_before(&topic.birth(), offset)?.receipt.offset;
             let is_open = (start.0..near.0).contains(&born) && !self.has_step(&topic, born, offset);
@@ -334,23 +351,99 @@ impl BirthSearch<'_> {
         Some(())
     }
 
-    /// Finds the former birth of each sender whose data among `records` seems to follow a step of the
-    /// clock. That data may also be a long repeat from the time of the former birth.
-    async fn seek_former_births(&mut self, records: &[SparkplugRecord]) -> Option<()> {
-        // The records are visited from the last, so that each sender keeps its earliest birth.
-        self.sought = BTreeMap::from_iter(records.iter().rev().filter_map(|record| {
-            let (&offset, _) = self.older.get_key_value(&record.receipt.offset)?;
-            let topic = Topic::parse(&record.topic)?;
-            let born = self.last_before(&topic.birth(), offset)?.receipt.offset;
-            let has_step = self.is_log_searched && self.has_step(&topic, born, offset);
-            has_step.then(|| (topic.birth(), born))
+    /// Finds the times of other aliases for each birth that has doubtful data among `records`.
+    async fn seek_former_births(
+        &mut self,
+        records: &[SparkplugRecord],
+        deadline: Duration,
+    ) -> Option<()> {
+        let open = BTreeMap::from_iter(records.iter().filter_map(|record| {
+            let (&offset, _) = self.doubtful.get_key_value(&record.receipt.offset)?;
+            let birth = Topic::parse(&record.topic)?.birth();
+            let own = self.last_before(&birth, offset)?;
+            let is_usable = self.is_log_searched && own.birth.is_some();
+            is_usable.then_some((own.receipt.offset, (birth, record.topic.as_str())))
         }));
-        if let Some(end) = self.sought.values().max().copied() {
-            self.bytes_left = SEQUENCE_BYTES_MAX;
-            self.in_log(Offset(end)).await?;
+        let Some(&end) = open.keys().next_back() else {
+            return Some(());
+        };
+        // After a step of the clock, any former birth can be the one of the data's time.
+        self.sought = BTreeMap::from_iter(open.values().map(|(birth, _)| (birth.clone(), 0)));
+        self.bytes_left = SEQUENCE_BYTES_MAX;
+        let env = &self.parts.core.env;
+        let limit = deadline.saturating_sub(env.now()) / 2;
+        let searched = env.timeout(limit, self.in_log(Offset(end))).await;
+        let has_all_births = matches!(searched, Ok(Some(())));
+        self.bytes_left = SEARCH_BYTES_MAX;
+        for (born, (birth, data)) in open {
+            tokio::task::consume_budget().await;
+            let times = self
+                .foreign_times(&birth, data, born, has_all_births)
+                .await?;
+            let first_ms = times.iter().copied().min().unwrap_or(u64::MAX);
+            let last_ms = times.iter().copied().max().unwrap_or(0);
+            self.foreign.insert(born, first_ms..=last_ms);
         }
-        self.has_former_births = true;
-        Some(())
+        has_all_births.then_some(())
+    }
+
+    /// Returns timestamps that enclose the data with other aliases than the birth at the offset `born`.
+    /// `birth` and `data` are the sender's topics.
+    async fn foreign_times(
+        &mut self,
+        birth: &str,
+        data: &str,
+        born: i64,
+        has_all_births: bool,
+    ) -> Option<Vec<u64>> {
+        let births = self.found.get(birth)?;
+        let mut next = births.get(&born)?;
+        let own = next.birth.as_ref()?;
+        let mut times = Vec::new();
+        let mut last_foreign = None;
+        for (&offset, former) in births.range(..born).rev() {
+            if former
+                .birth
+                .as_ref()
+                .is_none_or(|former| !own.keeps_aliases_of(former))
+            {
+                // The clock may have stepped between two births, so the clocks of both count.
+                for clock in [former, next] {
+                    times.extend(
+                        [former, next]
+                            .into_iter()
+                            .filter_map(|at| clock.clock_at(at)),
+                    );
+                }
+                last_foreign.get_or_insert(offset..next.receipt.offset);
+            }
+            next = former;
+        }
+        if !has_all_births {
+            let known_ms = next.clock_at(next).filter(|_| next.receipt.offset < born);
+            times.extend([0, known_ms.unwrap_or(u64::MAX)]);
+        }
+        // The births miss a step if a link has delivered them at once, so the last data counts too.
+        let mut offsets = last_foreign.unwrap_or_default();
+        let filters = LabelFilters::new([data]);
+        let mut step = SEQUENCE_STEP;
+        while !offsets.is_empty() {
+            let from = offsets.end.saturating_sub(step).max(offsets.start);
+            let range = Offset(from)..Offset(offsets.end);
+            let records = self.read(range, &filters, |topic| topic == data).await?;
+            offsets.end = if records.is_empty() {
+                from
+            } else {
+                offsets.start
+            };
+            step = step.saturating_mul(2);
+            for record in records {
+                let reading =
+                    record.decode(&self.parts.core, |record| timestamp_of(&record.payload));
+                times.extend(reading.await?);
+            }
+        }
+        Some(times)
     }
 
     /// Notes the messages among `offsets` of the edge nodes in `nodes`, whose keys are filters.
@@ -372,15 +465,32 @@ impl BirthSearch<'_> {
             let topic = Topic::parse(&record.topic)?;
             let offset = record.receipt.offset;
             let found = self.last_before(&topic.birth(), offset);
-            let birth = found.and_then(|found| found.birth.clone());
+            let birth = found.and_then(|found| Some((found.birth.clone()?, found.receipt)));
+            let born_ms = found.and_then(|found| found.clock_at(found));
             let slot = nodes.get_mut(&node_filter(&record.topic)?)?;
             let mut numbers = std::mem::take(slot);
             let noting = record.decode(core, move |record| {
-                let sign = numbers.note(&Topic::parse(&record.topic)?, &record.payload);
-                let is_older = birth.is_some_and(|birth| birth.is_newer_than(&record.payload));
-                Some((numbers, sign, is_older, expanded_bytes(&record.payload)))
+                let sent_ms = timestamp_of(&record.payload);
+                let is_in_pace = birth
+                    .as_ref()
+                    .zip(sent_ms)
+                    .is_none_or(|((birth, born), ms)| {
+                        // Soon after a birth, even a small lead on its clock is a sign of a repeat.
+                        let age_ms = ms.abs_diff(born_ms.unwrap_or(0));
+                        birth.is_in_pace(*born, record.receipt, ms, age_ms / 2)
+                    });
+                let topic = Topic::parse(&record.topic)?;
+                let sign = numbers.note_paced(&topic, &record.payload, is_in_pace);
+                let is_older = birth.is_some_and(|(birth, _)| birth.is_newer_than(&record.payload));
+                Some((
+                    numbers,
+                    sign,
+                    sent_ms,
+                    is_older,
+                    expanded_bytes(&record.payload),
+                ))
             });
-            let (numbers, sign, is_older, bytes) = noting.await??;
+            let (numbers, sign, sent_ms, is_older, bytes) = noting.await??;
             let offsets = match sign {
                 Some(Discontinuity::Restart) => {
                     Some(self.ends.entry(topic.node_birth()).or_default())
@@ -390,8 +500,11 @@ impl BirthSearch<'_> {
             };
             if let Some(offsets) = offsets {
                 offsets.insert(offset);
-            } else if is_older && topic.kind == Kind::Data {
-                self.older.insert(offset, numbers.sent_ms());
+            } else if let (Kind::Data, Some(ms)) = (topic.kind, sent_ms)
+                && (numbers.is_suspect() || sent_ms < born_ms)
+            {
+                self.doubtful.insert(offset, ms);
+                self.older.extend(is_older.then_some(offset));
             }
             if numbers.is_at_clock_step() {
                 let steps = self.clock_steps.entry(topic.node_birth()).or_default();
@@ -531,13 +644,12 @@ impl BirthSearch<'_> {
                         &self.parts.publisher,
                     )));
         let birth = own.birth.as_ref().filter(|_| is_last)?;
-        let former = self.last_before(&topic.birth(), born);
-        let former = former.and_then(|former| former.birth.as_deref());
-        if let Some(sent_ms) = self.older.get(&offset)
-            && self.has_step(&topic, born, offset)
-            && self.has_former_births
-            && former.is_none_or(|former| !birth.would_misname(former, *sent_ms))
+        if let Some(sent_ms) = self.doubtful.get(&offset)
+            && self.foreign.get(&born)?.contains(sent_ms)
         {
+            return None;
+        }
+        if self.older.contains(&offset) && self.has_step(&topic, born, offset) {
             return Some(Arc::new(birth.without_timestamp()));
         }
         Some(birth.clone())
