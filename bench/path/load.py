@@ -22,6 +22,8 @@ class Load:
     # The devices have TLS, and each has a user and an ACL.
     is_secured: bool = False
     is_cluster: bool = False
+    # The partitions of the topic. With one, the first publish creates the topic.
+    partitions: int = 1
     # The devices connect and disconnect instead of publishing.
     reconnects: bool = False
 
@@ -39,6 +41,7 @@ LOADS = {
     "burst": Load("QoS 1, one to one, 32 in a write", burst=32, has_subscriber=True),
     "tls": Load("30 devices with TLS, logins and ACLs", devices=30, is_secured=True),
     "cluster": Load("30 devices on three nodes", devices=30, is_cluster=True),
+    "partitions": Load("30 devices on three nodes, 12 partitions", devices=30, is_cluster=True, partitions=12),
     "connect": Load("A connect and disconnect", reconnects=True),
     "cluster-connect": Load("30 connects and disconnects on three nodes", devices=30, is_cluster=True, reconnects=True),
 }
@@ -57,6 +60,8 @@ class Messages:
         names = [f"device-{number}" for number in range(load.devices)]
         if load.is_secured:
             nodes.add_users(names, level)
+        if load.partitions > 1:
+            nodes.create_topic(level, load.partitions)
         self.topics = [f"{level}/{name}" for name in names]
         self.publishers = [connect(number, name) for number, name in enumerate(names)]
         self.subscriber = connect(0, level) if load.has_subscriber else None

@@ -7,6 +7,7 @@ from contextlib import ExitStack
 from typing import Any
 
 from ..fleet.to_kafka import administer
+from ..harness import topics
 from ..harness.clusters import MainstemCluster
 from ..harness.context import Context
 from ..harness.setups import binary_of, directory
@@ -67,6 +68,10 @@ class Nodes:
         node.binary = binary_of("BROKER_BINARY")
         administer(node, "topic", "create", level)
         administer(node, "acl", "import", "--mosquitto", str(acls))
+
+    def create_topic(self, name: str, partitions: int) -> None:
+        """Creates a topic with a replica of each partition on each node."""
+        topics.create(self.running[0].kafka_port, name, {}, ((None,) * len(self.running),) * partitions)
 
     def connect(self, number: int, name: str) -> Client:
         """Sends the CONNECT of device `number`."""
