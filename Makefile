@@ -215,7 +215,7 @@ sim-metadata: tools ## the same for metadata quorums: SEEDS (200; a second each)
 fuzz: tools ## hostile bytes for everything that reads the log's formats, clients or other nodes, FUZZ_SECONDS (60) for each target
 	@FUZZ_FAILURES="$(CARGO_TARGET_DIR)/fuzz" $(CARGO) run --profile sim --locked -p mainstem-fuzz -- $(ARGS)
 
-bench: build clients-install ## docs/reference/benchmarks.md: the table beside Kafka and Mosquitto; CASE=one row, or footprint, security, kafka, mqtt, tier, links, scale, sizing, edge, million, overload, locks or path for other tables
+bench: build clients-install ## docs/reference/benchmarks.md: the table beside Kafka and Mosquitto; CASE=one row, or footprint, security, kafka, mqtt, tier, links, scale, sizing, partitions, edge, million, overload, locks or path for other tables
 	@BROKER_BINARY="$(BINARY)" ./scripts/bench
 
 profile: build clients-install ## a flame graph of the broker under the load of one row of `make bench`: CASE=mqtt-qos1

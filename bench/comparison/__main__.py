@@ -19,10 +19,8 @@ from .rows import ROWS
 PAGE = pages.DOCS / "reference" / "benchmarks.md"
 NAMES = tuple(row.name for row in ROWS)
 FLEET = tuple(row.name for row in ROWS if row.reference.kind.startswith("bridged") or row.name == "fleet-storm")
-RETURN = "fleet-return"
+PARTITIONS, RETURN = "fleet-partitions", "fleet-return"
 ROUND_S_MAX = 30
-# Fewer give no median that is worth publishing.
-PAGE_ROUNDS_MIN = 3
 
 Work = Callable[[Context, Namespace], None]
 
@@ -68,7 +66,7 @@ def tables(context: Context, options: Namespace) -> str:
         parts += [report.details(results, NAMES), report.table(lines)]
     if any(line.baseline for line in lines):
         parts.append(report.baseline_table(lines))
-    if context.rounds >= PAGE_ROUNDS_MIN and not (options.quick or options.seconds or options.scale or options.perf):
+    if context.rounds >= pages.ROUNDS_MIN and not (options.quick or options.seconds or options.scale or options.perf):
         write_page(context)
     return "\n\n".join(parts)
 
@@ -76,12 +74,14 @@ def tables(context: Context, options: Namespace) -> str:
 def write_page(context: Context) -> None:
     """Rewrites each table of the manual whose rows all ran in full."""
     conditions = pages.conditions("make bench", context.results)
-    fleet = report.lines_of(context.results, FLEET)
-    if all(line.is_whole(context.rounds) for line in fleet):
-        pages.write(context, PAGE, "make bench, fleet", report.fleet_table(fleet), conditions)
-    returns = report.lines_of(context.results, [RETURN])
-    if all(line.is_whole(context.rounds) for line in returns):
-        pages.write(context, PAGE, f"make bench, {RETURN}", report.plain_table(returns), conditions)
+    for marker, names, table in (
+        ("fleet", [name for name in FLEET if name != PARTITIONS], report.fleet_table),
+        (PARTITIONS, [PARTITIONS], report.fleet_table),
+        (RETURN, [RETURN], report.plain_table),
+    ):
+        lines = report.lines_of(context.results, names)
+        if all(line.is_whole(context.rounds) for line in lines):
+            pages.write(context, PAGE, f"make bench, {marker}", table(lines), conditions)
     others = report.lines_of(context.results, [name for name in NAMES if name not in (*FLEET, RETURN)])
     if all(line.is_whole(context.rounds) for line in others):
         if pages.write(context, PAGE, "make bench", report.main_table(others), conditions):

@@ -21,6 +21,8 @@ ACLS = "".join(f"user {name}\ntopic write {TOPIC}/{name}\ntopic read commands/{n
 GROUP = ("group.id=fleet", "auto.offset.reset=earliest", "auto.commit.interval.ms=1000")
 # The consumer joins anew before each round.
 PROMPT_JOIN = "group.initial.rebalance.delay.ms=0"
+# A node reads a device's socket in passes only after two pauses, and so from the device's third message on.
+MESSAGES_UNTIL_QUIET = 3
 
 
 class SecuredCluster(MainstemCluster):
@@ -52,6 +54,9 @@ def start(stack: ExitStack, context: Context, setup: Setup, binary: str, seconds
     for topic, partitions in ((TOPIC, setup.partitions), ("commands", 1)):
         administer(nodes[0], "topic", "create", topic, "--partitions", str(partitions), *replicas)
     devices = connected_devices(stack, context, nodes, nodes[0].kafka_port, logins)
+    # At a low rate, a round's own warm-up of one second does not make the devices quiet.
+    if (missing := MESSAGES_UNTIL_QUIET * len(DEVICES) - setup.rate) > 0:
+        devices.publish(nodes, missing / setup.rate, setup.rate)
     return Target(context, nodes, cluster, seconds, devices, rate=setup.rate)
 
 

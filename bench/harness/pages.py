@@ -7,6 +7,8 @@ from .context import Context, say
 from .results import Results
 
 DOCS = Path(__file__).parents[2] / "docs"
+# Fewer rounds give no median that is worth publishing.
+ROUNDS_MIN = 3
 
 
 def markdown(head: Sequence[str], body: Sequence[Sequence[str]]) -> str:

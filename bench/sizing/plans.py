@@ -1,9 +1,10 @@
 """Machines for three fleets, calculated from two measured ones. docs/tasks/sizing.md states these rules."""
 
+import re
 from dataclasses import dataclass
 from math import ceil
 
-from ..harness.pages import markdown
+from ..harness.pages import DOCS, markdown
 from .fleet import Row
 
 Measured = dict[str, float]
@@ -15,6 +16,8 @@ REPLICAS = 3
 # For bursts, the kernel's socket buffers and the page cache.
 RESERVE = 2
 CORES_MIN = 2
+BENCHMARKS = DOCS / "reference" / "benchmarks.md"
+PARTITIONED_CPU = re.compile(r"servers \(`fleet-partitions`\) \| CPU-µs per message \| ([\d,.]+) \|")
 
 
 @dataclass(frozen=True)
@@ -32,6 +35,13 @@ PLANS = (
 )
 
 
+def cluster_message_cpu_us() -> float:
+    """Returns the manual's figure for `fleet-partitions`, which is the CPU of one message on all three replicas."""
+    if not (found := PARTITIONED_CPU.search(BENCHMARKS.read_text())):
+        raise ValueError(f"{BENCHMARKS} has no figure for the servers of fleet-partitions")
+    return float(found[1].replace(",", ""))
+
+
 def needs(plan: Plan, counts: tuple[int, int], small: Measured, large: Measured) -> dict[str, str]:
     def megabytes(row: Row, devices: float) -> float:
         """On the line through both measurements."""
@@ -41,7 +51,8 @@ def needs(plan: Plan, counts: tuple[int, int], small: Measured, large: Measured)
     connections = sessions / max(1, plan.nodes - 1)
     # The messages that one node stores each second, as their leader or as a follower.
     stored = connections / PERIOD_S * min(REPLICAS, plan.nodes)
-    cores = (RESERVE * stored * large[Row.MESSAGE_CPU] + connections * large[Row.RETURN_CPU] / RETURN_S) / 1e6
+    stored_cpu_us = large[Row.MESSAGE_CPU] if plan.nodes == 1 else cluster_message_cpu_us() / REPLICAS
+    cores = (RESERVE * stored * stored_cpu_us + connections * large[Row.RETURN_CPU] / RETURN_S) / 1e6
     memory = megabytes(Row.ONLINE, connections) + megabytes(Row.OFFLINE, sessions) - megabytes(Row.OFFLINE, connections)
     disk = stored * RETENTION_S * large[Row.MESSAGE_DISK] + megabytes(Row.STATE_DISK, sessions) * 1e6
     return {

@@ -18,8 +18,9 @@ static void on_subscribe(struct mosquitto *mqtt, void *topic, int id, int count,
 
 static void on_message(struct mosquitto *mqtt, void *topic, const struct mosquitto_message *message) {
     const char *key = message->topic + strlen(name) + 1;
-    int failed = rd_kafka_produce(topic, RD_KAFKA_PARTITION_UA, RD_KAFKA_MSG_F_COPY | RD_KAFKA_MSG_F_BLOCK, message->payload,
-                                  (size_t)message->payloadlen, key, strlen(key), NULL);
+    /* The default partitioner of librdkafka, consistent_random, takes the CRC32 of the key. */
+    int failed = rd_kafka_produce(topic, RD_KAFKA_PARTITION_UA, RD_KAFKA_MSG_F_COPY | RD_KAFKA_MSG_F_BLOCK,
+                                  message->payload, (size_t)message->payloadlen, key, strlen(key), NULL);
     require(!failed, "failed to produce");
 }
 

@@ -350,8 +350,9 @@ static void measure_messages(int64_t count, char **settings) {
     /* The switches include the warm-up, because reading them after it would interrupt the load. */
     struct switches before = servers_switches();
     run(warm_up);
-    int64_t servers = servers_cpu_ns(), own = consumer_cpu_ns();
+    int64_t servers = servers_cpu_ns(), own = consumer_cpu_ns(), began = clock_ns(CLOCK_MONOTONIC);
     run(count);
+    double carried_rate = (double)count * NS / (clock_ns(CLOCK_MONOTONIC) - began);
     servers = servers_cpu_ns() - servers, own = consumer_cpu_ns() - own;
     struct switches after = servers_switches();
     prctl(PR_SET_TIMERSLACK, 0);
@@ -365,6 +366,7 @@ static void measure_messages(int64_t count, char **settings) {
     qsort(measured, (size_t)count, sizeof *measured, ascending);
     printf("{\"cpu_us\": %.3f, \"consumer_cpu_us\": %.3f, \"p50_ms\": %.3f, \"p99_ms\": %.3f, \"messages\": %ld, ",
            servers / 1e3 / count, own / 1e3 / count, measured[count / 2] / 1e6, measured[count * 99 / 100] / 1e6, (long)total);
+    printf("\"carried_rate\": %.0f, ", carried_rate);
     printf("\"wake_ups\": %.4f, \"preemptions\": %.4f}\n", (after.voluntary - before.voluntary) / total,
            (after.involuntary - before.involuntary) / total);
     free(latencies);

@@ -1,0 +1,1 @@
+"""What the number of partitions costs the production fleet."""
