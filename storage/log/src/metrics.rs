@@ -66,7 +66,8 @@ impl Metrics {
             "Records decoded for filtered reads, by purpose (in-memory index, dictionary, or read)"
         )?;
         let cache_bytes = metric!(registry, IntGaugeVec "mainstem_log_label_cache_bytes" ["cache"],
-            "Memory of filtered reads, by cache (index, directories, blocks, plans or batches)"
+            "Memory of filtered reads, by cache (index, directories, blocks, plans, batches or \
+             scanned)"
         )?;
         Ok(Self {
             labels: LabelMetrics {

@@ -9,6 +9,8 @@ use mainstem_record::{BatchHeader, Offset, records};
 use twox_hash::XxHash3_64;
 
 use super::{
+    cache::ENTRY_BYTES,
+    decoded::DecodedBatch,
     filters::LABEL_BYTES_MAX,
     table::{Coverage, Run, Table},
 };
@@ -34,6 +36,9 @@ pub(crate) struct RunBuilder {
     /// Pairs of a label's number and a posting, in the order of the records.
     postings: Vec<(u32, u32)>,
     unlabelled: Vec<u32>,
+    /// The decoded batches that are kept for readers, and the bytes that further ones may take.
+    kept: Vec<DecodedBatch>,
+    keep_bytes: usize,
 }
 
 /// Numbers distinct labels in the order of their first appearance.
@@ -69,7 +74,18 @@ impl RunBuilder {
             labels: Interner::new(),
             postings: Vec::new(),
             unlabelled: Vec::new(),
+            kept: Vec::new(),
+            keep_bytes: 0,
         }
+    }
+
+    /// Keeps up to `bytes` of the batches that are added from now on, in their decoded form.
+    pub(super) fn keep(&mut self, bytes: usize) {
+        self.keep_bytes = bytes;
+    }
+
+    pub(super) fn take_kept(&mut self) -> Vec<DecodedBatch> {
+        std::mem::take(&mut self.kept)
     }
 
     /// The end of the offsets that are covered so far.
@@ -144,8 +160,20 @@ impl RunBuilder {
         self.decoded_bytes += batch.len();
         let opened = records(batch, self.decompressed_bytes_max).ok()?;
         self.decoded_bytes += opened.body_bytes().saturating_sub(batch.len());
-        for record in opened.iter() {
+        let count = usize::try_from(header.record_count).unwrap_or(0);
+        let bytes = opened.body_bytes() + count * size_of::<(i32, u32)>() + ENTRY_BYTES;
+        // A scan does not know the outcome of a transaction.
+        let is_kept = bytes <= self.keep_bytes
+            && u32::try_from(bytes).is_ok()
+            && !header.attributes.is_transactional();
+        let mut places = Vec::with_capacity(if is_kept { count } else { 0 });
+        let mut walk = opened.iter();
+        while let Some(record) = walk.next() {
             let record = record.ok()?;
+            if is_kept {
+                let end = opened.body_bytes() - walk.remaining_bytes();
+                places.push(((record.offset.0 - header.base_offset.0) as i32, end as u32));
+            }
             if record.offset < self.next {
                 continue;
             }
@@ -162,6 +190,11 @@ impl RunBuilder {
             });
             self.records += 1;
             self.next = record.offset.next();
+        }
+        if is_kept {
+            self.keep_bytes -= bytes;
+            let batch = DecodedBatch::from_parts(*header, opened.into_body(), places);
+            self.kept.push(batch);
         }
         Some(true)
     }

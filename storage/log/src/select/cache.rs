@@ -17,7 +17,7 @@ use prometheus::IntGauge;
 use crate::cache_lease::CacheLease;
 
 /// The bookkeeping of one entry, in bytes.
-const ENTRY_BYTES: usize = 256;
+pub(super) const ENTRY_BYTES: usize = 256;
 
 /// A set of entries whose ranges are looked up together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -82,6 +82,19 @@ impl<V> RangeCache<V> {
     /// The bytes that the cache may hold now.
     pub(super) fn bytes_max(&self) -> usize {
         self.state.lock().lease.limit()
+    }
+
+    /// The size of all entries.
+    pub(super) fn bytes(&self) -> usize {
+        self.state.lock().bytes
+    }
+
+    /// Evicts entries until `bytes` of the limit are unused, or the cache is empty.
+    pub(super) fn leave_free(&self, bytes: usize) {
+        let mut evicted = Vec::new();
+        let mut state = self.state.lock();
+        state.make_room(bytes, &mut evicted);
+        self.report_size(&mut state);
     }
 
     /// The value of the first range that ends above `at`, if that range holds `at`.

@@ -69,6 +69,17 @@ impl DecodedBatch {
         }
     }
 
+    /// Creates a batch outside any transaction from its decompressed records, and from the offset
+    /// delta and the end of each record.
+    pub(super) fn from_parts(header: BatchHeader, body: Vec<u8>, places: Vec<(i32, u32)>) -> Self {
+        Self {
+            header,
+            is_aborted: Some(false),
+            body: body.into(),
+            records: Some(places.into()),
+        }
+    }
+
     pub(super) fn size_bytes(&self) -> usize {
         self.body.len() + self.records.as_deref().map_or(0, size_of_val)
     }

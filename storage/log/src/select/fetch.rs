@@ -8,6 +8,7 @@ use mainstem_record::{BATCH_HEADER_BYTES, BatchHeader, Batches, Offset};
 
 use super::{
     Selector,
+    cache::RangeCache,
     decoded::{DecodedBatch, Selection},
     flights::Load,
     is_light,
@@ -131,7 +132,8 @@ impl<'a> Fetch<'a> {
     }
 
     fn cached(&self, offset: Offset) -> Option<Arc<DecodedBatch>> {
-        let batch = self.selector.batches.get(self.view.scope(0), offset.0)?;
+        let get = |cache: &RangeCache<DecodedBatch>| cache.get(self.view.scope(0), offset.0);
+        let batch = get(&self.selector.scanned).or_else(|| get(&self.selector.batches))?;
         (batch.is_aborted.is_some() || !self.source.hides_aborted()).then_some(batch)
     }
 

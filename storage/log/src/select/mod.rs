@@ -87,6 +87,9 @@ const NEAR_BYTES: usize = 16 << 10;
 /// The most runs that one call traverses.
 const RUNS_MAX: usize = 16;
 
+/// With this many selecting reads in flight, other readers are likely to want the records of a scan.
+const BUSY_READS: usize = 4;
+
 /// A shortage of memory can leave the runs less than this, but must not lead to tiny segments.
 const CROWDING_BYTES_MIN: usize = 16 << 20;
 
@@ -107,6 +110,10 @@ pub struct Selector {
     blocks: RangeCache<Table>,
     plans: RangeCache<Plan>,
     batches: RangeCache<DecodedBatch>,
+    /// The batches that scans have decoded, in the memory that `runs` leaves unused.
+    scanned: RangeCache<DecodedBatch>,
+    /// Each [`Selector::read_matching`] in flight holds a clone.
+    reads: Arc<()>,
     flights: Flights,
     workers: Arc<Semaphore>,
 }
@@ -134,6 +141,8 @@ impl Selector {
             blocks: RangeCache::new(one_of(8), INDEX_IDLE_MAX, gauge("blocks"), now),
             plans: RangeCache::new(one_of(16), BATCH_IDLE_MAX, gauge("plans"), now),
             batches: RangeCache::new(one_of(4), BATCH_IDLE_MAX, gauge("batches"), now),
+            scanned: RangeCache::new(one_of(2), BATCH_IDLE_MAX, gauge("scanned"), now),
+            reads: Arc::default(),
             crowding_bytes_min: CROWDING_BYTES_MIN.min(options.label_cache_bytes / 2),
             env,
             metrics,
@@ -161,6 +170,8 @@ impl Selector {
         self.blocks.expire(now);
         self.plans.expire(now);
         self.batches.expire(now);
+        self.scanned.expire(now);
+        self.scanned.leave_free(self.runs.bytes());
     }
 
     /// The present [`Labels::fingerprint`], or `None` if the log has no labels.
@@ -217,12 +228,16 @@ impl Selector {
             return source.read(read).await;
         }
         let mut fetch = Fetch::new(self, view, source, Read { end, ..read });
+        let _in_flight = self.reads.clone();
         let mut may_build = true;
         for _ in 0..RUNS_MAX {
             let from = fetch.next;
             let part = match self.plan(view, filters, from).await {
                 Ok(Some(plan)) => Ok(Part::Planned(plan)),
-                Ok(None) if !may_build || fetch.has_records() => break,
+                // A local read goes on with the records that it has. Otherwise the index would grow
+                // only as fast as a whole fleet advances, and each device would need a read for
+                // each of its messages.
+                Ok(None) if !may_build || (fetch.has_records() && !view.is_held()) => break,
                 Ok(None) => {
                     may_build = false;
                     let rest = Read { from, end, ..read };
@@ -238,6 +253,7 @@ impl Selector {
                     },
                     None => plan.offsets.end.min(end),
                 },
+                Ok(Part::Read(_)) if fetch.has_records() => break,
                 Ok(Part::Read(chunk)) => return Ok(chunk),
                 Ok(Part::Unindexed) => end,
                 Err(error) => return fetch.finish(Err(error)),
@@ -313,6 +329,11 @@ impl Selector {
         };
         let plan = self.plan_run(view, filters, read.from, &run).await?;
         Ok(plan.map_or(Part::Unindexed, Part::Planned))
+    }
+
+    /// Returns true if many readers are at work, as when a fleet returns.
+    fn is_busy(&self) -> bool {
+        Arc::strong_count(&self.reads) > BUSY_READS
     }
 
     /// Returns true if the labelling rules for `offsets` still have `fingerprint`.

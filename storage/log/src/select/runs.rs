@@ -1,6 +1,9 @@
 //! The in-memory index of a segment: runs that readers build on demand, from the offsets that they need.
 //!
 //! Each run is one bounded scan. Adjacent runs of similar size are merged, so that a segment has few.
+//!
+//! While many readers are at work, a scan also keeps the batches that it decodes, so that the readers
+//! need not read those again. A single reader wants too few of the batches for that to pay.
 
 use std::{ops::Range, sync::Arc};
 
@@ -11,6 +14,7 @@ use super::{
     LIGHT_BYTES, Selector,
     builder::RunBuilder,
     cache::Scope,
+    decoded::DecodedBatch,
     flights::Load,
     is_light,
     source::{BatchSource, SegmentView},
@@ -31,6 +35,11 @@ const FIRST_SCAN_BYTES: usize = 256 << 10;
 
 /// The decompressed bytes of a scan that extends a run.
 const SCAN_BYTES: usize = 8 << 20;
+
+/// While many readers are at work, a local scan goes on up to this many records, or up to this part
+/// of the budget in decompressed bytes. Longer runs repeat fewer labels, and need fewer merges.
+const LONG_SCAN_RECORDS: u32 = 1 << 18;
+const LONG_SCAN_PART: usize = 4;
 
 /// The bytes of one read of a scan.
 const READ_BYTES: usize = 1 << 20;
@@ -164,8 +173,16 @@ impl Selector {
         loop {
             let bytes = chunk.bytes;
             let is_light = bytes <= LIGHT_BYTES && headers(&chunk).all(|header| is_light(&header));
+            scanner.builder.keep(self.room_for_scanned());
             scanner = self.work(is_light, move || scanner.add(&chunk)).await?;
+            self.insert_scanned(view, scanner.builder.take_kept());
             charge_work(bytes).await;
+            let may_be_long = extends && view.is_held() && self.is_busy();
+            scanner.bytes_max = if may_be_long && scanner.builder.records() < LONG_SCAN_RECORDS {
+                bytes_max.max(self.runs.bytes_max() / LONG_SCAN_PART)
+            } else {
+                bytes_max
+            };
             let has_advanced = scanner.builder.next() > read.from;
             read.from = scanner.builder.next();
             if !has_advanced || scanner.is_done() {
@@ -179,6 +196,26 @@ impl Selector {
             chunk = more;
         }
         Ok((scanner.builder.next() > start).then_some(scanner))
+    }
+
+    /// The bytes of decoded batches that a scan may keep now. A scan replaces none, because the
+    /// readers will want the earlier batches first.
+    fn room_for_scanned(&self) -> usize {
+        if !self.is_busy() {
+            return 0;
+        }
+        let used = self.runs.bytes() + self.scanned.bytes();
+        self.scanned.bytes_max().saturating_sub(used)
+    }
+
+    fn insert_scanned(&self, view: &SegmentView, batches: Vec<DecodedBatch>) {
+        for batch in batches {
+            let range = batch.header.base_offset.0..batch.header.next_offset().0;
+            let bytes = batch.size_bytes();
+            (self.scanned).insert(view.scope(0), range, Arc::new(batch), bytes);
+        }
+        // Scans of other segments may have counted on the same room.
+        self.scanned.leave_free(self.runs.bytes());
     }
 
     /// Merges `run` with adjacent runs that are not much larger, and caches the result.
@@ -219,6 +256,7 @@ impl Selector {
         }
         let Range { start, end } = run.coverage.offsets;
         (self.runs).insert(scope, start.0..end.0, run.clone(), run.size_bytes());
+        self.scanned.leave_free(self.runs.bytes());
         Ok(run)
     }
 }

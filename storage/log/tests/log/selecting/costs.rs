@@ -2,10 +2,11 @@
 
 use std::{path::Path, sync::atomic::Ordering::Relaxed};
 
-use mainstem_log::{LabelFilters, verify::dump};
+use mainstem_env::BoxFuture;
+use mainstem_log::{BatchSource, Chunk, LabelFilters, Read, ReadError, verify::dump};
 use mainstem_record::{BatchOptions, Codec, Offset};
 
-use super::{Rig, keyed};
+use super::{Plain, Rig, keyed, records_in};
 use crate::{
     support::{assert_undamaged, damage, run},
     verify::everything,
@@ -58,6 +59,88 @@ fn fleet_shares_one_scan_and_unpacks_each_batch_once() {
         };
         assert_eq!((skip("r0/77/#"), skip("r0/other")), (Offset(77), all.end));
     });
+}
+
+/// A source whose reads wait once, so that concurrent readers overlap.
+struct Yielding<'a>(Plain<'a>);
+
+impl BatchSource for Yielding<'_> {
+    fn read(&self, read: Read) -> BoxFuture<'_, Result<Chunk, ReadError>> {
+        Box::pin(async move {
+            tokio::task::yield_now().await;
+            self.0.read(read).await
+        })
+    }
+
+    fn hides_aborted(&self) -> bool {
+        self.0.hides_aborted()
+    }
+}
+
+impl Rig {
+    /// The offsets of the records that one read from the start returns for a device.
+    async fn read_once(&self, device: usize) -> Vec<Offset> {
+        let all = Offset(0)..self.partition.ends().committed_end;
+        let read = Read {
+            from: all.start,
+            bytes_max: 1 << 20,
+            at_least_one_batch: true,
+            end: all.end,
+        };
+        let view = self.partition.segment_view(all.start).unwrap();
+        let filters = LabelFilters::new([format!("r0/{device}").as_str()]);
+        let source = Yielding(self.plain(true));
+        let reading = (self.log.selector()).read_matching(&view, &source, &filters, read);
+        let found = records_in(&reading.await.unwrap(), all);
+        assert!(found.iter().all(|got| got.key == device.to_string()));
+        found.iter().map(|got| got.offset).collect()
+    }
+
+    /// Five devices read at the same time.
+    async fn read_together(&self, device: usize) {
+        let read = |number| self.read_once(device + number);
+        tokio::join!(read(0), read(1), read(2), read(3), read(4));
+    }
+}
+
+fn offsets_of(device: usize) -> Vec<Offset> {
+    let offsets = (device..RECORDS).step_by(DEVICES);
+    offsets.map(|offset| Offset(offset as i64)).collect()
+}
+
+#[test]
+fn read_that_has_found_records_still_extends_the_index() {
+    run(async {
+        let rig = fleet(100, Codec::None, true).await;
+        assert!(rig.read_once(7).await.len() < ROUNDS);
+        assert_eq!(rig.read_once(8).await, offsets_of(8));
+        assert_eq!(rig.metric(CACHE_BYTES, Some("scanned")), 0);
+    });
+}
+
+#[test]
+fn concurrent_readers_decode_the_log_once_as_far_as_the_budget_allows() {
+    for (codec, budget) in [
+        (Codec::None, 64 << 20),
+        (Codec::Lz4, 64 << 20),
+        (Codec::None, 2 << 20),
+    ] {
+        run(async {
+            let mut rig = fleet(100, codec, true).await;
+            rig.options.label_cache_bytes = budget;
+            let rig = rig.restart().await;
+            for device in (0..DEVICES).step_by(2000) {
+                rig.read_together(device).await;
+            }
+            let bytes = |cache| rig.metric(CACHE_BYTES, Some(cache));
+            assert!(bytes("index") + bytes("scanned") <= budget / 2);
+            for device in (0..DEVICES).step_by(99) {
+                assert_eq!(rig.read_once(device).await, offsets_of(device));
+            }
+            assert_eq!(rig.scanned("index"), RECORDS);
+            assert_eq!(rig.scanned("read") == 0, budget == 64 << 20, "{codec:?}");
+        });
+    }
 }
 
 #[test]
