@@ -1,5 +1,6 @@
 //! The cursors of one subscriber, and the order in which its partitions are read.
 
+mod moves;
 mod parked;
 mod resume;
 mod topics;
@@ -17,7 +18,7 @@ use mainstem_record::{Offset, PartitionId, PartitionIndex, TopicId};
 use rustc_hash::FxHashMap;
 
 pub use self::topics::SharedTails;
-use self::{parked::Parked, topics::Topics};
+use self::{moves::Moves, parked::Parked, topics::Topics};
 use crate::{TailPosition, TopicTails};
 
 /// The interval at which a partition that waits at a change of the routes is checked again. The
@@ -38,6 +39,8 @@ pub struct LogFollower {
     behind: VecDeque<PartitionId>,
     /// The positions in partitions that are not currently followed.
     parked: Parked,
+    /// `None` unless the follower's moves are being tracked.
+    moves: Option<Box<Moves>>,
     /// The version of the routes whose changes the follower has passed in all partitions.
     passed_routes: u64,
     /// False if the records have no MQTT topics, so that routes do not order them.
@@ -159,6 +162,7 @@ impl LogFollower {
             cursors: FxHashMap::default(),
             behind: VecDeque::new(),
             parked: Parked::default(),
+            moves: None,
             passed_routes: 0,
             follows_routes: true,
             lag_max,
@@ -185,6 +189,7 @@ impl LogFollower {
         start: StartAt,
         mut begin: impl FnMut(PartitionId, Option<Offset>, StartAt) -> Option<Begin>,
     ) {
+        self.moves = None;
         let place = self.place_of(tails.topic());
         let former = place.ok().map(|place| self.topics[place].clone());
         // Another caller may already have passed newer tails.
@@ -226,6 +231,7 @@ impl LogFollower {
 
     /// Stops following the topics that `keep` rejects, and parks the positions in those topics.
     pub fn park(&mut self, keep: impl Fn(TopicId) -> bool) {
+        self.moves = None;
         // Cursors that the tails have passed would cost a look-up in every partition.
         self.shrink();
         let mut positions = self.positions();
@@ -237,6 +243,7 @@ impl LogFollower {
 
     /// Forgets the topics that `keep` rejects, with their parked positions.
     pub fn forget(&mut self, keep: impl Fn(TopicId) -> bool) {
+        self.moves = None;
         self.parked.retain(|id| keep(id.topic));
         self.unfollow(keep);
     }
@@ -252,6 +259,7 @@ impl LogFollower {
     /// Sets the position in a partition that is not currently followed.
     pub fn park_at(&mut self, partition: PartitionId, next: Offset) {
         if self.tail(partition).is_none() {
+            self.moves = None;
             self.parked.insert(partition, next);
         }
     }
@@ -277,7 +285,10 @@ impl LogFollower {
 
     /// The number of partitions in which the follower has begun.
     pub fn followed_count(&self) -> usize {
-        self.topics.partition_count() - self.deferred.len()
+        match &self.moves {
+            Some(moves) => moves.followed_count,
+            None => self.topics.partition_count() - self.deferred.len(),
+        }
     }
 
     /// The partitions of followed topics in which the follower has not begun yet, in order.
@@ -671,6 +682,7 @@ impl LogFollower {
     }
 
     fn set_cursor(&mut self, partition: PartitionId, cursor: Cursor) {
+        self.note_move(partition);
         let former = self.cursors.insert(partition, cursor);
         let was_behind = former.is_some_and(|former| former.is_behind);
         if cursor.is_behind && !was_behind {

@@ -9,6 +9,7 @@ use super::{LogFollower, SharedTails, StartAt, topics::Topics};
 impl LogFollower {
     /// Like [`LogFollower::park_at`] for each of `positions`.
     pub fn park_all(&mut self, positions: &[(PartitionId, Offset)]) {
+        self.moves = None;
         if self.topics.is_empty() {
             return self.parked.extend(positions);
         }
@@ -32,6 +33,7 @@ impl LogFollower {
             return false;
         }
         self.topics = Topics::Shared(topics.clone());
+        self.moves = None;
         self.passed_routes = 0;
         let former = std::mem::take(&mut self.parked);
         let former = former.list();

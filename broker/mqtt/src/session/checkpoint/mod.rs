@@ -18,6 +18,10 @@
 //!
 //! A session that another node has claimed cannot be written. The session's partition then gets a
 //! new generation, to which the session's record does not refer.
+//!
+//! A session that follows many partitions is quiet in most of them. From feature level 6, its
+//! checkpoint amends the former one in the partitions where the session has had records, and leaves
+//! the others to the progress record. So a message costs the same among any number of topics.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,6 +29,7 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use mainstem_broker_core::{Core, coordinator::KeyValue, routing::AccessTicket};
 use mainstem_broker_mqtt_base::PublishError;
 use mainstem_metadata::FeatureLevel;
@@ -32,7 +37,10 @@ use mainstem_record::{Offset, PartitionId, PartitionIndex};
 
 use super::{
     pace::pace,
-    records::progress::{ProgressRecord, ProgressReference},
+    records::{
+        Key, OutboundRecord, packed,
+        progress::{ProgressRecord, ProgressReference},
+    },
     state::{SessionEntry, SessionState, encode},
     store::{Sessions, writer::SessionWriter},
 };
@@ -57,6 +65,11 @@ const PROGRESS_AGE_MAX: Duration = Duration::from_secs(60);
 /// The maximum number of partitions in which a session may lag and still take its other stored
 /// positions from the node's shared progress record.
 const EXCEPTED_MAX: usize = 64;
+/// The number of followed partitions from which a checkpoint amends the session's former one.
+const AMENDED_PARTITIONS_MIN: usize = 128;
+/// The maximum size of a checkpoint that the next one amends. Writing a larger one in full leads to
+/// an offset vector that fits better.
+const AMENDED_BYTES_MAX: usize = 4 << 10;
 /// The longest time that a checkpoint of session positions waits for its writes to
 /// `__mqtt_sessions` to become durable.
 const DURABLE_WAIT: Duration = Duration::from_secs(2);
@@ -91,6 +104,9 @@ struct Referrer {
     /// The summary of the session at its last checkpoint, to detect whether the session's positions
     /// must be written again. `None` unless that checkpoint is known to be durable.
     stored: Option<SessionSummary>,
+    /// The packed value of the last checkpoint, if the next checkpoint may amend it. The session's
+    /// follower has then tracked its moves since the last checkpoint that was written in full.
+    amendable: Option<Bytes>,
 }
 
 /// The parts of a session's state that decide whether the node's shared progress record may still
@@ -113,6 +129,7 @@ struct SessionWrite {
     entry: Arc<SessionEntry>,
     summary: Option<SessionSummary>,
     ticket: Option<AccessTicket>,
+    amendable: Option<Bytes>,
 }
 
 /// Periodically stores the log positions of online MQTT sessions in `__mqtt_sessions`, until the
@@ -167,6 +184,13 @@ impl SessionSummary {
             followed: state.inbox().follower().followed_count(),
             flights: state.inbox().flights(),
         })
+    }
+
+    /// Whether the positions of the `former` checkpoint still hold where the session has not moved.
+    fn continues(&self, former: &Self) -> bool {
+        self.reference.generation == former.reference.generation
+            && self.epoch == former.epoch
+            && self.subscriptions_version == former.subscriptions_version
     }
 }
 
@@ -300,6 +324,7 @@ impl Checkpoints {
             entry,
             summary,
             ticket,
+            amendable,
         } in writes
         {
             let index = self.sessions.owners.part_of(&entry.client_id).index;
@@ -319,6 +344,7 @@ impl Checkpoints {
             }
             let referrer = Referrer {
                 stored: summary.filter(|_| is_durable),
+                amendable,
                 index,
                 entry,
             };
@@ -330,48 +356,107 @@ impl Checkpoints {
     async fn write_session(&self, entry: Arc<SessionEntry>, may_refer: bool) -> SessionWrite {
         let index = self.sessions.owners.part_of(&entry.client_id).index;
         let generation = self.generations[place(index)];
-        let (epoch, is_online) = {
+        let may_amend = self.core.image().feature_level >= FeatureLevel::V6;
+        let (epoch, is_online, is_wide) = {
             let state = entry.state.lock();
-            (state.epoch(), state.is_online())
+            let followed = || state.inbox().follower().followed_count();
+            let is_wide = may_amend && state.is_online() && followed() >= AMENDED_PARTITIONS_MIN;
+            (state.epoch(), state.is_online(), is_wide)
         };
+        let former = self.amendable(&entry);
         // A session without a connection may be in the middle of a clean start, which deletes the
         // session's records.
         let control = (!is_online).then(|| entry.control.try_lock());
         let mut summary = None;
+        let mut is_tracked = false;
         let outbound = |state: &mut SessionState| {
             if !state.is_online() && !matches!(control, Some(Ok(_))) {
                 return Vec::new();
             }
-            let mut record = state.outbound_record();
             summary = SessionSummary::of(state, generation).filter(|_| may_refer);
+            if let (Some(summary), Some((stored, value))) = (&mut summary, former)
+                && summary.continues(stored)
+                && let Some(amended) = self.amend(&entry.client_id, state, summary, value)
+            {
+                is_tracked = true;
+                return vec![amended];
+            }
+            let mut record = state.outbound_record();
             if let Some(SessionSummary { reference, .. }) = &mut summary {
-                let mut highest = self.highest.range(..);
-                let is_passed = |(id, at): &&(_, Offset)| {
-                    // A session that follows every topic finds each partition without a search.
-                    let found = highest.next().filter(|(next, _)| *next == id).or_else(|| {
-                        highest = self.highest.range(*id..);
-                        highest.next().filter(|(next, _)| *next == id)
-                    });
-                    found.is_some_and(|(_, passed)| passed > at)
-                };
-                let excepted = &mut reference.excepted;
-                excepted.extend(record.feeds.iter().filter(is_passed).map(|(id, _)| *id));
-                excepted.sort_unstable();
-                excepted.dedup();
-                record.progress = (excepted.len() <= EXCEPTED_MAX).then(|| reference.clone());
+                self.refer(&mut record, reference);
+                is_tracked = is_wide && is_amendable(&record);
+                if is_tracked {
+                    state.track_moves(reference.excepted.clone());
+                }
             }
             vec![encode::outbound_of(&entry.client_id, &record)]
         };
-        let written = self.writer.write(&entry, epoch, outbound).await;
+        let written = self
+            .writer
+            .write_with(&entry, epoch, is_wide, outbound)
+            .await;
         drop(control);
         if let Err(error @ PublishError::Transient(_)) = &written {
             tracing::debug!(%error, "failed to checkpoint session offsets");
         }
+        let (ticket, records) = written.ok().flatten().unzip();
+        let value = records.and_then(|mut records| records.pop()?.value);
         SessionWrite {
             entry,
             summary,
-            ticket: written.ok().flatten(),
+            ticket,
+            amendable: value.filter(|value| is_tracked && value.len() <= AMENDED_BYTES_MAX),
         }
+    }
+
+    /// Returns the summary and the packed value of a session's last checkpoint, if the next one may
+    /// amend it.
+    fn amendable(&self, entry: &SessionEntry) -> Option<(&SessionSummary, &Bytes)> {
+        let referrer = self.referrers.get(&entry.number)?;
+        let value = referrer.amendable.as_ref()?;
+        let client = &*entry.client_id;
+        let vector = packed::reference(&Key::Outbound { client }.encode(), value)?;
+        let has_vector = self.sessions.owners.has_vector(client, vector);
+        has_vector.then_some((referrer.stored.as_ref()?, value))
+    }
+
+    /// Builds a checkpoint from the `former` value and the positions in which the session has moved.
+    /// Returns `None` if the checkpoint has to be written in full.
+    fn amend(
+        &self,
+        client: &str,
+        state: &SessionState,
+        summary: &mut SessionSummary,
+        former: &[u8],
+    ) -> Option<KeyValue> {
+        let mut record = state.outbound_with(state.inbox().moved_positions()?);
+        self.refer(&mut record, &mut summary.reference);
+        if !is_amendable(&record) {
+            return None;
+        }
+        Some(KeyValue {
+            key: Key::Outbound { client }.encode(),
+            value: Some(packed::amend(former, &record.encode())?),
+        })
+    }
+
+    /// Makes `record` refer to the node's progress, unless the session lags in too many partitions.
+    /// Adds the partitions in which the progress may be ahead of `record` to the exceptions.
+    fn refer(&self, record: &mut OutboundRecord, reference: &mut ProgressReference) {
+        let mut highest = self.highest.range(..);
+        let is_passed = |(id, at): &&(_, Offset)| {
+            // A session that follows every topic finds each partition without a search.
+            let found = highest.next().filter(|(next, _)| *next == id).or_else(|| {
+                highest = self.highest.range(*id..);
+                highest.next().filter(|(next, _)| *next == id)
+            });
+            found.is_some_and(|(_, passed)| passed > at)
+        };
+        let excepted = &mut reference.excepted;
+        excepted.extend(record.feeds.iter().filter(is_passed).map(|(id, _)| *id));
+        excepted.sort_unstable();
+        excepted.dedup();
+        record.progress = (excepted.len() <= EXCEPTED_MAX).then(|| reference.clone());
     }
 
     /// Writes the dispatchers' offsets `passed` as this node's progress record to each partition of
@@ -430,6 +515,12 @@ impl Checkpoints {
             self.written_at = core.env.now();
         }
     }
+}
+
+/// Whether a record may have outdated positions. The progress record must advance them, and pending
+/// retained messages must not hold live messages back.
+fn is_amendable(record: &OutboundRecord) -> bool {
+    record.progress.is_some() && record.retained.is_empty() && record.walks.is_empty()
 }
 
 fn place(index: PartitionIndex) -> usize {

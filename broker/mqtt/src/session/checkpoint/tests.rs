@@ -1,7 +1,10 @@
 //! The progress of a node moves its quiet sessions, and passes none of their messages (I-MQTT-13).
 
 use futures_util::FutureExt;
-use mainstem_broker_core::routing::wire::Claim;
+use mainstem_broker_core::{
+    routing::wire::Claim,
+    topics::{NewTopic, Replicas},
+};
 use mainstem_config::Config;
 use mainstem_record::{BrokerId, Member};
 
@@ -10,6 +13,12 @@ use crate::{
     Disconnect, QoS, Session,
     tests::{Node, assert_drained, next, put, subscribe, take, texts},
 };
+
+const BULK_RECORDS: i64 = 20;
+
+fn sum(positions: &[(PartitionId, Offset)]) -> i64 {
+    positions.iter().map(|(_, offset)| offset.0).sum()
+}
 
 /// A node with one device, whose rounds only the test runs.
 struct Rig {
@@ -62,7 +71,8 @@ impl Rig {
         let written = self.checkpoints.metrics.progress_records.clone();
         let before = written.get();
         self.checkpoints.next_look = Duration::ZERO;
-        self.checkpoints.unwritten = PROGRESS_RECORDS_MIN;
+        // The number of records that makes the progress due grows with the partitions.
+        self.checkpoints.unwritten = i64::from(i32::MAX);
         self.checkpoints.round().await;
         assert_eq!(written.get(), before + 1);
         other.disconnect(Disconnect::LOST).await;
@@ -70,10 +80,61 @@ impl Rig {
 
     /// The device's position, as the next owner of its session would read it.
     async fn stored_position(&self) -> Offset {
+        self.stored_positions().await[0].1
+    }
+
+    async fn stored_positions(&self) -> Vec<(PartitionId, Offset)> {
         let sessions = &self.checkpoints.sessions;
         sessions.owners.apply_all_committed().await.unwrap();
         let state = sessions.rebuild("device", sessions.owners.session("device").unwrap());
-        state.inbox().positions()[0].1
+        state.inbox().positions()
+    }
+
+    /// The device subscribes to `+/wide`, which makes it follow the many partitions of `bulk` too.
+    async fn widen(&self) {
+        let bulk = NewTopic {
+            name: "bulk".to_owned(),
+            partitions: AMENDED_PARTITIONS_MIN.try_into().unwrap(),
+            replicas: Replicas::Default,
+            origin: mainstem_metadata::TopicOrigin::Mqtt,
+            configs: BTreeMap::new(),
+        };
+        self.checkpoints.core.ensure_topic(bulk).await.unwrap();
+        let device = self.device();
+        subscribe(device, "+/wide", QoS::AtLeastOnce).await;
+        let is_settled = || {
+            let state = device.entry.state.lock();
+            state.inbox().follower().followed_count() > AMENDED_PARTITIONS_MIN
+                && state.inbox().is_caught_up()
+                && state.outbound_record().retained.is_empty()
+                && !state.may_drop_starts()
+        };
+        while !is_settled() {
+            assert!(device.next(1).now_or_never().is_none());
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// The device gets a message, and a round without progress stores that. Returns the positions.
+    async fn command(&mut self, topic: &str) -> Vec<(PartitionId, Offset)> {
+        put(&self.sender, topic, "taken", QoS::AtLeastOnce).await;
+        assert_eq!(texts(&take(self.device(), 1).await), ["taken"]);
+        self.checkpoints.next_look = Duration::MAX;
+        self.checkpoints.round().await;
+        self.stored_positions().await
+    }
+
+    /// Other devices write to `bulk`, and the tails pass their records.
+    async fn write_bulk(&self) {
+        let passed = || sum(&self.device().entry.state.lock().inbox().positions());
+        let expected = passed() + BULK_RECORDS;
+        for number in 0..BULK_RECORDS {
+            let topic = format!("bulk/{number}");
+            put(&self.sender, &topic, "", QoS::AtLeastOnce).await;
+        }
+        while passed() < expected {
+            tokio::task::yield_now().await;
+        }
     }
 
     /// What the device gets after a crash of the node: first what it is sent again.
@@ -127,6 +188,51 @@ async fn a_message_that_is_queued_handed_out_or_in_flight_is_not_passed() {
         rig.pass_others().await;
         assert_eq!(rig.after_crash(1).await, ["own"], "after {steps} steps");
     }
+}
+
+#[tokio::test]
+async fn a_command_stores_one_position_however_many_partitions_others_have_written_to() {
+    let mut rig = Rig::start().await;
+    rig.widen().await;
+    let before = rig.command("cmd/wide").await;
+    rig.write_bulk().await;
+    let after = rig.command("cmd/wide").await;
+    assert_eq!(after.len(), before.len());
+    let changed = before.iter().zip(&after).filter(|(old, new)| old != new);
+    assert_eq!(changed.count(), 1);
+    // The progress record advances the other positions.
+    rig.pass_others().await;
+    let advanced = rig.stored_positions().await;
+    assert!(sum(&advanced) >= sum(&after) + BULK_RECORDS);
+}
+
+#[tokio::test]
+async fn an_amended_checkpoint_neither_repeats_nor_passes_a_message() {
+    for has_progress in [false, true] {
+        let mut rig = Rig::start().await;
+        rig.widen().await;
+        rig.command("cmd/wide").await;
+        rig.write_bulk().await;
+        rig.command("bulk/wide").await;
+        rig.command("cmd/wide").await;
+        put(&rig.sender, "bulk/wide", "queued", QoS::AtLeastOnce).await;
+        if has_progress {
+            rig.pass_others().await;
+        }
+        assert_eq!(rig.after_crash(1).await, ["queued"]);
+    }
+}
+
+/// From an outdated position, changed filters or grants would match records that have passed.
+#[tokio::test]
+async fn a_change_of_the_subscriptions_stores_all_positions() {
+    let mut rig = Rig::start().await;
+    rig.widen().await;
+    let before = rig.command("cmd/wide").await;
+    rig.write_bulk().await;
+    subscribe(rig.device(), "+/wide", QoS::AtLeastOnce).await;
+    let after = rig.command("cmd/wide").await;
+    assert_eq!(sum(&after), sum(&before) + BULK_RECORDS + 1);
 }
 
 #[tokio::test]

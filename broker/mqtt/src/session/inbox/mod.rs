@@ -418,6 +418,11 @@ impl Inbox {
         self.own.positions(&self.handed)
     }
 
+    /// Returns those of [`Inbox::positions`] that [`LogFollower::moved`] names.
+    pub(crate) fn moved_positions(&self) -> Option<Vec<(PartitionId, Offset)>> {
+        self.own.moved_positions(&self.handed)
+    }
+
     /// Returns the partitions, sorted, in which the session's position to store lags behind the
     /// dispatcher, because the session is catching up or has unsent messages.
     pub(crate) fn off_tail(&self) -> Vec<PartitionId> {

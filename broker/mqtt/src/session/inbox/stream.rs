@@ -295,7 +295,24 @@ impl DeliveryStream {
     /// Returns the log positions to store for this delivery stream: for each partition, sorted, the
     /// lowest offset that has not been sent to the client (I-MQTT-1).
     pub(super) fn positions(&self, handed: &VecDeque<Token>) -> Vec<(PartitionId, Offset)> {
-        let mut positions = self.follower.positions();
+        self.lowered_to_unsent(self.follower.positions(), handed)
+    }
+
+    /// Returns those of [`Self::positions`] that [`LogFollower::moved`] names.
+    pub(super) fn moved_positions(
+        &self,
+        handed: &VecDeque<Token>,
+    ) -> Option<Vec<(PartitionId, Offset)>> {
+        let moved = self.follower.moved()?.iter();
+        let positions = moved.filter_map(|id| Some((*id, self.follower.position(*id)?)));
+        Some(self.lowered_to_unsent(positions.collect(), handed))
+    }
+
+    fn lowered_to_unsent(
+        &self,
+        mut positions: Vec<(PartitionId, Offset)>,
+        handed: &VecDeque<Token>,
+    ) -> Vec<(PartitionId, Offset)> {
         for (partition, offset) in self.unsent(handed) {
             if let Ok(place) = positions.binary_search_by_key(&partition, |(id, _)| *id) {
                 positions[place].1 = offset.min(positions[place].1);

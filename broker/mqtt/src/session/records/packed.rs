@@ -8,6 +8,9 @@
 //! A vector is a record of the same partition. Every batch that refers to a vector includes the
 //! vector, unless the writer sees other records refer to it. The leader admits no other reference
 //! (`../store/admission.rs`).
+//!
+//! From feature level 6, an outbound record may also list a position that the vector has, and then
+//! the listed one holds. So a checkpoint can [`amend`] a few positions without encoding the others.
 
 use std::collections::VecDeque;
 
@@ -108,10 +111,8 @@ impl Packer {
         parts.positions.sort_unstable();
         let Difference { exceptions, extra } = self.choose_base(&parts.positions, stays)?;
         let base = self.bases.front()?;
-        let mut writer = Writer::new(PACKED);
-        writer.raw(&base.id.0).bytes(&exceptions);
         parts.positions = extra;
-        Some((parts.join(writer), base))
+        Some((parts.join_packed(base.id, &exceptions), base))
     }
 
     /// Chooses the shared offset vector that best fits a session's `positions`, moves that vector
@@ -183,6 +184,19 @@ impl<'a> SplitValue<'a> {
         })
     }
 
+    fn join_packed(self, id: VectorId, exceptions: &[u8]) -> Bytes {
+        let mut writer = Writer::new(PACKED);
+        writer.raw(&id.0).bytes(exceptions);
+        self.join(writer)
+    }
+
+    /// Adds those of `others` whose partitions have no position yet, and sorts the positions.
+    fn fill_in(&mut self, others: Vec<Position>) {
+        self.positions.extend(others);
+        self.positions.sort_by_key(|(id, _)| *id);
+        self.positions.dedup_by_key(|(id, _)| *id);
+    }
+
     fn join(self, mut writer: Writer) -> Bytes {
         writer.raw(self.before);
         write_positions(&mut writer, &self.positions);
@@ -199,6 +213,18 @@ pub(crate) fn reference(key: &[u8], value: &[u8]) -> Option<VectorId> {
     is_packed.then(|| reader.id().map(VectorId))?
 }
 
+/// Packs the outbound record `value`, which lists only some positions. The other positions are those
+/// of the packed outbound record `former`.
+pub(crate) fn amend(former: &[u8], value: &[u8]) -> Option<Bytes> {
+    let mut reader = Reader::new(former);
+    reader.u8().filter(|format| *format == PACKED)?;
+    let id = VectorId(reader.id()?);
+    let exceptions = reader.bytes()?;
+    let mut parts = SplitValue::of(OUTBOUND, value)?;
+    parts.fill_in(SplitValue::of(OUTBOUND, reader.rest())?.positions);
+    Some(parts.join_packed(id, exceptions))
+}
+
 /// Expands a session record that refers to a shared offset vector into the format that lists all
 /// positions. Without `vector`, only the positions outside the vector are kept, so the session
 /// resumes earlier and misses nothing.
@@ -209,9 +235,12 @@ pub(crate) fn unpack(key: &[u8], value: &[u8], vector: Option<&[u8]>) -> Option<
     let mut parts = SplitValue::of(*key.first()?, reader.rest())?;
     if let Some(vector) = vector {
         let shared = vector::apply(&vector::decode(vector)?, exceptions)?;
-        let extra = std::mem::replace(&mut parts.positions, shared);
-        if !extra.is_empty() {
-            parts.positions.extend(extra);
+        if parts.positions.is_empty() {
+            parts.positions = shared;
+        } else if key.first() == Some(&OUTBOUND) {
+            parts.fill_in(shared);
+        } else {
+            parts.positions.extend(shared);
             parts.positions.sort();
         }
     }

@@ -46,7 +46,7 @@ use super::{
 };
 use crate::{
     limits::{APPLY_WAIT, LOAD_RETRY_PAUSE, LOAD_STALL_MAX, RELEASES_AT_ONCE},
-    session::records::{Key, claim_of, packed::Packer},
+    session::records::{Key, claim_of, packed::Packer, vector::VectorId},
 };
 
 /// The number of locks, chosen by a hash of the client id, that serialise this node's attempts to
@@ -225,6 +225,11 @@ impl Owners {
         let part = self.part_of(client);
         let is_in_use = |id| part.known.lock().table.is_in_use(id);
         part.packer.lock().pack(batch, is_online, is_in_use);
+    }
+
+    /// Whether a record of `client` may refer to a shared offset vector without including it.
+    pub(crate) fn has_vector(&self, client: &str, id: VectorId) -> bool {
+        self.part_of(client).known.lock().table.is_in_use(id)
     }
 
     pub(crate) fn vector_count(&self) -> usize {

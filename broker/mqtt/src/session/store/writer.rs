@@ -51,6 +51,19 @@ impl SessionWriter {
         epoch: u32,
         build: impl FnOnce(&mut SessionState) -> Vec<KeyValue> + Send,
     ) -> Result<Option<AccessTicket>, PublishError> {
+        let written = self.write_with(entry, epoch, false, build).await?;
+        Ok(written.map(|(ticket, _)| ticket))
+    }
+
+    /// Like [`SessionWriter::write`], and also returns the records as they are stored. Positions
+    /// that `stay` for long may get a new offset vector although the session is online.
+    pub(crate) async fn write_with(
+        &self,
+        entry: &SessionEntry,
+        epoch: u32,
+        stay: bool,
+        build: impl FnOnce(&mut SessionState) -> Vec<KeyValue> + Send,
+    ) -> Result<Option<(AccessTicket, Vec<KeyValue>)>, PublishError> {
         let _order = entry.writes.lock().await;
         let (mut records, claim, is_online) = {
             let mut state = entry.state.lock();
@@ -63,7 +76,7 @@ impl SessionWriter {
         if self.core.image().feature_level >= FeatureLevel::V2 {
             self.sessions
                 .owners
-                .pack(&entry.client_id, &mut records, is_online);
+                .pack(&entry.client_id, &mut records, is_online && !stay);
         }
         let guard = Guard {
             client: entry.client_id.clone(),
@@ -71,7 +84,8 @@ impl SessionWriter {
             kind: GuardKind::Present,
         };
         let ticket = self.append_owned(guard, &records).await;
-        ticket.map(Some).map_err(|error| append_error(&error))
+        let ticket = ticket.map_err(|error| append_error(&error))?;
+        Ok(Some((ticket, records)))
     }
 
     /// Writes the session records that `build` returns to `__mqtt_sessions`, as

@@ -251,6 +251,17 @@ impl SessionState {
     /// Builds the session's delivery state for storage, from the current log positions and messages
     /// in flight.
     pub(crate) fn outbound_record(&self) -> OutboundRecord {
+        self.outbound_with(self.inbox.positions())
+    }
+
+    /// Starts to track the partitions in which a checkpoint must amend the present positions.
+    /// `lagging` lists those, sorted, in which the session is not at the tail.
+    pub(crate) fn track_moves(&mut self, lagging: Vec<PartitionId>) {
+        self.inbox.follower_mut().track_moves(lagging);
+    }
+
+    /// Like [`Self::outbound_record`], with only the positions `feeds`.
+    pub(crate) fn outbound_with(&self, feeds: Vec<(PartitionId, Offset)>) -> OutboundRecord {
         let inflight = self
             .inbox
             .inflight()
@@ -258,7 +269,7 @@ impl SessionState {
             .map(|(id, flight)| flight.record(id));
         let (retained, walks) = retained_record(&self.inbox);
         OutboundRecord {
-            feeds: self.inbox.positions(),
+            feeds,
             inflight: inflight.collect(),
             replays: self.inbox.replay_records(),
             retained,
