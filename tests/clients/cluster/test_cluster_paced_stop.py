@@ -67,7 +67,7 @@ def check_served_while_others_move(cluster, node, connect):
     status, _, body = node.get("/readyz")
     assert (status, body) == (503, b"stopping\n")
     until(lambda: not is_accepting(node), "the MQTT listener is closed")
-    until(lambda: not cluster.led_by("paced", node.number), "the node leads nothing")
+    until(lambda: not cluster.led_by("paced", node.number), "the node leads nothing", LIMIT_S)
     node.process.send_signal(signal.SIGTERM)
     assert late.subscribe(f"paced/{name}/command") == [1]
     assert late.publish(f"paced/{name}/reading", b"21") == 0

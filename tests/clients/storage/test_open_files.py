@@ -7,6 +7,7 @@ from pathlib import Path
 from confluent_kafka import Producer
 
 from harness.tier import LIMIT_S, consume, create_topic, numbered
+from harness.wait import until
 
 # A failure of the disk is declared after about 2 s of errors.
 SHORTAGE_S = 3
@@ -53,6 +54,8 @@ def test_a_lack_of_descriptors_delays_a_roll_and_is_no_disk_fault(make_broker):
         for value in values[1:]:
             producer.produce("t", value, on_delivery=lambda error, _: errors.append(error))
         assert producer.flush(SHORTAGE_S) > 0
+        # On a busy machine, the node may not have filled its first segment yet.
+        until(lambda: "out of file descriptors" in node.log_tail(1000), "the log lacks a descriptor", LIMIT_S)
     finally:
         resource.prlimit(node.process.pid, resource.RLIMIT_NOFILE, limit)
 
@@ -60,7 +63,5 @@ def test_a_lack_of_descriptors_delays_a_roll_and_is_no_disk_fault(make_broker):
     assert not any(errors)
     assert consume(node, "t", len(values)) == values
     assert node.metric("mainstem_log_disk_fault") == 0
-    log = node.log_tail(1000)
-    assert " ERROR " not in log
-    assert "out of file descriptors" in log
+    assert " ERROR " not in node.log_tail(1000)
     node.stop()
