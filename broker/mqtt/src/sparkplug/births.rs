@@ -75,12 +75,14 @@ struct BirthSearch<'a> {
     older: BTreeSet<i64>,
     /// The timestamps of the data that may be a repeat, by offset.
     doubtful: BTreeMap<i64, u64>,
+    /// The offsets of the births whose clock does not fit some of their doubtful data.
+    off_pace: BTreeSet<i64>,
     /// The offsets at which an edge node's clock has stepped back, by the topic of the node's births.
     clock_steps: BTreeMap<String, BTreeSet<i64>>,
     /// True while older data may follow a step of the clock that has not been found yet.
     is_seeking_steps: bool,
     /// The times at which a sender may have had other aliases, by the offset of its birth. A range may
-    /// be empty, and is missing if the search has failed.
+    /// be empty. It is missing or ends at `u64::MAX` if the search could not bound those times.
     foreign: BTreeMap<i64, RangeInclusive<u64>>,
     bytes_left: usize,
 }
@@ -141,6 +143,7 @@ impl SparkplugBirths {
             repeats: BTreeSet::new(),
             older: BTreeSet::new(),
             doubtful: BTreeMap::new(),
+            off_pace: BTreeSet::new(),
             clock_steps: BTreeMap::new(),
             is_seeking_steps: false,
             foreign: BTreeMap::new(),
@@ -467,6 +470,7 @@ impl BirthSearch<'_> {
             let found = self.last_before(&topic.birth(), offset);
             let birth = found.and_then(|found| Some((found.birth.clone()?, found.receipt)));
             let born_ms = found.and_then(|found| found.clock_at(found));
+            let born_offset = found.map(|found| found.receipt.offset);
             let slot = nodes.get_mut(&node_filter(&record.topic)?)?;
             let mut numbers = std::mem::take(slot);
             let noting = record.decode(core, move |record| {
@@ -487,10 +491,11 @@ impl BirthSearch<'_> {
                     sign,
                     sent_ms,
                     is_older,
+                    is_in_pace,
                     expanded_bytes(&record.payload),
                 ))
             });
-            let (numbers, sign, sent_ms, is_older, bytes) = noting.await??;
+            let (numbers, sign, sent_ms, is_older, is_in_pace, bytes) = noting.await??;
             let offsets = match sign {
                 Some(Discontinuity::Restart) => {
                     Some(self.ends.entry(topic.node_birth()).or_default())
@@ -505,6 +510,9 @@ impl BirthSearch<'_> {
             {
                 self.doubtful.insert(offset, ms);
                 self.older.extend(is_older.then_some(offset));
+                if !is_in_pace || sent_ms < born_ms {
+                    self.off_pace.extend(born_offset);
+                }
             }
             if numbers.is_at_clock_step() {
                 let steps = self.clock_steps.entry(topic.node_birth()).or_default();
@@ -644,10 +652,15 @@ impl BirthSearch<'_> {
                         &self.parts.publisher,
                     )));
         let birth = own.birth.as_ref().filter(|_| is_last)?;
-        if let Some(sent_ms) = self.doubtful.get(&offset)
-            && self.foreign.get(&born)?.contains(sent_ms)
-        {
-            return None;
+        if let Some(sent_ms) = self.doubtful.get(&offset) {
+            let may_be_foreign = match self.foreign.get(&born) {
+                Some(times) if *times.end() < u64::MAX => times.contains(sent_ms),
+                // In a long log, a lost message must not take the names from data that fits the clock.
+                _ => self.off_pace.contains(&born),
+            };
+            if may_be_foreign {
+                return None;
+            }
         }
         if self.older.contains(&offset) && self.has_step(&topic, born, offset) {
             return Some(Arc::new(birth.without_timestamp()));
