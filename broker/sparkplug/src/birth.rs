@@ -15,6 +15,9 @@ const BD_SEQ: &str = "bdSeq";
 const TABLE_BYTES: usize = 1024;
 /// The most by which the timestamp of live data is expected to differ from its birth's clock.
 const DRIFT_MS_MAX: u64 = 10_000;
+/// An old birth's clock may instead be off by its age divided by this number. A crystal drifts by
+/// about a tenth of that.
+const DRIFT_PART: u64 = 1000;
 
 /// The declarations of an edge node's or a device's birth.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -84,7 +87,9 @@ impl Birth {
     /// Whether the timestamp of a message with the receipt `at` fits the clock of this birth, which may
     /// stand still. `drift_ms_max` narrows the usual tolerance.
     pub fn is_in_pace(&self, born: Receipt, at: Receipt, sent_ms: u64, drift_ms_max: u64) -> bool {
-        let fits = |clock_ms: u64| clock_ms.abs_diff(sent_ms) <= drift_ms_max.min(DRIFT_MS_MAX);
+        let age_ms = at.timestamp_ms.abs_diff(born.timestamp_ms);
+        let drift_ms_max = drift_ms_max.min(DRIFT_MS_MAX.max(age_ms / DRIFT_PART));
+        let fits = |clock_ms: u64| clock_ms.abs_diff(sent_ms) <= drift_ms_max;
         self.timestamp == Some(sent_ms) || self.clock_at(born, at).is_none_or(fits)
     }
 

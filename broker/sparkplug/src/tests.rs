@@ -374,6 +374,21 @@ fn live_data_keeps_its_names_through_the_times_of_other_aliases() {
 }
 
 #[test]
+fn the_clock_of_an_old_birth_may_have_drifted() {
+    const DAY_MS: u64 = 86_400_000;
+    let birth = Birth::parse(&message([(1, Varint(1000))])).expect("a birth");
+    let is_in_pace = |age_ms: u64, drift_ms: u64| {
+        let at = Receipt {
+            offset: 1,
+            timestamp_ms: age_ms.cast_signed(),
+        };
+        birth.is_in_pace(Receipt::default(), at, 1000 + age_ms + drift_ms, u64::MAX)
+    };
+    assert!(is_in_pace(60_000, 10_000) && !is_in_pace(60_000, 10_001));
+    assert!(is_in_pace(10 * DAY_MS, 90_000) && !is_in_pace(10 * DAY_MS, 900_000));
+}
+
+#[test]
 fn a_reload_hides_no_repeat_after_a_step_of_the_clock() {
     let tables = &mut reload(reborn_after_a_step());
     for (seq, time, expected) in [(86, 1598, ""), (87, 1599, ""), (1, 901, "z")] {
