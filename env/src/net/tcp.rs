@@ -23,6 +23,12 @@ impl<'a> TcpControl<'a> {
         let _ = rustix::net::sockopt::set_socket_keepalive(self.0, true);
     }
 
+    /// Makes the kernel acknowledge the received bytes now, and later ones at once until a response
+    /// is written.
+    pub fn acknowledge_now(self) {
+        let _ = rustix::net::sockopt::set_tcp_quickack(self.0, true);
+    }
+
     /// Makes writes wait while the kernel holds `bytes_max` that it has not sent. Bytes in flight
     /// do not count, so a fast line stays full. `None` restores the system's limit.
     pub fn limit_unsent(self, bytes_max: Option<u32>) {

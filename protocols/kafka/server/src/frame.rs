@@ -10,7 +10,10 @@ use mainstem_broker_kafka::charge_work;
 use mainstem_env::{Env, MemoryKind, MemoryLease, Timer};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-use crate::memory::{ConnectionMemory, MemoryPool, OWN_BYTES, RequestMemory};
+use crate::{
+    memory::{ConnectionMemory, MemoryPool, OWN_BYTES, RequestMemory},
+    prompt_acks::AckWish,
+};
 
 /// Bytes of the length before each frame.
 pub(crate) const LENGTH_BYTES: usize = 4;
@@ -30,6 +33,9 @@ const EARNED_BYTES_MAX: usize = 384 << 10;
 /// The earned bytes are also at most one part in this many of the pool, so that a few claims cannot
 /// fill a small pool.
 const EARNED_POOL_DIVISOR: usize = 64;
+/// The largest frame whose first part is acknowledged at once. A larger one usually arrives in full
+/// segments, which the sender does not hold back.
+const PROMPT_BYTES_MAX: usize = 48 << 10;
 /// The longest pause within a frame, whose memory is held meanwhile.
 const STALL_MAX: Duration = Duration::from_secs(30);
 
@@ -94,6 +100,7 @@ pub(crate) struct FrameReader<R> {
     login: MemoryLease,
     /// The same for a re-authentication.
     renewal: Option<RequestMemory>,
+    ack_wish: AckWish,
 }
 
 // === impl FrameReader ===
@@ -104,6 +111,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         Self {
             login: env.memory().share(MemoryKind::Login).lease(),
             renewal: None,
+            ack_wish: AckWish::default(),
             env,
             stream,
             timer: Timer::default(),
@@ -115,6 +123,11 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             earned: 0,
             earned_max: (pool.bytes_max() / EARNED_POOL_DIVISOR).clamp(1, EARNED_BYTES_MAX),
         }
+    }
+
+    /// Sets `ack_wish` while the rest of a short request is awaited.
+    pub(crate) fn with_ack_wish(self, ack_wish: AckWish) -> Self {
+        Self { ack_wish, ..self }
     }
 
     /// Returns an empty memory reservation.
@@ -132,6 +145,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             .filter(|length| (FRAME_BYTES_MIN..=self.limits.frame_bytes_max).contains(length))
             .ok_or(FrameError::Length(claimed))?;
         let mut memory = self.memory.request(length);
+        self.ack_wish.set(length <= PROMPT_BYTES_MAX);
         let mut body: Vec<u8> = Vec::new();
         while body.len() < length {
             if body.len() == body.capacity() {
@@ -143,6 +157,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             let room = body.capacity().min(length) - body.len();
             self.fill(&mut body, room).await?;
         }
+        self.ack_wish.set(false);
         self.earned = length.min(self.earned_max);
         Ok(Frame {
             bytes: Bytes::from(body),
@@ -303,6 +318,21 @@ mod tests {
         let mut bytes = (body.len() as i32).to_be_bytes().to_vec();
         bytes.extend_from_slice(body);
         bytes
+    }
+
+    #[tokio::test]
+    async fn only_a_short_request_that_is_incomplete_asks_for_an_acknowledgement() {
+        for (length, sent, is_wished) in [(100, 54, true), (100, 104, false), (1 << 20, 54, false)]
+        {
+            let (mut client, server) = tokio::io::duplex(4096);
+            let bytes = framed(&vec![0; length]);
+            client.write_all(&bytes[..sent]).await.expect("write");
+            let wish = AckWish::default();
+            let mut frames = reader(server, 4 << 20).with_ack_wish(wish.clone());
+            let frame = futures_util::FutureExt::now_or_never(frames.next());
+            assert_eq!(frame.is_some(), sent == bytes.len());
+            assert_eq!(wish.take(), is_wished);
+        }
     }
 
     #[tokio::test]

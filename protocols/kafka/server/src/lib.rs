@@ -36,6 +36,7 @@ mod header;
 mod memory;
 mod metrics;
 mod produce;
+mod prompt_acks;
 mod record_memory;
 mod rejections;
 mod share;

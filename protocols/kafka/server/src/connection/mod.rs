@@ -55,6 +55,7 @@ use crate::{
     handlers,
     header::{Header, Prefix},
     memory::RequestMemory,
+    prompt_acks::{AckWish, PromptAcks},
     record_memory::RecordMemory,
     rejections::{self, ErrorLog},
     throttle::Throttle,
@@ -174,6 +175,7 @@ struct ConnectionState {
     in_flight: InFlight,
     kept: KeptLookups,
     share: ShareConnection,
+    ack_wish: AckWish,
 }
 
 /// The reading half.
@@ -197,7 +199,8 @@ pub(crate) async fn serve(context: Arc<Context>, listener: Arc<str>, connection:
     let upstreams = || Upstreams::new(context.broker.image().gateway_generation);
     client.upstreams = context.broker.is_gateway().then(upstreams);
     let shared = ConnectionState::new(context, listener, &drain);
-    let (input, output) = tokio::io::split(stream);
+    let wish = shared.ack_wish.clone();
+    let (input, output) = tokio::io::split(PromptAcks { stream, wish });
     pipeline(&shared, id, input, output, &mut client, Some(pending)).await;
     if drain.is_cancelled() {
         shared.share.interrupt();
@@ -253,7 +256,8 @@ async fn pipeline(
     let env = shared.context.env.clone();
     let requests = RequestReader {
         shared,
-        frames: FrameReader::new(env, input, limits, &shared.context.requests),
+        frames: FrameReader::new(env, input, limits, &shared.context.requests)
+            .with_ack_wish(shared.ack_wish.clone()),
         answers,
         client: &mut *client,
     };
@@ -471,6 +475,7 @@ impl ConnectionState {
             in_flight: InFlight::default(),
             kept: KeptLookups::default(),
             share: ShareConnection::default(),
+            ack_wish: AckWish::default(),
         }
     }
 
