@@ -344,7 +344,7 @@ fn apply_to(
         Ok(file) => file,
         // Either the segment was dropped, or recovery will report the segment as missing.
         Err(error) if is_lost(&error) => {
-            tracing::warn!(path = %path.display(), %error, "journal holds data for a segment whose file is missing");
+            tracing::info!(path = %path.display(), %error, "journal holds data for a segment whose file is missing, as after a deletion");
             pieces.iter().for_each(|piece| unapplied.add(&piece.file));
             return Ok(());
         }
@@ -420,9 +420,11 @@ fn empty(
             continue;
         }
         let place = trash::put_ring(fs, dir, &ring.path, wall_ms).map_err(io)?;
-        tracing::error!(
+        // A lost, truncated or corrupt segment has a report of its own.
+        tracing::warn!(
             path = %ring.path.display(), moved_to = %place.display(),
-            "journal file could not be fully replayed: moved to the trash for one day"
+            "journal file could not be fully replayed: moved to the trash for one day; this is \
+             normal after a topic or segment was deleted, and any loss is reported separately"
         );
     }
     for path in &rings.leftover {
