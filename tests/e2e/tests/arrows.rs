@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    path::Path,
     process::Command,
 };
 
@@ -454,6 +455,46 @@ fn dependencies_point_one_way() {
         "arrows the other way:\n{}",
         wrong.join("\n")
     );
+}
+
+/// The top-level folders of the product, from the highest layer to the lowest.
+const LAYERS: &[&str] = &[
+    "cli",
+    "admin",
+    "process",
+    "protocols",
+    "broker",
+    "cluster",
+    "config",
+    "storage",
+    "env",
+];
+
+/// An entry in `ALLOWED` cannot excuse an arrow between folders that points up.
+#[test]
+fn no_folder_imports_from_a_higher_layer() {
+    let metadata = workspace();
+    let root = metadata["workspace_root"].as_str().expect("a path");
+    let packages = metadata["packages"].as_array().expect("packages");
+    let layer_of = |name: &str| {
+        let package = packages.iter().find(|package| package["name"] == name)?;
+        let manifest = Path::new(package["manifest_path"].as_str().expect("a path"));
+        let manifest = manifest.strip_prefix(root).expect("in the workspace");
+        LAYERS.iter().position(|layer| manifest.starts_with(layer))
+    };
+    assert!(layer_of("mainstem-net") < layer_of("mainstem-broker"));
+    let mut wrong = Vec::new();
+    for (name, needed) in dependencies() {
+        for other in needed {
+            if let (Some(from), Some(to)) = (layer_of(&name), layer_of(&other))
+                && to < from
+            {
+                let (from, to) = (LAYERS[from], LAYERS[to]);
+                wrong.push(format!("{from} -> {to}: {name} -> {other}"));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
 #[test]
