@@ -40,7 +40,7 @@ use crate::{
         wills::{LateWills, Losses, Wills},
     },
     share::Shares,
-    sparkplug,
+    sparkplug::{self, AliasHistoryCache},
     starts::StartFinder,
     topic_changes::TopicChanges,
 };
@@ -266,6 +266,7 @@ impl Mqtt {
         let admin = MqttAdmin::start(AdminParts {
             rankings: RankingGate::default(),
             rebalance: RebalanceLease::default(),
+            alias_histories: AliasHistoryCache::default(),
             core: core.clone(),
             rules,
             router,

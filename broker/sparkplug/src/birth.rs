@@ -1,6 +1,10 @@
 //! The names, aliases and types that one birth declares.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    hash::{DefaultHasher, Hash, Hasher},
+    sync::Arc,
+};
 
 use mainstem_payload::wire::{Wire, put};
 
@@ -29,14 +33,14 @@ pub struct Birth {
 }
 
 /// The metrics of a birth, or the members of a template.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Table {
     pub(crate) by_name: BTreeMap<Arc<str>, Declaration>,
     /// The name is `None` if several metrics have the alias.
     by_alias: BTreeMap<u64, Option<Arc<str>>>,
 }
 
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Declaration {
     pub(crate) datatype: u64,
     alias: Option<u64>,
@@ -76,6 +80,13 @@ impl Birth {
     /// Whether this birth decodes the data of the `former` birth just as that one does.
     pub fn keeps_aliases_of(&self, former: &Self) -> bool {
         self.table.keeps_aliases_of(&former.table)
+    }
+
+    /// Returns a hash of the declarations. The hash may differ between builds, so it must not be stored.
+    pub fn fingerprint(&self) -> u64 {
+        let mut hasher = DefaultHasher::new();
+        self.table.hash(&mut hasher);
+        hasher.finish()
     }
 
     /// Returns the sender's time at the receipt `at`, by the clock of this birth with the receipt `born`.

@@ -28,6 +28,10 @@ impl Replay {
         self.suspect = None;
     }
 
+    pub(crate) fn knows_due_number(&self) -> bool {
+        self.live.is_some()
+    }
+
     /// Notes any other message, and returns whether it is suspect. `is_in_pace` stands in for the
     /// number while no number is known to be due.
     pub(crate) fn note(

@@ -117,6 +117,7 @@ pub struct Continuity {
     is_at_step: bool,
     replay: Replay,
     is_suspect: bool,
+    lacks_predecessor: bool,
 }
 
 /// The reason why a message does not belong to the last stored birth.
@@ -143,6 +144,7 @@ impl Continuity {
     ) -> Option<Discontinuity> {
         self.is_at_step = false;
         self.is_suspect = false;
+        self.lacks_predecessor = false;
         if let (Kind::Command, _) | (Kind::Death, None) = (topic.kind, topic.device) {
             return None;
         }
@@ -152,6 +154,7 @@ impl Continuity {
         if (topic.kind, topic.device) == (Kind::Birth, None) {
             self.replay.restart(seq, timestamp);
         } else {
+            self.lacks_predecessor = seq.is_some() && !self.replay.knows_due_number();
             self.is_suspect =
                 self.replay.note(seq, timestamp, &payload, is_in_pace) && timestamp.is_some();
         }
@@ -193,6 +196,11 @@ impl Continuity {
     /// Whether the last noted message may be a repeat, by its number or as a copy of a recent message.
     pub fn is_suspect(&self) -> bool {
         self.is_suspect
+    }
+
+    /// Whether the last noted message has passed as live by its timestamp alone, because no number was due.
+    pub fn is_presumed_live(&self) -> bool {
+        self.lacks_predecessor && !self.is_suspect
     }
 
     /// Whether the last noted message shows that the clock has stepped back to before the last birth.

@@ -116,6 +116,7 @@ impl Lens {
         let may_read = move |birth: &str| self.may_read(birth, topic);
         Box::pin(SparkplugBirths::find(
             &self.parts.starts,
+            &self.parts.alias_histories,
             id,
             chunk,
             deadline,

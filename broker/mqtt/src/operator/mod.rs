@@ -68,6 +68,7 @@ use crate::{
     presence::Reporter,
     publish::Publisher,
     rules::Rules,
+    sparkplug::AliasHistoryCache,
     starts::StartFinder,
 };
 
@@ -99,6 +100,7 @@ pub(crate) struct AdminParts {
     pub(crate) sessions: Arc<SessionAdmin>,
     pub(crate) share_lag: Arc<shared::ShareLagSampler>,
     pub(crate) starts: Arc<StartFinder>,
+    pub(crate) alias_histories: AliasHistoryCache,
     pub(crate) security: Option<Security>,
     pub(crate) tracer: Arc<Tracer>,
     pub(crate) waiting: Arc<WaitingTotals>,

@@ -10,7 +10,7 @@
 //!   source.rs   its position in one partition, and the detection of missing records
 //!   state.rs    its checkpoints in `__mqtt_sparkplug`
 //!   output.rs   its records and counters
-//!   births.rs   the search for the births of the records that an operator reads
+//!   births/     the search for the births of the records that an operator reads
 //! ```
 
 mod births;
@@ -34,7 +34,7 @@ use mainstem_record::PartitionId;
 use mainstem_sparkplug::{Receipt, Topic};
 
 pub use self::births::SparkplugBirths;
-pub(crate) use self::decoder::start_decoder;
+pub(crate) use self::{births::AliasHistoryCache, decoder::start_decoder};
 use crate::publish::Publisher;
 
 /// A record that has a Sparkplug topic.
@@ -73,24 +73,16 @@ impl SparkplugRecord {
             .await
     }
 
-    /// Returns the record without its payload.
-    fn at(partition: PartitionId, scanned: &Scanned<'_>) -> Self {
+    fn of(partition: PartitionId, scanned: &Scanned<'_>) -> Self {
         Self {
             topic: scanned.topic.to_owned(),
-            payload: Bytes::new(),
+            payload: scanned.message("").payload,
             partition,
             receipt: Receipt {
                 offset: scanned.offset.0,
                 timestamp_ms: scanned.timestamp.0,
             },
             is_published: scanned.view.publisher().is_some(),
-        }
-    }
-
-    fn of(partition: PartitionId, scanned: &Scanned<'_>) -> Self {
-        Self {
-            payload: scanned.message("").payload,
-            ..Self::at(partition, scanned)
         }
     }
 

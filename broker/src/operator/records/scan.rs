@@ -47,6 +47,8 @@ const RECORDS_PER_TIME_CHECK: usize = 64;
 
 /// The time beyond its budget for which a scan searches for Sparkplug births.
 const BIRTHS_WAIT: Duration = Duration::from_secs(4);
+/// A failed search for births is not repeated with a smaller read than this.
+const BIRTHS_READ_BYTES_MIN: usize = 4 << 10;
 
 /// The error for a partition that currently cannot be read.
 #[derive(Debug, thiserror::Error)]
@@ -144,7 +146,7 @@ impl Scan {
         let from = self.position;
         let is_forward = self.direction == Direction::Forward;
         let reader = open(core, &self, if is_forward { stable } else { from }).await?;
-        let bytes_max = self.budget.bytes.min(READ_BYTES_MAX);
+        let mut bytes_max = self.budget.bytes.min(READ_BYTES_MAX);
         let is_costly = self.viewer.probe.is_costly();
         let mut width = if is_costly {
             SEARCH_WIDTH
@@ -202,6 +204,14 @@ impl Scan {
             match self.find_births(&chunk).await {
                 Ok(()) => {}
                 Err(_) if self.position != from => break,
+                // The search for a smaller chunk may stay within its limits.
+                Err(_)
+                    if bytes_max > BIRTHS_READ_BYTES_MIN
+                        && core.env.now() < self.budget.until + BIRTHS_WAIT =>
+                {
+                    bytes_max = (bytes_max.min(chunk.bytes) / 8).max(BIRTHS_READ_BYTES_MIN);
+                    continue;
+                }
                 Err(error) => return Err(error),
             }
             let chunk = Arc::new(chunk);

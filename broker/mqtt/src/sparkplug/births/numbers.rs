@@ -1,0 +1,195 @@
+//! Follows the sequence numbers of edge nodes, to find restarts, repeats and steps of their clocks.
+//!
+//! The numbers count the messages of an edge node and of all its devices, so following them can cost
+//! far more than the read that needs them. Data stays *unchecked* until the numbers have reached it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
+
+use mainstem_broker_mapping::sparkplug::MESSAGES;
+use mainstem_log::LabelFilters;
+use mainstem_record::Offset;
+use mainstem_sparkplug::{Continuity, Discontinuity, Kind, Topic, expanded_bytes, timestamp_of};
+
+use super::{
+    NamedRecord,
+    last::LastBirths,
+    reads::{FIRST_STEP, NAMED_SENDERS_MAX, STEP_GROWTH, SparkplugReader},
+};
+use crate::sparkplug::SparkplugRecord;
+
+/// The numbers of some edge nodes, by the filter of each node's messages.
+type NodeNumbers = BTreeMap<String, Continuity>;
+
+#[derive(Default)]
+pub(super) struct NumberCheck {
+    /// The offsets of the read's data whose number has not been compared with that of a former message.
+    pub(super) unchecked: BTreeSet<i64>,
+    /// The offsets of the data that may be a repeat, by its number or as a copy of a recent message.
+    suspects: BTreeSet<i64>,
+    /// The offsets of the data that is repeated from before a birth.
+    pub(super) repeats: BTreeSet<i64>,
+    /// The offsets at which an edge node's clock has stepped back, by the topic of the node's births.
+    clock_steps: BTreeMap<String, BTreeSet<i64>>,
+}
+
+/// Returns the filter of all messages from the edge node of `topic`.
+fn node_filter(topic: &Topic<'_>) -> String {
+    format!("spBv1.0/{}/+/{}/#", topic.group, topic.node)
+}
+
+fn nodes_of(records: &[&NamedRecord<'_>]) -> NodeNumbers {
+    let filters = records.iter().map(|record| node_filter(&record.topic));
+    filters
+        .map(|filter| (filter, Continuity::default()))
+        .collect()
+}
+
+impl NumberCheck {
+    /// Whether the numbers have shown that `record` is no repeat.
+    pub(super) fn is_live(&self, record: &NamedRecord<'_>) -> bool {
+        !record.is_older
+            && !self.suspects.contains(&record.offset)
+            && !self.unchecked.contains(&record.offset)
+    }
+
+    /// Whether a further check could show that `record` is no repeat.
+    pub(super) fn may_prove_live(&self, record: &NamedRecord<'_>) -> bool {
+        !record.is_older && self.unchecked.contains(&record.offset)
+    }
+
+    /// Checks the ascending records `open`. For an edge node without a message shortly before its
+    /// records, the check is repeated from further back.
+    pub(super) async fn check(
+        &mut self,
+        reader: &mut SparkplugReader<'_>,
+        births: &mut LastBirths,
+        mut open: Vec<&NamedRecord<'_>>,
+    ) -> Option<()> {
+        let start = reader.log_start()?;
+        let end = Offset(open.last()?.offset).next();
+        let mut step = FIRST_STEP;
+        while let Some(first) = open.first() {
+            let from = Offset(first.offset.saturating_sub(step)).max(start);
+            let mut nodes = nodes_of(&open);
+            let mut offsets = from..end;
+            while !offsets.is_empty() {
+                self.follow(reader, births, &mut nodes, &mut offsets)
+                    .await?;
+            }
+            for record in &open {
+                // No message before a birth has a number that the birth's data continues.
+                if from <= start.max(Offset(record.born)) {
+                    self.unchecked.remove(&record.offset);
+                }
+            }
+            open.retain(|record| self.unchecked.contains(&record.offset));
+            step = step.saturating_mul(STEP_GROWTH);
+        }
+        Some(())
+    }
+
+    /// Follows the numbers from each birth that has older data among `records`, until all that data is
+    /// known to follow a step of the clock.
+    pub(super) async fn seek_clock_steps(
+        &mut self,
+        reader: &mut SparkplugReader<'_>,
+        births: &mut LastBirths,
+        records: &[NamedRecord<'_>],
+    ) -> Option<()> {
+        let start = reader.log_start()?;
+        let mut open = Vec::from_iter(records.iter().filter(|record| {
+            record.needs_step
+                && record.born >= start.0
+                && !self.repeats.contains(&record.offset)
+                && !self.has_step(record)
+        }));
+        let Some(born) = open.iter().map(|record| record.born).min() else {
+            return Some(());
+        };
+        let mut nodes = nodes_of(&open);
+        // The messages before a birth are needed to recognise their repeats.
+        let mut from = Offset(born - FIRST_STEP).max(start);
+        while let Some(last) = open.last()
+            && from.0 <= last.offset
+        {
+            let mut offsets = from..Offset(last.offset).next();
+            self.follow(reader, births, &mut nodes, &mut offsets)
+                .await?;
+            open.retain(|record| !self.has_step(record));
+            from = offsets.start;
+        }
+        Some(())
+    }
+
+    /// Whether the edge node's clock has stepped back between `record` and the record's birth.
+    pub(super) fn has_step(&self, record: &NamedRecord<'_>) -> bool {
+        let steps = self.clock_steps.get(&record.topic.node_birth());
+        steps.is_some_and(|steps| {
+            steps
+                .range(record.born + 1..=record.offset)
+                .next()
+                .is_some()
+        })
+    }
+
+    /// Notes one chunk of the messages of `nodes`, and advances the start of `offsets` beyond that chunk.
+    async fn follow(
+        &mut self,
+        reader: &mut SparkplugReader<'_>,
+        births: &mut LastBirths,
+        nodes: &mut NodeNumbers,
+        offsets: &mut Range<Offset>,
+    ) -> Option<()> {
+        let filters = if nodes.len() <= NAMED_SENDERS_MAX {
+            LabelFilters::new(nodes.keys().map(String::as_str))
+        } else {
+            LabelFilters::new([MESSAGES])
+        };
+        let is_wanted = |name: &str| {
+            Topic::parse(name).is_some_and(|topic| nodes.contains_key(&node_filter(&topic)))
+        };
+        for record in reader.read_next(offsets, &filters, is_wanted).await? {
+            let topic = Topic::parse(&record.topic)?;
+            let offset = record.receipt.offset;
+            let found = births.last_before(&topic.birth(), offset);
+            let birth = found.and_then(|found| Some((found.birth.clone()?, found.receipt)));
+            let slot = nodes.get_mut(&node_filter(&topic))?;
+            let mut numbers = std::mem::take(slot);
+            let note = move |record: &SparkplugRecord| {
+                let sent_ms = timestamp_of(&record.payload);
+                let is_in_pace = birth.zip(sent_ms).is_none_or(|((birth, born), ms)| {
+                    // Soon after a birth, even a small lead on its clock is a sign of a repeat.
+                    let age_ms = ms.abs_diff(birth.clock_at(born, born).unwrap_or(0));
+                    birth.is_in_pace(born, record.receipt, ms, age_ms / 2)
+                });
+                let topic = Topic::parse(&record.topic)?;
+                let sign = numbers.note_paced(&topic, &record.payload, is_in_pace);
+                Some((numbers, sign, expanded_bytes(&record.payload)))
+            };
+            let (numbers, sign, bytes) = record.decode(&reader.parts.core, note).await??;
+            match sign {
+                Some(Discontinuity::Restart) => births.end_at(topic.node_birth(), offset),
+                Some(Discontinuity::Repeat) => {
+                    self.repeats.insert(offset);
+                }
+                None if topic.kind == Kind::Data && numbers.is_suspect() => {
+                    self.suspects.insert(offset);
+                }
+                None => {}
+            }
+            if !numbers.is_presumed_live() {
+                self.unchecked.remove(&offset);
+            }
+            if numbers.is_at_clock_step() {
+                let steps = self.clock_steps.entry(topic.node_birth()).or_default();
+                steps.insert(offset);
+            }
+            *slot = numbers;
+            reader.spend(bytes)?;
+        }
+        Some(())
+    }
+}
