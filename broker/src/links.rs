@@ -74,6 +74,11 @@ impl LinkNode {
         &self.0.registry
     }
 
+    /// The counter of the links' positions that failed a check.
+    pub fn violations(&self) -> &mainstem_broker_core::violations::ViolationCounter {
+        &self.0.violations.link
+    }
+
     /// Returns a new token that is cancelled when the node stops.
     pub fn stop_token(&self) -> CancellationToken {
         self.0.stop.child_token()

@@ -943,3 +943,34 @@ tests:
               summary: "Link centre of mainstem has skipped records: retention."
               description: See "Links" in Mainstem's docs/reference/alerts.md.
               runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#links
+
+  - name: A position violation fires for an hour, even if it precedes the first scrape
+    interval: 1m
+    input_series:
+      - series: mainstem_position_violations_total{job="mainstem", instance="a", owner="session"}
+        values: 1x150
+      - series: mainstem_position_violations_total{job="mainstem", instance="a", owner="share"}
+        values: 0x150
+      - series: mainstem_position_violations_total{job="mainstem", instance="a", owner="link"}
+        values: 0x69 1x80
+      - series: mainstem_uptime_seconds{job="mainstem", instance="a"}
+        values: 0+60x150
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: MainstemPositionViolation
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mainstem, instance: a, owner: session}
+            exp_annotations:
+              summary: Node a has discarded a session position that failed a check.
+              description: See "Position violations" in Mainstem's docs/reference/alerts.md.
+              runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#position-violations
+      - {eval_time: 65m, alertname: MainstemPositionViolation, exp_alerts: []}
+      - eval_time: 71m
+        alertname: MainstemPositionViolation
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mainstem, instance: a, owner: link}
+            exp_annotations:
+              summary: Node a has discarded a link position that failed a check.
+              description: See "Position violations" in Mainstem's docs/reference/alerts.md.
+              runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#position-violations
+      - {eval_time: 135m, alertname: MainstemPositionViolation, exp_alerts: []}

@@ -205,6 +205,18 @@ groups:
           description: See "Corrupt or missing files" in Mainstem's docs/reference/failures.md.
           runbook_url: file:///usr/share/doc/mainstem/docs/reference/failures.md#corrupt-or-missing-files
 
+      # The second term covers a violation before the node's first scrape.
+      - alert: MainstemPositionViolation
+        expr: |
+          increase(mainstem_position_violations_total[1h]) > 0
+          or (mainstem_position_violations_total > 0 and on (job, namespace, instance) mainstem_uptime_seconds < 3600)
+        labels:
+          severity: warning
+        annotations:
+          summary: "Node {{ $labels.instance }} has discarded a {{ $labels.owner }} position that failed a check."
+          description: See "Position violations" in Mainstem's docs/reference/alerts.md.
+          runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#position-violations
+
       # A node that recovers as it starts may count that before its first scrape, which `increase` would miss.
       - alert: MainstemUncleanRecovery
         expr: |

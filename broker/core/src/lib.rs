@@ -67,6 +67,7 @@ pub mod tier;
 pub mod topics;
 pub mod traffic;
 pub mod transaction;
+pub mod violations;
 
 pub use crate::{
     caller::{Caller, Principal, Protocol},

@@ -10,7 +10,7 @@
 //!   running.rs     one link: attempts and checkpoints       condition.rs  its state for operators
 //!   ownership.rs   whether this node may still act for it   loops.rs   what keeps links from copying in a circle
 //!   client.rs      the same clients, for `mainstem demo` and `mainstem bench`
-//!   memory.rs      each link's part of the node's memory
+//!   memory.rs      each link's part of the node's memory  violation.rs  positions that must not be stored
 //!
 //!   log ─► feeds.rs, decode.rs ─► outbox.rs ─► mqtt/ or kafka/ ─► remote
 //!                                  ▲ ▲ ▲ acknowledgements ◄────────────┘
@@ -52,6 +52,7 @@ mod selection;
 mod set_aside;
 mod spec;
 mod supervisor;
+mod violation;
 
 pub use mainstem_metadata::links::LinkSpec;
 

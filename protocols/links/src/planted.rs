@@ -1,9 +1,18 @@
-//! A bug that the simulation plants, to prove that the checks find such a bug. The bug exists only
+//! Bugs that the simulation plants, to prove that the checks find such bugs. The bugs exist only
 //! with debug assertions.
 
 #[cfg(debug_assertions)]
 thread_local! {
     static IS_PLANTED: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
+    pub(crate) static SKIPS_RECORD: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
+}
+
+/// Makes a position pass the next record that a link of this thread reads, before it is copied.
+#[cfg(debug_assertions)]
+#[doc(hidden)]
+#[inline(never)] // `scripts/check-test-switches` looks for the symbol.
+pub fn plant_skipped_record() {
+    SKIPS_RECORD.set(true);
 }
 
 /// Makes the links of this thread advance positions before the remote has acknowledged the records.

@@ -8,6 +8,7 @@ use mainstem_broker_core::routing::wire::Guard;
 use mainstem_metadata::links::Link;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
 
 use crate::{
     api::{State, Status},
@@ -26,6 +27,7 @@ use crate::{
     selection::Selection,
     set_aside::SetAside,
     spec::{self, Kind},
+    violation::Violation,
 };
 pub(crate) use crate::{checkpoint::RemotePosition, spec::Start};
 
@@ -34,6 +36,7 @@ pub(crate) const BACK_OFF_MAX: Duration = Duration::from_secs(60);
 /// The interval at which changed positions are stored. A failover resends the records that were
 /// acknowledged after the last checkpoint.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
+const RELOADING: &str = "link position violates an invariant; reloading the stored position";
 
 pub(crate) struct Running {
     pub(crate) name: String,
@@ -64,6 +67,8 @@ pub(crate) struct Running {
     session_expiry_s: Mutex<Option<u32>>,
     /// Ends the back-off.
     retry: Notify,
+    /// Cancelled once a position has failed a check. This run then stores no checkpoint, and ends.
+    discarded: CancellationToken,
 }
 
 impl Running {
@@ -124,10 +129,11 @@ impl Running {
             inbound_lag: Mutex::default(),
             session_expiry_s: Mutex::default(),
             retry: Notify::new(),
+            discarded: CancellationToken::new(),
         }
     }
 
-    /// Runs the link until the future is dropped.
+    /// Runs the link until the future is dropped, or a position fails a check.
     pub(crate) async fn run(&self, metrics: &Metrics) {
         let env = &self.remote.env;
         let checkpoints = async {
@@ -147,6 +153,7 @@ impl Running {
         };
         tokio::select! {
             biased;
+            () = self.discarded.cancelled() => {}
             () = self.feeds.run(self) => {}
             () = self.set_aside.run(self) => {}
             () = self.attempt_forever(), if !self.link.paused => {}
@@ -364,11 +371,24 @@ impl Running {
         Some(record)
     }
 
+    /// Ends this run because of a position that must not be stored. The supervisor starts the link
+    /// again from the stored checkpoint.
+    pub(crate) fn discard(&self, violation: &Violation) -> Failure {
+        tracing::error!(link = %self.name, %violation, "{RELOADING}");
+        self.selection.node.violations().record(violation);
+        self.discarded.cancel();
+        Failure::retry(RELOADING)
+    }
+
     /// Stores a checkpoint if the progress has changed.
     pub(crate) async fn save(&self) -> Result<(), Failure> {
         let mut stored = self.stored.lock().await;
+        if self.discarded.is_cancelled() {
+            return Err(Failure::retry(RELOADING));
+        }
         let image = self.broker.image();
-        let mut sent = self.outbox.sent();
+        let sent = self.outbox.checked_sent(&stored.sent);
+        let mut sent = sent.map_err(|violation| self.discard(&violation))?;
         sent.offsets.retain(|id, _| image.partition(*id).is_some());
         let mut backlogs = self.feeds.backlogs();
         self.outbox.add_unsent(&mut backlogs);

@@ -157,7 +157,7 @@ impl Supervisor {
             let present =
                 present.filter(|_| task.ownership.epoch().is_ok() && self.is_active(&image));
             match present {
-                Some(link) if link.revision == task.link.revision => {
+                Some(link) if link.revision == task.link.revision && !task.stop.is_cancelled() => {
                     tasks.insert(name, task);
                 }
                 _ => {
@@ -243,6 +243,8 @@ impl Supervisor {
             .send_modify(|all| drop(all.insert(name, running.clone())));
         let run = Box::pin(running.run(&self.metrics));
         stop.run_until_cancelled(run).await;
+        // A run that has discarded its positions ends by itself, and the next check replaces it.
+        stop.cancel();
         // If this save fails, the next run resends the records that were acknowledged after the
         // last checkpoint.
         let _ = running.remote.env.timeout(SAVE_WAIT, running.save()).await;

@@ -99,6 +99,8 @@ pub struct Core {
     pub registry: prometheus::Registry,
     /// The per-topic counters of the data that both protocols send.
     pub traffic: crate::traffic::TopicTraffic,
+    /// The counters of the positions that failed a check before they were stored.
+    pub violations: crate::violations::PositionViolations,
     /// The tasks that [`Core::close`] waits for.
     pub tasks: TaskTracker,
     /// Cancelled when the node stops.
@@ -231,6 +233,7 @@ impl Core {
             log: node.log.clone(),
             registry: node.registry.clone(),
             traffic: crate::traffic::TopicTraffic::default(),
+            violations: crate::violations::PositionViolations::new(&node.registry)?,
             tasks: node.tasks.clone(),
             stop: node.stop.clone(),
             replication: node.replication.clone(),

@@ -23,6 +23,9 @@
 //! I-SHARE-1: a record is acquired by at most one member at a time, and is done only once
 //! acknowledged, exhausted or skipped. [`Ledger::progress`] names every record that is not done.
 
+mod check;
+#[cfg(debug_assertions)]
+mod planted;
 mod ranges;
 mod runs;
 #[cfg(test)]
@@ -38,6 +41,7 @@ use mainstem_record::{Offset, PartitionId};
 
 use self::runs::Runs;
 pub use self::{
+    check::LedgerViolation,
     ranges::{Available, Pending, Settlement, Snapshot},
     runs::count,
 };
@@ -159,10 +163,12 @@ impl Ledger {
 
     /// Removes the partitions for which `keep` returns false.
     pub fn retain_partitions(&mut self, keep: impl Fn(PartitionId) -> bool) {
+        // A fresh count of the other partitions would hide a lost record from the checks.
+        let removed = self.partitions.iter().filter(|(id, _)| !keep(**id));
+        let removed: usize = removed.map(|(_, partition)| partition.in_flight()).sum();
+        self.in_flight -= removed;
         self.partitions.retain(|id, _| keep(*id));
         self.held.retain(|_, (id, _)| keep(*id));
-        let kept = self.partitions.values();
-        self.in_flight = kept.map(SharePartition::in_flight).sum();
     }
 
     /// The partitions that the ledger follows.

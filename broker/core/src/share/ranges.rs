@@ -258,6 +258,10 @@ impl Ledger {
                 }
                 other => other == Settlement::Done,
             };
+            #[cfg(debug_assertions)]
+            if !is_done && super::planted::LOSES_RELEASE.take() {
+                continue;
+            }
             if is_done {
                 self.in_flight -= count(&found);
             } else {

@@ -191,6 +191,7 @@ proptest! {
                 ledger = Ledger::restore(P, &ledger.snapshot(P).unwrap());
                 open.values_mut().for_each(|record| record.1 = None);
             }
+            prop_assert_eq!(ledger.check_snapshot(P, &ledger.snapshot(P).unwrap()), Ok(()));
             let Snapshot { next, pending } = ledger.snapshot(P).unwrap();
             let pending = pending.iter().flat_map(|it| {
                 (it.offsets.start.0..it.offsets.end.0).map(|at| (at, it.deliveries))
@@ -199,6 +200,79 @@ proptest! {
             prop_assert!(all.eq(open.iter().map(|(at, record)| (*at, record.0))));
             let new = ledger.window(P).unwrap().end.0;
             prop_assert_eq!(ledger.in_flight(), open.range(..new).count());
+        }
+    }
+}
+
+#[test]
+fn a_progress_that_skips_a_record_fails_the_check() {
+    let mut ledger = ledger(10);
+    assert!(ledger.acquire(at(3), A, 0) && ledger.acquire(at(5), A, 1));
+    let check = |next, pending: &[i64]| {
+        let mut progress = Progress::at(P, Offset(next));
+        progress.pending = pending.iter().copied().map(Offset).collect();
+        ledger.check_progress(&[progress])
+    };
+    assert_eq!(check(6, &[3, 5]), Ok(()));
+    assert_eq!(check(4, &[3]), Ok(()));
+    let miscounted = |found| Err(LedgerViolation::Miscounted { expected: 2, found });
+    assert_eq!(check(6, &[5]), miscounted(1));
+    assert_eq!(ledger.check_progress(&[]), miscounted(0));
+    assert_eq!(
+        check(6, &[5, 5]),
+        Err(LedgerViolation::Misplaced(Offset(5)))
+    );
+    assert_eq!(
+        check(6, &[3, 6]),
+        Err(LedgerViolation::Misplaced(Offset(6)))
+    );
+    assert!(matches!(
+        check(7, &[3, 5]),
+        Err(LedgerViolation::Unread { .. })
+    ));
+}
+
+#[test]
+fn a_ledger_that_has_lost_records_fails_the_checks() {
+    let mut ledger = Ledger::restore(P, &Snapshot::at(Offset(0)));
+    ledger.acquire_range(P, &offsets(0, 10), A);
+    let partition = ledger.partitions.get_mut(&P).unwrap();
+    partition.acquired.pop(&offsets(2, 5));
+    ledger.retain_partitions(|_| true);
+    let lost = Err(LedgerViolation::Miscounted {
+        expected: 10,
+        found: 7,
+    });
+    assert_eq!(ledger.check_snapshot(P, &ledger.snapshot(P).unwrap()), lost);
+    assert_eq!(ledger.check_progress(&ledger.progress()), lost);
+}
+
+proptest! {
+    /// The stored progress is arbitrary, so no checkpoint can make its group reload without end.
+    #[test]
+    fn no_stored_progress_and_no_operation_fails_the_check(
+        next in 0..20i64,
+        pending in prop::collection::vec(0..20i64, 0..8),
+        steps in prop::collection::vec((0..13u8, 0..20i64), 0..200),
+    ) {
+        let mut stored = Progress::at(P, Offset(next));
+        stored.pending = pending.into_iter().map(Offset).collect();
+        let mut ledger = Ledger::new(&[stored], 8);
+        for (sequence, (step, offset)) in (0..).zip(steps) {
+            prop_assert_eq!(ledger.check_progress(&ledger.progress()), Ok(()));
+            match step {
+                0..=2 => _ = ledger.acquire(at(offset), A, sequence),
+                3 => _ = ledger.settle(at(offset), A, Outcome::Acknowledged),
+                4 => _ = ledger.settle(at(offset), A, Outcome::Declined),
+                5 => ledger.keep(P, Offset(offset)),
+                6 => ledger.release_kept(P),
+                7 => _ = ledger.skip_kept(),
+                8 => ledger.rewind(P, Offset(offset)),
+                9 => ledger.reopen(P, Offset(offset)),
+                10 => ledger.skip_to(P, Offset(offset)),
+                11 => ledger.retain_partitions(|_| offset > 2),
+                _ => ledger.add_partition(P, Offset(offset)),
+            }
         }
     }
 }

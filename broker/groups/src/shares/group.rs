@@ -12,7 +12,7 @@ use std::{
 use mainstem_broker_core::{
     Core, ErrorCode, FetchPartition, Isolation, OffsetQuery, TopicRef,
     rights::{UNCHECKED, op},
-    share::{MemberId, Settlement, Snapshot, count},
+    share::{LedgerViolation, MemberId, Settlement, Snapshot, count},
     topics::configs::share::{OffsetReset, ShareSettings},
 };
 use mainstem_record::{LeaderEpoch, Offset, PartitionId, TimestampMs};
@@ -235,6 +235,19 @@ impl Group {
         partition.lose();
     }
 
+    /// Drops a partition whose ledger has failed its check. The next fetch opens the partition from
+    /// the stored state, as after a change of leader.
+    fn discard(&self, partition: &Arc<SharePartition>, violation: LedgerViolation) {
+        tracing::error!(
+            group = %self.id,
+            partition = %self.core.partition_name(partition.id),
+            %violation,
+            "share group position violates an invariant; reloading the stored position"
+        );
+        self.core.violations.share.record(&violation);
+        self.lose(partition);
+    }
+
     async fn run(self: Arc<Self>) {
         tokio::select! {
             biased;
@@ -254,9 +267,13 @@ impl Group {
             let mut written = Vec::new();
             let mut entries = Vec::new();
             for partition in &queued {
-                if let Some(entry) = partition.begin_write() {
-                    written.push((partition, entry.version));
-                    entries.push((partition.id, entry));
+                match partition.begin_write() {
+                    Some(Ok(entry)) => {
+                        written.push((partition, entry.version));
+                        entries.push((partition.id, entry));
+                    }
+                    Some(Err(violation)) => self.discard(partition, violation),
+                    None => {}
                 }
             }
             if queued.is_empty() {

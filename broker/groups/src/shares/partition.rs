@@ -1,7 +1,7 @@
 //! One group's state in one partition, at the partition's leader.
 //!
 //! ```text
-//!   opening ──> open ──> lost: another node leads, or the stored state has another owner
+//!   opening ──> open ──> lost: another node leads, the stored state has another owner, or a check fails
 //! ```
 //!
 //! Waiting fetches are woken one at a time. Each fetch wakes the next if records are left.
@@ -10,7 +10,7 @@ use std::{sync::Arc, time::Duration};
 
 use mainstem_broker_core::{
     ErrorCode, FetchPartition, FetchSubscription,
-    share::{Ledger, Snapshot},
+    share::{Ledger, LedgerViolation, Snapshot},
 };
 use mainstem_record::{Offset, PartitionId};
 use parking_lot::Mutex;
@@ -190,17 +190,19 @@ impl SharePartition {
         )
     }
 
-    /// Marks the partition as dequeued and returns the entry to write. `None` unless the partition
-    /// is open.
-    pub(super) fn begin_write(&self) -> Option<Entry> {
+    /// Marks the partition as dequeued and returns the entry to write, if the entry passes the
+    /// ledger's check. `None` unless the partition is open.
+    pub(super) fn begin_write(&self) -> Option<Result<Entry, LedgerViolation>> {
         let mut state = self.state.lock();
         state.is_queued = false;
-        Some(Entry {
+        let ledger = state.ledger.as_ref()?;
+        let snapshot = ledger.snapshot(self.id)?;
+        Some(ledger.check_snapshot(self.id, &snapshot).map(|()| Entry {
             owner: self.owner,
             version: state.version,
-            snapshot: state.ledger.as_ref()?.snapshot(self.id)?,
+            snapshot,
             partitions: 0,
-        })
+        }))
     }
 
     pub(super) fn end_write(&self, version: u64) {

@@ -15,7 +15,7 @@ use std::{
 use mainstem_broker_core::{
     ErrorCode,
     coordinator::{Batch, KeyValue, StateLog, code_of},
-    share::{Ledger, Progress},
+    share::{Ledger, LedgerViolation, Progress},
 };
 use mainstem_record::{Member as Node, Offset};
 
@@ -452,6 +452,7 @@ impl Lifecycle<'_> {
             self.checkpoint_at = None;
             return Ok(());
         };
+        let checkpoint = checkpoint.map_err(|violation| group.discard(coordinator, violation))?;
         self.stored.insert(kind);
         self.stored_nodes
             .retain(|node| checkpoint.nodes.contains(node));
@@ -499,7 +500,8 @@ impl Lifecycle<'_> {
         }
         group.unfollow(&self.coordinator.trie);
         let kind = GroupRecordKind::Handover(self.coordinator.core.node_id());
-        let record = group.record(kind, Some(group.snapshot().encode(kind)));
+        let discard = |violation| group.discard(self.coordinator, violation);
+        let record = group.record(kind, Some(group.snapshot().map_err(discard)?.encode(kind)));
         group.append(self.coordinator, vec![record]).await?.await
     }
 }
@@ -514,7 +516,7 @@ impl Group {
 
     /// Builds a checkpoint of the shared subscription: the progress in each partition, the nodes
     /// with members, and the open transactions. The group then counts as unchanged.
-    fn snapshot(&self) -> Checkpoint {
+    fn snapshot(&self) -> Result<Checkpoint, LedgerViolation> {
         let state = &mut *self.state.lock();
         state.skip_passed();
         state.is_dirty = false;
@@ -522,16 +524,30 @@ impl Group {
         let nodes = members.map(|member| member.peer.node);
         let nodes: BTreeSet<_> = nodes.chain(state.expected.keys().copied()).collect();
         let partitions = state.ledger.progress();
+        state.ledger.check_progress(&partitions)?;
         state.in_progress = state.in_progress.unpassed(|id| {
             let at = partitions.binary_search_by_key(&id, |progress| progress.partition);
             Some(at.map_or(Offset(i64::MAX), |at| partitions[at].start()))
         });
-        Checkpoint {
+        Ok(Checkpoint {
             nodes: nodes.into_iter().collect(),
             partitions,
             in_progress: state.in_progress.clone(),
             handover: state.parking.to_store(),
-        }
+        })
+    }
+
+    /// Ends a shared subscription whose ledger has failed its check, and returns the error of the
+    /// write. The members join again, which loads the stored checkpoint as after a failover.
+    fn discard(&self, coordinator: &Coordinator, violation: LedgerViolation) -> ErrorCode {
+        tracing::error!(
+            group = %self.name,
+            %violation,
+            "shared subscription position violates an invariant; reloading the stored position"
+        );
+        coordinator.core.violations.share.record(&violation);
+        self.end_if(coordinator, |_| true);
+        ErrorCode::NotCoordinator
     }
 
     /// Returns the kind of record in which the shared subscription's checkpoint is stored. Returns
@@ -575,10 +591,12 @@ impl Group {
     /// next coordinator would repeat more messages.
     pub(super) async fn checkpoint_at_close(&self, coordinator: &Coordinator) {
         let _order = self.writing.lock().await;
+        let discard = |violation| self.discard(coordinator, violation);
         if self.needs_checkpoint()
             && let Some(kind) = self.checkpoint_kind(coordinator)
+            && let Ok(checkpoint) = self.snapshot().map_err(discard)
         {
-            let record = self.record(kind, Some(self.snapshot().encode(kind)));
+            let record = self.record(kind, Some(checkpoint.encode(kind)));
             let takes = self.state.lock().takes.record(&self.name);
             let records = [record].into_iter().chain(takes).collect();
             let _ = self.append(coordinator, records).await;

@@ -37,6 +37,7 @@ use crate::{
     memory::{LinkMemory, STEP_BYTES_MIN},
     metrics::Skip,
     running::{RemotePosition, Running, Start},
+    violation::Violation,
 };
 
 /// The pause of a blocked `--in`, while `--out` goes on.
@@ -514,7 +515,15 @@ impl Copier<'_> {
             self.advance(&header, header.next_offset().0, timestamp);
         }
         self.flush().await?;
-        Ok(self.position)
+        self.checked_position()
+    }
+
+    /// Returns the position for the link's checkpoint, if every copied record is durable here.
+    fn checked_position(&self) -> Result<RemotePosition, Failure> {
+        match self.local.unconfirmed {
+            0 => Ok(self.position),
+            count => Err(self.link.discard(&Violation::NotDurable(count))),
+        }
     }
 
     /// Copies the records of one batch. The inner error means that the batch cannot be read.
@@ -614,7 +623,7 @@ impl Copier<'_> {
 
     async fn flush(&mut self) -> Result<(), Failure> {
         self.local.flush().await?;
-        let position = self.position;
+        let position = self.checked_position()?;
         if let Some(before) = self.link.remote_position(self.topic, self.partition) {
             self.link
                 .inbound_passed(position.offset.abs_diff(before.offset));

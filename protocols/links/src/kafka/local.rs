@@ -43,6 +43,8 @@ pub(super) struct LocalTopic<'a> {
     timestamps: RangeInclusive<i64>,
     pending: BTreeMap<PartitionIndex, Vec<(EncodedRecord, TimestampMs)>>,
     pending_bytes: usize,
+    /// The number of pushed records that the log has not confirmed as durable.
+    pub(super) unconfirmed: u64,
 }
 
 impl<'a> LocalTopic<'a> {
@@ -84,6 +86,7 @@ impl<'a> LocalTopic<'a> {
             },
             pending: BTreeMap::new(),
             pending_bytes: 0,
+            unconfirmed: 0,
         })
     }
 
@@ -149,6 +152,11 @@ impl<'a> LocalTopic<'a> {
             None => PartitionIndex(from % count),
         };
         self.pending_bytes += encoded.size_bytes() + RECORD_OVERHEAD_BYTES;
+        self.unconfirmed += 1;
+        #[cfg(debug_assertions)]
+        if crate::planted::SKIPS_RECORD.take() {
+            return;
+        }
         let pending = self.pending.entry(index).or_default();
         pending.push((encoded, record.timestamp));
     }
@@ -181,6 +189,7 @@ impl<'a> LocalTopic<'a> {
         for (index, count, ticket) in tickets {
             let appended = ticket.await;
             appended.map_err(|error| failed(index, error.to_string()))?;
+            self.unconfirmed -= count;
             link.received(count);
         }
         Ok(())

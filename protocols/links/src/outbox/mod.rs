@@ -35,6 +35,7 @@ use crate::{
     pace::Rates,
     planted,
     selection::Selection,
+    violation::Violation,
 };
 
 /// Reading of the log pauses while the queue has this many unacknowledged records.
@@ -273,6 +274,12 @@ impl Outbox {
 
     pub(crate) fn sent(&self) -> Sent {
         self.queue.lock().sent.clone()
+    }
+
+    /// Returns the positions for the checkpoint that replaces `stored`, if they uphold I-LINK-1.
+    pub(crate) fn checked_sent(&self, stored: &Sent) -> Result<Sent, Violation> {
+        let queue = self.queue.lock();
+        queue.check(stored).map(|()| queue.sent.clone())
     }
 
     /// Adds the records that are neither acknowledged nor counted as skipped.

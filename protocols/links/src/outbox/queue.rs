@@ -16,6 +16,7 @@ use super::record::{Body, Outgoing, Source};
 use crate::{
     checkpoint::{RetainedSent, Sent},
     metrics::{Counters, Skip},
+    violation::Violation,
 };
 
 /// The reason of a record that the remote has not rejected itself.
@@ -149,6 +150,12 @@ impl Queue {
         let (progress, record) = match item {
             Item::Record(source, timestamp_ms, body) => {
                 let progress = Progress::Log(source.partition, source.offset.next());
+                #[cfg(debug_assertions)]
+                if crate::planted::SKIPS_RECORD.take() {
+                    self.sent
+                        .offsets
+                        .insert(source.partition, source.offset.next());
+                }
                 (progress, live(source, timestamp_ms, body))
             }
             Item::Retained(source, message, progress) => {
@@ -336,7 +343,7 @@ impl Queue {
             ended.outcome.count_skip(counters);
         }
         counters.sent.inc_by(std::mem::take(&mut self.uncounted));
-        let ended = self.entries.len() - self.open as usize;
+        let ended = self.entries.len().saturating_sub(self.open as usize);
         if ended.min(self.added) >= THIN_AFTER {
             self.drop_ended(counters);
         }
@@ -345,6 +352,31 @@ impl Queue {
             .front()
             .map_or(self.end, |entry| entry.sequence);
         self.next = self.next.max(self.first);
+    }
+
+    /// Checks that the queue still holds every open record, and that no position has passed one.
+    /// A record below the `stored` position is a repeat, so a stored position never fails.
+    pub(super) fn check(&self, stored: &Sent) -> Result<(), Violation> {
+        let mut found = 0;
+        for entry in &self.entries {
+            let Some(record) = entry.outcome.open() else {
+                continue;
+            };
+            found += 1;
+            let is_passed_by = |sent: &Sent| match &entry.progress {
+                Progress::Log(id, _) => sent.offsets.get(id) > Some(&record.source.offset),
+                Progress::Retained(_) => sent.retained == RetainedSent::All,
+                Progress::Refilled(_) | Progress::None => false,
+            };
+            if is_passed_by(&self.sent) && !is_passed_by(stored) {
+                return Err(Violation::Passed(record.source.clone()));
+            }
+        }
+        let expected = self.open;
+        if found != expected {
+            return Err(Violation::Miscounted { expected, found });
+        }
+        Ok(())
     }
 
     /// Drops the ended entries whose position a later entry replaces, so that an open record at the
@@ -377,10 +409,8 @@ mod tests {
     use super::*;
     use crate::{metrics::Metrics, outbox::Record};
 
-    #[test]
-    fn a_position_waits_for_the_first_unacknowledged_record() {
-        let metrics = Metrics::new(&prometheus::Registry::new()).unwrap();
-        let counters = metrics.counters("x");
+    /// Returns a queue with the records 10 to 12 of a partition that is read up to offset 20.
+    fn three_records() -> (Queue, PartitionId) {
         let partition = PartitionId {
             topic: TopicId(Default::default()),
             index: PartitionIndex(0),
@@ -400,6 +430,54 @@ mod tests {
             queue.push(Item::Record(source, 0, Body::Record(record)));
         }
         queue.push(Item::Reached(Progress::Log(partition, Offset(20))));
+        (queue, partition)
+    }
+
+    #[test]
+    fn a_position_past_an_open_record_fails_the_check_unless_it_is_stored() {
+        let (mut queue, partition) = three_records();
+        queue.sent.offsets.insert(partition, Offset(10));
+        queue.check(&Sent::default()).unwrap();
+        queue.reject(&[0], "denied");
+        queue.sent.offsets.insert(partition, Offset(11));
+        assert!(matches!(
+            queue.check(&Sent::default()),
+            Err(Violation::Passed(_))
+        ));
+        queue.check(&queue.sent).unwrap();
+    }
+
+    #[test]
+    fn an_open_retained_message_that_counts_as_sent_fails_the_check() {
+        let (mut queue, _) = three_records();
+        queue.entries[0].progress = Progress::Retained(RetainedSent::Through("b".into()));
+        queue.sent.retained = RetainedSent::Through("a".into());
+        queue.check(&Sent::default()).unwrap();
+        queue.sent.retained = RetainedSent::All;
+        assert!(matches!(
+            queue.check(&Sent::default()),
+            Err(Violation::Passed(_))
+        ));
+    }
+
+    #[test]
+    fn a_queue_that_has_dropped_an_open_record_fails_the_check() {
+        let (mut queue, _) = three_records();
+        queue.entries.pop_front();
+        assert!(matches!(
+            queue.check(&Sent::default()),
+            Err(Violation::Miscounted {
+                expected: 3,
+                found: 2
+            })
+        ));
+    }
+
+    #[test]
+    fn a_position_waits_for_the_first_unacknowledged_record() {
+        let metrics = Metrics::new(&prometheus::Registry::new()).unwrap();
+        let counters = metrics.counters("x");
+        let (mut queue, partition) = three_records();
         let steps = [
             (1, None, None),
             (0, Some(Skip::TooLarge), Some(12)),
@@ -409,6 +487,7 @@ mod tests {
         for (sequence, skip, position) in steps {
             queue.settle(sequence, skip);
             queue.advance(&counters);
+            queue.check(&Sent::default()).unwrap();
             assert_eq!(
                 queue.sent.offsets.get(&partition).map(|next| next.0),
                 position

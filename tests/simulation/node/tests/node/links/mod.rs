@@ -3,6 +3,8 @@
 
 mod cloud;
 mod stalled_owner;
+#[cfg(debug_assertions)]
+mod violations;
 
 use std::{
     cell::Cell,

@@ -3,6 +3,8 @@
 //! accepted or exhausted, and none returns after a confirmed accept (I-SHARE-1 to I-SHARE-3).
 
 mod thin_line;
+#[cfg(debug_assertions)]
+mod violations;
 mod worker;
 
 use std::{
