@@ -12,6 +12,7 @@ mod one_node;
 mod remote_read;
 mod retained;
 mod routes;
+mod violations;
 mod waiting;
 
 use std::{net::SocketAddr, path::Path, sync::Arc, time::Duration};

@@ -276,11 +276,12 @@ impl Checkpoints {
         self.referrers.retain(|_, referrer| {
             let state = referrer.entry.state.lock();
             let is_stored = state.is_offline_stored();
+            let is_unwritable = state.is_gone() || (state.needs_reload() && !state.is_online());
             // Even a session that was deleted here may live on at a node that has claimed it meanwhile.
-            if state.is_gone() && !is_stored {
+            if is_unwritable && !is_stored {
                 self.generations[place(referrer.index)] = self.core.env.random_u64();
             }
-            !state.is_gone() && !is_stored
+            !is_unwritable && !is_stored
         });
     }
 
@@ -294,8 +295,10 @@ impl Checkpoints {
         for (examined, referrer) in self.referrers.values().enumerate() {
             pace(examined).await;
             let generation = self.generations[place(referrer.index)];
-            let present = SessionSummary::of(&referrer.entry.state.lock(), generation);
-            if present.is_none() || present != referrer.stored {
+            let mut state = referrer.entry.state.lock();
+            state.check_queue();
+            let present = SessionSummary::of(&state, generation);
+            if state.needs_reload() || present.is_none() || present != referrer.stored {
                 found.push(referrer.entry.clone());
             }
         }
@@ -389,7 +392,7 @@ impl Checkpoints {
                     state.track_moves(reference.excepted.clone());
                 }
             }
-            vec![encode::outbound_of(&entry.client_id, &record)]
+            vec![encode::outbound_of(&entry.client_id, state, &record)]
         };
         let written = self
             .writer
@@ -425,7 +428,7 @@ impl Checkpoints {
     fn amend(
         &self,
         client: &str,
-        state: &SessionState,
+        state: &mut SessionState,
         summary: &mut SessionSummary,
         former: &[u8],
     ) -> Option<KeyValue> {
@@ -434,6 +437,7 @@ impl Checkpoints {
         if !is_amendable(&record) {
             return None;
         }
+        state.check_outbound(&record);
         Some(KeyValue {
             key: Key::Outbound { client }.encode(),
             value: Some(packed::amend(former, &record.encode())?),

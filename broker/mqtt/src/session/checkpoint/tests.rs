@@ -223,6 +223,37 @@ async fn an_amended_checkpoint_neither_repeats_nor_passes_a_message() {
     }
 }
 
+#[tokio::test]
+async fn no_checkpoint_or_progress_record_passes_a_message_that_the_session_has_lost() {
+    for (is_wide, is_dirty) in [(false, false), (false, true), (true, true)] {
+        let mut rig = Rig::start().await;
+        let violations = rig.checkpoints.core.violations.session.clone();
+        violations.expect_violations();
+        if is_wide {
+            rig.widen().await;
+            rig.command("cmd/wide").await;
+        }
+        put(&rig.sender, "cmd/device", "own", QoS::AtLeastOnce).await;
+        next(rig.device()).await;
+        let entry = rig.device().entry.clone();
+        entry.state.lock().lose_handed();
+        rig.checkpoints.sessions.take_dirty();
+        if is_dirty {
+            rig.checkpoints.sessions.mark_dirty(&entry);
+        } else {
+            rig.checkpoints.next_look = Duration::ZERO;
+            rig.checkpoints.unwritten = i64::from(i32::MAX);
+        }
+        rig.checkpoints.round().await;
+        assert_eq!(violations.count(), 1);
+        assert!(matches!(
+            rig.device().next(1).await,
+            crate::SessionEvent::Shutdown
+        ));
+        assert_eq!(rig.after_crash(1).await, ["own"]);
+    }
+}
+
 /// From an outdated position, changed filters or grants would match records that have passed.
 #[tokio::test]
 async fn a_change_of_the_subscriptions_stores_all_positions() {

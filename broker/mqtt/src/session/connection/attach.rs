@@ -151,6 +151,12 @@ impl Connections {
             self.lifecycle.end_session(entry).await;
             return Err(ConnectError::Unavailable);
         }
+        let needs_reload = entry.state.lock().needs_reload();
+        if needs_reload && !self.writer.reload_positions(entry).await {
+            // A session that was just taken over has no expiry timer yet.
+            Box::pin(self.lifecycle.leave(entry, &Disconnect::LOST)).await;
+            return Err(ConnectError::Unavailable);
+        }
         let epoch = {
             let mut state = entry.state.lock();
             let timers = state.connect(Connect {

@@ -28,7 +28,7 @@ pub enum SessionEvent {
     Deliveries(Vec<Delivery>),
     /// A newer connection has the session: close (v5 0x8E).
     TakenOver,
-    /// The node is stopping: close (v5 0x8B).
+    /// The node is stopping, or must reload the session's stored positions: close (v5 0x8B).
     Shutdown,
     /// The connection must close (v5 0x97), because its clean session has fallen too far behind the
     /// log.

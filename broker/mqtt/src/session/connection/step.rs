@@ -145,7 +145,7 @@ impl Session {
         if !state.is_connected(self.epoch) {
             return Step::Event(SessionEvent::TakenOver);
         }
-        if self.connections.sessions.is_closing() {
+        if self.connections.sessions.is_closing() || state.needs_reload() {
             return Step::Event(SessionEvent::Shutdown);
         }
         let window = match state.ask(window, || env.timeline(), || env.now()) {

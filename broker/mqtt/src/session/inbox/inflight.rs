@@ -109,6 +109,7 @@ impl Inbox {
                 self.forget_first_handed();
             }
             self.handed.pop_front();
+            self.uncount(token);
         }
         let source = match &token.origin {
             Origin::OwnFollower | Origin::Replay(_) => InflightSource::OwnFollower,

@@ -15,9 +15,11 @@
 //! - [`flow`]: what a session may hold of the node's [`budget`]. Under [`pressure`], and for a client
 //!   that does not read, messages are [`evicted`]. Shared [`payloads`] are charged once.
 //! - [`backlog`]: the optional limits on the backlog.
+//! - [`check`]: the checks of I-MQTT-1 that precede each write of the positions.
 
 mod backlog;
 pub(crate) mod budget;
+pub(crate) mod check;
 pub(crate) mod delivery;
 mod evicted;
 mod flow;
@@ -405,8 +407,16 @@ impl Inbox {
         self.handed.shrink_to(IDLE_HANDED_MAX);
     }
 
+    /// Notes that a message that was handed out is now in flight or deliberately dropped.
+    fn uncount(&mut self, token: &Token) {
+        if matches!(token.origin, Origin::OwnFollower) {
+            self.own.queue.uncount(1);
+        }
+    }
+
     fn forget_first_handed(&mut self) {
         if let Some(token) = self.handed.pop_front() {
+            self.uncount(&token);
             self.acknowledge_shared(&token);
         }
     }

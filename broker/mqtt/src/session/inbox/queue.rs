@@ -57,6 +57,9 @@ pub(super) struct DeliveryQueue {
     /// True from when a message did not fit the delivery queue until the connection takes some
     /// messages.
     is_full: bool,
+    /// The number of QoS 1 and 2 messages of plain subscriptions that the queue has accepted, and
+    /// that are neither in flight nor deliberately dropped. Messages that are handed out still count.
+    unsent_count: usize,
 }
 
 /// The bytes of memory that the messages in a delivery queue take. Evicted messages do not count.
@@ -113,6 +116,7 @@ impl DeliveryQueue {
             bytes: PinnedBytes::default(),
             first_unshared: None,
             is_full: false,
+            unsent_count: 0,
         }
     }
 
@@ -212,6 +216,9 @@ impl DeliveryQueue {
         if let Some(retained) = retained {
             retained.on_queued(&delivery);
         }
+        if is_counted(&delivery) {
+            self.unsent_count += 1;
+        }
         self.enqueue(delivery);
         Ok(())
     }
@@ -278,7 +285,9 @@ impl DeliveryQueue {
         entries.sort_unstable_by_key(|(sequence, _)| *sequence);
         evicted.prepend(entries.into_iter().map(|(_, entry)| entry));
         self.evicted = (!evicted.is_empty()).then_some(evicted);
+        let unsent_count = self.unsent_count;
         self.remove(is_evicted);
+        self.unsent_count = unsent_count;
         self.passing.shrink_to_fit();
         self.windowed.shrink_to_fit();
     }
@@ -303,6 +312,7 @@ impl DeliveryQueue {
             self.is_full = true;
             return false;
         }
+        let first = self.evicted.as_ref().and_then(|all| all.records().next());
         let evicted = self.evicted.as_mut();
         let Some(complete) = evicted.and_then(|evicted| evicted.pop(record)) else {
             return false;
@@ -310,6 +320,8 @@ impl DeliveryQueue {
         self.evicted.take_if(|evicted| evicted.is_empty());
         if let Some(message) = message {
             self.enqueue(complete(message));
+        } else if first.is_some_and(|(_, qos)| qos > QoS::AtMostOnce) {
+            self.uncount(1);
         }
         true
     }
@@ -348,6 +360,9 @@ impl DeliveryQueue {
             );
             unpin(&mut self.bytes, &delivery);
             if delivery.message.has_expired(&batch.time) {
+                if is_counted(&delivery) {
+                    self.uncount(1);
+                }
                 batch.expired.push(delivery.token);
                 continue;
             }
@@ -369,15 +384,20 @@ impl DeliveryQueue {
     /// deliveries in the order of [`Self::iter`].
     pub(super) fn remove(&mut self, mut is_removed: impl FnMut(u64, &Delivery) -> bool) {
         let before = self.pinned();
+        let mut dropped = 0;
         let mut keep = |(sequence, delivery): &(u64, Delivery)| {
             let is_removed = is_removed(*sequence, delivery);
             if is_removed {
                 unpin(&mut self.bytes, delivery);
+                if is_counted(delivery) {
+                    dropped += 1;
+                }
             }
             !is_removed
         };
         self.windowed.retain(&mut keep);
         self.passing.retain(&mut keep);
+        self.uncount(dropped);
         if self.pinned() < before {
             self.is_full = false;
             self.waiting_topics = None;
@@ -421,12 +441,33 @@ impl DeliveryQueue {
         pinned.chain(evicted.map(|(record, _)| record))
     }
 
+    pub(super) fn unsent_count(&self) -> usize {
+        self.unsent_count
+    }
+
+    /// Notes that `count` messages of [`Self::unsent_count`] are in flight or deliberately dropped.
+    pub(super) fn uncount(&mut self, count: usize) {
+        self.unsent_count = self.unsent_count.saturating_sub(count);
+    }
+
+    /// Returns the records of [`Self::unsent_count`] that are still queued or evicted.
+    pub(super) fn counted(&self) -> impl Iterator<Item = (PartitionId, Offset)> {
+        let pinned = self.windowed().filter(|delivery| is_counted(delivery));
+        let pinned = pinned.map(|delivery| (delivery.token.partition, delivery.token.offset));
+        let evicted = self.evicted.iter().flat_map(|evicted| evicted.records());
+        pinned.chain(evicted.filter_map(|(record, qos)| (qos > QoS::AtMostOnce).then_some(record)))
+    }
+
     /// Empties the delivery queue, and returns the QoS 1 and 2 deliveries that were in memory.
     pub(super) fn clear(&mut self) -> impl Iterator<Item = Delivery> + use<> {
         let former = std::mem::replace(self, Self::new(self.limits, self.is_ordered));
         let queued = former.windowed.into_iter().map(|(_, delivery)| delivery);
         queued.filter(|delivery| delivery.qos > QoS::AtMostOnce)
     }
+}
+
+fn is_counted(delivery: &Delivery) -> bool {
+    delivery.qos > QoS::AtMostOnce && matches!(delivery.token.origin, Origin::OwnFollower)
 }
 
 /// Subtracts a message from the byte count of a queue.

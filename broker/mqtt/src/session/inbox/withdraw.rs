@@ -20,6 +20,7 @@ impl Inbox {
         };
         if let Some(at) = self.handed.iter().position(is_same) {
             self.handed.remove(at);
+            self.uncount(token);
         }
     }
 

@@ -7,13 +7,19 @@ use crate::session::records::{Key, OutboundRecord, SubscriptionRecord};
 
 /// Builds the record of `__mqtt_sessions` that holds a session's delivery state: the log positions
 /// and the messages in flight.
-pub(crate) fn outbound(client: &str, state: &SessionState) -> KeyValue {
-    outbound_of(client, &state.outbound_record())
+pub(crate) fn outbound(client: &str, state: &mut SessionState) -> KeyValue {
+    let record = state.outbound_record();
+    outbound_of(client, state, &record)
 }
 
-/// Encodes a session's delivery state, which the caller has built, as a record of
+/// Checks and encodes a session's delivery state, which the caller has built, as a record of
 /// `__mqtt_sessions`.
-pub(crate) fn outbound_of(client: &str, record: &OutboundRecord) -> KeyValue {
+pub(crate) fn outbound_of(
+    client: &str,
+    state: &mut SessionState,
+    record: &OutboundRecord,
+) -> KeyValue {
+    state.check_outbound(record);
     KeyValue {
         key: Key::Outbound { client }.encode(),
         value: Some(record.encode()),

@@ -11,6 +11,7 @@ pub(crate) mod owners;
 mod park;
 mod record_set;
 mod rejections;
+mod reload;
 pub(crate) mod restore;
 mod rights;
 mod stalls;

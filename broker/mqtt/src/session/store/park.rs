@@ -25,6 +25,20 @@ impl SessionWriter {
         entry: &Arc<SessionEntry>,
         epoch: u32,
     ) -> Result<Option<CancellationToken>, PublishError> {
+        let stored = self.try_store_offline(entry, epoch).await;
+        let needs_reload =
+            matches!(stored, Err(PublishError::Transient(_))) && entry.state.lock().needs_reload();
+        if needs_reload && self.reload_positions(entry).await {
+            return self.try_store_offline(entry, epoch).await;
+        }
+        stored
+    }
+
+    async fn try_store_offline(
+        self: &Arc<Self>,
+        entry: &Arc<SessionEntry>,
+        epoch: u32,
+    ) -> Result<Option<CancellationToken>, PublishError> {
         let client = &entry.client_id;
         let mut is_parkable = false;
         let build = |state: &mut SessionState| {

@@ -67,8 +67,11 @@ impl SessionWriter {
         let _order = entry.writes.lock().await;
         let (mut records, claim, is_online) = {
             let mut state = entry.state.lock();
-            let records = state.write(epoch, build)?;
-            (records, state.claim(), state.is_online())
+            let records = state.write(epoch, build);
+            if let Some(violation) = state.take_violation() {
+                self.report_violation(entry, violation);
+            }
+            (records?, state.claim(), state.is_online())
         };
         if records.is_empty() {
             return Ok(None);

@@ -43,7 +43,7 @@ impl Subscriptions {
             (state.epoch(), records)
         };
         let answers = answers?;
-        let last = |state: &SessionState| Some(encode::outbound(client, state));
+        let last = |state: &mut SessionState| Some(encode::outbound(client, state));
         self.write_in_batches(entry, epoch, records.into_iter(), last)
             .await?;
         Ok(answers)

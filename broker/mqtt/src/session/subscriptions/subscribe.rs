@@ -161,7 +161,7 @@ impl Subscriptions {
         let records = added
             .iter()
             .map(|added| encode::subscription(client, added));
-        let last = |state: &SessionState| Some(encode::outbound(client, state));
+        let last = |state: &mut SessionState| Some(encode::outbound(client, state));
         self.write_in_batches(entry, epoch, records, last).await
     }
 
@@ -172,7 +172,7 @@ impl Subscriptions {
         entry: &SessionEntry,
         epoch: u32,
         mut records: impl ExactSizeIterator<Item = KeyValue> + Send,
-        last: impl Fn(&SessionState) -> Option<KeyValue> + Sync,
+        last: impl Fn(&mut SessionState) -> Option<KeyValue> + Sync,
     ) -> Result<(), PublishError> {
         let mut is_done = false;
         while !is_done {

@@ -217,6 +217,7 @@ impl SessionState {
         self.enter(Life::offline_since(now_ms));
         self.rights = None;
         self.note_end("connection_lost", || now_ms);
+        self.check_queue();
         self.inbox.detach()
     }
 

@@ -18,6 +18,7 @@ mod publishes;
 mod retained;
 mod stored;
 mod subscriptions;
+mod violations;
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -45,7 +46,7 @@ use crate::{
     presence::records::Event,
     rules::{Rules, SessionRights},
     session::{
-        inbox::{LazyInbox, QueueLimits},
+        inbox::{LazyInbox, QueueLimits, check::Violation},
         records::WillOrigin,
     },
     types::Will,
@@ -115,6 +116,10 @@ pub(crate) struct SessionState {
     /// True while the session's log positions or messages in flight have changed since the last
     /// checkpoint, and the session is listed for the next one.
     is_dirty: bool,
+    /// True from a failed check of the positions until the stored positions have replaced them.
+    needs_reload: bool,
+    /// The failed check that the session's next write logs and counts.
+    unreported: Option<Violation>,
 }
 
 impl SessionState {
@@ -149,6 +154,8 @@ impl SessionState {
             inbox: LazyInbox::new(limits),
             order: PublishOrder::default(),
             is_dirty: false,
+            needs_reload: false,
+            unreported: None,
         }
     }
 

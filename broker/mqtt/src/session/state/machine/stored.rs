@@ -195,6 +195,7 @@ impl SessionState {
         self.subscriptions_version += 1;
         self.inbound.clear();
         self.inbox = LazyInbox::new(limits);
+        self.needs_reload = false;
         keys
     }
 
@@ -204,7 +205,8 @@ impl SessionState {
     }
 
     /// Returns the records to append, which `build` creates. A writer with an older epoch is
-    /// rejected, and so is every writer once the session is gone (I-MQTT-4).
+    /// rejected, and so is every writer once the session is gone (I-MQTT-4). A batch with positions
+    /// is rejected as a whole after a violation.
     pub(crate) fn write(
         &mut self,
         epoch: u32,
@@ -214,6 +216,13 @@ impl SessionState {
             return Err(PublishError::Fenced);
         }
         let records = build(self);
+        let has_positions =
+            |record: &KeyValue| matches!(Key::decode(&record.key), Some(Key::Outbound { .. }));
+        if self.needs_reload && records.iter().any(has_positions) {
+            return Err(PublishError::Transient(
+                "the session's positions failed a check".into(),
+            ));
+        }
         self.has_records |= !records.is_empty();
         Ok(records)
     }
