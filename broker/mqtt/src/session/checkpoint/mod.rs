@@ -13,14 +13,15 @@
 //!
 //! 1. Note how far the tails have been pushed.
 //! 2. Compare every session whose stored record may refer to the progress with that record, and
-//!    write the session again if the two differ. Only this task writes a reference.
+//!    write the session again if the two differ. Only this task makes a session refer. A write for
+//!    QoS 2 may keep the reference, for the partitions in which the session has not moved.
 //! 3. Write the progress of a partition of `__mqtt_sessions` once all those writes are durable.
 //!
 //! A session that another node has claimed cannot be written. The session's partition then gets a
 //! new generation, to which the session's record does not refer.
 //!
 //! A session that follows many partitions is quiet in most of them. From feature level 6, its
-//! checkpoint amends the former one in the partitions where the session has had records, and leaves
+//! checkpoint amends the last full one in the partitions where the session has had records, and leaves
 //! the others to the progress record. So a message costs the same among any number of topics.
 
 use std::{
@@ -29,7 +30,6 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
 use mainstem_broker_core::{Core, coordinator::KeyValue, routing::AccessTicket};
 use mainstem_broker_mqtt_base::PublishError;
 use mainstem_metadata::FeatureLevel;
@@ -38,7 +38,8 @@ use mainstem_record::{Offset, PartitionId, PartitionIndex};
 use super::{
     pace::pace,
     records::{
-        Key, OutboundRecord, packed,
+        OutboundRecord,
+        packed::{self, AmendableCheckpoint},
         progress::{ProgressRecord, ProgressReference},
     },
     state::{SessionEntry, SessionState, encode},
@@ -104,9 +105,6 @@ struct Referrer {
     /// The summary of the session at its last checkpoint, to detect whether the session's positions
     /// must be written again. `None` unless that checkpoint is known to be durable.
     stored: Option<SessionSummary>,
-    /// The packed value of the last checkpoint, if the next checkpoint may amend it. The session's
-    /// follower has then tracked its moves since the last checkpoint that was written in full.
-    amendable: Option<Bytes>,
 }
 
 /// The parts of a session's state that decide whether the node's shared progress record may still
@@ -129,7 +127,6 @@ struct SessionWrite {
     entry: Arc<SessionEntry>,
     summary: Option<SessionSummary>,
     ticket: Option<AccessTicket>,
-    amendable: Option<Bytes>,
 }
 
 /// Periodically stores the log positions of online MQTT sessions in `__mqtt_sessions`, until the
@@ -184,13 +181,6 @@ impl SessionSummary {
             followed: state.inbox().follower().followed_count(),
             flights: state.inbox().flights(),
         })
-    }
-
-    /// Whether the positions of the `former` checkpoint still hold where the session has not moved.
-    fn continues(&self, former: &Self) -> bool {
-        self.reference.generation == former.reference.generation
-            && self.epoch == former.epoch
-            && self.subscriptions_version == former.subscriptions_version
     }
 }
 
@@ -327,7 +317,6 @@ impl Checkpoints {
             entry,
             summary,
             ticket,
-            amendable,
         } in writes
         {
             let index = self.sessions.owners.part_of(&entry.client_id).index;
@@ -347,7 +336,6 @@ impl Checkpoints {
             }
             let referrer = Referrer {
                 stored: summary.filter(|_| is_durable),
-                amendable,
                 index,
                 entry,
             };
@@ -366,7 +354,7 @@ impl Checkpoints {
             let is_wide = may_amend && state.is_online() && followed() >= AMENDED_PARTITIONS_MIN;
             (state.epoch(), state.is_online(), is_wide)
         };
-        let former = self.amendable(&entry);
+        let former = is_wide.then(|| self.writer.amendable(&entry)).flatten();
         // A session without a connection may be in the middle of a clean start, which deletes the
         // session's records.
         let control = (!is_online).then(|| entry.control.try_lock());
@@ -377,17 +365,19 @@ impl Checkpoints {
                 return Vec::new();
             }
             summary = SessionSummary::of(state, generation).filter(|_| may_refer);
-            if let (Some(summary), Some((stored, value))) = (&mut summary, former)
-                && summary.continues(stored)
-                && let Some(amended) = self.amend(&entry.client_id, state, summary, value)
+            if let (Some(summary), Some(former)) = (&mut summary, &former)
+                && former.generation == generation
             {
-                is_tracked = true;
-                return vec![amended];
+                let refer = |record: &mut _| self.refer(record, &mut summary.reference);
+                if let Some(amended) = state.amend(&entry.client_id, former, refer) {
+                    return vec![amended];
+                }
             }
+            state.forget_amendable();
             let mut record = state.outbound_record();
             if let Some(SessionSummary { reference, .. }) = &mut summary {
                 self.refer(&mut record, reference);
-                is_tracked = is_wide && is_amendable(&record);
+                is_tracked = is_wide && record.is_amendable();
                 if is_tracked {
                     state.track_moves(reference.excepted.clone());
                 }
@@ -403,45 +393,27 @@ impl Checkpoints {
             tracing::debug!(%error, "failed to checkpoint session offsets");
         }
         let (ticket, records) = written.ok().flatten().unzip();
-        let value = records.and_then(|mut records| records.pop()?.value);
+        if is_tracked
+            && let Some(summary) = &summary
+            && let Some(record) = records.and_then(|mut records| records.pop())
+            && let Some(value) = record
+                .value
+                .filter(|value| value.len() <= AMENDED_BYTES_MAX)
+            && let Some(vector) = packed::reference(&record.key, &value)
+        {
+            let checkpoint = AmendableCheckpoint {
+                value,
+                vector,
+                generation,
+                subscriptions_version: summary.subscriptions_version,
+            };
+            entry.state.lock().keep_amendable(epoch, checkpoint);
+        }
         SessionWrite {
             entry,
             summary,
             ticket,
-            amendable: value.filter(|value| is_tracked && value.len() <= AMENDED_BYTES_MAX),
         }
-    }
-
-    /// Returns the summary and the packed value of a session's last checkpoint, if the next one may
-    /// amend it.
-    fn amendable(&self, entry: &SessionEntry) -> Option<(&SessionSummary, &Bytes)> {
-        let referrer = self.referrers.get(&entry.number)?;
-        let value = referrer.amendable.as_ref()?;
-        let client = &*entry.client_id;
-        let vector = packed::reference(&Key::Outbound { client }.encode(), value)?;
-        let has_vector = self.sessions.owners.has_vector(client, vector);
-        has_vector.then_some((referrer.stored.as_ref()?, value))
-    }
-
-    /// Builds a checkpoint from the `former` value and the positions in which the session has moved.
-    /// Returns `None` if the checkpoint has to be written in full.
-    fn amend(
-        &self,
-        client: &str,
-        state: &mut SessionState,
-        summary: &mut SessionSummary,
-        former: &[u8],
-    ) -> Option<KeyValue> {
-        let mut record = state.outbound_with(state.inbox().moved_positions()?);
-        self.refer(&mut record, &mut summary.reference);
-        if !is_amendable(&record) {
-            return None;
-        }
-        state.check_outbound(&record);
-        Some(KeyValue {
-            key: Key::Outbound { client }.encode(),
-            value: Some(packed::amend(former, &record.encode())?),
-        })
     }
 
     /// Makes `record` refer to the node's progress, unless the session lags in too many partitions.
@@ -519,12 +491,6 @@ impl Checkpoints {
             self.written_at = core.env.now();
         }
     }
-}
-
-/// Whether a record may have outdated positions. The progress record must advance them, and pending
-/// retained messages must not hold live messages back.
-fn is_amendable(record: &OutboundRecord) -> bool {
-    record.progress.is_some() && record.retained.is_empty() && record.walks.is_empty()
 }
 
 fn place(index: PartitionIndex) -> usize {

@@ -101,7 +101,7 @@ impl Rig {
         };
         self.checkpoints.core.ensure_topic(bulk).await.unwrap();
         let device = self.device();
-        subscribe(device, "+/wide", QoS::AtLeastOnce).await;
+        subscribe(device, "+/wide", QoS::ExactlyOnce).await;
         let is_settled = || {
             let state = device.entry.state.lock();
             state.inbox().follower().followed_count() > AMENDED_PARTITIONS_MIN
@@ -251,6 +251,27 @@ async fn no_checkpoint_or_progress_record_passes_a_message_that_the_session_has_
             crate::SessionEvent::Shutdown
         ));
         assert_eq!(rig.after_crash(1).await, ["own"]);
+    }
+}
+
+#[tokio::test]
+async fn a_write_for_qos_2_stores_one_position_and_neither_repeats_nor_passes_a_message() {
+    for has_progress in [false, true] {
+        let mut rig = Rig::start().await;
+        rig.widen().await;
+        let before = rig.command("cmd/wide").await;
+        rig.write_bulk().await;
+        put(&rig.sender, "cmd/wide", "exact", QoS::ExactlyOnce).await;
+        let delivery = next(rig.device()).await.remove(0);
+        assert_eq!(delivery.qos, QoS::ExactlyOnce);
+        rig.device().sent(vec![(1, delivery)]).await.unwrap();
+        assert_eq!(sum(&rig.stored_positions().await), sum(&before) + 1);
+        rig.device().received(vec![1]).await.unwrap();
+        put(&rig.sender, "bulk/wide", "queued", QoS::AtLeastOnce).await;
+        if has_progress {
+            rig.pass_others().await;
+        }
+        assert_eq!(rig.after_crash(1).await, ["queued"]);
     }
 }
 

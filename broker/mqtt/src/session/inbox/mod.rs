@@ -66,6 +66,7 @@ pub(crate) use self::{
     replays::{ReplayGate, ReplaySlot},
     stream::{MatchedRange, ReadCounts, ReadJob, ReadPurpose, StreamId},
 };
+use super::records::packed::AmendableCheckpoint;
 use super::retained::PendingRetained;
 use crate::{
     limits::{BATCH_BYTES_MAX, BROADCAST_RESERVE},
@@ -112,6 +113,8 @@ pub(crate) struct Inbox {
     uncredited: Vec<Weak<Member>>,
     /// The inbox holds these notes, so that a session without subscriptions has none.
     notes: SubscriptionNotes,
+    /// The checkpoint of this connection since which the follower has tracked its moves.
+    pub(crate) amendable: Option<Arc<AmendableCheckpoint>>,
 }
 
 /// The records of shared subscriptions that go back to their groups for other members.
@@ -133,6 +136,7 @@ impl Inbox {
             retained: None,
             uncredited: Vec::new(),
             notes: SubscriptionNotes::default(),
+            amendable: None,
         }
     }
 
@@ -449,6 +453,7 @@ impl Inbox {
     pub(crate) fn detach(&mut self) -> Returned {
         let mut returned = Returned::new();
         self.notes.with_starts = Vec::new();
+        self.amendable = None;
         self.detach_replays();
         let has_dropped = self.handed.iter().any(Token::is_retained);
         let retained = self.retained.as_mut();

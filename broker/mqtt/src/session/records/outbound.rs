@@ -119,6 +119,12 @@ impl Take {
 // === impl OutboundRecord ===
 
 impl OutboundRecord {
+    /// Whether the record may have outdated positions. The progress record must advance them, and
+    /// pending retained messages must not hold live messages back.
+    pub(crate) fn is_amendable(&self) -> bool {
+        self.progress.is_some() && self.retained.is_empty() && self.walks.is_empty()
+    }
+
     pub(crate) fn encode(&self) -> Bytes {
         let mut writer = Writer::new(FORMAT);
         write_positions(&mut writer, &self.feeds);

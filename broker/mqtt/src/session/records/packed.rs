@@ -72,6 +72,17 @@ struct SplitValue<'a> {
     after: &'a [u8],
 }
 
+/// A session's last checkpoint that was written in full, which later outbound records may amend.
+#[derive(Debug)]
+pub(crate) struct AmendableCheckpoint {
+    /// The packed outbound record.
+    pub(crate) value: Bytes,
+    pub(crate) vector: VectorId,
+    /// The generation of the progress record that advances the checkpoint's positions.
+    pub(crate) generation: u64,
+    pub(crate) subscriptions_version: u64,
+}
+
 // === impl Packer ===
 
 impl Packer {

@@ -17,7 +17,10 @@ use mainstem_metadata::FeatureLevel;
 use super::Sessions;
 use crate::{
     leader::LeaderAppends,
-    session::state::{SessionEntry, SessionState, encode::outbound},
+    session::{
+        records::{packed::AmendableCheckpoint, progress::ProgressReference},
+        state::{SessionEntry, SessionState, encode::outbound},
+    },
 };
 
 /// The bytes of keys at which the tombstones of a deleted session are split into another batch for
@@ -115,9 +118,31 @@ impl SessionWriter {
         entry: &SessionEntry,
         epoch: u32,
     ) -> Result<(), PublishError> {
-        let client = entry.client_id.clone();
-        self.write_durable(entry, epoch, move |state| vec![outbound(&client, state)])
-            .await
+        let client = &entry.client_id;
+        let checkpoint = self.amendable(entry);
+        self.write_durable(entry, epoch, move |state| {
+            let amended = checkpoint.and_then(|checkpoint| {
+                // I-MQTT-13: the progress advances only positions that it advances for the checkpoint too.
+                let reference = ProgressReference {
+                    generation: checkpoint.generation,
+                    excepted: state.inbox().follower().moved()?.to_vec(),
+                };
+                state.amend(client, &checkpoint, |record| {
+                    record.progress = Some(reference)
+                })
+            });
+            vec![amended.unwrap_or_else(|| outbound(client, state))]
+        })
+        .await
+    }
+
+    /// Returns the checkpoint that a session's next outbound record may amend.
+    pub(crate) fn amendable(&self, entry: &SessionEntry) -> Option<Arc<AmendableCheckpoint>> {
+        let checkpoint = entry.state.lock().amendable()?.clone();
+        let owners = &self.sessions.owners;
+        owners
+            .has_vector(&entry.client_id, checkpoint.vector)
+            .then_some(checkpoint)
     }
 
     /// Enqueues tombstones for the records of a session, and returns the ticket of the last batch.

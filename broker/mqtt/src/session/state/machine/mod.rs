@@ -11,6 +11,7 @@
 //! Due wills, appends in flight and traffic counters are shared with the tasks that advance them,
 //! and have locks or atomics of their own.
 
+mod amend;
 mod connection;
 mod delivery;
 mod life;
