@@ -103,7 +103,7 @@ impl DeliveryBudget {
     }
 
     /// Returns the bytes that are left under the cap on clients that do not read.
-    pub(super) fn under_cap(&self) -> usize {
+    pub(crate) fn under_cap(&self) -> usize {
         let stalled = self.stalled.load(Ordering::Relaxed);
         self.stalled_max.saturating_sub(stalled)
     }

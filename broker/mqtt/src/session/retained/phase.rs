@@ -151,7 +151,7 @@ impl Phase {
         !matches!(self.stored, StoredPhase::Nothing)
     }
 
-    pub(super) fn walk_id(&self) -> Option<WalkId> {
+    pub(crate) fn walk_id(&self) -> Option<WalkId> {
         match self.stored {
             StoredPhase::Walk(id, _) => Some(id),
             StoredPhase::Nothing | StoredPhase::Filter => None,

@@ -1,36 +1,36 @@
-//! Drives the session's state machine alone, with the inputs in any order that the locks allow.
+//! Drives a session's connections, wills and QoS 2 publishes, in any order that the locks allow.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
     sync::Arc,
     time::Duration,
 };
 
 use bytes::Bytes;
-use mainstem_broker_core::{Caller, Protocol, routing::wire::Claim};
+use mainstem_broker_core::routing::wire::Claim;
 use mainstem_broker_mapping::{Message, MessageProperties, QoS};
 use mainstem_env::Timeline;
+use mainstem_log::Qos2Id;
 use mainstem_record::{
     BrokerId, Incarnation, Member, Offset, PartitionId, PartitionIndex, TopicId,
 };
 use proptest::prelude::*;
 use uuid::Uuid;
 
-use super::{
-    SessionState, TimerKey, encode,
-    machine::{Connect, Qos2Action, ReplayedSession},
-};
+use super::fixtures::{CLIENT, caller};
 use crate::{
     session::inbox::{
         QueueLimits,
         delivery::{Delivery, Origin, Token},
     },
+    session::state::{
+        SessionEntry, SessionState, TimerKey, encode,
+        machine::{Connect, Qos2Action, ReplayedSession},
+    },
     tests::exactly_once::will,
     types::{Disconnect, SubscriptionIds, Will},
 };
 
-const CLIENT: &str = "device";
 const LIMITS: QueueLimits = QueueLimits {
     messages: 8,
     bytes: 1024,
@@ -54,6 +54,12 @@ enum Input {
     },
     Publish(u16),
     PublishStored(u16),
+    IntentStored(u16),
+    PublishRejected(u16),
+    /// A search of the log finds this publish.
+    PublishFound(u16),
+    /// The stored publishes are marked as such, in a write that succeeds if the flag is true.
+    WriteMarks(bool),
     Pubrel(u16),
     /// A QoS 2 message is queued, handed out and sent under this packet id.
     Deliver(u16),
@@ -81,6 +87,10 @@ fn input() -> impl Strategy<Value = Input> {
         6 => any::<bool>().prop_map(|publish_will| Input::Disconnect { publish_will }),
         8 => (1..4_u16).prop_map(Input::Publish),
         4 => (1..4_u16).prop_map(Input::PublishStored),
+        3 => (1..4_u16).prop_map(Input::IntentStored),
+        2 => (1..4_u16).prop_map(Input::PublishRejected),
+        2 => (1..4_u16).prop_map(Input::PublishFound),
+        3 => any::<bool>().prop_map(Input::WriteMarks),
         4 => (1..4_u16).prop_map(Input::Pubrel),
         4 => (1..4_u16).prop_map(Input::Deliver),
         2 => (1..4_u16).prop_map(Input::Pubrec),
@@ -112,17 +122,11 @@ struct Model {
     /// The sequence of each QoS 2 publish that awaits PUBREL.
     unreleased: BTreeMap<u16, u64>,
     stored_sequences: BTreeSet<u64>,
+    intended_sequences: BTreeSet<u64>,
+    marked_sequences: BTreeSet<u64>,
     last_sequence: u64,
     /// The packet ids in flight to the client, each with a flag that is true after PUBREC.
     flights: BTreeMap<u16, bool>,
-}
-
-fn caller() -> Caller {
-    Caller::anonymous(
-        Protocol::Mqtt,
-        SocketAddr::from(([127, 0, 0, 1], 1)),
-        CLIENT,
-    )
 }
 
 fn delivery() -> Delivery {
@@ -178,6 +182,13 @@ impl Model {
                     self.stored_sequences.insert(sequence);
                 }
             }
+            (Input::IntentStored(packet_id), _) => self.store_intent(state, packet_id),
+            (Input::PublishRejected(packet_id), _) => {
+                let sequence = self.unreleased.remove(&packet_id);
+                state.reject_publish(packet_id, sequence.unwrap_or(0));
+            }
+            (Input::PublishFound(packet_id), _) => self.find(state, packet_id),
+            (Input::WriteMarks(succeeds), _) => self.write_marks(state, succeeds),
             (Input::Pubrel(packet_id), Some(_)) => {
                 state.begin_pubrel(packet_id);
                 let was_known = self.unreleased.remove(&packet_id).is_some();
@@ -276,6 +287,8 @@ impl Model {
             }
             (Ok(Qos2Action::Append(attempt)), Some(sequence)) => {
                 assert_eq!(attempt.sequence, *sequence);
+                let is_intended = self.intended_sequences.contains(sequence);
+                assert_eq!(attempt.needs_intent, self.is_persistent && !is_intended);
                 assert!(!self.stored_sequences.contains(sequence));
             }
             (Ok(Qos2Action::Append(attempt)), None) => {
@@ -283,12 +296,57 @@ impl Model {
                 assert_eq!(attempt.needs_intent, self.is_persistent);
                 // The late outcome of an earlier publish must not count for this one.
                 state.note_publish_stored(packet_id, self.last_sequence);
+                state.note_intent_stored(packet_id, self.last_sequence);
+                state.reject_publish(packet_id, self.last_sequence);
                 self.last_sequence = attempt.sequence;
                 self.unreleased.insert(packet_id, attempt.sequence);
             }
             (Err(_), None) => assert_eq!(self.unreleased.len(), UNRELEASED_MAX),
             _ => panic!("a resend was rejected, or a new publish was not appended"),
         }
+    }
+
+    fn store_intent(&mut self, state: &mut SessionState, packet_id: u16) {
+        if let Some(&sequence) = self.unreleased.get(&packet_id) {
+            state.note_intent_stored(packet_id, sequence);
+            self.intended_sequences.insert(sequence);
+        }
+    }
+
+    fn find(&mut self, state: &mut SessionState, packet_id: u16) {
+        let Some(&sequence) = self.unreleased.get(&packet_id) else {
+            return;
+        };
+        let own = Qos2Id {
+            epoch: state.epoch(),
+            session: state.id(),
+            sequence,
+        };
+        let foreign = Qos2Id {
+            epoch: state.epoch(),
+            session: [9; 16],
+            sequence: self.last_sequence,
+        };
+        state.note_searched(PARTITION, 0, &[own, foreign], Offset(5));
+        assert_eq!(state.inbound()[&packet_id].searched_to, Offset(5));
+        self.stored_sequences.insert(sequence);
+    }
+
+    fn write_marks(&mut self, state: &mut SessionState, succeeds: bool) {
+        let placeholder = SessionState::new([0; 16], caller(), None, LIMITS);
+        let entry = SessionEntry::new(1, CLIENT.into(), std::mem::replace(state, placeholder));
+        let unmarked = &self.stored_sequences - &self.marked_sequences;
+        let due = self
+            .unreleased
+            .values()
+            .filter(|sequence| unmarked.contains(sequence));
+        assert_eq!(entry.marks(&mut entry.state.lock()).len(), due.count());
+        self.marked_sequences.extend(unmarked);
+        if !succeeds {
+            entry.forget_marks();
+            self.marked_sequences.clear();
+        }
+        *state = entry.state.into_inner();
     }
 
     fn end(&mut self, state: &mut SessionState) {
