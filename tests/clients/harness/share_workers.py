@@ -118,6 +118,7 @@ class Pool:
     def __init__(self, bootstrap: str, name: str, directory: Path, poison_every: int, work_ms: int = 0) -> None:
         self.arguments = [bootstrap, name, name, str(poison_every), str(work_ms)]
         self.log_path = directory / f"workers-{name}.log"
+        self.workers = WORKERS
         self.drivers: list[Any] = []
         self.reported: dict[str, list[Delivery]] = {"received": [], "finished": [], "confirmed": []}
         self.busy: set[Any] = set()
@@ -130,7 +131,7 @@ class Pool:
             driver.kill()
 
     def add(self, client: str = "librdkafka") -> Any:
-        self.drivers.append(process.Driver([*WORKERS[client], *self.arguments], self.log_path))
+        self.drivers.append(process.Driver([*self.workers[client], *self.arguments], self.log_path))
         return self.drivers[-1]
 
     def events(self, event: str) -> list[Delivery]:

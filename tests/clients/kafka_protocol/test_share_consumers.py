@@ -14,8 +14,9 @@ from harness import operations, tier, transactional
 from harness.device import Device
 from harness.gateways import Gateways
 from harness.kafka_connection import KafkaConnection, create_topic, errors, values
+from harness.share_diagnosis import DiagnosedPool
 from harness.share_workers import LIMIT_S, SHORT, Consumer, Pool, configure, lag
-from harness.wait import until
+from harness.wait import Late, until
 
 SETTINGS = SHORT
 RESTARTABLE = True
@@ -123,7 +124,7 @@ def test_a_lagging_leader_starts_a_group_with_its_latest_configs(make_cluster, e
 @pytest.mark.parametrize("client", ["librdkafka", pytest.param("java", marks=pytest.mark.long)])
 def test_a_poison_record_is_given_up_at_the_delivery_limit(site, client, tmp_path):
     name = queue(site, 100, {"share.delivery.count.limit": "3"})
-    with Pool(site.bootstrap, name, tmp_path, poison_every=40) as pool:
+    with DiagnosedPool(site, name, tmp_path, poison_every=40) as pool:
         pool.add(client)
         wanted = [(offset, n) for offset in range(100) for n in ((1, 2, 3) if offset % 40 == 0 else (1,))]
         until(lambda: len(pool.events("confirmed")) >= len(wanted), "all deliveries are acknowledged", LIMIT_S)
@@ -157,7 +158,7 @@ def test_a_killed_consumer_releases_its_records_before_the_lock_expires(site, tm
 @pytest.mark.long
 def test_java_renews_a_lock_for_longer_than_its_duration(site, tmp_path):
     name = queue(site, 2, {LOCK: "4000"})
-    with Pool(site.bootstrap, name, tmp_path, NO_POISON, work_ms=6000) as pool:
+    with DiagnosedPool(site, name, tmp_path, NO_POISON, work_ms=6000) as pool:
         worker = pool.add("java")
         until(
             lambda: pool.events("received"),
@@ -172,6 +173,20 @@ def test_java_renews_a_lock_for_longer_than_its_duration(site, tmp_path):
                 return pool.events("confirmed")
 
             assert (1, 1) in [delivery[:2] for delivery in until(confirmed, "the work is done", LIMIT_S)]
+
+
+@pytest.mark.long
+def test_a_stalled_java_worker_leaves_a_diagnosis(gateway, tmp_path):
+    name = queue(gateway, 1)
+    with pytest.raises(Late), DiagnosedPool(gateway, name, tmp_path, NO_POISON, work_ms=600_000) as pool:
+        pool.add("java")
+        until(lambda: pool.events("received"), "the worker holds the record", LIMIT_S)
+        until(lambda: pool.events("confirmed"), "work that takes ten minutes is done", 0)
+    kept = "".join(path.read_text() for path in tmp_path.iterdir())
+    assert "failed to collect" not in kept
+    wanted = ["Sending SHARE_FETCH", "ShareWorker.work", "'Stable'", "'start_offset': 0", "mainstem_share_group_"]
+    assert [text for text in wanted if text not in kept] == []
+    assert len(list(tmp_path.glob("node-*.log"))) == 4
 
 
 def test_locks_survive_the_rolls_of_segments(site):
