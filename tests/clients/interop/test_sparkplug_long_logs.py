@@ -78,3 +78,14 @@ def test_the_number_of_a_quiet_edge_node_is_compared_with_its_last_message(broke
     repeated.repeat()
     live.send("NDATA", 1, 60, data(2))
     assert [repeated.new_names(), live.new_names()] == [{1: "alias 1"}, {2: "New"}]
+
+
+@pytest.mark.parametrize(("seq", "time_ms", "name"), [(1, 120, "alias 1"), (6, 90, "New")], ids=["restart", "step"])
+def test_large_messages_before_a_read_hide_no_restart_or_step_of_the_clock(broker, producer, seq, time_ms, name):
+    edge = Edge(broker, producer, f"large-{seq}")
+    for _ in range(4000):
+        edge.send("NCMD", 0, 40, field(6, bytes(2500)))
+    edge.send("NBIRTH", 4, 100, birth("New"))
+    edge.send("NDATA", 5, 110, data(2))
+    edge.send("NDATA", seq, time_ms, data(3))
+    assert edge.new_names() == {2: "New", 3: name}

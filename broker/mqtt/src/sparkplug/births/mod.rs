@@ -37,8 +37,6 @@ use crate::starts::StartFinder;
 
 /// The first check of sequence numbers covers this many offsets at the end of a read.
 const SEQUENCE_OFFSETS_MAX: i64 = 65_536;
-/// The most bytes for that first check, and for the search for steps of the clock.
-const SEQUENCE_BYTES_MAX: usize = 16 << 20;
 
 /// The birth of each Sparkplug record in one read.
 #[derive(Debug, Default)]
@@ -230,26 +228,24 @@ impl BirthSearch<'_> {
             .last()
             .map_or(0, |last| last.offset - SEQUENCE_OFFSETS_MAX);
         let near = Vec::from_iter(records.iter().filter(|record| record.offset > near));
-        reader.bytes_left = SEQUENCE_BYTES_MAX;
-        succeeds(env, deadline, numbers.check(&mut reader, &mut last, near)).await;
-        reader.bytes_left = SEQUENCE_BYTES_MAX;
+        let halfway = || deadline - deadline.saturating_sub(env.now()) / 2;
+        succeeds(env, halfway(), numbers.check(&mut reader, &mut last, near)).await;
         let seeking = numbers.seek_clock_steps(&mut reader, &mut last, records);
         births.is_partial |= !succeeds(env, deadline, seeking).await;
 
         let mut open = Vec::from_iter(records.iter().filter(|record| !numbers.is_live(record)));
         let mut former = FormerBirths::load(cache, &open);
         // Half of the time is kept for the numbers, if they can still prove anything.
-        let kept = if numbers.unchecked.is_empty() {
-            Duration::ZERO
+        let until = if numbers.unchecked.is_empty() {
+            deadline
         } else {
-            deadline.saturating_sub(env.now()) / 2
+            halfway()
         };
-        succeeds(env, deadline - kept, former.complete(&mut reader)).await;
+        succeeds(env, until, former.complete(&mut reader)).await;
         former.store(cache, reader.id);
         open.retain(|record| {
             numbers.may_prove_live(record) && former.is_foreign(record) != Some(false)
         });
-        reader.bytes_left = SEARCH_BYTES_MAX;
         succeeds(env, deadline, numbers.check(&mut reader, &mut last, open)).await;
 
         for record in records {

@@ -16,9 +16,12 @@ use mainstem_sparkplug::{Continuity, Discontinuity, Kind, Topic, expanded_bytes,
 use super::{
     NamedRecord,
     last::LastBirths,
-    reads::{FIRST_STEP, NAMED_SENDERS_MAX, STEP_GROWTH, SparkplugReader},
+    reads::{FIRST_STEP, NAMED_SENDERS_MAX, SEARCH_BYTES_MAX, STEP_GROWTH, SparkplugReader},
 };
 use crate::sparkplug::SparkplugRecord;
+
+/// The most bytes for the messages that lead up to the checked ones.
+const LEAD_IN_BYTES_MAX: usize = 16 << 20;
 
 /// The numbers of some edge nodes, by the filter of each node's messages.
 type NodeNumbers = BTreeMap<String, Continuity>;
@@ -70,15 +73,13 @@ impl NumberCheck {
     ) -> Option<()> {
         let start = reader.log_start()?;
         let end = Offset(open.last()?.offset).next();
+        let mut from = Offset(open.first()?.offset);
+        let mut nodes = self.lead_in(reader, births, &open, from).await?;
         let mut step = FIRST_STEP;
-        while let Some(first) = open.first() {
-            let from = Offset(first.offset.saturating_sub(step)).max(start);
-            let mut nodes = nodes_of(&open);
-            let mut offsets = from..end;
-            while !offsets.is_empty() {
-                self.follow(reader, births, &mut nodes, &mut offsets)
-                    .await?;
-            }
+        reader.bytes_left = SEARCH_BYTES_MAX;
+        loop {
+            self.follow_all(reader, births, &mut nodes, from..end)
+                .await?;
             for record in &open {
                 // No message before a birth has a number that the birth's data continues.
                 if from <= start.max(Offset(record.born)) {
@@ -86,9 +87,38 @@ impl NumberCheck {
                 }
             }
             open.retain(|record| self.unchecked.contains(&record.offset));
+            let Some(first) = open.first() else {
+                return Some(());
+            };
             step = step.saturating_mul(STEP_GROWTH);
+            from = Offset(first.offset.saturating_sub(step)).max(start);
+            nodes = nodes_of(&open);
         }
-        Some(())
+    }
+
+    /// Returns the numbers of the edge nodes of `records` at the offset `end`. Large messages shorten
+    /// the lead-in, so that it cannot take the place of the check itself.
+    async fn lead_in(
+        &mut self,
+        reader: &mut SparkplugReader<'_>,
+        births: &mut LastBirths,
+        records: &[&NamedRecord<'_>],
+        end: Offset,
+    ) -> Option<NodeNumbers> {
+        let mut step = FIRST_STEP;
+        loop {
+            let mut nodes = nodes_of(records);
+            let offsets = end.plus(-step).max(reader.log_start()?)..end;
+            reader.bytes_left = LEAD_IN_BYTES_MAX;
+            if self
+                .follow_all(reader, births, &mut nodes, offsets)
+                .await
+                .is_some()
+            {
+                return Some(nodes);
+            }
+            step /= STEP_GROWTH;
+        }
     }
 
     /// Follows the numbers from each birth that has older data among `records`, until all that data is
@@ -109,9 +139,10 @@ impl NumberCheck {
         let Some(born) = open.iter().map(|record| record.born).min() else {
             return Some(());
         };
-        let mut nodes = nodes_of(&open);
+        let mut from = Offset(born);
         // The messages before a birth are needed to recognise their repeats.
-        let mut from = Offset(born - FIRST_STEP).max(start);
+        let mut nodes = self.lead_in(reader, births, &open, from).await?;
+        reader.bytes_left = SEARCH_BYTES_MAX;
         while let Some(last) = open.last()
             && from.0 <= last.offset
         {
@@ -133,6 +164,19 @@ impl NumberCheck {
                 .next()
                 .is_some()
         })
+    }
+
+    async fn follow_all(
+        &mut self,
+        reader: &mut SparkplugReader<'_>,
+        births: &mut LastBirths,
+        nodes: &mut NodeNumbers,
+        mut offsets: Range<Offset>,
+    ) -> Option<()> {
+        while !offsets.is_empty() {
+            self.follow(reader, births, nodes, &mut offsets).await?;
+        }
+        Some(())
     }
 
     /// Notes one chunk of the messages of `nodes`, and advances the start of `offsets` beyond that chunk.
