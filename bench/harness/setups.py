@@ -66,7 +66,7 @@ BRIDGED_CLUSTER = Setup("Mosquitto, bridge and three Kafka brokers", "bridged-cl
 PRODUCTION = Setup("Mainstem", "cluster-tls")
 BRIDGED_PRODUCTION = Setup(BRIDGED_CLUSTER.title, "bridged-production", (*MOSQUITTO_LIMITS, "persistence true"))
 # These partitions cost both sides more, so the rate is lower than in the other rows.
-PARTITIONED = replace(PRODUCTION, partitions=12, rate=3000)
+PARTITIONED = replace(PRODUCTION, partitions=12, rate=1000)
 BRIDGED_PARTITIONED = replace(BRIDGED_PRODUCTION, partitions=PARTITIONED.partitions, rate=PARTITIONED.rate)
 MOSQUITTO_PRODUCTION = Setup("Mosquitto with TLS", "mosquitto", MOSQUITTO_PERSISTENT.settings)
 
