@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use mainstem_config::Config;
 use mainstem_env::Pacer;
 use mainstem_record::BrokerId;
 use parking_lot::Mutex;
@@ -52,7 +53,8 @@ impl Rounds {
         if self.pacer.set(pacer.clone()).is_err() || self.node.peers.is_none() {
             return;
         }
-        let (rounds, pacer) = (self.clone(), pacer.clone());
+        let rounds = self.clone();
+        let pacer = pacer.clone();
         self.node.spawn("rounds", async move {
             let stop = &rounds.node.stop;
             stop.run_until_cancelled(rounds.announce_passes(&pacer))
@@ -86,13 +88,7 @@ impl Rounds {
             return;
         }
         let leaders = count_leaders(&std::mem::take(&mut *sample));
-        let config = &self.node.config;
-        if config.configured_value_of("mqtt.linger.ms").is_none() {
-            pacer.stretch(stretch(
-                Duration::from_millis(config.mqtt.linger_ms),
-                leaders,
-            ));
-        }
+        pacer.stretch(stretch(&self.node.config, leaders));
         self.is_spread.send_replace(leaders > 1);
     }
 
@@ -122,8 +118,13 @@ fn count_leaders(sample: &BTreeMap<BrokerId, usize>) -> u32 {
     u32::try_from((total + most / 2) / most).unwrap_or(u32::MAX)
 }
 
-/// Returns the factor by which `period` grows for this number of leaders.
-fn stretch(period: Duration, leaders: u32) -> u32 {
+/// Returns the factor by which the period grows for this number of leaders. A period that the
+/// operator has set does not grow.
+fn stretch(config: &Config, leaders: u32) -> u32 {
+    if config.configured_value_of("mqtt.linger.ms").is_some() {
+        return 1;
+    }
+    let period = Duration::from_millis(config.mqtt.linger_ms);
     let fitting = (1..=leaders).take_while(|factor| period * *factor <= PACED_PERIOD_MAX);
     fitting.last().unwrap_or(1)
 }
@@ -135,14 +136,14 @@ fn forwarding_period(period: Duration) -> Option<Duration> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use mainstem_config::{Sources, load};
 
-    const PERIOD: Duration = Duration::from_millis(3);
+    use super::*;
 
     /// Returns the factor of the period, for these numbers of publishes to different leaders.
     fn factor(publishes: &[usize]) -> u32 {
         let sample = (1..).map(BrokerId).zip(publishes.iter().copied());
-        stretch(PERIOD, count_leaders(&sample.collect()))
+        stretch(&Config::default(), count_leaders(&sample.collect()))
     }
 
     #[test]
@@ -152,6 +153,15 @@ mod tests {
         assert_eq!(factor(&[6, 120, 130]), 2);
         assert_eq!(factor(&[75, 95, 86]), 3);
         assert_eq!(factor(&[32; 8]), 3);
+    }
+
+    #[test]
+    fn a_period_that_is_set_does_not_grow_even_if_it_equals_the_default() {
+        let sources = Sources {
+            flags: vec![("mqtt.linger.ms".into(), "3".into())],
+            ..Sources::default()
+        };
+        assert_eq!(stretch(&load(sources).unwrap(), 3), 1);
     }
 
     #[test]

@@ -87,7 +87,8 @@ const NEAR_BYTES: usize = 16 << 10;
 /// The most runs that one call traverses.
 const RUNS_MAX: usize = 16;
 
-/// With this many selecting reads in flight, other readers are likely to want the records of a scan.
+/// The number of selecting reads in flight from which other readers are likely to want the records of
+/// a scan.
 const BUSY_READS: usize = 4;
 
 /// A shortage of memory can leave the runs less than this, but must not lead to tiny segments.
