@@ -51,7 +51,6 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "mainstem-config",
             "mainstem-peers",
             "mainstem-log",
-            "mainstem-tier",
             "mainstem-metadata",
         ],
     ),
@@ -482,7 +481,8 @@ fn no_folder_imports_from_a_higher_layer() {
         let manifest = manifest.strip_prefix(root).expect("in the workspace");
         LAYERS.iter().position(|layer| manifest.starts_with(layer))
     };
-    assert!(layer_of("mainstem-net") < layer_of("mainstem-broker"));
+    let layer = |name| layer_of(name).expect("a layer");
+    assert!(layer("mainstem-net") < layer("mainstem-broker"));
     let mut wrong = Vec::new();
     for (name, needed) in dependencies() {
         for other in needed {
