@@ -88,6 +88,16 @@ impl Node {
         expiry_s: u32,
         change: impl FnOnce(&mut ConnectRequest),
     ) -> Connected {
+        let connecting = self.try_connect_with(client_id, expiry_s, change);
+        connecting.await.expect("connected")
+    }
+
+    async fn try_connect_with(
+        &self,
+        client_id: &str,
+        expiry_s: u32,
+        change: impl FnOnce(&mut ConnectRequest),
+    ) -> Result<Connected, crate::ConnectError> {
         let mut request = ConnectRequest {
             client_id: client_id.into(),
             clean_start: expiry_s == 0,
@@ -103,10 +113,7 @@ impl Node {
             SocketAddr::from(([127, 0, 0, 1], 1)),
             client_id,
         );
-        self.mqtt()
-            .connect(&caller, request)
-            .await
-            .expect("connected")
+        self.mqtt().connect(&caller, request).await
     }
 }
 

@@ -102,3 +102,26 @@ async fn a_subscribe_with_wrong_positions_is_not_acknowledged() {
     assert!(device.subscribe(filters).await.is_err());
     rig.assert_recovers(&["lost"]).await;
 }
+
+#[tokio::test]
+async fn a_connect_that_a_failed_reload_rejects_keeps_the_delayed_will() {
+    let (rig, _device) = Rig::start().await;
+    let with_will = |request: &mut ConnectRequest| {
+        let mut will = will(QoS::AtLeastOnce);
+        will.delay_s = 600;
+        request.will = Some(will);
+    };
+    let device = rig.node.connect_with("device", 1000, with_will).await;
+    let entry = device.session.entry.clone();
+    rig.lose_message(&device.session).await;
+    drop(entry.state.lock().detach(0));
+    assert!(entry.state.lock().awaits_reload_offline());
+
+    // The reload begins with a write, which waits for this lock.
+    let writes = entry.writes.lock().await;
+    let rejected = rig.node.try_connect_with("device", 1000, |_| {}).await;
+    assert!(rejected.is_err());
+    assert!(entry.state.lock().will().is_some());
+    drop(writes);
+    assert!(rig.node.connect("device", 1000).await.session_present);
+}

@@ -146,6 +146,12 @@ impl Connections {
         if request.will.is_some() && entry.state.lock().due_wills().len() >= DUE_WILLS_MAX {
             return Err(ConnectError::Unavailable);
         }
+        // An offline session recovers first, so that a rejected CONNECT leaves its will and its
+        // timers alone.
+        let awaits_reload = !request.clean_start && entry.state.lock().awaits_reload_offline();
+        if awaits_reload && !self.writer.reload_positions(entry).await {
+            return Err(ConnectError::Unavailable);
+        }
         let session_present = self.lifecycle.take_over(entry, request.clean_start).await?;
         if !session_present && !self.start_anew(entry, expiry_s > 0).await {
             self.lifecycle.end_session(entry).await;

@@ -25,7 +25,7 @@ pub(crate) enum Violation {
 
 impl Inbox {
     /// Returns the unsent QoS 1 and 2 records of the plain subscriptions.
-    fn counted(&self) -> impl Iterator<Item = (PartitionId, Offset)> {
+    pub(crate) fn counted(&self) -> impl Iterator<Item = (PartitionId, Offset)> {
         let handed = self.handed.iter();
         let handed = handed.filter(|token| matches!(token.origin, Origin::OwnFollower));
         let handed = handed.map(|token| (token.partition, token.offset));
@@ -37,6 +37,15 @@ impl Inbox {
         let expected = self.own.queue.unsent_count();
         if expected > 0 && self.counted().count() < expected {
             return Err(Violation::MissingMessage);
+        }
+        Ok(())
+    }
+
+    /// Checks that no position passes a message that was `unsent` when the connection ended.
+    pub(crate) fn check_detached(&self, unsent: &[(PartitionId, Offset)]) -> Result<(), Violation> {
+        let follower = &self.own.follower;
+        if (unsent.iter()).any(|(id, offset)| follower.position(*id) > Some(*offset)) {
+            return Err(Violation::PassedMessage);
         }
         Ok(())
     }

@@ -217,8 +217,7 @@ impl SessionState {
         self.enter(Life::offline_since(now_ms));
         self.rights = None;
         self.note_end("connection_lost", || now_ms);
-        self.check_queue();
-        self.inbox.detach()
+        self.detach_checked()
     }
 
     /// Moves to `next`, or to its counterpart for a session that is gone.

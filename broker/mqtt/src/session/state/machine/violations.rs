@@ -2,11 +2,18 @@
 //! delivers nothing and stores no position until the stored positions are reloaded.
 
 use super::SessionState;
-use crate::session::{inbox::check::Violation, records::OutboundRecord};
+use crate::session::{
+    inbox::{Inbox, Returned, check::Violation},
+    records::OutboundRecord,
+};
 
 impl SessionState {
     pub(crate) fn needs_reload(&self) -> bool {
         self.needs_reload
+    }
+
+    pub(crate) fn awaits_reload_offline(&self) -> bool {
+        self.needs_reload && !self.is_online()
     }
 
     /// Checks a record that is about to be stored. After a violation, [`Self::write`] rejects it.
@@ -21,6 +28,18 @@ impl SessionState {
         if let Some(Err(violation)) = self.inbox.get().map(|inbox| inbox.check_queue()) {
             self.note_violation(violation);
         }
+    }
+
+    /// Detaches the inbox, and checks that its positions have gone back to the unsent messages. No
+    /// later check could tell, because the inbox forgets those messages.
+    pub(super) fn detach_checked(&mut self) -> Returned {
+        self.check_queue();
+        let unsent = Vec::from_iter(self.inbox.get().into_iter().flat_map(Inbox::counted));
+        let returned = self.inbox.detach();
+        if let Some(Err(violation)) = self.inbox.get().map(|inbox| inbox.check_detached(&unsent)) {
+            self.note_violation(violation);
+        }
+        returned
     }
 
     #[cold]
@@ -40,7 +59,7 @@ impl SessionState {
     /// subscriptions are replaced too, because older positions need the start offsets that memory
     /// has dropped since. Every acknowledged subscription is stored.
     pub(crate) fn reload_positions(&mut self, epoch: u32, stored: Self) {
-        if self.needs_reload && self.epoch == epoch && !self.is_online() {
+        if self.awaits_reload_offline() && self.epoch == epoch {
             self.inbox = stored.inbox;
             self.subscriptions = stored.subscriptions;
             self.subscriptions_version += 1;
