@@ -42,11 +42,11 @@ class Edge:
         for _ in range(count):
             self.producer.produce(SOURCE, b"", "STATE/host", partition=0)
 
-    def new_names(self):
+    def new_names(self, skipped=0):
         """The names of the data after the rebirth. The second read uses what the node has cached."""
         assert self.producer.flush(LIMIT_S) == 0
         topic = f"spBv1.0/g/NDATA/{self.name}"
-        offset = self.api.records(filter=topic)[1]["offset"]
+        offset = self.api.records(filter=topic)[1 + skipped]["offset"]
         names = names_in_tools(self.api, topic, offset=offset)
         assert names_in_tools(self.api, topic, offset=offset) == names
         return names
@@ -78,6 +78,16 @@ def test_the_number_of_a_quiet_edge_node_is_compared_with_its_last_message(broke
     repeated.repeat()
     live.send("NDATA", 1, 60, data(2))
     assert [repeated.new_names(), live.new_names()] == [{1: "alias 1"}, {2: "New"}]
+
+
+def test_a_read_that_begins_within_a_repeat_takes_none_of_it_for_live(broker, producer):
+    repeated, live = Edge(broker, producer, "within"), Edge(broker, producer, "within-live")
+    live.separate(5000)
+    repeated.send("NDATA", 8, 59, data(5))
+    repeated.repeat()
+    live.send("NDATA", 1, 59, data(5))
+    live.send("NDATA", 2, 60, data(2))
+    assert [repeated.new_names(skipped=1), live.new_names(skipped=1)] == [{1: "alias 1"}, {2: "New"}]
 
 
 @pytest.mark.parametrize(("seq", "time_ms", "name"), [(1, 120, "alias 1"), (6, 90, "New")], ids=["restart", "step"])

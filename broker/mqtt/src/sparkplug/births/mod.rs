@@ -1,9 +1,9 @@
 //! Finds the births for the Sparkplug records in one read of an operator.
 //!
 //! A record has the names of its sender's last birth, unless a link has repeated the record from the time
-//! of other aliases. So data needs one of two proofs: its sequence number shows that it is live, or the
-//! sender had no other aliases at its time. If a limit prevents both, the data gets no names, and the
-//! result is partial.
+//! of other aliases. So data needs one of two proofs: the sequence numbers since its birth show that it is
+//! live, or the sender had no other aliases at its time. If a limit prevents both, the data gets no
+//! names, and the result is partial.
 //!
 //! ```text
 //!   last.rs     the last birth before each record, and the deaths
@@ -170,6 +170,7 @@ impl BirthSearch<'_> {
         records: &'a [SparkplugRecord],
         named: &mut Vec<NamedRecord<'a>>,
     ) -> Option<()> {
+        let log_start = self.reader.log_start()?;
         for stored in records {
             let topic = Topic::parse(&stored.topic)?;
             let offset = stored.receipt.offset;
@@ -197,7 +198,7 @@ impl BirthSearch<'_> {
                     .await?;
             }
             if record.sent_ms.is_some() {
-                self.numbers.unchecked.insert(offset);
+                self.numbers.add(&record, log_start);
                 record.is_older = record.sent_ms < born_ms;
             }
             if record.is_older {
@@ -224,33 +225,39 @@ impl BirthSearch<'_> {
             deadline,
         } = self;
         let env = &reader.parts.core.env;
-        let near = records
+        let far_end = records
             .last()
             .map_or(0, |last| last.offset - SEQUENCE_OFFSETS_MAX);
-        let near = Vec::from_iter(records.iter().filter(|record| record.offset > near));
+        let near = Vec::from_iter(records.iter().filter(|record| record.offset > far_end));
         let halfway = || deadline - deadline.saturating_sub(env.now()) / 2;
-        succeeds(env, halfway(), numbers.check(&mut reader, &mut last, near)).await;
+        let checking = numbers.check(&mut reader, &mut last, near);
+        // The budget states how far restarts are looked for. A time-out or an error must not hide one.
+        let may_hide_restart = !succeeds(env, halfway(), checking).await && !reader.is_spent();
         let seeking = numbers.seek_clock_steps(&mut reader, &mut last, records);
         births.is_partial |= !succeeds(env, deadline, seeking).await;
 
         let mut open = Vec::from_iter(records.iter().filter(|record| !numbers.is_live(record)));
         let mut former = FormerBirths::load(cache, &open);
         // Half of the time is kept for the numbers, if they can still prove anything.
-        let until = if numbers.unchecked.is_empty() {
-            deadline
-        } else {
+        let until = if open.iter().any(|record| numbers.may_prove_live(record)) {
             halfway()
+        } else {
+            deadline
         };
         succeeds(env, until, former.complete(&mut reader)).await;
         former.store(cache, reader.id);
         open.retain(|record| {
             numbers.may_prove_live(record) && former.is_foreign(record) != Some(false)
         });
-        succeeds(env, deadline, numbers.check(&mut reader, &mut last, open)).await;
+        succeeds(env, deadline, numbers.prove(&mut reader, &mut last, &open)).await;
 
         for record in records {
             tokio::task::consume_budget().await;
             if numbers.repeats.contains(&record.offset) || !last.is_in_force(&reader, record) {
+                continue;
+            }
+            if may_hide_restart && record.offset > far_end && numbers.is_unchecked(record) {
+                births.is_partial = true;
                 continue;
             }
             if !numbers.is_live(record) {

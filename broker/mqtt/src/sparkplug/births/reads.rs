@@ -26,8 +26,12 @@ pub(super) struct SparkplugReader<'a> {
 
 impl SparkplugReader<'_> {
     pub(super) fn spend(&mut self, bytes: usize) -> Option<()> {
-        self.bytes_left = self.bytes_left.checked_sub(bytes)?;
-        Some(())
+        self.bytes_left = self.bytes_left.saturating_sub(bytes);
+        (!self.is_spent()).then_some(())
+    }
+
+    pub(super) fn is_spent(&self) -> bool {
+        self.bytes_left == 0
     }
 
     pub(super) fn log_start(&self) -> Option<Offset> {
@@ -65,6 +69,7 @@ impl SparkplugReader<'_> {
             at_least_one_batch: true,
             end: offsets.end,
         };
+        let is_replica_behind = reader.ends().stable_end < offsets.end;
         let reading = reader.read_matching(filters, read, Isolation::ReadCommitted);
         let chunk = reading.await.ok()?;
         let mut records = Vec::new();
@@ -88,10 +93,12 @@ impl SparkplugReader<'_> {
         );
         self.spend(bytes)?;
 
-        // A read that does not advance has found no batch among the offsets.
         offsets.start = if chunk.next > offsets.start {
             chunk.next.min(offsets.end)
+        } else if is_replica_behind {
+            return None;
         } else {
+            // A read that does not advance has found no batch among the offsets.
             offsets.end
         };
         tokio::task::yield_now().await;
