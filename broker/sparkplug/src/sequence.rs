@@ -193,6 +193,11 @@ impl Continuity {
         is_restart.then_some(Discontinuity::Restart)
     }
 
+    /// Returns the number of noted messages that differ in their number or timestamp.
+    pub fn message_count(&self) -> usize {
+        self.seen.len()
+    }
+
     /// Whether the last noted message may be a repeat, by its number or as a copy of a recent message.
     pub fn is_suspect(&self) -> bool {
         self.is_suspect

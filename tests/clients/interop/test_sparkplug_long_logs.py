@@ -90,6 +90,14 @@ def test_a_read_that_begins_within_a_repeat_takes_none_of_it_for_live(broker, pr
     assert [repeated.new_names(skipped=1), live.new_names(skipped=1)] == [{1: "alias 1"}, {2: "New"}]
 
 
+def test_a_repeat_with_the_due_number_is_compared_with_the_messages_long_before_the_birth(broker, producer):
+    edge = Edge(broker, producer, "due")
+    for seq in range(1, 9):
+        edge.send("NDATA", seq, 40 + seq, data(2))
+    edge.repeat()
+    assert edge.new_names() == {1: "alias 1", 2: "New"}
+
+
 @pytest.mark.parametrize(("seq", "time_ms", "name"), [(1, 120, "alias 1"), (6, 90, "New")], ids=["restart", "step"])
 def test_large_messages_before_a_read_hide_no_restart_or_step_of_the_clock(broker, producer, seq, time_ms, name):
     edge = Edge(broker, producer, f"large-{seq}")

@@ -170,7 +170,6 @@ impl BirthSearch<'_> {
         records: &'a [SparkplugRecord],
         named: &mut Vec<NamedRecord<'a>>,
     ) -> Option<()> {
-        let log_start = self.reader.log_start()?;
         for stored in records {
             let topic = Topic::parse(&stored.topic)?;
             let offset = stored.receipt.offset;
@@ -198,7 +197,7 @@ impl BirthSearch<'_> {
                     .await?;
             }
             if record.sent_ms.is_some() {
-                self.numbers.add(&record, log_start);
+                self.numbers.add(offset);
                 record.is_older = record.sent_ms < born_ms;
             }
             if record.is_older {

@@ -3,7 +3,7 @@
 //! The numbers count the messages of an edge node and of all its devices, so following them can cost
 //! far more than the read that needs them. Data stays *unchecked* until its number has been compared with
 //! that of a former message. That message may itself be a repeat, so the data stays *unproven* until the
-//! numbers have been followed from its birth on.
+//! numbers have been followed from a full cycle before its birth.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,7 +13,7 @@ use std::{
 use mainstem_broker_mapping::sparkplug::MESSAGES;
 use mainstem_log::LabelFilters;
 use mainstem_record::Offset;
-use mainstem_sparkplug::{Continuity, Discontinuity, Topic, expanded_bytes, timestamp_of};
+use mainstem_sparkplug::{Continuity, Discontinuity, Kind, Topic, expanded_bytes, timestamp_of};
 
 use super::{
     NamedRecord,
@@ -25,19 +25,18 @@ use crate::sparkplug::SparkplugRecord;
 /// The most bytes for the messages that lead up to the checked ones.
 const LEAD_IN_BYTES_MAX: usize = 16 << 20;
 
-/// The numbers of some edge nodes, as followed from the offset `from` on.
-struct NodeNumbers {
-    from: Offset,
-    /// The numbers by the filter of each node's messages.
-    by_filter: BTreeMap<String, Continuity>,
-}
+/// The number of messages after which an edge node's numbers repeat.
+const CYCLE_MESSAGES: usize = 256;
+
+/// The numbers of some edge nodes, by the filter of each node's messages.
+type NodeNumbers = BTreeMap<String, Continuity>;
 
 #[derive(Default)]
 pub(super) struct NumberCheck {
     /// The offsets of the read's data whose number has not been compared with that of a former message.
     unchecked: BTreeSet<i64>,
-    /// The offsets of the unproven data, each with the offset of its birth or else the log's start.
-    unproven: BTreeMap<i64, Offset>,
+    /// The offsets of the read's data that [`NumberCheck::prove`] has not covered.
+    unproven: BTreeSet<i64>,
     /// The offsets of the data that may be a repeat, by its number or as a copy of a recent message.
     suspects: BTreeSet<i64>,
     /// The offsets of the data that is repeated from before a birth.
@@ -51,18 +50,18 @@ fn node_filter(topic: &Topic<'_>) -> String {
     format!("spBv1.0/{}/+/{}/#", topic.group, topic.node)
 }
 
-fn nodes_of(records: &[&NamedRecord<'_>], from: Offset) -> NodeNumbers {
+fn nodes_of(records: &[&NamedRecord<'_>]) -> NodeNumbers {
     let filters = records.iter().map(|record| node_filter(&record.topic));
-    let by_filter = BTreeMap::from_iter(filters.map(|filter| (filter, Continuity::default())));
-    NodeNumbers { from, by_filter }
+    filters
+        .map(|filter| (filter, Continuity::default()))
+        .collect()
 }
 
 impl NumberCheck {
     /// Adds a data message of the read, which is unchecked and unproven at first.
-    pub(super) fn add(&mut self, record: &NamedRecord<'_>, log_start: Offset) {
-        self.unchecked.insert(record.offset);
-        let born = Offset(record.born).max(log_start);
-        self.unproven.insert(record.offset, born);
+    pub(super) fn add(&mut self, offset: i64) {
+        self.unchecked.insert(offset);
+        self.unproven.insert(offset);
     }
 
     pub(super) fn is_unchecked(&self, record: &NamedRecord<'_>) -> bool {
@@ -73,14 +72,14 @@ impl NumberCheck {
     pub(super) fn is_live(&self, record: &NamedRecord<'_>) -> bool {
         !record.is_older
             && !self.suspects.contains(&record.offset)
-            && !self.unproven.contains_key(&record.offset)
+            && !self.unproven.contains(&record.offset)
     }
 
     /// Whether a further check could show that `record` is no repeat.
     pub(super) fn may_prove_live(&self, record: &NamedRecord<'_>) -> bool {
         !record.is_older
             && !self.suspects.contains(&record.offset)
-            && self.unproven.contains_key(&record.offset)
+            && self.unproven.contains(&record.offset)
     }
 
     /// Checks the ascending records `open`. For an edge node without a message shortly before its
@@ -100,28 +99,57 @@ impl NumberCheck {
         loop {
             self.follow_all(reader, births, &mut nodes, from..end)
                 .await?;
-            open.retain(|record| self.is_unchecked(record) && from > start);
+            for record in &open {
+                // No message before a birth has a number that the birth's data continues.
+                if from <= start.max(Offset(record.born)) {
+                    self.unchecked.remove(&record.offset);
+                }
+            }
+            open.retain(|record| self.is_unchecked(record));
             let Some(first) = open.first() else {
                 return Some(());
             };
             step = step.saturating_mul(STEP_GROWTH);
             from = Offset(first.offset.saturating_sub(step)).max(start);
-            nodes = nodes_of(&open, from);
+            nodes = nodes_of(&open);
         }
     }
 
-    /// Follows the numbers of the ascending, unproven records `open` from their births on.
+    /// Follows the numbers of the ascending records `open` from their births on. A repeat can have the
+    /// due number, so the last cycle of each edge node's messages before those births is noted first.
     pub(super) async fn prove(
         &mut self,
         reader: &mut SparkplugReader<'_>,
         births: &mut LastBirths,
         open: &[&NamedRecord<'_>],
     ) -> Option<()> {
-        let born = open.iter().map(|record| Offset(record.born)).min()?;
-        let offsets = born.max(reader.log_start()?)..Offset(open.last()?.offset).next();
-        let mut nodes = self.lead_in(reader, births, open, offsets.start).await?;
+        let start = reader.log_start()?;
+        let born = Offset(open.iter().map(|record| record.born).min()?).max(start);
+        let mut nodes = NodeNumbers::new();
+        let mut lacking = nodes_of(open);
+        let mut step = CYCLE_MESSAGES as i64;
+        while !lacking.is_empty() {
+            let from = Offset(born.0.saturating_sub(step)).max(start);
+            reader.bytes_left = SEARCH_BYTES_MAX;
+            self.follow_all(reader, births, &mut lacking, from..born)
+                .await?;
+            for (filter, numbers) in std::mem::take(&mut lacking) {
+                if from == start || numbers.message_count() >= CYCLE_MESSAGES {
+                    nodes.insert(filter, numbers);
+                } else {
+                    lacking.insert(filter, Continuity::default());
+                }
+            }
+            step = step.saturating_mul(STEP_GROWTH);
+        }
         reader.bytes_left = SEARCH_BYTES_MAX;
-        self.follow_all(reader, births, &mut nodes, offsets).await
+        let offsets = born..Offset(open.last()?.offset).next();
+        self.follow_all(reader, births, &mut nodes, offsets).await?;
+        for record in open {
+            self.unchecked.remove(&record.offset);
+            self.unproven.remove(&record.offset);
+        }
+        Some(())
     }
 
     /// Returns the numbers of the edge nodes of `records` at the offset `end`. Large messages shorten
@@ -135,8 +163,8 @@ impl NumberCheck {
     ) -> Option<NodeNumbers> {
         let mut step = FIRST_STEP;
         loop {
+            let mut nodes = nodes_of(records);
             let offsets = end.plus(-step).max(reader.log_start()?)..end;
-            let mut nodes = nodes_of(records, offsets.start);
             reader.bytes_left = LEAD_IN_BYTES_MAX;
             if self
                 .follow_all(reader, births, &mut nodes, offsets)
@@ -215,8 +243,6 @@ impl NumberCheck {
         nodes: &mut NodeNumbers,
         offsets: &mut Range<Offset>,
     ) -> Option<()> {
-        let from = nodes.from;
-        let nodes = &mut nodes.by_filter;
         let filters = if nodes.len() <= NAMED_SENDERS_MAX {
             LabelFilters::new(nodes.keys().map(String::as_str))
         } else {
@@ -244,23 +270,17 @@ impl NumberCheck {
                 Some((numbers, sign, expanded_bytes(&record.payload)))
             };
             let (numbers, sign, bytes) = record.decode(&reader.parts.core, note).await??;
-            let born = self.unproven.get(&offset).copied();
             match sign {
                 Some(Discontinuity::Restart) => births.end_at(topic.node_birth(), offset),
                 Some(Discontinuity::Repeat) => {
                     self.repeats.insert(offset);
                 }
-                None if born.is_some() && numbers.is_suspect() => {
+                None if topic.kind == Kind::Data && numbers.is_suspect() => {
                     self.suspects.insert(offset);
                 }
                 None => {}
             }
-            // No message before a birth has a number that the birth's data continues.
-            let is_from_birth = born.is_some_and(|born| from <= born);
-            if is_from_birth {
-                self.unproven.remove(&offset);
-            }
-            if is_from_birth || !numbers.is_presumed_live() {
+            if !numbers.is_presumed_live() {
                 self.unchecked.remove(&offset);
             }
             if numbers.is_at_clock_step() {
