@@ -26,7 +26,7 @@
 //! - I-LINK-5: no record of a former owner is stored after a record of a later owner
 //!   (`ownership.rs`).
 //! - I-LINK-6: a message is confirmed only after all earlier ones of its MQTT topic, so the remote's last
-//!   message of a topic is the newest (`mqtt/window.rs`, `set_aside/`).
+//!   message of a topic is the newest (`mqtt/window/`, `set_aside/`).
 
 mod admin;
 pub mod api;

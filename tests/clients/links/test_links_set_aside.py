@@ -11,8 +11,8 @@ from harness.command_line import CommandLine
 from harness.kafka_link import linked
 from harness.kafka_remote import Side
 from harness.mqtt_link import device, mosquitto, publish_all, wait_drained, wait_link
-from harness.scripted_remote import ACCEPT, DISCARD, NOT_AUTHORIZED, TOO_LARGE, ScriptedRemote
-from harness.wait import let_pass
+from harness.scripted_remote import ACCEPT, DISCARD, NOT_AUTHORIZED, QUOTA_EXCEEDED, TOO_LARGE, ScriptedRemote
+from harness.wait import let_pass, until
 from links.test_links_mqtt import cli, numbers, url, wait_blocked  # noqa: F401 a fixture
 
 # ruff: noqa: F811 the imported fixture is an argument
@@ -77,6 +77,41 @@ def test_retry_sends_a_topics_messages_before_its_live_ones(broker, cli):
         wait_set_aside(broker, "retry", {})
         assert (remote.payloads("retry/b"), remote.logins) == (numbers(151), 1)
         assert "has no set-aside messages" in cli.error("link", "retry", "retry", "--topic", "retry/a")
+
+
+@pytest.mark.parametrize("code", [NOT_AUTHORIZED, QUOTA_EXCEEDED], ids=["denied", "throttled"])
+def test_a_retry_sends_nothing_past_a_message_that_fails_again(broker, cli, code):
+    name = f"valve{code}"
+
+    def retry_until(condition, what):
+        until(lambda: Api(broker).post_status("/links/retry", name=name) and condition(), what, every_s=0.2)
+
+    with ScriptedRemote(lambda message: NOT_AUTHORIZED if message.payload == "bad" else ACCEPT) as remote:
+        cli.run("link", "add", name, "--url", remote.url, "--out", name, "--no-check", *SET_ASIDE)
+        publish_all(broker, name, ["bad"])
+        wait_set_aside(broker, name, {name: 1})
+        publish_all(broker, name, ["open", "close"])
+        wait_set_aside(broker, name, {name: 3})
+        remote.answer = lambda message: code if message.payload == "bad" else ACCEPT
+        retry_until(lambda: sum(message.payload == "bad" for message in remote.seen) >= 4, "three more attempts")
+        assert remote.payloads(name) == []
+        remote.answer = denying()
+        retry_until(lambda: remote.accepted, "the first message passes")
+        wait_set_aside(broker, name, {})
+        assert remote.payloads(name) == ["bad", "open", "close"]
+
+
+def test_messages_in_flight_behind_a_rejected_one_are_counted_and_sent_again(broker, cli):
+    with ScriptedRemote(lambda message: NOT_AUTHORIZED if message.payload == "0" else ACCEPT) as remote:
+        cli.run("link", "add", "flight", "--url", remote.url, "--out", "flight", "--no-check", "--paused", *SET_ASIDE)
+        publish_all(broker, "flight", numbers(3))
+        cli.run("link", "resume", "flight")
+        wait_set_aside(broker, "flight", {"flight": 3})
+        broker.wait_metric(2, "mainstem_link_overtaking_total", link="flight")
+        remote.answer = denying()
+        cli.run("link", "retry", "flight")
+        wait_set_aside(broker, "flight", {})
+    assert remote.payloads("flight") == ["1", "2", "0", "1", "2"]
 
 
 @pytest.mark.parametrize("limit", [(), ("--protocol", "3.1.1", "--max-packet-size", 1000)], ids=["puback", "option"])

@@ -302,6 +302,7 @@ impl<'a> Outbound<'a> {
     /// Sets a message aside, with the later messages of the same topic. `how` completes the words
     /// "the remote".
     fn set_aside(&mut self, record: &Outgoing, how: &str) {
+        self.count_overtaking(record);
         let outbox = &self.link.outbox;
         outbox.reject(&[record.sequence], &format!("the remote {how}"));
         for later in self.window.from(record).iter().rev() {

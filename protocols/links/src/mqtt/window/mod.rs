@@ -3,7 +3,7 @@
 //! The window stays full, so later messages of a topic are in flight when the remote rejects or
 //! discards a message. The failed message and all later ones of the topic are then resent, and are
 //! confirmed in order (I-LINK-6). A message that fails repeatedly is resent alone after a pause,
-//! while other topics continue.
+//! while other topics continue. The first of a topic's set-aside messages also goes alone.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -116,6 +116,10 @@ impl<'a> Window<'a> {
     pub(super) fn push(&mut self, record: &Arc<Outgoing>) {
         let topic = record.order_key();
         let order = self.topics.entry(topic.to_string()).or_default();
+        // The remote may reject this message again, and would then get the later ones with each retry.
+        if record.set_aside_as.is_some() && order.sequences.is_empty() {
+            order.blocker = Some(record.sequence);
+        }
         order.sequences.push_back(record.sequence);
         let entry = Entry {
             record: record.clone(),
@@ -287,7 +291,8 @@ impl<'a> Window<'a> {
         let is_rejected =
             failed.singled_out >= SINGLED_OUT_MAX || failed.overtaken >= OVERTAKEN_MAX;
         order.is_resting = failed.failures > 1;
-        order.blocker = order.is_resting.then_some(record.sequence);
+        let goes_alone = order.is_resting || order.blocker == Some(record.sequence);
+        order.blocker = goes_alone.then_some(record.sequence);
         if order.is_resting {
             let rest = REST_MIN.saturating_mul(2u32.saturating_pow(failed.failures - 2));
             self.resting
