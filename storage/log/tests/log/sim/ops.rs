@@ -16,6 +16,9 @@ use crate::support::settings;
 /// How long clients take at most until they look again.
 const SETTLE_STEPS_MAX: usize = 2000;
 
+/// The most rounds of a flood. A round takes at least one of the journal's 32 blocks.
+const FLOOD_ROUNDS_MAX: u64 = 80;
+
 // === impl Sim ===
 
 impl Sim {
@@ -24,6 +27,7 @@ impl Sim {
         self.report.operations += 1;
         let at = self.dice.index(self.models.len());
         match self.dice.below(100) {
+            0 if self.dice.one_in(2) => self.flood().await,
             0..52 => self.produce().await,
             52..60 => self.read(at).await,
             60..64 => self.flush(at).await,
@@ -80,6 +84,16 @@ impl Sim {
         // Sometimes the next step comes before the first answer.
         if self.dice.one_in(2) {
             self.node.process.env.sleep(Duration::from_millis(1)).await;
+        }
+    }
+
+    /// Clients send for so long that the journal has to free its oldest records.
+    async fn flood(&mut self) {
+        for _ in 0..self.dice.below(FLOOD_ROUNDS_MAX) {
+            self.produce().await;
+            if !self.settle().await {
+                return;
+            }
         }
     }
 

@@ -64,6 +64,8 @@ impl Sim {
             tail_cache_bytes: caches[dice.index(caches.len())],
             shards: 1 + dice.index(2),
             journal_bytes: any_journal(&mut dice),
+            // A segment is synced when its file is closed, so few open files leave little in the journal.
+            open_files_max: if dice.one_in(2) { 2 } else { 64 },
             ..options()
         };
         let process = world.process(&fs, 0);
