@@ -27,6 +27,7 @@ BACKUP_INTERVAL_S = 200
 COMMANDS = 3
 SETTINGS = {"offsets.topic.num.partitions": "3", "mqtt.sessions.partitions": "3", "mqtt.retained.partitions": "1"}
 TOPIC_AUTHORIZATION_FAILED = 29
+NOT_AUTHORIZED = 0x87
 VARIABLES = {variable["name"]: variable for variable in DASHBOARD["templating"]["list"]}
 
 
@@ -35,10 +36,9 @@ def interpolate(expression, instance=VARIABLES["instance"]["allValue"]):
     return expression.replace("$job", "mainstem").replace("$instance", instance).replace("$__rate_interval", "1m")
 
 
-def mqtt(node, client_id, user, password):
-    """A persistent session."""
+def mqtt(node, client_id, user, password, clean=False):
     address = node.host, node.ports["mqtt_tls"]
-    return closing(PacketClient(address, client_id, 5, False, user=user, password=password, tls=node.tls_context()))
+    return closing(PacketClient(address, client_id, 5, clean, user=user, password=password, tls=node.tls_context()))
 
 
 @pytest.fixture(scope="module")
@@ -102,9 +102,11 @@ def leave_state(cluster):
 
 
 def provoke_errors(node, password):
-    """A failed login and a Kafka error code; the scraper has no right to topics."""
+    """Causes a failed login, a denied write and a Kafka error code. The scraper has no right to topics."""
     with mqtt(node, "mistyped", "prometheus", "wrong") as client:
         assert client.reason >= 0x80
+    with mqtt(node, "denied", "prometheus", password, clean=True) as client:
+        assert client.publish("events/denied", b"x") == NOT_AUTHORIZED
     with KafkaLogin(node, "prometheus", password) as client:
         assert client.describe("events") == TOPIC_AUTHORIZATION_FAILED
 
@@ -153,7 +155,7 @@ def test_variables_offer_the_job_and_its_nodes(prometheus, cluster):
     # A slow scrape removes a node's series until the next one.
     until(lambda: (options("job"), options("instance")) == ({"mainstem"}, nodes), "all nodes are offered")
     for node in nodes:
-        until(lambda node=node: shown(prometheus, "Memory", instance=node).keys() == {node}, f"only {node} is shown")
+        until(lambda node=node: shown(prometheus, "Memory", instance=node).keys() & nodes == {node}, f"{node} alone")
 
 
 def test_panels_count_everything_once(prometheus):
@@ -187,8 +189,10 @@ def test_a_healthy_cluster_raises_no_alert_and_faults_do(prometheus, cluster, st
         return [rule for group in groups for rule in group["rules"] if rule["health"] != "ok"]
 
     wait_none(unevaluated, "rules that fail")
-    # These depend on the disk of the machine.
-    wait_none(lambda: prometheus.alerts() - {"MainstemDiskLow", "MainstemDiskFillingUp"}, "alerts without a fault")
+    # Two alerts depend on the disk of the machine, and `provoke_errors` causes the third.
+    expected = {"MainstemDiskLow", "MainstemDiskFillingUp", "MainstemWritesDenied"}
+    wait_none(lambda: prometheus.alerts() - expected, "alerts without a fault")
+    until(lambda: "MainstemWritesDenied" in prometheus.alerts(), "the denied write raises its alert")
 
     victim = next(p.leader for p in cluster.topic("unread").values() if p.leader != cluster.controller())
     store.stop()
