@@ -19,8 +19,9 @@ START_LIMIT_S = 60.0
 STOP_LIMIT_S = 30.0
 VERIFY_LIMIT_S = 120.0
 # Outside the kernel's ephemeral range: a client that reconnects while its broker is down could
-# otherwise be given the broker's own port as its local one.
-FIXED_PORTS = range(12000, 30000)
+# otherwise be given the broker's own port as its local one. The range begins above 13333, which MinIO reserves for
+# its console and refuses to serve on.
+FIXED_PORTS = range(14000, 30000)
 
 # What a test module wants in most cases: groups that form at once, sessions that end soon.
 QUICK = {
