@@ -152,14 +152,14 @@ durability-rust:
 durability-clients:
 	@BROKER_SEED=$(or $(BROKER_SEED),1) $(CLIENTS) -n 2 -m long $(DURABILITY_FILES)
 
-# Its client tests run the release binary.
+# Its client tests run the release binary. They mostly wait, so three files run at a time.
 test-long: test-binary build clients-install test-scheduler ## more seeds, planted bugs, rule switches, the client matrix, 20 faults
 	@./scripts/need-tools strace
 	@./scripts/check-test-switches "$(TEST_BINARY)" "$(BINARY)"
 	@BROKER_LONG=1 $(NEXTEST) --workspace --profile long
 	@for scheduler in mainstem tokio; do BROKER_SCHEDULER=$$scheduler $(NEXTEST) $(call only,mainstem) --test end_to_end || exit; done
 	@BROKER_BINARY="$(BINARY)" ./scripts/client-tests test_matrix.py
-	@BROKER_BINARY="$(BINARY)" BROKER_SEED=$(or $(BROKER_SEED),1) ./scripts/client-tests -m long --ignore test_matrix.py
+	@BROKER_BINARY="$(BINARY)" BROKER_SEED=$(or $(BROKER_SEED),1) ./scripts/client-tests -n 3 --dist loadfile -m long --ignore test_matrix.py
 
 test-properties: tools ## the property tests, with new cases until one fails or MINUTES (10) have passed
 	@names=$$(git grep -l 'proptest! {' -- '*.rs' | xargs sed -sn '/proptest! {/,/^}/s/^ *fn \(\w*\)(.*/\1/p' | paste -sd '|'); \
