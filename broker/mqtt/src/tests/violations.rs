@@ -125,3 +125,34 @@ async fn a_connect_that_a_failed_reload_rejects_keeps_the_delayed_will() {
     drop(writes);
     assert!(rig.node.connect("device", 1000).await.session_present);
 }
+
+#[tokio::test]
+async fn a_takeover_that_a_failed_reload_rejects_leaves_the_delayed_will_to_fire() {
+    let (rig, _device) = Rig::start().await;
+    let with_will = |request: &mut ConnectRequest| {
+        let mut will = will(QoS::AtLeastOnce);
+        will.delay_s = 1;
+        request.will = Some(will);
+    };
+    let device = rig.node.connect_with("device", 1000, with_will).await;
+    rig.assert_will().await;
+    let entry = device.session.entry.clone();
+    rig.lose_message(&device.session).await;
+
+    let env = &rig.watcher.connections.core.env;
+    // The reload waits for this lock until it gives up, and only then does the will return.
+    let writes = entry.writes.lock().await;
+    let release = async {
+        for has_will in [false, true] {
+            while entry.state.lock().will().is_some() != has_will {
+                env.sleep(Duration::from_millis(10)).await;
+            }
+        }
+        drop(writes);
+    };
+    let release = env.timeout(Duration::from_secs(25), release);
+    let takeover = rig.node.try_connect_with("device", 1000, |_| {});
+    let (rejected, _) = tokio::join!(takeover, release);
+    assert!(rejected.is_err());
+    rig.assert_will().await;
+}

@@ -152,6 +152,7 @@ impl Connections {
         if awaits_reload && !self.writer.reload_positions(entry).await {
             return Err(ConnectError::Unavailable);
         }
+        let delayed_will = entry.state.lock().delayed_will();
         let session_present = self.lifecycle.take_over(entry, request.clean_start).await?;
         if !session_present && !self.start_anew(entry, expiry_s > 0).await {
             self.lifecycle.end_session(entry).await;
@@ -159,6 +160,8 @@ impl Connections {
         }
         let needs_reload = entry.state.lock().needs_reload();
         if needs_reload && !self.writer.reload_positions(entry).await {
+            // The takeover has dropped a delayed will, but no connection resumes the session.
+            entry.state.lock().restore_will(delayed_will);
             // A session that was just taken over has no expiry timer yet.
             Box::pin(self.lifecycle.leave(entry, &Disconnect::LOST)).await;
             return Err(ConnectError::Unavailable);

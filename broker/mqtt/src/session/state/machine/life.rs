@@ -179,6 +179,16 @@ impl SessionState {
         }
     }
 
+    /// Returns a copy of the will that [`Self::take_over`] drops if the session is resumed.
+    pub(crate) fn delayed_will(&self) -> Option<Box<Will>> {
+        self.will.as_ref().filter(|will| will.delay_s > 0).cloned()
+    }
+
+    /// Puts the will back after a takeover whose CONNECT is rejected.
+    pub(crate) fn restore_will(&mut self, will: Option<Box<Will>>) {
+        self.will = will;
+    }
+
     /// Gives the session a connection under a new epoch, and returns the timers to cancel.
     #[must_use]
     pub(crate) fn connect(&mut self, connect: Connect) -> Vec<TimerKey> {
