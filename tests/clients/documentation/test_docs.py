@@ -7,7 +7,7 @@ from functools import cache
 import pytest
 
 from harness.broker import binary
-from released import FIXTURES, ROOT
+from released import FIXTURES, RELEASES, ROOT
 
 PAGES = sorted(
     {*ROOT.glob("*.md"), *(page for top in ("docs", "bench", "examples") for page in (ROOT / top).rglob("*.md"))}
@@ -72,9 +72,16 @@ def code(page):
     return lines + re.findall(r"`([^`]+)`", FENCED.sub("", text))
 
 
+def anchors_in(text):
+    """The anchors of the headings, and those that `<a id="former-heading"></a>` keeps."""
+    text = FENCED.sub("", text)
+    headings = re.findall(r"^#+ (.*)", text, re.M)
+    kept = re.findall(r'<a (?:id|name)="([^"]+)">', text)
+    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings} | set(kept)
+
+
 def anchors(page):
-    headings = re.findall(r"^#+ (.*)", FENCED.sub("", page.read_text()), re.M)
-    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
+    return anchors_in(page.read_text())
 
 
 def cited(pattern, pages=PAGES):
@@ -96,6 +103,26 @@ def test_links_resolve(page):
 @pytest.mark.parametrize("page", RELEASED_ANCHORS)
 def test_the_links_of_released_alerts_resolve(page):
     assert set(RELEASED_ANCHORS[page]) <= anchors(ROOT / "docs" / page)
+
+
+def test_the_anchors_of_the_last_release_stay():
+    def git(*arguments):
+        return subprocess.run(["git", *arguments], cwd=ROOT, capture_output=True, text=True)
+
+    release = RELEASES[-1]
+    listed = git("ls-tree", "-r", "--name-only", release)
+    if listed.returncode != 0:
+        pytest.skip(f"release {release} is not in this checkout's history")
+
+    # A release renames the changelog's first heading.
+    names = [name for name in listed.stdout.splitlines() if name.endswith(".md") and name != "CHANGELOG.md"]
+    lost = []
+    for name in names:
+        released = anchors_in(git("show", f"{release}:{name}").stdout)
+        present = anchors(ROOT / name) if (ROOT / name).exists() else set()
+        lost += [f"{name}#{anchor}" for anchor in sorted(released - present)]
+
+    assert names and not lost, f'keep each with <a id="ANCHOR"></a> above the heading that replaces it: {lost}'
 
 
 def test_the_pages_that_other_files_name_exist():
