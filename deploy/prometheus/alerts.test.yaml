@@ -79,8 +79,8 @@ tests:
           - exp_labels: {severity: warning, job: mainstem, node: "2", reason: cut, evidence: work is stuck between it and node 3}
             exp_annotations:
               summary: "Node 2 of mainstem is sidelined: work is stuck between it and node 3."
-              description: See "A node that half works" in Mainstem's docs/reference/failures.md.
-              runbook_url: file:///usr/share/doc/mainstem/docs/reference/failures.md#a-node-that-half-works
+              description: See "Partial failures" in Mainstem's docs/reference/failures.md.
+              runbook_url: file:///usr/share/doc/mainstem/docs/reference/failures.md#partial-failures
       - {eval_time: 14m, alertname: MainstemNodeSidelined, exp_alerts: []}
 
   - name: The controller moves to another node, and then there is none

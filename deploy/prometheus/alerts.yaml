@@ -43,8 +43,8 @@ groups:
           severity: warning
         annotations:
           summary: "Node {{ $labels.node }} of {{ $labels.job }} is sidelined: {{ $labels.evidence }}."
-          description: See "A node that half works" in Mainstem's docs/reference/failures.md.
-          runbook_url: file:///usr/share/doc/mainstem/docs/reference/failures.md#a-node-that-half-works
+          description: See "Partial failures" in Mainstem's docs/reference/failures.md.
+          runbook_url: file:///usr/share/doc/mainstem/docs/reference/failures.md#partial-failures
 
       # Only the active controller counts unhealthy partitions, so the alerts below are silent without one.
       - alert: MainstemNoController
