@@ -4,7 +4,7 @@
 use std::{io::Write as _, path::PathBuf, sync::Arc};
 
 use mainstem::{Listeners, Node, NodeDeps, StartError};
-use mainstem_admin_api::{Admin, Started};
+use mainstem_admin_api::{Admin, Started, comparison::record_mount_points};
 use mainstem_broker::security::AdminError;
 use mainstem_config::Config;
 use mainstem_demo::demo::ClientError;
@@ -217,6 +217,10 @@ pub(crate) async fn start(
         let process = process.clone();
         operator.keep_history(Box::new(move || process.refresh_usage()));
     }
+    if node.peers().is_some() {
+        record_mount_points(&config, node.core.clone(), node.metadata.clone()).await;
+    }
+
     node.serve(listeners)?;
     if let Some(peers) = node.peers() {
         mainstem_admin_api::debug::serve(&env, peers, &admin);

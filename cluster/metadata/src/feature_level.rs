@@ -28,8 +28,10 @@ impl FeatureLevel {
     pub const V5: Self = Self(5);
     /// Release 0.6.0: metadata format 8 and the rest of that list.
     pub const V6: Self = Self(6);
-    /// The highest level that this build supports. Level 6 is closed, so a new format opens level 7.
-    pub const LATEST: Self = Self::V6;
+    /// Release 0.7.0: metadata format 9 and the rest of that list.
+    pub const V7: Self = Self(7);
+    /// The highest level that this build supports.
+    pub const LATEST: Self = Self::V7;
 
     /// The format number of this level's metadata commands and snapshots.
     pub(crate) const fn metadata_format(self) -> u16 {

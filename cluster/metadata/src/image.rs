@@ -16,7 +16,10 @@ mod sideline;
 pub(crate) mod tier;
 mod topic_index;
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use imbl::{OrdMap, OrdSet, Vector};
 use mainstem_record::{BrokerId, Incarnation, Member, Offset, PartitionId, PartitionName, TopicId};
@@ -106,6 +109,9 @@ pub struct Image {
     pub backup_claims: Vector<[Uuid; 2]>,
     /// The topics that hold decoded Sparkplug metrics, to which the Denies on their sources apply.
     pub sparkplug_metrics: OrdSet<TopicId>,
+    /// The templates of each node's MQTT mount points, from feature level 7. The set is empty for a
+    /// node that has reported none. The last gateway with a mount point stays after it has left.
+    pub mount_points: OrdMap<BrokerId, BTreeSet<String>>,
 }
 
 /// The restore of a backup into this cluster.

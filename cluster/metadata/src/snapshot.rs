@@ -4,7 +4,10 @@
 //! topic maps are built from that list. So equal images have equal bytes, and the two maps cannot
 //! contradict each other.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use imbl::{OrdMap, Vector};
 use mainstem_record::{BrokerId, Member, Offset, TopicId};
@@ -79,6 +82,8 @@ struct Form {
     backup_claims: Vector<[uuid::Uuid; 2]>,
     #[serde(default, skip_serializing_if = "imbl::OrdSet::is_empty")]
     sparkplug_metrics: imbl::OrdSet<TopicId>,
+    #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
+    mount_points: OrdMap<BrokerId, BTreeSet<String>>,
 }
 
 /// Encodes an image.
@@ -108,6 +113,7 @@ pub(crate) fn encode(image: &Image) -> Result<Vec<u8>, StoreError> {
         clock: image.clock.clone(),
         backup_claims: image.backup_claims.clone(),
         sparkplug_metrics: image.sparkplug_metrics.clone(),
+        mount_points: image.mount_points.clone(),
         routes: image
             .routes
             .iter()
@@ -172,6 +178,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Image, StoreError> {
         clock: form.clock,
         backup_claims: form.backup_claims,
         sparkplug_metrics: form.sparkplug_metrics,
+        mount_points: form.mount_points,
         routes,
     })
 }

@@ -13,6 +13,8 @@ from harness.wait import until
 LIMIT_S = 60.0
 MOUNT_POINT = "mqtt.mount.point"
 DEVICE = ("deny publish firmware/#", "deny subscribe secret", "allow all #")
+# Below level 7, the nodes know each other's mount points only in memory.
+HELD = {"mainstem.feature.level.max": 6}
 X = {"text": "x"}
 
 
@@ -142,9 +144,12 @@ def test_the_mount_point_of_a_node_counts_although_no_listener_uses_it(tmp_path,
         cluster.kill()
 
 
+at_both_levels = pytest.mark.parametrize("cluster", [{}, HELD], ids=["latest", "held"], indirect=True)
+
+
 @pytest.fixture
-def cluster(tmp_path, issuer):
-    cluster = SecuredCluster(tmp_path, 3, settings_of(issuer))
+def cluster(request, tmp_path, issuer):
+    cluster = SecuredCluster(tmp_path, 3, settings_of(issuer) | getattr(request, "param", {}))
     yield cluster
     cluster.kill()
 
@@ -162,6 +167,7 @@ def wait_allowed(node, issuer, expected):
 
 
 @pytest.mark.long
+@at_both_levels
 def test_the_mount_point_of_a_gateway_counts_at_a_broker(cluster, issuer):
     first = cluster.start().members[0]
     wait_allowed(first, issuer, ["fleet/ann/x", "fleet/bob/x"])
@@ -181,6 +187,7 @@ def test_the_mount_point_of_a_gateway_counts_at_a_broker(cluster, issuer):
 @pytest.mark.parametrize(
     ("mount_point", "expected"), [("fleet/%u/", ["fleet/ann/x"]), ("", ["fleet/ann/x", "fleet/bob/x"])]
 )
+@at_both_levels
 def test_a_node_that_is_down_still_counts(cluster, issuer, mount_point, expected):
     first, second, third = cluster.members
     third.settings[MOUNT_POINT] = mount_point
@@ -196,22 +203,65 @@ def restart_without_the_third(cluster):
     """Afterwards no running node has ever heard from the third."""
     first, second, third = cluster.members
     third.stop()
-    for node in (first, second):
+    restart_together(first, second)
+
+
+def restart_together(*nodes):
+    for node in nodes:
         node.kill()
-    for node in (first, second):
+    for node in nodes:
         node.launch()
-    for node in (first, second):
+    for node in nodes:
         node.wait_ready()
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("mounted", [0, 2], ids=["running", "down"])
+def test_a_restart_of_all_running_nodes_forgets_no_mount_point(cluster, issuer, mounted):
+    cluster.members[mounted].settings[MOUNT_POINT] = "fleet/%u/"
+    restart_without_the_third(cluster.start())
+    wait_allowed(cluster.members[1], issuer, ["fleet/ann/x"])
+
+
+@pytest.mark.long
+def test_a_gateways_mount_point_outlasts_a_restart_of_all_brokers(cluster, issuer):
+    first = cluster.start().members[0]
+    with Gateways(cluster) as gateways:
+        gateway = gateways.add({MOUNT_POINT: "fleet/%u/"})
+        gateway.stop()
+        gateways.wait_listed(first, "gateways", [])
+        restart_together(*cluster.members)
+        wait_allowed(first, issuer, ["fleet/ann/x"])
+
+        gateway.settings[MOUNT_POINT] = ""
+        wait_allowed(gateway.start(), issuer, ["fleet/ann/x", "fleet/bob/x"])
+
+
+@pytest.mark.long
+def test_a_running_node_records_its_mount_point_when_the_level_rises(cluster, issuer):
+    first, _, third = cluster.members
+    first.settings |= HELD
+    third.settings[MOUNT_POINT] = "fleet/%u/"
+    cluster.start()
+
+    first.settings["mainstem.feature.level.max"] = 7
+    first.restart()
+    until(lambda: "recorded the mount points" in third.log_path.read_text(), "the third node's record", LIMIT_S)
+
+    restart_without_the_third(cluster)
+    wait_allowed(first, issuer, ["fleet/ann/x"])
+
+
+@pytest.mark.long
+@at_both_levels
 def test_a_cluster_without_mount_points_does_not_wait_for_an_unknown_node(cluster, issuer):
     restart_without_the_third(cluster.start())
     wait_allowed(cluster.members[0], issuer, ["fleet/ann/x", "fleet/bob/x"])
 
 
 @pytest.mark.long
-def test_a_cluster_with_a_mount_point_waits_for_an_unknown_node(cluster, issuer):
+@pytest.mark.parametrize("cluster", [HELD], indirect=True)
+def test_a_held_cluster_with_a_mount_point_waits_for_an_unknown_node(cluster, issuer):
     first, _, third = cluster.members
     first.settings[MOUNT_POINT] = "fleet/%u/"
     restart_without_the_third(cluster.start())

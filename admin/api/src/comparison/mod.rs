@@ -26,6 +26,7 @@ use mainstem_peers::{Handler, PeerIdentity, Peers, Rejection, Service};
 use mainstem_record::BrokerId;
 use prometheus::IntGaugeVec;
 
+pub use self::mount_points::record_mount_points;
 pub(crate) use self::mount_points::{MountPoints, UnknownNode};
 use self::report::{Difference, Report};
 use crate::{

@@ -4,7 +4,10 @@
 use mainstem_record::{Incarnation, Member};
 use uuid::Uuid;
 
-use super::brokers::{check_addresses, check_incarnation};
+use super::{
+    brokers::{check_addresses, check_incarnation},
+    mount_points,
+};
 use crate::{
     FeatureLevel,
     command::{Applied, ApplyError, NewGateway},
@@ -83,6 +86,7 @@ pub(super) fn remove(image: &mut Image, member: Member) -> Result<Applied, Apply
     }
     image.brokers.remove(&node);
     image.per_broker_configs.remove(&node);
+    mount_points::forget_former_gateways(image);
     image.incarnation_floor = image.incarnation_floor.max(member.incarnation.0);
     Ok(Applied::BrokerChanged)
 }

@@ -13,6 +13,7 @@ mod copies;
 mod decommission;
 mod gateways;
 mod isr;
+mod mount_points;
 mod mqtt_routes;
 mod reservations;
 mod restore;
@@ -109,6 +110,9 @@ fn dispatch(image: &mut Image, command: &Command) -> Result<Applied, ApplyError>
         Command::UnregisterBroker { member } => brokers::declare_lost(image, *member, true),
         Command::SetBrokerAttributes { member, attributes } => {
             brokers::set_attributes(image, *member, attributes)
+        }
+        Command::SetMountPoints { member, templates } => {
+            mount_points::set(image, *member, templates)
         }
         Command::SetDiskState { member, disk } => brokers::set_disk(image, *member, *disk),
         Command::SetSideline { member, sideline } => {

@@ -13,7 +13,10 @@ mod segments;
 mod stored;
 mod tier;
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use mainstem_record::{BrokerId, Incarnation, Member, Offset, PartitionId, SegmentId, TopicId};
 use serde::{Deserialize, Serialize};
@@ -431,6 +434,12 @@ pub enum Command {
     /// Records that a topic holds decoded Sparkplug metrics, for as long as the topic exists. Returns
     /// [`Applied::ConfigsAltered`].
     MarkSparkplugMetrics { topic: TopicId },
+    /// Replaces a node's entry in [`Image::mount_points`](crate::Image::mount_points). Returns
+    /// [`Applied::BrokerChanged`].
+    SetMountPoints {
+        member: Member,
+        templates: BTreeSet<String>,
+    },
 }
 
 // === impl Command ===
@@ -456,6 +465,7 @@ impl Command {
     pub fn feature_level(&self) -> FeatureLevel {
         match self {
             Self::SetFeatureLevel { level } => FeatureLevel::V2.max(*level),
+            Self::SetMountPoints { .. } => FeatureLevel::V7,
             Self::MarkSparkplugMetrics { .. } | Self::AlterRevocations { .. } => FeatureLevel::V6,
             Self::AlterSchema(change) if change.needs_level_6() => FeatureLevel::V6,
             Self::SetSideline { .. }

@@ -1,9 +1,14 @@
 //! The mount points of all nodes, which confine a token's rules at the admin listener.
 //!
 //! The admin listener has no mount point, and a device's token is valid at every node. So a node
-//! must know the mount points of the others, also while they are down. They cannot change while a
-//! node runs, so each incarnation is asked only until it has answered. Both bodies of the call carry
-//! all that the sender knows, which tells a restarted node about the nodes that are down.
+//! must know the mount points of the others, also while they are down. From feature level 7, each
+//! node records its own in the metadata.
+//!
+//! A node without such a record is asked. Mount points cannot change while a node runs, so each
+//! incarnation is asked only until it has answered. Both bodies of the call carry all that the
+//! sender has heard, which tells a restarted node about the nodes that are down.
+
+mod record;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,6 +18,7 @@ use std::{
 
 use bytes::Bytes;
 use mainstem_broker::{Caller, MountPoint};
+use mainstem_config::Config;
 use mainstem_env::Env;
 use mainstem_metadata::{Broker, FeatureLevel, Image};
 use mainstem_peers::{CallError, Peers, Service};
@@ -20,6 +26,7 @@ use mainstem_record::{BrokerId, Incarnation};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+pub use self::record::record_mount_points;
 use super::{PERIOD, UNAVAILABLE, VERSION, report::Report};
 use crate::{Admin, Started, health::ANSWER_WAIT};
 
@@ -39,7 +46,7 @@ pub(super) struct NodeMountPoints {
     has_others: bool,
 }
 
-/// The latest mount points that this node has heard of.
+/// The latest mount points that this node has heard of, and that the metadata lacks.
 #[derive(Default)]
 pub(crate) struct MountPoints(Mutex<MountPointsByNode>);
 
@@ -48,16 +55,15 @@ pub(crate) struct UnknownNode(pub(crate) BrokerId);
 
 /// Returns the mount points of this node's listeners, or else the one that is set for the node. The
 /// latter lets a broker without MQTT listeners declare the mount point of its gateways.
-fn own_templates(here: &Started) -> BTreeSet<String> {
-    let mut templates: BTreeSet<String> = here
-        .config
+fn own_templates(config: &Config) -> BTreeSet<String> {
+    let mut templates: BTreeSet<String> = config
         .mqtt_listeners()
         .into_iter()
         .filter_map(|listener| listener.mount_point)
         .collect();
 
     if templates.is_empty() {
-        templates.extend(here.config.mqtt.mount_point.clone());
+        templates.extend(config.mqtt.mount_point.clone());
         templates.remove("");
     }
     templates
@@ -73,17 +79,42 @@ fn other_servers<'a>(here: &Started, image: &'a Image) -> Vec<&'a Broker> {
         .collect()
 }
 
+/// Lists the other brokers and gateways whose mount points are not in the metadata.
+fn unrecorded_servers<'a>(here: &Started, image: &'a Image) -> Vec<&'a Broker> {
+    let mut servers = other_servers(here, image);
+    servers.retain(|node| !image.mount_points.contains_key(&node.id));
+    servers
+}
+
+/// Lists the recorded mount points of the other nodes that serve clients, and those of the last
+/// gateway that has left with one.
+fn recorded_templates(here: &Started, image: &Image) -> BTreeSet<String> {
+    let servers = other_servers(here, image);
+
+    let mut templates = BTreeSet::new();
+    for (id, of_node) in &image.mount_points {
+        let has_left = !image.brokers.contains_key(id);
+        if has_left || servers.iter().any(|node| node.id == *id) {
+            templates.extend(of_node.iter().cloned());
+        }
+    }
+    templates
+}
+
 /// Keeps only the entries of the other nodes that serve clients, and those of the last gateways
-/// with a mount point.
+/// with a mount point. A record in the metadata replaces a node's entry.
 ///
 /// A gateway leaves the cluster when it stops. If its mount points stopped counting, an outage of
 /// those gateways would lift the limits of their devices' tokens.
 fn forget_former_nodes(known: &mut MountPointsByNode, here: &Started, image: &Image) {
     let servers = other_servers(here, image);
     let has_mounted_gateway = servers.iter().any(|node| {
-        let entry = known.get(&node.id);
-        node.roles.gateway && entry.is_some_and(|entry| !entry.templates.is_empty())
+        let heard = known.get(&node.id).map(|entry| &entry.templates);
+        let templates = image.mount_points.get(&node.id).or(heard);
+        node.roles.gateway && templates.is_some_and(|templates| !templates.is_empty())
     });
+
+    known.retain(|id, _| !image.mount_points.contains_key(id));
 
     let server_ids: BTreeSet<BrokerId> = servers.iter().map(|node| node.id).collect();
     known.retain(|id, entry| {
@@ -149,9 +180,11 @@ impl MountPoints {
         self.learn(here).await;
 
         let image = here.core.image();
-        let mut templates = own_templates(here);
+        let mut templates = own_templates(&here.config);
+        templates.extend(recorded_templates(here, &image));
+
         let mut has_others = false;
-        let mut unknown = other_servers(here, &image);
+        let mut unknown = unrecorded_servers(here, &image);
         {
             let mut known = self.0.lock();
             forget_former_nodes(&mut known, here, &image);
@@ -162,8 +195,9 @@ impl MountPoints {
             unknown.retain(|node| !known.contains_key(&node.id));
         }
 
-        // A cluster without mount points must go on serving after a restart without one broker. So a
-        // broker that has been down since then counts as having none, if no other node has one.
+        // Below level 7, a cluster without mount points must go on serving after a restart without
+        // one broker. So a broker that has been down since then counts as having none, if no other
+        // node has one.
         if templates.is_empty() && !has_others {
             unknown.retain(|node| !node.fenced);
         }
@@ -186,7 +220,7 @@ impl MountPoints {
         if let Some(node) = here.core.image().brokers.get(&here.core.node_id()) {
             let own = NodeMountPoints {
                 incarnation: Some(node.incarnation),
-                templates: own_templates(here),
+                templates: own_templates(&here.config),
                 has_others: false,
             };
             all.insert(node.id, own);
@@ -245,15 +279,17 @@ impl MountPoints {
         }
     }
 
-    /// Lists the running nodes whose present incarnation has not answered. While some node is wholly
-    /// unknown, lists all running nodes, because any of them may have heard of that node.
+    /// Lists the running nodes without a record whose present incarnation has not answered. While some
+    /// node is wholly unknown, lists all running nodes, because any of them may have heard of it.
     fn nodes_to_ask<'a>(&self, here: &Started, image: &'a Image) -> Vec<&'a Broker> {
         let mut known = self.0.lock();
         forget_former_nodes(&mut known, here, image);
 
-        let mut nodes = other_servers(here, image);
+        let mut nodes = unrecorded_servers(here, image);
         if nodes.iter().all(|node| known.contains_key(&node.id)) {
             nodes.retain(|node| known[&node.id].incarnation < Some(node.incarnation));
+        } else {
+            nodes = other_servers(here, image);
         }
         nodes.retain(|node| !node.fenced);
         nodes
