@@ -19,7 +19,7 @@ type Device = Read<"/mqtt/device">;
 
 const PAYLOAD_BYTES_SHOWN = 256;
 
-function Connection({ device: { counters, last_disconnect: last } }: { device: Device }) {
+function Connection({ device: { counters, window: inFlightMax, last_disconnect: last } }: { device: Device }) {
   const shown = counters ?? last?.counters;
   const amount = (messages: number, bytes: number) => `${plural(messages, "message")}, ${size(bytes)}`;
   return (
@@ -36,6 +36,7 @@ function Connection({ device: { counters, last_disconnect: last } }: { device: D
             of={[
               ["Published", amount(shown.messages_in, shown.bytes_in)],
               ["Delivered", amount(shown.messages_out, shown.bytes_out)],
+              inFlightMax !== null && ["In-flight window", plural(inFlightMax, "message")],
             ]}
           />
         )}
