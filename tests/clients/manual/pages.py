@@ -6,6 +6,7 @@ BUILD = "needs a build"
 CLUSTER = "needs a cluster on several machines"
 KUBERNETES = "needs Kubernetes"
 ROOT_RIGHTS = "needs root, and test_packages.py runs it"
+SINKS = "needs PostgreSQL and Telegraf, and suites/test_sinks.py runs it"
 
 BACKUPS = Page(
     given="""
@@ -250,6 +251,11 @@ PAGES = {
     "docs/tasks/backups.md": BACKUPS,
     "docs/tasks/certificates.md": CERTIFICATES,
     "docs/tasks/changing.md": CHANGING,
+    "docs/tasks/databases.md": Page(
+        exempt={"CREATE USER": SINKS, "user add sink": SINKS, "telegraf --config": SINKS},
+        then="mainstem topic consume readings",
+        prints=[r'^\{"celsius": 21\.5\}$'],
+    ),
     "docs/tasks/devices.md": DEVICES,
     "docs/tasks/from-emqx.md": FROM_EMQX,
     "docs/tasks/gateways.md": Page(exempt={"process.roles=gateway": CLUSTER}),
@@ -273,7 +279,12 @@ PAGES = {
         prints=[r"\bhealthy\b"],
     ),
     "docs/tasks/schemas.md": SCHEMAS,
-    "docs/tasks/security.md": Page(given="", exempt={"systemctl restart": ROOT_RIGHTS}, prints=[r"^21\.5$"]),
+    "docs/tasks/security.md": Page(
+        given="",
+        edits={"sensors/pump-2/temp": "sensors/pump-2/temp || [ $? = 3 ]"},
+        exempt={"systemctl restart": ROOT_RIGHTS},
+        prints=[r"^21\.5$", "^allowed: allow Role:device write ", "^denied: no ACL allows it$"],
+    ),
     "docs/tasks/setup-file.md": Page(given="secure", prints=["^exit code 3$", "^applied 3 changes$"]),
     "docs/tasks/setup.md": Page(
         given="",

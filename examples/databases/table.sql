@@ -1,0 +1,7 @@
+CREATE TABLE readings (
+  device          text NOT NULL,
+  time            timestamptz NOT NULL,
+  celsius         double precision NOT NULL,
+  kafka_partition integer,
+  kafka_offset    bigint
+);
