@@ -67,8 +67,7 @@ digest=$(printf secretsalt | sha256sum | cut -c -64)
 printf 'user_id,password_hash,salt\\npump-1,%s,salt\\n' "$digest" >users.csv
 echo '[{"user_id":"pump-2","password_hash":"$2b$04$abcdefghijklmnopqrstuujydOTSfIH/d5oUHpsygqV5X9xJLQc6e"}]' >users.json
 """,
-    then="echo 'correct horse' | mainstem user test pump-2",
-    prints=["topic=lamps/hall", "^allowed"],
+    prints=["topic=lamps/hall", r"^allowed \(checked by the node itself\)$"],
 )
 
 LAYOUTS = Page(

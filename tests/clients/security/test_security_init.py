@@ -92,7 +92,7 @@ def test_the_guide_runs_as_written(tmp_path):
     def served_certificate():
         return ssl.get_server_certificate(("127.0.0.1", int(ports["8883"])), ca_certs=tmp_path / "node" / "ca.pem")
 
-    guide = with_free_ports((ROOT / "docs" / "tasks" / "security.md").read_text().partition("## Switching it on")[0])
+    guide = with_free_ports((ROOT / "docs" / "tasks" / "security.md").read_text().partition("## Enabling security")[0])
     start, rules, fleet = re.findall(r"```sh\n(.*?)```", guide, re.S)
     (tmp_path / "device.py").write_text(re.search(r"```python\n(.*?)```", guide, re.S)[1])
     (tmp_path / "mainstem").symlink_to(Path(binary()).absolute())
