@@ -24,19 +24,21 @@ CLIENTS = BROKER_BINARY="$(TEST_BINARY)" ./scripts/client-tests --dist loadfile 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
 .PHONY: help run demo cluster build build-static build-tarball build-profile package package-test image-test print-binary tools test test-durability test-long test-scheduler test-binary \
-	test-properties unit clients clients-install suites chaos chaos-log sim sim-metadata fuzz bench bench-log bench-cluster profile lint fmt \
+	test-properties unit clients clients-install suites chaos chaos-log sim sim-metadata fuzz bench bench-log bench-cluster profile lint fmt docs \
 	test-extra switches quick-rust simulations smoke slow-rust extra-rust extra-clients durability-rust durability-clients
 
+##@ Build and run
+
 help: ## list the targets
-	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 18
+	@./scripts/make-help 'demo run unit test lint' $(MAKEFILE_LIST)
 
 run: build ## build and run one node on 127.0.0.1, data in ./data
 	@exec "$(BINARY)" serve --data-dir ./data $(ARGS)
 
-demo: tools ## build and run a temporary node with a simulated fleet; Ctrl-C removes it
+demo: tools ## run a temporary node with a simulated fleet; Ctrl-C removes it
 	@binary=$$(CARGO="$(CARGO)" ./scripts/demo-binary) && exec "$$binary" demo $(ARGS)
 
-cluster: build ## build and run three nodes (NODES, GATEWAYS) of one cluster on 127.0.0.1, data in ./data-cluster; Ctrl-C stops all
+cluster: build ## run three nodes (NODES, GATEWAYS) on 127.0.0.1, data in ./data-cluster
 	@BROKER_BINARY="$(BINARY)" exec ./scripts/cluster $(ARGS)
 
 build: tools ## build the optimised binary
@@ -44,13 +46,22 @@ build: tools ## build the optimised binary
 	@$(CARGO) build --release --locked
 	@ldd "$(BINARY)" 2>/dev/null | sed -n 's/.*librocksdb.* => \(.*\) (0x.*/mainstem: the binary loads \1, so it runs only for users who can read that file. For other users and machines, run `make build-static`/p' >&2
 
+print-binary: ## print the path of the binary that `make build` makes
+	@echo "$(BINARY)"
+
+docs: ## build the manual as a site with a search, in target/site; fails on a broken link
+	@binary=$${BROKER_BINARY:-$$(./scripts/need-tools >&2 && CARGO="$(CARGO)" ./scripts/demo-binary)} && \
+		./scripts/docs "$$binary" "$(CARGO_TARGET_DIR)/site"
+
+##@ Package
+
 # Cargo does not see PGO_FLAG, which scripts/rustc-wrapper adds. So the workspace's crates are deleted when the flag has changed.
 STATIC_CARGO = directory=$$(./scripts/rocksdb --static) && \
 	export ROCKSDB_LIB_DIR="$$directory" CARGO_TARGET_DIR="$(STATIC)" CARGO_BUILD_BUILD_DIR="$(STATIC)" && \
 	{ echo "$$PGO_FLAG" | cmp -s - "$(STATIC)/pgo-flag" || \
 		{ $(CARGO) clean --quiet --release --workspace && echo "$$PGO_FLAG" >"$(STATIC)/pgo-flag"; }; } && $(CARGO)
 
-build-static: tools ## build it for other machines, with RocksDB compiled from source and linked statically
+build-static: tools ## build it for other machines, with RocksDB linked statically
 	@$(STATIC_CARGO) build --release --locked
 	@echo "$(STATIC)/release/mainstem"
 
@@ -66,16 +77,16 @@ build-profile:
 	@PGO_FLAG=-Cprofile-generate $(MAKE) --no-print-directory build-static >/dev/null
 	@./scripts/train-profile "$(STATIC)/release/mainstem" "$(STATIC)/mainstem.profdata"
 
-package: build-profile ## a .deb, a tarball with OpenSSL linked statically, and their checksums; optimised with a profile of `mainstem bench`
+package: build-profile ## a .deb, a tarball and their checksums, optimised with a profile
 	@PGO_FLAG="-Cprofile-use=$(STATIC)/mainstem.profdata" $(MAKE) --no-print-directory build-tarball build-static
 	@BROKER_BINARY="$(STATIC)/release/mainstem" TARBALL_BINARY="$(STATIC)/mainstem-tarball" ./scripts/package "$(STATIC)/packages"
 
-package-test: package clients-install ## install the .deb, the tarball and `cargo install` in a private root (as root); the chart on an API server
+package-test: package clients-install ## try the .deb, the tarball, `cargo install` and the Helm chart (as root)
 	@./scripts/need-tools strace
 	@BROKER_BINARY="$(STATIC)/release/mainstem" BROKER_PACKAGES="$(STATIC)/packages" BROKER_INSTALL_TARGET="$(STATIC)" \
 		./scripts/client-tests test_packages.py test_helm_api_server.py
 
-image-test: clients-install ## build the Dockerfile with buildah and no registry; run the tour, the manual and Compose in it (as root)
+image-test: clients-install ## build the Dockerfile with buildah, and run the tour and Compose in it (as root)
 	@./scripts/need-tools buildah podman runc mmdebstrap iptables /usr/lib/podman/netavark /usr/lib/podman/aardvark-dns
 	@./scripts/deploy-tool docker-compose >/dev/null
 	@./scripts/buildah-image
@@ -83,11 +94,10 @@ image-test: clients-install ## build the Dockerfile with buildah and no registry
 
 include deploy/release.mk
 
-print-binary: ## print the path of the binary that `make build` makes
-	@echo "$(BINARY)"
-
 tools:
 	@./scripts/need-tools
+
+##@ Test
 
 SIMULATIONS = package(mainstem-simulation-*)
 # The Rust tests that need strace, a mount or an S3 server.
@@ -107,7 +117,7 @@ DURABILITY_TESTS = test(clusters_keep_what_they_acknowledged) | test(crashes::no
 QUICK = not ($(EXTRA_TESTS) | $(SLOW_TESTS) | $(DURABILITY_TESTS))
 
 # Simulations run in virtual time, so they can use what the other tests leave of the cores.
-test: tools ## every feature once: the Rust tests, short simulations and clients from PyPI; needs Python, and no root
+test: tools ## test every feature once, with real clients; needs Python, and no root
 	@./scripts/install-clients python
 	@$(MAKE) -s test-binary
 	@./scripts/beside simulations 'switches quick-rust smoke'
@@ -125,7 +135,7 @@ simulations:
 smoke:
 	@$(CLIENTS) -n 4 --smoke=only
 
-test-extra: clients-install test-binary slow-rust extra-rust extra-clients ## what `make test` leaves of `make unit` and `make clients`: slow simulations, Java, Node.js, the browser, S3, strace, namespaces
+test-extra: clients-install test-binary slow-rust extra-rust extra-clients ## the rest of `make unit` and `make clients`: Java, Node.js, the browser, S3
 
 # With the binary's package, cargo could copy the binary again while the client tests run it.
 slow-rust:
@@ -161,7 +171,7 @@ test-long: test-binary build clients-install test-scheduler ## more seeds, plant
 	@BROKER_BINARY="$(BINARY)" ./scripts/client-tests test_matrix.py
 	@BROKER_BINARY="$(BINARY)" BROKER_SEED=$(or $(BROKER_SEED),1) ./scripts/client-tests -n 3 --dist loadfile -m long --ignore test_matrix.py
 
-test-properties: tools ## the property tests, with new cases until one fails or MINUTES (10) have passed
+test-properties: tools ## the property tests with new cases, for MINUTES (10)
 	@names=$$(git grep -l 'proptest! {' -- '*.rs' | xargs sed -sn '/proptest! {/,/^}/s/^ *fn \(\w*\)(.*/\1/p' | paste -sd '|'); \
 		env -u PROPTEST_RNG_SEED $(NEXTEST) $(PACKAGES) --ignore-default-filter --fail-fast --stress-duration $(or $(MINUTES),10)m -E "test(/\b($$names)$$/)"
 
@@ -172,7 +182,7 @@ test-scheduler: tools ## the model check of the scheduler's wake-ups
 test-binary: tools
 	@$(CARGO) build --locked --workspace --bin mainstem --tests
 
-unit: tools ## the Rust tests; of one crate with CRATE=broker, by name with FILTER=text
+unit: tools ## run the Rust tests; of one crate with CRATE=broker, by name with FILTER=text
 	@$(if $(filter-out tests mainstem-tests mainstem,$(CRATE)),,./scripts/need-tools strace)
 	@$(NEXTEST) $(PACKAGES) $(ARGS) $(if $(FILTER),--ignore-default-filter $(FILTER))
 
@@ -180,7 +190,7 @@ clients: clients-install test-binary ## whole-binary tests with real clients; by
 	@./scripts/need-tools strace
 	@$(CLIENTS) -n 4 $(if $(FILTER),-m 'not chaos' -k '$(FILTER)',-m 'not chaos and not long') $(ARGS)
 
-clients-install: ## install the clients and the S3 server that the tests use, in a private environment
+clients-install: ## install the clients and the S3 server that the tests use
 	@./scripts/install-clients
 	@./scripts/need-tools /usr/sbin/haproxy
 	@./scripts/s3-server install || [ -z "$(BROKER_REQUIRE_S3)" ]
@@ -188,11 +198,13 @@ clients-install: ## install the clients and the S3 server that the tests use, in
 suites: build clients-install ## librdkafka's and Mosquitto's tests, MQTT and TLS libraries, Streams, Connect, Flink and Kafka's tools; one with SUITE=name; updates their tables in docs/
 	@BROKER_BINARY="$(BINARY)" ./scripts/suites $(SUITE)
 
+##@ Inject faults
+
 CHAOS_ = test_cluster_chaos.py
 CHAOS_transactions = test_transactions_chaos.py -m chaos
 CHAOS_qos2 = test_mqtt_qos2_chaos.py -m chaos
 CHAOS_upgrade = test_cluster_rolling.py -m chaos
-chaos: build clients-install ## faults in a cluster under load, everything checked: CHAOS_FAULTS (300), BROKER_SEED (an hour); CASE=transactions, qos2 or upgrade
+chaos: build clients-install ## faults in a real cluster under load, for an hour: CHAOS_FAULTS (300), BROKER_SEED; CASE=transactions, qos2 or upgrade
 	@BROKER_BINARY="$(BINARY)" ./scripts/client-tests \
 		$(or $(CHAOS_$(CASE)),$(error CASE must be empty or transactions or qos2 or upgrade)) -s
 
@@ -205,30 +217,35 @@ SIM_combined = features_keep_their_promises_together
 SIM_half-working = clients_are_served_under_random_defects
 SIM_overload = overload::
 SIM_tier = tiered_clusters_keep_their_history
-sim: tools ## whole clusters under random faults in virtual time, everything checked: SEEDS (200, or 5000..6000), with counts; CASE=transactions, tier, half-working, overload or combined
+sim: tools ## clusters under random faults in virtual time: SEEDS (200, or 5000..6000); CASE=transactions, tier, half-working, overload or combined
 	@BROKER_SEEDS=$(or $(SEEDS),200) $(CARGO) test --profile sim --locked -p mainstem-simulation-node \
 		$(or $(SIM_$(CASE)),$(error CASE must be empty or one of transactions tier half-working overload combined)) -- --nocapture
 
 sim-metadata: tools ## the same for metadata quorums: SEEDS (200; a second each)
 	@BROKER_SEEDS=$(or $(SEEDS),200) $(CARGO) test --profile sim --locked -p mainstem-simulation-cluster proposals -- --nocapture
 
-fuzz: tools ## hostile bytes for everything that reads the log's formats, clients or other nodes, FUZZ_SECONDS (60) for each target
+fuzz: tools ## hostile bytes for every parser, FUZZ_SECONDS (60) each
 	@FUZZ_FAILURES="$(CARGO_TARGET_DIR)/fuzz" $(CARGO) run --profile sim --locked -p mainstem-fuzz -- $(ARGS)
 
-bench: build clients-install ## docs/reference/benchmarks.md: the table beside Kafka and Mosquitto; CASE=one row, or footprint, security, kafka, mqtt, tier, links, scale, sizing, partitions, edge, million, overload, locks or path for other tables
+##@ Measure, for docs/reference/benchmarks.md
+
+bench: build clients-install ## the table beside Kafka and Mosquitto; CASE=one row, or footprint, security, kafka, mqtt, tier, links, scale, sizing, partitions, edge, million, overload, locks or path for other tables
 	@BROKER_BINARY="$(BINARY)" ./scripts/bench
 
-profile: build clients-install ## a flame graph of the broker under the load of one row of `make bench`: CASE=mqtt-qos1
+profile: build clients-install ## a flame graph of the broker under one row of `make bench`: CASE=mqtt-qos1
 	@BROKER_BINARY="$(BINARY)" ./scripts/profile
 
-bench-log: tools ## docs/reference/benchmarks.md: the log beside the disk by itself (12 minutes, 30 GB of disk)
+bench-log: tools ## the log beside the disk by itself (12 minutes, 30 GB of disk)
 	@$(CARGO) build --release --locked -p mainstem -p mainstem-log-bench --bin mainstem-log-bench
 	@LOG_BENCH_DRIVER="$(CARGO_TARGET_DIR)/release/mainstem-log-bench" ./scripts/bench-log
 
-bench-cluster: build clients-install ## docs/reference/benchmarks.md: three nodes beside three Kafka brokers (30 minutes)
+bench-cluster: build clients-install ## three nodes beside three Kafka brokers (30 minutes)
 	@BROKER_BINARY="$(BINARY)" ./scripts/bench-cluster
 
-lint: tools ## rustfmt, clippy, licences and bans, dependency arrows, released Rust signatures; actionlint; ruff and mypy on new Python files; tsc and eslint on the console
+##@ Tidy up
+
+# rustfmt, clippy, licences and bans, dependency arrows, released Rust signatures, actionlint, ruff and mypy, tsc and eslint.
+lint: tools ## check formatting, lints, licences and the released Rust API
 	@cargo fmt --all --check
 	@$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
 	@$(CARGO) deny --log-level error check bans licenses sources

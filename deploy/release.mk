@@ -2,6 +2,8 @@
 
 .PHONY: image chart release-check release-publish
 
+##@ Release
+
 image: ## the container image for this machine's architecture, saved beside the packages
 	@./scripts/release image "$(STATIC)/packages"
 

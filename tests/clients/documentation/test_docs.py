@@ -169,6 +169,16 @@ def test_make_targets_exist():
     assert [found for found in cited(r"(?:^|[ (])make (?:-s )?([a-z][a-z-]*)") if found[0] not in targets] == []
 
 
+def test_make_help_begins_with_the_everyday_targets_and_fits_100_columns():
+    text = subprocess.check_output(["make", "-s", "help"], cwd=ROOT, text=True)
+    listed = re.findall(r"^  ([a-z-]+) ", text, re.M)
+    rules = (ROOT / "Makefile").read_text() + (ROOT / "deploy/release.mk").read_text()
+
+    assert listed[:5] == ["demo", "run", "unit", "test", "lint"]
+    assert sorted(listed) == sorted(re.findall(r"^([a-z-]+):.*## ", rules, re.M))
+    assert max(map(len, text.splitlines())) <= 100
+
+
 def test_scripts_exist():
     assert [found for found in cited(r"\bscripts/[\w.-]+") if not (ROOT / found[0]).exists()] == []
 
