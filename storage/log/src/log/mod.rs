@@ -36,7 +36,8 @@ use crate::{
     },
     producer_state::ProducerExpiry,
     recovery::{
-        RecoverOptions, Recovered, checkpoint::Checkpoint, progress::Progress, recover, salvage,
+        RecoverOptions, Recovered, checkpoint::Checkpoint, directory, progress::Progress, recover,
+        salvage,
     },
     segment::{file_pool::Pool, labels::Labels, open_files::Files, tail_cache::ShardCache},
     select::Selector,
@@ -333,25 +334,25 @@ impl Log {
         let recover_options = inner.recover_options(&spec, open, inbox);
         let recover_dir = dir.clone();
         let checkpoint = inner.checkpoint.clone();
-        let recovered = inner
-            .tools
-            .env
-            .blocking("log-recover", move || {
-                if let Some(last) = spec.segments.last() {
-                    checkpoint.leave_before(&*recover_options.fs, id, last);
-                }
-                let recovered = recover(&recover_options, &recover_dir, &spec)?;
-                // An earlier checkpoint write may have lacked the space that recovery has freed.
-                checkpoint.write_if_left(&*recover_options.fs);
-                if let Some(active) = &recovered.active
-                    && open.on_loss == OnLoss::Salvage
-                {
-                    salvage::save_point(&recover_options, &checkpoint, id, active)?;
-                }
-                Ok::<_, LogError>(recovered)
-            })
-            .await
-            .ok_or(LogError::Closed)??;
+        let env = &inner.tools.env;
+        let mut parents = directory::create(env, &recover_options, &dir, &spec).await?;
+        let recovering = env.blocking("log-recover", move || {
+            if let Some(last) = spec.segments.last() {
+                checkpoint.leave_before(&*recover_options.fs, id, last);
+            }
+            let recovered = recover(&recover_options, &recover_dir, &spec)?;
+            // An earlier checkpoint write may have lacked the space that recovery has freed.
+            checkpoint.write_if_left(&*recover_options.fs);
+            if let Some(active) = &recovered.active
+                && open.on_loss == OnLoss::Salvage
+            {
+                salvage::save_point(&recover_options, &checkpoint, id, active)?;
+            }
+            Ok::<_, LogError>(recovered)
+        });
+        let (synced, recovered) = tokio::join!(parents.sync(env), recovering);
+        synced?;
+        let recovered = recovered.ok_or(LogError::Closed)??;
         let Recovered {
             chain,
             active,

@@ -11,12 +11,13 @@
 //! - An owner that can record the loss gets an error instead, and then has the segment
 //!   [`salvage`]d.
 //!
-//! Everything here blocks.
+//! Everything here blocks, except in [`directory`].
 
 mod active;
 pub(crate) mod base_state;
 pub(crate) mod checkpoint;
 mod cut;
+pub(crate) mod directory;
 mod missing;
 pub(crate) mod points;
 pub(crate) mod progress;
@@ -98,17 +99,12 @@ pub(crate) struct Recovered {
     pub(crate) dropped_end: Offset,
 }
 
-/// Opens the partition in `dir`, creating any directory or segment that is new.
+/// Opens the partition in `dir` after [`directory::create`], and creates a segment that is new.
 pub(crate) fn recover(
     options: &RecoverOptions,
     dir: &Path,
     spec: &PartitionSpec,
 ) -> Result<Recovered, LogError> {
-    check_chain(spec)?;
-    {
-        let _dirs = options.dirs.read();
-        make_dir(&*options.fs, dir)?;
-    }
     let sealed: Vec<SegmentSpec> = spec.segments.iter().copied().filter(is_sealed).collect();
     let missing = missing::find(options, dir, spec)?;
     let saved = base_state::recover(options, dir, spec)?;
@@ -287,22 +283,6 @@ fn check_chain(spec: &PartitionSpec) -> Result<(), LogError> {
             });
         }
         next = segment.end;
-    }
-    Ok(())
-}
-
-/// Creates the directory of a partition durably.
-fn make_dir(fs: &dyn Fs, dir: &Path) -> Result<(), LogError> {
-    // Files are created only after these syncs. An empty directory may be from a start that died
-    // before the name was durable.
-    let exists = fs.exists(dir).map_err(LogError::io(dir))?;
-    if exists && !fs.read_dir(dir).map_err(LogError::io(dir))?.is_empty() {
-        return Ok(());
-    }
-    fs.create_dir_all(dir).map_err(LogError::io(dir))?;
-    // Sync the partition's entry in the topic directory, and the topic's entry in `partitions`.
-    for parent in dir.ancestors().skip(1).take(2) {
-        fs.sync_dir(parent).map_err(LogError::io(parent))?;
     }
     Ok(())
 }

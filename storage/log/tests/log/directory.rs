@@ -1,12 +1,12 @@
 //! The directory of the log: made once, and never made anew in the place of one that is lost.
 
-use std::{path::Path, sync::Arc};
+use std::{path::Path, pin::pin, sync::Arc};
 
 use mainstem_env::Fs;
 use mainstem_log::{Flush, FormatDamage, Log, LogError};
 use mainstem_simulation::SimFs;
 
-use crate::support::{append, batch, inline_env, options, run, spec, start, values};
+use crate::support::{Held, append, batch, inline_env, options, run, spec, start, values};
 
 async fn start_existing(fs: &SimFs) -> Result<Log, LogError> {
     let env = inline_env(Arc::new(fs.clone()));
@@ -107,6 +107,66 @@ fn directory_that_a_first_start_has_made_survives_a_power_cut_at_once() {
             let (_log, _events) = start(&shared, options()).await;
             let started = start_existing(&fs.power_cut(seed)).await;
             assert!(started.is_ok(), "seed {seed}: {:?}", started.err());
+        }
+    });
+}
+
+/// Starts a log whose syncs of the directories above a new partition are held back.
+async fn start_held(fs: &SimFs) -> (Log, Held) {
+    let held = Held::directory_syncs();
+    let mut env = inline_env(Arc::new(fs.clone()));
+    env.tasks = Arc::new(held.clone());
+    let registry = prometheus::Registry::new();
+    let (log, _events) = Log::start(env, options(), &registry).await.unwrap();
+    (log, held)
+}
+
+/// Polls `opening` until it has nothing left to do but the held syncs.
+async fn until_held(opening: impl Future) {
+    let idle = async {
+        for _ in 0..100 {
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::select! {
+        _ = opening => panic!("opened before its directories were synced"),
+        () = idle => {}
+    }
+}
+
+#[test]
+fn new_partition_syncs_its_three_names_at_once_and_opens_after_all_of_them() {
+    run(async {
+        let fs = SimFs::new();
+        let (log, held) = start_held(&fs).await;
+
+        let mut opening = pin!(log.open_partition(spec(Flush::Always)));
+        until_held(&mut opening).await;
+        assert_eq!(fs.files(".log").len(), 1);
+
+        assert_eq!(held.let_go(), 2);
+        opening.await.unwrap();
+    });
+}
+
+#[test]
+fn record_survives_a_power_cut_if_an_earlier_process_died_before_syncing_the_directories() {
+    run(async {
+        let fs = SimFs::new();
+        let (log, _held) = start_held(&fs).await;
+        until_held(log.open_partition(spec(Flush::Always))).await;
+
+        let fs = fs.process_death();
+        assert_eq!(fs.files(".log").len(), 1);
+        let log = start_existing(&fs).await.unwrap();
+        let partition = log.open_partition(spec(Flush::Always)).await.unwrap();
+        let ticket = partition.append(append(batch(&["a"]))).await.unwrap();
+        ticket.await.unwrap();
+
+        for seed in 0..50 {
+            let log = start_existing(&fs.power_cut(seed)).await.unwrap();
+            let partition = log.open_partition(spec(Flush::Always)).await.unwrap();
+            assert_eq!(values(&partition).await, ["a"], "seed {seed}");
         }
     });
 }

@@ -76,6 +76,11 @@ impl Held {
         Self::new("log-journal")
     }
 
+    /// Holds back the syncs of the directories above a new partition.
+    pub(crate) fn directory_syncs() -> Self {
+        Self::new("log-directory-sync")
+    }
+
     /// How many jobs wait.
     pub(crate) fn count(&self) -> usize {
         self.jobs.lock().len()
