@@ -126,8 +126,9 @@ def test_the_anchors_of_the_last_release_stay():
 
 
 def test_the_pages_that_other_files_name_exist():
-    # Fixtures hold the texts of releases.
-    search = ["git", "grep", "-IohE", r"\bdocs/[A-Za-z0-9/-]+\.md(#[a-z0-9_-]+)?", "--", ":!*.md", ":!tests/fixtures"]
+    # Fixtures hold the texts of releases, and the site has pages of its own.
+    left_out = [":!*.md", ":!tests/fixtures", ":!scripts/manual_site/generated.py", ":!*/test_site.py"]
+    search = ["git", "grep", "-IohE", r"\bdocs/[A-Za-z0-9/-]+\.md(#[a-z0-9_-]+)?", "--", *left_out]
     for link in set(subprocess.check_output(search, cwd=ROOT, text=True).split()):
         path, _, anchor = link.partition("#")
         assert (ROOT / path).exists(), link
