@@ -229,7 +229,7 @@ fuzz: tools ## hostile bytes for every parser, FUZZ_SECONDS (60) each
 
 ##@ Measure, for docs/reference/benchmarks.md
 
-bench: build clients-install ## the table beside Kafka and Mosquitto; CASE=one row, or footprint, security, kafka, mqtt, tier, links, scale, sizing, partitions, edge, million, overload, locks or path for other tables
+bench: build clients-install ## the table beside Kafka and Mosquitto; CASE=one row, or standard, footprint, security, kafka, mqtt, tier, links, scale, sizing, partitions, edge, million, overload, locks or path for other tables
 	@BROKER_BINARY="$(BINARY)" ./scripts/bench
 
 profile: build clients-install ## a flame graph of the broker under one row of `make bench`: CASE=mqtt-qos1
