@@ -15,14 +15,17 @@ def markdown(head: Sequence[str], body: Sequence[Sequence[str]]) -> str:
     return "\n".join("| " + " | ".join(cells) + " |" for cells in (head, ["---"] * len(head), *body))
 
 
-def conditions(command: str, results: Results) -> str:
-    facts, during = results.facts, results.minutes()
+def machine(command: str, results: Results) -> str:
+    facts = results.facts
     rounds = "one round" if facts["rounds"] == 1 else f"{facts['rounds']} rounds"
     return (
         f"`{command}`, {rounds}, on {facts['cores']} cores of {facts['cpu']} "
-        f"({facts['memory_gib']} GiB, Linux {facts['kernel']}).\n"
-        f"An fdatasync took {during['fdatasync after 64 KiB, p50']}."
+        f"({facts['memory_gib']} GiB, Linux {facts['kernel']})."
     )
+
+
+def conditions(command: str, results: Results) -> str:
+    return f"{machine(command, results)}\nAn fdatasync took {results.minutes()['fdatasync after 64 KiB, p50']}."
 
 
 def write(context: Context, page: Path, name: str, *paragraphs: str) -> bool:

@@ -45,6 +45,8 @@ class Suite:
     aliases: dict = field(default_factory=dict)
     # Given the context and the options: the report's tables.
     tables: Callable = lambda context, options: context.results.markdown(options.names)
+    # The rounds without --rounds or --quick.
+    rounds: int = 5
 
 
 def arguments(suite):
@@ -52,7 +54,7 @@ def arguments(suite):
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "mainstem" / "bench"
     names = [section.name for section in suite.sections]
     parser = argparse.ArgumentParser(prog=suite.program, description=suite.description)
-    parser.add_argument("--rounds", type=int, help="rounds of every cell (default 5; 1 with --quick)")
+    parser.add_argument("--rounds", type=int, help=f"rounds of every cell (default {suite.rounds}; 1 with --quick)")
     parser.add_argument("--quick", action="store_true", help="a tenth of the work, one round: a rehearsal")
     parser.add_argument(
         "--only", action="append", choices=[*names, *suite.aliases], help="this section only; may be repeated"
@@ -65,7 +67,7 @@ def arguments(suite):
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the JSON there too")
     suite.extend(parser)
     options = parser.parse_args()
-    options.rounds = options.rounds or (QUICK_ROUNDS if options.quick else 5)
+    options.rounds = options.rounds or (QUICK_ROUNDS if options.quick else suite.rounds)
     asked = options.only or suite.defaults or names
     chosen = {name for one in asked for name in suite.aliases.get(one, (one,))}
     options.names = [name for name in names if name in chosen]
