@@ -116,18 +116,27 @@ def details(results: Results, names: Sequence[str]) -> str:
     return markdown(("Row", "Value", *sides), body)
 
 
+def difference(ratios: Sequence[float]) -> str:
+    """Describes the median of the rounds' ratios in a reader's words."""
+    ratio = median(ratios)
+    percent = round((ratio - 1) * 100)
+    if percent == 0 or min(ratios) <= 1 <= max(ratios):
+        return "similar"
+    if ratio >= 2:
+        return f"{ratio:.1f}×"
+    return f"+{percent}%" if percent > 0 else f"−{-percent}%"
+
+
 def fleet_table(lines: Sequence[Line]) -> str:
     """For the manual, whose text describes the stack."""
-    body = [
-        (*cells_of(line)[:3], middle(line.reference), spread(line.ratios(line.reference)))
-        for line in lines
-    ]
-    return markdown(("Load", "Unit", "Mainstem", "The stack", "Ratio"), body)
+    body = [(*cells_of(line)[:3], middle(line.reference), difference(line.ratios(line.reference))) for line in lines]
+    return markdown(("Load", "Unit", "Mainstem", "The stack", "Difference"), body)
 
 
 def plain_table(lines: Sequence[Line]) -> str:
     """For the manual."""
-    return markdown(HEAD, [cells_of(line) for line in lines])
+    body = [(*cells_of(line)[:4], difference(line.ratios(line.reference))) for line in lines]
+    return markdown((*HEAD[:4], "Difference"), body)
 
 
 def main_table(lines: Sequence[Line]) -> str:

@@ -48,18 +48,23 @@ def useful_share(results: Results, name: str, column: str) -> float | None:
 def tables(context: Context, options: Namespace) -> str:
     """A full run without failures also writes the table to the manual."""
     results, body = context.results, []
+    offered_title, useful_title, *other_titles = Figure
+    head = ("Load", offered_title, useful_title, "Of the peak", *other_titles)
+
     for name in options.names:
         for column in (CAPACITY, *FACTORS):
             offered, useful, *others = (results.cell(name, figure, column) for figure in Figure)
             share = useful_share(results, name, column)
-            body.append(
-                (f"{TITLES[name]}, {column}", offered, useful, "–" if share is None else number(share), *others)
-            )
-    offered, useful, *others = Figure
-    table = pages.markdown(("Load", offered, useful, "Of the peak", *others), body)
+            share_text = "–" if share is None else f"{share:.0%}"
+            body.append((f"{TITLES[name]}, {column}", offered, useful, share_text, *others))
+
     if options.names == list(LOADS) and not (options.quick or context.problems or results.reasons):
+        # The CPU figures only show whether the run was valid.
+        width = head.index(Figure.NODE_CPU)
+        table = pages.markdown(head[:width], [row[:width] for row in body])
         pages.write(context, PAGE, "make bench, overload", table, pages.conditions("make bench CASE=overload", results))
-    return table
+
+    return pages.markdown(head, body)
 
 
 def verdict(results: Results) -> list[str]:
