@@ -46,6 +46,10 @@ const GROUP_SPAN: Duration = Duration::from_millis(100);
 /// The number of acknowledgements from which a group is a burst.
 const BURST_ACKS_MIN: usize = 10;
 
+/// The number of acknowledgements from which a group is a burst even if it follows the last one at
+/// once. A collector with a backlog flushes one batch after another.
+const BATCH_ACKS_MIN: usize = 250;
+
 /// The number of evenly spaced groups that show that a client is no collector.
 const EVEN_GROUPS_MIN: u8 = 8;
 
@@ -191,6 +195,9 @@ impl AdaptiveWindow {
         let is_handler = self.even_groups >= EVEN_GROUPS_MIN && self.group.is_one_by_one();
         let wait = if is_handler {
             HANDLER_WAIT
+        } else if self.group.is_late_burst() {
+            // From then on, the next burst would be late too, and would open the window.
+            LATE_BURST_WAIT
         } else {
             COLLECTOR_WAIT
         };
@@ -295,7 +302,7 @@ impl AdaptiveWindow {
 
     fn begin_group(&mut self, now: Duration) {
         let ended = &self.group;
-        if ended.is_continuation || ended.is_one_by_one() {
+        if ended.is_even() {
             self.even_groups = self.even_groups.saturating_add(1);
         } else if ended.acks >= BURST_ACKS_MIN {
             self.even_groups = 0;
@@ -339,6 +346,10 @@ impl AckGroup {
     /// acknowledges a few has had no others.
     fn is_one_by_one(&self) -> bool {
         self.acks < BURST_ACKS_MIN && self.left >= BURST_ACKS_MIN
+    }
+
+    fn is_even(&self) -> bool {
+        self.is_one_by_one() || (self.is_continuation && self.acks < BATCH_ACKS_MIN)
     }
 
     fn is_late_burst(&self) -> bool {

@@ -166,6 +166,33 @@ fn only_a_full_window_opens() {
     assert_eq!(line.in_flight.len(), MAX);
 }
 
+/// A timed flush during the first wait takes 20 messages, and must not begin the whole wait again.
+/// It also leaves the last batch incomplete, so only the next timed flush acknowledges that batch.
+#[test]
+fn a_collector_gets_its_backlog_in_time_at_every_phase_of_its_flushes() {
+    for (interval_ms, within_ms) in [(10_000, 2400), (2000, 2400), (1000, 2700)] {
+        for phase_ms in (0..interval_ms).step_by(10) {
+            let mut line = Line::with(5000);
+            line.now_ms = phase_ms;
+
+            line.run(within_ms, collector(interval_ms));
+            assert_eq!(line.waiting, 0, "{phase_ms} of {interval_ms} ms");
+            assert!(line.completed >= 4000, "{phase_ms} of {interval_ms} ms");
+        }
+    }
+}
+
+#[test]
+fn a_collector_waits_only_once_however_fast_its_batches_follow_each_other() {
+    let mut line = Line::with(100_000);
+    line.run(15_000, collector(10_000));
+    assert_eq!(line.waiting, 0);
+
+    line.waiting = 5000;
+    line.run(200, collector(10_000));
+    assert_eq!(line.waiting, 0);
+}
+
 #[test]
 fn a_collector_loses_less_than_three_seconds() {
     for interval_ms in [1000, 1400, 2000, 10_000] {
