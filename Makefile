@@ -195,7 +195,7 @@ clients-install: ## install the clients and the S3 server that the tests use
 	@./scripts/need-tools /usr/sbin/haproxy
 	@./scripts/s3-server install || [ -z "$(BROKER_REQUIRE_S3)" ]
 
-suites: build clients-install ## librdkafka's and Mosquitto's tests, MQTT and TLS libraries, Streams, Connect, Flink and Kafka's tools; one with SUITE=name; updates their tables in docs/
+suites: build clients-install ## librdkafka's and Mosquitto's tests, MQTT and TLS libraries, Streams, Connect, Flink, database sinks and Kafka's tools; one with SUITE=name; updates their tables in docs/
 	@BROKER_BINARY="$(BINARY)" ./scripts/suites $(SUITE)
 
 ##@ Inject faults

@@ -1,0 +1,1 @@
+"""The programs, the database and the devices of the sinks suite."""
