@@ -48,7 +48,7 @@ pub(super) fn topic(image: &mut Image, topic: &RestoredTopic) -> Result<Applied,
     };
     // The checks run on a cheap copy, so that the image is unchanged if a later check fails.
     let mut next = image.clone();
-    topics::create(&mut next, &create)?;
+    topics::insert(&mut next, &create)?;
     let created = topic_mut(&mut next, id)?;
     let layers = topic.layers.as_ref();
     created.layers = layers.map(|layers| Arc::new(layers.fitted_to(&topic.configs)));

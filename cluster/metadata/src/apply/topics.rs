@@ -10,15 +10,19 @@ use mainstem_record::{BrokerId, LeaderEpoch, Member, Offset, SegmentId, TopicId}
 
 use super::{
     CONFIG_NAME_BYTES_MAX, CONFIG_VALUE_BYTES_MAX, CONFIGS_MAX, GROUP_CONFIGS_MAX,
-    GROUP_NAME_BYTES_MAX, MIN_INSYNC_CONFIG, PARTITIONS_PER_TOPIC_MAX, TOPIC_NAME_BYTES_MAX, isr,
+    GROUP_NAME_BYTES_MAX, MIN_INSYNC_CONFIG, PARTITIONS_PER_TOPIC_MAX, TOPIC_NAME_BYTES_MAX,
+    decide_route, isr,
     seals::{check_replicas, opened},
     tier, topic_mut,
 };
 use crate::{
     ConfigLayers, FeatureLevel,
     command::{Applied, ApplyError, Command, NewSegment, NextSegment},
-    image::{Image, PartitionRecord, SegmentRecord, Topic},
+    image::{Image, PartitionRecord, RouteTarget, SegmentRecord, Topic, TopicOrigin},
 };
+
+/// The name of the overflow topic. A decision for this level marks that other levels overflow.
+const OVERFLOW_LEVEL: &str = crate::mqtt_routes::CLOSURE_TOPIC;
 
 /// Returns whether Kafka would accept `name` as a topic name.
 pub(super) fn is_topic_name(name: &str) -> bool {
@@ -32,6 +36,33 @@ pub(super) fn is_topic_name(name: &str) -> bool {
 
 /// Applies [`Command::CreateTopic`].
 pub(super) fn create(image: &mut Image, command: &Command) -> Result<Applied, ApplyError> {
+    let created = insert(image, command)?;
+
+    if let Command::CreateTopic {
+        id,
+        name,
+        origin: TopicOrigin::Mqtt,
+        ..
+    } = command
+        && is_routed_at_creation(image, name)
+    {
+        // Without room for the decision, the level is left undecided, as if the proposer had failed.
+        let _ = decide_route(image, name, RouteTarget::OwnTopic(*id));
+    }
+    Ok(created)
+}
+
+/// Whether a publish's new topic `name` also decides the first level of that name. Once levels
+/// overflow, the proposer must first search the overflow topic, and so decides separately.
+fn is_routed_at_creation(image: &Image, name: &str) -> bool {
+    image.feature_level >= FeatureLevel::V7
+        && image.brokers.len() == 1
+        && name != OVERFLOW_LEVEL
+        && !image.routes.contains_key(OVERFLOW_LEVEL)
+}
+
+/// Adds the topic of a [`Command::CreateTopic`], and decides no route.
+pub(super) fn insert(image: &mut Image, command: &Command) -> Result<Applied, ApplyError> {
     let Command::CreateTopic {
         id,
         name,

@@ -160,7 +160,9 @@ pub enum Command {
     /// Removes a gateway and its configs from the image. Returns [`Applied::BrokerChanged`].
     RemoveGateway { member: Member },
     /// Creates a topic. Each partition has one active segment at offset 0, with an epoch above the
-    /// epochs of deleted topics of that name. Returns [`Applied::TopicCreated`].
+    /// epochs of deleted topics of that name. From level 7, a single node's topic of
+    /// [`TopicOrigin::Mqtt`] also decides the first level of its name, unless levels overflow.
+    /// Returns [`Applied::TopicCreated`].
     CreateTopic {
         /// A fresh id.
         id: TopicId,

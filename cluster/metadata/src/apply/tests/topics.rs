@@ -193,6 +193,38 @@ fn producer_ids_are_given_once() {
 }
 
 #[test]
+fn single_node_decides_a_level_with_its_topic_from_level_7_until_levels_overflow() {
+    let mut log = Log::with_broker();
+    let mut id = 0;
+    let mut route_of_new = |log: &mut Log, name: &str, cause| {
+        id += 1;
+        let mut command = creation(id, name, vec![new_segment(log.fresh())]);
+        if let Command::CreateTopic { origin, .. } = &mut command {
+            *origin = cause;
+        }
+        log.apply(&command).expect("created");
+        log.image.routes.get(name).map(|route| route.target)
+    };
+
+    log.image.feature_level = FeatureLevel::V6;
+    assert_eq!(route_of_new(&mut log, "old", TopicOrigin::Mqtt), None);
+
+    log.image.feature_level = FeatureLevel::V7;
+    let own = RouteTarget::OwnTopic(TopicId(Uuid::from_u128(2)));
+    assert_eq!(route_of_new(&mut log, "new", TopicOrigin::Mqtt), Some(own));
+    assert_eq!(route_of_new(&mut log, "kafka", TopicOrigin::Admin), None);
+    let overflow = "mqtt.messages";
+    assert_eq!(route_of_new(&mut log, overflow, TopicOrigin::Mqtt), None);
+
+    let mark = Command::DecideRoute {
+        level: overflow.to_owned(),
+        target: RouteTarget::Overflow,
+    };
+    log.apply(&mark).expect("marked");
+    assert_eq!(route_of_new(&mut log, "late", TopicOrigin::Mqtt), None);
+}
+
+#[test]
 fn first_route_decision_stands_until_its_topic_is_deleted() {
     let mut log = Log::with_broker();
     log.create(1, 1).expect("create");
