@@ -26,6 +26,9 @@ def test_a_blocked_member_is_closed_only_if_another_member_waits(make_cluster):
         alone = [member(first, f"alone-{number}") for number in range(GROUPS)]
         for number in range(GROUPS):
             member(first, f"pair-{number}")
+            # Neither of these two reads, so neither waits for the other.
+            member(first, f"blocked-{number}")
+            member([first, second][number % 2], f"blocked-{number}")
         # Half of the waiting members are at the node of the blocked one.
         waiting = [member([first, second][number % 2], f"pair-{number}") for number in range(GROUPS)]
 
@@ -38,7 +41,7 @@ def test_a_blocked_member_is_closed_only_if_another_member_waits(make_cluster):
             for messages in received:
                 assert sorted(messages) == sorted(payloads)
 
-        let_pass(5, "the members without a partner have been blocked for over 30 s too")
+        let_pass(5, "the members that nobody waits for have been blocked for over 30 s too")
         assert first.metric("mainstem_mqtt_disconnects_total", reason="write_stall") == GROUPS
         for client in alone:
             assert receive(client) == payloads

@@ -5,7 +5,7 @@ import time
 import pytest
 
 from harness.api import Api
-from harness.history import Client, numbered
+from harness.history import Client, create_topic, numbered
 from harness.mqtt_operator import Operator
 from harness.packet_client import BRIDGE, PINGRESP, PUBLISH, PacketClient, packet
 from harness.wait import let_pass, until
@@ -228,4 +228,99 @@ def test_a_backlog_limit_applies_beyond_the_largest_window(make_broker):
 
     client.send(pubacks)
     assert got + client.payloads(50) == numbered(0, WINDOW_MAX) + numbered(1150, 1200)
+    node.stop()
+
+
+GROUP_LIMITS = {"mqtt.qos0.lag.max.ms": 1000, "mqtt.max.subscriber.lag": 150}
+BY_TOPIC = {"mqtt.shared.subscription.strategy": "hash_topic", "mqtt.max.queued.messages": 50}
+
+
+def two_members(node, publisher):
+    """Returns two members of a group with the strategy `hash_topic`, each with a topic that it gets."""
+    members = [Client(node, "collector"), Client(node, "display")]
+    for member in members:
+        assert member.subscribe("$share/by-topic/plant/#") == [1]
+
+    for number in range(20):
+        publisher.publish(f"plant/{number}", f"plant/{number}".encode(), qos=0)
+    own_topics = [member.message().payload.decode() for member in members]
+    return zip(members, own_topics, strict=True)
+
+
+def payloads_after_probes(member, count):
+    """Reads past the messages of `two_members`, and then reads and acknowledges `count` messages."""
+    while (first := member.message().payload).startswith(b"plant/"):
+        pass
+    return [first, *member.payloads(count - 1)]
+
+
+def test_a_small_window_does_not_put_its_group_beyond_the_lag_limit(make_broker):
+    node = make_broker("window-group-lag", GROUP_LIMITS)
+    member, publisher = subscribed(node, "$share/workers/window/limits"), Client(node)
+
+    publisher.store("window/limits", numbered(0, 30))
+    publisher.publish("window/limits", b"live", qos=0)
+    publisher.store("window/limits", numbered(30, 300))
+
+    assert hold(member, 30)[1] == numbered(0, 30)
+    assert member.payloads(271) == [b"live", *numbered(30, 300)]
+    node.stop()
+
+
+def test_a_small_window_costs_another_member_no_message_at_any_node(make_cluster):
+    nodes = make_cluster("window-members", 3, GROUP_LIMITS | BY_TOPIC).brokers()
+    create_topic(nodes[0], "plant", 1)
+
+    for node in nodes:
+        publisher = Client(node)
+        (collector, collected), (display, displayed) = two_members(node, publisher)
+
+        for start in range(0, 400, 10):
+            publisher.store(collected, numbered(start, start + 10))
+            if start == 200:
+                publisher.publish(displayed, b"live", qos=0)
+        publisher.store(displayed, [b"last"])
+
+        assert payloads_after_probes(display, 1) == [b"live"]
+        assert display.payloads(1) == [b"last"]
+        assert payloads_after_probes(collector, 400) == numbered(0, 400)
+        collector.leave()
+        display.leave()
+
+
+def test_a_group_at_its_lag_limit_lifts_the_window_of_a_slow_member_at_any_node(make_cluster):
+    nodes = make_cluster("window-lift", 3, {"mqtt.max.subscriber.lag": 150}).brokers()
+    create_topic(nodes[0], "jobs", 1)
+
+    for node in nodes:
+        worker, publisher = Client(node, "worker"), Client(node)
+        assert worker.subscribe("$share/workers/jobs/#") == [1]
+        publisher.store("jobs/slow", numbered(0, 25))
+        publisher.publish("jobs/slow", b"live", qos=0)
+        publisher.store("jobs/slow", numbered(25, 300))
+
+        # Evenly spaced acknowledgements would keep the window at 20.
+        for _ in range(15):
+            worker.message()
+            time.sleep(0.12)
+
+        assert window_of(node, "worker") == WINDOW_MAX
+        assert worker.payloads(286) == [*numbered(15, 25), b"live", *numbered(25, 300)]
+        worker.leave()
+
+
+def test_a_group_skips_what_the_largest_window_would_have_held_up_too(make_broker):
+    node = make_broker("window-group-beyond", {"mqtt.qos0.lag.max.ms": 1000} | BY_TOPIC)
+    create_topic(node, "plant", 1)
+    publisher = Client(node)
+    (collector, collected), (display, displayed) = two_members(node, publisher)
+
+    publisher.store(collected, numbered(0, 1200))
+    publisher.publish(displayed, b"late", qos=0)
+    publisher.store(displayed, [b"last"])
+    until(lambda: window_of(node, "collector") == WINDOW_MAX, "the window opens")
+    let_pass(2, "the open window holds the message up for longer than the limit")
+
+    assert payloads_after_probes(collector, 1200) == numbered(0, 1200)
+    assert payloads_after_probes(display, 1) == [b"last"]
     node.stop()

@@ -48,6 +48,10 @@ pub(super) struct Consumer {
     /// The records that were just assigned to the shared subscription member, and are not yet
     /// queued for sending to the member's node.
     batch: Vec<Assigned>,
+    /// True if an adaptive window makes the member take fewer records than the largest one would.
+    pub(super) is_narrowed: bool,
+    /// The time of the last [`Event::Delayed`] to the member.
+    delay_ms: i64,
 }
 
 /// Chooses which connected member of a shared subscription gets each record, by the configured
@@ -62,6 +66,8 @@ pub(super) struct Assignor {
     /// The indexes of the shared subscription members that have newly assigned records still to be
     /// sent.
     batched: Vec<usize>,
+    /// The bytes of the last record that no member could take.
+    blocked_bytes: u64,
 }
 
 /// The outcome of assigning a record to a member of a shared subscription.
@@ -136,6 +142,8 @@ impl Consumer {
             limit: room,
             credited_at: 0,
             batch: Vec::new(),
+            is_narrowed: false,
+            delay_ms: 0,
         }
     }
 
@@ -174,6 +182,7 @@ impl Assignor {
             members: Vec::new(),
             turn: 0,
             batched: Vec::new(),
+            blocked_bytes: 0,
         }
     }
 
@@ -212,6 +221,14 @@ impl Assignor {
         self.members.iter().any(|member| member.has_room_for(0))
     }
 
+    /// Returns the narrowed members that have no credit for the next record.
+    pub(super) fn narrowed_without_room(&mut self) -> impl Iterator<Item = &mut Consumer> {
+        let bytes = self.blocked_bytes;
+        self.members
+            .iter_mut()
+            .filter(move |member| member.is_narrowed && !member.has_room_for(bytes))
+    }
+
     /// Assigns a record to one member of the shared subscription, if the `ledger` shows the record
     /// as available. The caller must call [`Assignor::flush`] before changing the members.
     pub(super) fn assign(
@@ -235,6 +252,7 @@ impl Assignor {
             return if !self.is_empty() && self.iter().all(has_declined) {
                 Assignment::Denied
             } else {
+                self.blocked_bytes = amount.bytes;
                 Assignment::Blocked
             };
         };
@@ -277,10 +295,15 @@ impl Assignor {
     }
 
     /// Sends the newly assigned records to the shared subscription's members, in one event per
-    /// member.
-    pub(super) fn flush(&mut self) {
+    /// member. Adaptive windows have held up their QoS 0 messages for `delay_ms`.
+    pub(super) fn flush(&mut self, delay_ms: i64) {
         for at in self.batched.drain(..) {
             let member = &mut self.members[at];
+            if member.delay_ms != delay_ms {
+                member.delay_ms = delay_ms;
+                member.send(Event::Delayed { delay_ms });
+            }
+
             let records = std::mem::take(&mut member.batch);
             let sequence = member.sent.messages - records.len() as u64;
             member.peer.charge();

@@ -17,6 +17,7 @@ use rustc_hash::FxHashMap;
 use super::{
     assign::{Assignment, Candidate},
     group::{Group, GroupState},
+    holdup,
     name::filter_of,
     prefetch::{Prefetched, prefetch_bytes},
 };
@@ -309,7 +310,10 @@ impl Group {
         };
         state.is_excused =
             is_tight(&deliverer.memory) || (state.is_excused && !state.follower.is_caught_up());
+        self.review_holdup(state);
+
         let may_shed = !state.is_excused;
+        let mut delay_ms = 0;
         let mut assigned = 0;
         let mut shed = 0;
         let mut expired = 0;
@@ -318,17 +322,19 @@ impl Group {
             ledger,
             members,
             in_progress,
+            holdup,
             ..
         } = state;
         let take = |candidate: &Candidate, fate| {
             let offset = candidate.offset;
             let is_due = ledger.available(id, offset).is_some()
                 && !in_progress.excludes(id, offset, candidate.transaction);
-            if is_due && may_shed && fate == Fate::Shed {
+            if is_due && may_shed && fate == Fate::Shed && !holdup::spares_lagging(holdup) {
                 shed += 1;
             } else if is_due && candidate.message.has_expired(&time) {
                 expired += 1;
             } else if is_due {
+                delay_ms = delay_ms.max(self.excused_delay_ms(holdup, &candidate.message, &time));
                 match members.assign(ledger, id, candidate.clone()) {
                     Assignment::Blocked => return false,
                     Assignment::Denied => deny(deliverer, ledger, id, candidate),
@@ -349,7 +355,7 @@ impl Group {
             }
         };
         ledger.skip_to(id, advance.reached);
-        members.flush();
+        members.flush(delay_ms);
         if follower.is_behind(id) {
             // Once the released records are assigned again, the ledger may be further ahead than
             // the follower.
@@ -360,6 +366,8 @@ impl Group {
                 self.readable.notify_one();
             }
         }
+        self.review_holdup(state);
+
         if shed + expired > 0 {
             let client_id = state.client_id();
             deliverer.record_drops(Dropped::Behind, &client_id, shed, id);

@@ -27,6 +27,7 @@ use super::{
 use crate::{
     delivery::{Deliverer, InProgress},
     limits::{SHARE_OUTSTANDING_MAX, SHARE_REJOIN_WAIT},
+    session::inbox::Holdup,
 };
 
 /// A shared subscription at its coordinator, for as long as this node coordinates the group without
@@ -84,6 +85,8 @@ pub(super) struct GroupState {
     /// True from when the node has lacked memory for delivery until the group has caught up. No
     /// QoS 0 message is shed meanwhile.
     pub(super) is_excused: bool,
+    /// The delay that the members' adaptive windows have caused since the group last caught up.
+    pub(super) holdup: Holdup,
     /// True if the shared subscription's position or members have changed since the group's last
     /// checkpoint, so that another checkpoint is needed.
     pub(super) is_dirty: bool,
@@ -121,6 +124,7 @@ impl Group {
                 rewound: BTreeSet::new(),
                 prefetched: None,
                 is_excused: false,
+                holdup: Holdup::connected(),
                 is_dirty: false,
             }),
             changed: Notify::new(),
@@ -139,7 +143,7 @@ impl Group {
     }
 
     /// Applies a member's request to the shared subscription: credit, rewind, acknowledgement,
-    /// release or return of records, leave, or close.
+    /// release or return of records, a report or question about the member, leave, or close.
     pub(super) fn handle(&self, coordinator: &Coordinator, member: MemberId, request: Request) {
         let state = &mut *self.state.lock();
         match request {
@@ -169,6 +173,13 @@ impl Group {
                     self.mark_dirty(state);
                 }
             }
+            Request::Narrowed(is_narrowed) => {
+                let joining = state.joining.iter_mut().find(|one| one.id == member);
+                if let Some(consumer) = joining.or_else(|| state.members.get_mut(member)) {
+                    consumer.is_narrowed = is_narrowed;
+                }
+            }
+            Request::AskObstructs => self.answer_obstruction(state, member),
             Request::Leave => _ = self.remove_member(state, member),
             Request::Close => {
                 let held = state.ledger.held_by(member, 0);
@@ -180,6 +191,8 @@ impl Group {
                 }
             }
         }
+
+        self.review_holdup(state);
         self.resume(state);
     }
 

@@ -1,7 +1,10 @@
 //! Connects a member to the session's inbox. Assigned records are queued in the inbox, and the
 //! member's credit follows the room that is left.
 
-use std::sync::Arc;
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use mainstem_broker_core::share::Outcome;
 use mainstem_broker_mapping::QoS;
@@ -36,6 +39,18 @@ impl MemberSession for SessionEntry {
         let Some(route) = state.route.as_mut().filter(is_next) else {
             return;
         };
+
+        // The messages that are still queued keep their delay.
+        if session.inbox().queued() == 0 {
+            member
+                .group_delay_ms
+                .store(route.delay_ms, Ordering::Relaxed);
+        } else {
+            member
+                .group_delay_ms
+                .fetch_max(route.delay_ms, Ordering::Relaxed);
+        }
+
         let mut wakes = false;
         for record in records {
             let place = (record.partition, record.offset);
@@ -85,5 +100,10 @@ impl MemberSession for SessionEntry {
             self.notify.notify_one();
             discarded
         })
+    }
+
+    fn lift_window(&self, now: Duration) {
+        self.state.lock().lift_window_for_group(now);
+        self.notify.notify_one();
     }
 }

@@ -2,7 +2,11 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Weak},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicI64, Ordering},
+    },
+    time::Duration,
 };
 
 use mainstem_broker_core::{Core, share::Outcome};
@@ -15,6 +19,7 @@ use tokio::sync::{oneshot, watch};
 
 use super::{
     name::SharedFilter,
+    obstruction::ObstructionAnswer,
     outbox::Outbox,
     protocol::{Amount, Assigned, JoinId, Request},
 };
@@ -41,6 +46,9 @@ pub(super) trait MemberSession: Send + Sync {
     /// Under the session's lock, ends the shared subscription membership attempt `id` and discards
     /// the messages queued from it. Returns whether the member has to join again.
     fn close_route(&self, member: &Member, id: JoinId) -> bool;
+
+    /// Lifts the session's adaptive window, because it holds up the shared subscription.
+    fn lift_window(&self, now: Duration);
 }
 
 /// A session's membership in a shared subscription, at the session's node. Queued and in-flight
@@ -58,6 +66,9 @@ pub(crate) struct Member {
     /// The client's in-flight window, which also limits the member's credit with the shared
     /// subscription. `None` unless the strategy can give a record to another member instead.
     window: Option<WindowRule>,
+    /// The longest time for which adaptive windows have held up a queued QoS 0 message at the
+    /// group's coordinator. Used under the session's lock.
+    pub(super) group_delay_ms: AtomicI64,
     pub(super) state: Mutex<MemberState>,
     /// True once the shared subscription's coordinator has admitted the member's current attempt to
     /// join.
@@ -84,6 +95,11 @@ pub(super) struct MemberRoute {
     /// The number by which the member's recent QoS 0 messages outnumber the others. They bring no
     /// acknowledgements that would grow an adaptive window, so they earn credit beyond it.
     qos0_surplus: u16,
+    /// True while the coordinator takes the member to be narrowed ([`Request::Narrowed`]).
+    pub(super) is_narrowed: bool,
+    /// The time of the coordinator's last [`Event::Delayed`](super::protocol::Event::Delayed).
+    pub(super) delay_ms: i64,
+    pub(super) obstruction: Option<ObstructionAnswer>,
 }
 
 // === impl Member ===
@@ -110,6 +126,7 @@ impl Member {
             session,
             client_id,
             window,
+            group_delay_ms: AtomicI64::new(0),
             queue: Amount {
                 messages: config.queue_messages_max.max(1) as u64,
                 // An inbox has room only when half of the queue is free.
@@ -154,6 +171,38 @@ impl Member {
         route.is_uncredited
     }
 
+    /// Tells the shared subscription if the member has become narrowed, or is no longer. The
+    /// client's window is `withheld` places short of its largest size.
+    pub(crate) fn report_window(&self, withheld: usize, has_been_full: bool) {
+        let mut state = self.state.lock();
+        let limits_credit = self.window(state.options).is_some();
+        let Some(route) = &mut state.route else {
+            return;
+        };
+
+        // A window that does not limit the credit holds the group up only by filling the queue.
+        let is_narrowed = if limits_credit {
+            withheld > route.qos0_surplus.into()
+        } else {
+            withheld > 0 && has_been_full
+        };
+        route.report_narrowed(is_narrowed);
+    }
+
+    /// Returns the time that does not count towards the age of the group's queued QoS 0 messages.
+    pub(crate) fn group_delay_ms(&self) -> i64 {
+        self.group_delay_ms.load(Ordering::Relaxed)
+    }
+
+    /// Applies `change` to the member's route, if `id` is the current attempt to join.
+    pub(super) fn update_route(&self, id: JoinId, change: impl FnOnce(&mut MemberRoute)) {
+        if let Some(route) = &mut self.state.lock().route
+            && route.id == id
+        {
+            change(route);
+        }
+    }
+
     /// Whether a session with these rights may be in the member's group.
     pub(crate) fn admits(&self, rights: &MqttRights) -> bool {
         self.group.admits(rights)
@@ -191,11 +240,10 @@ impl Member {
             return;
         }
         link.members.lock().insert(id, Arc::downgrade(self));
-        let window = self
-            .window(state.options)
-            .map_or(u64::MAX, |window| window.min().into());
+        let window = self.window(state.options);
+        let window_min = window.map_or(u64::MAX, |window| window.min().into());
         let room = Amount {
-            messages: self.queue.messages.min(window),
+            messages: self.queue.messages.min(window_min),
             ..self.queue
         };
         let route = state.route.insert(MemberRoute {
@@ -205,12 +253,16 @@ impl Member {
             is_uncredited: false,
             credit: room.messages,
             qos0_surplus: 0,
+            is_narrowed: false,
+            delay_ms: 0,
+            obstruction: None,
         });
         route.send(Request::Join {
             group: self.group.name.clone(),
             client_id: self.client_id.clone(),
             room,
         });
+        route.report_narrowed(window == Some(WindowRule::Adaptive));
     }
 
     /// Notes that the shared subscription's coordinator has admitted the member's attempt to join,
@@ -298,6 +350,13 @@ impl MemberRoute {
         } else {
             self.qos0_surplus.saturating_sub(1)
         };
+    }
+
+    fn report_narrowed(&mut self, is_narrowed: bool) {
+        if self.is_narrowed != is_narrowed {
+            self.is_narrowed = is_narrowed;
+            self.send(Request::Narrowed(is_narrowed));
+        }
     }
 
     pub(super) fn send(&self, request: Request) {

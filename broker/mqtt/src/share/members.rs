@@ -168,6 +168,12 @@ impl Members {
         members.filter(|member| !*member.is_joined.borrow()).count()
     }
 
+    /// Returns the membership of the session `entry` in a group, unless the session has left.
+    pub(super) fn get(&self, entry: &SessionEntry, group: &SharedFilter) -> Option<Arc<Member>> {
+        let key = (entry.number, group.name.clone());
+        self.table.lock().active.get(&key).cloned()
+    }
+
     /// Whether a session other than `entry` is a member of the group `name` at this node.
     pub(super) fn has_other_member(&self, name: &str, entry: &SessionEntry) -> bool {
         let table = self.table.lock();
@@ -193,6 +199,13 @@ impl Members {
                 Event::Taken(_) => {}
                 Event::Joined => member.confirm(id),
                 Event::Ended => self.rejoin(&member, id),
+                Event::Lift => self.lift_window(&member, id),
+                Event::Delayed { delay_ms } => {
+                    member.update_route(id, |route| route.delay_ms = delay_ms);
+                }
+                Event::Obstructs(obstructs) => {
+                    member.note_obstruction(id, obstructs, self.core.env.now());
+                }
                 Event::Deliver { sequence, records } => match member.session.upgrade() {
                     Some(session) => session.receive(
                         &member,
@@ -207,6 +220,13 @@ impl Members {
                 },
             }
         }
+    }
+
+    fn lift_window(&self, member: &Member, id: JoinId) {
+        if let Some(session) = member.session.upgrade() {
+            session.lift_window(self.core.env.now());
+        }
+        member.update_route(id, |route| route.is_narrowed = false);
     }
 
     /// Ends a member's attempt `id` to be in its shared subscription, and schedules another attempt

@@ -18,6 +18,7 @@
 //!   records.rs, registry.rs  what is stored         lifecycle.rs    loading, checkpoints, removal
 //!                                                   handover.rs     a planned change of coordinator
 //!                                                   obstruction.rs  members that do not read
+//!                                                   holdup.rs       members with small windows
 //! ```
 //!
 //! The two sides meet only in outboxes, so no lock of one side is taken inside a lock of the other.
@@ -30,6 +31,7 @@ pub(crate) mod coordinator;
 pub(crate) mod following;
 mod group;
 mod handover;
+mod holdup;
 mod inbox;
 mod lifecycle;
 pub(crate) mod member;

@@ -2,18 +2,43 @@
 //!
 //! Such a member is disconnected early, so that the others get its records. If all members have
 //! stopped, as the replicas of a service do while their database is away, that would help nobody.
+//!
+//! Only the group's coordinator knows who waits. A stalled connection checks every few seconds, so
+//! at another node each check asks the coordinator, and uses the answer to the previous check.
 
+use std::time::Duration;
+
+use mainstem_broker_core::share::MemberId;
 use mainstem_config::ShareStrategy;
+use mainstem_metadata::FeatureLevel;
 
 use super::{
-    assign::Consumer, coordinator::Coordinator, group::Group, members::Members, name::SharedFilter,
+    assign::Consumer,
+    coordinator::Coordinator,
+    group::{Group, GroupState},
+    member::Member,
+    members::Members,
+    name::SharedFilter,
+    protocol::{Event, JoinId, Request},
     records::GroupRecordKind,
 };
 use crate::session::state::SessionEntry;
 
+/// The time for which a coordinator's answer holds. It lasts until a connection's next check, but
+/// not until the first check of a later stall.
+const ANSWER_KEPT_FOR: Duration = Duration::from_secs(10);
+
+/// A coordinator's last answer to whether another member waits behind a member.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ObstructionAnswer {
+    obstructs: bool,
+    received_at: Duration,
+}
+
+// === impl Coordinator ===
+
 impl Coordinator {
     /// Whether another member of the group of `filter` waits for records behind the session `entry`.
-    /// Only the group's coordinator knows that, so at other nodes any other member counts.
     pub(crate) fn is_obstructed_by(
         &self,
         filter: &SharedFilter,
@@ -22,10 +47,18 @@ impl Coordinator {
     ) -> bool {
         let name = &*filter.name;
         let group = self.groups.lock().get(name).cloned();
-        match group {
-            Some(group) => group.is_obstructed_by(&entry.client_id),
-            None => self.has_members_elsewhere(name) || members.has_other_member(name, entry),
+        if let Some(group) = group {
+            return group.is_obstructed_by(&group.state.lock(), &entry.client_id);
         }
+
+        // The coordinator cannot be asked below this level, so any other member counts.
+        if self.core.image().feature_level < FeatureLevel::V7 {
+            return self.has_members_elsewhere(name) || members.has_other_member(name, entry);
+        }
+
+        members
+            .get(entry, filter)
+            .is_some_and(|member| member.check_obstruction(self.core.env.now()))
     }
 
     /// Whether the group's checkpoint names another node with members (I-SHARE-2).
@@ -39,9 +72,43 @@ impl Coordinator {
     }
 }
 
-impl Group {
-    fn is_obstructed_by(&self, client_id: &str) -> bool {
+// === impl Member ===
+
+impl Member {
+    /// Asks the coordinator whether the member obstructs its group, and returns the last answer.
+    fn check_obstruction(&self, now: Duration) -> bool {
         let state = self.state.lock();
+        let Some(route) = &state.route else {
+            return false;
+        };
+
+        route.send(Request::AskObstructs);
+        route
+            .obstruction
+            .is_some_and(|answer| answer.obstructs && now < answer.received_at + ANSWER_KEPT_FOR)
+    }
+
+    pub(super) fn note_obstruction(&self, id: JoinId, obstructs: bool, now: Duration) {
+        let answer = ObstructionAnswer {
+            obstructs,
+            received_at: now,
+        };
+        self.update_route(id, |route| route.obstruction = Some(answer));
+    }
+}
+
+// === impl Group ===
+
+impl Group {
+    /// Tells `member` whether another member waits behind it.
+    pub(super) fn answer_obstruction(&self, state: &GroupState, member: MemberId) {
+        if let Some(asker) = state.members.iter().find(|one| one.id == member) {
+            let obstructs = self.is_obstructed_by(state, &asker.client_id);
+            asker.send(Event::Obstructs(obstructs));
+        }
+    }
+
+    fn is_obstructed_by(&self, state: &GroupState, client_id: &str) -> bool {
         let is_stalled = |member: &Consumer| *member.client_id == *client_id;
         let holds_records = |member: &Consumer| !state.ledger.held_by(member.id, 0).is_empty();
 

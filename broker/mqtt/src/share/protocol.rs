@@ -73,6 +73,11 @@ pub(super) enum Request {
         client_id: Arc<str>,
         held: Option<(JoinId, Vec<(PartitionId, Offset)>)>,
     },
+    /// Reports whether an adaptive window makes the member take fewer records than the largest
+    /// window would (`holdup.rs`). From feature level 7.
+    Narrowed(bool),
+    /// Asks for an [`Event::Obstructs`]. From feature level 7.
+    AskObstructs,
 }
 
 /// A message from a shared subscription's coordinator to a member.
@@ -93,6 +98,14 @@ pub(super) enum Event {
         sequence: u64,
         records: Vec<Assigned>,
     },
+    /// Tells a narrowed member to lift its window. The member counts as not narrowed until it
+    /// reports otherwise. From feature level 7.
+    Lift,
+    /// The time for which adaptive windows have held up the QoS 0 messages of the following
+    /// deliveries. From feature level 7.
+    Delayed { delay_ms: i64 },
+    /// Says whether another member waits behind this one (`obstruction.rs`). From feature level 7.
+    Obstructs(bool),
 }
 
 /// A record that a shared subscription has assigned to a member, with the decoded message.
@@ -104,10 +117,11 @@ pub(super) struct Assigned {
 }
 
 /// A request or event of shared subscriptions that can be sent over the stream between two nodes.
-pub(super) trait Wire: Encode<Writer> + for<'a> Decode<Reader<'a>> + Send {}
-
-impl Wire for Request {}
-impl Wire for Event {}
+pub(super) trait Wire: Encode<Writer> + for<'a> Decode<Reader<'a>> + Send {
+    /// Returns the level from which the message is sent to another node. Below it, the message is
+    /// left out.
+    fn feature_level(&self) -> FeatureLevel;
+}
 
 /// The wire encoding of the MQTT message in a record that a shared subscription sends to a member.
 struct Delivered;
@@ -124,12 +138,17 @@ layout! {
         7 => Close,
         8 => Take { client_id, take, held } as [client_id, take with Take, held],
         16 => Return(records),
+        17 => Narrowed(is_narrowed),
+        18 => AskObstructs,
     }
     enum Event {
         0 => Joined,
         1 => Ended,
         2 => Deliver { sequence, records } as [sequence with Varint, records],
         3 => Taken(is_taken),
+        16 => Lift,
+        17 => Delayed { delay_ms },
+        18 => Obstructs(obstructs),
     }
     struct Amount { messages with Varint, bytes with Varint }
     struct Assigned { partition, offset, message with Delivered }
@@ -193,13 +212,39 @@ impl Decode<Reader<'_>> for JoinId {
     }
 }
 
+// === impl Request ===
+
+impl Wire for Request {
+    fn feature_level(&self) -> FeatureLevel {
+        match self {
+            Self::Narrowed(_) | Self::AskObstructs => FeatureLevel::V7,
+            Self::Return(_) => FeatureLevel::V6,
+            _ => FeatureLevel::V2,
+        }
+    }
+}
+
 // === impl Event ===
+
+impl Wire for Event {
+    fn feature_level(&self) -> FeatureLevel {
+        match self {
+            Self::Lift | Self::Delayed { .. } | Self::Obstructs(_) => FeatureLevel::V7,
+            _ => FeatureLevel::V2,
+        }
+    }
+}
 
 impl Event {
     /// Returns the bytes that the event's messages take in a queue.
     pub(super) fn bytes(&self) -> usize {
         match self {
-            Self::Joined | Self::Ended | Self::Taken(_) => 0,
+            Self::Joined
+            | Self::Ended
+            | Self::Taken(_)
+            | Self::Lift
+            | Self::Delayed { .. }
+            | Self::Obstructs(_) => 0,
             Self::Deliver { records, .. } => {
                 let sizes = records.iter().map(|record| record.message.queued_bytes());
                 sizes.sum()
@@ -380,5 +425,21 @@ mod tests {
             pin(&mut golden, "event", event);
         }
         golden.check(env!("CARGO_MANIFEST_DIR"), "shares");
+    }
+
+    #[test]
+    fn golden_shares_of_level_7() {
+        let mut golden = Golden::default();
+        for request in [Request::Narrowed(true), Request::AskObstructs] {
+            assert_eq!(request.feature_level(), FeatureLevel::V7);
+            pin(&mut golden, "request", request);
+        }
+
+        let delayed = Event::Delayed { delay_ms: 1500 };
+        for event in [Event::Lift, delayed, Event::Obstructs(true)] {
+            assert_eq!(event.feature_level(), FeatureLevel::V7);
+            pin(&mut golden, "event", event);
+        }
+        golden.check(env!("CARGO_MANIFEST_DIR"), "shares_level_7");
     }
 }

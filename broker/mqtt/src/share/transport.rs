@@ -23,7 +23,7 @@ use super::{
     coordinator::{Coordinator, Peer},
     member::CoordinatorLink,
     members::Members,
-    protocol::{self, JoinId, Request, VERSION, Wire},
+    protocol::{self, JoinId, VERSION, Wire},
 };
 use crate::limits::{SHARE_FRAME_BYTES, SHARE_PEER_BYTES_MAX};
 
@@ -44,12 +44,8 @@ pub(super) async fn run_link(members: &Members, link: &Arc<CoordinatorLink>) -> 
     let (sender, receiver) = stream.await.ok()?.split();
     let sending = async {
         loop {
-            let mut requests = link.outbox.next().await;
-            requests.retain(|(_, request)| {
-                !matches!(request, Request::Return(_))
-                    || members.core.image().feature_level >= FeatureLevel::V6
-            });
-            send(&sender, &requests).await?;
+            let requests = link.outbox.next().await;
+            send(&members.core, &sender, &requests).await?;
         }
     };
     let handle = |events| members.handle(link, events);
@@ -89,7 +85,7 @@ async fn run_peer(
     let sending = async {
         loop {
             let events = peer.outbox.next().await;
-            send(&sender, &events).await?;
+            send(&coordinator.core, &sender, &events).await?;
             peer.sent(events.iter().map(|(_, event)| event.bytes()).sum());
         }
     };
@@ -104,8 +100,19 @@ async fn run_peer(
 
 /// Sends shared subscription requests or events over a stream between nodes. A body is split into
 /// frames, because a decompressed record may exceed the maximum frame size.
-async fn send<T: Wire + Sync>(sender: &StreamSender, messages: &[(JoinId, T)]) -> Option<()> {
-    let mut messages = messages.iter();
+async fn send<T: Wire + Sync>(
+    core: &Core,
+    sender: &StreamSender,
+    messages: &[(JoinId, T)],
+) -> Option<()> {
+    // A stream shows that the cluster has level 2, even if this node's image does not yet.
+    let level = core.image().feature_level.max(FeatureLevel::V2);
+    let known: Vec<_> = messages
+        .iter()
+        .filter(|(_, message)| message.feature_level() <= level)
+        .collect();
+
+    let mut messages = known.into_iter();
     while messages.len() > 0 {
         let mut body = protocol::encode(&mut messages, SHARE_FRAME_BYTES);
         while !body.is_empty() {

@@ -222,8 +222,8 @@ impl Session {
         Step::Event(SessionEvent::Deliveries(deliveries))
     }
 
-    /// Returns `mqtt.qos0.lag.max.ms` plus the time for which an adaptive window has held
-    /// `deliveries` up. 0 means no limit.
+    /// Returns `mqtt.qos0.lag.max.ms` plus the time for which adaptive windows have held
+    /// `deliveries` up, in the session or in a shared subscription. 0 means no limit.
     fn qos0_lag_ms_max(&self, state: &mut SessionState, deliveries: &[Delivery]) -> i64 {
         let core = &self.connections.core;
         let configured = core.config.mqtt.qos0_lag_ms_max;
@@ -231,13 +231,22 @@ impl Session {
             return 0;
         }
 
+        let group_delay_ms = deliveries
+            .iter()
+            .filter_map(|one| match &one.token.origin {
+                Origin::Shared(member) => Some(member.group_delay_ms()),
+                _ => None,
+            })
+            .max()
+            .unwrap_or(0);
+
         let time = core.env.timeline();
         let ages_ms = deliveries
             .iter()
             .filter(|one| one.message.qos == QoS::AtMostOnce)
             .filter(|one| matches!(one.token.origin, Origin::OwnFollower | Origin::Shared(_)))
             .map(|one| time.age_ms(one.message.timestamp_ms));
-        state.extend_age_limit(configured, ages_ms)
+        state.extend_age_limit(configured.saturating_add(group_delay_ms), ages_ms)
     }
 
     /// Removes the live messages of QoS 0 that have waited longer than `lag_ms_max`. A present

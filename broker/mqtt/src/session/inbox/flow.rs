@@ -258,6 +258,7 @@ impl Inbox {
         self.flow.is_short.set(self.flow.is_window_cut);
         window = window.min(affordable);
         self.flow.withheld = unpaced - window;
+        self.report_window_to_groups();
         (self.flow.can_take, self.flow.open_window) = (window > 0, window);
         self.review_pressure();
         if window == 0 {

@@ -4,6 +4,8 @@
 //! limits on backlog and lag apply. So before such a limit skips anything, the window is *lifted*
 //! to its largest size and gets time to fill. The time for which the window has held messages up
 //! does not count towards their age. Both effects last until the session has caught up.
+//!
+//! A shared subscription keeps a [`Holdup`] too, for the windows of all its members.
 
 use std::time::Duration;
 
@@ -16,7 +18,7 @@ const CATCH_UP_WAIT: Duration = Duration::from_secs(1);
 
 /// The delay that an adaptive window has caused since the session last caught up.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Holdup {
+pub(crate) struct Holdup {
     phase: HoldupPhase,
     delay: Duration,
     /// The last time at which the window held messages up, by the node's monotonic clock.
@@ -40,34 +42,42 @@ enum HoldupPhase {
 }
 
 impl Holdup {
-    pub(super) fn is_connecting(&self) -> bool {
+    /// Returns the state of a reader that has no backlog from an earlier connection.
+    pub(crate) fn connected() -> Self {
+        Self {
+            phase: HoldupPhase::Clear,
+            ..Self::default()
+        }
+    }
+
+    pub(crate) fn is_connecting(&self) -> bool {
         self.phase == HoldupPhase::Connecting
     }
 
     /// Whether the window has delayed nothing, so that [`Self::review`] has nothing to do.
-    pub(super) fn is_clear(&self) -> bool {
+    pub(crate) fn is_clear(&self) -> bool {
         matches!(self.phase, HoldupPhase::Connecting | HoldupPhase::Clear)
     }
 
-    pub(super) fn may_lift(&self) -> bool {
+    pub(crate) fn may_lift(&self) -> bool {
         matches!(self.phase, HoldupPhase::Holding | HoldupPhase::Held)
     }
 
-    pub(super) fn is_lifted(&self) -> bool {
+    pub(crate) fn is_lifted(&self) -> bool {
         matches!(self.phase, HoldupPhase::Filling | HoldupPhase::Lifted)
     }
 
-    pub(super) fn suspends_limits(&self) -> bool {
+    pub(crate) fn suspends_limits(&self) -> bool {
         self.phase == HoldupPhase::Filling
     }
 
     /// Notes that the backlog from before the connection is within the limits.
-    pub(super) fn on_connected(&mut self) {
+    pub(crate) fn on_connected(&mut self) {
         self.phase = HoldupPhase::Clear;
     }
 
     /// Notes that the window is full below its largest size, until the next [`Self::review`].
-    pub(super) fn hold(&mut self, now: Duration) {
+    pub(crate) fn hold(&mut self, now: Duration) {
         if matches!(self.phase, HoldupPhase::Clear | HoldupPhase::Held) {
             self.phase = HoldupPhase::Holding;
             self.held_at = now;
@@ -76,7 +86,7 @@ impl Holdup {
 
     /// Brings the state up to `now`. `is_full` is true if the largest window is full, and `is_empty`
     /// if nothing waits for the client.
-    pub(super) fn review(&mut self, is_full: bool, is_empty: bool, now: Duration) {
+    pub(crate) fn review(&mut self, is_full: bool, is_empty: bool, now: Duration) {
         if self.phase == HoldupPhase::Holding {
             self.phase = HoldupPhase::Held;
             self.delay += now.saturating_sub(self.held_at);
@@ -94,7 +104,7 @@ impl Holdup {
     }
 
     /// Lifts the window if it has held messages up and is not lifted yet. Returns whether it did.
-    pub(super) fn lift(&mut self) -> bool {
+    pub(crate) fn lift(&mut self) -> bool {
         if !self.may_lift() {
             return false;
         }
@@ -104,7 +114,7 @@ impl Holdup {
 
     /// Returns the age above which a message is late: `limit_ms` plus the delay. Lifts the window
     /// if only the delay saves a message with one of `ages_ms`.
-    pub(super) fn extend_age_limit(
+    pub(crate) fn extend_age_limit(
         &mut self,
         limit_ms: i64,
         ages_ms: impl Iterator<Item = i64>,
@@ -136,8 +146,7 @@ mod tests {
     }
 
     fn held_for(count: u64) -> Holdup {
-        let mut holdup = Holdup::default();
-        holdup.on_connected();
+        let mut holdup = Holdup::connected();
         holdup.hold(Duration::ZERO);
         holdup.review(false, false, seconds(count));
         holdup

@@ -67,6 +67,7 @@ use self::{
 pub(crate) use self::{
     backlog::BacklogLimits,
     budget::DeliveryBudget,
+    holdup::Holdup,
     lazy::LazyInbox,
     replays::{ReplayGate, ReplaySlot},
     stream::{MatchedRange, ReadCounts, ReadJob, ReadPurpose, StreamId},

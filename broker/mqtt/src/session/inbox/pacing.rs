@@ -5,7 +5,7 @@
 //! [adaptive window](super::window) is smaller. Resends never pass through the inbox, so the
 //! connection is told the present size until it has sent them all.
 
-use std::time::Duration;
+use std::{sync::Weak, time::Duration};
 
 use super::{
     Inbox,
@@ -217,6 +217,27 @@ impl Inbox {
     /// to blame, so that the limit applies.
     pub(crate) fn lift_window(&mut self) -> bool {
         self.pacing.holdup.lift()
+    }
+
+    /// Lifts an adaptive window because it holds up a shared subscription. The window need not be
+    /// full, since it also limits the member's credit.
+    pub(crate) fn lift_window_for_group(&mut self, now: Duration) {
+        if self.pacing.is_adaptive() {
+            self.pacing.holdup.hold(now);
+            self.pacing.holdup.lift();
+        }
+    }
+
+    /// Tells the shared subscriptions whose credit is due whether the window is to blame for that.
+    pub(super) fn report_window_to_groups(&self) {
+        let holdup = &self.pacing.holdup;
+        if holdup.is_connecting() {
+            return;
+        }
+
+        for member in self.uncredited.iter().filter_map(Weak::upgrade) {
+            member.report_window(self.flow.withheld, holdup.may_lift());
+        }
     }
 
     pub(crate) fn is_window_lifted(&self) -> bool {

@@ -162,6 +162,10 @@ impl SessionState {
         self.inbox.lift_window()
     }
 
+    pub(crate) fn lift_window_for_group(&mut self, now: Duration) {
+        self.inbox.lift_window_for_group(now);
+    }
+
     /// Returns the age above which a message is late, for a limit of `limit_ms` and the `ages_ms`
     /// of the messages that were just handed out.
     pub(crate) fn extend_age_limit(
