@@ -18,6 +18,7 @@ use mainstem_process::{
     data_dir::{self, DataDirError},
     logging,
     metrics::{self, ProcessMetrics},
+    slow_syncs,
 };
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -207,6 +208,7 @@ pub(crate) async fn start(
     let mut node = Node::start(deps).await.map_err(explain)?;
     let following = crate::log_level::follow(config.clone(), node.metadata.clone());
     env.spawn("log level", following);
+    env.spawn("slow syncs", slow_syncs::explain_once(node.core.clone()));
     let addresses = Addresses {
         cluster: node.cluster_address(),
         clients: listeners.addresses(),

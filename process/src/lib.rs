@@ -13,6 +13,7 @@ pub mod logging;
 pub mod memory;
 pub mod metrics;
 pub mod settings;
+pub mod slow_syncs;
 pub mod watchdog;
 
 use std::time::Duration;

@@ -196,6 +196,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
         &[
             "mainstem-env",
             "mainstem-config",
+            "mainstem-metadata",
             "mainstem-broker-core",
             "mainstem-broker-security",
             "mainstem-net",

@@ -1,0 +1,66 @@
+"""A node logs one line if acknowledgements wait for slow syncs. The benchmarks' slow.c makes the syncs slow."""
+
+import re
+import time
+from unittest.mock import patch
+
+import pytest
+
+from bench.standard.imitation import Imitation
+from harness.device import Device
+from harness.wait import until
+
+SYNC_MS = 5
+LINE = re.compile(r"acknowledgements wait for slow disk syncs.*mainstem\.flush=os.*power cut.*mean_sync_ms=([\d.]+)")
+# Two of the node's checks, with enough syncs for a verdict.
+CHECKS_S, MESSAGES_MIN = 11, 200
+
+
+@pytest.fixture
+def slow_disk(tmp_path_factory):
+    imitation = Imitation(tmp_path_factory.mktemp("slow-disk"), SYNC_MS)
+    with patch.dict("os.environ", imitation.environment):
+        yield
+
+
+def publish_through_two_checks(device):
+    end, count = time.monotonic() + CHECKS_S, 0
+    while time.monotonic() < end or count < MESSAGES_MIN:
+        assert device.publish("readings/1", b"21.5") == 0
+        count += 1
+
+
+def logged_sync_times(node):
+    return [float(milliseconds) for milliseconds in LINE.findall(node.log_path.read_text())]
+
+
+def test_slow_syncs_before_acknowledgements_are_explained_once(make_broker, slow_disk):
+    node = make_broker("slow-syncs")
+    device = Device(node).start()
+
+    def is_logged():
+        assert device.publish("readings/1", b"21.5") == 0
+        return logged_sync_times(node)
+
+    until(is_logged, "the line is logged", limit_s=120, every_s=0)
+    publish_through_two_checks(device)
+    device.stop()
+    node.stop()
+
+    (sync_ms,) = logged_sync_times(node)
+    assert sync_ms >= SYNC_MS
+
+
+def test_slow_syncs_in_the_background_are_not_mentioned(make_cluster, end_cluster, slow_disk):
+    """Three replicas sync in the background, while their acknowledgements wait for each other."""
+    cluster = make_cluster("slow-background-syncs", 3, {"mainstem.flush.interval.ms": "10"})
+    nodes = list(cluster.nodes.values())
+    device = Device(nodes[0]).start()
+
+    publish_through_two_checks(device)
+    device.stop()
+
+    for node in nodes:
+        assert node.metric("mainstem_log_journal_seconds_count") + node.metric("mainstem_log_sync_seconds_count") > 0
+    assert [logged_sync_times(node) for node in nodes] == [[], [], []]
+    end_cluster(cluster)
