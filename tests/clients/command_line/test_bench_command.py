@@ -220,6 +220,13 @@ def test_logins_and_tls(secured: SecuredNode) -> None:
     assert f"rejected a test message to {TOPIC}/device-0: not authorized" in denied.stderr
 
 
+@pytest.mark.parametrize("flags", [(), ("--json",)])
+def test_only_standard_error_explains_the_sync(broker: Broker, flags: tuple[str, ...]) -> None:
+    done = bench(*LOAD, *mqtt_of(broker), *flags)
+    for phrase in ("syncs to disk before it acknowledges", "--set mainstem.flush=os", "power cut"):
+        assert phrase in done.stderr and phrase not in done.stdout
+
+
 def test_only_a_terminal_gets_a_progress_bar(broker: Broker) -> None:
     assert "\r" not in bench(*LOAD, *mqtt_of(broker)).stderr
     ours, theirs = pty.openpty()

@@ -51,6 +51,10 @@ const INCOMPLETE: u8 = 3;
 const SPARE_FILES: u64 = 64;
 const LOSS_ADVICE: &str = "Messages were lost. If the MQTT broker is Mosquitto, raise its max_queued_messages.\n\
     By default, it drops the messages for a subscriber or bridge that is 1,000 behind.";
+const SYNC_NOTE: &str = "\
+    By default, a single Mainstem node syncs to disk before it acknowledges; Kafka and Mosquitto do not.\n\
+    For a like comparison, start the node with --set mainstem.flush=os.\n\
+    A power cut can then lose about the last 30 s of acknowledged messages.";
 
 fn fail(error: impl Display, code: ExitCode) -> ExitCode {
     eprintln!("mainstem: {}", escape::line(&error.to_string()));
@@ -76,6 +80,8 @@ async fn measure(env: Env, arguments: &BenchArguments) -> ExitCode {
     };
     // This comes first, so that it is also known after a failure or an interruption.
     eprintln!("{}", leftovers(&load, &route));
+    eprintln!("{SYNC_NOTE}");
+
     let run = Run::new(env, load, arguments.wait);
     let nodes = arguments.nodes(&route);
     let (figures, cpu) = match Box::pin(run.measure(&route, &nodes)).await {
